@@ -4,8 +4,8 @@
 //! builds the two in parallel. Neither needs `syn`: a declaration isn't Rust, and the Rust code in it is kept
 //! as tokens.
 
-use disruptor_expand::{expansion, for_editor, named_types};
-use disruptor_frontend::{clauses, is_named, read};
+use disruptor_expand::{expansion, for_editor, named_types, service};
+use disruptor_frontend::{clauses, is_named, read_any};
 use proc_macro2::{Delimiter, Span, TokenStream, TokenTree, token_stream::IntoIter};
 use quote::{quote, quote_spanned};
 
@@ -59,7 +59,10 @@ fn declared(crate_path: &TokenStream, input: TokenStream, expansion: &TokenStrea
     if !is_named(&input) {
         return quote!({ #expansion });
     }
-    let types = named_types(crate_path, read(input));
+    let types = match read_any(input) {
+        (declaration, None) => named_types(crate_path, declaration),
+        (declaration, Some(words)) => service::types(crate_path, declaration, &words),
+    };
     quote!(const _: () = { #expansion }; #types)
 }
 
@@ -67,14 +70,22 @@ fn declared(crate_path: &TokenStream, input: TokenStream, expansion: &TokenStrea
 #[doc(hidden)]
 #[proc_macro]
 pub fn expand(input: proc_macro::TokenStream) -> proc_macro::TokenStream {
-    with_crate_path(input, |crate_path, input| expansion(crate_path, read(input)))
+    with_crate_path(input, |crate_path, input| match read_any(input) {
+        (declaration, None) => expansion(crate_path, declaration),
+        (declaration, Some(words)) => service::expansion(crate_path, declaration, &words),
+    })
 }
 
 /// Expands a declaration for an editor.
 #[doc(hidden)]
 #[proc_macro]
 pub fn expand_for_editor(input: proc_macro::TokenStream) -> proc_macro::TokenStream {
-    with_crate_path(input, |crate_path, input| for_editor(crate_path, &clauses(input.clone()), read(input)))
+    with_crate_path(input, |crate_path, input| match (clauses(input.clone()), read_any(input)) {
+        (written, (declaration, None)) => for_editor(crate_path, &written, declaration),
+        (written, (declaration, Some(words))) => {
+            service::for_editor(crate_path, &written, declaration, &words)
+        }
+    })
 }
 
 /// Calls `expand` with the path of `disruptor-pipeline` and the declaration.

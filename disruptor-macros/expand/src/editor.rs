@@ -14,13 +14,16 @@ mod code;
 mod stage;
 mod tail;
 
+use disruptor_syntax::service::{Service, is_log_stage};
 use disruptor_syntax::settings::{self, SETTINGS};
-use disruptor_syntax::{Body, Declaration, Expr, clauses, is_joint, is_punct, position};
+use disruptor_syntax::{
+    Body, Declaration, ExpansionPlan, Expr, Report, clauses, is_joint, is_punct, position,
+};
 use proc_macro2::{Ident, Span, TokenStream, TokenTree};
 
 use code::code;
 
-use super::{errors, named, service};
+use super::{errors, named};
 
 /// Generates the code of a declaration for an editor. `written` contains each clause without its `;`, and
 /// each chain.
@@ -32,8 +35,24 @@ pub fn for_editor(
 ) -> TokenStream {
     let Declaration { mut body, mut plan, report } = declaration;
     named::take_handlers_from_fields(&mut body, &plan);
-    let errors = errors(&report);
-    let mut context = Context { body: &body, chains: vec![], stages: vec![], handlers: vec![] };
+    let words = words(crate_path, written, (&body, None), &mut plan, &report);
+    match &body.named {
+        Some(named) => named::for_editor(named, &body, &plan, &words),
+        None => words,
+    }
+}
+
+/// Generates the code that gives each word a meaning: items for a named pipeline, and otherwise a block whose
+/// value has the pipeline's type.
+pub(super) fn words(
+    crate_path: &TokenStream,
+    written: &[Vec<TokenTree>],
+    (body, service): (&Body, Option<&Service>),
+    plan: &mut ExpansionPlan,
+    report: &Report,
+) -> TokenStream {
+    let errors = errors(report);
+    let mut context = Context { body, service, chains: vec![], stages: vec![], handlers: vec![] };
     let clauses = context.clauses(written);
     for stage in &mut plan.stages {
         // The name refers to a function. If a field had the same span, an editor couldn't rename the
@@ -47,27 +66,26 @@ pub fn for_editor(
             None => stage.name.clone(),
         };
     }
-    let (uses, names) = (tail::uses(&context, &plan), tail::names(&context, &plan));
+    let (uses, names) = (tail::uses(&context, plan), tail::names(&context, plan));
     let imports = code(
         "use $0::__private::{self as __disruptor, Known as _, words as __words}; \
          use __words::HalfTyped as _;",
         &[crate_path],
     );
-    if let Some(named) = &body.named {
-        let words =
-            code("$0 fn disruptor_words() { $1 $2 $3 } $4", &[&imports, &clauses, &uses, &errors, &names]);
-        if body.is_service() {
-            return service::for_editor(crate_path, &body, &plan, &report, &words);
-        }
-        return named::for_editor(named, &body, &plan, &words);
+    if body.named.is_some() {
+        return code(
+            "$0 fn disruptor_words() { $1 $2 $3 } $4",
+            &[&imports, &clauses, &uses, &errors, &names],
+        );
     }
-    let value = tail::value(&context, &plan);
+    let value = tail::value(&context, plan);
     code("{ $0 $1 $2 $3 $4 $5 }", &[&imports, &clauses, &names, &uses, &errors, &value])
 }
 
 /// What the generated code contains so far.
 struct Context<'a> {
     body: &'a Body,
+    service: Option<&'a Service>,
     /// The identifiers of all chains.
     chains: Vec<Ident>,
     /// The names in the clauses of stages, as they are written.
@@ -143,11 +161,15 @@ impl Context<'_> {
         code("$0 $1", &[&tokens, &code(end, &[])])
     }
 
+    fn is_log_stage(&self, name: &Ident) -> bool {
+        self.service.is_some() && is_log_stage(name)
+    }
+
     fn handler_source(&self, name: &Ident) -> HandlerSource {
         let clause = clauses(self.body).get(&name.to_string());
         match &self.body.named {
             Some(named) if named.handler_fields.contains(name) => HandlerSource::Field,
-            _ if self.body.is_log_stage(name) => HandlerSource::Clause,
+            _ if self.is_log_stage(name) => HandlerSource::Clause,
             _ if clause
                 .is_some_and(|clause| clause.handler.is_some() || clause.has_error || clause.is_polled()) =>
             {

@@ -23,7 +23,7 @@ mod named;
 mod pick;
 mod poll;
 mod progress_words;
-mod service;
+pub mod service;
 mod share;
 mod stages;
 #[cfg(test)]
@@ -44,9 +44,6 @@ pub fn expansion(crate_path: &TokenStream, declaration: Declaration) -> TokenStr
     let Declaration { mut body, mut plan, report } = declaration;
     plan.is_valid &= report.is_empty();
     named::take_handlers_from_fields(&mut body, &plan);
-    if body.is_service() {
-        return service::expansion(crate_path, body, &plan, &report);
-    }
     let mut messages = errors(&report);
     if report.is_empty() && body.named.is_none() {
         messages.extend(warnings(&report));
@@ -65,7 +62,7 @@ fn pipeline(
         return named::pipeline(crate_path, named, body, plan, &messages);
     }
     let handlers = stages::handlers(plan);
-    let stages = stages::stages(body, plan, None);
+    let stages = stages::stages(body, plan, None, false);
     let value = value::pipeline(body, plan);
     let (constants, imports) = (progress_words::constants(plan), imports(crate_path, body));
     quote! {

@@ -9,26 +9,15 @@ use quote::{format_ident, quote};
 
 use super::function::{binding, binding_trait};
 use super::stages::{self, ReturnedHandlers};
-use super::{bind, paired, poll, progress_words, service, value};
+use super::{bind, paired, poll, progress_words, value};
 
 /// Adds a struct field for each handler that isn't defined in the declaration, and moves the ring size to a
 /// constant.
 pub(super) fn take_handlers_from_fields(body: &mut Body, plan: &ExpansionPlan) {
-    let is_service = body.is_service();
+    take_ring(body);
     let Some(named) = &mut body.named else { return };
-    // Many types contain the ring size. A constant keeps the user's expression in one place.
-    if let Some(ring) = &mut body.settings.ring {
-        let constant = Expr { tokens: quote!(DISRUPTOR_RING), span: ring.span };
-        named.ring = Some(std::mem::replace(ring, constant));
-    }
     for stage in &plan.stages {
         let known = body.stages.iter_mut().find(|clause| clause.name == stage.name);
-        if is_service {
-            if known.is_some_and(|clause| service::is_field(clause)) {
-                named.handler_fields.push(stage.name.clone());
-            }
-            continue;
-        }
         if stage.polled.is_some() || known.as_ref().is_some_and(|clause| clause.handler.is_some()) {
             continue;
         }
@@ -39,6 +28,15 @@ pub(super) fn take_handlers_from_fields(body: &mut Body, plan: &ExpansionPlan) {
             Some(clause) => clause.handler = handler,
             None => body.stages.push(StageClause { handler, ..StageClause::new(name.clone()) }),
         }
+    }
+}
+
+/// Moves the ring size to a constant. Many types contain the size, and the constant keeps the user's
+/// expression in one place.
+pub(super) fn take_ring(body: &mut Body) {
+    if let (Some(named), Some(ring)) = (&mut body.named, &mut body.settings.ring) {
+        let constant = Expr { tokens: quote!(DISRUPTOR_RING), span: ring.span };
+        named.ring = Some(std::mem::replace(ring, constant));
     }
 }
 
@@ -61,23 +59,23 @@ pub(super) struct Field<'a> {
 /// types.
 #[must_use]
 pub fn named_types(crate_path: &TokenStream, declaration: Declaration) -> TokenStream {
-    let Declaration { mut body, mut plan, report } = declaration;
-    // An editor finds the definition of a field in the stage's clause, if it has one.
-    for stage in &mut plan.stages {
-        if let Some(clause) = clauses(&body).get(&stage.name.to_string()) {
-            stage.name = clause.name.clone();
-        }
-    }
+    let Declaration { mut body, mut plan, .. } = declaration;
+    name_after_clauses(&body, &mut plan);
     take_handlers_from_fields(&mut body, &plan);
     let Some(named) = &body.named else { return TokenStream::new() };
     let fields = fields(named, &body, &plan);
-    let structure = structure(named, &fields);
-    let aliases = if body.is_service() {
-        service::alias(crate_path, named, &fields, &report)
-    } else {
-        aliases(crate_path, named, &plan, &fields)
-    };
+    let (structure, aliases) =
+        (structure(named, &fields, &|_| "handler"), aliases(crate_path, named, &plan, &fields));
     quote!(#structure #aliases)
+}
+
+/// Gives each stage the name in its clause, so that an editor finds the definition of a field there.
+pub(super) fn name_after_clauses(body: &Body, plan: &mut ExpansionPlan) {
+    for stage in &mut plan.stages {
+        if let Some(clause) = clauses(body).get(&stage.name.to_string()) {
+            stage.name = clause.name.clone();
+        }
+    }
 }
 
 /// Generates everything for a named pipeline except its types.
@@ -91,7 +89,7 @@ pub(super) fn pipeline(
     let fields = fields(named, body, plan);
     let imports = super::imports(crate_path, body);
     let handlers = stages::handlers(plan);
-    let stages = stages::stages(body, plan, Some(returned_in_struct(&named.name, plan, &fields)));
+    let stages = stages::stages(body, plan, Some(returned_in_struct(&named.name, plan, &fields)), false);
     let value = value::pipeline(body, plan);
     // If there are errors, the value may not have the declared type. The error variable matches any type,
     // which prevents a second error.
@@ -122,12 +120,16 @@ pub(super) fn for_editor(
     quote!(#words #implementation)
 }
 
-/// Generates the struct of the handlers.
-fn structure(named: &NamedPipeline, fields: &[Field<'_>]) -> TokenStream {
+/// Generates the struct of the handlers. `content` describes what the field of a stage holds.
+pub(super) fn structure(
+    named: &NamedPipeline,
+    fields: &[Field<'_>],
+    content: &dyn Fn(&Ident) -> &'static str,
+) -> TokenStream {
     let NamedPipeline { attributes, visibility, name, .. } = named;
     let (mut kinds, mut declared) = (vec![], vec![]);
-    for Field { name, readable_type: kind, clause, .. } in fields {
-        let what = if clause.options.state.is_some() { "initial state" } else { "handler" };
+    for Field { name, readable_type: kind, .. } in fields {
+        let what = content(name);
         let doc = format!("The {what} of the stage `{}`.", name.to_string().trim_start_matches("r#"));
         declared.push(quote!(#[doc = #doc] pub #name: #kind));
         kinds.push(kind);
@@ -387,7 +389,6 @@ pub(super) fn argument(arg: &Arg, event: &TokenStream) -> TokenStream {
     match arg {
         Arg::Sequence => quote!(__disruptor::Sequence),
         Arg::EndOfBatch => quote!(bool),
-        Arg::Context(_) => unreachable!("`context` makes the declaration a service"),
         Arg::Access { access, kind, .. } => {
             let part = match access.target {
                 Target::Batch => quote!([#event]),

@@ -73,7 +73,6 @@ pub(super) fn part(at: usize, arg: &Arg, planned: &PlannedStage) -> Part {
     match arg {
         Arg::Sequence => simple(quote_mixed!(__disruptor::Sequence), quote_mixed!(__sequence)),
         Arg::EndOfBatch => simple(quote_mixed!(bool), quote_mixed!(__end_of_batch)),
-        Arg::Context(_) => unreachable!("`context` makes the declaration a service"),
         Arg::Access { access, field, kind, place } => match (&access.target, field) {
             (Target::Batch, _) if access.mode == Mode::Read => {
                 simple(quote_mixed!(&[E]), quote_mixed!(&*__batch))

@@ -7,43 +7,52 @@ mod declaration;
 mod recipe;
 mod step;
 
-use disruptor_syntax::{Body, ExpansionPlan, Expr, LOG_STAGES, NamedPipeline, Report, StageClause};
-use proc_macro2::TokenStream;
+use disruptor_syntax::service::{Service, WRONG_MACRO, is_log_stage};
+use disruptor_syntax::{Body, Declaration, ExpansionPlan, Expr, NamedPipeline, Report, clauses};
+use proc_macro2::{TokenStream, TokenTree};
 use quote::{format_ident, quote};
 
-use super::named::{Field, fields};
-use super::{error, errors, progress_words, stages, value};
+use super::named::{self, Field, fields};
+use super::{editor, error, errors, progress_words, stages, value};
 
-/// The error for a service in the macro of `disruptor-pipeline`.
-const WRONG_MACRO: &str = "a service needs the `disruptor!` of the crate `disruptor-service`\nhelp: add \
-                           `disruptor-service` to your dependencies, and write `use \
-                           disruptor_service::disruptor;`";
-
-/// Returns true if the struct has a field for this stage: its initial state, or its handler.
-pub(super) fn is_field(clause: &StageClause) -> bool {
-    let has_handler = clause.handler.is_some() || LOG_STAGES.iter().any(|stage| clause.name == stage);
-    clause.options.state.is_some() || !has_handler
+/// Gives the struct a field for each initial state, and for each handler that the declaration doesn't contain.
+fn take_fields(body: &mut Body, service: &Service, plan: &ExpansionPlan) {
+    named::take_ring(body);
+    let mut names = vec![];
+    for stage in plan.stages.iter().filter(|stage| !is_log_stage(&stage.name)) {
+        let has_handler = clauses(body).get(&stage.name.to_string()).is_some_and(|it| it.handler.is_some());
+        if !has_handler || service.stage(&stage.name).state.is_some() {
+            names.push(stage.name.clone());
+        }
+    }
+    if let Some(named) = &mut body.named {
+        named.handler_fields = names;
+    }
 }
 
-/// Generates the alias for the type of the running service.
+/// Generates the struct of a service, and the alias for the type of the running service.
 ///
 /// If the service can't be generated, the alias is an array whose length is an error. rustc then reports
 /// nothing about any use of the service. It shows the error only once, although the expansion repeats it.
-pub(super) fn alias(
-    crate_path: &TokenStream,
-    named: &NamedPipeline,
-    fields: &[Field<'_>],
-    report: &Report,
-) -> TokenStream {
-    let NamedPipeline { visibility, name, .. } = named;
+#[must_use]
+pub fn types(crate_path: &TokenStream, declaration: Declaration, service: &Service) -> TokenStream {
+    let Declaration { mut body, mut plan, report } = declaration;
+    named::name_after_clauses(&body, &mut plan);
+    take_fields(&mut body, service, &plan);
+    let Some(named @ NamedPipeline { visibility, name, .. }) = &body.named else { return TokenStream::new() };
+    let fields = fields(named, &body, &plan);
+    let content = |stage: &_| if service.stage(stage).state.is_some() { "initial state" } else { "handler" };
+    let structure = named::structure(named, &fields, &content);
     let (alias, doc) = (format_ident!("{name}Service"), format!("[`{name}`], while it runs."));
     let head = quote!(#[doc = #doc] #[allow(dead_code)] #visibility type #alias);
     if let Some((place, text)) = report.errors().next() {
         let error = error(place, text);
-        return quote!(#head = [(); #error];);
+        return quote!(#structure #head = [(); #error];);
     }
-    let (marker, error) = (marker(named, fields), error(name.span().into(), WRONG_MACRO));
+    let (marker, (text, help)) = (marker(named, &fields), WRONG_MACRO);
+    let error = error(name.span().into(), &format!("{text}\nhelp: {help}"));
     quote! {
+        #structure
         #crate_path::__private::if_services! {
             { #head = #crate_path::Service<#marker>; } else { #head = [(); #error]; }
         }
@@ -57,49 +66,48 @@ fn marker(named: &NamedPipeline, fields: &[Field<'_>]) -> TokenStream {
 }
 
 /// Generates everything for a service except its struct and its alias.
-pub(super) fn expansion(
-    crate_path: &TokenStream,
-    mut body: Body,
-    plan: &ExpansionPlan,
-    report: &Report,
-) -> TokenStream {
+#[must_use]
+pub fn expansion(crate_path: &TokenStream, declaration: Declaration, service: &Service) -> TokenStream {
+    let Declaration { mut body, plan, report } = declaration;
+    take_fields(&mut body, service, &plan);
     let name = body.named.as_ref().map(|named| named.name.to_string());
-    let Some(ring) = plan.ring.as_deref() else { return refused(crate_path, &body, plan, report) };
+    let Some(ring) = &service.ring else { return refused(crate_path, &body, service, &plan, &report) };
     let settings = &mut body.settings;
     for wait in [&mut settings.wait, &mut settings.producer_wait] {
         *wait = wait.take().or_else(|| Expr::new(quote!(__service::default_wait())));
     }
     settings.name = settings.name.take().or_else(|| Expr::new(quote!(#name)));
     let Some(named) = &body.named else { return TokenStream::new() };
-    let fields = fields(named, &body, plan);
+    let fields = fields(named, &body, &plan);
     let (constants, handlers) = (progress_words::constants(&ring.plan), stages::handlers(&ring.plan));
-    let stages = stages::stages(&body, &ring.plan, None);
-    let declaration = declaration::items(named, &body, plan, ring, &marker(named, &fields));
-    let recipe = recipe::items(named, &body, ring, &fields);
+    let stages = stages::stages(&body, &ring.plan, None, true);
+    let declaration = declaration::items(named, &body, service, &plan, &marker(named, &fields));
+    let recipe = recipe::items(named, &body, service, &fields);
     let items = quote!(#constants #handlers #stages #declaration #recipe);
     with_services(crate_path, named, &fields, &items)
 }
 
-/// Generates the editor's version of a service. `words` is the code that gives each word of the declaration a
-/// meaning.
-pub(super) fn for_editor(
+/// Generates the code of a service for an editor: see [`for_editor`](crate::for_editor).
+#[must_use]
+pub fn for_editor(
     crate_path: &TokenStream,
-    body: &Body,
-    plan: &ExpansionPlan,
-    report: &Report,
-    words: &TokenStream,
+    written: &[Vec<TokenTree>],
+    declaration: Declaration,
+    service: &Service,
 ) -> TokenStream {
-    let Some(named) = &body.named else { return TokenStream::new() };
-    let fields = fields(named, body, plan);
-    let items = match plan.ring.as_deref().filter(|_| report.is_empty()) {
-        None => placeholder(named, &fields),
-        Some(ring) => {
-            let (marker, constants) = (marker(named, &fields), progress_words::constants(&ring.plan));
-            let declaration = declaration::items(named, body, plan, ring, &marker);
-            let method = recipe::for_editor(named, body, &fields);
-            with_services(crate_path, named, &fields, &quote!(#constants #declaration #method))
-        }
+    let Declaration { mut body, mut plan, report } = declaration;
+    take_fields(&mut body, service, &plan);
+    let words = editor::words(crate_path, written, (&body, Some(service)), &mut plan, &report);
+    let Some(named) = &body.named else { return words };
+    let fields = fields(named, &body, &plan);
+    let Some(ring) = &service.ring else {
+        let placeholder = placeholder(named, &fields);
+        return quote!(#words #placeholder);
     };
+    let constants = progress_words::constants(&ring.plan);
+    let declaration = declaration::items(named, &body, service, &plan, &marker(named, &fields));
+    let method = recipe::for_editor(named, &body, service, &fields);
+    let items = with_services(crate_path, named, &fields, &quote!(#constants #declaration #method));
     quote!(#words #items)
 }
 
@@ -146,15 +154,21 @@ fn placeholder(named: &NamedPipeline, fields: &[Field<'_>]) -> TokenStream {
 
 /// Generates the errors of a service. The code also contains the user's expressions and types, so that rustc
 /// checks them and doesn't report their imports as unused.
-fn refused(crate_path: &TokenStream, body: &Body, plan: &ExpansionPlan, report: &Report) -> TokenStream {
+fn refused(
+    crate_path: &TokenStream,
+    body: &Body,
+    service: &Service,
+    plan: &ExpansionPlan,
+    report: &Report,
+) -> TokenStream {
     let settings = &body.settings;
     let mut exprs: Vec<&Expr> = body.unused_exprs.iter().collect();
     let mut types: Vec<&Expr> = settings.event.iter().map(|event| &event.kind).collect();
-    types.extend(&settings.input_type);
-    types.extend(settings.reply.iter().filter_map(|reply| Some(&reply.value.as_ref()?.1)));
+    types.extend(&service.input_type);
+    types.extend(service.reply.iter().map(|(_, kind)| kind));
     for clause in &body.stages {
         exprs.extend(&clause.handler);
-        types.extend(&clause.options.state);
+        types.extend(&service.stage(&clause.name).state);
     }
     let types = types.into_iter().map(|kind| &kind.tokens).filter(|kind| kind.to_string() != "_");
     let (errors, exprs) = (errors(report), exprs.into_iter().map(value::unused_value));

@@ -40,15 +40,16 @@ pub(super) fn polled(plan: &ExpansionPlan) -> Option<TokenStream> {
 }
 
 /// Generates the implementation of the runtime's `StageSet`. A finished pipeline returns the handlers in
-/// `returned_handlers`, or by default in the handlers' struct.
+/// `returned_handlers`, or by default in the handlers' struct. A service has its own type of shards.
 pub(super) fn stages(
     body: &Body,
     plan: &ExpansionPlan,
     returned_handlers: Option<ReturnedHandlers>,
+    is_service: bool,
 ) -> TokenStream {
     let parameters = parameters(plan);
     let configs = plan.stages.iter().map(|stage| match stage.polled {
-        None if stage.workers.is_some() && body.is_service() => quote!(service::ShardConfig),
+        None if stage.workers.is_some() && is_service => quote!(service::ShardConfig),
         None => quote!(StageConfig),
         Some(_) => quote!(PolledConfig),
     });

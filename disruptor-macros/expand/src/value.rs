@@ -116,8 +116,6 @@ pub(super) fn calls(settings: &Settings) -> Vec<TokenStream> {
         producer_wait: _,
         overflow_given: _,
         input: _,
-        input_type: _,
-        reply: _,
         clear: _,
         // For the stages, their threads and names.
         wait: _,
@@ -251,8 +249,6 @@ pub(super) fn options(body: &Body, clause: &StageClause, is_broken: bool) -> Tok
         name: _,
         shard: _,
         poll: _,
-        state: _,
-        effect: _,
     } = &clause.options;
     let wait = stage_wait(body, clause);
     let on_error = match (policy, &body.settings.on_error) {

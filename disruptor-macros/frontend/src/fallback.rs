@@ -27,5 +27,5 @@ pub(crate) fn plan(body: &Body, lowered: &Lowered) -> ExpansionPlan {
             shared_fields: vec![],
         });
     }
-    ExpansionPlan { is_valid: false, stages, gates: all.clone(), first: all, ring: None }
+    ExpansionPlan { is_valid: false, stages, gates: all.clone(), first: all }
 }

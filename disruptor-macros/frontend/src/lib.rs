@@ -14,26 +14,40 @@ mod parse;
 
 pub use parse::{clauses, is_named, parse};
 
+use disruptor_syntax::service::{Service, WRONG_MACRO};
 use disruptor_syntax::{Declaration, Report};
 use proc_macro2::TokenStream;
 
 /// Parses and checks a declaration. Reports all errors, but skips checks that depend on an erroneous part.
+///
+/// A service is an error here. [`read_any`] also reads services.
 #[must_use]
 pub fn read(input: TokenStream) -> Declaration {
-    let mut report = Report::default();
-    let mut body = parse(input, &mut report);
-    lower::correct_typos(&mut body, &mut report);
-    if body.is_service() {
-        lower::prepare_service(&mut body, &mut report);
-    } else {
-        lower::clear(&mut body, &mut report);
+    let (mut declaration, service) = read_any(input);
+    if let Some((_, place)) = service.and_then(|service| service.word()) {
+        declaration.report.error(place, WRONG_MACRO.0, WRONG_MACRO.1);
+        declaration.plan.is_valid = false;
+    }
+    declaration
+}
+
+/// Like [`read`], and also returns what a service declares in addition.
+#[must_use]
+pub fn read_any(input: TokenStream) -> (Declaration, Option<Service>) {
+    let (mut report, mut words) = (Report::default(), Service::default());
+    let mut body = parse::parse_any(input, &mut words, &mut report);
+    lower::correct_typos(&mut body, &mut words, &mut report);
+    let mut service = words.word().is_some().then_some(words);
+    match &service {
+        Some(service) => lower::prepare_service(&mut body, service, &mut report),
+        None => lower::clear(&mut body, &mut report),
     }
     let lowered = lower::lower(&body);
-    let plan = lower::check(&mut body, &lowered, &mut report);
+    let plan = lower::check(&mut body, service.as_mut(), &lowered, &mut report);
     if plan.is_none() {
         // The report may already have an error about `input`, so the expansion doesn't check it again.
         body.settings.input = None;
     }
     let plan = plan.unwrap_or_else(|| fallback::plan(&body, &lowered));
-    Declaration { body, plan, report }
+    (Declaration { body, plan, report }, service)
 }

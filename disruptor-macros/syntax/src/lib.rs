@@ -8,6 +8,7 @@
 //! |---|---|
 //! | `tree`, `expr` | a declaration, clause by clause |
 //! | `plan` | the checked stages in the form in which `disruptor-expand` needs them |
+//! | [`service`] | what a service declares in addition, and the plan of its ring |
 //! | `tokens`, `number` | helpers for tokens |
 //! | [`settings`] | the table of settings and options, the source for parsing, help texts and documentation |
 //! | `report` | the list of errors |
@@ -17,6 +18,7 @@ mod expr;
 mod number;
 mod plan;
 mod report;
+pub mod service;
 pub mod settings;
 pub mod suggest;
 mod tokens;
@@ -24,12 +26,12 @@ mod tree;
 
 pub use expr::{Closure, Expr, is_type};
 pub use number::integer;
-pub use plan::{Declaration, ExpansionPlan, PlannedStage, ServiceRing, Workers};
+pub use plan::{Declaration, ExpansionPlan, PlannedStage, Workers};
 pub use report::{Location, Report};
 pub use tokens::{bars, field_name, find, is_joint, is_punct, normalize_spacing, position};
 pub use tree::{
-    Arg, Body, Clauses, EventSetting, LOG_STAGES, NamedPipeline, Options, ReplySetting, Settings, ShardKey,
-    StageClause, Subject, WrittenOption, clauses, is_mut_reference,
+    Arg, Body, Clauses, EventSetting, NamedPipeline, Options, Settings, ShardKey, StageClause, Subject,
+    WrittenOption, clauses, is_mut_reference,
 };
 
 /// The size of the ring if the declaration has no `ring`.

@@ -24,22 +24,6 @@ pub struct ExpansionPlan {
     pub gates: Vec<usize>,
     /// The first stages: they wait for the producer.
     pub first: Vec<usize>,
-    /// For a service without errors: the stages that run on its ring.
-    pub ring: Option<Box<ServiceRing>>,
-}
-
-/// The ring of a service. The ring has no `journal` and no `replicate`, because it gets only committed
-/// entries.
-pub struct ServiceRing {
-    /// The stages with handlers, then the collector, then `clear` if the service has that setting.
-    pub plan: ExpansionPlan,
-    /// The same stages for several processes. The collector and `clear` have their own threads there, because
-    /// they stay in the process with the log.
-    pub shared: ExpansionPlan,
-    /// The index of the collector, which returns the replies. It is also the number of stages with handlers.
-    pub collector: usize,
-    /// The stages with handlers, each after its upstream stages.
-    pub order: Vec<usize>,
 }
 
 /// A stage and its position in the topology.

@@ -35,10 +35,8 @@ pub enum Key {
     OnError,
     /// `name`
     Name,
-    /// `input`
+    /// `input` and `reply`, which name fields of the event
     Input,
-    /// `reply`
-    Reply,
     /// `cores`
     Cores,
     /// `threads`
@@ -63,12 +61,8 @@ pub enum Key {
     Stop,
     /// `timeout`
     Timeout,
-    /// `poll`
+    /// `poll`, `state` and `effect`, which set the kind of a stage
     Poll,
-    /// `state`
-    State,
-    /// `effect`
-    Effect,
 }
 
 const fn row(
@@ -166,7 +160,7 @@ pub const SETTINGS: &[Row] = &[
         "clear: |trade| trade.order = None;",
     ),
     row(
-        Key::Reply,
+        Key::Input,
         "reply",
         "the field that a call returns, and its type; this setting makes the pipeline a service",
         "not a service",
@@ -230,14 +224,14 @@ pub const OPTIONS: &[Row] = &[
         "poll: release",
     ),
     row(
-        Key::State,
+        Key::Poll,
         "state",
         "in a service: the type of the stage's state, which snapshots store and recovery restores",
         "the stage has no state",
         "state: Ledger",
     ),
     row(
-        Key::Effect,
+        Key::Poll,
         "effect",
         "in a service: the stage acts on the outside world, so recovery skips the calls that it has handled",
         "recovery runs the stage again",

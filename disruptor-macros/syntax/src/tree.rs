@@ -49,26 +49,22 @@ pub struct Settings {
     pub ring: Option<Expr>,
     /// True for `producers: multi`.
     pub multi: bool,
-    /// Where the `producers` setting is written, even if it is invalid.
-    pub producers_given: Option<Span>,
+    /// True if there is a `producers` setting, even an invalid one.
+    pub producers_given: bool,
     /// `wait`
     pub wait: Option<Expr>,
     /// `producer_wait`
     pub producer_wait: Option<Expr>,
     /// `overflow`: a variant of the runtime's `Overflow`.
     pub overflow: Option<&'static str>,
-    /// Where the `overflow` setting is written, even if it is invalid.
-    pub overflow_given: Option<Span>,
+    /// True if there is an `overflow` setting, even an invalid one.
+    pub overflow_given: bool,
     /// `on_error`
     pub on_error: Option<Expr>,
     /// `name`
     pub name: Option<Expr>,
     /// `input`: the fields that the producer fills. `None` turns the check for unwritten fields off.
     pub input: Option<Vec<TokenTree>>,
-    /// The type in `input: field: Type`, which only a service has.
-    pub input_type: Option<Expr>,
-    /// `reply`
-    pub reply: Option<ReplySetting>,
     /// True if there is an `event` setting that could not be read. Later checks then don't report a missing
     /// event type.
     pub event_has_error: bool,
@@ -92,14 +88,6 @@ pub struct EventSetting {
     pub kind: Expr,
     /// The expression that creates the first value of each slot.
     pub value: Option<Expr>,
-}
-
-/// `reply: field: Type;`
-pub struct ReplySetting {
-    /// Where the word `reply` is written.
-    pub span: Span,
-    /// The field and its type. `None` if the value has an error, which has been reported.
-    pub value: Option<(TokenTree, Expr)>,
 }
 
 /// The clause of a stage: `name(list) { options } = handler;`.
@@ -143,10 +131,6 @@ pub struct Options {
     pub timeout: Option<Expr>,
     /// `poll`: what happens when the poller is dropped, as a variant of the runtime's `OnDrop`.
     pub poll: Option<&'static str>,
-    /// `state`: the type of the state.
-    pub state: Option<Expr>,
-    /// `effect`: where the word is written.
-    pub effect: Option<Span>,
 }
 
 /// What an option applies to. This determines which stages can have the option.
@@ -204,43 +188,9 @@ pub enum Arg {
     Sequence,
     /// `end_of_batch`
     EndOfBatch,
-    /// `context`, and where it is written.
-    Context(Span),
 }
 
-/// The stages that a service gets from the runtime. They have no handlers.
-pub const LOG_STAGES: [&str; 2] = ["journal", "replicate"];
-
 impl Body {
-    /// Returns the first word that only a service can have, and where the word is written.
-    pub fn service_word(&self) -> Option<(&'static str, Location)> {
-        if let Some(reply) = &self.settings.reply {
-            return Some(("reply", reply.span.into()));
-        }
-        for clause in &self.stages {
-            if let Some(state) = &clause.options.state {
-                return Some(("state", state.place()));
-            }
-            if let Some(effect) = clause.options.effect {
-                return Some(("effect", effect.into()));
-            }
-            if let Some(context) = clause.context() {
-                return Some(("context", context.into()));
-            }
-        }
-        self.settings.input_type.as_ref().map(|kind| ("input: field: Type", kind.place()))
-    }
-
-    /// Returns true if the declaration is a service, or is meant to be a service.
-    pub fn is_service(&self) -> bool {
-        self.service_word().is_some()
-    }
-
-    /// Returns true if this stage is `journal` or `replicate` in a service.
-    pub fn is_log_stage(&self, name: &Ident) -> bool {
-        LOG_STAGES.iter().any(|stage| name == stage) && self.is_service()
-    }
-
     /// Returns true if the declaration contains nothing so far.
     pub fn is_empty(&self) -> bool {
         let Settings {
@@ -260,8 +210,6 @@ impl Body {
             huge_pages,
             stack_size,
             input,
-            input_type: _,
-            reply,
             event_has_error,
             clear,
         } = &self.settings;
@@ -271,31 +219,17 @@ impl Body {
             && !event_has_error
             && input.is_none()
             && clear.is_none()
-            && reply.is_none()
-            && producers_given.is_none()
-            && overflow_given.is_none()
+            && !producers_given
+            && !overflow_given
             && exprs.into_iter().all(Option::is_none);
         settings && self.stages.is_empty() && self.chains.is_empty() && self.unordered_stages.is_empty()
     }
 }
 
 impl Options {
-    /// Returns the options that the clause contains, except `poll`, `state` and `effect`.
+    /// Returns the options that the clause contains, except `poll`.
     pub fn written(&self) -> Vec<WrittenOption<'_>> {
-        let Self {
-            core,
-            wait,
-            batch,
-            on_error,
-            name,
-            shard,
-            start,
-            stop,
-            timeout,
-            poll: _,
-            state: _,
-            effect: _,
-        } = self;
+        let Self { core, wait, batch, on_error, name, shard, start, stop, timeout, poll: _ } = self;
         let mut written = vec![];
         for (name, subject, value) in [
             ("core", Subject::Thread, core),
@@ -355,18 +289,7 @@ impl StageClause {
 
     /// Returns the number of arguments with which the runtime calls the handler.
     pub fn arity(&self) -> usize {
-        self.first_listed() + self.args.as_ref().map_or(3, Vec::len)
-    }
-
-    /// Returns the position of the first listed argument among the handler's parameters. The handler of a
-    /// state stage gets the state first.
-    pub fn first_listed(&self) -> usize {
-        usize::from(self.options.state.is_some())
-    }
-
-    /// Returns where the list has `context`.
-    pub fn context(&self) -> Option<Span> {
-        self.args().iter().find_map(|arg| if let Arg::Context(span) = arg { Some(*span) } else { None })
+        self.args.as_ref().map_or(3, Vec::len)
     }
 
     /// Returns false if the handler is a closure with the wrong number of parameters.
@@ -400,7 +323,6 @@ impl StageClause {
 
     /// Returns true if the handler's parameter at this position is a `&` to the event or to a part of it.
     pub fn reads(&self, at: usize) -> bool {
-        let Some(at) = at.checked_sub(self.first_listed()) else { return false };
         match &self.args {
             None => at == 0,
             Some(args) => {

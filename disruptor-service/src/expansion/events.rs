@@ -20,6 +20,18 @@ pub fn default_event<E: DefaultEvent>() -> E {
     E::default()
 }
 
+/// Limits a reference to the lifetime of a local variable.
+#[inline(always)]
+pub fn lend<'call, T>(_: &'call (), part: &'call T) -> &'call T {
+    part
+}
+
+/// Like [`lend`], for a mutable reference.
+#[inline(always)]
+pub fn lend_mut<'call, T>(_: &'call (), part: &'call mut T) -> &'call mut T {
+    part
+}
+
 /// Returns the type of a field.
 #[must_use]
 pub fn kind_of<T>(_: &T) -> Kind<T> {

@@ -19,7 +19,7 @@ pub use crate::slot::{Header, Slot};
 pub use crate::stages::{Effect, Plain, Returns, Stateful};
 pub use crate::wiring::{Inline, Launched, Recipe, Wiring};
 pub use crate::{Builder, Context, Declaration, Failure, Keeps, StageInfo, StageKind};
-pub use events::{NotClone, Stale, default_event, kind_of, read_together, reset_all};
+pub use events::{NotClone, Stale, default_event, kind_of, lend, lend_mut, read_together, reset_all};
 pub use keys::{ShardKey, in_turn, key_function, worker_of};
 pub use steps::{
     Run, Shard, ShardConfig, Step, clearing, committing_stage, default_wait, one, shard, stage, step, wired,

@@ -10,16 +10,16 @@ use disruptor_ipc::{Shareable, Text};
 use disruptor_service::{BoxError, Builder, Context, Query, State, disruptor};
 use serde::{Deserialize, Serialize};
 
-pub const ACCOUNTS: u64 = 8;
+pub(crate) const ACCOUNTS: u64 = 8;
 
 /// An amount that makes `book` panic.
-pub const POISON: u64 = 666_666;
+pub(crate) const POISON: u64 = 666_666;
 
 /// An amount that makes `notify` fail.
-pub const UNSENDABLE: u64 = 777_777;
+pub(crate) const UNSENDABLE: u64 = 777_777;
 
 #[derive(Default, Shareable)]
-pub struct Deposit {
+pub(crate) struct Deposit {
     raw: Text<32>,
     account: u64,
     amount: u64,
@@ -27,7 +27,7 @@ pub struct Deposit {
 }
 
 disruptor! {
-    pub struct Bank;
+    pub(crate) struct Bank;
     event: Deposit;
     input: raw: Text<32>;
     reply: balance: u64;
@@ -46,7 +46,7 @@ disruptor! {
 
 /// Each deposit emits `booked AMOUNT`, and sets a timer that emits `settled AMOUNT`.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub struct Ledger {
+pub(crate) struct Ledger {
     balances: [u64; ACCOUNTS as usize],
 }
 
@@ -78,7 +78,7 @@ impl State for Ledger {
 }
 
 #[derive(Clone, Default)]
-pub struct Count(pub u64);
+pub(crate) struct Count(pub u64);
 
 impl State for Count {
     fn save(&self, into: &mut Vec<u8>) -> Result<(), BoxError> {
@@ -93,7 +93,7 @@ impl State for Count {
 }
 
 #[derive(Serialize, Deserialize)]
-pub struct Balance(pub u64);
+pub(crate) struct Balance(pub u64);
 
 impl Query for Balance {
     type State = Ledger;
@@ -105,7 +105,7 @@ impl Query for Balance {
 }
 
 #[derive(Serialize, Deserialize)]
-pub struct Calls;
+pub(crate) struct Calls;
 
 impl Query for Calls {
     type State = Count;
@@ -117,7 +117,7 @@ impl Query for Calls {
 }
 
 /// Returns the service with all handlers. The effect appends each amount to the file `notified`.
-pub fn bank(directory: &Path) -> Builder<Bank<(), (), ()>> {
+pub(crate) fn bank(directory: &Path) -> Builder<Bank<(), (), ()>> {
     let file = Arc::new(File::options().create(true).append(true).open(directory.join("notified")).unwrap());
     let notify = move |amount: &u64, _: i64| -> Result<(), BoxError> {
         if *amount == UNSENDABLE {
@@ -130,17 +130,17 @@ pub fn bank(directory: &Path) -> Builder<Bank<(), (), ()>> {
 }
 
 /// Returns the amounts that the effect has seen, in order.
-pub fn notified(directory: &Path) -> Vec<u64> {
+pub(crate) fn notified(directory: &Path) -> Vec<u64> {
     let text = std::fs::read_to_string(directory.join("notified")).unwrap_or_default();
     text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n')?.parse().ok()).collect()
 }
 
-pub fn deposit(account: u64, amount: u64) -> Text<32> {
+pub(crate) fn deposit(account: u64, amount: u64) -> Text<32> {
     Text::new(&format!("{account} {amount}")).unwrap()
 }
 
 /// Returns the outputs that are in the stream.
-pub fn outputs(service: &BankService) -> Vec<String> {
+pub(crate) fn outputs(service: &BankService) -> Vec<String> {
     let (mut consumer, mut outputs) =
         (service.outputs().unwrap().consumer(disruptor_service::Start::At(0)), Vec::new());
     while let Some(event) = consumer.try_next().unwrap() {

@@ -7,11 +7,11 @@ use std::process::{Child, Command, Stdio};
 use super::bank::bank;
 
 /// A process that is killed when the value is dropped.
-pub struct Process(pub Child);
+pub(crate) struct Process(pub Child);
 
 impl Process {
     /// Runs the test with this name, which finds its directory and its stages in the environment.
-    pub fn start(test: &str, directory: &Path, stages: &str) -> Self {
+    pub(crate) fn start(test: &str, directory: &Path, stages: &str) -> Self {
         let mut command = Command::new(env::current_exe().unwrap());
         command
             .args([test, "--exact", "--nocapture"])
@@ -21,7 +21,7 @@ impl Process {
     }
 
     /// Starts a stage process.
-    pub fn stages(directory: &Path, stages: &str) -> Self {
+    pub(crate) fn stages(directory: &Path, stages: &str) -> Self {
         Self::start("process::stage_process", directory, stages)
     }
 }
@@ -35,7 +35,7 @@ impl Drop for Process {
 
 /// Returns the directory and the stages of a process that a test has started. Such a process exits when the
 /// test's process does.
-pub fn role() -> Option<(std::path::PathBuf, Vec<String>)> {
+pub(crate) fn role() -> Option<(std::path::PathBuf, Vec<String>)> {
     let (directory, stages) = (env::var_os("BANK_DIRECTORY")?, env::var("BANK_STAGES").ok()?);
     std::thread::spawn(|| {
         drop(std::io::stdin().read_line(&mut String::new()));

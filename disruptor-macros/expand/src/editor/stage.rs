@@ -1,7 +1,7 @@
 //! The clause of a stage, for an editor.
 
 use disruptor_syntax::settings::{self, OPTIONS};
-use disruptor_syntax::{Expr, bars, clauses, is_joint, is_punct, normalize_spacing, position};
+use disruptor_syntax::{Expr, bars, is_joint, is_punct, normalize_spacing, position};
 use proc_macro2::{Delimiter, Group, Ident, TokenStream, TokenTree};
 
 use super::code::{code, variable};
@@ -26,11 +26,10 @@ impl Context<'_> {
             (options, rest) = (Some(group), after);
         }
         let (arguments, count) = arguments(list);
-        let clause = clauses(self.body).get(&name.to_string());
-        let state = clause.and_then(|clause| clause.options.state.as_ref());
+        let state = self.service.and_then(|service| service.stage(name).state.as_ref());
         // The options come before the handler, because the tokens of the handler depend on the state's type.
         let (early, options) = match options {
-            Some(list) if self.body.is_service() => {
+            Some(list) if self.service.is_some() => {
                 (Some(self::options(list, "&__words::any::<()>()")), None)
             }
             options => (None, options.map(|list| self::options(list, "&__handlers.1"))),

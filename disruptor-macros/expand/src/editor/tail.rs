@@ -77,7 +77,7 @@ pub(super) fn names(context: &Context<'_>, plan: &ExpansionPlan) -> TokenStream 
 /// Returns the documentation of a stage: what it reads and writes, and which stages it waits for.
 fn documentation(context: &Context<'_>, plan: &ExpansionPlan, stage: &PlannedStage) -> String {
     let name = stage.name.to_string();
-    if context.body.is_log_stage(&stage.name) {
+    if context.is_log_stage(&stage.name) {
         let done =
             if name == "journal" { "is synced to the service's log" } else { "is on a quorum of replicas" };
         return format!("The service provides `{name}`. Later stages get a call after its input {done}.");

@@ -1,6 +1,7 @@
 //! The implementation of `Declaration`: the types and constants that describe a service.
 
-use disruptor_syntax::{Arg, Body, ExpansionPlan, NamedPipeline, ServiceRing, clauses, field_name};
+use disruptor_syntax::service::Service;
+use disruptor_syntax::{Arg, Body, EventSetting, ExpansionPlan, NamedPipeline, field_name};
 use proc_macro2::{TokenStream, TokenTree};
 use quote::{quote, quote_spanned};
 
@@ -10,18 +11,18 @@ use crate::{call_site_at, named, pick, progress_words, stages, value};
 pub(super) fn items(
     named: &NamedPipeline,
     body: &Body,
+    service: &Service,
     declared: &ExpansionPlan,
-    ring: &ServiceRing,
     marker: &TokenStream,
 ) -> Option<TokenStream> {
-    let settings = &body.settings;
-    let (input, input_type) = (settings.input.as_ref()?.first()?, &settings.input_type.as_ref()?.tokens);
-    let (reply, reply_type) = settings.reply.as_ref()?.value.as_ref()?;
+    let (settings, ring) = (&body.settings, service.ring.as_ref()?);
+    let (input, input_type) = (settings.input.as_ref()?.first()?, &service.input_type.as_ref()?.tokens);
+    let (reply, reply_type) = service.reply.as_ref()?;
     let (event, reply_type) = (named::event(body), &reply_type.tokens);
     let (mut infos, mut states) = (vec![], vec![]);
     for (id, stage) in ring.plan.stages[..ring.collector].iter().enumerate() {
         let name = stage.name.to_string();
-        let options = &clauses(body).get(&name)?.options;
+        let options = service.stage(&stage.name);
         let kind = match (&options.state, options.effect) {
             (Some(state), _) => {
                 let state = &state.tokens;
@@ -36,7 +37,7 @@ pub(super) fn items(
         infos.push(quote!(__service::StageInfo::new(#name, __service::StageKind::#kind, #workers)));
     }
     let first = match settings.event.as_ref()? {
-        disruptor_syntax::EventSetting { value: Some(value), .. } => value.tokens.clone(),
+        EventSetting { value: Some(value), .. } => value.tokens.clone(),
         event => {
             let kind = &event.kind.tokens;
             quote_spanned!(call_site_at(event.kind.span)=> __service::default_event::<#kind>())
@@ -50,7 +51,7 @@ pub(super) fn items(
         |name| name.tokens.clone(),
     );
     let (constants, rows) = (progress_words::constants(declared), stages::topology(body, declared));
-    let (size, reset) = (value::size(body), reset(body, input));
+    let (size, reset) = (value::size(body), reset(body, [input, reply]));
     let (input, reply) = (field(body, input), field(body, reply));
     Some(quote_mixed! {
         impl #marker {
@@ -101,10 +102,8 @@ fn field(body: &Body, field: &TokenTree) -> TokenStream {
 
 /// Generates the code that gives every field that a stage writes its initial value. Without that, a stage
 /// could read what an older call left in the slot, and a replay uses other slots.
-fn reset(body: &Body, input: &TokenTree) -> TokenStream {
-    let reply = body.settings.reply.as_ref().and_then(|reply| Some(field_name(&reply.value.as_ref()?.0)));
-    let (mut names, mut resets) = (vec![field_name(input)], vec![]);
-    names.extend(reply);
+fn reset(body: &Body, input_and_reply: [&TokenTree; 2]) -> TokenStream {
+    let (mut names, mut resets) = (input_and_reply.map(field_name).to_vec(), vec![]);
     let (path, fresh) = (pick::pattern_path(body), quote!(<Self as __service::Declaration>::event()));
     for arg in body.stages.iter().flat_map(|clause| clause.args()) {
         match arg {
@@ -116,7 +115,8 @@ fn reset(body: &Body, input: &TokenTree) -> TokenStream {
             {
                 names.push(field_name(field));
                 resets.push(quote_mixed! {
-                    let (#path { #field: __stale, .. }, #path { #field: __first, .. }) = (&mut *__event, __initial);
+                    let #path { #field: __stale, .. } = &mut *__event;
+                    let #path { #field: __first, .. } = __initial;
                     if !__service::Stale(&mut *__stale).disruptor_reset(__first) {
                         let #path { #field: __first, .. } = &mut #fresh;
                         ::core::mem::swap(__stale, __first);

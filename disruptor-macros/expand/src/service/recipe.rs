@@ -1,7 +1,8 @@
 //! The method `service`, and the recipe from which each recovery builds the pipeline.
 
-use disruptor_syntax::{Body, ExpansionPlan, NamedPipeline, ServiceRing, clauses};
-use proc_macro2::{Ident, TokenStream};
+use disruptor_syntax::service::{Service, ServiceRing};
+use disruptor_syntax::{Body, ExpansionPlan, NamedPipeline, clauses};
+use proc_macro2::{Ident, TokenStream, TokenTree};
 use quote::{quote, quote_spanned};
 
 use super::marker;
@@ -13,10 +14,10 @@ use crate::{call_site_at, local, named, pick, progress_words, stages, value};
 pub(super) fn items(
     named: &NamedPipeline,
     body: &Body,
-    ring: &ServiceRing,
+    service: &Service,
     fields: &[Field<'_>],
 ) -> Option<TokenStream> {
-    let (marker, event) = (marker(named, fields), named::event(body));
+    let (marker, event, ring) = (marker(named, fields), named::event(body), service.ring.as_ref()?);
     let (mut variables, mut steps, mut stages, mut places) = (vec![], vec![], vec![], vec![]);
     for (id, planned) in ring.plan.stages[..ring.collector].iter().enumerate() {
         let (clause, name) = (clauses(body).get(&planned.name.to_string())?, &planned.name);
@@ -31,13 +32,13 @@ pub(super) fn items(
             None => quote!(#name: __service::one(#variable, #stage) #thread #core),
             Some(_) => quote!(#name: __service::shard(#variable, #stage) #thread #core),
         });
-        let step = Step { body, clause, planned, id, workers, field };
+        let step = Step { body, service, clause, planned, id, workers, field };
         let (has_handler, thread) = (step.has_handler(), first_on_thread(&ring.shared, id));
         places.push(quote!((#has_handler, #thread)));
         steps.push(step.value());
         variables.push(variable);
     }
-    stages.extend(last_stages(body, ring));
+    stages.push(last_stages(body, &service.reply.as_ref()?.0, ring));
     let in_order = ring.order.iter().map(|id| step_variable(*id));
     let (size, count) = (value::size(body), progress_words::all(&ring.plan));
     let (shared_wait, producer_wait) =
@@ -48,7 +49,8 @@ pub(super) fn items(
     let wiring = quote_mixed!(__wiring: &mut __service::Wiring<#marker>);
     let first = quote!(<#marker as __service::Declaration>::event);
     // Several processes need other threads. These items shadow those of the ring in one process.
-    let (handlers, stage_set) = (stages::handlers(&ring.shared), stages::stages(body, &ring.shared, None));
+    let (handlers, stage_set) =
+        (stages::handlers(&ring.shared), stages::stages(body, &ring.shared, None, true));
     let shared_stages = quote!(#handlers #stage_set);
     let all: Vec<_> = ring.shared.stages.iter().map(|stage| &stage.name).collect();
     let starter = quote!(__service::Starter::<#event>(::core::marker::PhantomData));
@@ -70,7 +72,8 @@ pub(super) fn items(
         let __inline_steps = __disruptor::Clone::clone(&__steps);
         let __launch = move |#wiring| {
             let (#(#variables,)*) = __steps(__wiring)?;
-            let __ring = __disruptor::ring::<_, #size, #count>(__disruptor::event::<__service::Slot<#event>>());
+            let __events = __disruptor::event::<__service::Slot<#event>>();
+            let __ring = __disruptor::ring::<_, #size, #count>(__events);
             #shared_wait
             let __stages = DisruptorHandlers { #(#stages),* };
             let (__fill, __producer_wait) = (|| __service::Slot::new(#first()), #producer_wait);
@@ -98,9 +101,9 @@ pub(super) fn items(
     };
     let (mut traits, mut parameters, mut bounds) = (vec![], vec![], vec![]);
     for field in fields {
-        bounds.push(state_bound(field).unwrap_or_else(|| {
+        bounds.push(state_bound(service, field).unwrap_or_else(|| {
             let (kind, name, returned) = (&field.kind, handler_trait(field), returned(field));
-            traits.push(step::binding(body, field));
+            traits.push(step::binding(body, service, field));
             parameters.push(returned.clone());
             quote!(#kind: #name<#returned>)
         }));
@@ -110,10 +113,15 @@ pub(super) fn items(
 }
 
 /// Generates the method for an editor, with bounds from which the editor infers the types of closures.
-pub(super) fn for_editor(named: &NamedPipeline, body: &Body, fields: &[Field<'_>]) -> TokenStream {
+pub(super) fn for_editor(
+    named: &NamedPipeline,
+    body: &Body,
+    service: &Service,
+    fields: &[Field<'_>],
+) -> TokenStream {
     let (mut parameters, mut bounds) = (vec![], vec![]);
-    for field in fields.iter().filter(|field| field.clause.options.state.is_none()) {
-        let (kind, function) = (&field.kind, function_bound(body, field.clause, &returned(field)));
+    for field in fields.iter().filter(|field| service.stage(field.name).state.is_none()) {
+        let (kind, function) = (&field.kind, function_bound(body, service, field.clause, &returned(field)));
         parameters.push(returned(field));
         bounds.push(quote!(#kind: #function));
     }
@@ -155,15 +163,14 @@ fn step_variable(id: usize) -> Ident {
 }
 
 /// Returns the bound of a field that holds an initial state.
-fn state_bound(field: &Field<'_>) -> Option<TokenStream> {
-    let (kind, state) = (&field.kind, &field.clause.options.state.as_ref()?.tokens);
+fn state_bound(service: &Service, field: &Field<'_>) -> Option<TokenStream> {
+    let (kind, state) = (&field.kind, &service.stage(field.name).state.as_ref()?.tokens);
     Some(quote!(#kind: __service::InitialState<#state>))
 }
 
 /// Generates the collector, which returns the replies, and the stage of the setting `clear`.
-fn last_stages(body: &Body, ring: &ServiceRing) -> Option<TokenStream> {
+fn last_stages(body: &Body, reply: &TokenTree, ring: &ServiceRing) -> TokenStream {
     let (event, path) = (named::event(body), pick::pattern_path(body));
-    let (reply, _) = body.settings.reply.as_ref()?.value.as_ref()?;
     let planned = &ring.plan.stages[ring.collector];
     let (name, variable) = (&planned.name, pick::picked_name(0, reply.span()));
     let shared = planned
@@ -197,5 +204,5 @@ fn last_stages(body: &Body, ring: &ServiceRing) -> Option<TokenStream> {
             }
         });
     }
-    Some(stages)
+    stages
 }

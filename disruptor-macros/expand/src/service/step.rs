@@ -1,5 +1,6 @@
 //! Steps: a stage's handler together with the closure that calls the handler for a slot of the ring.
 
+use disruptor_syntax::service::{Parameter, Service, ServiceStage};
 use disruptor_syntax::{Arg, Body, Expr, PlannedStage, ShardKey, StageClause, field_name};
 use disruptor_topology::Mode;
 use proc_macro2::{Ident, Span, TokenStream};
@@ -16,6 +17,7 @@ const ONLY_EFFECTS: &str = "only_an_effect_may_change_what_it_captures";
 /// A stage of the ring that has a handler.
 pub(super) struct Step<'a> {
     pub(super) body: &'a Body,
+    pub(super) service: &'a Service,
     pub(super) clause: &'a StageClause,
     pub(super) planned: &'a PlannedStage,
     /// The index of the stage on the ring.
@@ -43,32 +45,35 @@ pub(super) fn returned(field: &Field<'_>) -> Ident {
 
 /// Returns the bound of a function that can be the handler in this field. A replayed stage needs `Fn`,
 /// because snapshots don't store what a closure changes.
-pub(super) fn function_bound(body: &Body, clause: &StageClause, returned: &Ident) -> TokenStream {
-    let types = parameter_types(body, clause);
-    let function = if clause.options.effect.is_some() { quote!(FnMut) } else { quote!(Fn) };
+pub(super) fn function_bound(
+    body: &Body,
+    service: &Service,
+    clause: &StageClause,
+    returned: &Ident,
+) -> TokenStream {
+    let types = parameter_types(body, service, clause);
+    let function = if service.stage(&clause.name).effect.is_some() { quote!(FnMut) } else { quote!(Fn) };
     quote!(__disruptor::#function(#(#types),*) -> #returned)
 }
 
-fn parameter_types(body: &Body, clause: &StageClause) -> Vec<TokenStream> {
-    let event = named::event(body);
-    clause.args().iter().map(|arg| simple_type(arg).unwrap_or_else(|| named::argument(arg, &event))).collect()
+fn parameter_types(body: &Body, service: &Service, clause: &StageClause) -> Vec<TokenStream> {
+    service.parameters(clause).into_iter().map(|parameter| parameter_type(body, parameter)).collect()
 }
 
-/// Returns the type of an argument that isn't a part of the event.
-fn simple_type(arg: &Arg) -> Option<TokenStream> {
-    match arg {
-        Arg::Sequence => Some(quote!(__disruptor::Sequence)),
-        Arg::EndOfBatch => Some(quote!(bool)),
-        Arg::Context(_) => Some(quote!(&mut __service::Context)),
-        Arg::Access { .. } => None,
+/// Returns the type of a parameter. For a field, the list must contain the type.
+fn parameter_type(body: &Body, parameter: Parameter<'_>) -> TokenStream {
+    match parameter {
+        Parameter::State(Expr { tokens, .. }) => quote!(&mut #tokens),
+        Parameter::Context(_) => quote!(&mut __service::Context),
+        Parameter::Listed(arg) => named::argument(arg, &named::event(body)),
     }
 }
 
 /// Generates the trait for a field that holds a handler. Functions and `Elsewhere` implement the trait.
-pub(super) fn binding(body: &Body, field: &Field<'_>) -> TokenStream {
-    let (name, types) = (handler_trait(field), parameter_types(body, field.clause));
+pub(super) fn binding(body: &Body, service: &Service, field: &Field<'_>) -> TokenStream {
+    let (name, types) = (handler_trait(field), parameter_types(body, service, field.clause));
     let names: Vec<_> = (0..types.len()).map(|at| picked_name(at, Span::call_site())).collect();
-    let function = function_bound(body, field.clause, &format_ident!("DisruptorR"));
+    let function = function_bound(body, service, field.clause, &format_ident!("DisruptorR"));
     let call = quote!(fn disruptor_call(&mut self, #(#names: #types),*) -> __service::HandlerResult);
     let stage = field.name.to_string();
     let message = format!("`{{Self}}` can't be the handler of `{stage}`");
@@ -101,9 +106,13 @@ pub(super) fn binding(body: &Body, field: &Field<'_>) -> TokenStream {
 }
 
 impl Step<'_> {
+    fn stage(&self) -> &ServiceStage {
+        self.service.stage(&self.clause.name)
+    }
+
     /// Generates the expression that creates the step, or the steps of a shard. It needs `__wiring`.
     pub(super) fn value(&self) -> TokenStream {
-        let (id, event, options) = (self.id, named::event(self.body), &self.clause.options);
+        let (id, event, options) = (self.id, named::event(self.body), self.stage());
         let (handler, call) = self.handler();
         let (wrapper, parameters) = match (&options.state, self.field) {
             (Some(state), Some(field)) => {
@@ -155,7 +164,7 @@ impl Step<'_> {
     pub(super) fn has_handler(&self) -> TokenStream {
         let Some(field) = self.field else { return quote!(true) };
         let (kind, name, returned) = (&field.kind, handler_trait(field), returned(field));
-        match &self.clause.options.state {
+        match &self.stage().state {
             Some(Expr { tokens, .. }) => quote!(<#kind as __service::InitialState<#tokens>>::IS_HERE),
             None => quote!(<#kind as #name<#returned>>::IS_HERE),
         }
@@ -164,40 +173,39 @@ impl Step<'_> {
     /// Generates the handler's value, and the call of `__handler` with the variables of [`Self::arguments`].
     fn handler(&self) -> (TokenStream, TokenStream) {
         let (clause, mut passed) = (self.clause, vec![]);
-        for (at, arg) in clause.args().iter().enumerate() {
-            passed.push(match arg {
-                Arg::Sequence => quote_mixed!(__header.sequence()),
-                Arg::EndOfBatch => quote_mixed!(__header.ends_batch()),
-                Arg::Context(span) => quote_spanned!(Span::mixed_site().located_at(*span)=> __context),
-                Arg::Access { place, .. } => {
+        for (at, parameter) in self.service.parameters(clause).into_iter().enumerate() {
+            passed.push(match parameter {
+                Parameter::State(_) => quote_mixed!(__state),
+                Parameter::Context(span) => quote_spanned!(Span::mixed_site().located_at(span)=> __context),
+                Parameter::Listed(Arg::Sequence) => quote_mixed!(__header.sequence()),
+                Parameter::Listed(Arg::EndOfBatch) => quote_mixed!(__header.ends_batch()),
+                Parameter::Listed(Arg::Access { place, .. }) => {
                     let name = picked_name(at, place.first());
                     quote!(#name)
                 }
             });
         }
-        let state = clause.options.state.as_ref().map(|_| quote_mixed!(__state,));
         let place = Span::mixed_site().located_at(clause.handler().span);
         let (handler, call) = match (&clause.handler, self.field) {
             (Some(handler), _) => {
                 let value =
                     if handler.is_closure() { self.inferred(handler) } else { handler.tokens.clone() };
                 // rustc shows the variable's name if a closure changes what it captures.
-                let (name, reference) = match clause.options.effect {
+                let (name, reference) = match self.stage().effect {
                     Some(_) => ("__effect", quote!(&mut)),
                     None => (ONLY_EFFECTS, quote!(&)),
                 };
                 let name = Ident::new(name, place);
-                let call =
-                    quote_spanned!(place=> { let #name = #reference *__handler; #name(#state #(#passed),*) });
+                let call = quote_spanned!(place=> { let #name = #reference *__handler; #name(#(#passed),*) });
                 (value, call)
             }
-            (None, Some(field)) if state.is_none() => {
+            (None, Some(field)) if self.stage().state.is_none() => {
                 let (given, name) = (given(field), handler_trait(field));
                 let call = quote_mixed!(#name::disruptor_call(__handler, #(#passed),*));
                 return (quote!(__disruptor::Clone::clone(&#given)), call);
             }
             (None, _) => {
-                let method = &clause.name;
+                let (method, passed) = (&clause.name, &passed[1..]);
                 (quote!(()), quote_spanned!(place=> __state.#method(#(#passed),*)))
             }
         };
@@ -206,19 +214,18 @@ impl Step<'_> {
 
     /// Passes a closure through a function whose bound lets rustc infer the types of its parameters.
     fn inferred(&self, handler: &Expr) -> TokenStream {
-        let (event, options) = (named::event(self.body), &self.clause.options);
+        let (event, options) = (named::event(self.body), self.stage());
         let (mut parameters, mut types, mut patterns, mut names) = (vec![], vec![], vec![], vec![]);
-        types.extend(options.state.iter().map(|Expr { tokens, .. }| quote!(&mut #tokens)));
-        for (at, arg) in self.clause.args().iter().enumerate() {
-            types.push(match arg {
-                Arg::Access { access, field: Some(field), place, .. } => {
+        for (at, parameter) in self.service.parameters(self.clause).into_iter().enumerate() {
+            types.push(match parameter {
+                Parameter::Listed(Arg::Access { access, field: Some(field), place, .. }) => {
                     let (kind, name) = (numbered("DisruptorA", at), picked_name(at, place.first()));
                     patterns.push(quote!(#field: #name));
                     names.push(name);
                     parameters.push(kind.clone());
                     if access.writes() { quote!(&mut #kind) } else { quote!(&#kind) }
                 }
-                _ => simple_type(arg).unwrap_or_else(|| named::argument(arg, &event)),
+                other => parameter_type(self.body, other),
             });
         }
         // rustc shows the function's name if the closure changes what it captures.
@@ -258,6 +265,9 @@ impl Step<'_> {
                     names.push(name.clone());
                 }
             }
+            // A reference from a pointer could have any lifetime, so a function could keep the reference.
+            let lend = if mutable.is_some() { quote!(lend_mut) } else { quote!(lend) };
+            typed.push(quote_spanned!(name.span()=> let #name = __service::#lend(&__call, #name);));
             typed.extend(kind.as_ref().map(|kind| quote!(let #name: &#mutable #kind = #name;)));
         }
         let path = pattern_path(self.body);
@@ -270,7 +280,7 @@ impl Step<'_> {
                 };
             }
         });
-        quote!(#fields #(#whole)* #(#typed)*)
+        quote_mixed!(let __call = (); #fields #(#whole)* #(#typed)*)
     }
 
     /// Requires `Sync` of the data that this stage and another stage may read at the same time.
@@ -312,8 +322,8 @@ impl Step<'_> {
                 (None, quote!({ let #name = #key; #owner }))
             }
             Some(ShardKey::Event(key)) => {
-                let function = &key.tokens;
-                let checked = quote_spanned!(call_site_at(key.span)=> __service::key_function::<#event, _, _>(#function));
+                let (function, place) = (&key.tokens, call_site_at(key.span));
+                let checked = quote_spanned!(place=> __service::key_function::<#event, _, _>(#function));
                 (
                     Some(quote_mixed!(let __key = #checked;)),
                     quote_mixed!(__service::worker_of(&__key(unsafe { &(*__slot).event }), #workers)),

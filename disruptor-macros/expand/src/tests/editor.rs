@@ -1,10 +1,10 @@
 //! An editor finds completions by expanding a declaration twice: as it is written, and with a marker at the
 //! cursor. Both expansions must have the same tokens before the marker.
 
-use disruptor_frontend::{clauses, read};
+use disruptor_frontend::{clauses, read_any};
 use proc_macro2::{Delimiter, TokenStream, TokenTree};
 
-use crate::{for_editor, named_types};
+use crate::{for_editor, named_types, service};
 
 const MARKER: &str = "raCompletionMarker";
 
@@ -24,7 +24,11 @@ const DECLARATIONS: &[&str] = &[
     "event: Trade; a(&[*]) = |batch| batch.len(); b(&x) { poll: release }; < a -> b > < b -> c >",
     "pub struct Orders; event: Trade; wait: Blocking = Blocking::new(3); a(&x: u8); b(&y) = f; \
      < a -> b -> c >",
+    "pub struct Bank; event: Request; input: raw: Vec<u8>; reply: result: Outcome; \
+     a(&raw, &mut result, context) { state: Map<K, V>, batch: 4 } = |map, raw, result, context| map.run(); \
+     b(&result: Outcome) { effect, start: |b| b.open() }; < journal -> a -> b >",
     // Half-typed declarations.
+    "pub struct Bank; event: Request; input: raw: ; reply: ; a(&raw, con) { state: }; b() { eff }; < jour >",
     "event: Trade; ri ring: 8; a = f; < a >",
     "event: Trade; a(&x) = |x| x. b(&y) = |y| y.len(); < a -> b >",
     "event: Trade; a(&x) = |x| x.; b(&y, ) = ; < a -> >",
@@ -46,8 +50,15 @@ fn expand(declaration: &str) -> Vec<(String, bool)> {
 fn expansion(declaration: &str) -> TokenStream {
     let input: TokenStream = declaration.parse().expect(declaration);
     let crate_path = quote::quote!(crate_path);
-    let mut code = for_editor(&crate_path, &clauses(input.clone()), read(input.clone()));
-    code.extend(named_types(&crate_path, read(input)));
+    let written = clauses(input.clone());
+    let mut code = match read_any(input.clone()) {
+        (declaration, None) => for_editor(&crate_path, &written, declaration),
+        (declaration, Some(words)) => service::for_editor(&crate_path, &written, declaration, &words),
+    };
+    code.extend(match read_any(input) {
+        (declaration, None) => named_types(&crate_path, declaration),
+        (declaration, Some(words)) => service::types(&crate_path, declaration, &words),
+    });
     code
 }
 

@@ -7,24 +7,31 @@ mod errors;
 mod expansion;
 mod mistakes;
 mod reference;
+mod services;
 
 use std::ops::Range;
 
-use disruptor_frontend::read;
+use disruptor_frontend::read_any;
 use proc_macro2::{TokenStream, TokenTree};
 
-use crate::{expansion, named_types};
+use crate::{expansion, named_types, service};
 
 /// Returns the expansion of a declaration.
 fn expand(declaration: &str) -> TokenStream {
     let crate_path = quote::quote!(::disruptor_pipeline);
-    expansion(&crate_path, read(declaration.parse().expect("a declaration is made of tokens")))
+    match read_any(declaration.parse().expect("a declaration is made of tokens")) {
+        (declaration, None) => expansion(&crate_path, declaration),
+        (declaration, Some(words)) => service::expansion(&crate_path, declaration, &words),
+    }
 }
 
 /// Returns the types of a named pipeline.
 fn types(declaration: &str) -> TokenStream {
     let crate_path = quote::quote!(::disruptor_pipeline);
-    named_types(&crate_path, read(declaration.parse().expect("a declaration is made of tokens")))
+    match read_any(declaration.parse().expect("a declaration is made of tokens")) {
+        (declaration, None) => named_types(&crate_path, declaration),
+        (declaration, Some(words)) => service::types(&crate_path, declaration, &words),
+    }
 }
 
 /// Returns the expansion, formatted.

@@ -6,7 +6,7 @@ mod large;
 mod mutated;
 mod soup;
 
-use disruptor_frontend::read;
+use disruptor_frontend::read_any;
 use proc_macro2::{TokenStream, TokenTree};
 use proptest::test_runner::Config;
 
@@ -25,14 +25,17 @@ fn config(cases: u32) -> Config {
 /// Expands these tokens and checks that the expansion contains every error. Returns whether the declaration
 /// is free of errors, and the expansion.
 fn expand(tokens: &TokenStream) -> (bool, TokenStream) {
-    let declaration = read(tokens.clone());
+    let (declaration, service) = read_any(tokens.clone());
     let errors = declaration.report.errors().count();
     assert!(declaration.plan.is_valid || errors > 0, "no plan and no error: {tokens}");
     for (_, text) in declaration.report.errors() {
         assert!(text.len() > 10, "an error without an explanation: {text:?} of {tokens}");
     }
-    let expansion =
-        disruptor_expand::expansion(&"::disruptor_pipeline".parse().expect("a path"), declaration);
+    let path = "::disruptor_pipeline".parse().expect("a path");
+    let expansion = match service {
+        None => disruptor_expand::expansion(&path, declaration),
+        Some(service) => disruptor_expand::service::expansion(&path, declaration, &service),
+    };
     assert_eq!(compile_errors(&expansion), errors, "the expansion contains every error of {tokens}");
     (errors == 0, expansion)
 }

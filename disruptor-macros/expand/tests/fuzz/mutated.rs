@@ -30,6 +30,10 @@ const RIGHT: &[&str] = &[
      < a -> b >; b(&mut [*]) = each;",
     "event: Trade; a(&x: Vec<(u8, u8)>, &mut y: u64) { start: |h| h.open(), stop: |h| h.close(),
      timeout: |h| h.idle(), wait: TimeoutBlocking::default() } = handler(1, 2); < a >",
+    "pub struct Bank; event: Request; input: raw: Vec<u8>; reply: result: Outcome; threads: 4; clear: wipe;
+     parse(&raw, &mut key) = |raw, key| *key = 1; book(&key, &mut result, context) { state: Ledger, shard: &key };
+     send(&result: Outcome, end_of_batch) { effect, on_error: skip };
+     < journal -> (replicate, parse) -> [book; 2] -> send >",
 ];
 
 /// A change at one token.
@@ -121,7 +125,7 @@ fn changed(tokens: TokenStream, at: &mut usize, change: &Change) -> TokenStream 
 fn valid_declarations_have_no_errors_and_expand_to_rust() {
     for text in RIGHT {
         let (right, expansion) = expand(&text.parse().expect("tokens"));
-        let found = disruptor_frontend::read(text.parse().expect("tokens")).report;
+        let found = disruptor_frontend::read_any(text.parse().expect("tokens")).0.report;
         assert!(right, "{text}: {found:?}");
         is_rust(&expansion).unwrap_or_else(|error| panic!("{text}: {error}"));
     }

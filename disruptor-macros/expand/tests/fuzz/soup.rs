@@ -21,6 +21,8 @@ pub(crate) fn words() -> Vec<&'static str> {
         "y",
         "sequence",
         "end_of_batch",
+        "context",
+        "journal",
         "single",
         "multi",
         "block",

@@ -16,6 +16,7 @@ mod timeouts;
 mod typos;
 mod writes;
 
+use disruptor_syntax::service::Service;
 use disruptor_syntax::{
     Arg, Body, Clauses, ExpansionPlan, Location, PlannedStage, Report, StageClause, clauses, field_name,
     suggest,
@@ -99,18 +100,23 @@ pub(crate) fn lower(body: &Body) -> Lowered {
 
 /// Checks a declaration and plans its stages. If a chain has an error, the topology is unknown and isn't
 /// checked.
-pub(crate) fn check(body: &mut Body, lowered: &Lowered, report: &mut Report) -> Option<ExpansionPlan> {
+pub(crate) fn check(
+    body: &mut Body,
+    service: Option<&mut Service>,
+    lowered: &Lowered,
+    report: &mut Report,
+) -> Option<ExpansionPlan> {
     settings::check(body, report);
-    arity::check(body, report);
-    writes::check(body, report);
+    let none = Service::default();
+    arity::check(body, service.as_deref().unwrap_or(&none), report);
+    writes::check(body, service.as_deref().unwrap_or(&none), report);
     lost::check(body, report);
     cores::check(body, lowered, report);
     shard::check(body, &lowered.shards, report);
     timeouts::check(body, lowered, report);
     poll::check(body, lowered, report);
-    let is_service = body.is_service();
-    if is_service {
-        service::check_stages(body, lowered, report);
+    if let Some(service) = &service {
+        service::check_stages(body, service, lowered, report);
     }
     if !body.unordered_stages.is_empty() || body.chains.is_empty() {
         return None;
@@ -121,14 +127,14 @@ pub(crate) fn check(body: &mut Body, lowered: &Lowered, report: &mut Report) -> 
             let mut reported = vec![];
             for finding in &findings {
                 if !lowered.follows(finding, clauses(body), &mut reported) {
-                    lowered.report(finding, is_service, report);
+                    lowered.report(finding, service.is_some(), report);
                 }
             }
             return None;
         }
     };
-    if is_service {
-        return service::plan(body, lowered, &plan, report);
+    if let Some(service) = service {
+        return service::plan(body, service, lowered, &plan, report);
     }
     fusion::check(body, lowered, &plan, report);
     named::check(body, lowered, &plan, report);
@@ -201,7 +207,7 @@ impl Lowered {
         }
         ask_once(&mut stages);
         let (gates, first) = (indices(plan.gates()), indices(plan.first_stages()));
-        ExpansionPlan { is_valid: true, stages, gates, first, ring: None }
+        ExpansionPlan { is_valid: true, stages, gates, first }
     }
 
     fn planned(

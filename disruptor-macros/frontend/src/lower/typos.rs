@@ -3,12 +3,13 @@
 use disruptor_syntax::{Body, Report, suggest};
 use proc_macro2::Ident;
 
+use disruptor_syntax::service::Service;
 use disruptor_syntax::settings::{self, SETTINGS};
 
 /// Pairs each stage that is in no chain with a similar name that appears in a chain but has no clause.
 /// Reports each pair once, and renames the stage. The name in the chain may be valid, because it may refer to
 /// a handler in scope. The stage is an error either way, because it is in no chain.
-pub(crate) fn correct_typos(body: &mut Body, report: &mut Report) {
+pub(crate) fn correct_typos(body: &mut Body, service: &mut Service, report: &mut Report) {
     let mut placed: Vec<Ident> = vec![];
     for chain in &body.chains {
         for name in chain.names() {
@@ -22,7 +23,7 @@ pub(crate) fn correct_typos(body: &mut Body, report: &mut Report) {
             free.push(name);
         }
     }
-    as_settings(body, &placed, report);
+    as_settings(body, service, &placed, report);
     for clause in &mut body.stages {
         if placed.contains(&clause.name) {
             continue;
@@ -38,6 +39,9 @@ pub(crate) fn correct_typos(body: &mut Body, report: &mut Report) {
                  both places"
             ),
         );
+        if let Some((name, _)) = service.stages.iter_mut().find(|(name, _)| *name == clause.name) {
+            *name = guess.clone();
+        }
         clause.name = guess.clone();
     }
 }
@@ -55,7 +59,7 @@ fn closest(written: &str, names: &[&Ident]) -> Option<usize> {
 }
 
 /// Parses `ring = 64;`, which has the syntax of a stage, as a setting.
-fn as_settings(body: &mut Body, placed: &[Ident], report: &mut Report) {
+fn as_settings(body: &mut Body, service: &mut Service, placed: &[Ident], report: &mut Report) {
     let is_setting = |name: &Ident| settings::find(SETTINGS, &name.to_string()).is_some();
     for clause in std::mem::take(&mut body.stages) {
         if clause.args.is_some() || !is_setting(&clause.name) || placed.contains(&clause.name) {
@@ -67,6 +71,6 @@ fn as_settings(body: &mut Body, placed: &[Ident], report: &mut Report) {
         let help = format!("write `{name}: {};`", value.tokens);
         report.error(name.span(), format!("the setting `{name}` needs a `:` before its value"), help);
         let value: Vec<_> = value.tokens.into_iter().collect();
-        crate::parse::setting(name, &value, &[], body, report);
+        crate::parse::setting(name, &value, &[], body, service, report);
     }
 }

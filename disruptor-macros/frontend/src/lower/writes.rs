@@ -1,6 +1,7 @@
 //! Finds closures that modify data that their stage has declared as read-only. rustc also reports these
 //! closures, but its error can't mention the argument list.
 
+use disruptor_syntax::service::{Parameter, Service};
 use disruptor_syntax::{
     Arg, Body, Closure, Location, Report, StageClause, field_name, is_mut_reference, is_punct,
     normalize_spacing,
@@ -9,7 +10,7 @@ use disruptor_topology::{Access, Mode};
 use proc_macro2::{Ident, Spacing, TokenTree};
 
 /// Checks the parameters of closures that are `&` references.
-pub(super) fn check(body: &mut Body, report: &mut Report) {
+pub(super) fn check(body: &mut Body, service: &Service, report: &mut Report) {
     for clause in &mut body.stages {
         if clause.has_error || clause.is_polled() || !clause.arity_fits() || clause.is_factory() {
             continue;
@@ -28,7 +29,7 @@ pub(super) fn check(body: &mut Body, report: &mut Report) {
                 written(&closure.body, name)
             };
             let Some(place) = place else { continue };
-            if let Some((takes, listed)) = other_order(clause, &closure) {
+            if let Some((takes, listed)) = other_order(&service.parameters(clause), &closure) {
                 let text =
                     format!("the closure of `{}` takes `{takes}`, but its list is `{listed}`", clause.name);
                 let help = format!("use the order of the list: `|{listed}|`");
@@ -43,19 +44,18 @@ pub(super) fn check(body: &mut Body, report: &mut Report) {
 }
 
 /// Returns the closure's parameters and the list if they have the same names in different orders.
-fn other_order(clause: &StageClause, closure: &Closure) -> Option<(String, String)> {
+fn other_order(parameters: &[Parameter<'_>], closure: &Closure) -> Option<(String, String)> {
     let (mut taken, mut listed) = (vec![], vec![]);
     for parameter in &closure.parameters {
         let [TokenTree::Ident(name), ..] = &parameter[..] else { return None };
         taken.push(name.to_string());
     }
-    for arg in clause.args() {
-        listed.push(match arg {
-            Arg::Access { field: Some(field), .. } => field_name(field),
-            Arg::Access { field: None, .. } => return None,
-            Arg::Sequence => "sequence".to_owned(),
-            Arg::EndOfBatch => "end_of_batch".to_owned(),
-            Arg::Context(_) => "context".to_owned(),
+    for parameter in parameters {
+        listed.push(match parameter {
+            Parameter::Listed(Arg::Access { field: Some(field), .. }) => field_name(field),
+            Parameter::Listed(Arg::Access { field: None, .. }) => return None,
+            Parameter::State(_) => taken.first()?.clone(),
+            other => super::arity::written(*other),
         });
     }
     let orders = (taken.join(", "), listed.join(", "));
@@ -66,7 +66,7 @@ fn other_order(clause: &StageClause, closure: &Closure) -> Option<(String, Strin
 
 fn tell(clause: &StageClause, at: usize, place: Location, report: &mut Report) {
     let name = &clause.name;
-    let (text, help) = match clause.args.as_ref().and_then(|args| args.get(at - clause.first_listed())) {
+    let (text, help) = match clause.args.as_ref().and_then(|args| args.get(at)) {
         Some(Arg::Access { access, .. }) => {
             let listed = access.to_string();
             let to_write = Access { mode: Mode::Write, ..access.clone() };

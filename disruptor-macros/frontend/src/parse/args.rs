@@ -1,5 +1,6 @@
 //! Parses argument lists, which declare what a stage accesses and how its handler is called.
 
+use disruptor_syntax::service::ServiceStage;
 use disruptor_syntax::{Arg, Location, Report, field_name, integer, is_punct, normalize_spacing, suggest};
 use disruptor_topology::{Access, Mode, Target};
 use proc_macro2::{Delimiter, Group, TokenStream, TokenTree};
@@ -8,7 +9,7 @@ const HELP: &str = "an argument is `&field`, `&mut field`, `&*` or `&mut *` (the
                     `&[*]` or `&mut [*]` (the batch), `sequence` or `end_of_batch`";
 
 /// Reads the list in parentheses. Returns `None` if it has an error.
-pub(super) fn parse(list: &Group, report: &mut Report) -> Option<Vec<Arg>> {
+pub(super) fn parse(list: &Group, stage: &mut ServiceStage, report: &mut Report) -> Option<Vec<Arg>> {
     let tokens = normalize_spacing(list.stream());
     let mut written = split(&tokens);
     // The list may end with a comma.
@@ -23,6 +24,13 @@ pub(super) fn parse(list: &Group, report: &mut Report) -> Option<Vec<Arg>> {
             whole = false;
             continue;
         };
+        if let [TokenTree::Ident(word)] = written
+            && *word == "context"
+            && stage.context.replace((args.len(), word.span())).is_some()
+        {
+            report.error(place, "`context` is in this list twice", "leave one of them out");
+            whole = false;
+        }
         match arg(written, place, report) {
             Some(arg) => args.push(arg),
             None => whole = false,
@@ -31,17 +39,17 @@ pub(super) fn parse(list: &Group, report: &mut Report) -> Option<Vec<Arg>> {
     (whole && alone(&args, report) && once(&args, report)).then_some(args)
 }
 
-/// Reports `context` or a field that is read twice. The topology's check reports a field that is also written.
+/// Reports a field that is read twice. The topology's check reports a field that is also written.
 fn once(args: &[Arg], report: &mut Report) -> bool {
     let mut read = vec![];
     for arg in args {
-        let (written, place) = match arg {
-            Arg::Access { access, place, .. } if !access.writes() => (access.to_string(), *place),
-            Arg::Context(span) => ("context".to_owned(), (*span).into()),
-            _ => continue,
-        };
+        let Arg::Access { access, place, .. } = arg else { continue };
+        let written = access.to_string();
+        if access.writes() {
+            continue;
+        }
         if read.contains(&written) {
-            report.error(place, format!("`{written}` is in this list twice"), "leave one of them out");
+            report.error(*place, format!("`{written}` is in this list twice"), "leave one of them out");
             return false;
         }
         read.push(written);
@@ -73,9 +81,8 @@ fn arg(written: &[TokenTree], place: Location, report: &mut Report) -> Option<Ar
         }
         [ampersand, taken @ ..] if is_punct(ampersand, '&') => access(taken, Mode::Read, place, report),
         [TokenTree::Ident(word), rest @ ..] => match (word.to_string().as_str(), rest) {
-            ("sequence", []) => Some(Arg::Sequence),
+            ("sequence" | "context", []) => Some(Arg::Sequence),
             ("end_of_batch", []) => Some(Arg::EndOfBatch),
-            ("context", []) => Some(Arg::Context(word.span())),
             ("sequence" | "end_of_batch" | "context", [next, ..]) => next_argument(next, report),
             (other, _) => {
                 if other == "mut" {

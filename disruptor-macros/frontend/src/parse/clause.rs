@@ -1,8 +1,9 @@
 //! Reads clauses: settings and stages.
 
+use disruptor_syntax::service::{Service, ServiceStage};
 use disruptor_syntax::settings::{self, Key, Row, SETTINGS};
 use disruptor_syntax::{
-    Body, Expr, Location, ReplySetting, Report, Settings, StageClause, bars, is_punct, position, suggest,
+    Arg, Body, Expr, Location, Report, Settings, StageClause, bars, is_punct, position, suggest,
 };
 use proc_macro2::{Delimiter, Ident, Spacing, TokenTree};
 
@@ -23,7 +24,13 @@ pub(super) fn written_names(tokens: &[TokenTree]) -> Vec<String> {
 }
 
 /// Reads a clause, without its `;`, into the body. `written_names` has the names of all settings in the body.
-pub(super) fn parse(tokens: &[TokenTree], written_names: &[String], body: &mut Body, report: &mut Report) {
+pub(super) fn parse(
+    tokens: &[TokenTree],
+    written_names: &[String],
+    body: &mut Body,
+    service: &mut Service,
+    report: &mut Report,
+) {
     // If a clause lacks its `;`, its tokens include the following clauses. The last of these clauses is
     // parsed first. There may be thousands of clauses, so this uses a loop instead of recursion.
     let (mut clauses, mut rest) = (vec![], tokens);
@@ -31,22 +38,28 @@ pub(super) fn parse(tokens: &[TokenTree], written_names: &[String], body: &mut B
         clauses.push(&rest[..end]);
         rest = &rest[next..];
     }
-    one(rest, written_names, body, report);
+    one(rest, written_names, body, service, report);
     while let Some(clause) = clauses.pop() {
-        one(clause, written_names, body, report);
+        one(clause, written_names, body, service, report);
     }
 }
 
-fn one(tokens: &[TokenTree], written_names: &[String], body: &mut Body, report: &mut Report) {
+fn one(
+    tokens: &[TokenTree],
+    written_names: &[String],
+    body: &mut Body,
+    service: &mut Service,
+    report: &mut Report,
+) {
     match tokens {
         // An extra `;` does no harm.
         [] => {}
         _ if chain::is_outside(tokens) => body.unordered_stages.extend(chain::outside(tokens, report)),
         tokens if named::begins(tokens) => named::parse(tokens, body, report),
         [TokenTree::Ident(name), colon, value @ ..] if is_punct(colon, ':') && !is_path(colon) => {
-            setting(name, value, written_names, body, report);
+            setting(name, value, written_names, body, service, report);
         }
-        [TokenTree::Ident(name), rest @ ..] => stage(name, rest, body, report),
+        [TokenTree::Ident(name), rest @ ..] => stage(name, rest, body, service, report),
         [other, ..] => {
             let help = "write a setting (`ring: 1024;`), a stage (`risk(&order) = check;`) or a chain \
                         (`< a -> b >`)";
@@ -70,12 +83,16 @@ pub(crate) fn setting(
     value: &[TokenTree],
     written_names: &[String],
     body: &mut Body,
+    service: &mut Service,
     report: &mut Report,
 ) {
     let Some(row) = known(SETTINGS, "setting", name, written_names, report) else {
         return;
     };
     let value = written(name, row, value, report);
+    if matches!(row.key, Key::Producers | Key::Overflow | Key::OnError) {
+        service.unsupported.push(Ident::new(row.name, name.span()));
+    }
     let settings = &mut body.settings;
     let place = match row.key {
         Key::Event => {
@@ -89,11 +106,12 @@ pub(crate) fn setting(
             }
             return;
         }
+        Key::Input if row.name == "reply" => return reply(name, value.as_ref(), service, report),
         Key::Input => {
             if let Some(value) = value {
                 let input = match typed_field(&value) {
                     Some((field, kind)) => {
-                        settings.input_type = Some(kind);
+                        service.input_type = Some(kind);
                         vec![field]
                     }
                     None => input(&value, report),
@@ -105,36 +123,22 @@ pub(crate) fn setting(
             }
             return;
         }
-        Key::Reply => {
-            let typed = value.as_ref().and_then(typed_field);
-            if let (Some(value), None) = (&value, &typed) {
-                let written = value.tokens.to_string();
-                let is_field = !written.contains(' ') && written.starts_with(char::is_lowercase);
-                let help = format!("write `reply: {}: YourType;`", if is_field { &written } else { "field" });
-                report.error(value.place(), "`reply` needs one field and its type", help);
-            }
-            if settings.reply.is_some() {
-                twice(name, report);
-            }
-            settings.reply.get_or_insert(ReplySetting { span: name.span(), value: typed });
-            return;
-        }
         Key::Producers => {
-            if settings.producers_given.is_some() {
+            if settings.producers_given {
                 twice(name, report);
             } else if let Some(value) = value {
                 producers(&value, settings, report);
             }
-            settings.producers_given = Some(name.span());
+            settings.producers_given = true;
             return;
         }
         Key::Overflow => {
-            if settings.overflow_given.is_some() {
+            if settings.overflow_given {
                 twice(name, report);
             } else if let Some(value) = value {
                 settings.overflow = overflow(&value, report);
             }
-            settings.overflow_given = Some(name.span());
+            settings.overflow_given = true;
             return;
         }
         Key::Ring => &mut settings.ring,
@@ -156,15 +160,7 @@ pub(crate) fn setting(
             }
             return;
         }
-        Key::Core
-        | Key::Batch
-        | Key::Shard
-        | Key::Start
-        | Key::Stop
-        | Key::Timeout
-        | Key::Poll
-        | Key::State
-        | Key::Effect => return,
+        Key::Core | Key::Batch | Key::Shard | Key::Start | Key::Stop | Key::Timeout | Key::Poll => return,
     };
     once(place, value, name, &mut body.unused_exprs, report);
 }
@@ -292,6 +288,22 @@ fn overflow(value: &Expr, report: &mut Report) -> Option<&'static str> {
     None
 }
 
+/// Reads the value of `reply`.
+fn reply(name: &Ident, value: Option<&Expr>, service: &mut Service, report: &mut Report) {
+    let typed = value.and_then(typed_field);
+    if let (Some(value), None) = (value, &typed) {
+        let written = value.tokens.to_string();
+        let is_field = !written.contains(' ') && written.starts_with(char::is_lowercase);
+        let help = format!("write `reply: {}: YourType;`", if is_field { &written } else { "field" });
+        report.error(value.place(), "`reply` needs one field and its type", help);
+    }
+    if service.reply_span.is_some() {
+        twice(name, report);
+    } else {
+        (service.reply_span, service.reply) = (Some(name.span()), typed);
+    }
+}
+
 /// Reads `field: Type`. Returns `None` for anything else, such as several fields.
 fn typed_field(value: &Expr) -> Option<(TokenTree, Expr)> {
     let tokens: Vec<_> = value.tokens.clone().into_iter().collect();
@@ -334,21 +346,21 @@ fn input(value: &Expr, report: &mut Report) -> Vec<TokenTree> {
 }
 
 /// Reads a stage: `name(list) { options } = handler`.
-fn stage(name: &Ident, mut rest: &[TokenTree], body: &mut Body, report: &mut Report) {
-    let mut clause = StageClause::new(name.clone());
+fn stage(name: &Ident, mut rest: &[TokenTree], body: &mut Body, service: &mut Service, report: &mut Report) {
+    let (mut clause, mut stage) = (StageClause::new(name.clone()), ServiceStage::default());
     if let [TokenTree::Group(list), after @ ..] = rest
         && list.delimiter() == Delimiter::Parenthesis
     {
         rest = after;
         clause.list = Some(list.span());
-        clause.args = args::parse(list, report);
+        clause.args = args::parse(list, &mut stage, report);
         clause.has_error = clause.args.is_none();
     }
     if let [TokenTree::Group(list), after @ ..] = rest
         && list.delimiter() == Delimiter::Brace
     {
         rest = after;
-        options::parse(list, &mut clause.options, &mut body.unused_exprs, report);
+        options::parse(list, &mut clause.options, &mut stage, &mut body.unused_exprs, report);
     }
     match rest {
         [] => {}
@@ -381,6 +393,13 @@ fn stage(name: &Ident, mut rest: &[TokenTree], body: &mut Body, report: &mut Rep
         }
         keep(clause.handler, &mut body.unused_exprs);
     } else {
+        if let (Some(args), Some(_)) = (&mut clause.args, &stage.state) {
+            // The state is the handler's first parameter.
+            args.insert(0, Arg::Sequence);
+        }
+        if stage.word().is_some() {
+            service.stages.push((name.clone(), stage));
+        }
         body.stages.push(clause);
     }
 }

@@ -14,6 +14,7 @@ mod named;
 mod next;
 mod options;
 
+use disruptor_syntax::service::Service;
 use disruptor_syntax::{Body, Location, Report, find, is_joint, is_punct, normalize_spacing, position};
 use proc_macro2::{Span, TokenStream, TokenTree};
 
@@ -22,6 +23,11 @@ pub(crate) use clause::setting;
 
 /// Parses a whole declaration. Reports and omits anything that it can't parse.
 pub fn parse(input: TokenStream, report: &mut Report) -> Body {
+    parse_any(input, &mut Service::default(), report)
+}
+
+/// Like [`parse`], and also records the words of a service.
+pub(crate) fn parse_any(input: TokenStream, service: &mut Service, report: &mut Report) -> Body {
     let mut body = Body::default();
     if let Some(deep) = depth::too_deep(&input) {
         let text = format!("brackets are nested more than {} deep here", depth::MAX_NESTING);
@@ -47,7 +53,7 @@ pub fn parse(input: TokenStream, report: &mut Report) -> Body {
             let clause = tokens.clause(report);
             // A single word without a `;` is treated as incomplete input, not as a stage.
             if clause.len() > 1 || is_punct(&tokens.all[tokens.at - 1], ';') {
-                clause::parse(&clause, &written_names, &mut body, report);
+                clause::parse(&clause, &written_names, &mut body, service, report);
             }
         }
     }

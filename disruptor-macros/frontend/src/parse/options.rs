@@ -1,5 +1,6 @@
 //! Reads the options of a stage: `{ core: 2, batch: 512 }`.
 
+use disruptor_syntax::service::ServiceStage;
 use disruptor_syntax::settings::{Key, OPTIONS, POLL_WORDS};
 use disruptor_syntax::{
     Expr, Location, Options, Report, bars, field_name, integer, is_punct, normalize_spacing, position,
@@ -11,7 +12,13 @@ use super::args;
 use super::clause::{known, once, twice, written, written_names};
 
 /// Reads the list in braces.
-pub(super) fn parse(list: &Group, options: &mut Options, unused_exprs: &mut Vec<Expr>, report: &mut Report) {
+pub(super) fn parse(
+    list: &Group,
+    options: &mut Options,
+    stage: &mut ServiceStage,
+    unused_exprs: &mut Vec<Expr>,
+    report: &mut Report,
+) {
     let tokens = normalize_spacing(list.stream());
     let written_names = written_names(&tokens);
     if let Some(semicolon) = position(&tokens, &|token| is_punct(token, ';')) {
@@ -26,7 +33,7 @@ pub(super) fn parse(list: &Group, options: &mut Options, unused_exprs: &mut Vec<
         let (written_option, after) = rest.split_at(end(rest));
         rest = after.get(1..).unwrap_or_default();
         if !written_option.is_empty() {
-            option(written_option, &written_names, options, unused_exprs, report);
+            option(written_option, &written_names, options, stage, unused_exprs, report);
         }
     }
 }
@@ -53,11 +60,12 @@ fn option(
     tokens: &[TokenTree],
     written_names: &[String],
     options: &mut Options,
+    stage: &mut ServiceStage,
     unused_exprs: &mut Vec<Expr>,
     report: &mut Report,
 ) {
     if let [TokenTree::Ident(name), rest @ ..] = tokens
-        && kind(name, rest, options, report)
+        && kind(name, rest, stage, report)
     {
         return;
     }
@@ -92,9 +100,9 @@ fn option(
         Key::Start => &mut options.start,
         Key::Stop => &mut options.stop,
         Key::Timeout => &mut options.timeout,
-        Key::State => &mut options.state,
+        Key::Poll if row.name == "state" => &mut stage.state,
         // The name is a misspelling of `effect`, and has been reported.
-        Key::Effect => return options.effect = Some(name.span()),
+        Key::Poll if row.name == "effect" => return stage.effect = Some(name.span()),
         Key::Poll => {
             if options.poll.is_some() {
                 twice(name, report);
@@ -119,7 +127,6 @@ fn option(
         | Key::ProducerWait
         | Key::Overflow
         | Key::Input
-        | Key::Reply
         | Key::Cores
         | Key::Threads
         | Key::Priority
@@ -132,12 +139,12 @@ fn option(
 
 /// Reads `effect`, which has no value, and reports a `state` without a type. Returns false for any other
 /// option.
-fn kind(name: &Ident, rest: &[TokenTree], options: &mut Options, report: &mut Report) -> bool {
+fn kind(name: &Ident, rest: &[TokenTree], stage: &mut ServiceStage, report: &mut Report) -> bool {
     if *name == "effect" {
         if let Some(value) = Location::of(rest) {
             report.error(value, "the option `effect` has no value", "write `{ effect }`");
         }
-        if options.effect.replace(name.span()).is_some() {
+        if stage.effect.replace(name.span()).is_some() {
             twice(name, report);
         }
         return true;
@@ -146,7 +153,7 @@ fn kind(name: &Ident, rest: &[TokenTree], options: &mut Options, report: &mut Re
     if lacks_type {
         report.error(name.span(), "`state` needs the type of the state", "write `{ state: YourType }`");
         // The stage still counts as a state stage, which avoids follow-on errors.
-        options.state = Expr::of(&[Ident::new("_", name.span()).into()]);
+        stage.state = Expr::of(&[Ident::new("_", name.span()).into()]);
     }
     lacks_type
 }

@@ -12,6 +12,7 @@ mod ring;
 mod settings;
 mod stages;
 
+use disruptor_syntax::service::Service;
 use disruptor_syntax::{Body, ExpansionPlan, Report, clauses};
 use disruptor_topology::Plan;
 
@@ -20,20 +21,21 @@ use super::Lowered;
 pub(crate) use settings::prepare;
 pub(super) use stages::check as check_stages;
 
-/// Checks the order of a service's stages. Returns the plan as it is declared, with the plan of the ring.
+/// Checks the order of a service's stages, and plans its ring. Returns the plan as it is declared.
 pub(super) fn plan(
     body: &Body,
+    service: &mut Service,
     lowered: &Lowered,
     plan: &Plan,
     report: &mut Report,
 ) -> Option<ExpansionPlan> {
     // The order can only be checked if every access and the kind of every stage are known.
     if report.is_empty() {
-        order::check(body, lowered, plan, report);
+        order::check(body, service, lowered, plan, report);
     }
     if !report.is_empty() {
         return None;
     }
-    let ring = ring::plan(body, lowered, plan, report)?;
-    Some(ExpansionPlan { ring: Some(Box::new(ring)), ..lowered.expansion_plan(plan, &[], clauses(body)) })
+    service.ring = Some(ring::plan(body, service, lowered, plan, report)?);
+    Some(lowered.expansion_plan(plan, &[], clauses(body)))
 }

@@ -1,6 +1,7 @@
 //! Checks the order of a service's stages, and the data that flows between them.
 
-use disruptor_syntax::{Body, Location, Report, StageClause, clauses, field_name};
+use disruptor_syntax::service::Service;
+use disruptor_syntax::{Body, Location, Report, field_name};
 use disruptor_topology::{Access, Plan, StageId, Target};
 use proc_macro2::TokenTree;
 
@@ -10,21 +11,17 @@ use crate::lower::Lowered;
 struct Order<'a> {
     lowered: &'a Lowered,
     plan: &'a Plan,
-    /// The clause of each stage, by id.
-    clauses: Vec<&'a StageClause>,
+    service: &'a Service,
 }
 
 /// Reports every order in which recovery could lose or change a reply, a state or an effect.
-pub(super) fn check(body: &Body, lowered: &Lowered, plan: &Plan, report: &mut Report) {
-    let settings = &body.settings;
-    let reply = settings.reply.as_ref().and_then(|reply| reply.value.as_ref());
-    let (Some([input]), Some((reply, _))) = (settings.input.as_deref(), reply) else { return };
-    let of_stage = lowered.names().iter().filter_map(|name| clauses(body).get(&name.to_string()));
-    let order = Order { lowered, plan, clauses: of_stage.collect() };
+pub(super) fn check(body: &Body, service: &Service, lowered: &Lowered, plan: &Plan, report: &mut Report) {
+    let (Some([input]), Some((reply, _))) = (body.settings.input.as_deref(), &service.reply) else { return };
+    let order = Order { lowered, plan, service };
     let (journal, replicate) = (lowered.graph.stage_named("journal"), lowered.graph.stage_named("replicate"));
     let mut reported = vec![];
     for stage in lowered.graph.stages() {
-        let (name, options) = (order.name(stage), &order.clauses[stage.index()].options);
+        let (name, options) = (order.name(stage), service.stage(&lowered.stages[stage.index()]));
         let place = lowered.stages[stage.index()].span().into();
         let is_wrong = if options.effect.is_some() {
             order.misses(stage, &[journal, replicate], &format!("the effect `{name}`"), place, report)
@@ -57,7 +54,7 @@ impl Order<'_> {
     }
 
     fn is_effect(&self, stage: StageId) -> bool {
-        self.clauses[stage.index()].options.effect.is_some()
+        self.service.stage(&self.lowered.stages[stage.index()]).effect.is_some()
     }
 
     /// Returns where the stage's list has an access for which `is` returns true.

@@ -1,21 +1,27 @@
 //! Plans the ring of a service: the stages with handlers, the collector of the replies, and `clear`.
 
-use disruptor_syntax::{Body, Report, ServiceRing, clauses, field_name};
+use disruptor_syntax::service::{Service, ServiceRing, is_log_stage};
+use disruptor_syntax::{Body, Report, clauses, field_name};
 use disruptor_topology::{Access, Graph, Plan, StageId, Target};
 use proc_macro2::{Ident, Span};
 
 use crate::lower::{Lowered, fusion, indices, threads};
 
 /// Plans the ring for a declaration without errors. `declared` and `plan` include `journal` and `replicate`.
-pub(super) fn plan(body: &Body, declared: &Lowered, plan: &Plan, report: &mut Report) -> Option<ServiceRing> {
+pub(super) fn plan(
+    body: &Body,
+    service: &Service,
+    declared: &Lowered,
+    plan: &Plan,
+    report: &mut Report,
+) -> Option<ServiceRing> {
     let mut ring = without_log(body, declared, plan);
     let of_handlers = checked(&ring, report)?;
     fusion::check(body, &ring, &of_handlers, report);
     let mut threads = threads::of(body, &ring, &of_handlers, report);
-    let is_effect =
-        |name: &str| clauses(body).get(name).is_some_and(|clause| clause.options.effect.is_some());
-    let replayed: Vec<_> = ring.graph.stages().filter(|id| !is_effect(ring.graph.name(*id))).collect();
-    let reply = Target::Field(field_name(&body.settings.reply.as_ref()?.value.as_ref()?.0));
+    let is_replayed = |id: &StageId| service.stage(&ring.stages[id.index()]).effect.is_none();
+    let replayed: Vec<_> = ring.graph.stages().filter(is_replayed).collect();
+    let reply = Target::Field(field_name(&service.reply.as_ref()?.0));
     let mut name = "reply".to_owned();
     while ring.graph.stage_named(&name).is_some() {
         name.push('_');
@@ -61,7 +67,7 @@ fn without_log(body: &Body, declared: &Lowered, plan: &Plan) -> Lowered {
     };
     let mut kept = vec![];
     for (old, name) in declared.graph.stages().zip(declared.names()) {
-        if !body.is_log_stage(name) {
+        if !is_log_stage(name) {
             let new = ring.stage(name);
             ring.graph.place(new);
             ring.accesses(new, clauses(body).get(&name.to_string()));

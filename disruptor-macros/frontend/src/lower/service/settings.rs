@@ -1,15 +1,16 @@
 //! Checks the name and the settings of a service, and gives every stage a clause.
 
-use disruptor_syntax::{Arg, Body, LOG_STAGES, Location, Report, StageClause, field_name};
+use disruptor_syntax::service::{LOG_STAGES, Service};
+use disruptor_syntax::{Arg, Body, Location, Report, StageClause, field_name};
 use disruptor_topology::{Access, Target};
 use proc_macro2::Ident;
 
 use crate::lower::{clear, named};
 
 /// Checks everything that doesn't need the topology. Afterwards, every stage in a chain has a clause.
-pub(crate) fn prepare(body: &mut Body, report: &mut Report) {
-    let Some((word, place)) = body.service_word() else { return };
-    if body.settings.reply.is_none() {
+pub(crate) fn prepare(body: &mut Body, service: &Service, report: &mut Report) {
+    let Some((word, place)) = service.word() else { return };
+    if service.reply_span.is_none() {
         let text = format!("`{word}` belongs in a service, but this declaration has no `reply`");
         report.error(place, text, "name the field that a call returns: `reply: result: YourType;`");
     }
@@ -22,8 +23,8 @@ pub(crate) fn prepare(body: &mut Body, report: &mut Report) {
         named::event(body, report);
         body.settings.event_has_error = true;
     }
-    input(body, place, report);
-    unsupported(body, report);
+    input(body, service, place, report);
+    unsupported(body, service, report);
     let mut placed = body.unordered_stages.clone();
     for chain in &body.chains {
         for name in chain.names() {
@@ -53,19 +54,18 @@ pub(crate) fn prepare(body: &mut Body, report: &mut Report) {
 }
 
 /// Checks that the input is one field with a type, and that the reply is another field.
-fn input(body: &Body, service: Location, report: &mut Report) {
-    let settings = &body.settings;
-    match (settings.input.as_deref().unwrap_or_default(), &settings.input_type) {
+fn input(body: &Body, service: &Service, place: Location, report: &mut Report) {
+    match (body.settings.input.as_deref().unwrap_or_default(), &service.input_type) {
         ([], _) => {
             let help = "name the field that is journaled: `input: raw: YourType;`";
-            report.error(service, "a service must have an `input`", help);
+            report.error(place, "a service must have an `input`", help);
         }
         ([field], None) => {
             let help = format!("write `input: {field}: YourType;`");
             report.error(field.span(), "the input of a service needs a type", help);
         }
         ([input], Some(_)) => {
-            if let Some((reply, _)) = settings.reply.as_ref().and_then(|reply| reply.value.as_ref())
+            if let Some((reply, _)) = &service.reply
                 && field_name(reply) == field_name(input)
             {
                 let text = format!("`{reply}` is both the input and the reply");
@@ -80,21 +80,16 @@ fn input(body: &Body, service: Location, report: &mut Report) {
 }
 
 /// Reports the settings that have no meaning in a service.
-fn unsupported(body: &Body, report: &mut Report) {
-    let settings = &body.settings;
-    let producers = "leave it out: any number of threads can call a service";
-    let overflow = "leave it out: a call waits for room until its deadline";
-    let on_error = "move it to the stages with `effect`: an error in any other stage must stop the service";
-    for (name, place, help) in [
-        ("producers", settings.producers_given.map(Location::from), producers),
-        ("overflow", settings.overflow_given.map(Location::from), overflow),
-        ("on_error", settings.on_error.as_ref().map(|policy| policy.place()), on_error),
-    ] {
-        if let Some(place) = place {
-            report.error(place, format!("a service can't have the setting `{name}`"), help);
-        }
+fn unsupported(body: &Body, service: &Service, report: &mut Report) {
+    for name in &service.unsupported {
+        let help = match name.to_string().as_str() {
+            "producers" => "leave it out: any number of threads can call a service",
+            "overflow" => "leave it out: a call waits for room until its deadline",
+            _ => "move it to the stages with `effect`: an error in any other stage must stop the service",
+        };
+        report.error(name.span(), format!("a service can't have the setting `{name}`"), help);
     }
-    if let Some((name, _)) = settings.clear.as_ref().filter(|(name, _)| clear::is_taken(body, name)) {
+    if let Some((name, _)) = body.settings.clear.as_ref().filter(|(name, _)| clear::is_taken(body, name)) {
         clear::report_taken(name, report);
     }
 }

@@ -1,15 +1,16 @@
 //! Checks each stage of a service on its own.
 
+use disruptor_syntax::service::{Service, ServiceStage, is_log_stage};
 use disruptor_syntax::{Arg, Body, Report, StageClause};
 use disruptor_topology::Target;
 
 use crate::lower::{Lowered, named};
 
 /// Reports everything in a stage that a replay couldn't repeat.
-pub(in crate::lower) fn check(body: &Body, lowered: &Lowered, report: &mut Report) {
+pub(in crate::lower) fn check(body: &Body, service: &Service, lowered: &Lowered, report: &mut Report) {
     for clause in &body.stages {
-        let (name, options) = (&clause.name, &clause.options);
-        if let (Some(effect), Some(_)) = (options.effect, &options.state) {
+        let (name, stage) = (&clause.name, service.stage(&clause.name));
+        if let (Some(effect), Some(_)) = (stage.effect, &stage.state) {
             let text = format!("`{name}` can't have both `state` and `effect`");
             let help =
                 "split it in two: a state stage that writes a field, then an effect that reads the field";
@@ -21,23 +22,23 @@ pub(in crate::lower) fn check(body: &Body, lowered: &Lowered, report: &mut Repor
             report.error(name.span(), format!("`{name}` is polled, but a service can't have pollers"), help);
             continue;
         }
-        shard(body, lowered, clause, report);
-        if options.effect.is_none() {
+        shard(lowered, clause, stage, report);
+        if stage.effect.is_none() {
             replayed(clause, report);
         }
         if !clause.has_error {
-            arguments(clause, report);
+            arguments(clause, stage, report);
         }
     }
 }
 
 /// Checks the argument list and the handler.
-fn arguments(clause: &StageClause, report: &mut Report) {
+fn arguments(clause: &StageClause, stage: &ServiceStage, report: &mut Report) {
     let name = &clause.name;
-    if let Some(context) = clause.context().filter(|_| clause.options.state.is_none()) {
+    if let Some((_, context)) = stage.context.filter(|_| stage.state.is_none()) {
         let text = format!("`{name}` takes `context`, but only a state stage has a context");
         let help = format!(
-            "add `{{ state: YourType }}` to `{name}`, or let a state stage copy what `{name}` needs to a field"
+            "add `{{ state: YourType }}` to `{name}`, or let a state stage copy the value to a field"
         );
         report.error(context, text, help);
     }
@@ -60,7 +61,7 @@ fn arguments(clause: &StageClause, report: &mut Report) {
                 "write the handler without `||` before it: every recovery evaluates the expression again";
             report.error(factory.parameter_list().unwrap_or(factory.place()), text, help);
         }
-        None if clause.options.state.is_none() => named::fields(clause, report),
+        None if stage.state.is_none() => named::fields(clause, report),
         _ => {}
     }
 }
@@ -87,17 +88,17 @@ fn replayed(clause: &StageClause, report: &mut Report) {
 }
 
 /// Checks that each worker of a shard can recover.
-fn shard(body: &Body, lowered: &Lowered, clause: &StageClause, report: &mut Report) {
+fn shard(lowered: &Lowered, clause: &StageClause, stage: &ServiceStage, report: &mut Report) {
     let (name, options) = (&clause.name, &clause.options);
     let Some(workers) = lowered.shards.workers(name) else { return };
-    if body.is_log_stage(name) {
+    if is_log_stage(name) {
         let text = format!("`{name}` can't be a shard: a service has one log");
         report.error(workers.place, text, format!("write `{name}` in the chain, without brackets"));
-    } else if options.effect.is_some() {
+    } else if stage.effect.is_some() {
         let text = format!("the effect `{name}` can't be a shard: an effect has one position in the log");
         let help = format!("write `{name}` in the chain without brackets, or declare several effects");
         report.error(workers.place, text, help);
-    } else if options.state.is_some() && options.shard.is_none() {
+    } else if stage.state.is_some() && options.shard.is_none() {
         let text = format!("the workers of `{name}` have state, but no key that assigns calls to them");
         let help = "add the option `shard: &field`, so that calls with equal keys reach the same state";
         report.error(workers.place, text, help);

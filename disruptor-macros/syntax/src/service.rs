@@ -1,0 +1,125 @@
+//! The parts of a declaration that only a service has.
+
+use proc_macro2::{Ident, Span, TokenTree};
+
+use crate::{Arg, ExpansionPlan, Expr, Location, StageClause};
+
+/// The stages that a service gets from the runtime. They have no handlers.
+pub const LOG_STAGES: [&str; 2] = ["journal", "replicate"];
+
+/// The error for a service in a macro that can't run services, and its help.
+pub const WRONG_MACRO: (&str, &str) = (
+    "a service needs the `disruptor!` of the crate `disruptor-service`",
+    "add `disruptor-service` to your dependencies, and write `use disruptor_service::disruptor;`",
+);
+
+/// What a service declares in addition to its [`Body`](crate::Body).
+#[derive(Default)]
+#[non_exhaustive]
+pub struct Service {
+    /// The type in `input: field: Type`.
+    pub input_type: Option<Expr>,
+    /// Where the word `reply` is written.
+    pub reply_span: Option<Span>,
+    /// The field and the type of the reply. `None` if the setting is missing or has an error.
+    pub reply: Option<(TokenTree, Expr)>,
+    /// The names of the settings that a service can't have, as they are written.
+    pub unsupported: Vec<Ident>,
+    /// The stages whose clauses have a word of a service.
+    pub stages: Vec<(Ident, ServiceStage)>,
+    /// The stages that run on the ring, if the declaration has no errors.
+    pub ring: Option<ServiceRing>,
+}
+
+/// What a stage of a service declares in addition to its [`StageClause`].
+#[derive(Clone, Default)]
+#[non_exhaustive]
+pub struct ServiceStage {
+    /// The option `state`: the type of the state.
+    pub state: Option<Expr>,
+    /// Where the option `effect` is written.
+    pub effect: Option<Span>,
+    /// The position of `context` in the list as it is written, and its location.
+    pub context: Option<(usize, Span)>,
+}
+
+/// A parameter of a handler.
+///
+/// The list of a [`StageClause`] has an entry for each parameter. For the state and the context, that entry is
+/// [`Arg::Sequence`], which doesn't access the event either.
+#[derive(Clone, Copy)]
+#[doc(hidden)]
+pub enum Parameter<'a> {
+    /// The state, which is the first parameter in a state stage, and its type.
+    State(&'a Expr),
+    /// `context`, and where it is written.
+    Context(Span),
+    /// Any other entry of the list.
+    Listed(&'a Arg),
+}
+
+/// The ring of a service. The ring has no `journal` and no `replicate`, because it gets only committed
+/// entries.
+#[doc(hidden)]
+pub struct ServiceRing {
+    /// The stages with handlers, then the collector, then `clear` if the service has that setting.
+    pub plan: ExpansionPlan,
+    /// The same stages for several processes. The collector and `clear` have their own threads there, because
+    /// they stay in the process with the log.
+    pub shared: ExpansionPlan,
+    /// The index of the collector, which returns the replies. It is also the number of stages with handlers.
+    pub collector: usize,
+    /// The stages with handlers, each after its upstream stages.
+    pub order: Vec<usize>,
+}
+
+impl Service {
+    /// Returns the first word that makes the declaration a service, and where the word is written. Returns
+    /// `None` for any other pipeline.
+    #[must_use]
+    pub fn word(&self) -> Option<(&'static str, Location)> {
+        if let Some(reply) = self.reply_span {
+            return Some(("reply", reply.into()));
+        }
+        let of_stage = self.stages.iter().find_map(|(_, stage)| stage.word());
+        of_stage.or_else(|| self.input_type.as_ref().map(|kind| ("input: field: Type", kind.place())))
+    }
+
+    /// Returns what the clause of this stage declares.
+    #[must_use]
+    pub fn stage(&self, name: &Ident) -> &ServiceStage {
+        const PLAIN: &ServiceStage = &ServiceStage { state: None, effect: None, context: None };
+        self.stages.iter().find(|(known, _)| known == name).map_or(PLAIN, |(_, stage)| stage)
+    }
+
+    /// Returns the parameters of a stage's handler.
+    #[must_use]
+    pub fn parameters<'a>(&'a self, clause: &'a StageClause) -> Vec<Parameter<'a>> {
+        let (stage, mut parameters) = (self.stage(&clause.name), vec![]);
+        let first_listed = usize::from(stage.state.is_some());
+        for (at, arg) in clause.args().iter().enumerate() {
+            parameters.push(match (&stage.state, stage.context) {
+                (Some(state), _) if at == 0 => Parameter::State(state),
+                (_, Some((listed, span))) if at == first_listed + listed => Parameter::Context(span),
+                _ => Parameter::Listed(arg),
+            });
+        }
+        parameters
+    }
+}
+
+impl ServiceStage {
+    /// Returns the first word of a service in the stage's clause, and where the word is written.
+    #[must_use]
+    pub fn word(&self) -> Option<(&'static str, Location)> {
+        let state = self.state.as_ref().map(|state| ("state", state.place()));
+        let effect = self.effect.map(|effect| ("effect", effect.into()));
+        state.or(effect).or(self.context.map(|(_, context)| ("context", context.into())))
+    }
+}
+
+/// Returns true for `journal` and `replicate`.
+#[must_use]
+pub fn is_log_stage(name: &Ident) -> bool {
+    LOG_STAGES.iter().any(|stage| name == stage)
+}
