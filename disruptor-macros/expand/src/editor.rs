@@ -210,7 +210,7 @@ fn setting(name: &Ident, value: &[TokenTree]) -> TokenStream {
             for field in value.iter().filter(|token| !matches!(token, TokenTree::Punct(_))) {
                 fields.extend(code("let _ = &__slot.$0;", &[field]));
             }
-            code("$0 let _ = &__slot; $1", &[&fields, &kind])
+            code("$0 let _ = &__slot.disruptor_method::<()>(); $1", &[&fields, &kind])
         }
         "clear" => statement("__words::changes(&*__slot, $0);", value),
         name => value_statement(name, value),

@@ -48,7 +48,7 @@ fn a_mistake_has_one_error_that_names_the_fix() {
         ("more(&raw) { state: More } = |more, raw| *raw = 1;", "list it as `&mut raw`"),
         ("more(context, context) { state: More };", "leave one of them out"),
         ("more(contxt) { state: More };", "did you mean `context`?"),
-        ("more(&raw, context) { stat: More };", "did you mean `state`?"),
+        ("more(&raw, context) { stte: More };", "did you mean `state`?"),
         ("mroe(&raw, context) { state: More };", "did you mean `more`"),
         ("more(&raw) { effect };", "write `&raw: Type`"),
     ] {
