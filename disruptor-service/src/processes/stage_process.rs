@@ -116,17 +116,13 @@ impl<D: Declaration> Builder<D> {
         let uplink = &Arc::new(Uplink::new(writer, &ports));
         ports.peers.get_or_init(|| Arc::clone(uplink) as _);
         apply(&start.status, &ports);
-        let mut wiring = Wiring {
-            ports: Arc::clone(&ports),
-            first: start.first,
-            states: start.has_snapshot.then_some(states),
-            new_stages: start.new_stages,
-            decisions: start.decisions,
-            max_output_bytes: start.max_output_bytes,
-            collector: None,
-            elsewhere: (0..D::STAGES.len()).filter(|stage| !start.stages.contains(stage)).collect(),
-            role: Some(Role::Stages { ring: start.ring }),
-        };
+        let Start { first, decisions, max_output_bytes, .. } = start;
+        let states = start.has_snapshot.then_some(states);
+        let mut wiring =
+            Wiring::new(Arc::clone(&ports), first, states, &self.config, decisions, max_output_bytes);
+        wiring.new_stages = start.new_stages;
+        wiring.elsewhere = (0..D::STAGES.len()).filter(|stage| !start.stages.contains(stage)).collect();
+        wiring.role = Some(Role::Stages { ring: start.ring });
         let launched = catch(|| (self.recipe.launch)(&mut wiring));
         drop(wiring);
         let launched =
