@@ -15,7 +15,7 @@ use quote::{format_ident, quote};
 use super::named::{self, Field, fields};
 use super::{editor, error, errors, progress_words, stages, value};
 
-/// Gives the struct a field for each initial state, and for each handler that the declaration doesn't contain.
+/// Gives the struct a field for each initial state, and for each handler that isn't in the declaration.
 fn take_fields(body: &mut Body, service: &Service, plan: &ExpansionPlan) {
     named::take_ring(body);
     let mut names = vec![];

@@ -45,8 +45,8 @@ pub struct ServiceStage {
 
 /// A parameter of a handler.
 ///
-/// The list of a [`StageClause`] has an entry for each parameter. For the state and the context, that entry is
-/// [`Arg::Sequence`], which doesn't access the event either.
+/// The list of a [`StageClause`] has an entry for each parameter. For the state and the context, that entry
+/// is [`Arg::Sequence`], which doesn't access the event either.
 #[derive(Clone, Copy)]
 #[doc(hidden)]
 pub enum Parameter<'a> {

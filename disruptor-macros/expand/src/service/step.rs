@@ -190,13 +190,12 @@ impl Step<'_> {
             (Some(handler), _) => {
                 let value =
                     if handler.is_closure() { self.inferred(handler) } else { handler.tokens.clone() };
-                // rustc shows the variable's name if a closure changes what it captures.
-                let (name, reference) = match self.stage().effect {
-                    Some(_) => ("__effect", quote!(&mut)),
-                    None => (ONLY_EFFECTS, quote!(&)),
-                };
-                let name = Ident::new(name, place);
-                let call = quote_spanned!(place=> { let #name = #reference *__handler; #name(#(#passed),*) });
+                // Through a shared reference, a closure can't change what it captures.
+                let reference = if self.stage().effect.is_some() { quote!(&mut) } else { quote!(&) };
+                let call = quote_spanned!(place=> {
+                    let __function = #reference *__handler;
+                    __function(#(#passed),*)
+                });
                 (value, call)
             }
             (None, Some(field)) if self.stage().state.is_none() => {

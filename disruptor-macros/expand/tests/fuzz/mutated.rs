@@ -31,7 +31,8 @@ const RIGHT: &[&str] = &[
     "event: Trade; a(&x: Vec<(u8, u8)>, &mut y: u64) { start: |h| h.open(), stop: |h| h.close(),
      timeout: |h| h.idle(), wait: TimeoutBlocking::default() } = handler(1, 2); < a >",
     "pub struct Bank; event: Request; input: raw: Vec<u8>; reply: result: Outcome; threads: 4; clear: wipe;
-     parse(&raw, &mut key) = |raw, key| *key = 1; book(&key, &mut result, context) { state: Ledger, shard: &key };
+     parse(&raw, &mut key) = |raw, key| *key = 1;
+     book(&key, &mut result, context) { state: Ledger, shard: &key };
      send(&result: Outcome, end_of_batch) { effect, on_error: skip };
      < journal -> (replicate, parse) -> [book; 2] -> send >",
 ];
