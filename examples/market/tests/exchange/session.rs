@@ -182,6 +182,25 @@ fn an_invalid_message_is_rejected_and_uses_up_its_number() {
 }
 
 #[test]
+fn an_order_with_an_unsupported_instruction_is_rejected() {
+    for (tag, name, value) in [
+        (18, "ExecInst", "G"),
+        (110, "MinQty", "5"),
+        (111, "MaxFloor", "1"),
+        (126, "ExpireTime", "20990105-09:00:00"),
+        (168, "EffectiveTime", "20990105-09:00:00"),
+    ] {
+        let (order, text) = (format!("{ORDER}|{tag}={value}"), format!("doesn't support {name} ({tag})"));
+        for (request, response) in [("35=D", "35=8|150=8"), ("35=G|41=z", "35=9|434=2")] {
+            let expected = format!("{response}|39=8|58=the exchange {text}");
+            Peer::logged_on().say(&format!("{request}|34=2|{order}"), &[expected.as_str()]);
+        }
+        // A cancel may repeat the fields of its order.
+        Peer::logged_on().say(&format!("35=F|41=z|34=2|{order}"), &["submit 2"]);
+    }
+}
+
+#[test]
 fn a_wrong_identity_or_clock_ends_the_session() {
     for (fields, reason) in
         [("49=YOU", "373=9"), ("52=20260105-08:00:00", "373=10"), ("43=Y|122=20260105-09:00:01", "373=10")]

@@ -13,6 +13,27 @@ const NO_ID: &str = "NONE";
 /// What FIX puts in the Symbol field when there is no symbol.
 const NO_SYMBOL: &str = "[N/A]";
 
+/// Fields that change when, at what price or in what size an order trades or is displayed. Ignoring such a
+/// field would execute the order against the client's instructions.
+const UNSUPPORTED_INSTRUCTIONS: [(u32, &str); 16] = [
+    (18, "ExecInst"),
+    (99, "StopPx"),
+    (110, "MinQty"),
+    (111, "MaxFloor"),
+    (126, "ExpireTime"),
+    (152, "CashOrderQty"),
+    (168, "EffectiveTime"),
+    (210, "MaxShow"),
+    (211, "PegOffsetValue"),
+    (336, "TradingSessionID"),
+    (388, "DiscretionInst"),
+    (389, "DiscretionOffsetValue"),
+    (432, "ExpireDate"),
+    (516, "OrderPercent"),
+    (847, "TargetStrategy"),
+    (849, "ParticipationRate"),
+];
+
 /// The result of parsing an application message.
 pub(super) enum Parsed {
     Request(Box<Request>),
@@ -88,6 +109,9 @@ fn order(message: &Message, action: Action) -> Result<Order, String> {
     let mut order = Order { symbol: field(55, "Symbol")?.parse()?, side, ..Order::default() };
     if action == Action::Cancel {
         return Ok(order);
+    }
+    if let Some((tag, name)) = UNSUPPORTED_INSTRUCTIONS.iter().find(|(tag, _)| message.get(*tag).is_some()) {
+        return Err(format!("the exchange doesn't support {name} ({tag})"));
     }
     if action != Action::Replace {
         order.account = field(1, "Account")?.parse().map_err(|_| "Account (1) must be a whole number")?;
