@@ -101,7 +101,7 @@ impl DeadLetters {
         let options = Options::new().ring(64).window(1 << 20).max_event(max_bytes);
         let options = options.memory(core.options.memory.clone());
         let options = options.segment_size(segment_bytes.clamp(16 << 20, 1 << 30));
-        let options = Options { idle: core.options.idle.clone(), ..options };
+        let options = Options { idle: core.options.idle.clone(), is_nested: true, ..options };
         let stream = core.consumers.fence.guard(|| options.open(core.directory.join(DIRECTORY)))?;
         *open = Some(stream.clone());
         Ok(Self { stream })

@@ -27,6 +27,8 @@ pub struct Options {
     pub(crate) position_interval: Duration,
     pub(crate) wait: WaitStrategy,
     pub(crate) idle: Option<IdlePolicy>,
+    /// Whether another stream's lock protects the directory, so that this stream needs no lock while idle.
+    pub(crate) is_nested: bool,
 }
 
 impl Default for Options {
@@ -47,6 +49,7 @@ impl Default for Options {
             position_interval: Duration::from_secs(1),
             wait: WaitStrategy::default(),
             idle: None,
+            is_nested: false,
         }
     }
 }

@@ -54,14 +54,15 @@ pub struct Journal {
     expiry: Option<Expiry>,
     options: Options,
     /// Shared only so that the lock can move to a [`Suspended`] journal.
-    lock: Arc<WriterLock>,
+    lock: Option<Arc<WriterLock>>,
 }
 
 /// The state of a locked journal that has no writer.
 #[derive(Debug)]
 struct Locked {
     options: Options,
-    lock: Arc<WriterLock>,
+    /// `None` only after [`Suspended::unlock`].
+    lock: Option<Arc<WriterLock>>,
     journal: u64,
     shared: Arc<Shared>,
     start: WriterStart,
@@ -307,7 +308,7 @@ fn recover(options: Options, directory: &Path) -> Result<Recovered, Error> {
     options.verify()?;
     make_directory(directory)?;
     let directory = &Directory::open(directory)?;
-    let lock = Arc::new(WriterLock::take(directory)?);
+    let lock = Some(Arc::new(WriterLock::take(directory)?));
     for unfinished in Listing::of(directory)?.unfinished {
         storage::remove(&unfinished, "unfinished")?;
     }

@@ -1,13 +1,20 @@
 //! A server under a low limit of open files.
 
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::process::Command;
 
 use crate::common::{PROGRAM, Server, errors, serve_with};
 
-fn start(soft: u32, hard: u32) -> Server {
-    let (directory, mut shell) = (tempfile::tempdir().expect("a directory"), Command::new("sh"));
+fn limited(soft: u32, hard: u32) -> Command {
+    let mut shell = Command::new("sh");
     shell.args(["-c", &format!("ulimit -Sn {soft} && ulimit -Hn {hard} && exec \"$0\" \"$@\""), PROGRAM]);
-    let (process, url) = serve_with(shell, directory.path(), "127.0.0.1:0", &[]);
+    shell
+}
+
+fn start(soft: u32, hard: u32) -> Server {
+    let directory = tempfile::tempdir().expect("a directory");
+    let (process, url) = serve_with(limited(soft, hard), directory.path(), "127.0.0.1:0", &[]);
     Server { process, url, directory }
 }
 
@@ -31,4 +38,76 @@ fn the_server_raises_its_limit_of_files_and_explains_the_limit_that_it_cannot_ra
         testkit::until("the pipeline's turn", || publish().status.success());
         assert_eq!(server.data(&name), ["1"]);
     }
+}
+
+fn connect(server: &Server) -> TcpStream {
+    TcpStream::connect(server.url.trim_start_matches("http://")).expect("a connection")
+}
+
+/// Sends a request, and returns the whole response.
+fn send(mut stream: TcpStream, method: &str, path: &str, body: &str) -> String {
+    let request = format!(
+        "{method} /api/v1/disruptor{path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\
+         Content-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
+        body.len()
+    );
+    let mut response = String::new();
+    // The server may reset a connection that it has refused. The callers check the response.
+    let _ = stream.write_all(request.as_bytes());
+    let _ = stream.read_to_string(&mut response);
+    response
+}
+
+#[test]
+fn pipelines_with_dead_letters_and_file_stages_can_wake_at_the_limit_and_reopen() {
+    let mut server = start(96, 96);
+    let definition = |number: usize, more: &str| {
+        let stages = format!(r#"{{"m":{{"map":".a"}},"f":{{"file":{{}}}}{more}}}"#);
+        let flow = if more.is_empty() { "< m -> f >" } else { "< m -> f -> g -> h >" };
+        format!(r#"{{"name":"p{number}","flow":"{flow}","stages":{stages}}}"#)
+    };
+    let create = |number| send(connect(&server), "POST", "", &definition(number, ""));
+    // The pipeline `orders` reserves one file, each new pipeline reserves two, and 32 files stay free.
+    for number in 0..31 {
+        let response = create(number);
+        assert!(response.starts_with("HTTP/1.1 201"), "{response}");
+    }
+    let larger = definition(0, r#","g":{"file":{}},"h":{"file":{}}"#);
+    for response in [create(31), send(connect(&server), "PUT", "/p0", &larger)] {
+        assert!(response.starts_with("HTTP/1.1 507") && response.contains("reserve 63 files"), "{response}");
+    }
+    let publish_to_all = |server: &Server| {
+        for path in (0..31).map(|number| format!("/p{number}/events/batch")) {
+            // The map fails on the first event, which becomes a dead letter.
+            let publish = || send(connect(server), "POST", &path, r#"[1,{"a":1}]"#);
+            testkit::until("the pipeline's turn", || publish().starts_with("HTTP/1.1 200"));
+        }
+    };
+    publish_to_all(&server);
+    for pipeline in (0..31).map(|number| server.directory.path().join(format!("data/p{number}"))) {
+        let exists = |path| pipeline.join(path).exists();
+        testkit::until("a dead letter and a file", || exists("stream/dead") && exists("files/f"));
+    }
+    publish_to_all(&server);
+    testkit::until("the deletion", || send(connect(&server), "DELETE", "/p0", "").starts_with("HTTP/1.1 20"));
+    testkit::until("room for a pipeline", || create(0).starts_with("HTTP/1.1 201"));
+    server.process.kill().expect("killed");
+    server.process.wait().expect("ended");
+    // Opening needs a few files for a moment, in addition to those of the active pipelines.
+    (server.process, server.url) = serve_with(limited(116, 116), server.directory.path(), "127.0.0.1:0", &[]);
+    publish_to_all(&server);
+}
+
+#[test]
+fn connections_leave_enough_files_to_wake_a_pipeline() {
+    let server = start(96, 96);
+    assert!(send(connect(&server), "POST", "", r#"{"name":"p"}"#).starts_with("HTTP/1.1 201"));
+    let publisher = connect(&server);
+    let silent: Vec<_> = (0..110).map(|_| connect(&server)).collect();
+    let refusal = send(connect(&server), "GET", "", "");
+    assert!(refusal.starts_with("HTTP/1.1 503") && refusal.contains("LimitNOFILE"), "{refusal}");
+    let response = send(publisher, "POST", "/p/events", "1");
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+    drop(silent);
+    testkit::until("a free connection", || send(connect(&server), "GET", "", "").starts_with("HTTP/1.1 200"));
 }

@@ -232,7 +232,10 @@ impl StreamCore {
         self.enter_idle(self.state(), idle);
     }
 
-    fn enter_idle(&self, mut state: MutexGuard<'_, State>, idle: Idle) {
+    fn enter_idle(&self, mut state: MutexGuard<'_, State>, mut idle: Idle) {
+        if self.options.is_nested {
+            idle.journal.unlock();
+        }
         let before = std::mem::replace(&mut *state, State::Idle(Box::new(idle)));
         self.set_idle(true);
         self.set_alarm(&mut state, Duration::ZERO);

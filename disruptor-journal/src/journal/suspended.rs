@@ -12,6 +12,7 @@ use crate::error::Error;
 use crate::follow::{Location, Tail, replaced};
 use crate::format::frame;
 use crate::format::progress::ProgressFile;
+use crate::lock::WriterLock;
 use crate::options::Options;
 use crate::retention::SealedSegment;
 use crate::storage::Directory;
@@ -32,6 +33,8 @@ pub struct Suspended {
     current: ClosedSegment,
     prepared: Option<ClosedSegment>,
     mark: ClosingMark,
+    /// When the current segment was last written. This reveals a writer that came while the lock was free.
+    modified: SystemTime,
 }
 
 impl Options {
@@ -76,7 +79,7 @@ impl Journal {
         }
         let locked = Locked {
             options: self.options.clone(),
-            lock: Arc::clone(&self.lock),
+            lock: self.lock.clone(),
             journal: self.journal,
             shared: Arc::clone(self.writer.shared()),
             start,
@@ -91,6 +94,7 @@ impl Suspended {
         locked.shared.set_progress(None);
         Ok(Self {
             mark: read_mark(&segments.current, locked.start.at)?,
+            modified: modified(&segments.current)?,
             locked,
             path: directory.path().into(),
             full: segments.full,
@@ -121,6 +125,13 @@ impl Suspended {
         self.locked.expiry.as_ref()?.next_due(self.full.first().filter(|oldest| oldest.end <= kept_from))
     }
 
+    /// Releases the lock, so that the journal has no open file. Use this if another lock protects the
+    /// directory. [`reopen`](Self::reopen) takes the lock again, and fails if another writer has it or has
+    /// written to the journal.
+    pub fn unlock(&mut self) {
+        self.locked.lock = None;
+    }
+
     /// Makes the journal writable again. This takes one sync, whatever the size of the journal. The reopened
     /// journal can't [`resume`](Journal::resume) a replay.
     ///
@@ -128,17 +139,27 @@ impl Suspended {
     /// [`Error::Io`] if the files can't be opened, or have changed in the meantime. The journal is then
     /// closed, and its lock is released.
     pub fn reopen(self) -> Result<Journal, Error> {
-        let Self { locked, path, full, current, prepared, mark } = self;
+        let Self { mut locked, path, full, current, prepared, mark, modified: modified_before } = self;
         let directory = Directory::open(&path)?;
+        let was_unlocked = locked.lock.is_none();
+        if was_unlocked {
+            locked.lock = Some(Arc::new(WriterLock::take(&directory)?));
+        }
         let factory = SegmentFactory::new(&locked.options, &directory, locked.journal);
         let current = current.open(&factory)?;
-        if !locked.lock.is_in(&directory) || read_mark(&current, locked.start.at)? != mark {
+        let is_locked = locked.lock.as_ref().is_some_and(|lock| lock.is_in(&directory));
+        let was_written = was_unlocked && modified(&current)? != modified_before;
+        if !is_locked || was_written || read_mark(&current, locked.start.at)? != mark {
             return Err(replaced(&path));
         }
         let prepared = prepared.map(|prepared| prepared.open(&factory)).transpose()?;
         locked.shared.set_progress(Some(ProgressFile::open(&directory, locked.journal)?));
         locked.open(directory, Segments { full, current, prepared })
     }
+}
+
+fn modified(segment: &Segment) -> Result<SystemTime, Error> {
+    segment.file.metadata().and_then(|it| it.modified()).map_err(Error::io("read", &segment.path))
 }
 
 /// Reads the frame without events that ends at this offset.

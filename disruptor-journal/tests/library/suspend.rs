@@ -87,3 +87,32 @@ fn a_segment_that_was_overwritten_by_a_backup_is_not_continued() {
     fs::write(&segment, backup).expect("restored");
     assert!(suspended.reopen().expect_err("replaced").to_string().contains("removed or replaced"));
 }
+
+#[test]
+fn an_unlocked_journal_reopens_only_if_no_other_writer_came() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let unlocked = || {
+        drop(Journal::open(scratch.path()).expect("opened"));
+        // File times are coarse, so make sure that the next write changes them.
+        for entry in fs::read_dir(scratch.path()).expect("listed") {
+            let file = fs::File::open(entry.expect("an entry").path()).expect("opened");
+            file.set_modified(std::time::UNIX_EPOCH).expect("set");
+        }
+        let mut suspended = Options::new().open_suspended(scratch.path()).expect("opened");
+        suspended.unlock();
+        suspended
+    };
+    let journal = unlocked().reopen().expect("reopened");
+    assert!(matches!(Journal::open(scratch.path()), Err(Error::Locked { .. })));
+    drop(journal);
+
+    let (suspended, other) = (unlocked(), Journal::open(scratch.path()).expect("the lock is free"));
+    assert!(matches!(suspended.reopen(), Err(Error::Locked { .. })));
+    drop(other);
+
+    let (suspended, mut other) = (unlocked(), Journal::open(scratch.path()).expect("the lock is free"));
+    other.append(&b"sell"[..], true).expect("written");
+    drop(other);
+    assert!(suspended.reopen().is_err());
+    assert_eq!(read(&Journal::open(scratch.path()).expect("intact").tail()), [b"sell"]);
+}

@@ -16,6 +16,7 @@ use axum::http::{Method, Request, StatusCode};
 use axum::response::Response;
 use disruptor_api::Code;
 use disruptor_engine::memory::Use;
+use disruptor_engine::system::Limit;
 use futures_util::FutureExt;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -43,6 +44,9 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a refused connection stays open.
 const REFUSAL_TIMEOUT: Duration = Duration::from_millis(250);
 
+/// How many refused connections may stay open when the accepted connections use all their files.
+const SPARE_REFUSALS: usize = 8;
+
 /// How long a reader has to receive its last events when the server stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -60,7 +64,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Accepts connections until the server stops, and then waits until all connections have closed.
 pub(crate) async fn serve(listener: TcpListener, app: Shared, router: Router) {
-    let mut connections = JoinSet::new();
+    let (mut connections, mut refusals) = (JoinSet::new(), JoinSet::new());
     let (mut stops, mut logged_at) = (app.stops(), None);
     loop {
         let accepted = tokio::select! {
@@ -70,12 +74,19 @@ pub(crate) async fn serve(listener: TcpListener, app: Shared, router: Router) {
         };
         match accepted {
             Ok((stream, peer)) => {
-                if connections.len() >= app.settings().limits.connections {
+                let max_connections = app.pipelines.max_connections();
+                while refusals.try_join_next().is_some() {}
+                let may_linger =
+                    connections.len() + refusals.len() < max_connections.saturating_add(SPARE_REFUSALS);
+                let lingering = may_linger.then_some(&mut refusals);
+                let limit = app.settings().limits.connections;
+                if connections.len() >= limit.min(max_connections) {
                     app.counters.refused_connections.fetch_add(1, Ordering::Relaxed);
-                    refuse(
-                        stream,
-                        &Failure::later("the server has too many connections").code(Code::RateLimited),
-                    );
+                    let mut text = "the server has too many connections".to_owned();
+                    if max_connections < limit {
+                        text = format!("{text} for its limit of open files: {}", Limit::Files.advice());
+                    }
+                    refuse(stream, &Failure::later(text).code(Code::RateLimited), lingering);
                     continue;
                 }
                 let acceptor = app.acceptor();
@@ -86,6 +97,7 @@ pub(crate) async fn serve(listener: TcpListener, app: Shared, router: Router) {
                     refuse(
                         stream,
                         &body::refuse(&app, "the server has no memory for another connection now"),
+                        lingering,
                     );
                     continue;
                 };
@@ -109,18 +121,27 @@ pub(crate) async fn serve(listener: TcpListener, app: Shared, router: Router) {
     while connections.join_next().await.is_some() {}
 }
 
-/// Responds with the reason why a connection is refused.
-fn refuse(mut stream: TcpStream, failure: &Failure) {
+/// Responds with the reason why a connection is refused. A task in `lingering` keeps the connection open
+/// until the client has read the response. Without `lingering`, the connection is closed immediately.
+fn refuse(mut stream: TcpStream, failure: &Failure, lingering: Option<&mut JoinSet<()>>) {
     let body = failure.to_line();
-    tokio::spawn(async move {
-        // The request isn't read, so its origin is unknown. This response is harmless, so pages of any origin
-        // may read it.
-        let response = format!(
-            "HTTP/1.1 503 Service Unavailable\r\nRetry-After: 1\r\nConnection: close\r\n\
-             Access-Control-Allow-Origin: *\r\nContent-Type: application/problem+json\r\n\
-             Content-Length: {}\r\n\r\n{body}",
-            body.len()
-        );
+    // The request isn't read, so its origin is unknown. This response is harmless, so pages of any origin may
+    // read it.
+    let response = format!(
+        "HTTP/1.1 503 Service Unavailable\r\nRetry-After: 1\r\nConnection: close\r\n\
+         Access-Control-Allow-Origin: *\r\nContent-Type: application/problem+json\r\n\
+         Content-Length: {}\r\n\r\n{body}",
+        body.len()
+    );
+    let Some(lingering) = lingering else {
+        // The socket doesn't block, and the response fits into its empty buffer.
+        if let Ok(mut stream) = stream.into_std() {
+            let _ = std::io::Write::write_all(&mut stream, response.as_bytes());
+            let _ = std::io::Read::read(&mut stream, &mut [0; 4096]);
+        }
+        return;
+    };
+    lingering.spawn(async move {
         let respond = async {
             stream.write_all(response.as_bytes()).await?;
             stream.shutdown().await?;

@@ -1,9 +1,19 @@
-//! Derives from the limits of the OS how many pipelines a server can have, and how many can be active.
+//! Derives from the limits of the OS how many pipelines, active pipelines and connections a server can have.
 
-use disruptor_api::Problem;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use disruptor_api::{Definition, Problem};
 use disruptor_engine::IdlePolicy;
 use disruptor_engine::system::Limit;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+use crate::stages::kind_name;
+
+/// The files of the server itself, and of the connections that it is refusing.
+const SERVER_FILES: usize = 32;
+
+/// The server always accepts this many connections, so that an operator can delete pipelines.
+const MIN_CONNECTIONS: usize = 8;
 
 /// What an active pipeline with one or two stages needs in addition to an idle pipeline.
 const FILES_PER_ACTIVE: usize = 10;
@@ -12,11 +22,13 @@ const THREADS_PER_ACTIVE: usize = 6;
 /// Each thread has a stack and a signal stack, both with a guard page. The ring and the buffers add a few.
 const MAPPINGS_PER_ACTIVE: usize = 4 * THREADS_PER_ACTIVE + 4;
 
-/// The limits that don't depend on the number of pipelines.
+/// The limits of the OS, and the share of the open pipelines.
 #[derive(Debug)]
 pub(super) struct Capacity {
     threads: Option<usize>,
     mappings: Option<usize>,
+    /// The sum of [`idle_files`] over the open pipelines. It guards no other data, so accesses are relaxed.
+    reserved: AtomicUsize,
 }
 
 impl Capacity {
@@ -28,37 +40,83 @@ impl Capacity {
         let mut higher = wanted.filter(|wanted| current.is_some_and(|current| current < *wanted));
         // If every attempt fails, the server works within the current limit.
         higher.any(|wanted| setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum }).is_ok());
-        Self { threads: Limit::Threads.value(), mappings: Limit::Mappings.value() }
+        Self {
+            threads: Limit::Threads.value(),
+            mappings: Limit::Mappings.value(),
+            reserved: AtomicUsize::new(0),
+        }
     }
 
-    /// Fails if another pipeline would leave too few files for connections and active pipelines. Each
-    /// pipeline keeps one file open.
-    pub(super) fn check(&self, pipelines: usize) -> Result<(), Problem> {
+    /// Reserves the files of a pipeline that has been opened.
+    pub(super) fn reserve(&self, definition: &Definition) {
+        self.reserved.fetch_add(idle_files(definition), Ordering::Relaxed);
+    }
+
+    /// Releases the files of a pipeline that is being closed.
+    pub(super) fn release(&self, definition: &Definition) {
+        self.reserved.fetch_sub(idle_files(definition), Ordering::Relaxed);
+    }
+
+    fn reserved(&self) -> usize {
+        self.reserved.load(Ordering::Relaxed)
+    }
+
+    /// Fails if a pipeline would leave too few files for connections and active pipelines. `old` is the
+    /// definition that `new` replaces.
+    pub(super) fn check(&self, new: &Definition, old: Option<&Definition>) -> Result<(), Problem> {
         let Some(files) = max_files() else { return Ok(()) };
-        if pipelines + (files / 16).clamp(32, 512) < files {
+        let (needed, reserved) = (idle_files(new).saturating_sub(old.map_or(0, idle_files)), self.reserved());
+        if needed == 0 || reserved + needed + (files / 16).clamp(32, 512) <= files {
             return Ok(());
         }
-        let text = format!("the limit of {files} open files allows no more than {pipelines} pipelines");
-        Err(Problem::new(format!("{text}: {}, and restart the server", Limit::Files.advice())))
+        Err(Problem::new(format!(
+            "the limit of {files} open files leaves no room for this pipeline, because the existing \
+             pipelines reserve {reserved} files: {}, and restart the server",
+            Limit::Files.advice()
+        )))
     }
 
     /// Limits the active pipelines to three quarters of the scarcest resource. The rest is for connections,
     /// inputs and replicated pipelines.
-    pub(super) fn apply(&self, policy: &IdlePolicy, pipelines: usize) {
+    pub(super) fn apply(&self, policy: &IdlePolicy) {
+        if let Some((active, value, limit)) = self.max_active() {
+            let (name, advice) = (limit.name(), limit.advice());
+            let reason = format!("the limit of {value} {name} allows only {active} busy pipelines at a time");
+            policy.limit_active(active, format!("{reason}: {advice}, and restart the server"));
+        }
+    }
+
+    /// Returns how many pipelines may be active, and the value and kind of the limit that decides this.
+    fn max_active(&self) -> Option<(usize, usize, Limit)> {
         let limits = [
-            (Limit::Files, max_files(), pipelines, FILES_PER_ACTIVE),
+            (Limit::Files, max_files(), self.reserved(), FILES_PER_ACTIVE),
             (Limit::Threads, self.threads, 0, THREADS_PER_ACTIVE),
             (Limit::Mappings, self.mappings, 0, MAPPINGS_PER_ACTIVE),
         ];
         let allowed = limits.into_iter().filter_map(|(limit, value, used, each)| {
             Some(((value?.saturating_sub(used) / 4 * 3 / each).max(1), value?, limit))
         });
-        if let Some((active, value, limit)) = allowed.min_by_key(|(active, ..)| *active) {
-            let (name, advice) = (limit.name(), limit.advice());
-            let reason = format!("the limit of {value} {name} allows only {active} busy pipelines at a time");
-            policy.limit_active(active, format!("{reason}: {advice}, and restart the server"));
-        }
+        allowed.min_by_key(|(active, ..)| *active)
     }
+
+    /// Returns how many connections fit into the files that the pipelines leave.
+    pub(super) fn max_connections(&self) -> usize {
+        let (Some(files), Some((active, ..))) = (max_files(), self.max_active()) else { return usize::MAX };
+        // Each pipeline reserves at least one file, and has two streams: its events and its dead letters.
+        let reserved = self.reserved();
+        let used = SERVER_FILES + reserved + active.min(2 * reserved) * FILES_PER_ACTIVE;
+        files.saturating_sub(used).max(MIN_CONNECTIONS)
+    }
+}
+
+/// Returns how many files a pipeline may keep open while it is idle. Idle dead letters need no file.
+fn idle_files(definition: &Definition) -> usize {
+    let stages = definition.stages.keys().map(|name| match kind_name(definition, name) {
+        "file" | "http" | "nats" => 1,
+        "exec" => 3,
+        _ => 0,
+    });
+    1 + stages.sum::<usize>()
 }
 
 fn max_files() -> Option<usize> {

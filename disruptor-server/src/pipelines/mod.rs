@@ -193,8 +193,15 @@ impl Pipelines {
         self.open.read().unwrap_or_else(PoisonError::into_inner).get(name).cloned()
     }
 
-    fn count(&self) -> usize {
-        self.open.read().unwrap_or_else(PoisonError::into_inner).len()
+    /// Removes a pipeline from the open pipelines.
+    fn take_out(&self, name: &str) -> Option<Arc<Hosted>> {
+        let removed = self.open.write().unwrap_or_else(PoisonError::into_inner).remove(name);
+        removed.inspect(|hosted| self.capacity.release(hosted.pipeline.spec()))
+    }
+
+    /// Returns how many connections the limit of open files allows in addition to the pipelines.
+    pub(crate) fn max_connections(&self) -> usize {
+        self.capacity.max_connections()
     }
 
     /// Returns the pipelines that are open. See [`opened`](Self::opened).
@@ -255,7 +262,7 @@ impl Pipelines {
 
     /// Creates a local pipeline that doesn't exist yet.
     fn create_new(&self, definition: Definition) -> Result<Arc<Hosted>, Refusal> {
-        self.capacity.check(self.count()).map_err(Refusal::NoRoom)?;
+        self.capacity.check(&definition, None).map_err(Refusal::NoRoom)?;
         let kinds = self.kinds();
         // Validation also rejects names that would escape the directory.
         Pipeline::validate(&definition, &kinds)?;
@@ -277,8 +284,8 @@ impl Pipelines {
         if directory.join(RECORD).exists() || stored.as_ref().is_ok_and(Definition::is_replicated) {
             return Err(vec![needs_cluster()]);
         }
-        self.capacity.check(self.count()).map_err(|problem| vec![problem])?;
         let stored = stored?;
+        self.capacity.check(&stored, None).map_err(|problem| vec![problem])?;
         let pipeline = Pipeline::open_with(&directory, stored.clone(), Some(stored), &self.kinds())?;
         Ok(self.insert(name, pipeline, Instance::of_local(&directory)))
     }
@@ -309,6 +316,7 @@ impl Pipelines {
             return Ok(known);
         }
         Pipeline::validate(&definition, &self.kinds())?;
+        self.capacity.check(&definition, Some(&old)).map_err(Refusal::NoRoom)?;
         self.prepare_cycle_check(&definition);
         self.close_local(known, limit)?;
         self.reopen_local(&definition).map_err(|problems| {
@@ -331,7 +339,7 @@ impl Pipelines {
         // In the meantime, requests fail with this reason, and clients retry.
         let name = &known.pipeline.spec().name;
         self.fail(name, vec![Problem::new("its definition is being changed").help("try again")]);
-        self.open.write().unwrap_or_else(PoisonError::into_inner).remove(name);
+        self.take_out(name);
         known.drop_publishers();
         known.pipeline.stop_inputs();
         known.pipeline.stream().clone().close();
@@ -362,11 +370,14 @@ impl Pipelines {
     fn insert(&self, name: &str, pipeline: Pipeline, instance: Option<Instance>) -> Arc<Hosted> {
         let hosted = Arc::new(Hosted::new(pipeline, instance));
         lock(&self.failed).remove(name);
-        self.open
+        self.capacity.reserve(hosted.pipeline.spec());
+        let replaced = self
+            .open
             .write()
             .unwrap_or_else(PoisonError::into_inner)
             .insert(name.to_owned(), Arc::clone(&hosted));
-        hosted.pipeline.stream().idle_policy().inspect(|policy| self.capacity.apply(policy, self.count()));
+        replaced.inspect(|old| self.capacity.release(old.pipeline.spec()));
+        hosted.pipeline.stream().idle_policy().inspect(|policy| self.capacity.apply(policy));
         hosted
     }
 
@@ -378,13 +389,13 @@ impl Pipelines {
             return cluster.delete(name);
         }
         self.open_on_demand(name);
-        let removed = self.open.write().unwrap_or_else(PoisonError::into_inner).remove(name);
+        let removed = self.take_out(name);
         match removed {
             Some(hosted) => {
                 hosted.deletion.begin();
                 hosted.drop_publishers();
                 hosted.pipeline.remove().map_err(Refusal::Failed)?;
-                hosted.pipeline.stream().idle_policy().inspect(|it| self.capacity.apply(it, self.count()));
+                hosted.pipeline.stream().idle_policy().inspect(|it| self.capacity.apply(it));
             }
             // Failures are recorded only for names found in the data directory, so this path can't escape the
             // directory.
@@ -433,7 +444,7 @@ impl Pipelines {
 
     /// Drops every handle of a replicated stream. Clients are asked to retry.
     pub(crate) fn release(&self, name: &str) {
-        let removed = self.open.write().unwrap_or_else(PoisonError::into_inner).remove(name);
+        let removed = self.take_out(name);
         self.fail(name, vec![Problem::new("another server is taking over the pipeline").help("try again")]);
         if let Some(hosted) = removed {
             hosted.drop_publishers();
