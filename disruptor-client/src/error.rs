@@ -163,7 +163,7 @@ impl Error {
     pub fn is_temporary(&self) -> bool {
         match self {
             Self::Unreachable { .. } => true,
-            // A failed service waits for an operator, who needs to see the error at once.
+            // A failed service needs an operator, so report the error immediately instead of retrying.
             Self::Refused(refusal) if refusal.code == Code::ServiceFailed => false,
             Self::Refused(refusal) => {
                 matches!((refusal.status, refusal.retry_after), (429 | 502..=504, _) | (409, Some(_)))

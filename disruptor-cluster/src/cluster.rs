@@ -108,8 +108,8 @@ impl Cluster {
             })
             // Two unanswered pings close the connection to a dead server.
             .ping_interval(Duration::from_secs(1))
-            // The first two attempts have no delay. If the local server has failed, a leader is then
-            // connected to another server before the standbys conclude that its process has exited.
+            // The first two attempts have no delay. If the local NATS server fails, a leader therefore
+            // connects to another server before the standbys conclude that the leader's process has exited.
             .reconnect_delay_callback(|attempts| {
                 let delayed = attempts.saturating_sub(2).min(100) as u32;
                 (Duration::from_millis(20) * delayed).min(MAX_RECONNECT_DELAY)

@@ -53,7 +53,8 @@ pub fn decompress<'a>(source: impl Read + Send + 'a) -> io::Result<Decompressed<
 }
 
 /// Like [`decompress`], but calls `reserve` with the number of bytes that the decompressor is about to need.
-/// That is up to 256 MiB for zstd, and can change with each frame. The reader drops `reserve` with its buffers.
+/// For zstd, this can be up to 256 MiB, and can change with each frame. `reserve` is dropped together with
+/// the reader's buffers.
 ///
 /// # Errors
 /// Fails like [`decompress`]. An error from `reserve` is returned by this function or by a later read.

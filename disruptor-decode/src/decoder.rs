@@ -245,7 +245,8 @@ impl Iterator for Decoder {
             self.text.advance(step.consumed);
             self.is_starved = step.error.is_none() && !step.is_full;
             if self.is_starved && self.text.len() < step.consumed {
-                // A short remainder would keep the whole buffer allocated while the sender is silent.
+                // Copy a short remainder. Otherwise it would keep the whole buffer allocated while the sender
+                // is idle.
                 self.text = Bytes::copy_from_slice(&self.text);
             }
             self.error = step.error;

@@ -16,7 +16,7 @@ const BACKLOG_WINDOW: Duration = Duration::from_secs(30);
 /// The time within which restarts and errors are counted.
 const FAILURE_WINDOW: Duration = Duration::from_secs(60);
 
-/// By default, a consumer that doesn't get past an event for this long is reported.
+/// By default, a consumer is reported if it is stuck on one event for this long.
 const LONG_STALL: Duration = Duration::from_secs(10);
 
 /// The interval at which readings are kept for the backlog and failure windows.
@@ -218,7 +218,8 @@ impl Tracker {
         }
         if reading.position != before.position {
             if self.stalled_since.is_some_and(|since| now - since >= LONG_STALL) {
-                // The retries were reported as a stall. A consumer that has recovered isn't failing any more.
+                // The retries have already been reported as a stall. A consumer that has recovered no longer
+                // counts as failing.
                 self.samples.iter_mut().for_each(|sample| sample.reading.errors = reading.errors);
             }
             (self.stalled_since, self.furthest, self.errors_before) = (None, None, reading.errors);

@@ -149,8 +149,9 @@ impl Options {
         Self { wait, ..self }
     }
 
-    /// Lets the stream release its threads, its ring and all open files but one while nothing is published.
-    /// The stream starts idle. Publishing or a due timer wakes it, and reading doesn't.
+    /// While nothing is published, lets the stream release its threads and its ring, and close all but one of
+    /// its files. The stream starts idle. It wakes when an event is published or a timer is due, but not when
+    /// it is read.
     ///
     /// Waking takes a few milliseconds, during which [`try_publish`](crate::Publisher::try_publish) returns
     /// [`Full`](crate::PublishError::Full). This option has no effect on a [standby](Self::standby), with

@@ -8,10 +8,10 @@ use std::io;
 const EMFILE: i32 = 24;
 const ENFILE: i32 = 23;
 
-/// The error number with which Linux refuses a thread.
+/// The error number that Linux returns when it can't create a thread.
 const EAGAIN: i32 = 11;
 
-/// The error number with which the OS refuses a mapping.
+/// The error number that the OS returns when it can't create a memory mapping.
 const ENOMEM: i32 = 12;
 
 /// A resource that the OS limits.
@@ -55,7 +55,7 @@ impl Limit {
         }
     }
 
-    /// Returns how to raise the limit.
+    /// Returns advice on how to raise the limit.
     #[must_use]
     pub fn advice(self) -> &'static str {
         match self {
@@ -99,7 +99,8 @@ impl LimitUse {
 
 /// Returns advice if this error message comes from a limit of the OS.
 ///
-/// The function examines the message because most errors reach it as strings, through several layers.
+/// This inspects the message text, because most errors have been converted to strings by the time they get
+/// here.
 #[must_use]
 pub fn advice_for(message: &str) -> Option<String> {
     let has = |number| message.contains(&io::Error::from_raw_os_error(number).to_string());
@@ -149,7 +150,7 @@ mod tests {
         assert_eq!(explain(&explained), explained);
         assert!(explain(&Error::Thread(io::Error::from_raw_os_error(EAGAIN))).contains("TasksMax"));
         assert!(explain(&file(ENOMEM)).contains("vm.max_map_count"));
-        // A socket that times out reports the same error number as a refused thread.
+        // A socket timeout has the same error number as a failure to create a thread.
         assert_eq!(advice_for(&file(EAGAIN).to_string()), None);
     }
 }

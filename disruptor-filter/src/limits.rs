@@ -1,5 +1,6 @@
-//! The limits on the resources that a filter may use for one event. Limits count work and values rather than
-//! time and allocations, so that an event gives the same result on every machine and on every read.
+//! The limits on the resources that a filter may use for one event. The limits count operations and values
+//! rather than time and allocations, so that an event gives the same result on every machine and on every
+//! read.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,13 +14,13 @@ pub(crate) const MAX_JSON_DEPTH: usize = 512;
 /// The maximum number of nulls with which an assignment may pad an array. The index can come from an event.
 pub(crate) const MAX_PADDING: usize = 1_000_000;
 
-/// The length to which the message of an error is cut.
+/// Error messages are truncated to this length.
 pub(crate) const MAX_MESSAGE_BYTES: usize = 10_000;
 
 /// The maximum number of loop iterations and recursive calls.
 pub(crate) const MAX_STEPS: u64 = if cfg!(test) { 100_000 } else { 10_000_000 };
 
-/// The maximum depth of nested expressions and values together.
+/// The maximum combined nesting depth of expressions and values.
 pub(crate) const MAX_DEPTH: u32 = 50_000;
 
 /// A limit that grows with the size of the event.
@@ -40,7 +41,8 @@ const MAX_OPERATIONS: Scaled =
 
 const MAX_MEMORY_BYTES: Scaled = Scaled { base: 64 << 20, per_event_byte: 32 };
 
-/// The JSON that a map returns. This limit is lower than the memory limit, because the caller keeps the JSON.
+/// The maximum size of the JSON that a map returns. This limit is lower than the memory limit, because the
+/// caller keeps the JSON.
 const MAX_RESULT_BYTES: Scaled = Scaled { base: 8 << 20, per_event_byte: 4 };
 
 /// Returns true if a running filter must stop. A filter calls the function about once per millisecond.
@@ -54,8 +56,8 @@ pub type StopCheck = Arc<dyn Fn() -> bool + Send + Sync>;
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct Allowance {
-    /// The size of the event, with which the limits grow. In a chain of maps, use the size of the original
-    /// event, so that a map can't raise the limits of the next map.
+    /// The size of the event. The limits grow with this size. In a chain of maps, use the size of the
+    /// original event, so that a map can't raise the limits of the next map.
     pub event_bytes: usize,
     /// The memory that the caller has set aside for the filter.
     pub granted_bytes: usize,
@@ -126,8 +128,8 @@ impl Limit {
     }
 }
 
-/// Wraps each level of a recursion, and extends the stack when it runs low. The reserve has room for the
-/// callbacks of the shallow levels, which don't check the stack.
+/// Wraps each level of a recursion, and extends the stack when it runs low. The stack reserve is large enough
+/// for the callbacks of the shallow levels, which don't check the stack.
 #[inline]
 pub(crate) fn deeper<T>(run: impl FnOnce() -> T) -> T {
     stacker::maybe_grow(if cfg!(debug_assertions) { 384 << 10 } else { 192 << 10 }, 4 << 20, run)

@@ -1,7 +1,8 @@
-//! Counts what the filter on this thread uses, and compares the counts with its [limits](crate::limits).
+//! Counts the resources that the filter on this thread uses, and compares the counts with the filter's
+//! [limits](crate::limits).
 //!
-//! Once a limit is exceeded, every later charge fails, and [`measure`] discards the run's result. A function
-//! that can't return an error may therefore return any value after a failed charge, but must do so promptly.
+//! Once a limit is exceeded, every later charge fails, and [`measure`] discards the run's result. So after a
+//! failed charge, a function that can't return an error may return any value, but it must return promptly.
 
 use std::cell::Cell;
 use std::ops::Deref;
@@ -23,7 +24,7 @@ const BULK_BYTES: usize = 32;
 /// The number of bytes that one operation processes character by character.
 const SCANNED_BYTES: usize = 4;
 
-/// A charge has failed. The meter knows which limit was exceeded.
+/// A charge has failed. The meter records which limit was exceeded.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Exceeded;
 
@@ -163,7 +164,7 @@ pub(crate) fn step() -> Charged {
     spend(0)
 }
 
-/// Whether the recursion has left the part of the stack that is assumed to be free.
+/// Whether the recursion is deeper than the caller's stack is assumed to allow.
 #[inline]
 pub(crate) fn is_deep() -> bool {
     METER.with(|meter| meter.depth.get()) >= SHALLOW_DEPTH
@@ -205,7 +206,7 @@ pub(crate) fn check_room(bytes: usize) -> Charged {
 pub(crate) struct Held(usize);
 
 impl Held {
-    /// Charges for allocating and filling more bytes.
+    /// Charges for allocating and filling additional bytes.
     #[inline]
     pub(crate) fn add(&mut self, bytes: usize) -> Charged {
         self.take(bytes)?;
@@ -229,8 +230,8 @@ impl Drop for Held {
     }
 }
 
-/// A collection whose memory is estimated from its length. Its capacity isn't used, because the capacity of a
-/// hash table depends on its random seed.
+/// A collection whose memory is estimated from its length. The estimate ignores the capacity, because a hash
+/// table's capacity depends on its random seed.
 pub(crate) trait Measured: Default {
     fn count(&self) -> usize;
 
@@ -258,8 +259,8 @@ impl<T> Measured for Vec<T> {
     }
 }
 
-/// A collection that counts against the memory limit. It is charged for the greatest length that it has had,
-/// because removing items doesn't free their memory.
+/// A collection that counts against the memory limit. It is charged for its peak length, because removing
+/// items doesn't free their memory.
 #[derive(Debug, Default)]
 pub(crate) struct Counted<T> {
     items: T,
@@ -275,7 +276,7 @@ impl<T: Measured> Counted<T> {
         counted
     }
 
-    /// Charges for `added` more items, and returns the collection, to which the caller adds them.
+    /// Charges for `added` more items, and returns the collection so that the caller can add the items.
     #[inline]
     pub(crate) fn grow(&mut self, added: usize) -> Charged<&mut T> {
         let bytes = T::bytes(self.items.count().saturating_add(added));

@@ -232,7 +232,7 @@ impl Program {
 
 #[cold]
 fn unreadable(text: &str) -> Error {
-    // If the memory limit ended the parsing, nothing is wrong with the text.
+    // If parsing stopped at the memory limit, don't report the text as invalid.
     let cause = spend(0).ok().and_then(|()| json::diagnose(text)).unwrap_or_default();
     Error::new(&if cause.starts_with("Exceeds depth") {
         format!("the JSON is nested more than {MAX_JSON_DEPTH} levels deep")

@@ -74,7 +74,7 @@ impl Str<'_> {
         Ok(text.into())
     }
 
-    /// Charges for looking this string up in an object.
+    /// Charges for using this string as a key in an object lookup.
     #[inline]
     pub(crate) fn as_key(&self) -> Charged<&Self> {
         spend_bulk(self.len()).map(|()| self)
@@ -136,7 +136,7 @@ impl<'a> From<Cow<'a, str>> for Str<'a> {
     }
 }
 
-/// The contents of a container. They are copied before a change if they are shared.
+/// The contents of a container, which are copied on write if they are shared.
 #[derive(Clone, Debug)]
 pub(crate) struct Shared<T: Container>(Rc<Contents<T>>);
 
@@ -167,7 +167,7 @@ impl Container for Map<'_> {
     }
 }
 
-/// A filter can build values of any depth. Below this depth, values are dropped without recursion.
+/// A filter can build values of any depth. Values nested deeper than this are dropped without recursion.
 const MAX_DROP_DEPTH: u32 = 16;
 
 thread_local! {

@@ -106,8 +106,8 @@ impl Options {
         self
     }
 
-    /// Lets `create` replace a ring even if live processes use it. Those processes keep the old ring. This is
-    /// for `disruptor-service`, which has its own lock, and tells those processes to leave.
+    /// Lets `create` replace a ring even if live processes are using it. Those processes keep the old ring.
+    /// This option is for `disruptor-service`, which has its own lock, and tells those processes to detach.
     #[doc(hidden)]
     pub fn replace(mut self) -> Self {
         self.replace = true;

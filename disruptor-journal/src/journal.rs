@@ -393,7 +393,7 @@ impl Locked {
             closed: false,
             torn: None,
             history: Vec::new(),
-            // No sequence equals this value, so `resume` fails unless the caller adds a history.
+            // No real sequence has this value, so `resume` fails unless the caller adds a history.
             opened: -1,
             resuming: None,
             turn: stage::Turn::default(),

@@ -102,8 +102,8 @@ impl Options {
         self
     }
 
-    /// Makes a new journal allocate 64 KiB on disk instead of 768 KiB, for programs with thousands of
-    /// journals. In exchange, two of the first batches wait until their segment has been created.
+    /// Makes a new journal allocate 64 KiB on disk instead of 768 KiB. This is for programs with thousands of
+    /// journals. The cost is that two of the first batches have to wait for a segment to be created.
     #[must_use]
     pub fn start_small(mut self, starts_small: bool) -> Self {
         self.starts_small = starts_small;
@@ -117,8 +117,9 @@ impl Options {
         self
     }
 
-    /// Retention keeps the events from this sequence on, until [`Tail::keep_from`](crate::Tail::keep_from) is
-    /// called. Opening a journal may start a new segment, which applies retention before a tail exists.
+    /// Makes retention keep the events from this sequence on, until
+    /// [`Tail::keep_from`](crate::Tail::keep_from) is called. This option is needed because opening a journal
+    /// may start a new segment, which runs retention before you can get a tail.
     #[must_use]
     pub fn keep_from(mut self, sequence: Sequence) -> Self {
         self.keep_from = sequence;

@@ -68,8 +68,8 @@ impl Expiry {
         (is_old && !self.events.is_empty()).then_some(self.noticed.1)
     }
 
-    /// Returns when retention next has work, if nothing more is written: when the current segment must be
-    /// sealed, or when the `oldest` segment expires.
+    /// Returns the next time at which retention must run, assuming that nothing more is written. That is
+    /// either when the current segment must be sealed, or when the `oldest` segment expires.
     pub(crate) fn next_due(&self, oldest: Option<&SealedSegment>) -> Option<SystemTime> {
         let sealed = self.noticed.0.checked_add(self.age / 4).filter(|_| !self.events.is_empty());
         sealed.into_iter().chain(oldest.and_then(|oldest| oldest.ended.checked_add(self.age))).min()

@@ -22,7 +22,8 @@ pub(crate) struct Shared {
     pins: Mutex<Vec<u64>>,
     /// Retention keeps everything from this sequence on.
     kept_from: AtomicI64,
-    /// The id of the newest segment in which a follower has searched for an event, and the frames it passed.
+    /// The id of the newest segment that a follower has searched for an event, and an index of the frames
+    /// that were scanned.
     scanned: Mutex<(u64, Index)>,
     /// Publishes the durable position to other processes. `None` while the journal is suspended.
     progress: Mutex<Option<ProgressFile>>,
@@ -70,7 +71,7 @@ impl Shared {
         if self.durable.fetch_max(next, Ordering::AcqRel) < next
             && let Some(progress) = &*lock(&self.progress)
         {
-            // Under the lock, so that the file never goes back to a lower sequence.
+            // Write under the lock, so that the sequence in the file never decreases.
             progress.write(self.durable());
         }
     }
@@ -99,7 +100,7 @@ impl Shared {
         if self.failed.load(Ordering::Acquire) { lock(&self.failure).take() } else { None }
     }
 
-    /// Returns the offset of a scanned frame at or before the one with this sequence.
+    /// Returns the offset of a scanned frame at or before the frame that contains this sequence.
     pub(crate) fn find_scanned(&self, segment: u64, sequence: Sequence) -> Option<u64> {
         let scanned = lock(&self.scanned);
         scanned.1.at_or_before(sequence).filter(|_| scanned.0 == segment)

@@ -118,7 +118,7 @@ fn write_line(text: &mut String, scope: &str, event: Sequence, settlement: Settl
 }
 
 impl Note {
-    /// Saves the note with some more lines, which `letters` already includes.
+    /// Appends lines to the note, and saves it. `letters` must already reflect these lines.
     fn save(&mut self, stream: &Stream, index: usize, lines: &str) -> io::Result<()> {
         if std::mem::take(&mut self.has_unsaved) {
             let mut text = String::new();
@@ -212,7 +212,7 @@ impl Known {
                 continue;
             }
             let stored = stream.note(&note_name(index)).map_err(io::Error::other)?.unwrap_or_default();
-            // A note usually only gains lines.
+            // Usually, the only change to a note is that lines are appended.
             let new = stored.strip_prefix(&self.notes[index].stored[..]).unwrap_or(&stored);
             for line in String::from_utf8_lossy(new).lines() {
                 if let [scope, event, settlement] = line.split(' ').collect::<Vec<_>>()[..]

@@ -35,13 +35,14 @@ use crate::{Error, http, memory, tls};
 const MAX_DEFAULT_THREADS: usize = 8;
 
 /// How long the server waits for its services to recover before it serves requests. A short recovery
-/// therefore raises no alert, and a long one can be monitored.
+/// therefore raises no alert, and a long recovery can be monitored through the API.
 const RECOVERY_WAIT: Duration = Duration::from_secs(1);
 
-/// How long a thread for blocking requests outlives its last request.
+/// How long an idle thread for blocking requests is kept alive.
 const SPARE_THREAD_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A server answers requests after this time at the latest, even if it is still opening its first pipelines.
+/// A server starts to answer requests after at most this delay, even if it is still opening its first
+/// pipelines.
 const MAX_START_DELAY: Duration = Duration::from_millis(500);
 
 /// A running server. Dropping it stops the server immediately. All acknowledged events are already on disk.
@@ -326,8 +327,8 @@ impl Running {
         let left = || deadline.saturating_duration_since(Instant::now());
         // Other servers take over the pipelines that this server leads.
         let mut stages = app.cluster.as_ref().map_or_else(Vec::new, |cluster| cluster.stop(left()));
-        // A snapshot spares the next start a replay. The cluster has already detached the replicated
-        // services.
+        // Stopping writes a snapshot, so the next start needs no replay. The cluster has already detached the
+        // replicated services.
         app.pipelines.kinds().services.all().for_each(|service| service.backend.stop());
         stages.extend(app.pipelines.close(left()));
         drop(traces);
@@ -359,8 +360,8 @@ fn read_config(builder: &Builder) -> Result<(Config, StageKinds), Error> {
     Ok((config, kinds))
 }
 
-/// Refuses to start if a service's pipeline would use a directory that holds other data. The service would
-/// otherwise replay unrelated events as calls, or start with an empty state next to its real log.
+/// Refuses to start if a service's pipeline would use a directory that holds other data. Otherwise the
+/// service would replay unrelated events as calls, or would miss its real log and start with an empty state.
 fn check_service_directories(builder: &Builder) -> Result<(), Error> {
     for service in builder.kinds.services.all().map(|host| &host.name) {
         for directory in [service, &outputs_name(service)].map(|name| builder.data.join(name)) {

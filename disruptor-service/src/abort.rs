@@ -1,5 +1,6 @@
-//! Names the sequence of a panic in a program that is built with `panic = "abort"`. Such a program can't catch
-//! the panic, so a hook prints the sequence before the process ends. In other programs, this does nothing.
+//! Reports the sequence at which a panic occurred, in programs built with `panic = "abort"`. Such a program
+//! can't catch the panic, so a hook prints the sequence before the process aborts. In other programs, this
+//! module does nothing.
 
 use std::cell::Cell;
 use std::io::{self, Write};

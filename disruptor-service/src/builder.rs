@@ -16,7 +16,7 @@ use crate::shared::Shared;
 use crate::snapshot::first_output;
 use crate::wiring::Recipe;
 
-/// A service that hasn't started. The method `service` of a declared struct returns it.
+/// A service that hasn't started yet. To get one, call `service()` on a declared struct.
 #[must_use = "a service does nothing until you call `start`"]
 pub struct Builder<D: Declaration> {
     pub(crate) recipe: Recipe<D>,
@@ -37,7 +37,8 @@ impl<D: Declaration> Builder<D> {
         self
     }
 
-    /// Takes a snapshot this long after the previous one, if there have been calls. The default is 5 minutes.
+    /// Takes a snapshot when this much time has passed since the previous snapshot, provided that there have
+    /// been calls. The default is 5 minutes.
     pub fn snapshot_interval(mut self, interval: Duration) -> Self {
         self.config.snapshot_interval = interval;
         self
@@ -57,7 +58,8 @@ impl<D: Declaration> Builder<D> {
     }
 
     /// Sets the options of the log that [`start`](Self::start) opens. Retention never removes an entry that
-    /// the last two snapshots or an effect need. The log's `ring` is the maximum number of calls in flight.
+    /// is needed by an effect or by either of the last two snapshots. The log's `ring` option is the maximum
+    /// number of calls in flight.
     pub fn log(self, log: Options) -> Self {
         Self { log, ..self }
     }
@@ -67,15 +69,16 @@ impl<D: Declaration> Builder<D> {
         Self { outputs, ..self }
     }
 
-    /// If the service fails at this sequence, [skips](Service::skip) the cause. Otherwise this has no effect.
+    /// If the service fails at this sequence, [skips](Service::skip) the input, timer or effect that caused
+    /// the failure. Otherwise this setting has no effect.
     pub fn skip(mut self, sequence: Sequence) -> Self {
         self.config.skips.push(sequence);
         self
     }
 
-    /// Skips the input with this sequence without trying it first, because the input ends the process or never
-    /// finishes. The skip is permanent. The service refuses to start if the sequence isn't in the log, or if its
-    /// stored data shows that the input was handled.
+    /// Skips the input with this sequence without trying it first. Use this for an input that crashes the
+    /// process or never finishes. The skip is permanent. The service refuses to start if the sequence isn't
+    /// in the log, or if the stored data shows that the input was already handled.
     pub fn force_skip(mut self, sequence: Sequence) -> Self {
         self.config.forced_skips.push(sequence);
         self
@@ -93,16 +96,16 @@ impl<D: Declaration> Builder<D> {
         self
     }
 
-    /// Adds a stage with state to an existing service. The stage starts with its initial state at the end of the
-    /// log, and every later replay starts it at the same sequence. Without this setting the service stops,
-    /// because the stage may just have been renamed.
+    /// Confirms that a stateful stage has been added to an existing service. The stage starts with its
+    /// initial state at the end of the log, and every later replay starts it at the same sequence. Without
+    /// this setting the service stops, because it can't tell a new stage from a renamed stage.
     pub fn new_stage(mut self, stage: impl Into<String>) -> Self {
         self.config.new_stages.push(stage.into());
         self
     }
 
-    /// Confirms that this build no longer has a stage, so that the service may drop the stage's state or its
-    /// pending effects. Without this setting the service stops.
+    /// Confirms that a stage has been removed from this build, so that the service may drop the stage's state
+    /// or its pending effects. Without this setting the service stops.
     pub fn removed_stage(mut self, stage: impl Into<String>) -> Self {
         self.config.removed_stages.push(stage.into());
         self
@@ -118,8 +121,8 @@ impl<D: Declaration> Builder<D> {
         Ok(service)
     }
 
-    /// Like [`start`](Self::start), but returns during the recovery, whose progress is in the
-    /// [status](Service::status).
+    /// Like [`start`](Self::start), but doesn't wait for the recovery to finish. The
+    /// [status](Service::status) shows the recovery's progress.
     ///
     /// # Errors
     /// Returns [`Error::Stream`] if the directory can't be opened.
@@ -143,7 +146,8 @@ impl<D: Declaration> Builder<D> {
         self.detached().replay(directory.join("log"), directory.join("outputs"))
     }
 
-    /// Returns a service without streams, for a program that opens them and calls [`Service::attach`].
+    /// Returns a service without streams. Use this if your program opens the streams itself and calls
+    /// [`Service::attach`].
     #[must_use]
     pub fn detached(self) -> Service<D> {
         Service::new(Shared::new(self.config, self.recipe))

@@ -65,7 +65,7 @@ impl<D: Declaration> Collector<D> {
         }
     }
 
-    /// Handles a slot. `reply` is only read if the slot holds a call.
+    /// Handles a slot. `reply` is read only if the slot holds a call.
     #[inline(always)]
     pub fn handle(&mut self, header: &Header, reply: &D::Reply, end_of_batch: bool) -> HandlerResult {
         if !self.is_in_batch {
@@ -76,7 +76,8 @@ impl<D: Declaration> Collector<D> {
         handled.map_err(|failure| stop(&self.ports, failure))
     }
 
-    /// Takes the callers and the outputs. Those of all slots in the batch were added before the batch began.
+    /// Takes the pending callers and outputs. The callers and outputs of every slot in the batch were added
+    /// before the batch began.
     #[inline(never)]
     fn begin_batch(&mut self) {
         self.is_in_batch = true;
@@ -163,7 +164,7 @@ impl<D: Declaration> Collector<D> {
         if header.has(Header::HASHES) {
             let record = lock(&self.ports.hash_records).pop_front().unwrap_or_default();
             let verified = self.hashes.verify(&record);
-            // The leader's hashes outrank the outputs in this replica's own stream.
+            // The leader's hashes take precedence over the outputs in this replica's own stream.
             self.setup.writer.forget_mismatches_before(self.hashes.first());
             if header.sequence >= self.setup.accepted_below {
                 verified?;
@@ -209,11 +210,11 @@ impl<D: Declaration> Collector<D> {
         Ok(())
     }
 
-    /// Writes every full record of hashes to the log, and the rest if the supervisor has asked for it. If the
-    /// log has no room, the next batch tries again.
+    /// Writes every full record of hashes to the log. Also writes a partial record if the supervisor has
+    /// requested one. If the log has no room, this is retried after the next batch.
     fn record_hashes(&mut self) {
         let (gate, is_wanted) = (&self.setup.gate, self.ports.wants_hashes.get());
-        // Each entry takes two bytes, and half of the maximum size leaves room for the envelope.
+        // Each entry takes two bytes. Use only half of the maximum size, to leave room for the envelope.
         let entries = (self.setup.max_entry_bytes / 4).clamp(1, MAX_RECORD_ENTRIES);
         while self.hashes.unrecorded() >= if is_wanted { 1 } else { entries } {
             if !self.hashes.record(entries, |it| gate.append(Entry::Hashes(it), SystemTime::now()).is_ok()) {
@@ -252,7 +253,8 @@ fn unencodable(sequence: Sequence, error: &dyn std::fmt::Display) -> Failure {
 
 impl<D: Declaration> Drop for Collector<D> {
     fn drop(&mut self) {
-        // A fixed build is compared with the calls that were answered before a failure.
+        // Record the hashes of the calls that were answered before a failure, so that a fixed build can be
+        // checked against them.
         if self.ports.is_live.get() && self.work > 0 && self.ports.failure().is_some() {
             self.ports.wants_hashes.set(true);
             self.record_hashes();

@@ -19,7 +19,7 @@ pub(crate) struct Config {
     pub(crate) forced_skips: Vec<Sequence>,
     /// The stages that this process may run, or `None` for all that have a handler.
     pub(crate) only_stages: Option<Vec<String>>,
-    /// Where the stage processes find this process.
+    /// The directory through which the stage processes connect to this process.
     pub(crate) directory: Option<PathBuf>,
     /// The queries that this process answers for another process.
     #[cfg(all(feature = "processes", target_os = "linux"))]

@@ -1,4 +1,4 @@
-//! What a stage with state uses instead of the clock, random numbers and I/O.
+//! The context, which a stateful stage uses instead of the clock, random numbers and I/O.
 
 use std::time::{Duration, SystemTime};
 
@@ -13,8 +13,8 @@ use crate::timers::Timers;
 /// The maximum length of an output's key. The stream's envelope sets this limit.
 const MAX_KEY_BYTES: usize = u16::MAX as usize;
 
-/// Gives a stage time, ids, random numbers, timers and outputs. Every replay and every replica gets the same
-/// values.
+/// Provides time, ids, random numbers, timers and outputs to a stage. Every replay and every replica gets the
+/// same values.
 #[derive(Debug)]
 pub struct Context {
     pub(crate) header: Header,
@@ -84,7 +84,7 @@ impl Context {
         self.header.version
     }
 
-    /// Returns a new id. A stage's ids start at 1 and never repeat, even among the workers of a shard.
+    /// Returns a new id. A stage's ids start at 1 and are unique, even across the workers of a shard.
     #[inline]
     pub fn next_id(&mut self) -> u64 {
         self.ids += 1;
@@ -103,8 +103,9 @@ impl Context {
         XxHash64::oneshot(self.seed, &state.to_le_bytes())
     }
 
-    /// Sets a timer, or moves the timer with this id. The service calls
-    /// [`on_timer`](crate::State::on_timer) just before the first later entry whose time is `due` or later.
+    /// Sets a timer, or reschedules the timer with this id. The timer fires at the first later entry whose
+    /// time is at or after `due`. The service calls [`on_timer`](crate::State::on_timer) just before it
+    /// handles that entry.
     pub fn set_timer(&mut self, id: u64, due: SystemTime) {
         self.set_timer_nanos(id, nanos(due));
     }
@@ -115,7 +116,7 @@ impl Context {
     }
 
     fn set_timer_nanos(&mut self, id: u64, due: u64) {
-        // A timer that sets itself again without a delay would otherwise fire forever within one entry.
+        // Otherwise, a timer that reschedules itself with no delay would fire forever within one entry.
         self.timers.set(id, due.max(self.header.time.saturating_add(1)));
         self.has_changes = true;
     }

@@ -1,5 +1,5 @@
-//! What the operator has decided. Every replay and every replica must follow these decisions, so they are
-//! stored in a note of the log, which is replicated.
+//! The operator's decisions. Every replay and every replica must follow these decisions, so they are stored
+//! in a note of the log, which is replicated.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,8 @@ const FORMAT: u32 = 1;
 pub struct Skip {
     /// The sequence in the log.
     pub sequence: Sequence,
-    /// What is skipped. No stage sees a skipped input. A skipped timer or effect concerns only `stage`.
+    /// What is skipped. A skipped input is hidden from all stages. A skipped timer or effect affects only
+    /// `stage`.
     pub kind: FailureKind,
     /// The stage that failed.
     pub stage: Option<String>,

@@ -27,7 +27,7 @@ pub(crate) enum Entry<'a> {
     },
     /// Advances the time, so that timers fire while no calls arrive.
     Tick,
-    /// The leader's hashes of the replies and outputs of earlier entries.
+    /// The hashes that the leader computed for the replies and outputs of earlier entries.
     Hashes(&'a [u8]),
     /// Makes every replica take a snapshot at the same sequence.
     Snapshot,

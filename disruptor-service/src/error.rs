@@ -10,7 +10,7 @@ use crate::failure::Failure;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CallError {
-    /// The deadline passed after the call was written to the log.
+    /// The call was written to the log, but the deadline passed before the reply arrived.
     #[error("no reply arrived before the deadline: retry with the same id, which is safe")]
     Timeout,
     /// The service stopped, or the log's disk failed, while the call was in flight.
@@ -22,7 +22,7 @@ pub enum CallError {
     /// The service was still replaying its log when the deadline passed.
     #[error("the service is still replaying its log: retry later")]
     Recovering,
-    /// The maximum number of calls was in flight until the deadline passed.
+    /// The service had the maximum number of calls in flight for the whole time until the deadline.
     #[error("the service has too many calls in flight: retry later")]
     Busy,
     /// This replica is a standby.
@@ -46,7 +46,7 @@ pub enum CallError {
         /// The sequence of the skipped call.
         sequence: Sequence,
     },
-    /// The id belongs to an earlier call, which was applied, but whose stored reply can't be read.
+    /// The id belongs to an earlier call. That call was applied, but its stored reply can't be read.
     #[error("the call was applied at sequence {sequence}, but its stored reply is unavailable: {reason}")]
     ReplyUnavailable {
         /// The sequence of the earlier call.
@@ -57,7 +57,7 @@ pub enum CallError {
     /// The request can't be sent in this form.
     #[error("{reason}")]
     Invalid {
-        /// What is wrong, and the fix.
+        /// What is wrong, and how to fix it.
         reason: String,
     },
     /// The log rejected the input, for example because the input is too large or the disk is full.
@@ -110,7 +110,7 @@ pub enum Error {
     /// The service has failed.
     #[error(transparent)]
     Failed(#[from] Failure),
-    /// The service can't take the command now, or didn't finish it before the timeout.
+    /// The service can't accept the command now, or didn't finish it before the timeout.
     #[error(transparent)]
     Unavailable(#[from] CallError),
     /// The command doesn't apply to the service's current state.

@@ -32,13 +32,15 @@ pub enum FailureKind {
     Effect,
     /// The replies, outputs or state differ from those that the leader recorded in the log.
     Diverged,
-    /// This build can't load the snapshot, or the log doesn't reach back to a usable snapshot.
+    /// This build can't load the snapshot, or the log no longer has the entries that follow a usable
+    /// snapshot.
     Snapshot,
-    /// The output stream lacks outputs that can't be computed again, because retention removed their inputs.
+    /// Some outputs are missing from the output stream. They can't be recomputed, because retention has
+    /// removed their inputs.
     OutputsBehind,
-    /// The log ends before the outputs or a snapshot, so a part of the log is missing.
+    /// The outputs or a snapshot refer to entries beyond the end of the log, so part of the log is missing.
     LogBehind,
-    /// The builder's settings or this build's stages don't fit the stored data.
+    /// The builder's settings or this build's stages don't match the stored data.
     Settings,
     /// A newer build wrote the data.
     Version,
@@ -74,7 +76,7 @@ impl Failure {
             && self.sequence.is_some()
     }
 
-    /// Returns what the operator can do.
+    /// Returns a hint that tells the operator how to fix the failure.
     #[must_use]
     pub fn hint(&self) -> &'static str {
         match self.kind {

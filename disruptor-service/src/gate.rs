@@ -1,7 +1,7 @@
-//! Admits calls to the log, and records who waits for each reply.
+//! Admits calls to the log, and records which caller is waiting for each reply.
 //!
-//! A call is published and its caller is registered under one lock. So when the collector takes that lock,
-//! it finds the callers of all calls in its batch, in the order of their sequences.
+//! Publishing a call and registering its caller happen under the same lock. So when the collector takes that
+//! lock, the callers of all calls in its batch are already registered, in sequence order.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -17,7 +17,7 @@ use crate::error::CallError;
 use crate::pending::{Answer, Promise};
 use crate::sync::lock;
 
-/// Someone who waits for the replies to calls with consecutive sequences.
+/// A caller that is waiting for the replies to calls with consecutive sequences.
 pub(crate) struct Caller<R> {
     /// The sequence of the next reply that this caller needs.
     pub(crate) next: Sequence,
@@ -80,7 +80,7 @@ impl<R> Callers<R> {
         Self { new: VecDeque::new(), retries: Vec::new() }
     }
 
-    /// Fails the callers whose calls a disk failure has lost.
+    /// Returns an error to the callers whose calls were lost in a disk failure.
     pub(crate) fn fail_lost(&mut self) {
         while self.new.back().is_some_and(|last| last.receipt.is_lost()) {
             self.new.pop_back().expect("the queue isn't empty").fail(CallError::lost());
@@ -89,7 +89,7 @@ impl<R> Callers<R> {
     }
 
     fn push(&mut self, caller: Caller<R>) {
-        // A sequence is only used twice if a disk failure has lost its first call.
+        // A sequence is reused only if the first call with that sequence was lost in a disk failure.
         while self.new.back().is_some_and(|last| last.receipt.sequence() >= caller.next) {
             self.new.pop_back().expect("the queue isn't empty").fail(CallError::lost());
         }
@@ -100,7 +100,7 @@ impl<R> Callers<R> {
 /// What happened to a call at the gate.
 pub(crate) enum Admission {
     New,
-    /// The call's id is already in the log. The collector must run once more to answer the retry.
+    /// The call's id is already in the log. The collector must run again to answer this retry.
     Retry,
 }
 
@@ -163,7 +163,8 @@ impl<R> Gate<R> {
         (inner.log, inner.last, inner.accepts_calls) = (None, None, false);
     }
 
-    /// Takes the callers that a collector will never answer, for [`interrupt`](Self::interrupt).
+    /// Takes over the callers that the collector will never answer, so that [`interrupt`](Self::interrupt)
+    /// can fail them.
     pub(crate) fn abandon(&self, callers: &mut Callers<R>) {
         lock(&self.inner).abandoned.extend(callers.new.drain(..).chain(callers.retries.drain(..)));
     }
@@ -178,8 +179,8 @@ impl<R> Gate<R> {
         abandoned.into_iter().chain(new).chain(retries).for_each(|caller| caller.fail(error.clone()));
     }
 
-    /// Publishes calls without blocking, and registers their caller. An id is only for a single call. Returns
-    /// [`CallError::Closed`] unless the gate accepts calls.
+    /// Publishes calls without blocking, and registers their caller. An id may be given only with a single
+    /// call. Returns [`CallError::Closed`] if the gate isn't accepting calls.
     pub(crate) fn admit<'a>(
         &self,
         id: Option<&str>,
@@ -196,7 +197,7 @@ impl<R> Gate<R> {
             let reason = format!("the batch has {count} calls: split it into batches of {max_in_flight}");
             return Err(CallError::Invalid { reason });
         }
-        // Without this limit, the log could run arbitrarily far ahead of a slow stage.
+        // Without this limit, the log could get arbitrarily far ahead of a slow stage.
         let room = (*max_in_flight - count) as Sequence;
         if last.as_ref().is_some_and(|last| last.sequence() + 1 - self.processed() > room && !last.is_lost())
         {
@@ -227,7 +228,7 @@ impl<R> Gate<R> {
         Ok(log.try_publish(kind.map_or(message, |kind| message.kind(kind)))?)
     }
 
-    /// Returns true, once, if a disk failure has lost the last call.
+    /// Returns true if the last call was lost in a disk failure. Each loss is reported only once.
     pub(crate) fn take_loss(&self) -> bool {
         lock(&self.inner).last.take_if(|last| last.is_lost()).is_some()
     }

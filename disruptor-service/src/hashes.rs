@@ -19,10 +19,10 @@ pub(crate) fn add(hash: u64, bytes: &[u8]) -> u64 {
     XxHash64::oneshot(hash, bytes)
 }
 
-/// This replica's hashes of the entries that no record in the log has covered yet.
+/// The hashes that this replica has computed for entries that no record in the log covers yet.
 ///
-/// A record has a 64-bit hash of a range of entries, which detects a difference. It also has 16 bits of each
-/// entry's hash, which locate the difference.
+/// A record contains a 64-bit hash over a range of entries, which is used to detect a difference. It also
+/// contains 16 bits of each entry's hash, which are used to find the entry that differs.
 #[derive(Debug)]
 pub(crate) struct Hashes {
     /// The sequence of the first value.
@@ -48,7 +48,8 @@ impl Hashes {
 
     #[inline]
     pub(crate) fn push(&mut self, sequence: Sequence, hash: u64) {
-        // Consumers never see delayed events that someone published to the log, so sequences can have gaps.
+        // Sequences can have gaps: if someone publishes a delayed event to the log, consumers skip its
+        // sequence.
         while self.end() < sequence {
             self.values.push_back(0);
         }
@@ -60,7 +61,7 @@ impl Hashes {
         (self.end() - self.recorded.max(self.first)) as usize
     }
 
-    /// Creates the next record, and passes it to `write`. Returns false if `write` does.
+    /// Creates the next record, and passes it to `write`. Returns false if `write` returns false.
     pub(crate) fn record(&mut self, entries: usize, write: impl FnOnce(&[u8]) -> bool) -> bool {
         let from = self.recorded.max(self.first);
         let values = self.values.range((from - self.first) as usize..).take(entries).copied();

@@ -71,8 +71,8 @@ thread_local! {
     static WAS_USED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Returns true if this thread has just encoded these bytes as JSON, and they may not decode. JSON has no NaN
-/// and no infinity, so serde writes `null` for them.
+/// Returns true if this thread has just encoded these bytes as JSON, and decoding them might fail. JSON has
+/// no NaN and no infinity, so serde writes `null` for those values.
 #[inline]
 pub(crate) fn may_be_lossy(encoded: &[u8]) -> bool {
     WAS_USED.replace(false) && encoded.windows(4).any(|word| word == b"null")

@@ -1,8 +1,8 @@
 //! Writes each output exactly once.
 //!
 //! An output is identified by the sequence of its entry in the log, and by its index among that entry's
-//! outputs. The output's `causation` stores both numbers. A replay therefore finds the last output in the
-//! stream, and leaves out all outputs up to that one.
+//! outputs. The output's `causation` stores both numbers. A replay can therefore find the last output in the
+//! stream, and skip writing all outputs up to and including it.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
@@ -22,7 +22,8 @@ const CAUSATION_PREFIX: &str = "input:";
 /// An upper bound for the size of an output's envelope, without its key.
 pub(crate) const ENVELOPE_BYTES: usize = 64;
 
-/// How many of the last stored outputs a recovery compares. Hashes in the log cover the earlier entries.
+/// How many of the most recent stored outputs a recovery compares with the replayed outputs. Earlier entries
+/// are checked against the hashes in the log.
 const COMPARED_OUTPUTS: Sequence = 16_384;
 
 /// The length that stands for "no key" in an encoded output.
@@ -74,7 +75,7 @@ impl Produced {
 pub(crate) enum Written {
     /// The stream has all outputs up to this sequence and index.
     UpTo(Sequence, u32),
-    /// The stream has no output, and starts after this many outputs.
+    /// The stream is empty, and this many outputs precede its first sequence.
     Count(u64),
 }
 
@@ -144,8 +145,8 @@ pub(crate) fn read_tail(stream: &Stream, from: Sequence) -> Result<Tail, Failure
 pub(crate) struct OutputWriter {
     publisher: Publisher,
     written: Written,
-    /// The stored outputs that the replay hasn't reached yet. They reveal a divergence in the last entries before
-    /// a crash, whose hashes weren't logged.
+    /// The stored outputs that the replay hasn't reached yet. The hashes of the last entries before a crash
+    /// weren't logged, so only these outputs can reveal a divergence in those entries.
     tail: Tail,
     /// True once the replay has reached the first output of `tail`.
     compares: bool,
@@ -252,7 +253,7 @@ impl OutputWriter {
                 .time(sync::time(*time));
             key.clone().map_or(message, |key| message.key(&self.texts[key]))
         });
-        // After a gap, a replay would take the missing outputs for written ones.
+        // There must be no gap, because a replay would assume that the missing outputs had been written.
         let published = self.publisher.publish_batch_after(self.receipt.as_ref(), messages);
         self.receipt = Some(published.map_err(unavailable)?);
         self.texts.clear();

@@ -17,8 +17,9 @@ use crate::sync::lock;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Answer<T> {
-    /// For a call, its sequence in the log. For a batch, the sequence of the first call; the others follow
-    /// without gaps. For a query, the last sequence that the state included, or -1 if the log was empty.
+    /// For a call, this is its sequence in the log. For a batch, it is the sequence of the first call, and
+    /// the other calls follow without gaps. For a query, it is the last sequence that the state included, or
+    /// -1 if the log was empty.
     pub sequence: Sequence,
     /// The reply, the replies, or the result of the query.
     pub value: T,

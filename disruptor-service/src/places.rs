@@ -5,7 +5,7 @@ use crate::declaration::StageInfo;
 
 /// Which stages this process could run.
 pub struct Places {
-    /// For each stage: whether this process has its handler, and the first stage of its thread.
+    /// For each stage: whether this process has the stage's handler, and the first stage on the same thread.
     stages: Vec<(bool, usize)>,
     /// Whether processes can share the events, or `None` in a build without the feature `processes`.
     is_shareable: Option<bool>,

@@ -1,4 +1,4 @@
-//! What the stages of one run share with the service's own threads.
+//! The data that the stages of one run share with the service's own threads.
 
 use std::any::Any;
 use std::collections::VecDeque;
@@ -44,8 +44,8 @@ pub(crate) struct Port {
     /// The stage's index in the declaration.
     pub(crate) stage: usize,
     pub(crate) worker: usize,
-    /// Encoded outputs that the collector hasn't taken. The worker adds an entry's outputs before it passes
-    /// the entry's slot on.
+    /// Encoded outputs that the collector hasn't taken yet. The worker adds an entry's outputs before it
+    /// releases the entry's slot to downstream stages.
     pub(crate) outputs: Mutex<Vec<u8>>,
     pub(crate) queries: Mutex<Vec<Query>>,
     /// The due time of the worker's first timer.
@@ -66,7 +66,7 @@ pub(crate) struct EffectPort {
     pub(crate) stage: usize,
     /// The effect has handled every entry below this position.
     pub(crate) position: Option<Position>,
-    /// Takes the place of a stored position, in a simulation or in a process without the log.
+    /// Replaces the stored position in a simulation, or in a process that doesn't own the log.
     unstored: AtomicI64,
     /// True on a standby while the leader runs a build without this effect.
     pub(crate) is_unknown_to_leader: Flag,
@@ -97,18 +97,20 @@ impl EffectPort {
     }
 }
 
-/// The other processes of a run. Each process has its own ports, and this trait copies between them.
+/// The other processes of a run. Each process has its own ports, and this trait copies data between the
+/// processes' ports.
 pub(crate) trait Peers: Any + Send + Sync {
     /// Returns true in a process that only runs stages, and false in the process with the log.
     fn is_stage_process(&self) -> bool;
 
-    /// In a stage process, sends what the stages have added to `ports`. A stage calls this before it passes
-    /// its slots on, so the main process can receive a slot's outputs by the time that it sees the slot.
+    /// In a stage process, sends the data that the stages have added to `ports`. A stage calls this before it
+    /// releases its slots, so a slot's outputs are available to the main process by the time it sees the
+    /// slot.
     fn send(&self, _ports: &Ports) -> HandlerResult {
         Ok(())
     }
 
-    /// In the main process, adds everything to `ports` that the stage processes have sent so far.
+    /// In the main process, adds everything that the stage processes have sent so far to `ports`.
     fn receive(&self, _ports: &Ports) {}
 
     /// In the main process, returns true if a stage process runs this stage.
@@ -173,11 +175,11 @@ pub(crate) struct Ports {
     /// Set if the run has several processes.
     pub(crate) peers: OnceLock<Arc<dyn Peers>>,
     pub(crate) parts: Sender<Part>,
-    /// The records of hashes whose slots are on their way to the collector.
+    /// The hash records whose slots haven't reached the collector yet.
     pub(crate) hash_records: Mutex<VecDeque<Vec<u8>>>,
     /// The receipt of the last published output.
     pub(crate) last_output: Mutex<Option<Receipt>>,
-    /// True once this replica leads and has replayed its log.
+    /// True once this replica is the leader and has replayed its log.
     pub(crate) is_live: Flag,
     pub(crate) is_stopping: Flag,
     pub(crate) is_snapshotting: Flag,
@@ -186,7 +188,8 @@ pub(crate) struct Ports {
     /// The number of calls and ticks that the collector has seen in this run.
     pub(crate) work: Number,
     pub(crate) outputs: Number,
-    /// The first entry whose outputs differ from the stored outputs, and that no logged hash covers.
+    /// The first entry whose outputs differ from the stored outputs, among the entries that have no hash in
+    /// the log.
     pub(crate) mismatch: Number,
     /// The version that applies to the latest entry.
     pub(crate) version: Number,
@@ -272,7 +275,7 @@ impl Ports {
         lock(&self.failure).clone()
     }
 
-    /// Sends a part of a snapshot. Nobody receives the part once the run is over.
+    /// Sends a part of a snapshot. If the run has ended, the part is discarded.
     pub(crate) fn contribute(&self, part: Part) {
         let _ = self.parts.send(part);
     }
@@ -293,8 +296,8 @@ impl Ports {
         }
     }
 
-    /// Returns the due time of the first timer. A timer that is set later wakes the supervisor if the timer is
-    /// due before `sleeps_until`.
+    /// Returns the due time of the first timer. If a timer is set after this call and is due before
+    /// `sleeps_until`, setting it wakes the supervisor.
     pub(crate) fn next_due(&self, sleeps_until: u64) -> u64 {
         // SeqCst: pairs with `set_timers`.
         self.sleeps_until.store(sleeps_until, Ordering::SeqCst);

@@ -21,8 +21,8 @@ use crate::snapshot::{NOTES, Snapshot};
 use crate::state::State;
 use crate::sync::lock;
 
-/// Replays a service's log through this build. It runs no effects and writes no files, so the service may be
-/// running meanwhile. [`Builder::replay`](crate::Builder::replay) creates it.
+/// Replays a service's log through this build. A replay runs no effects and writes no files, so it is safe
+/// while the service is running. To get one, call [`Builder::replay`](crate::Builder::replay).
 pub struct Replay<D: Declaration> {
     pub(crate) shared: Arc<Shared<D>>,
     pub(crate) log: PathBuf,
@@ -60,11 +60,11 @@ pub struct Difference {
     pub reply: Option<Vec<u8>>,
     /// This build's outputs.
     pub outputs: Vec<Vec<u8>>,
-    /// The outputs in the output stream, or `None` if that stream can't tell.
+    /// The outputs that are stored in the output stream, or `None` if they can't be read from that stream.
     pub recorded_outputs: Option<Vec<Vec<u8>>>,
 }
 
-/// A service's state after one entry of its log. `{}` prints what each stage saves.
+/// A service's state after one entry of its log. Formatting it with `{}` prints each stage's saved state.
 pub struct StateAt<D: Declaration> {
     machine: Machine<D>,
     saved: Snapshot,
@@ -218,7 +218,7 @@ impl<D: Declaration> Replay<D> {
         Ok(Pass { entries: journal.replay(machine.next()).map_err(unreadable)?, machine })
     }
 
-    /// Replays up to the entry that differs, because the first pass has kept only hashes.
+    /// Replays again up to the entry that differs, because the first pass kept only hashes.
     fn explain(&self, mut pass: Pass<D>, failure: Failure) -> Result<Difference, Failure> {
         let (sequence, mut reason) = (failure.sequence.unwrap_or_default(), failure.reason);
         let (mut input, mut results) = (None, Results::default());

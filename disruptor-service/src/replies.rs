@@ -1,4 +1,4 @@
-//! The encoded replies of recent calls with ids, from which retries are answered.
+//! The encoded replies of recent calls that have ids. Retries are answered from these replies.
 
 use std::collections::VecDeque;
 

@@ -16,7 +16,7 @@ use crate::shared::{RunHandle, Shared};
 use crate::state::State;
 use crate::sync::{catch, lock};
 
-/// How often a request that can't be sent yet tries again, if nothing wakes it earlier.
+/// The retry interval for a request that can't be sent yet, unless the request is woken earlier.
 const RETRY_INTERVAL: Duration = Duration::from_millis(2);
 
 thread_local! {
@@ -109,7 +109,8 @@ impl<'a, D: Declaration> Request<'a, D> {
     }
 
     /// Reads a stage's state, on that stage's thread. The query isn't written to the log. On the leader, the
-    /// query sees every call that was answered before. Calls wait while the query runs, so keep it short.
+    /// query sees every call that was answered before the query was sent. Calls wait while the query runs, so
+    /// keep it short.
     pub fn query<S: State, T: Send + 'static, const STAGE: usize>(
         self,
         read: impl FnOnce(&S) -> T + Send + 'static,
@@ -135,8 +136,8 @@ impl<'a, D: Declaration> Request<'a, D> {
         self.retry_async(|deadline| self.try_query((STAGE, 0), &mut read, deadline)).await?.await
     }
 
-    /// Runs a [query](Self::query) on every worker of a shard, and returns the results in the order of the
-    /// workers. The workers may see different sequences, and the answer has the lowest one.
+    /// Runs a [query](Self::query) on every worker of a shard, and returns the results in worker order. The
+    /// workers may be at different sequences. The answer reports the lowest of these sequences.
     pub fn query_workers<S: State, T: Send + 'static, const STAGE: usize>(
         self,
         read: impl Fn(&S) -> T + Send + Sync + 'static,
@@ -175,7 +176,7 @@ impl<'a, D: Declaration> Request<'a, D> {
             for input in inputs {
                 let input = encode::<D>(buffer, input)?;
                 if encoded.bytes.is_empty() {
-                    // The first input is an estimate for the size of the others.
+                    // Use the size of the first input to estimate the size of the other inputs.
                     encoded.bytes.reserve(input.len().min(256) * inputs.len());
                 }
                 encoded.bytes.extend_from_slice(input);
@@ -267,7 +268,7 @@ impl<'a, D: Declaration> Request<'a, D> {
         (0..D::STAGES[stage].workers).map(send).collect()
     }
 
-    /// Repeats an attempt until the service can take the request, or until the deadline.
+    /// Retries until the service accepts the request, or until the deadline.
     pub(crate) fn retry<T>(
         &self,
         mut attempt: impl FnMut(Option<Instant>) -> Result<T, CallError>,
@@ -310,7 +311,7 @@ fn encode<'b, D: Declaration>(buffer: &'b mut EncodeBuffer, input: &D::Input) ->
     let invalid = |error| CallError::Invalid { reason: format!("the input can't be encoded: {error}") };
     let encoded = buffer.encode(input).map_err(invalid)?;
     if json::may_be_lossy(encoded) {
-        // In the log, an input that doesn't decode would stop the service for all callers.
+        // Once it is in the log, an input that can't be decoded would stop the service for all callers.
         D::input(&mut D::event()).decode(encoded).map_err(invalid)?;
     }
     Ok(encoded)

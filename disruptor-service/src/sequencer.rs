@@ -1,4 +1,4 @@
-//! Turns entries of the log into slots. The result depends only on the log and the operator's decisions.
+//! Converts log entries to slots. The result depends only on the log and the operator's decisions.
 
 use disruptor_journal::{Decode, Sequence};
 
@@ -54,7 +54,8 @@ impl<D: Declaration> Sequencer<D> {
         let flags = match entry {
             Entry::Call { input, has_id } if self.skipped.binary_search(&sequence).is_err() => {
                 let decoded = catch(|| {
-                    // A replay puts the call into another slot, so nothing may remain of the slot's last call.
+                    // In a replay, the call may land in a different slot, so no data from the slot's previous
+                    // call may remain.
                     D::reset(&mut slot.event, &self.initial);
                     *D::reply(&mut slot.event) = D::Reply::default();
                     D::input(&mut slot.event).decode(input)

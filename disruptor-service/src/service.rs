@@ -26,7 +26,8 @@ use crate::sync::lock;
 /// A service. Threads and tasks can share a handle or clone it. Dropping the last handle
 /// [stops](Self::stop) the service.
 ///
-/// The methods for calls and queries are shorthands for those of [`Request`], which also has ids and timeouts.
+/// The methods for calls and queries are shorthands for the methods of [`Request`]. Use `Request` to set an
+/// id or a timeout.
 pub struct Service<D: Declaration>(Arc<Owner<D>>);
 
 struct Owner<D: Declaration> {
@@ -159,7 +160,8 @@ impl<D: Declaration> Service<D> {
         lock(&self.0.shared.current).streams.as_ref().map(|streams| streams.outputs.clone())
     }
 
-    /// Returns the log, unless the service is detached. Only read it: every event in the log is an input.
+    /// Returns the log, unless the service is detached. Don't publish to the log, because the service treats
+    /// every event in it as an input.
     #[must_use]
     pub fn log(&self) -> Option<Stream> {
         lock(&self.0.shared.current).streams.as_ref().map(|streams| streams.log.clone())
@@ -189,8 +191,8 @@ impl<D: Declaration> Service<D> {
         self.decide(sequence, "skip", Failure::can_be_skipped, |commands| commands.skips.push(sequence))
     }
 
-    /// Declares that this build's results are the right ones, although they differ from the recorded results
-    /// at this sequence. Callers and consumers may already have received the recorded results.
+    /// Accepts this build's results as correct, although they differ from the recorded results at this
+    /// sequence. Callers and consumers may already have received the recorded results.
     ///
     /// # Errors
     /// Fails like [`skip`](Self::skip).
@@ -335,7 +337,8 @@ impl<D: Declaration> Service<D> {
 
     /// Returns false if this replica has diverged, unless
     /// [`Builder::accept_divergence`](crate::Builder::accept_divergence) allows that divergence. Other
-    /// failures affect all replicas alike, and a leader must record their skips.
+    /// failures don't prevent leading, because they affect all replicas equally, and only a leader can record
+    /// a skip.
     #[must_use]
     pub fn may_lead(&self) -> bool {
         let diverged_at = match &lock(&self.0.shared.current).status.failure {

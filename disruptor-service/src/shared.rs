@@ -103,7 +103,7 @@ impl<D: Declaration> Shared<D> {
         }
     }
 
-    /// Changes the current state, and wakes everyone who waits for a change.
+    /// Changes the current state, and wakes all waiters.
     pub(crate) fn update(&self, change: impl FnOnce(&mut Current)) {
         change(&mut lock(&self.current));
         self.gate.changed.notify(usize::MAX);
@@ -131,7 +131,8 @@ impl<D: Declaration> Shared<D> {
         let current = lock(&self.current);
         match (current.status.phase, &current.run) {
             (Phase::Live, Some(run)) => Ok(Arc::clone(run)),
-            // A new leader must not answer before it has applied everything that the old leader answered.
+            // A new leader must not answer queries until it has applied every call that the old leader
+            // answered.
             (Phase::Standby, Some(run)) if !self.signals.leads.get() => Ok(Arc::clone(run)),
             (Phase::Detached, _) => Err(CallError::Closed),
             _ => Err(current.status.failure.clone().map_or(CallError::Recovering, CallError::Failed)),

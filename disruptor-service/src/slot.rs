@@ -41,7 +41,7 @@ impl Header {
     pub(crate) const ENDS_BATCH: u32 = 1 << 3;
     /// The entry was written to fire timers.
     pub(crate) const TICK: u32 = 1 << 4;
-    /// The entry holds the leader's hashes, which wait in the ports for the collector.
+    /// The entry holds the leader's hashes. They are queued in the ports until the collector takes them.
     pub(crate) const HASHES: u32 = 1 << 5;
     /// Every stage contributes to a snapshot after it has handled this slot.
     pub(crate) const SNAPSHOT: u32 = 1 << 6;

@@ -46,7 +46,7 @@ impl<E: Into<BoxError>> Returns for Result<(), E> {
     }
 }
 
-/// Records a failure, and returns an error that stops the ring whatever the stage's `on_error` says.
+/// Records a failure, and returns an error that stops the ring regardless of the stage's `on_error` policy.
 #[cold]
 pub(crate) fn stop(ports: &Ports, failure: Failure) -> BoxError {
     ports.fail(failure.clone());
@@ -88,7 +88,8 @@ pub struct Stateful<S> {
     /// The first sequence that the stage handles. It is 0 unless the stage was added to an existing service.
     pub(crate) first: Sequence,
     pub(crate) state: S,
-    /// The state before any entry, into which each new snapshot is loaded as a test.
+    /// The initial state. Each new snapshot is loaded into a clone of this state, to check that the snapshot
+    /// can be loaded.
     pub(crate) initial: Arc<Mutex<S>>,
     pub(crate) context: Context,
     pub(crate) ports: Arc<Ports>,
@@ -181,7 +182,8 @@ impl<S: State> Stateful<S> {
             timers.encode(&mut bytes);
             let result = state.and_then(|state| attempt(|| state.save(&mut saved)));
             result.map_err(|reason| format!("stage `{name}` can't save its state: {reason}"))?;
-            // Otherwise retention could remove the log, and leave only snapshots that don't load.
+            // Check that the snapshot can be loaded. Otherwise retention could remove the log, and leave only
+            // unusable snapshots.
             let loaded = attempt(|| S::clone(&lock(&initial)).load(&saved));
             loaded.map_err(|reason| {
                 format!("stage `{name}` can't load the state that it has saved: {reason}")
@@ -217,7 +219,8 @@ pub struct Effect {
     pub(crate) port: usize,
     /// The effect has handled every entry below this sequence, here or on an earlier leader.
     pub(crate) next: Sequence,
-    /// True if the handler takes `end_of_batch`. Its work is then only done at the end of a batch.
+    /// True if the handler takes `end_of_batch`. In that case, its work counts as complete only at the end of
+    /// a batch.
     pub(crate) works_in_batches: bool,
     /// True while the handler has seen calls of a batch, but not the batch's last call.
     pub(crate) is_in_batch: bool,
@@ -254,8 +257,8 @@ impl Effect {
         self.advance(header.sequence + 1, header.ends_batch())
     }
 
-    /// Holds a standby's ring until the leader's effect has handled this call. If the leader fails first, the
-    /// call is still in the ring, so this replica runs the effect without a replay.
+    /// Blocks a standby's ring until the leader's effect has handled this call. If the leader fails first,
+    /// the call is still in the ring, so this replica can run the effect without a replay.
     #[inline(never)]
     fn wait_for_leader(&mut self, sequence: Sequence) -> HandlerResult {
         let port = &self.ports.effects[self.port];
@@ -265,7 +268,8 @@ impl Effect {
                 // A replay or a simulated standby has no leader to wait for.
                 self.next = sequence + 1;
             }
-            // A new effect starts with the first call after a replica with that effect takes over.
+            // A newly added effect starts at the first call after a replica that has the effect becomes the
+            // leader.
             if !self.leads && port.is_unknown_to_leader.get() {
                 port.advance(sequence + 1);
             }
@@ -291,7 +295,7 @@ impl Effect {
         Ok(())
     }
 
-    /// Moves the position. If `writes`, the new position survives a crash of this process.
+    /// Advances the position. If `writes` is true, the new position survives a crash of this process.
     #[inline]
     fn advance(&mut self, next: Sequence, writes: bool) -> HandlerResult {
         if self.is_in_batch {

@@ -215,7 +215,7 @@ pub struct Inline<D: Declaration> {
 }
 
 impl<D: Declaration> Inline<D> {
-    /// Takes the two functions.
+    /// Creates the inline stages from the two functions.
     pub fn new(
         event: impl FnMut() -> D::Event + 'static,
         handle: impl FnMut(&mut Slot<D::Event>) -> HandlerResult + 'static,

@@ -1,4 +1,5 @@
-//! Any bytes give the same events and errors however they are split, and every event is JSON.
+//! Checks that any input gives the same events and errors no matter how it is split, and that every event is
+//! valid JSON.
 #![no_main]
 
 #[path = "../../disruptor-decode/tests/fuzz/check.rs"]

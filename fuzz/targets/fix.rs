@@ -1,5 +1,5 @@
-//! No bytes from a FIX client make the example exchange panic, send a malformed message, or miscount an
-//! account.
+//! Checks that no input from a FIX client can make the example exchange panic, send a malformed message, or
+//! miscount an account.
 #![no_main]
 
 #[path = "../../examples/market/tests/exchange/fuzz/property.rs"]

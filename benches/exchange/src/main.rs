@@ -146,9 +146,10 @@ fn whole(commands: &[Command], trades: u64, directory: &Path) -> Result<Duration
     Ok(elapsed)
 }
 
-/// Runs the released exchange, and returns the time that it reports. That exchange can't cancel or move, so
-/// it gets two substitutes, and its better result is the baseline. In its own feed, most orders trade. The
-/// CSV file has the flow's new orders, and an order that never trades in place of each other command.
+/// Runs the released exchange, and returns the time that it reports. That exchange can't cancel or move
+/// orders, so it runs two substitute workloads, and the better result is the baseline. The first workload is
+/// its own feed, in which most orders trade. The second is a CSV file with the flow's new orders, in which
+/// every other kind of command is replaced by an order that never trades.
 fn old(program: &Path, commands: &[Command], is_csv: bool, directory: &Path) -> Result<Duration> {
     let mut program = process::Command::new(program);
     program.arg("--data").arg(directory.join("data")).args(["--orders", &commands.len().to_string()]);
@@ -172,9 +173,9 @@ fn old(program: &Path, commands: &[Command], is_csv: bool, directory: &Path) -> 
     Ok(Duration::from_secs_f64(number.parse::<f64>()? * unit))
 }
 
-/// Returns the microseconds from the time at which each command was due to the time of its reply. The sender
-/// never waits for replies, and a sender that is held up doesn't shift the schedule. So a stall counts for
-/// every command that it delays, and there is no coordinated omission.
+/// Returns each command's latency in microseconds, from its scheduled send time to its reply. The sender
+/// never waits for replies, and a delayed sender doesn't shift the schedule. So a stall counts for every
+/// command that it delays, and there is no coordinated omission.
 fn latency(commands: &[Command], rate: u64, directory: &Path) -> Result<Histogram<u64>> {
     let mut exchange = Exchange::start(directory)?;
     let (mut gate, (sender, batches), begun) = (exchange.gate(), channel(), Instant::now());

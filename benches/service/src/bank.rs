@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use disruptor_service::{BoxError, State};
 
-/// The number of accounts in the throughput measurements. So few accounts fit in the CPU's cache, which makes
-/// the handlers cheap and the runtime's overhead visible.
+/// The number of accounts in the throughput measurements. It is small enough for the accounts to fit in the
+/// CPU's cache, which makes the handlers cheap and the runtime's overhead visible.
 pub(crate) const ACCOUNTS: usize = 1_000;
 
 const PAGE_ACCOUNTS: usize = 1_024;

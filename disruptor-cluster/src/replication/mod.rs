@@ -74,8 +74,9 @@ pub trait Host: Send + 'static {
     /// [`release`](Self::release).
     fn follow(&mut self, stream: Stream);
 
-    /// Called once after each [`follow`](Self::follow), and before [`lead`](Self::lead), when the replica has
-    /// the notes and saved states that belong to its events. A new replica first has to fetch them.
+    /// Called once the replica has the notes and saved states that belong to its events. A new replica has to
+    /// fetch them first. The call happens once after each [`follow`](Self::follow), and before
+    /// [`lead`](Self::lead).
     fn restored(&mut self) {}
 
     /// Called when this node becomes the leader. At this point, all events from earlier leaders are
@@ -113,11 +114,11 @@ pub trait Host: Send + 'static {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Readiness {
-    /// It could serve at once.
+    /// The host could serve immediately.
     Ready,
-    /// It can't serve now, for this reason. Its node leads only while no other node is ready.
+    /// The host can't serve now, for the given reason. Its node leads only while no other node is ready.
     NotReady(String),
-    /// It would give wrong results, for this reason. Its node doesn't stand for election.
+    /// The host would give wrong results, for the given reason. Its node doesn't stand for election.
     Barred(String),
 }
 

@@ -55,7 +55,7 @@ pub(super) struct Node {
     resolves_until: Option<Instant>,
     /// Whether the host has the stream.
     is_given: bool,
-    /// Whether the host knows that this stream is restored.
+    /// Whether the host has been notified that this stream is restored.
     is_restored: bool,
     /// The deadline until which this node keeps requesting a handover. It is kept when an error causes the
     /// stream to be reopened.
@@ -196,12 +196,13 @@ impl Node {
         self.is_fit() && !matches!(self.host.readiness(), Readiness::Barred(_))
     }
 
-    /// Whether this node could serve at once. Other nodes defer or hand over only to a node that is ready.
+    /// Whether this node could serve immediately. Other nodes defer to a node, or hand over to it, only if it
+    /// is ready.
     pub(super) fn is_ready(&self) -> bool {
         self.is_fit() && self.host.readiness() == Readiness::Ready
     }
 
-    /// Tells the host that the replica is restored, unless the host already knows.
+    /// Notifies the host that the replica is restored, unless the host has already been notified.
     pub(super) fn set_restored(&mut self) {
         if !std::mem::replace(&mut self.is_restored, true) {
             self.host.restored();

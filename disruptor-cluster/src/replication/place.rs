@@ -16,8 +16,8 @@ use crate::Error;
 /// The file, in the stream's directory.
 const FILE: &str = "replica.json";
 
-/// A state of this size is identified by its sequence alone. Small notes often change while the sequence
-/// stays the same.
+/// States of at least this size are identified by their sequence alone. This doesn't work for small notes,
+/// which often change while the sequence stays the same.
 const LARGE_STATE_BYTES: usize = 256 << 10;
 
 /// The checkpoint: the replication state that survives a restart.
@@ -55,8 +55,8 @@ pub(crate) struct Place {
     /// The position of each consumer, as recorded in the log.
     #[serde(default)]
     pub(crate) positions: BTreeMap<String, Sequence>,
-    /// The consumers whose last state in the log is large, with that state's sequence. A new leader doesn't
-    /// send these states again, which would slow down its first commits.
+    /// The consumers whose last state in the log is large, each with that state's sequence. A new leader
+    /// doesn't resend these states, because resending would slow down its first commits.
     #[serde(default)]
     pub(crate) large_states: BTreeMap<String, Sequence>,
     /// How many of this replica's dead letters, counting from the oldest, are known to be in the log.

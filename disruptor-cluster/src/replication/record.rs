@@ -26,7 +26,7 @@ const LZ4: u8 = 1;
 /// Smaller records aren't compressed, because the gain would be small.
 const MIN_COMPRESSED_BYTES: usize = 256;
 
-/// A byte of LZ4 yields at most this many bytes.
+/// One byte of LZ4 data decompresses to at most this many bytes.
 const MAX_LZ4_RATIO: usize = 255;
 
 /// One record of a replicated stream.
@@ -126,7 +126,8 @@ impl Record {
         let plain = match head {
             [FORMAT | WITH_STATES, PLAIN] => rest.to_vec(),
             [FORMAT | WITH_STATES, LZ4] => {
-                // The size is allocated before the data is checked.
+                // Check the declared size first, because a buffer of that size is allocated before the data
+                // is validated.
                 let size = rest.first_chunk().map(|size| u32::from_le_bytes(*size) as usize);
                 size.filter(|size| *size <= rest.len() * MAX_LZ4_RATIO).ok_or_else(damaged)?;
                 lz4_flex::decompress_size_prepended(rest).map_err(|_| damaged())?

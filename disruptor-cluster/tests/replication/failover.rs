@@ -1,4 +1,4 @@
-//! When standbys take over, and which standby does.
+//! Tests when a standby takes over, and which standby is chosen.
 
 use disruptor_cluster::replication::{Consistency, Readiness, Role};
 use testkit::{LONG, until, within};

@@ -1,4 +1,4 @@
-//! Measures and releases the memory of a consumer, so that a stalled consumer can hold almost none.
+//! Measures and releases a consumer's memory, so that a stalled consumer uses almost no memory.
 
 use std::sync::Arc;
 

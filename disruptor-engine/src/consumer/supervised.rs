@@ -49,7 +49,7 @@ impl Consumer {
         Ok(())
     }
 
-    /// Closes the consumer's files, and frees its batch unless the batch has the next event.
+    /// Closes the consumer's files, and frees its batch unless the batch contains the next event.
     pub(crate) fn release(&mut self) {
         self.follow = None;
         if self.batch.get(self.next).is_none() {

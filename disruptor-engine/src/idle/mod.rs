@@ -14,22 +14,22 @@ use crate::PublishError;
 use crate::lock::lock;
 use crate::memory::{Account, Use};
 
-/// If more streams than this are active, a stream that rarely gets events goes idle after
-/// [`CROWDED_TIMEOUT`]. Otherwise one event for each of 10,000 streams would keep thousands of rings in
-/// memory.
+/// If more than this number of streams are active, a stream that rarely receives events goes idle after
+/// [`CROWDED_TIMEOUT`]. Otherwise, sending one event to each of 10,000 streams would keep thousands of rings
+/// in memory.
 const CROWD: usize = 32;
 
 pub(crate) const CROWDED_TIMEOUT: Duration = Duration::from_millis(25);
 
-/// The maximum number of streams that have just been woken. Further streams wait, so that a burst of events
-/// to thousands of idle streams needs a bounded number of threads and rings.
+/// The maximum number of streams that may be waking at the same time. Further streams wait. This bounds the
+/// number of threads and rings when a burst of events reaches thousands of idle streams.
 const MAX_WAKING: usize = 128;
 
-/// Replaces [`MAX_WAKING`] while the rings use their whole share of the memory budget.
+/// Used instead of [`MAX_WAKING`] while the rings use their whole share of the memory budget.
 const MAX_WAKING_WITHOUT_MEMORY: usize = 4;
 
-/// If the maximum number of streams stays active for this long, publishers to idle streams get an error
-/// instead of waiting.
+/// If the number of active streams stays at its maximum for this long, publishers to idle streams get an
+/// error instead of waiting.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Lets a group of streams go idle: see [`Options::idle`](crate::Options::idle). A clone is another handle to
@@ -54,7 +54,7 @@ struct Admission {
     max_active: usize,
     /// The reason for `max_active`, for error messages.
     reason: String,
-    /// Since when streams have been waiting for an active stream to go idle.
+    /// The time at which streams started waiting for an active stream to go idle.
     full_since: Option<Instant>,
 }
 
@@ -63,7 +63,7 @@ struct Admission {
 pub(crate) struct Permit {
     policy: IdlePolicy,
     memory: Account,
-    /// Whether the stream was woken soon after it had gone idle.
+    /// Whether the stream was woken soon after it went idle.
     is_regular: bool,
     is_waking: bool,
 }
@@ -86,7 +86,7 @@ impl IdlePolicy {
     }
 
     /// Limits the number of active streams. At the limit, a publisher to an idle stream waits until another
-    /// stream goes idle. If no stream does so for two seconds, the publisher gets
+    /// stream goes idle. If no stream goes idle within two seconds, the publisher gets
     /// [`PublishError::Unavailable`] with this `reason`.
     pub fn limit_active(&self, streams: usize, reason: impl Into<String>) {
         let mut admission = lock(&self.0.admission);
@@ -108,7 +108,8 @@ impl IdlePolicy {
         self.0.timeout
     }
 
-    /// Admits a stream that went idle at this time, or that has never been active.
+    /// Allows a stream to become active. The caller passes the time at which the stream went idle, unless the
+    /// stream has never been active.
     pub(crate) fn admit(
         &self,
         idle_since: Option<Instant>,
@@ -133,7 +134,7 @@ impl IdlePolicy {
 }
 
 impl Permit {
-    /// Records that the stream is staying active, so that another stream may wake.
+    /// Records that the stream no longer counts as waking, so that another stream may wake.
     pub(crate) fn settle(&mut self) {
         if std::mem::take(&mut self.is_waking) {
             lock(&self.policy.0.admission).waking -= 1;

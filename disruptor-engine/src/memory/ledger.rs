@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, HashMap};
 use std::task::Waker;
 
-/// What memory is reserved for. Each purpose may take only a share of the budget. The shares overlap, so the
-/// total is limited as well.
+/// The purpose of a reservation. Each purpose may use only a share of the budget. The shares add up to more
+/// than the budget, so the total is limited as well.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Use {
@@ -12,7 +12,8 @@ pub enum Use {
     Connections,
     /// Enlarged network buffers. A connection also works without them.
     Buffers,
-    /// Small request bodies. They have their own share, so that they never queue behind large bodies.
+    /// Small request bodies. They have their own share, so that small requests never queue behind large
+    /// requests.
     SmallRequests,
     /// All other request bodies, with their decoded events.
     Requests,
@@ -50,12 +51,13 @@ const USES: [(Use, &str, usize); 12] = [
     (Use::Filters, "filters", 4),
 ];
 
-/// Each purpose may use the limit divided by this number, even if other purposes have taken the whole budget.
-/// Otherwise requests could fill the budget while they wait for a stage that waits for memory.
+/// Each purpose is guaranteed `limit / GUARANTEE_DIVISOR` bytes, even if other purposes have reserved the
+/// whole budget. Otherwise, requests could fill the budget while they wait for a stage, and that stage could
+/// be waiting for memory.
 const GUARANTEE_DIVISOR: usize = 32;
 
-/// A release stops looking for waiters of a purpose after this many that don't fit. Otherwise the time to serve
-/// thousands of waiting readers would grow with the square of their number.
+/// When memory is released, the search through a purpose's waiters stops after skipping this many waiters
+/// that don't fit. Otherwise, serving thousands of waiting readers would take quadratic time.
 const MAX_SKIPPED_WAITERS: usize = 64;
 
 impl Use {
@@ -79,7 +81,7 @@ pub struct Usage {
 }
 
 impl Usage {
-    /// Returns the reserved bytes of all purposes.
+    /// Returns the total number of reserved bytes, across all purposes.
     #[must_use]
     pub fn total_bytes(&self) -> usize {
         self.used_bytes.iter().map(|(_, bytes)| bytes).sum()
@@ -104,9 +106,10 @@ pub(super) struct Ledger {
     total: usize,
     peak: usize,
     used: [usize; USES.len()],
-    /// What each owner holds for each purpose. Owners that hold nothing have no entry.
+    /// The number of bytes that each owner has reserved for each purpose. Owners without reserved bytes have
+    /// no entry.
     held: HashMap<(u64, Use), usize>,
-    /// The waiters of each purpose by their tickets, so the oldest waiter comes first.
+    /// The waiters for each purpose, keyed by ticket, so that the oldest waiter comes first.
     waiters: [BTreeMap<u64, (Resize, Waker)>; USES.len()],
     next_ticket: u64,
     /// The waiters that must be woken once the lock is released.
@@ -153,8 +156,9 @@ impl Ledger {
 
     /// Whether a reservation may grow now.
     ///
-    /// Half of what the reservation's pipeline and client already hold is counted twice. One client that uses
-    /// one pipeline therefore gets at most about half of a share, and the rest stays free for others.
+    /// For fairness, the check adds a penalty to the requested size: half of the bytes that the pipeline has
+    /// already reserved, plus half of the bytes that the client has already reserved. A single client on a
+    /// single pipeline can therefore use at most about half of a share, and the rest stays free for others.
     pub(super) fn has_room(&self, Resize { owners, purpose, from, to }: Resize) -> bool {
         let (share, used) = (self.share(purpose), self.used(purpose));
         // A burst of requests or readers must not lock out new connections, such as health checks.
@@ -165,8 +169,8 @@ impl Ledger {
         let room = self.limit.saturating_sub(taken).min(share).max(self.limit / GUARANTEE_DIVISOR);
         let held = |owner: &u64| self.held.get(&(*owner, purpose)).map_or(0, |bytes| bytes - from);
         let (others, held) = (used - from, owners.iter().flatten().map(held).sum::<usize>());
-        // Some work can't be split, so one large reservation may exceed the share. It is admitted while half
-        // of the share is free, which excludes a second large reservation.
+        // Some work can't be split, so one large reservation may exceed the share. Such a reservation is
+        // granted only if half of the share is free, so two of them can't exist at the same time.
         let needed = match purpose {
             // A stream must always be able to write, and its publisher has already allocated these bytes.
             Use::Rings if held == 0 => return true,
@@ -198,7 +202,7 @@ impl Ledger {
     }
 
     /// Grants every waiting reservation that fits, the oldest first. A waiter that doesn't fit is skipped,
-    /// because it may be waiting only for its own pipeline's memory.
+    /// because it may be blocked only by the memory that its own pipeline holds.
     fn grant_waiters(&mut self) {
         for index in 0..USES.len() {
             let (mut from, mut skipped) = (0, 0);
@@ -216,7 +220,7 @@ impl Ledger {
         }
     }
 
-    /// Grants a resize, or else queues it and returns its ticket.
+    /// Grants a resize if there is room. Otherwise, queues the resize and returns its ticket.
     pub(super) fn grant_or_queue(&mut self, resize: Resize, waker: &Waker) -> Option<u64> {
         if self.has_room(resize) {
             self.count(resize);

@@ -1,7 +1,7 @@
 //! A memory budget that several streams and their clients share.
 //!
-//! Code that is about to hold memory asks an [`Account`] for a [`Reservation`], and drops the reservation
-//! together with the memory. A stream without an account reserves nothing and never waits for memory.
+//! Before allocating memory, request a [`Reservation`] from an [`Account`]. Drop the reservation when you
+//! free the memory. A stream without an account reserves nothing and never waits for memory.
 //!
 //! ```
 //! use disruptor_engine::memory::{Budget, Use};
@@ -14,7 +14,7 @@
 //! assert_eq!(budget.usage().total_bytes(), 0);
 //! ```
 //!
-//! All reservations share one lock, so reserve for a request or a batch, and never for each event.
+//! All reservations share one lock, so make one reservation per request or batch, never one per event.
 
 mod ledger;
 mod reservation;
@@ -51,7 +51,7 @@ impl Budget {
         Account { budget: self.clone(), owners: [Some(hash(pipeline)), None] }
     }
 
-    /// Returns the account for the memory of a client that belongs to no pipeline.
+    /// Returns the account for a client's memory that isn't attributed to any pipeline.
     #[must_use]
     pub fn client(&self, client: impl Hash) -> Account {
         Account { budget: self.clone(), owners: [None, None] }.with_client(client)
@@ -73,7 +73,8 @@ impl Budget {
         self.0.as_ref().map(|ledger| read(&lock(ledger)))
     }
 
-    /// Changes the ledger, and then wakes the waiters whose reservations the change has granted.
+    /// Applies `change` to the ledger, and then wakes the waiters whose reservations were granted as a
+    /// result.
     fn change<T>(&self, change: impl FnOnce(&mut Ledger) -> T) -> Option<T> {
         let mut ledger = lock(self.0.as_ref()?);
         let result = change(&mut ledger);

@@ -47,7 +47,8 @@ impl Reservation {
         }
     }
 
-    /// Changes the size if the budget has room now, and returns whether it had. Shrinking always succeeds.
+    /// Changes the size if the budget has room now. Returns whether the size was changed. Shrinking always
+    /// succeeds.
     #[must_use]
     pub fn try_resize(&mut self, bytes: usize) -> bool {
         if bytes <= self.bytes {
@@ -64,8 +65,8 @@ impl Reservation {
         is_granted
     }
 
-    /// Changes the size, and blocks for at most `timeout` until the budget has room. Returns whether the size
-    /// was changed.
+    /// Blocks for at most `timeout` until the budget has room, and then changes the size. Returns whether the
+    /// size was changed.
     #[must_use]
     pub fn resize_within(&mut self, bytes: usize, timeout: Duration) -> bool {
         if self.try_resize(bytes) {
@@ -81,8 +82,8 @@ impl Reservation {
         self.bytes == bytes
     }
 
-    /// Changes the size, and waits in an async task until the budget has room. Apply your own timeout:
-    /// reservations that wait to grow may be waiting for each other.
+    /// Waits asynchronously until the budget has room, and then changes the size. Apply your own timeout,
+    /// because reservations that are waiting to grow can deadlock.
     pub fn resize_async(&mut self, bytes: usize) -> impl Future<Output = ()> + Send + '_ {
         Growth { reservation: self, bytes, ticket: None }
     }
@@ -94,7 +95,8 @@ impl Drop for Reservation {
     }
 }
 
-/// Waits in the ledger's queue. The ledger counts the new size at the moment when it grants the ticket.
+/// A future that waits in the ledger's queue. The new size counts against the budget as soon as the ledger
+/// grants the ticket.
 struct Growth<'a> {
     reservation: &'a mut Reservation,
     bytes: usize,

@@ -6,7 +6,7 @@ use super::*;
 
 const MIB: usize = 1 << 20;
 
-/// Reserves one MiB after another, until the account is refused.
+/// Reserves 1 MiB at a time until a reservation fails.
 fn fill(account: &Account, purpose: Use) -> Vec<Reservation> {
     std::iter::from_fn(|| account.try_reserve(purpose, MIB)).take(1000).collect()
 }
@@ -76,7 +76,7 @@ fn released_memory_goes_to_the_oldest_waiter_and_a_cancelled_wait_leaks_nothing(
         assert!(!is_ready(first.as_mut()) && !is_ready(second.as_mut()));
         assert_eq!(budget.usage().waiting, 2);
         drop(held);
-        // The first waiter is dropped before it learns that it was granted the memory.
+        // The first waiter is dropped after it was granted the memory, but before it is polled again.
         assert!(!is_ready(second.as_mut()));
     }
     assert_eq!((first.bytes(), second.bytes(), budget.usage().waiting), (40 * MIB, 0, 0));

@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 
 use crate::{Error, files};
 
-/// A file that is opened by its first write, and again after each [`close`](Self::close).
+/// A file that is opened on the first write, and reopened on the first write after each
+/// [`close`](Self::close).
 #[derive(Debug)]
 pub(super) struct LazyFile {
     path: PathBuf,
@@ -44,7 +45,8 @@ impl LazyFile {
         replaced.map(|()| (self.file, self.is_dirty) = (None, false))
     }
 
-    /// Closes the file unless it needs a sync. A sync through a new descriptor could miss a write error.
+    /// Closes the file unless it has unsynced writes. A sync through a new descriptor could miss a write
+    /// error.
     pub(super) fn close(&mut self) {
         if !self.is_dirty {
             self.file = None;

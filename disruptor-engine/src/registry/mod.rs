@@ -27,8 +27,8 @@ use crate::{Error, files};
 /// The prefix of the consumers that hold [notes](crate::Stream::save_note).
 pub(crate) const NOTE_PREFIX: &str = "_note-";
 
-/// The prefix of [positions](crate::Position) that only hold back retention. They are expected to lag, so they
-/// aren't listed as consumers.
+/// The name prefix of [positions](crate::Position) whose only purpose is to keep retention from removing
+/// events. These positions are expected to lag, so they aren't listed as consumers.
 pub const HOLD_PREFIX: &str = "_hold-";
 
 /// The file of a consumer's saved state.
@@ -71,8 +71,8 @@ pub(crate) struct Named {
     pub(crate) exceptions: Mutex<Exceptions>,
     /// The consumers directly upstream.
     pub(crate) before: Vec<Arc<Named>>,
-    /// All direct and indirect upstream consumers, in depth-first order. Each is listed once, because the
-    /// number of paths to a consumer doubles with each pair of parallel stages.
+    /// All direct and indirect upstream consumers, in depth-first order. Each consumer is listed only once. A
+    /// list with one entry per path would double in size with each pair of parallel stages.
     upstream: Vec<Arc<Named>>,
     /// The number of events by which this consumer may lag before the journal blocks.
     pub(crate) max_lag: AtomicI64,

@@ -38,7 +38,7 @@ pub enum Outcome {
 /// The length to which the reason for a dead letter or a rejection is truncated.
 pub(crate) const MAX_REASON_BYTES: usize = 10_000;
 
-/// Returns the part of a reason that is stored.
+/// Truncates a reason to the length that is stored.
 pub(crate) fn cut_reason(reason: &str) -> &str {
     (0..=reason.len().min(MAX_REASON_BYTES)).rev().find_map(|end| reason.get(..end)).unwrap_or_default()
 }

@@ -34,8 +34,8 @@ pub(super) struct Record {
 }
 
 impl Record {
-    /// Opens the file. Also returns the stored sequence, if there is one, and the newest counts that can
-    /// belong to that sequence.
+    /// Opens the file. Also returns the stored sequence, if there is one, and the newest counts that are
+    /// consistent with that sequence.
     pub(super) fn open(path: &Path) -> Result<(Self, Option<Sequence>, Counts), Error> {
         let (file, bytes) = LazyFile::read(path)?;
         let read = |offset: u64| decode(bytes.get(offset as usize..)?.first_chunk()?);

@@ -1,4 +1,4 @@
-//! Copies the consumers of a stream whose events aren't replicated.
+//! Replicates the progress and state of a stream's consumers, for a stream whose events aren't replicated.
 
 use std::sync::Arc;
 
@@ -14,8 +14,8 @@ use crate::{Error, HOLD_PREFIX, Stream};
 /// exported.
 const MAX_OUTCOME_BYTES: usize = 64 << 10;
 
-/// Exports and imports the named consumers of a stream. Use it if each machine computes the same events with
-/// the same sequences, and the consumers run on one machine at a time.
+/// Exports and imports the named consumers of a stream. Use a mirror if every machine computes the same
+/// events with the same sequences, and the consumers run on only one machine at a time.
 #[derive(Debug)]
 pub struct Mirror(Arc<StreamCore>);
 
@@ -56,7 +56,8 @@ impl Mirror {
         self.0.consumers.all().iter().filter_map(|named| saved_state(named).transpose()).collect()
     }
 
-    /// Stores the progress of another machine's consumer, unless a consumer with that name is reading here.
+    /// Stores the progress of a consumer on another machine, unless a consumer with the same name is running
+    /// on this machine.
     ///
     /// # Errors
     /// Returns an [`Error`] if the progress can't be stored.
@@ -71,8 +72,9 @@ impl Mirror {
         Ok(())
     }
 
-    /// Stores a note or the state of another machine's consumer, unless a consumer with that name is reading
-    /// here. Apply the progress first: a state that is ahead of its consumer's position is ignored.
+    /// Stores a note, or the state of a consumer on another machine. Does nothing if a consumer with the same
+    /// name is running on this machine. Apply the progress first, because a state that is ahead of its
+    /// consumer's position is ignored.
     ///
     /// # Errors
     /// Returns an [`Error`] if the state can't be stored.

@@ -245,8 +245,8 @@ impl Source {
         self.consumer.core.consumers.all().iter().filter_map(|named| saved_state(named).transpose()).collect()
     }
 
-    /// Makes [`new_states`](Self::new_states) leave out a consumer's current state if that state was saved at
-    /// `next`. Call this for a state that the replicas already have.
+    /// Makes [`new_states`](Self::new_states) omit a consumer's current state if that state was saved at
+    /// `next`. Call this if the replicas already have the state.
     pub fn skip_state(&mut self, consumer: &str, next: Sequence) {
         if let Some(named) =
             self.consumer.core.consumers.get(consumer).filter(|it| it.snapshot() == Some(next))

@@ -4,9 +4,9 @@
 //! Open -> Suspending -> Idle -> Waking -> Open
 //! ```
 //!
-//! Each transition takes the lock of the stream's state, and the stream's own thread does the I/O in between.
-//! Going idle loses no event: draining the ring rejects later claims and writes all earlier ones. A rejected
-//! publisher joins the stream again, which wakes the stream.
+//! Each transition locks the stream's state, and the stream's own thread does the I/O between transitions.
+//! Going idle loses no events: a draining ring rejects new claims, and still writes all events that were
+//! already claimed. A rejected publisher rejoins the stream, which wakes the stream.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,10 +24,10 @@ use crate::idle::{CROWDED_TIMEOUT, Permit};
 use crate::lock::lock;
 use crate::{Alarm, IdlePolicy, PublishError, system};
 
-/// How long a stream that a publisher has woken waits for that publisher's event, at least.
+/// After a publisher wakes a stream, the stream waits at least this long for that publisher's event.
 const FIRST_EVENT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A stream that is still active this long after it woke doesn't count as waking.
+/// A stream stops counting as waking once it has been active for this long.
 const SETTLING_TIME: Duration = Duration::from_millis(100);
 
 /// The bounds of the interval at which an active stream checks whether it can go idle.
@@ -40,7 +40,7 @@ const PUBLISHER_RETRY_INTERVAL: Duration = Duration::from_millis(1);
 /// The delay before an alarm tries again to wake a stream.
 const ALARM_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// The system clock may be adjusted, so an alarm checks it at least this often.
+/// The system clock may be adjusted, so an alarm rereads the clock at least once per this interval.
 const MAX_ALARM_DELAY: Duration = Duration::from_secs(3600);
 
 /// The state of an idle stream.
@@ -54,7 +54,7 @@ pub(crate) struct Idle {
     alarm: Option<Alarm>,
 }
 
-/// The parts of a stream that concern idleness, whatever its state.
+/// The fields for going idle that a stream needs in every state.
 #[derive(Default)]
 pub(super) struct Idleness {
     /// Whether the state is [`State::Idle`]. Consumers read this copy without a lock.
@@ -75,11 +75,11 @@ pub(super) struct Activity {
     permit: Permit,
     /// Whether a publisher has woken the stream, and its event hasn't arrived yet.
     awaits_event: bool,
-    /// The next sequence when the stream woke.
+    /// The stream's next sequence at the time when the stream woke.
     first: Sequence,
-    /// The next sequence at the last check, and when it was first seen.
+    /// The stream's next sequence at the last check, and the time at which that value was first seen.
     last: (Sequence, Instant),
-    /// When the stream settles. `None` afterwards.
+    /// The time at which the stream stops counting as waking. `None` once that has happened.
     settles_at: Option<Instant>,
 }
 
@@ -104,8 +104,7 @@ impl Activity {
         self.settles_at.map_or(check, |settles_at| settles_at.min(check))
     }
 
-    /// Records the stream's next sequence. Returns whether the stream has been without an event for its
-    /// timeout.
+    /// Records the stream's next sequence. Returns whether the idle timeout has passed since the last event.
     fn is_quiet(&mut self, next: Sequence) -> bool {
         let now = Instant::now();
         if self.settles_at.is_some_and(|settles_at| settles_at <= now) {
@@ -118,7 +117,7 @@ impl Activity {
     }
 }
 
-/// What a stream needs to go idle, once its ring is draining.
+/// The values that a stream needs to finish going idle after its ring has started to drain.
 pub(super) struct Suspension<'a> {
     /// Keeps the timer thread from publishing, and from writing its file.
     _timers: MutexGuard<'a, ()>,
@@ -160,7 +159,7 @@ impl StreamCore {
 
     /// Keeps the current ring open until the result is dropped.
     pub(super) fn hold_active(&self) -> Arc<()> {
-        // Under this lock, the stream either sees the hold or has already drained its ring.
+        // This lock ensures that either the stream sees the hold, or it has already drained its ring.
         let _state = self.state();
         Arc::clone(&self.idleness.holds)
     }
@@ -244,7 +243,8 @@ impl StreamCore {
         self.signal.wake();
     }
 
-    /// Ends a stream that was idle when it was closed, and therefore has no thread to end it.
+    /// Finishes closing a stream that was idle when it was closed. An idle stream has no thread that could do
+    /// this.
     pub(super) fn close_idle(&self, idle: Idle) {
         drop(idle);
         self.set_idle(false);
@@ -255,7 +255,8 @@ impl StreamCore {
     pub(super) fn wake(&self, state: &mut State, is_for_publisher: bool) -> Result<(), PublishError> {
         let State::Idle(idle) = state else { return Ok(()) };
         let permit = self.policy().admit(idle.was_active.then_some(idle.since), &self.options.memory)?;
-        // The thread gets the journal only after it has started, so that a failure leaves the stream idle.
+        // The journal is sent to the thread only after the thread has started. If the thread can't be
+        // spawned, the stream therefore stays idle.
         let (sender, receiver) = std::sync::mpsc::sync_channel::<Box<Idle>>(1);
         let this = self.this.upgrade().expect("the caller has a reference");
         let spawned = this.spawn_threads(move |core| {
@@ -291,7 +292,8 @@ impl StreamCore {
         self.timers.next_due().map(time_until).into_iter().chain(retention).min()
     }
 
-    /// Sets the alarm of an idle stream for its next work, but no sooner than `min_delay`.
+    /// Sets an idle stream's alarm to the time when a timer or retention is next due, but no sooner than
+    /// `min_delay`.
     fn set_alarm(&self, state: &mut State, min_delay: Duration) {
         let State::Idle(idle) = state else { return };
         idle.alarm = self.time_to_work(idle).map(|left| {
@@ -300,7 +302,8 @@ impl StreamCore {
         });
     }
 
-    /// Moves the alarm of an idle stream after a consumer has released events to retention.
+    /// Reschedules an idle stream's alarm after a consumer has advanced, because retention may now remove
+    /// more events.
     pub(super) fn update_alarm(&self) {
         if self.retention_period().is_some() && self.options.idle_policy().is_some() {
             self.set_alarm(&mut self.state(), Duration::ZERO);
@@ -313,7 +316,7 @@ fn time_until(time: SystemTime) -> Duration {
 }
 
 impl Stream {
-    /// Returns since when the stream has been [idle](crate::Options::idle), or `None` if it isn't idle.
+    /// Returns the time at which the stream went [idle](crate::Options::idle), or `None` if it isn't idle.
     #[must_use]
     pub fn idle_since(&self) -> Option<Instant> {
         if let State::Idle(idle) = &*self.core.state() { Some(idle.since) } else { None }
@@ -325,9 +328,9 @@ impl Stream {
         self.core.options.idle_policy()
     }
 
-    /// Calls `hook` on the stream's thread whenever the stream goes [idle](crate::Options::idle). It replaces
-    /// any earlier hook. Use it to drop or [detach](crate::Publisher::detach) publishers, which would keep
-    /// the old ring in memory. The hook must not publish.
+    /// Calls `hook` on the stream's thread whenever the stream goes [idle](crate::Options::idle). This
+    /// replaces any earlier hook. Use the hook to drop or [detach](crate::Publisher::detach) publishers,
+    /// which would otherwise keep the old ring in memory. The hook must not publish.
     pub fn on_idle(&self, hook: impl Fn() + Send + 'static) {
         *lock(&self.core.idleness.hook) = Some(Box::new(hook));
     }

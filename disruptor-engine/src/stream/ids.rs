@@ -17,8 +17,8 @@ use crate::memory::{Account, Reservation, Use};
 /// caps the total number of remembered events, as a multiple of the window size.
 const MAX_WINDOWS_KEPT: usize = 10;
 
-/// The memory that a key needs besides its text and its events: its places in the map and in the queue, and
-/// the headers of two allocations.
+/// The memory overhead of a key, excluding its text and its events: one entry in the map, one entry in the
+/// queue, and two allocation headers.
 const KEY_OVERHEAD_BYTES: usize = 192;
 
 /// The reservation changes in steps of this size, so that most events don't change it.
@@ -125,11 +125,11 @@ impl Ids {
         self.key_bytes + self.order.len() * KEY_OVERHEAD_BYTES + self.events * size_of::<Known>()
     }
 
-    /// Reserves the memory for more ids. Forgetting ids early would let duplicates through, so new ids are
-    /// refused instead. `next` returns the sequence of the next event.
+    /// Reserves memory for more ids. If the budget has no room, new ids are rejected, because evicting old
+    /// ids early would let duplicates through. `next` returns the sequence of the next event.
     pub(crate) fn make_room(&mut self, next: impl FnOnce() -> Sequence) -> Result<(), PublishError> {
         let before = self.held_bytes();
-        // Every stream may have a few ids, whatever other streams hold.
+        // Every stream may store a few ids, no matter how much memory other streams use.
         if before < self.reservation.bytes().max(RESERVATION_STEP_BYTES)
             || self.reservation.try_resize(before + RESERVATION_STEP_BYTES)
         {
@@ -286,7 +286,7 @@ impl Ids {
         self.evict(sequence);
     }
 
-    /// Evicts the keys that are too old once the stream has an event with this sequence.
+    /// Evicts the keys that fall out of the window when the stream reaches this sequence.
     fn evict(&mut self, sequence: Sequence) {
         while self.order.front().is_some_and(|(oldest, _)| sequence - oldest >= self.window) {
             let (oldest, key) = self.order.pop_front().expect("there is one");
@@ -295,7 +295,8 @@ impl Ids {
                 self.events -= self.keys.remove(&key).map_or(0, |entry| entry.events.len());
             }
         }
-        // A large batch, a restart or a standby adds ids without asking `make_room` for each step.
+        // Large batches, restarts and standbys add ids without calling `make_room` each time the reservation
+        // must grow.
         let (held, reserved) = (self.held_bytes(), self.reservation.bytes());
         if held.abs_diff(reserved) > RESERVATION_STEP_BYTES {
             self.reservation.resize(held);

@@ -94,7 +94,8 @@ pub(crate) struct StreamCore {
     /// The stream's threads. An idle stream has none.
     threads: Mutex<Vec<JoinHandle<()>>>,
     idleness: idle::Idleness,
-    /// Lets any method start threads that own the stream's state.
+    /// A weak reference to `self`, so that any method can spawn threads that share ownership of the stream's
+    /// state.
     this: Weak<Self>,
 }
 

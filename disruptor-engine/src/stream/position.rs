@@ -1,4 +1,4 @@
-//! Named positions, for code that reads a stream by other means than a named consumer.
+//! Named positions, for code that reads a stream without using a named consumer.
 
 use std::sync::Arc;
 

@@ -43,7 +43,8 @@ pub(crate) struct OwnRing {
     pub(crate) epoch: usize,
     base: Sequence,
     producer: DynamicProducer<Slot, Many>,
-    /// Each ring has its own account, because a failed ring holds its events until its last publisher leaves.
+    /// Each ring has its own account, because a failed ring keeps its events in memory until its last
+    /// publisher releases the ring.
     memory: Account,
 }
 
@@ -70,7 +71,8 @@ impl Publisher {
         &self.core.options.memory
     }
 
-    /// Frees the buffer of a large call that has failed. A successful call hands its buffer to the ring.
+    /// Frees the buffer if a large publish call has failed. A successful call moves its buffer into the ring
+    /// instead.
     fn shrink<T>(&mut self, result: T) -> T {
         if self.stored.capacity() > MAX_KEPT_BYTES && self.memory().is_limited() {
             self.stored = Vec::new();
@@ -127,8 +129,8 @@ impl Publisher {
         self.publish_all(messages, true)
     }
 
-    /// Like [`publish_batch`](Self::publish_batch), but publishes nothing if a failure of the journal has lost
-    /// the `previous` event. The stream then has no gap between that event and these events.
+    /// Like [`publish_batch`](Self::publish_batch), but publishes nothing if the `previous` event was lost in
+    /// a journal failure. This guarantees that the new events never follow a gap.
     ///
     /// # Errors
     /// Also returns [`PublishError::Unavailable`] if the previous event was lost.
@@ -280,8 +282,8 @@ impl Publisher {
 }
 
 impl StreamCore {
-    /// Returns the sequence at which the window of ids ends. The window also moves past the events that
-    /// retention has removed, because a restart forgets their ids anyway.
+    /// Returns the sequence at which the id window ends. The window also advances past events that retention
+    /// has removed, because their ids would be lost in a restart anyway.
     fn end_of_id_window(&self) -> Sequence {
         let first = self.tail().first_sequence().unwrap_or(0);
         self.next_sequence().max(first - 1 + self.options.id_window)
@@ -325,7 +327,8 @@ fn send(
             Some(own) => own,
             None => ring.insert(OwnRing::join(core, waits)?),
         };
-        // A loss is recorded before the next ring exists, so this check can't miss a loss before `own`.
+        // A loss is recorded before the next ring is created. So if an event was lost before the ring `own`
+        // was created, this check detects the loss.
         if previous.is_some_and(Receipt::is_lost) {
             return Err(PublishError::Unavailable {
                 reason: "the journal has lost earlier events".to_owned(),
@@ -350,8 +353,8 @@ fn send(
 }
 
 impl OwnRing {
-    /// Joins the current ring. If the stream is idle, this wakes it, and returns [`PublishError::Full`]
-    /// unless the caller `waits`.
+    /// Joins the current ring. If the stream is idle, this wakes the stream, and returns
+    /// [`PublishError::Full`] unless `waits` is true.
     #[cold]
     fn join(core: &StreamCore, waits: bool) -> Result<Self, PublishError> {
         if core.is_standby() {
@@ -449,8 +452,8 @@ impl OwnRing {
         Ok(first)
     }
 
-    /// Publishes the events from the offset `begin` on as one chunk, and returns the first sequence. `bytes`
-    /// returns the events, and is called only once the slots are claimed.
+    /// Publishes the events that start at the offset `begin` as one chunk, and returns the first sequence.
+    /// The closure `bytes` returns the events, and is called only after the slots have been claimed.
     fn publish_chunk(
         &mut self,
         begin: usize,
@@ -483,7 +486,8 @@ impl OwnRing {
         let timeout = if waits { MEMORY_POLL_INTERVAL } else { Duration::ZERO };
         while !reservation.resize_within(bytes, timeout) {
             if !self.producer.monitor().is_open() {
-                // A stopped ring never frees its events. The caller's claim fails, and reports why.
+                // A stopped ring never frees its events, so don't wait for memory. The caller's claim will
+                // fail with the reason why the ring stopped.
                 reservation.resize(bytes);
             } else if !waits {
                 return Err(TryPublishError::Full);
@@ -547,7 +551,8 @@ impl Receipt {
         self.is_new
     }
 
-    /// Whether a failure of the journal has lost the event. Another event may have its sequence by now.
+    /// Whether the event was lost in a journal failure. If so, its sequence may have been reused for another
+    /// event.
     #[must_use]
     pub fn is_lost(&self) -> bool {
         self.core.as_ref().is_some_and(|core| core.signal.is_lost(self.epoch, self.sequence))

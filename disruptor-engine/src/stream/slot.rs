@@ -21,7 +21,7 @@ pub(crate) struct Slot {
     large: Large,
 }
 
-/// Where an event is stored that doesn't fit into its slot.
+/// The storage for an event that doesn't fit into its slot.
 #[derive(Debug)]
 enum Large {
     /// In a buffer that the slot reuses. Only streams without a memory budget keep such buffers.
@@ -32,7 +32,8 @@ enum Large {
     Next(u32),
 }
 
-/// The events of consecutive slots in one allocation, which is freed as soon as the journal has them.
+/// One allocation that holds the events of consecutive slots. It is freed as soon as the events have been
+/// written to the journal.
 #[derive(Debug)]
 pub(crate) struct Chunk {
     pub(crate) bytes: Vec<u8>,
@@ -71,7 +72,8 @@ impl Chunk {
     pub(super) fn fill<'s>(self, slots: impl Iterator<Item = &'s mut Slot>, begin: usize, ends: &[usize]) {
         let mut chunk = Some(Box::new(self));
         for (slot, length) in slots.zip(lengths(begin, ends)) {
-            // An event that doesn't fit into a segment makes the journal fail, even if it is cut to 4 GiB.
+            // Clamping the length to 4 GiB is safe: such an event still doesn't fit into a segment, so the
+            // journal fails either way.
             let length = u32::try_from(length).unwrap_or(u32::MAX);
             slot.large = match chunk.take() {
                 None => Large::Next(length),
@@ -135,7 +137,7 @@ impl Unpacker {
         &self.chunk.as_ref().expect("the first slot had it").bytes[self.offset - length..self.offset]
     }
 
-    /// Frees the current chunk, unless the next batch of the ring has more of its events.
+    /// Frees the current chunk, unless some of the chunk's events belong to the ring's next batch.
     pub(crate) fn end_batch(&mut self) {
         self.chunk.take_if(|chunk| chunk.bytes.len() == self.offset);
     }

@@ -28,7 +28,8 @@ const SAVE_INTERVAL: Sequence = 100_000;
 /// Each write of the timer file needs two syncs, which slow down the journal's syncs.
 const MIN_SAVE_DELAY: Duration = Duration::from_secs(1);
 
-/// The timer file is rewritten once a timer has fired for every this many pending timers.
+/// The timer file is rewritten once the number of fired timers, multiplied by this factor, reaches the number
+/// of pending timers.
 const TIMERS_PER_FIRING: usize = 4;
 
 /// The delay before a retry when the stream was unavailable.
@@ -208,7 +209,8 @@ impl Timers {
         self.firing.try_lock().ok()
     }
 
-    /// Rewrites the timer file if that releases events to retention, or shortens the next open considerably.
+    /// Rewrites the timer file if doing so lets retention remove events, or makes the stream much faster to
+    /// open next time.
     pub(crate) fn save_if_useful(&self) {
         let (needed, pending) = (self.needed(), lock(&self.pending));
         let is_useful = needed < pending.committed || pending.has_many();
@@ -238,8 +240,8 @@ impl Timers {
         Ok(())
     }
 
-    /// Rewrites the timer file, unless that would cost more than the firings and events since the last write.
-    /// The journal also shows which timers have fired.
+    /// Rewrites the timer file only if enough timers have fired, or enough events have arrived, to justify
+    /// the cost. Skipping the write is safe, because the journal also records which timers have fired.
     fn save_if_outdated(&self) -> Result<(), Error> {
         let pending = lock(&self.pending);
         let is_outdated = pending.fired * TIMERS_PER_FIRING >= pending.set.len() || pending.has_many();
@@ -259,7 +261,8 @@ fn number(bytes: &mut &[u8]) -> Option<Sequence> {
     Some(Sequence::from_le_bytes(*number))
 }
 
-/// Publishes timers when they are due, until the stream is closed or this thread's `generation` is retired.
+/// Publishes timers when they are due. Exits when the stream is closed, or when a newer `generation` replaces
+/// this thread.
 pub(crate) fn run(core: &Arc<StreamCore>, generation: u64) {
     let is_retired = || core.timers.generation() != generation;
     let mut publisher = Publisher::new(Arc::clone(core));

@@ -10,8 +10,8 @@ use crate::memory::{Account, Reservation, Use};
 /// The window's reservation is a multiple of this size, so that most commits don't change it.
 const RESERVATION_STEP_BYTES: usize = 64 << 10;
 
-/// The newest batch stays in the window up to this size, even if the memory budget is exhausted. Otherwise
-/// every live consumer would read each new event from the files.
+/// If the newest batch is no larger than this, it stays in the window even when the memory budget is
+/// exhausted. Otherwise, every live consumer would have to read each new event from disk.
 const MIN_KEPT_BYTES: usize = 2 << 20;
 
 /// Stored events with consecutive sequences.
@@ -90,7 +90,7 @@ impl Batch {
 pub(crate) struct Window {
     batches: RwLock<Batches>,
     most: usize,
-    /// The size beyond which a batch isn't copied.
+    /// Batches larger than this aren't copied into the window.
     max_batch_bytes: usize,
 }
 
@@ -117,7 +117,7 @@ impl Batches {
         (self.list, self.bytes, self.held_bytes) = (VecDeque::new(), 0, 0);
     }
 
-    /// Evicts batches until the memory budget has room for the rest.
+    /// Evicts batches until the remaining batches fit into the memory budget.
     fn reserve(&mut self) {
         loop {
             let bytes = self.held_bytes.next_multiple_of(RESERVATION_STEP_BYTES);
@@ -127,7 +127,8 @@ impl Batches {
             if self.reservation.try_resize(bytes) {
                 return;
             }
-            // Keeping the old size would let a window stay large while the budget is needed elsewhere.
+            // Shrink the reservation. Otherwise the window could stay large while the memory is needed
+            // elsewhere.
             self.reservation.resize(self.reservation.bytes().saturating_sub(RESERVATION_STEP_BYTES));
             self.evict_oldest();
         }

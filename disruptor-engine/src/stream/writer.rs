@@ -1,5 +1,5 @@
-//! The threads of a stream. One is the ring's only stage, which writes the journal. The other reopens the
-//! journal after a failure, and suspends the journal when the stream goes idle.
+//! The two threads of a stream. The first runs the ring's only stage, which writes the journal. The second
+//! reopens the journal after a failure, and suspends the journal when the stream goes idle.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -91,8 +91,8 @@ const REOPEN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration
 const MIN_RETENTION_PERIOD: Duration = Duration::from_millis(20);
 const MAX_RETENTION_PERIOD: Duration = Duration::from_secs(60);
 
-/// The stack size of a stream's threads. They run no recursive code, and the default of 2 MiB would count
-/// against a limit such as `ulimit -d`.
+/// The stack size of a stream's threads. The threads run no recursive code, and the default of 2 MiB would
+/// count against limits such as `ulimit -d`.
 const STACK_BYTES: usize = 512 << 10;
 
 /// Why a ring has stopped without a failure.
@@ -238,7 +238,7 @@ impl StreamCore {
     }
 
     /// Reopens the journal after each failure, until the stream is closed or goes idle. `started` is the
-    /// running ring, or the reason why the ring couldn't start.
+    /// running ring, or the error that prevented the ring from starting.
     pub(super) fn supervise(
         self: &Arc<Self>,
         mut started: Result<Running<Handlers>, String>,
@@ -277,7 +277,7 @@ impl StreamCore {
     ) -> Result<Stopped, String> {
         let parked = if let State::Open(ring) = &*self.state() { ring.journal.clone() } else { Weak::new() };
         let period = self.retention_period();
-        // A stream may have been woken only for its retention.
+        // The stream may have been woken only to apply retention.
         let mut retention_at = period.map(|period| Instant::now() + period * u32::from(activity.is_none()));
         loop {
             let check_at = activity.as_deref().map(Activity::next_check);

@@ -101,8 +101,8 @@ impl<T: Task> Supervisor<T> {
                     }
                 }
             }
-            // Otherwise, in a run of failing events, each batch would reread all earlier dead letters, and the
-            // position wouldn't move.
+            // Without this, when many consecutive events fail, each batch would reread all earlier dead
+            // letters, and the position wouldn't advance.
             let has_passed_dead_letter = found == Found::Dead && self.batch.taken == 0;
             if is_deferred || has_passed_dead_letter || self.batch.taken >= max_events || self.task.is_full()
             {

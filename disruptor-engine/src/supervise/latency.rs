@@ -28,7 +28,7 @@ const MAX_LATENCY: Duration = Duration::from_secs(3600);
 /// The distribution of latencies, accurate to 1 %.
 #[derive(Clone, PartialEq)]
 pub struct LatencyHistogram {
-    /// Copied on write, so that the status and the history of an idle stage share one histogram.
+    /// Copy-on-write, so that an idle stage's status and history share one histogram.
     nanos: Arc<Histogram<u64>>,
     sum: Duration,
 }

@@ -10,14 +10,14 @@ use event_listener::EventListener;
 use super::{Step, Supervisor, Task};
 use crate::{Alarm, IdlePolicy};
 
-/// A supervisor that was woken keeps its thread for at least this long. Otherwise each batch of another
-/// consumer would start a thread.
+/// After a supervisor is woken, it keeps its thread for at least this long. Otherwise, a new thread would be
+/// spawned for every batch that another consumer handles.
 const MIN_THREAD_TIME: Duration = Duration::from_millis(10);
 
-/// How long a supervisor with a backlog waits on its thread for an upstream consumer or a retry.
+/// How long a supervisor with a backlog keeps its thread while it waits for an upstream consumer or a retry.
 const MAX_BACKLOG_WAIT: Duration = Duration::from_millis(500);
 
-/// What a supervisor remembers between two calls of [`run_until_idle`](Supervisor::run_until_idle).
+/// The state that a supervisor keeps between calls to [`run_until_idle`](Supervisor::run_until_idle).
 #[derive(Debug, Default)]
 pub struct Parking {
     /// The wait that the supervisor was in when it parked.
@@ -31,7 +31,7 @@ impl<T: Task> Supervisor<T> {
     /// Like [`run`](Self::run), but returns [`Poll::Pending`] instead of waiting while the stream is
     /// [idle](crate::Options::idle). Call it again, on any thread, after `waker` has been woken.
     ///
-    /// The waker may be called by the thread that writes the journal. It must not block, and must not use the
+    /// The waker may be called by the thread that writes the journal, so the waker must not block or use the
     /// stream.
     pub fn run_until_idle(&mut self, parking: &mut Parking, waker: &Waker) -> Poll<()> {
         let Some(policy) = self.consumer.core.options.idle_policy().cloned() else {
@@ -76,8 +76,8 @@ impl<T: Task> Supervisor<T> {
         }
     }
 
-    /// Returns when the supervisor may park. With a backlog, it keeps its thread until it has made no progress
-    /// for a while, because the next event or retry may be imminent.
+    /// Returns the time at which the supervisor may park. A supervisor with a backlog keeps its thread until
+    /// it has made no progress for a while, because the next event or retry may be imminent.
     fn parks_at(&self, parking: &mut Parking, policy: &IdlePolicy) -> Instant {
         let (now, position) = (Instant::now(), self.handled.position);
         if position >= self.consumer.core.signal.committed() {

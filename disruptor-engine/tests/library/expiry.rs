@@ -25,7 +25,7 @@ fn events_of_a_quiet_stream_expire_once_they_are_handled() {
 fn opening_a_stream_with_a_full_segment_keeps_the_events_that_a_consumer_needs() {
     let scratch = tempfile::tempdir().expect("a directory");
     let options = || Options::new().segment_size(16 << 10).max_event(4 << 10).keep(Retention::Size(1));
-    // The sizes vary, so that some of the starts find no room in the last segment.
+    // The sizes vary, so that in some rounds the last segment is full when the stream starts.
     for round in 0..60 {
         let stream = options().open(scratch.path()).expect("opened");
         stream.position("behind", 0).expect("a position");

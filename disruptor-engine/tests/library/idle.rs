@@ -118,7 +118,8 @@ fn events_of_an_idle_stream_expire_once_they_are_handled() {
     thread::sleep(Duration::from_millis(400));
     await_idle(&stream);
     assert_eq!(consumer.next().expect("it is kept").map(|event| event.sequence), Some(2));
-    // Waiting also closes the segment, which retention would otherwise keep for this consumer.
+    // Waiting for an event also makes the consumer close its segment. Otherwise, retention would keep that
+    // segment.
     assert!(consumer.next_within(Duration::ZERO).expect("readable").is_none());
     consumer.store().expect("stored");
     until("the third event to expire", || stream.first_sequence().expect("a journal") == 3);
@@ -168,8 +169,8 @@ fn streams_that_spin_or_replicate_never_go_idle() {
     }
 }
 
-/// Publishers pause for about as long as the stream needs to go idle, so that their events race with each
-/// transition. The tiny ring also makes them wait for room, and split their batches.
+/// Publishers pause for about as long as the stream takes to go idle, so that their events race with each
+/// transition. The tiny ring also forces the publishers to wait for free slots and to split their batches.
 #[test]
 fn no_event_is_lost_or_doubled_when_publishing_races_with_going_idle() {
     let number = |name, default| env::var(name).map_or(default, |text| text.parse().expect("a number"));

@@ -119,7 +119,7 @@ fn indices<'a>(input: &Value<'a>, part: &Value<'a>) -> Outcome<'a> {
     match (input, part) {
         (Value::String(text), Value::String(part)) => {
             spend_scan(text.len())?;
-            // Only a position at which the first bytes match needs a long comparison.
+            // The full comparison is needed only at positions where the first bytes match.
             let start = prefix(part, 16);
             let is_at = |at: usize| {
                 let may_match = !part.is_empty() && text[at..].starts_with(start);
@@ -224,7 +224,7 @@ fn sorted<'a>(items: &[Value<'a>], keys: &[Value<'a>]) -> Value<'a> {
     sorted_indices(keys).into_iter().map(|at| items[at].clone()).collect()
 }
 
-/// Sorts the keys, and returns an array with one value for the indices of each group of equal keys.
+/// Sorts the keys, and groups the indices of equal keys. Returns an array with one value per group.
 fn groups<'a>(keys: &[Value<'a>], value: impl Fn(&[usize]) -> Value<'a>) -> Value<'a> {
     sorted_indices(keys).chunk_by(|left, right| keys[*left].equals(&keys[*right])).map(value).collect()
 }

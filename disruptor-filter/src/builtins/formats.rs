@@ -45,7 +45,8 @@ pub(super) const TABLE: Table = &[
     }),
 ];
 
-/// Returns a value as text, and charges for a conversion that needs at most `factor` times the text's size.
+/// Returns a value as text, and charges for a conversion whose memory is at most `factor` times the size of
+/// the text.
 fn encodable<'a>(value: &Value<'a>, factor: usize) -> Charged<Str<'a>> {
     let text = to_text(value);
     check_room(text.len().saturating_mul(factor))?;

@@ -1,7 +1,8 @@
 //! Compiles and runs Oniguruma's patterns within a filter's limits.
 //!
-//! Oniguruma can limit its retries, that is, its backtracking, but doesn't report how many it made. A search
-//! therefore pays for a number of retries in advance, and starts again with a higher number if it runs out.
+//! Oniguruma can limit its number of retries (backtracking steps), but doesn't report how many it made. A
+//! search is therefore charged for a number of retries in advance. If the search runs out of retries, it
+//! restarts with a higher limit.
 
 use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
@@ -16,7 +17,8 @@ use crate::meter::{Held, exceed, free_bytes, run_number, spend, spend_bulk};
 /// The maximum length of a pattern. Patterns can come from events.
 const MAX_PATTERN_BYTES: usize = 64 << 10;
 
-/// The maximum number of calls of groups, such as `\g<name>`. Compile time can double with every two calls.
+/// The maximum number of subexpression calls, such as `\g<name>`. Compile time can double with every two
+/// calls.
 const MAX_GROUP_CALLS: usize = 32;
 
 /// The size of each thread's cache of compiled patterns.
@@ -26,16 +28,17 @@ const MAX_CACHED_BYTES: usize = 4 << 20;
 /// A pattern that is matched against a longer text is [rewritten](with_counted_repeats).
 const SHORT_TEXT_BYTES: usize = 1 << 10;
 
-/// The retries with which a search begins. The first search of a text gets more for each byte of the text.
+/// The initial retry limit of a search. The first search of a text gets additional retries in proportion to
+/// the text's length.
 const FIRST_RETRIES: usize = 128;
 
-/// A search often needs only a small part of the retries that it has paid for.
+/// A search often uses only a small fraction of the retries that it was charged for.
 const RETRIES_PER_OPERATION: usize = 4;
 
 /// The size of an entry of Oniguruma's backtracking stack.
 const STACK_ENTRY_BYTES: usize = 40;
 
-/// Oniguruma doesn't apply a limit below the size of its initial stack.
+/// Oniguruma ignores a stack limit that is smaller than its initial stack.
 const MIN_STACK_ENTRIES: usize = 256;
 
 pub(super) struct Compiled {
@@ -46,7 +49,7 @@ pub(super) struct Compiled {
     /// The name of each group; the whole match is group 0.
     pub(super) names: Vec<Option<String>>,
     estimated_bytes: usize,
-    /// The last run of a filter that paid for compiling the pattern.
+    /// The last filter run that was charged for compiling the pattern.
     paid_by: Cell<u64>,
 }
 
@@ -58,8 +61,8 @@ thread_local! {
 impl Compiled {
     /// Returns a compiled pattern for a text of this size, and adds the pattern's memory to `held`.
     ///
-    /// The charge must not depend on what earlier runs left in the cache. A run therefore pays for compiling
-    /// each pattern that it hasn't used recently, even if the pattern is cached.
+    /// The charge must not depend on what earlier runs left in the cache. A run is therefore charged for
+    /// compiling each pattern that the run hasn't used recently, even if the pattern is cached.
     pub(super) fn get(
         pattern: &str,
         options: RegexOptions,
@@ -168,8 +171,9 @@ fn estimate_bytes(pattern: &str) -> Result<usize, String> {
 
 /// Inserts an empty lookahead after each `*`, `+` and `{n,}`, which doesn't change what the pattern matches.
 ///
-/// Without it, Oniguruma optimises the backtracking in `[a-z]+@` away. The search still takes quadratic time
-/// on a long word, but counts almost no retries. Patterns with comments or quotes are returned unchanged.
+/// Without the lookahead, Oniguruma optimises away the backtracking in `[a-z]+@`. The search still takes
+/// quadratic time on a long word, but counts almost no retries. Patterns with comments or quotes are returned
+/// unchanged.
 fn with_counted_repeats(pattern: &str, is_extended: bool) -> Cow<'_, str> {
     let sets_extended = |group: &str| group.split([':', ')']).next().is_some_and(|flags| flags.contains('x'));
     let is_extended = is_extended || pattern.split("(?").skip(1).any(sets_extended);

@@ -56,7 +56,8 @@ pub(crate) struct Machine<'m, 'a> {
     pub(crate) fields: Option<&'m [Value<'a>]>,
     /// The number of labels so far.
     pub(crate) labels: Cell<usize>,
-    /// The address of the innermost callback that [`eval_deep`](Self::eval_deep) has created, or zero.
+    /// The address of the innermost callback that [`eval_deep`](Self::eval_deep) has created, or zero if
+    /// there is none.
     pub(crate) wrapped_callback: Cell<usize>,
 }
 
@@ -348,8 +349,8 @@ impl<'a> Machine<'_, 'a> {
         Ok(items)
     }
 
-    /// Adds `members` to `object`, in every combination of their results. The object is already charged for
-    /// all members.
+    /// Adds `members` to `object`, once for every combination of their results. The memory for all members
+    /// has already been charged.
     fn object(
         &self,
         mut members: &[(Id, Option<Id>)],

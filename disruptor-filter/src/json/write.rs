@@ -11,7 +11,8 @@ use crate::value::{Map, Str, Value};
 const MAX_SHOWN_BYTES: usize = 29;
 
 /// Appends a value to `out`. Returns `None` soon after `out` exceeds `max_bytes`, or if a charge fails. A
-/// value can contain another value many times, so its JSON can be far larger than its memory.
+/// value can contain many references to the same value, so its JSON can be far larger than its size in
+/// memory.
 pub(crate) fn write(value: &Value<'_>, out: &mut String, max_bytes: usize) -> Option<()> {
     spend(0).ok()?;
     match value {
@@ -53,7 +54,7 @@ fn write_object(members: &Map<'_>, out: &mut String, max_bytes: usize) -> Option
 }
 
 fn write_string(mut text: &str, out: &mut String, max_bytes: usize) -> Option<()> {
-    // The cut text still exceeds `max_bytes`, so the caller notices the cut.
+    // The truncated text still exceeds `max_bytes`, so the caller detects the truncation.
     text = prefix(text, max_bytes.saturating_add(4));
     spend_scan(text.len()).ok()?;
     out.push('"');

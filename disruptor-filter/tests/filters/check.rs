@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use disruptor_filter::{Allowance, ErrorKind, Metadata, Program};
 
-/// Returns `None` if the filter needs more memory than the grant, or runs until its first stop check.
+/// Returns `None` if the filter needs more memory than the grant, or is still running at its first stop
+/// check.
 fn run(program: &Program, data: &[u8], granted_bytes: usize) -> Option<Result<String, String>> {
     let (mut allowance, mut output) = (Allowance::new(data.len()), String::new());
     allowance.granted_bytes = granted_bytes;

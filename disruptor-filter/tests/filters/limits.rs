@@ -1,4 +1,4 @@
-//! What a greedy filter may use, and how it is stopped.
+//! Tests the resource limits of filters, and how a filter is stopped.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
@@ -150,7 +150,7 @@ fn every_slow_filter_can_be_stopped() {
         "\"a\" * 90000 + \" @\" | test(\"[a-z]+@\")",
     ] {
         let program = Program::compile(&format!("{HELPERS} try ({filter}) catch 0")).expect(filter);
-        // The first check may fall into the preparation of the operands.
+        // The first stop check may happen while the operands are still being prepared.
         let (mut allowance, checks) = (Allowance::new(1), AtomicUsize::new(0));
         allowance.stop = Some(Arc::new(move || checks.fetch_add(1, Ordering::Relaxed) >= 1));
         let kind = map(&program, "0", &mut allowance).map_err(|error| error.kind());

@@ -21,8 +21,8 @@ use crate::writer::{ClosedSegment, Segment, SegmentFactory, Segments};
 /// The bytes of the frame that marks a journal as closed. They include the journal's id and its epoch.
 type ClosingMark = [u8; frame::HEAD as usize];
 
-/// A journal that has no thread and no buffers. Its only open file is its lock, which still keeps other
-/// writers out.
+/// A journal that has no thread and no buffers. Its only open file is its lock file, which still excludes
+/// other writers.
 ///
 /// On disk, a suspended journal is a closed journal, so dropping this value writes nothing.
 #[derive(Debug)]
@@ -33,7 +33,8 @@ pub struct Suspended {
     current: ClosedSegment,
     prepared: Option<ClosedSegment>,
     mark: ClosingMark,
-    /// When the current segment was last written. This reveals a writer that came while the lock was free.
+    /// When the current segment was last modified. This is used to detect whether another writer used the
+    /// journal while it was unlocked.
     modified: SystemTime,
 }
 
@@ -73,7 +74,7 @@ impl Journal {
         }
         let (start, segments) = self.writer.suspend()?;
         let mut expiry = self.expiry.take();
-        // The last events must count for `Suspended::retention_due`.
+        // `Suspended::retention_due` must take the most recent events into account.
         if let Some(expiry) = &mut expiry {
             expiry.is_due(start.first..start.next, SystemTime::now());
         }
@@ -126,13 +127,13 @@ impl Suspended {
     }
 
     /// Releases the lock, so that the journal has no open file. Use this if another lock protects the
-    /// directory. [`reopen`](Self::reopen) takes the lock again, and fails if another writer has it or has
-    /// written to the journal.
+    /// directory. [`reopen`](Self::reopen) takes the lock again, and fails if another writer holds the lock
+    /// or has written to the journal.
     pub fn unlock(&mut self) {
         self.locked.lock = None;
     }
 
-    /// Makes the journal writable again. This takes one sync, whatever the size of the journal. The reopened
+    /// Makes the journal writable again. This takes one sync, regardless of the journal's size. The reopened
     /// journal can't [`resume`](Journal::resume) a replay.
     ///
     /// # Errors

@@ -175,12 +175,14 @@ impl Replay {
         let known = segment.index.at_or_before(from);
         let known = known.or_else(|| index_file::read(&path, journal, segment.head.id)?.at_or_before(from));
         let id = segment.head.id;
-        // The newest segment has no index file, so the followers of a writer share what they have scanned.
+        // The newest segment has no index file, so the writer's followers share the frame offsets that they
+        // have found by scanning.
         let shared = self.pin.as_ref().filter(|_| known.is_none()).map(|(shared, _)| Arc::clone(shared));
         let known = known.or_else(|| shared.as_ref()?.find_scanned(id, from));
         self.next_segment()?;
         if self.pin.is_some() {
-            // A follower often needs only a few events. Its reads grow again if it needs more.
+            // A follower often needs only a few events, so switch to small reads. The read size grows again
+            // if it needs more.
             self.release_memory();
         }
         if let (Some(at), Some(open)) = (known, &mut self.open) {

@@ -41,7 +41,7 @@ enum Task {
     Retain(Option<u64>),
     /// Reply whether a segment is being prepared.
     IsBusy(SyncSender<Result<bool, Error>>),
-    /// Reply with the state that a later helper needs.
+    /// Reply with the state that the next helper thread needs in order to continue.
     Report(SyncSender<Result<Report, Error>>),
     /// End the thread.
     End,

@@ -356,7 +356,7 @@ impl Writer {
         self.mark(Kind::Closed)
     }
 
-    /// Like [`close`](Self::close), but returns the state with which a later writer continues.
+    /// Like [`close`](Self::close), but returns the state that a later writer needs in order to continue.
     pub(crate) fn suspend(&mut self) -> Result<(WriterStart, Segments), Error> {
         self.mark_closed()?;
         let report = self.helper.report()?;

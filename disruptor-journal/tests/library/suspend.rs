@@ -93,7 +93,7 @@ fn an_unlocked_journal_reopens_only_if_no_other_writer_came() {
     let scratch = tempfile::tempdir().expect("a directory");
     let unlocked = || {
         drop(Journal::open(scratch.path()).expect("opened"));
-        // File times are coarse, so make sure that the next write changes them.
+        // Modification times have a coarse resolution, so make sure that the next write changes them.
         for entry in fs::read_dir(scratch.path()).expect("listed") {
             let file = fs::File::open(entry.expect("an entry").path()).expect("opened");
             file.set_modified(std::time::UNIX_EPOCH).expect("set");

@@ -42,8 +42,8 @@ pub fn for_editor(
     }
 }
 
-/// Generates the code that gives each word a meaning: items for a named pipeline, and otherwise a block whose
-/// value has the pipeline's type.
+/// Generates the code that lets an editor resolve each word of the declaration. For a named pipeline, the
+/// code consists of items. Otherwise it is a block whose value has the pipeline's type.
 pub(super) fn words(
     crate_path: &TokenStream,
     written: &[Vec<TokenTree>],

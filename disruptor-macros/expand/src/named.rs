@@ -31,8 +31,8 @@ pub(super) fn take_handlers_from_fields(body: &mut Body, plan: &ExpansionPlan) {
     }
 }
 
-/// Moves the ring size to a constant. Many types contain the size, and the constant keeps the user's
-/// expression in one place.
+/// Moves the ring size into a constant. Many generated types contain the size, and with the constant the
+/// user's expression appears only once.
 pub(super) fn take_ring(body: &mut Body) {
     if let (Some(named), Some(ring)) = (&mut body.named, &mut body.settings.ring) {
         let constant = Expr { tokens: quote!(DISRUPTOR_RING), span: ring.span };

@@ -1,7 +1,8 @@
 //! Services: named pipelines with a `reply`, which `disruptor-service` runs.
 //!
-//! The expansion has the implementation of `Declaration`, the `StageSet` of the ring, and the method
-//! `service`. That method passes the service a recipe, from which each recovery builds a new pipeline.
+//! The expansion contains the implementation of `Declaration`, the ring's `StageSet`, and the method
+//! `service`. That method gives the service a recipe, which is used to build a new pipeline for each
+//! recovery.
 
 mod declaration;
 mod recipe;
@@ -32,8 +33,9 @@ fn take_fields(body: &mut Body, service: &Service, plan: &ExpansionPlan) {
 
 /// Generates the struct of a service, and the alias for the type of the running service.
 ///
-/// If the service can't be generated, the alias is an array whose length is an error. rustc then reports
-/// nothing about any use of the service. It shows the error only once, although the expansion repeats it.
+/// If the service can't be generated, the alias is an array type whose length expression is a compile error.
+/// This suppresses follow-on errors wherever the service is used. rustc shows the error only once, although
+/// the expansion repeats it.
 #[must_use]
 pub fn types(crate_path: &TokenStream, declaration: Declaration, service: &Service) -> TokenStream {
     let Declaration { mut body, mut plan, report } = declaration;
@@ -59,7 +61,7 @@ pub fn types(crate_path: &TokenStream, declaration: Declaration, service: &Servi
     }
 }
 
-/// Returns the type that stands for the declaration: the struct with `()` for each field.
+/// Returns the marker type that represents the declaration: the struct with `()` as the type of each field.
 fn marker(named: &NamedPipeline, fields: &[Field<'_>]) -> TokenStream {
     let (name, units) = (&named.name, fields.iter().map(|_| quote!(())));
     quote!(#name<#(#units),*>)
@@ -111,7 +113,8 @@ pub fn for_editor(
     quote!(#words #items)
 }
 
-/// Generates these items if the macro is the one of `disruptor-service`, and a placeholder otherwise.
+/// Generates these items if the user invoked the macro from `disruptor-service`. Otherwise generates a
+/// placeholder.
 fn with_services(
     crate_path: &TokenStream,
     named: &NamedPipeline,
@@ -138,7 +141,7 @@ fn with_services(
     }
 }
 
-/// Generates a method `service` whose result has an error as its type.
+/// Generates a `service` method whose return type is a compile error.
 fn placeholder(named: &NamedPipeline, fields: &[Field<'_>]) -> TokenStream {
     let (name, alias) = (&named.name, format_ident!("{}Service", named.name));
     let kinds: Vec<_> = fields.iter().map(|field| &field.kind).collect();

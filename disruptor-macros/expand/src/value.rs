@@ -97,7 +97,8 @@ pub(super) fn producer_wait(settings: &Settings) -> TokenStream {
     settings.producer_wait.as_ref().map_or_else(default_wait, wait)
 }
 
-/// Generates the variable that each stage clones its wait strategy from, if the pipeline has a `wait`.
+/// If the pipeline has a `wait` setting, generates the variable from which each stage clones its wait
+/// strategy.
 pub(super) fn shared_wait(settings: &Settings) -> Option<TokenStream> {
     let (waits, wait) = (local("wait"), wait(settings.wait.as_ref()?));
     Some(quote!(let #waits = #wait;))
@@ -244,7 +245,7 @@ pub(super) fn options(body: &Body, clause: &StageClause, is_broken: bool) -> Tok
         start,
         stop,
         timeout,
-        // The callers use these.
+        // The callers of this function handle these options.
         core: _,
         name: _,
         shard: _,

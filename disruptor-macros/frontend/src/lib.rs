@@ -31,7 +31,7 @@ pub fn read(input: TokenStream) -> Declaration {
     declaration
 }
 
-/// Like [`read`], and also returns what a service declares in addition.
+/// Like [`read`], but also returns the service-specific parts of the declaration.
 #[must_use]
 pub fn read_any(input: TokenStream) -> (Declaration, Option<Service>) {
     let (mut report, mut words) = (Report::default(), Service::default());

@@ -7,7 +7,7 @@ use crate::{Arg, ExpansionPlan, Expr, Location, StageClause};
 /// The stages that a service gets from the runtime. They have no handlers.
 pub const LOG_STAGES: [&str; 2] = ["journal", "replicate"];
 
-/// The error for a service in a macro that can't run services, and its help.
+/// The error message and help text for a service that is declared with a macro that doesn't support services.
 pub const WRONG_MACRO: (&str, &str) = (
     "a service needs the `disruptor!` of the crate `disruptor-service`",
     "add `disruptor-service` to your dependencies, and write `use disruptor_service::disruptor;`",
@@ -25,13 +25,13 @@ pub struct Service {
     pub reply: Option<(TokenTree, Expr)>,
     /// The names of the settings that a service can't have, as they are written.
     pub unsupported: Vec<Ident>,
-    /// The stages whose clauses have a word of a service.
+    /// The stages whose clauses contain a service-specific keyword.
     pub stages: Vec<(Ident, ServiceStage)>,
     /// The stages that run on the ring, if the declaration has no errors.
     pub ring: Option<ServiceRing>,
 }
 
-/// What a stage of a service declares in addition to its [`StageClause`].
+/// The service-specific parts of a stage, which its [`StageClause`] doesn't store.
 #[derive(Clone, Default)]
 #[non_exhaustive]
 pub struct ServiceStage {
@@ -45,8 +45,8 @@ pub struct ServiceStage {
 
 /// A parameter of a handler.
 ///
-/// The list of a [`StageClause`] has an entry for each parameter. For the state and the context, that entry
-/// is [`Arg::Sequence`], which doesn't access the event either.
+/// The argument list of a [`StageClause`] has an entry for each parameter. The state and the context are
+/// represented by [`Arg::Sequence`], because they don't access the event either.
 #[derive(Clone, Copy)]
 #[doc(hidden)]
 pub enum Parameter<'a> {
@@ -64,8 +64,8 @@ pub enum Parameter<'a> {
 pub struct ServiceRing {
     /// The stages with handlers, then the collector, then `clear` if the service has that setting.
     pub plan: ExpansionPlan,
-    /// The same stages for several processes. The collector and `clear` have their own threads there, because
-    /// they stay in the process with the log.
+    /// The same stages, planned for several processes. In this plan, the collector and `clear` have their own
+    /// threads, because they stay in the process that owns the log.
     pub shared: ExpansionPlan,
     /// The index of the collector, which returns the replies. It is also the number of stages with handlers.
     pub collector: usize,
@@ -74,8 +74,8 @@ pub struct ServiceRing {
 }
 
 impl Service {
-    /// Returns the first word that makes the declaration a service, and where the word is written. Returns
-    /// `None` for any other pipeline.
+    /// Returns the first keyword that makes the declaration a service, and its location. Returns `None` if
+    /// the declaration isn't a service.
     #[must_use]
     pub fn word(&self) -> Option<(&'static str, Location)> {
         if let Some(reply) = self.reply_span {
@@ -109,7 +109,7 @@ impl Service {
 }
 
 impl ServiceStage {
-    /// Returns the first word of a service in the stage's clause, and where the word is written.
+    /// Returns the first service-specific keyword in the stage's clause, and its location.
     #[must_use]
     pub fn word(&self) -> Option<(&'static str, Location)> {
         let state = self.state.as_ref().map(|state| ("state", state.place()));

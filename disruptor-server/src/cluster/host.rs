@@ -16,7 +16,7 @@ use crate::util::log;
 pub(super) struct Program {
     pub(super) pipelines: Arc<Pipelines>,
     pub(super) definition: Definition,
-    /// The service whose log the stream is, if this program has that service.
+    /// Set if the stream is the log of a service that this program runs.
     pub(super) service: Option<Arc<ServiceHost>>,
     pub(super) leads: bool,
     /// Whether the cluster's pipeline list records that the pipeline has events.

@@ -1,8 +1,8 @@
 //! Replicates the progress of the stages that read a service's outputs.
 //!
 //! Every replica computes the same outputs with the same sequences, so the outputs aren't replicated. The
-//! leader runs their stages, and stores the stages' progress in two notes of the service's log. Each note is
-//! a format byte, followed by a list that is encoded with `postcard`.
+//! leader runs the stages that read the outputs, and stores their progress in two notes of the service's log.
+//! Each note is a format byte, followed by a list that is encoded with `postcard`.
 
 use disruptor_engine::replica::{Mirror, Progress, SavedState};
 use disruptor_engine::{BoxError, Sequence, Stream};
@@ -20,12 +20,12 @@ type StoredProgress = (String, Sequence, Sequence, Vec<u8>);
 const STATES_NOTE: &str = "outputs-states";
 type StoredState = (String, Sequence, Vec<u8>);
 
-/// What was last copied between one open log and one open outputs stream.
+/// Tracks the progress that was last copied between an open log and an open outputs stream.
 #[derive(Debug, Default)]
 pub(super) struct StageProgress {
     progress: Vec<StoredProgress>,
     states: Vec<StoredState>,
-    /// The outputs' number of saves at the last export.
+    /// The save counter of the outputs stream at the last export.
     saves: u64,
 }
 
@@ -57,8 +57,8 @@ impl StageProgress {
         let mirror = Mirror::new(outputs);
         let states: Vec<StoredState> = load(log, STATES_NOTE)?;
         let progress: Vec<StoredProgress> = load(log, PROGRESS_NOTE)?;
-        // The position of a stage that this server doesn't have would hold back retention once this server
-        // leads.
+        // Skip stages that this server doesn't have. Their positions would block retention once this server
+        // becomes the leader.
         for new in progress.iter().filter(|it| stages.contains(&it.0) && !self.progress.contains(it)) {
             let (consumer, from, position, outcomes) = new.clone();
             mirror.apply(&Progress { consumer, from, position, outcomes })?;
@@ -76,8 +76,8 @@ impl StageProgress {
     }
 }
 
-/// Returns the sequence at which a new replica's outputs begin: at a snapshot, and before the leader's
-/// stages.
+/// Returns the first sequence of a new replica's outputs. The outputs must begin at a snapshot, and early
+/// enough to include every output that the leader's stages still need.
 pub(super) fn first_output(log: &Stream) -> Result<Sequence, BoxError> {
     let stages = StageProgress { progress: load(log, PROGRESS_NOTE)?, ..StageProgress::default() };
     Ok(first_output_for(log, stages.needed().unwrap_or(Sequence::MAX))?)

@@ -324,8 +324,8 @@ impl Cluster {
             let declared = if !self.has_local(name) {
                 self.declare(&definition).map(drop)
             } else if let Some(local) = self.pipelines.get(name).filter(|_| definition.service.is_some()) {
-                // If the log stayed local, the other servers would start a second service with an empty
-                // state.
+                // If the log stayed local, the other servers would start a second instance of the service
+                // with an empty state.
                 drop(one_at_a_time);
                 let mut replicated = local.pipeline.spec().clone();
                 replicated.consistency = definition.consistency;

@@ -1,5 +1,6 @@
-//! Looks after this server's replica of a service: starts the service once its log is restored, replaces
-//! outputs that don't fit the log, and runs the stages of the outputs while this server leads.
+//! Manages this server's replica of a service. It starts the service once the log is restored, and replaces
+//! outputs that don't match the log. While this server is the leader, it also runs the stages that read the
+//! outputs.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -18,21 +19,22 @@ use crate::util::log;
 
 const TURN_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How often the progress of the outputs' stages is copied. After a failover, the stages get the outputs of
-/// about this period again.
+/// How often the progress of the outputs' stages is replicated. After a failover, the stages receive roughly
+/// this much time's worth of outputs a second time.
 const COPY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long stages and readers have to release outputs that are being replaced.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a diverged replica tries to take over.
+/// How long a diverged replica tries to become the leader.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A file in the outputs stream's directory. It says that the replica wrote outputs, and then diverged.
+/// A marker file in the outputs stream's directory. It exists if the replica diverged after it had written
+/// outputs.
 const DIVERGED: &str = "diverged";
 
-/// A file in the outputs stream's directory. It has the id of the log from which the outputs were computed,
-/// and the name of the last replica of that log that had been moved aside by then.
+/// A file in the outputs stream's directory. It stores the id of the log from which the outputs were
+/// computed. It also stores the name of the log's newest moved-aside replica at that time.
 const ORIGIN: &str = "origin";
 
 pub(super) struct Keeper {
@@ -44,7 +46,7 @@ pub(super) struct Keeper {
     logged: Option<String>,
 }
 
-/// What the keeper knows about one open log and one open outputs pipeline.
+/// The keeper's state for one pair of an open log and an open outputs pipeline.
 #[derive(Default)]
 struct Open {
     pipelines: [Weak<Hosted>; 2],
@@ -54,7 +56,7 @@ struct Open {
     outputs_at_start: Sequence,
     /// Whether the file [`DIVERGED`] exists.
     has_wrong_outputs: bool,
-    /// The first output that a stage needs, if this replica's outputs begin after that output.
+    /// Set if this replica's outputs begin too late. Holds the first output that a stage needs.
     missing: Option<Sequence>,
 }
 
@@ -150,7 +152,7 @@ impl Keeper {
                 }
                 return Ok(None);
             }
-            // An operator has accepted the divergence, so these outputs are the right ones.
+            // An operator has accepted the divergence, so these outputs count as correct.
             (Phase::Recovering | Phase::Live, _) if open.has_wrong_outputs && leads => {
                 fs::remove_file(marker)?;
                 open.has_wrong_outputs = false;
@@ -163,7 +165,7 @@ impl Keeper {
         Ok(is_early.then_some("it is empty"))
     }
 
-    /// Starts a new outputs stream, which the service fills from a snapshot on.
+    /// Creates a new outputs stream. The service fills it by replaying its log from a snapshot.
     fn replace(&mut self, cluster: &Cluster, outputs: Arc<Hosted>, reason: &str) -> Result<(), BoxError> {
         let one_at_a_time = cluster.pipelines.lock_changes();
         let (definition, users) = (outputs.pipeline.spec().clone(), Arc::downgrade(&outputs));
@@ -202,8 +204,8 @@ impl Keeper {
 }
 
 impl Cluster {
-    /// Accepts a divergence. Only a leader can record that decision, so a diverged replica takes over first
-    /// if the service has no leader.
+    /// Accepts a divergence. Only a leader can record that decision. If the service has no leader, the
+    /// diverged replica therefore becomes the leader first.
     pub(crate) fn accept_divergence(&self, host: &ServiceHost, sequence: Sequence) -> Result<(), Error> {
         let accept = || host.backend.operate(Action::AcceptDivergence(sequence));
         let failure = host.backend.status().failure;
@@ -230,7 +232,8 @@ fn has_origin(journal: &Stream, outputs: &Stream) -> Result<bool, BoxError> {
         files::replace(&path, format!("{id} {aside}").as_bytes())?;
     }
     let origin = fs::read_to_string(path)?;
-    // An operator may have removed directories that were moved aside, so only a newer one counts.
+    // An operator may have deleted moved-aside directories. So the origin has changed only if there is a
+    // moved-aside directory newer than the recorded one.
     Ok(origin.split_once(' ').is_some_and(|(known_id, known)| known_id == id && aside.as_str() <= known))
 }
 

@@ -17,34 +17,37 @@ use super::forward::Caller;
 use super::problem::Failure;
 use crate::app::App;
 
-/// A request needs no reservation up to this size, because its connection has already reserved that much.
+/// Requests up to this size need no reservation, because the connection's own reservation covers them.
 const FREE_BYTES: usize = 8 << 10;
 
 /// The largest reservation that counts as a small request.
 const MAX_SMALL_BYTES: usize = 128 << 10;
 
-/// A body is held twice: as it was received, and as encoded events on their way to the journal.
+/// A body is in memory twice: as the received bytes, and as the encoded events that will be written to the
+/// journal.
 pub(super) const COPIES: usize = 2;
 
-/// Once this much of a body has arrived, memory for the whole body is reserved. Bodies that each reserved
-/// only their next chunk could fill the budget without any of them being complete.
+/// Once this many bytes of a body have arrived, memory is reserved for the whole body. If every request
+/// reserved only its next chunk, incomplete bodies could fill the budget, and none of them could finish.
 const MAX_PIECEMEAL_BYTES: usize = MAX_SMALL_BYTES / COPIES;
 
 /// The longest time that a request waits for memory.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The time between two checks whether a client has received a large response.
+/// The interval between checks on whether a client has received a large response.
 const SEND_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// A sender's speed is measured over this many ticks. Ticks that a busy server misses aren't counted, so a
-/// slow server doesn't make its clients look slow.
+/// A sender's speed is measured over this many ticks. Ticks that a busy server misses aren't counted, so that
+/// clients aren't blamed for a slow server.
 const TICKS_PER_PERIOD: u32 = 20;
 const TICK: Duration = Duration::from_millis(100);
 
-/// While other requests wait for memory, a sender must fill its reservation within this many periods.
+/// While other requests wait for memory, a client must send fast enough to fill its reserved memory within
+/// this many periods.
 const MAX_PERIODS: usize = 4;
 
-/// The server stops discarding a refused body if less than this arrives in one period.
+/// The server stops reading and discarding a rejected body if fewer than this many bytes arrive in one
+/// period.
 const MIN_DISCARDED_BYTES: usize = 64 << 10;
 
 /// The memory of one request. Keep it until the request's data has been stored or dropped.
@@ -53,7 +56,8 @@ pub(super) struct BodyMemory<'a> {
     pipeline: &'a str,
     caller: Caller,
     bytes: usize,
-    /// `None` up to [`FREE_BYTES`], so that most requests never take the budget's lock.
+    /// `None` while the request needs at most [`FREE_BYTES`], so that most requests never take the budget's
+    /// lock.
     reservation: Option<Reservation>,
     pace: Pace,
 }
@@ -70,7 +74,7 @@ fn purpose(bytes: usize) -> Use {
     if bytes <= MAX_SMALL_BYTES { Use::SmallRequests } else { Use::Requests }
 }
 
-/// Counts a refusal for lack of memory, and returns its response.
+/// Records that a request was rejected for lack of memory, and returns the error response.
 pub(super) fn refuse(app: &App, detail: &str) -> Failure {
     // Relaxed: the counter guards no other data.
     app.counters.refused_for_memory.fetch_add(1, Ordering::Relaxed);
@@ -111,7 +115,7 @@ impl<'a> BodyMemory<'a> {
         self.bytes = bytes;
     }
 
-    /// Changes the size, and waits until the budget has room.
+    /// Waits until the budget has room, and then changes the size of the reservation.
     pub(super) async fn reserve(&mut self, bytes: usize) -> Result<(), Failure> {
         if bytes <= self.bytes.max(FREE_BYTES) {
             self.charge(bytes);
@@ -197,7 +201,8 @@ impl<'a> BodyMemory<'a> {
                     Some(declared) if received > MAX_PIECEMEAL_BYTES => declared,
                     _ => received.next_power_of_two().min(declared.unwrap_or(max_bytes)),
                 };
-                // Without a length, the end of the body may still fit although a doubled buffer doesn't.
+                // If the body's length is unknown, the rest of the body may fit into the budget even if a
+                // buffer of twice the size doesn't.
                 let fitting = if declared.is_none() { self.max_bytes() / COPIES } else { capacity };
                 let capacity = capacity.min(fitting).max(received);
                 self.reserve(COPIES * capacity).await?;
@@ -242,8 +247,8 @@ impl AsRef<[u8]> for Reserved {
 }
 
 impl Pace {
-    /// Returns the next chunk of a body. Returns `None` if `is_too_slow` is true for the number of bytes that
-    /// have arrived in a period.
+    /// Returns the next chunk of a body. After each period, `is_too_slow` is called with the number of bytes
+    /// received in that period. If it returns true, this function returns `None`.
     async fn next_part(
         &mut self,
         body: &mut Body,
@@ -315,8 +320,8 @@ async fn next_part(body: &mut Body, pause: Duration) -> Result<Option<Bytes>, Fa
     }
 }
 
-/// Reserves the buffers of the connection that carries a forwarded request to the leader, until the body has
-/// been sent. The body itself is streamed.
+/// Reserves memory for the buffers of the connection that forwards a request to the leader. The reservation
+/// lasts until the body has been sent. The body itself is streamed.
 pub(super) fn reserve_forwarded(app: &App, caller: Caller, body: Body) -> Result<Body, Failure> {
     let queued = body.size_hint().exact().unwrap_or(u64::MAX).min(MAX_SMALL_BYTES as u64) as usize;
     let reserved =
@@ -330,8 +335,8 @@ pub(super) fn reserve_forwarded(app: &App, caller: Caller, body: Body) -> Result
     })))
 }
 
-/// Counts a complete response against the budget until the client has received it. Without room, the response
-/// is replaced by a refusal, so the request must have had no effect.
+/// Counts a complete response against the budget until the client has received it. If the budget has no room,
+/// an error response is sent instead. So use this only for requests without side effects.
 pub(super) async fn reserve_response(app: &App, caller: Caller, response: Response) -> Response {
     let Some(bytes) = response.body().size_hint().exact().filter(|bytes| *bytes > MAX_PIECEMEAL_BYTES as u64)
     else {
@@ -357,7 +362,7 @@ impl AsRef<[u8]> for SharedBody {
     }
 }
 
-/// Tells a connection that its response holds a reservation until the client has received it.
+/// Notifies a connection that its response holds a reservation until the client has received the response.
 #[derive(Clone)]
 pub(super) struct Unsent {
     body: Weak<Reserved>,
@@ -365,8 +370,8 @@ pub(super) struct Unsent {
 }
 
 impl Unsent {
-    /// Completes if the response is still unsent after [`SEND_TIMEOUT`] while requests wait for memory, or after
-    /// `timeout` in any case. The connection must then be closed.
+    /// Completes if the response is still unsent after `timeout`, or after [`SEND_TIMEOUT`] if other requests
+    /// are waiting for memory. The caller must then close the connection.
     pub(super) async fn stalled(self, timeout: Duration) {
         let started = Instant::now();
         loop {

@@ -23,7 +23,7 @@ use crate::pipelines::Hosted;
 /// The maximum number of dead letters in a response.
 const MAX_LETTERS: u64 = 10_000;
 
-/// A response ends after the dead letter that takes it past this size.
+/// Once a response exceeds this size, no further dead letters are added.
 const MAX_RESPONSE_BYTES: usize = 8 << 20;
 
 /// The number of dead letters that are read at a time for `newest`, because the journal only reads forwards.
@@ -113,7 +113,7 @@ fn write_all(letters: &DeadLetters, settled: &Known, query: &DeadQuery) -> Resul
         }
         count < most && lines.len() < MAX_RESPONSE_BYTES
     };
-    // Settled letters at either end of the range don't have to be read.
+    // Settled dead letters at either end of the range don't have to be read.
     let (from, open) = (query.from.map(|from| from.0 as Sequence), settled.open_numbers());
     if !query.newest {
         let from = from.unwrap_or(0);

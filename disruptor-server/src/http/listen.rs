@@ -44,7 +44,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a refused connection stays open.
 const REFUSAL_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// How many refused connections may stay open when the accepted connections use all their files.
+/// How many rejected connections may stay open when accepted connections have used up their share of file
+/// descriptors.
 const SPARE_REFUSALS: usize = 8;
 
 /// How long a reader has to receive its last events when the server stops.
@@ -59,7 +60,7 @@ const TLS_BYTES: usize = 24 << 10;
 /// The maximum size of a request's line and headers.
 const MAX_HEAD_BYTES: usize = 64 << 10;
 
-/// How often the server logs that a limit of the OS keeps it from accepting connections.
+/// How often the server logs that an OS limit prevents it from accepting connections.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Accepts connections until the server stops, and then waits until all connections have closed.
@@ -121,8 +122,8 @@ pub(crate) async fn serve(listener: TcpListener, app: Shared, router: Router) {
     while connections.join_next().await.is_some() {}
 }
 
-/// Responds with the reason why a connection is refused. A task in `lingering` keeps the connection open
-/// until the client has read the response. Without `lingering`, the connection is closed immediately.
+/// Sends a response that explains why the connection is rejected. A task in `lingering` keeps the connection
+/// open until the client has read the response. Without `lingering`, the connection is closed immediately.
 fn refuse(mut stream: TcpStream, failure: &Failure, lingering: Option<&mut JoinSet<()>>) {
     let body = failure.to_line();
     // The request isn't read, so its origin is unknown. This response is harmless, so pages of any origin may
@@ -189,7 +190,7 @@ where
     let mut stopped = pin!(stops.wait_for(|stops| *stops));
     poll_fn(|context| Poll::Ready(_ = stopped.as_mut().poll(context))).await;
 
-    // The future of the fast path is boxed, so that its memory is freed for connections that leave it.
+    // The fast path's future is boxed, so that its memory is freed when a connection switches to hyper.
     let Some(begun) = Box::pin(quick::serve(&mut stream, &app, &client)).await else { return };
     let (connection, ended) = Connection::new(socket);
     serve_with_hyper(begun, stream, &app, &client, router, connection).await;

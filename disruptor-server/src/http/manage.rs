@@ -24,7 +24,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) fn details(hosted: &Hosted) -> Result<PipelineDetails, Failure> {
     let stream = hosted.pipeline.stream();
     Ok(build!(PipelineDetails {
-        // Users don't write the key `service`, so it would appear as a difference from their files.
+        // Users never set the key `service`, so including it would make the definition differ from their
+        // files.
         definition: serde_json::json!(build!(Definition { service: None, ..hosted.pipeline.spec().clone() })),
         status: hosted.pipeline.report(),
         first: stream.first_sequence()?,

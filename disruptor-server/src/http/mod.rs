@@ -295,7 +295,7 @@ impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for Path<T>
     }
 }
 
-/// The whole body of a request that has no events, such as a definition.
+/// The complete body of a request that doesn't publish events, such as a pipeline definition.
 struct Payload(Bytes);
 
 const MAX_PAYLOAD_BYTES: u64 = 2 << 20;

@@ -60,7 +60,7 @@ where
                     enlarged =
                         app.memory.client(client.address).try_reserve(Use::Buffers, 2 * MAX_REQUEST_BYTES);
                     if enlarged.is_none() {
-                        // Without a larger buffer, the request must wait for memory like any large request.
+                        // If the buffer can't grow, the request must wait for memory like any large request.
                         return Some(Bytes::copy_from_slice(&read));
                     }
                 }

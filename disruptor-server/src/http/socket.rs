@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 
 use crate::util::lock;
 
-/// The least room that a writable socket is assumed to have.
+/// A writable socket is assumed to accept at least this many bytes.
 const MIN_ROOM_BYTES: usize = 4 << 10;
 
 /// A TCP socket that the protocol layers and a response share. Only one task at a time uses it.
@@ -24,8 +24,9 @@ impl Socket {
         Self(Arc::new(Mutex::new(stream)))
     }
 
-    /// Waits until the kernel will accept more data at once, and returns how much, up to `max_bytes`. Data
-    /// that the kernel doesn't accept would stay in the buffers of hyper for as long as the client stalls.
+    /// Waits until the kernel can accept more data without blocking, and returns the number of bytes, up to
+    /// `max_bytes`. Data that the kernel doesn't accept would stay in hyper's buffers for as long as the
+    /// client stalls.
     pub(super) fn poll_room(&self, context: &mut Context<'_>, max_bytes: usize) -> Poll<usize> {
         let stream = lock(&self.0);
         let options = SockRef::from(&*stream);
@@ -43,7 +44,8 @@ impl Socket {
         while ready!(stream.poll_write_ready(context)).is_ok()
             && stream.try_io(Interest::WRITABLE, is_writable).is_err()
         {}
-        // At least a third of a writable socket's buffer is free, and the kernel's overhead takes some of it.
+        // At least a third of a writable socket's buffer is free, but the kernel's overhead uses part of that
+        // space.
         let room = options.send_buffer_size().map_or(0, |bytes| bytes / 4);
         Poll::Ready(room.min(max_bytes).max(MIN_ROOM_BYTES))
     }

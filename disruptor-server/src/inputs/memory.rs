@@ -13,12 +13,14 @@ use super::feed::Progress;
 /// How often an input that waits for memory checks whether it should stop.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The longest time that a file input waits for memory. The input may be waiting for its own other files, so
-/// it then continues, and the excess makes other users of the budget wait.
+/// The maximum time that a file input waits for memory. The memory may be held by the same input's other
+/// files, so after this time the input exceeds the budget and continues. Other users of the budget then have
+/// to wait.
 const FILE_TIMEOUT: Duration = Duration::from_secs(10);
 
 thread_local! {
-    /// The input that this thread runs. A file input opens files in many places, all on its own thread.
+    /// The input that this thread runs. This is thread-local because a file input opens files in many places
+    /// in the code, but always on its own thread.
     static INPUT: RefCell<(Account, Arc<Progress>)> = RefCell::default();
 }
 

@@ -30,8 +30,8 @@ const STACK_BYTES: usize = 256 << 10;
 /// The memory of a connection whose lines are shorter than a chunk.
 const CONNECTION_BYTES: usize = STACK_BYTES + 4 * CHUNK_BYTES;
 
-/// The additional memory for a longer line. It is reserved at once, so that incomplete lines never wait for
-/// each other.
+/// The additional memory for a line that is longer than a chunk. The full amount is reserved in one step, so
+/// that connections with incomplete lines can't deadlock.
 const LONG_LINE_BYTES: usize = 3 * MAX_EVENT_BYTES;
 
 /// How long a client may take to send a long line while other connections wait for memory.
@@ -180,12 +180,12 @@ struct LongLine {
 
 impl LongLine {
     /// Reserves or releases the memory, depending on the length of the incomplete line. Returns false if the
-    /// client is too slow while others wait for the memory.
+    /// client is too slow while other connections wait for memory.
     fn update(&mut self, buffered_bytes: usize, progress: &Progress) -> bool {
         if buffered_bytes <= CHUNK_BYTES {
             self.reservation.resize(0);
         } else if self.reservation.bytes() == 0 {
-            // The connection isn't read meanwhile, so TCP makes the client wait.
+            // The connection isn't read during this wait, so TCP applies backpressure to the client.
             memory::wait(&mut self.reservation, LONG_LINE_BYTES, Duration::MAX, progress);
             self.since = Instant::now();
         } else if self.since.elapsed() >= LONG_LINE_TIMEOUT {

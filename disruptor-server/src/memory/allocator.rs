@@ -1,5 +1,5 @@
-//! Makes glibc's allocator return freed memory. By default, each of its many arenas keeps the memory of its
-//! own highest load. On other platforms, these functions do nothing.
+//! Makes glibc's allocator return freed memory to the OS. By default, each of its many arenas keeps as much
+//! memory as it needed at its peak. On other platforms, these functions do nothing.
 
 pub(super) use platform::{configure, trim};
 
@@ -8,15 +8,16 @@ pub(super) use platform::{configure, trim};
 mod platform {
     use libc::{M_ARENA_MAX, M_MMAP_THRESHOLD, M_TRIM_THRESHOLD, c_int};
 
-    /// Larger allocations get their own mapping, which is removed when they are freed. The buffers that
-    /// ordinary requests and readers use are smaller, and are reused without page faults. A ring of the
-    /// default size is larger, so a pipeline that goes idle returns its ring to the operating system.
+    /// Allocations above this size get their own mapping, which is unmapped when they are freed. The buffers
+    /// of ordinary requests and readers are below this size, so they are reused without page faults. A ring
+    /// of the default size is above it, so a pipeline that goes idle returns the ring's memory to the OS.
     const MMAP_THRESHOLD_BYTES: c_int = 1280 << 10;
 
     /// The free memory that an arena may keep at its end.
     const TRIM_THRESHOLD_BYTES: c_int = 16 << 20;
 
-    /// The budget that each arena needs. One arena can't use the free memory of another.
+    /// The allocator gets one arena per this many bytes of budget, because an arena can't use another arena's
+    /// free memory.
     const ARENA_BYTES: usize = 256 << 20;
 
     /// Adapts the allocator to a budget. It affects the whole process.

@@ -21,7 +21,7 @@ const TRIM_INTERVAL: Duration = Duration::from_secs(1);
 /// Free memory is returned to the operating system once the load has dropped by this much.
 const MIN_TRIM_BYTES: usize = 4 << 20;
 
-/// Returns the error in the setting `server.memory`.
+/// Validates the setting `server.memory`, and returns the error if there is one.
 pub(crate) fn check(setting: Option<ByteSize>) -> Option<Problem> {
     let bytes = setting.filter(|bytes| bytes.0 < MIN_LIMIT_BYTES)?;
     let help = format!("choose at least {}, or remove the key", ByteSize(MIN_LIMIT_BYTES));
@@ -67,8 +67,8 @@ pub(crate) fn status(budget: &Budget) -> MemoryStatus {
     })
 }
 
-/// Returns freed memory to the operating system whenever the load has dropped. Under a steady load, the
-/// allocator keeps its memory, because it would only have to request the pages again.
+/// Returns freed memory to the OS whenever the load has dropped. Under a steady load, the allocator keeps its
+/// memory, because it would need the same pages again immediately.
 pub(crate) async fn return_unused(budget: Budget) {
     let mut highest = 0;
     loop {

@@ -31,7 +31,7 @@ fn read_kib(file: &str, key: &str) -> Option<u64> {
 
 /// Returns the lowest memory limit of the control groups in `groups`, which is the text of
 /// `/proc/self/cgroup`. The limits of parent groups apply too. In a container, the process's own group may be
-/// mounted at `root` under another path than `groups` names, so missing directories are skipped.
+/// mounted at a different path under `root` than the path in `groups`, so missing directories are skipped.
 fn cgroup_limit(root: &Path, groups: &str) -> Option<u64> {
     let limit_of = |line: &str| {
         let (controllers, group) = line.split_once(':')?.1.split_once(':')?;

@@ -52,7 +52,7 @@ pub(crate) struct Observer {
     pipelines: Arc<Pipelines>,
     cluster: Option<Arc<Cluster>>,
     embedded: Mutex<Embedded>,
-    /// Read at its first use, because the file of a large server would delay the start.
+    /// Loaded on first use, because reading a large server's history file would delay startup.
     pub(crate) history: LazyLock<Mutex<History>, Box<dyn FnOnce() -> Mutex<History> + Send>>,
     detector: Detector,
     /// Held while sources are sampled and judged, so that the rules get their readings in order.

@@ -62,7 +62,7 @@ pub(crate) struct Detector {
 
 impl Detector {
     /// Returns the current outages. The grace period starts at the first call that sees a problem, so a
-    /// clustered server calls this often.
+    /// clustered server calls this method frequently.
     pub(crate) fn look(&self, pipelines: &Pipelines, cluster: Option<&Cluster>) -> Outages {
         let mut replicated = BTreeMap::new();
         if let Some(cluster) = cluster {

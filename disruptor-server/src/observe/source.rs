@@ -19,7 +19,7 @@ pub(crate) trait Source: Send + Sync {
     /// Returns the directory with its files, if it has any.
     fn directory(&self) -> Option<PathBuf>;
 
-    /// Returns since when the source has been idle, if it is idle.
+    /// Returns the time at which the source went idle, or `None` if it isn't idle.
     fn idle_since(&self) -> Option<Instant> {
         None
     }

@@ -28,7 +28,8 @@ const OUTAGE_INTERVAL: Duration = Duration::from_millis(500);
 
 const SAVE_INTERVAL: Duration = Duration::from_secs(300);
 
-/// How often the disk use of idle pipelines is measured. Only their stages can change their files.
+/// How often the disk use of idle pipelines is measured. While a pipeline is idle, only its stages can change
+/// its files.
 const IDLE_DISK_INTERVAL: Duration = Duration::from_secs(300);
 
 /// The background thread. Dropping this value stops the thread.
@@ -95,7 +96,7 @@ impl Observer {
 
     /// Adds a point to the history of each source.
     fn record(&self, elapsed: Duration) {
-        // The history would forget the pipelines that aren't open yet.
+        // Otherwise, the history would drop the pipelines that aren't open yet.
         if self.pipelines.is_opening() {
             return;
         }

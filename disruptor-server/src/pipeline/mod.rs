@@ -197,7 +197,7 @@ impl Pipeline {
         Self::assemble(directory, (definition, plan), read_definition(directory).ok(), kinds, stream)
     }
 
-    /// `before` is the definition that the directory has now.
+    /// `before` is the definition that is currently stored in the directory.
     fn assemble(
         directory: &Path,
         (definition, plan): (api::Definition, Plan),
@@ -547,6 +547,6 @@ fn write_definition(directory: &Path, definition: &api::Definition) -> std::io::
     let (path, text, mode) = (directory.join(DEFINITION), stages::to_stored(definition)?, 0o600);
     let is_current = fs::metadata(&path).is_ok_and(|it| it.permissions().mode() & 0o777 == mode)
         && fs::read(&path).is_ok_and(|stored| stored == text.as_bytes());
-    // Skipping the two syncs matters when a server opens thousands of pipelines.
+    // Skip the write if nothing has changed. Its two syncs add up when a server opens thousands of pipelines.
     if is_current { Ok(()) } else { files::replace_with_mode(&path, text.as_bytes(), mode) }
 }

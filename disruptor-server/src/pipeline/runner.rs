@@ -10,13 +10,14 @@ use disruptor_engine::{Alarm, IdlePolicy, system};
 
 use crate::util::lock;
 
-/// The delay before another attempt if the OS refuses a thread.
+/// The retry delay if the OS can't create a thread.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// The work of a stage. It returns [`Poll::Pending`] when it can give up its thread until the waker is woken.
+/// The work of a stage. The job returns [`Poll::Pending`] when it doesn't need its thread until the waker is
+/// woken.
 type Job = Box<dyn FnMut(&Waker) -> Poll<()> + Send>;
 
-/// Starts a thread for its job each time it is woken, until the job is done.
+/// Runs a job. Each time the runner is woken, it spawns a thread for the job, until the job is done.
 pub(super) struct Runner {
     name: String,
     progress: Arc<Progress>,
@@ -36,8 +37,8 @@ struct State {
 }
 
 impl Runner {
-    /// Starts the job. Without a `policy`, this fails if the OS refuses a thread. With a policy, the runner
-    /// reports the refusal to `progress`, and keeps trying.
+    /// Starts the job. Without a `policy`, this fails if the OS can't create a thread. With a policy, the
+    /// runner reports the error to `progress`, and retries.
     pub(super) fn start(
         name: &str,
         progress: Arc<Progress>,
@@ -84,7 +85,8 @@ impl Runner {
 
 impl Wake for Runner {
     fn wake(self: Arc<Self>) {
-        // Only a runner with a policy is ever woken, and such a runner retries by itself.
+        // The error can be ignored: only a runner with a policy is ever woken, and such a runner retries
+        // automatically.
         let _ = self.ensure_thread();
     }
 }

@@ -49,7 +49,7 @@ struct Stage {
     spans: Vec<Span>,
 }
 
-/// Subjects a view to a stage's memory account and stop requests.
+/// Makes a view charge its memory to a stage's account, and obey the stage's stop requests.
 fn limit(view: &mut View, memory: &Reservation, stopper: &Stopper) {
     let stopper = stopper.clone();
     view.charge_to(memory.account());
@@ -129,7 +129,7 @@ impl Stage {
     }
 
     /// Reserves memory for the handler's copy of an event. Returns false if the event must wait for the next
-    /// batch. An empty batch first waits until the memory is reserved.
+    /// batch. If the batch is still empty, this first blocks until the memory is reserved.
     #[inline]
     fn make_room(&mut self, event_bytes: usize, stopper: &Stopper) -> bool {
         let needed = self.batch_bytes + event_bytes + EVENT_OVERHEAD_BYTES;
@@ -166,7 +166,7 @@ impl Stage {
         // A span's end time is the last time it was exited. Most of the work for an event happens in
         // `finish`, so enter and exit each span once more.
         self.spans.drain(..).for_each(|span| span.in_scope(|| ()));
-        // A batch without events leaves the memory to the event that has just waited for it.
+        // If the batch has no events, keep the reservation for the event that has just waited for it.
         let has_memory = self.memory.bytes() > 0 && self.batch_bytes > 0;
         if has_memory && (finished.is_err() || self.memory.account().is_contended(Use::Stages)) {
             self.release();

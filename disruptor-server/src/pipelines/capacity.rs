@@ -1,4 +1,4 @@
-//! Derives from the limits of the OS how many pipelines, active pipelines and connections a server can have.
+//! Computes the maximum numbers of pipelines, active pipelines and connections from the OS limits.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -9,20 +9,20 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::stages::kind_name;
 
-/// The files of the server itself, and of the connections that it is refusing.
+/// The file descriptors for the server itself, and for the connections that it is rejecting.
 const SERVER_FILES: usize = 32;
 
 /// The server always accepts this many connections, so that an operator can delete pipelines.
 const MIN_CONNECTIONS: usize = 8;
 
-/// What an active pipeline with one or two stages needs in addition to an idle pipeline.
+/// The extra resources that a pipeline with one or two stages needs while it is active rather than idle.
 const FILES_PER_ACTIVE: usize = 10;
 const THREADS_PER_ACTIVE: usize = 6;
 
 /// Each thread has a stack and a signal stack, both with a guard page. The ring and the buffers add a few.
 const MAPPINGS_PER_ACTIVE: usize = 4 * THREADS_PER_ACTIVE + 4;
 
-/// The limits of the OS, and the share of the open pipelines.
+/// The OS limits, and the number of files reserved for the open pipelines.
 #[derive(Debug)]
 pub(super) struct Capacity {
     threads: Option<usize>,
@@ -61,8 +61,8 @@ impl Capacity {
         self.reserved.load(Ordering::Relaxed)
     }
 
-    /// Fails if a pipeline would leave too few files for connections and active pipelines. `old` is the
-    /// definition that `new` replaces.
+    /// Fails if adding a pipeline would leave too few file descriptors for connections and active pipelines.
+    /// `old` is the definition that `new` replaces.
     pub(super) fn check(&self, new: &Definition, old: Option<&Definition>) -> Result<(), Problem> {
         let Some(files) = max_files() else { return Ok(()) };
         let (needed, reserved) = (idle_files(new).saturating_sub(old.map_or(0, idle_files)), self.reserved());
@@ -86,7 +86,8 @@ impl Capacity {
         }
     }
 
-    /// Returns how many pipelines may be active, and the value and kind of the limit that decides this.
+    /// Returns how many pipelines may be active, together with the value and kind of the OS limit that
+    /// determines this number.
     fn max_active(&self) -> Option<(usize, usize, Limit)> {
         let limits = [
             (Limit::Files, max_files(), self.reserved(), FILES_PER_ACTIVE),
@@ -99,7 +100,7 @@ impl Capacity {
         allowed.min_by_key(|(active, ..)| *active)
     }
 
-    /// Returns how many connections fit into the files that the pipelines leave.
+    /// Returns how many connections can be opened with the file descriptors that pipelines don't need.
     pub(super) fn max_connections(&self) -> usize {
         let (Some(files), Some((active, ..))) = (max_files(), self.max_active()) else { return usize::MAX };
         // Each pipeline reserves at least one file, and has two streams: its events and its dead letters.
@@ -109,7 +110,8 @@ impl Capacity {
     }
 }
 
-/// Returns how many files a pipeline may keep open while it is idle. Idle dead letters need no file.
+/// Returns how many files a pipeline may keep open while it is idle. An idle dead-letter stream has no open
+/// file.
 fn idle_files(definition: &Definition) -> usize {
     let stages = definition.stages.keys().map(|name| match kind_name(definition, name) {
         "file" | "http" | "nats" => 1,

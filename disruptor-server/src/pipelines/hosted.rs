@@ -98,8 +98,9 @@ impl Hosted {
                 let is_idle = self.pipeline.stream().idle_since().is_some();
                 return Err(if is_idle { PublishError::Unavailable { reason } } else { PublishError::Full });
             }
-            // Each attempt encodes the events again, so a large request retries less often. So does a request
-            // that has waited for long, because thousands of requests may be waiting for idle pipelines.
+            // Each attempt encodes the events again, so a large request retries less often. A request that
+            // has waited a long time also retries less often, because thousands of requests may be waiting
+            // for idle pipelines.
             let spent = retried.map_or(Duration::ZERO, |retried| retried.elapsed());
             tokio::time::sleep((waited / 16).clamp(POLL_INTERVAL, MAX_POLL_INTERVAL).max(4 * spent)).await;
             retried = Some(Instant::now());

@@ -64,7 +64,7 @@ pub(crate) enum Refusal {
     Conflict(Problem),
     /// The same request may succeed later.
     Later(Problem),
-    /// NATS has no room for the pipeline, or a limit of the OS is in the way.
+    /// NATS has no room for the pipeline, or an OS limit has been reached.
     NoRoom(Problem),
     /// A file can't be changed.
     Failed(Problem),
@@ -118,7 +118,7 @@ pub(crate) trait Replicated: Send + Sync {
 #[derive(Debug)]
 pub(crate) struct Pipelines {
     directory: PathBuf,
-    /// Dropped before the lock.
+    /// This field is dropped before the directory lock.
     crashes: CrashWatch,
     lock: DirectoryLock,
     kinds: RwLock<StageKinds>,
@@ -290,8 +290,8 @@ impl Pipelines {
         Ok(self.insert(name, pipeline, Instance::of_local(&directory)))
     }
 
-    /// A definition that publishes to other pipelines may close a cycle. Only open pipelines are checked for
-    /// that, so all pipelines must be open.
+    /// A definition that publishes to other pipelines may create a cycle. The cycle check only sees open
+    /// pipelines, so all pipelines must be opened first.
     fn prepare_cycle_check(&self, definition: &Definition) {
         if !targets(definition).is_empty() {
             self.open_all();

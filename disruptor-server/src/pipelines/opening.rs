@@ -16,7 +16,7 @@ use super::{Hosted, Pipelines, is_replica, needs_cluster};
 use crate::pipeline::{Pipeline, targets};
 use crate::util::lock;
 
-/// The number of pipelines that are opened before the server's start returns.
+/// The number of pipelines that are opened synchronously while the server starts.
 const FOREGROUND_PIPELINES: usize = 32;
 
 /// The number of background threads. They spend most of their time waiting for syncs.
@@ -32,7 +32,8 @@ pub(super) struct Unopened {
 
 #[derive(Debug)]
 struct State {
-    /// Each pipeline with its definition from the configuration, which is used if it doesn't exist yet.
+    /// Each pipeline, with its definition from the configuration. The definition is used only if the pipeline
+    /// doesn't exist yet.
     waiting: BTreeMap<String, Option<Box<Definition>>>,
     /// The pipelines that a thread is opening now.
     claimed: BTreeSet<String>,
@@ -69,7 +70,7 @@ impl Unopened {
         state.waiting.contains_key(name) || state.claimed.contains(name)
     }
 
-    /// Claims the pipeline with this name, or without a name the first pipeline.
+    /// Claims the pipeline with this name. If `name` is `None`, claims the first waiting pipeline.
     fn claim(&self, name: Option<&str>) -> Option<Claim<'_>> {
         let (name, configured) = self.change(|State { waiting, claimed }| {
             let (name, configured) = match name {
@@ -87,7 +88,8 @@ impl Unopened {
         drop(waited.unwrap_or_else(PoisonError::into_inner));
     }
 
-    /// Forgets the pipelines that are still waiting, and waits for those that are being opened.
+    /// Discards the pipelines that are still waiting to be opened, and blocks until the opens in progress
+    /// have finished.
     pub(super) fn cancel(&self) {
         self.change(|state| state.waiting.clear());
         self.wait_while(|claimed| !claimed.is_empty());
@@ -157,7 +159,7 @@ impl Pipelines {
             Some(claim) => self.open_claimed(claim),
             None => self.unopened.wait_while(|claimed| claimed.contains(name)),
         };
-        // A request must not hold up the other requests of its thread.
+        // A request must not block the other requests on the same thread.
         let is_request =
             Handle::try_current().is_ok_and(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread);
         if is_request { tokio::task::block_in_place(open) } else { open() }
@@ -190,8 +192,8 @@ impl Pipelines {
         }
     }
 
-    /// Creates a pipeline of the configuration. After a failure, the server's start tries again, and reports
-    /// the error.
+    /// Creates a pipeline that is defined in the configuration. If this fails, the server's startup code
+    /// retries and reports the error.
     fn create_configured(&self, definition: Definition) -> Option<Arc<Hosted>> {
         let definition = self.kinds().services.adopt(definition, None).ok()?;
         // A service's log determines the first sequence of its outputs.
@@ -237,7 +239,7 @@ impl Opener {
         let work = || while is_running() && pipelines.open_next() {};
         thread::scope(|scope| {
             for _ in 1..THREADS {
-                // If the OS refuses a thread, the other threads do its work.
+                // If the OS can't create a thread, the other threads do that thread's work.
                 let _ = thread::Builder::new().name("open".to_owned()).spawn_scoped(scope, work);
             }
             work();

@@ -22,7 +22,7 @@ pub(crate) struct ServiceHost {
     pub(super) logged: Mutex<String>,
 }
 
-/// The service is attached exactly while both streams are present, and the log is usable.
+/// The service is attached if and only if both streams are present and the log is usable.
 #[derive(Debug, Default)]
 struct Streams {
     log: Option<Stream>,
@@ -40,7 +40,7 @@ pub(crate) enum LogState {
     /// The replica is still fetching the leader's events and snapshots.
     #[default]
     Restoring,
-    /// The replica is complete, but the cluster hasn't checked yet that the outputs fit it.
+    /// The replica is complete, but the cluster hasn't yet checked that the outputs match the log.
     Restored,
     Usable,
 }
@@ -58,7 +58,7 @@ impl ServiceHost {
     }
 
     /// Adjusts the options of the outputs stream. If the stream is new and the log's snapshot covers earlier
-    /// outputs, the stream continues their numbering.
+    /// outputs, the stream's sequences continue after those outputs.
     pub(crate) fn outputs_options(&self, options: Options) -> Options {
         if let Some(first) = lock(&self.streams).first_output {
             return options.first_sequence(first);
@@ -113,7 +113,7 @@ impl ServiceHost {
         }
     }
 
-    /// Sets the sequence at which the outputs begin if their stream is created anew.
+    /// Sets the first sequence to use if the outputs stream is recreated.
     pub(crate) fn set_first_output(&self, first: Sequence) {
         lock(&self.streams).first_output = Some(first);
     }
@@ -152,8 +152,8 @@ impl Link {
         }
     }
 
-    /// Stops the service, and drops its handles of the pipeline's stream. Later calls do nothing, because by
-    /// then the service may have a newer stream.
+    /// Stops the service, and drops its handles to the pipeline's stream. Calling this method again does
+    /// nothing, because by then the service may have a newer stream.
     pub(crate) fn release(&self) {
         let mut streams = lock(&self.host.streams);
         // Relaxed: the lock orders all accesses.

@@ -47,8 +47,8 @@ pub(crate) fn is_log(definition: &Definition) -> bool {
     definition.service.as_ref() == Some(&definition.name)
 }
 
-/// Returns the sequence from which a service's log has this many calls. Readers don't get the service's own
-/// entries, so these entries must not count.
+/// Returns the sequence at which the last `calls` calls in a service's log begin. The service's internal
+/// entries aren't counted, because readers don't receive them.
 pub(crate) fn find_last_calls(log: &Stream, mut calls: u64) -> Result<Sequence, ConsumeError> {
     let (mut end, mut step) = (log.committed(), 64);
     let first = log.first_sequence()?;
@@ -136,7 +136,7 @@ impl Services {
     }
 
     /// Records in a user's definition which service owns the pipeline. `stored` is the owner in the
-    /// pipeline's stored definition, which counts even if this program doesn't run that service.
+    /// pipeline's stored definition. That owner applies even if this program doesn't run the service.
     pub(crate) fn adopt(
         &self,
         mut definition: Definition,
@@ -164,7 +164,8 @@ impl Services {
     ) -> Result<(), Problem> {
         let mut owned = Vec::new();
         for name in self.all().flat_map(|host| [host.name.clone(), outputs_name(&host.name)]) {
-            // If there are several definitions, prefer one with settings to one that consists only of a name.
+            // If there are several definitions, prefer a definition with settings over one that has only a
+            // name.
             let bare = Definition::new(&name);
             let configured = pipelines.iter().find(|it| it.name == name && **it != bare).cloned();
             pipelines.retain(|it| it.name != name);
@@ -179,7 +180,7 @@ impl Services {
     }
 
     /// Finds the parts of a definition that would write to a service's pipelines, or that a service can't
-    /// use. `targets` maps the pipelines that the definition's stages publish to, to their locations.
+    /// use. `targets` lists the pipelines that the definition's stages publish to, each with its location.
     pub(crate) fn problems(
         &self,
         definition: &Definition,

@@ -15,9 +15,9 @@ pub(crate) struct ReplicaState {
     /// Set if the server belongs to a cluster. The cluster then decides where the stages of the outputs run.
     is_clustered: AtomicBool,
     runs_stages: AtomicBool,
-    /// Set while an operator makes this replica the leader despite a divergence.
+    /// Set while an operator is forcing this replica to become the leader despite a divergence.
     is_overruled: AtomicBool,
-    /// Why this replica's outputs aren't fit for a leader.
+    /// The problem with this replica's outputs that prevents it from leading.
     outputs_problem: Mutex<Option<String>>,
 }
 
@@ -61,7 +61,7 @@ impl ServiceHost {
         let failure = || self.backend.status().failure.map(|it| it.to_string()).unwrap_or_default();
         match self.backend.phase() {
             (_, Some(FailureKind::Diverged)) if !self.backend.may_lead() => Readiness::Barred(failure()),
-            // An effect would fail on the next leader, too, and the leadership would keep moving.
+            // The effect would also fail on the next leader, so leadership would keep moving between nodes.
             (_, Some(FailureKind::Effect)) if leads => Readiness::Ready,
             (_, Some(_)) => Readiness::NotReady(failure()),
             // A new leader always has to apply the last entries first.

@@ -74,13 +74,14 @@ pub struct Served<D: Declaration> {
 }
 
 impl<D: Declaration> Served<D> {
-    /// Serves a service whose inputs and replies are JSON over HTTP, however the service stores them. An
-    /// input of the type `Vec<u8>` or `String` is the request's body itself, which the service's stages
-    /// parse.
+    /// Serves a service whose inputs and replies are sent as JSON over HTTP, regardless of the format in
+    /// which the service stores them. If the input type is `Vec<u8>` or `String`, the request body is passed
+    /// unchanged, and the service's stages parse it.
     ///
-    /// Pass the builder that the declaration's method `service` returns. To also call the service from your
-    /// program, pass a clone of its [detached](disruptor_service::Builder::detached) handle. The server opens
-    /// the service's streams, so their options come from the definitions of the service's pipelines.
+    /// Pass the builder that you get by calling `service()` on the declared struct. To also call the service
+    /// from your program, pass a clone of its [detached](disruptor_service::Builder::detached) handle. The
+    /// server opens the service's streams, so their options come from the definitions of the service's
+    /// pipelines.
     pub fn new(service: impl Into<Service<D>>) -> Self
     where
         D::Input: DeserializeOwned,
@@ -102,9 +103,9 @@ impl<D: Declaration> Served<D> {
         Self { service: service.into(), parse: Box::new(parse), respond: Box::new(respond), query: None }
     }
 
-    /// Like [`new`](Self::new), for inputs and replies that don't implement the traits of `serde`. `parse`
-    /// turns a request's body into an input, and the client gets its error with status 400. `show` turns a
-    /// reply into a value that is sent as JSON.
+    /// Like [`new`](Self::new), for inputs and replies that don't implement the `serde` traits. `parse`
+    /// converts a request body to an input. If `parse` fails, the client gets the error with status 400.
+    /// `show` converts a reply to a value that is sent as JSON.
     pub fn with_formats<R: Serialize>(
         service: impl Into<Service<D>>,
         parse: impl Fn(&[u8]) -> Result<D::Input, BoxError> + Send + Sync + 'static,
@@ -114,8 +115,9 @@ impl<D: Declaration> Served<D> {
         Self { service: service.into(), parse: Box::new(parse), respond: Box::new(respond), query: None }
     }
 
-    /// Answers `POST …/query` with this function, which gets a stage's state and the request's JSON. The
-    /// function runs on that stage's thread, so calls wait for it. Use an enum for several kinds of query.
+    /// Answers `POST …/query` with this function, which receives a stage's state and the request's JSON. The
+    /// function runs on that stage's thread, so it delays calls while it runs. To support several kinds of
+    /// query, use an enum.
     pub fn query<S, Q, R, const STAGE: usize>(self, read: impl Fn(&S, Q) -> R + Send + Sync + 'static) -> Self
     where
         D: Keeps<S, STAGE>,
@@ -188,7 +190,7 @@ fn to_json(sequence: Sequence, reply: &impl Serialize) -> Result<Vec<u8>, Reques
     Ok(text)
 }
 
-/// Checks that the service can decode the input again after it has stored the input. For example, JSON stores
+/// Checks that the input can be decoded again after it has been encoded for the log. For example, JSON stores
 /// an infinite number as `null`. An input that can't be decoded would stop the service.
 fn check_round_trip<D: Declaration>(input: &mut D::Input) -> Result<(), BoxError> {
     thread_local! {
@@ -328,7 +330,8 @@ impl<D: Declaration> Backend for Served<D> {
         let mut input = (self.parse)(body).map_err(invalid)?;
         check_round_trip::<D>(&mut input).map_err(invalid)?;
         let request = id.into_iter().fold(self.service.request(), |request, id| request.id(id));
-        // The caller uses tokio's timer, which doesn't wake another thread for each call.
+        // The caller applies the timeout with tokio's timer, which avoids waking another thread for each
+        // call.
         let pending = request.timeout(Duration::ZERO).send(&input)?.without_deadline();
         Ok(Box::pin(async move { (self.respond)(pending.await?) }))
     }
@@ -336,7 +339,7 @@ impl<D: Declaration> Backend for Served<D> {
     fn query(&self, body: &[u8], limits: QueryLimits) -> Result<Responding<'_>, RequestError> {
         let query = self.query.as_ref().ok_or(RequestError::NoQueries)?;
         let responding = query(self.service.clone(), body, limits)?;
-        // The query would wait for its whole timeout.
+        // Otherwise, the query would block until its timeout.
         if self.service.phase().0 == Phase::Recovering {
             Err(CallError::Recovering.into())
         } else {

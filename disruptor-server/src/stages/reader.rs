@@ -9,7 +9,8 @@ use disruptor_filter::StopCheck;
 
 use super::view::{Passage, View};
 
-/// How long a reader applies filters before its task can notice a disconnect, and lets other readers run.
+/// How long a reader runs filters before it yields. Yielding lets its task detect a disconnect, and lets
+/// other readers run.
 const TIME_SLICE: Duration = Duration::from_millis(20);
 
 /// The number of events between two reads of the clock.
@@ -25,7 +26,7 @@ pub struct Reader {
     is_undecided: bool,
     /// Whether the last poll returned [`Polled::Busy`].
     is_busy: bool,
-    /// When the time slice began, and how many events it has had.
+    /// When the time slice began, and how many events have been processed in it.
     slice: Option<(Instant, u32)>,
 }
 
@@ -153,7 +154,8 @@ impl Reader {
             }
             let is_passed = match self.view.try_pass(&self.consumer.current()?) {
                 None | Some(Passage::Interrupted) => return Ok(None),
-                // The stage passed the event under a larger budget, so the event must not be skipped.
+                // The stage passed this event when the memory budget was larger, so the reader must not skip
+                // the event.
                 Some(Passage::TooLarge(stage, reason)) => {
                     let error = io::Error::new(io::ErrorKind::OutOfMemory, reason);
                     let path = PathBuf::from(self.view.name(stage));

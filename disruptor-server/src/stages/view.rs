@@ -15,10 +15,11 @@ use disruptor_filter::{Allowance, CompileError, ErrorKind, Metadata, Program, St
 /// the budget's lock.
 const UNRESERVED_BYTES: usize = 256 << 10;
 
-/// A filter that needs more memory runs again with a grant that is larger by this factor.
+/// If a filter needs more memory, its grant is multiplied by this factor, and the filter runs again.
 const GRANT_FACTOR: usize = 8;
 
-/// Every server grants a filter's whole memory limit for an event of this size, however small its budget is.
+/// For events up to this size, a filter can always get its full memory limit, no matter how small the
+/// server's budget is.
 const USUAL_EVENT_BYTES: usize = 1 << 20;
 
 /// How often a thread that waits for memory checks whether it must stop.
@@ -119,13 +120,13 @@ impl View {
         self.memory = account.empty(Use::Filters);
     }
 
-    /// Interrupts long evaluations, and waits for memory, once `check` returns true.
+    /// Once `check` returns true, the view aborts any long evaluation and stops waiting for memory.
     pub(crate) fn stop_when(&mut self, check: StopCheck) {
         self.allowance.stop = Some(check);
     }
 
-    /// Sets the size that the next event had when it was published. The limits of a filter depend on that
-    /// size, and must be the same for the stage and for its readers.
+    /// Sets the size that the next event had when it was published. A filter's limits depend on that size,
+    /// and the stage and its readers must use the same limits.
     pub(crate) fn set_published_bytes(&mut self, bytes: usize) {
         self.published_bytes = Some(bytes);
     }
@@ -187,8 +188,8 @@ impl View {
         }
     }
 
-    /// Returns the filter's memory limit, or half of the server's budget if a large event raises the limit
-    /// above that.
+    /// Returns the filter's memory limit. If a large event raises that limit above half of the server's
+    /// budget, returns half of the budget instead.
     fn max_grant(&self) -> usize {
         let share = self.memory.account().share(Use::Filters).saturating_mul(2);
         self.allowance.max_memory_bytes().min(share.max(Allowance::new(USUAL_EVENT_BYTES).max_memory_bytes()))
@@ -232,7 +233,7 @@ impl View {
             if let Some(passage) = passage {
                 return Some((self, passage));
             }
-            // The reservation also limits the number of threads.
+            // Because each thread needs a reservation, the budget also limits the number of threads.
             self.wanted_bytes.get_or_insert(UNRESERVED_BYTES * GRANT_FACTOR);
             self.reserve_async().await;
             (passage, self, consumer) = unblock(move || {

@@ -22,7 +22,7 @@ fn overflow(depth: u64) -> u64 {
     if depth == u64::MAX { 0 } else { overflow(depth + 1) + frame[1] }
 }
 
-/// Does what the event says, once the file `armed` exists and for as long as the file `fixed` doesn't.
+/// Carries out the command in the event, but only if the file `armed` exists and the file `fixed` doesn't.
 fn obey(directory: &Path, order: &[u8]) {
     while !directory.join("armed").exists() || order == b"\"block\"" && !directory.join("fixed").exists() {
         fs::write(directory.join(format!("at-{}", order.len())), "").expect("written");

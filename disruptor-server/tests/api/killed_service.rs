@@ -40,8 +40,8 @@ struct Slot {
     outcome: Outcome,
 }
 
-/// Takes an amount from an account and holds it, or pays an earlier hold out to an account. A hold that
-/// nobody claims returns to its account when its timer fires.
+/// Either withdraws an amount from an account and holds it, or pays an earlier hold into an account. An
+/// unclaimed hold is refunded when its timer fires.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 struct Order {
     id: u64,
@@ -231,7 +231,8 @@ fn replies_balances_timers_and_outputs_survive_sigkill() {
                 claims: earlier.filter(|_| random.bool()).map(|(order, _)| order.id),
             };
             calls.push((order, call(&address, &order)));
-            // An old call gets its old reply, however many kills ago it was answered.
+            // Retrying an old call returns the original reply, no matter how many times the server has been
+            // killed since.
             if let Some((order, response)) = random.choice(&calls).filter(|_| random.u8(..8) == 0) {
                 assert_eq!(call(&address, order), *response, "the retry of {order:?}");
             }

@@ -144,7 +144,7 @@ fn a_diverged_replica_raises_an_alert_and_does_not_lead_until_it_is_repaired() {
         let accept = json!({"sequence": wrong["sequence"]}).to_string();
         trio.post(1, &format!("{SERVICE}/service/accept-divergence"), &accept).expect(409);
 
-        // The diverged replica still votes, or the other standby would have no majority.
+        // The diverged replica still votes. Without its vote, the other standby would have no majority.
         trio.stop(0);
         let last = trio.add(1, 8);
         assert_eq!(last["reply"], 15);

@@ -184,7 +184,7 @@ impl Trio {
         self.request(node, &format!("POST {path}"), &[], body)
     }
 
-    /// Repeats a request for as long as a client would, and returns the JSON of its response.
+    /// Retries a request for as long as a client would, and returns the response's JSON.
     pub(super) fn retry(&self, node: usize, path: &str, headers: &[&str], body: &str) -> Value {
         let mut patience = Patience::default();
         loop {

@@ -16,7 +16,8 @@ use crate::failure::{Failure, FailureKind};
 use crate::ports::{Flag, Part, Peers, Ports};
 use crate::sync::lock;
 
-/// How often a replica that isn't live sends the positions of the effects, if they have changed.
+/// How often a replica that isn't live sends the effects' positions to the stage process, if the positions
+/// have changed.
 const STATUS_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Takes a query's outcome, and its encoded result.
@@ -65,8 +66,8 @@ pub(crate) struct Link {
     stream: UnixStream,
     /// Held while a frame is written.
     writing: Mutex<()>,
-    /// Held from a read until its messages are in the ports. A thread that finds the socket empty under this
-    /// lock therefore knows that the ports have everything that was sent.
+    /// Held from the start of a read until the messages have been added to the ports. So if a thread holds
+    /// this lock and finds the socket empty, everything that was sent is already in the ports.
     inbox: Mutex<Inbox>,
     /// The next id and the open queries, or `None` once the link is closed.
     queries: Mutex<Option<(u64, HashMap<u64, Asked>)>>,
@@ -149,7 +150,8 @@ impl Link {
             }
             is_readable(&self.stream, (!sent.is_live).then_some(STATUS_INTERVAL));
             let mut inbox = lock(&self.inbox);
-            // Another thread may have taken the bytes. A socket that is readable without bytes is closed.
+            // Another thread may already have read the bytes. If the socket is readable but has no bytes, it
+            // is closed.
             let is_readable = is_readable(&self.stream, Some(Duration::ZERO));
             match self.read(&mut inbox, ports) {
                 Ok(0) if is_readable => return self.fail(ports, &"its connection was closed"),
@@ -159,7 +161,7 @@ impl Link {
         }
     }
 
-    /// Adds everything to the ports that has arrived, without waiting for more.
+    /// Adds all messages that have arrived to the ports, without waiting for more.
     fn receive(&self, ports: &Ports) {
         match self.read(&mut lock(&self.inbox), ports) {
             Ok(_) if self.is_broken.get() => self.fail(ports, &"it doesn't read its messages"),

@@ -38,7 +38,7 @@ pub(crate) fn build<D: Declaration>(version: u32) -> String {
 /// A message from the main process.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Down {
-    /// The stage process has another build than this one.
+    /// The stage process runs a different build from the main process.
     Refused {
         build: String,
     },
@@ -76,7 +76,7 @@ pub(crate) struct Status {
     pub(crate) leads: bool,
     pub(crate) is_live: bool,
     pub(crate) is_stopping: bool,
-    /// For each effect: its position, and whether the leader's build lacks the effect.
+    /// For each effect: its position, and whether the effect is missing from the leader's build.
     pub(crate) effects: Vec<(Sequence, bool)>,
 }
 
@@ -104,7 +104,7 @@ pub(crate) enum Up {
         #[serde(with = "FailureFields")]
         failure: Failure,
     },
-    /// The payload continues the worker's part of the snapshot.
+    /// The payload is the next chunk of the worker's part of the snapshot.
     StateChunk {
         worker: usize,
     },
@@ -165,7 +165,7 @@ pub(crate) fn write(mut to: impl Write, message: &impl Serialize, payload: &[u8]
 
 /// Reads a frame, and blocks until it is complete.
 pub(crate) fn read<M: DeserializeOwned>(mut from: impl Read) -> io::Result<(M, Vec<u8>)> {
-    // A wrong length must not allocate memory, so the buffer only grows as the bytes arrive.
+    // A corrupt length must not cause a large allocation, so the buffer grows only as bytes arrive.
     let mut take = |length: u64| {
         let mut bytes = Vec::new();
         let is_whole = from.by_ref().take(length).read_to_end(&mut bytes)? as u64 == length;

@@ -1,8 +1,8 @@
 //! The connection between the processes of a service.
 //!
-//! The *main process* has the log, the feeder and the collector. A *stage process* runs some of the stages.
-//! All processes share the ring. Everything else that a stage needs goes through a Unix socket, which copies
-//! between the [`Ports`](crate::ports::Ports) of a stage process and those of the main process.
+//! The *main process* owns the log, and runs the feeder and the collector. A *stage process* runs some of the
+//! stages. All processes share the ring. Everything else that a stage needs is sent over a Unix socket, which
+//! keeps the [`Ports`](crate::ports::Ports) of a stage process in sync with the main process's ports.
 
 pub(crate) mod downlink;
 pub(crate) mod message;
@@ -15,10 +15,10 @@ use std::time::Duration;
 use crate::failure::{Failure, FailureKind};
 use downlink::Link;
 
-/// How often a supervisor that waits for other processes checks whether the service has been told to stop.
+/// While a supervisor waits for other processes, it checks for a stop request at this interval.
 pub(crate) const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The part that this process has in a run with several processes.
+/// This process's role in a run with several processes.
 pub(crate) enum Role {
     /// The main process, which creates the ring.
     Main { ring: String, links: Vec<Arc<Link>>, is_stopping: Box<dyn Fn() -> bool> },

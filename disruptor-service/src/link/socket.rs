@@ -1,4 +1,4 @@
-//! The socket in a service's directory, at which the stage processes find the main process.
+//! The socket in a service's directory, through which the stage processes connect to the main process.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -12,7 +12,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 const FILE_NAME: &str = "stages.socket";
 
-/// Returns a short path of the socket, because the address of a socket has at most 108 bytes.
+/// Returns a short path to the socket, because a socket address is limited to 108 bytes.
 fn address(directory: &File) -> PathBuf {
     format!("/proc/self/fd/{}/{FILE_NAME}", directory.as_raw_fd()).into()
 }
@@ -34,7 +34,8 @@ pub(crate) struct Listener {
 }
 
 impl Listener {
-    /// Replaces the socket of an earlier process. The caller holds the lock of the log, so that process is gone.
+    /// Replaces any socket that an earlier process left behind. The caller holds the log's lock, so the
+    /// earlier process must have exited.
     pub(crate) fn bind(directory: &Path) -> io::Result<Self> {
         let directory = File::open(directory)?;
         let address = address(&directory);

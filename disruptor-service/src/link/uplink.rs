@@ -14,7 +14,7 @@ use crate::timers::NEVER;
 
 pub(crate) struct Uplink(Mutex<Writer>);
 
-/// The connection, and what the main process has been told.
+/// The connection, and the values that were last sent to the main process.
 struct Writer {
     stream: UnixStream,
     frames: Vec<u8>,
@@ -30,7 +30,7 @@ impl Uplink {
         Self(Mutex::new(Writer { stream, frames: Vec::new(), timers, positions }))
     }
 
-    /// Sends the changes of the ports, and then this message.
+    /// Sends any changes to the ports, followed by this message.
     pub(crate) fn tell(&self, ports: &Ports, message: &Up, payload: &[u8]) {
         let mut writer = lock(&self.0);
         writer.put_changes(ports);
@@ -45,7 +45,8 @@ impl Peers for Uplink {
         true
     }
 
-    /// After an error the stage must stop, because its slots would reach the collector without their outputs.
+    /// If this fails, the stage must stop. Otherwise its slots would reach the collector without their
+    /// outputs.
     fn send(&self, ports: &Ports) -> HandlerResult {
         let mut writer = lock(&self.0);
         writer.put_changes(ports);

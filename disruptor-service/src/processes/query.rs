@@ -1,4 +1,5 @@
-//! Queries that are values. Unlike a closure, a value can be sent to the process that has the state.
+//! Queries that are serializable values. Unlike a closure, a value can be sent to the process that holds the
+//! state.
 
 use std::any::{Any, type_name};
 use std::fmt;
@@ -22,8 +23,8 @@ use crate::service::Service;
 use crate::state::State;
 use crate::sync::{catch, lock};
 
-/// A query that works whichever process has the state. Send it with [`Service::ask`], and register it in the
-/// state's process with [`Builder::answers`].
+/// A query that works no matter which process holds the state. Send it with [`Service::ask`]. In the process
+/// that holds the state, register it with [`Builder::answers`].
 ///
 /// Queries and their results travel as JSON. Processes identify a query by the name of its type, without the
 /// module.
@@ -37,7 +38,8 @@ pub trait Query: Serialize + DeserializeOwned + Send + Sync + 'static {
     fn run(&self, state: &Self::State) -> Self::Output;
 }
 
-/// Returns the name of a type without modules, which differ between two programs that include the same file.
+/// Returns a type's name without its module path. The path can differ between two programs that include the
+/// same file.
 fn name<Q>() -> String {
     let paths = type_name::<Q>().split_inclusive(['<', ',', '(', '[', '&']);
     paths.filter_map(|path| path.rsplit("::").next()).collect()
@@ -67,7 +69,7 @@ pub(super) fn queue(
         let reason = format!("the state's process doesn't know this query: add `.answers::<{name}>()` there");
         return uplink.tell(ports, &Up::Answer { id, outcome: Err(QueryError::Invalid(reason)) }, &[]);
     };
-    // The ports own the query, so a strong reference to them would leak them.
+    // The ports own the query, so a strong reference from the query to the ports would create a cycle.
     let (answers, weak) = (Arc::clone(uplink), Arc::downgrade(ports));
     lock(&ports.workers[worker].queries).push(Box::new(move |state, sequence| {
         let Some(ports) = weak.upgrade() else { return };

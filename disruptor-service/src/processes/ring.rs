@@ -19,7 +19,7 @@ use crate::link::{Role, STOP_POLL_INTERVAL, stopping};
 use crate::slot::{Header, Slot};
 use crate::wiring::{Feed, Launched, Wiring};
 
-// SAFETY: the header consists of numbers, and everything else is left to the event.
+// SAFETY: the header contains only numbers, and the rest of the slot is the event, which is `Shareable`.
 unsafe impl<E: Shareable> Shareable for Slot<E> {
     fn takes_any_bits(field: Option<&str>) -> bool {
         E::takes_any_bits(field)
@@ -97,9 +97,9 @@ impl<E: Shareable> Starter<E> {
     }
 }
 
-/// Selects the stages of this process, and makes every death end the run.
+/// Selects the stages of this process, and makes the run end if any process dies.
 fn options<D: Declaration>(ring: &str, wiring: &Wiring<D>, topology: &Topology) -> Options {
-    // The ring's stages begin with those of the declaration. The others run with the collector.
+    // The declared stages come first in the ring. The remaining stages run in the collector's process.
     let is_here = |stage: usize| match stage < D::STAGES.len() {
         true => !wiring.elsewhere.contains(&stage),
         false => !wiring.ports.is_stage_process(),
@@ -110,7 +110,7 @@ fn options<D: Declaration>(ring: &str, wiring: &Wiring<D>, topology: &Topology) 
     names.fold(options, |options, name| options.on_death(name, OnDeath::End))
 }
 
-/// Describes why a stage process can't attach. The kind `Version` makes that process give up.
+/// Describes why a stage process can't attach. If the failure's kind is `Version`, the process doesn't retry.
 fn not_attached(error: disruptor_ipc::Error) -> Failure {
     use disruptor_ipc::Error::{Differs, Ended, NoRing, NotARing, OtherUser, Owned};
     let kind = match error {
@@ -153,7 +153,7 @@ fn connect<D: Declaration>(
     };
     let join: Box<dyn FnOnce(Duration)> = Box::new(move |timeout| {
         ports.is_stopping.set(true);
-        // An effect that is waiting for the leader must give up, or the ring can't drain.
+        // An effect that is waiting for the leader must stop waiting, or the ring can't drain.
         links.iter().for_each(|link| drop(link.send(&Down::Status(status(&ports)), &[])));
         join(timeout);
         ports.receive();
@@ -162,7 +162,7 @@ fn connect<D: Declaration>(
         threads.into_iter().for_each(|thread| drop(thread.join()));
     });
     let Some(failure) = failure else { return Ok(Launched { feed, monitor, join }) };
-    // No slot has been published, and a stage without a process would never end.
+    // Don't wait: no slot has been published, and a stage without a process would never finish.
     join(Duration::ZERO);
     Err(failure)
 }

@@ -23,7 +23,7 @@ use crate::snapshot::Saved;
 use crate::sync::catch;
 use crate::wiring::Wiring;
 
-/// How often a stage process tries to reach a main process that needs its stages.
+/// How often a stage process retries connecting to the main process.
 const CONNECT_INTERVAL: Duration = Duration::from_millis(25);
 
 /// How long the stages get to finish their batches when a run ends.
@@ -35,16 +35,16 @@ const CHUNK_BYTES: usize = 64 << 10;
 /// Stages in other processes. These methods need the feature `processes`, and Linux.
 impl<D: Declaration> Builder<D> {
     /// Runs only these stages in this process. Other processes must run the remaining stages, as if their
-    /// handlers were [`Elsewhere`](crate::Elsewhere). Use this for a stage whose handler is in the declaration,
-    /// or to let one program take any role.
+    /// handlers were [`Elsewhere`](crate::Elsewhere). Use this to move a stage whose handler is written
+    /// inline in the declaration, or to use the same program for every process.
     pub fn stages<N: Into<String>>(mut self, names: impl IntoIterator<Item = N>) -> Self {
         self.config.only_stages = Some(names.into_iter().map(Into::into).collect());
         self
     }
 
-    /// Sets the existing directory that the stage processes pass to [`run_stages`](Self::run_stages). The
-    /// default is the directory that you pass to [`start`](Self::start). A service that a server hosts has no
-    /// default. Each service needs its own directory.
+    /// Sets the directory that the stage processes pass to [`run_stages`](Self::run_stages). The directory
+    /// must exist. The default is the directory that you pass to [`start`](Self::start). There is no default
+    /// if a server hosts the service. Each service needs its own directory.
     pub fn socket_directory(mut self, directory: impl AsRef<Path>) -> Self {
         self.config.directory = Some(directory.as_ref().to_owned());
         self
@@ -53,12 +53,13 @@ impl<D: Declaration> Builder<D> {
     /// Runs stages for the service that another process [starts](Self::start) in this directory. This process
     /// takes each stage for which it has a handler, unless the stage already has a process.
     ///
-    /// The method waits for that process, and joins each of its recoveries. It returns only with an error. To
-    /// stop the stages, end this process in any way: the log and the snapshots are in the other process.
+    /// This method waits for the main process, and rejoins it after every recovery. It returns only if there
+    /// is an error. To stop the stages, terminate this process in any way you like. That is safe, because the
+    /// main process owns the log and the snapshots.
     ///
     /// # Errors
-    /// Returns [`Error::Rejected`] if this process has no stage to run, if it may not use the directory, or if
-    /// the other process has another declaration or [version](Self::version).
+    /// Returns [`Error::Rejected`] if this process has no stage to run, if it isn't allowed to use the
+    /// directory, or if the main process has a different declaration or [version](Self::version).
     pub fn run_stages(self, directory: impl AsRef<Path>) -> Result<(), Error> {
         let (directory, rejected) = (directory.as_ref(), |reason| Error::Rejected { reason });
         self.recipe.places.require_shareable().map_err(rejected)?;
@@ -82,7 +83,8 @@ impl<D: Declaration> Builder<D> {
         }
     }
 
-    /// Offers the stages to the main process, and runs those that it needs until the connection closes.
+    /// Offers this process's stages to the main process. Runs the accepted stages until the connection
+    /// closes.
     fn join(&self, stream: &UnixStream, hello: &Hello) -> Result<(), String> {
         let (mut reader, mut states) = (BufReader::new(stream), Vec::new());
         // After an error, the next read fails too.
@@ -177,7 +179,7 @@ fn apply(status: &Status, ports: &Ports) {
     }
 }
 
-/// Saves the frozen states off the stages' threads, and sends them to the main process.
+/// Serializes the frozen states outside the stages' threads, and sends them to the main process.
 fn send_parts(parts: &Receiver<Part>, uplink: &Uplink, ports: &Ports) {
     for part in parts {
         match part {

@@ -1,4 +1,4 @@
-//! Checks that the stored data belongs together, and that this build drops none of it by accident.
+//! Checks that the stored data is consistent, and that this build doesn't accidentally discard any of it.
 
 use disruptor_engine::{Event, Start, Stream};
 use disruptor_journal::Sequence;
@@ -14,7 +14,8 @@ use crate::outputs::Written;
 use crate::shared::Streams;
 use crate::snapshot::{Saved, newest_snapshot};
 
-/// Returns the sequence below which an output or a snapshot proves that the stages have handled the log.
+/// Returns the sequence below which the stages have definitely handled the log, as shown by an output or a
+/// snapshot.
 pub(super) fn handled_below(log: &Stream, written: Written) -> Result<Sequence, Failure> {
     let outputs = if let Written::UpTo(sequence, _) = written { sequence + 1 } else { 0 };
     Ok(outputs.max(newest_snapshot(log)?))
@@ -74,8 +75,8 @@ pub(super) fn states_are_declared<D: Declaration>(states: &[Saved], config: &Con
     Err(Failure::new(FailureKind::Settings, reason))
 }
 
-/// Removes the positions of effects that this build lacks, which would hold back retention forever. Fails if
-/// such an effect still has calls to handle.
+/// Removes the positions of effects that this build doesn't have, because those positions would block
+/// retention forever. Fails if such an effect still has calls to handle.
 pub(super) fn remove_old_effects<D: Declaration>(log: &Stream, config: &Config) -> Result<(), Failure> {
     for old in log.consumers() {
         let Some(stage) = old.name.strip_prefix(EFFECT_PREFIX) else { continue };

@@ -1,7 +1,7 @@
 //! The positions of effects, and the note that says which effects the leader's build has.
 //!
-//! A standby's effect waits for the position of the leader's effect. During a rolling upgrade that adds an
-//! effect, the leader has no such position, so the standby must not wait for it.
+//! An effect on a standby waits until the same effect on the leader has advanced. During a rolling upgrade
+//! that adds an effect, the leader doesn't have that effect yet, so the standby must not wait.
 
 use disruptor_engine::Stream;
 
@@ -14,7 +14,7 @@ pub(super) const EFFECT_PREFIX: &str = "effect-";
 /// The note with the names of the leader's effects, one on each line.
 const NOTE: &str = "effects";
 
-/// Records the effects of this build, because this replica leads.
+/// Records the names of this build's effects. Called when this replica is the leader.
 pub(super) fn announce<D: Declaration>(log: &Stream) -> Result<(), Failure> {
     let effects = D::STAGES.iter().filter(|info| info.kind == StageKind::Effect);
     let names: String = effects.flat_map(|info| [info.name, "\n"]).collect();

@@ -1,5 +1,5 @@
-//! Reads committed entries from the log into the ring. A recovery, a standby and a live leader all use this
-//! one path, so the stages can't behave differently in a replay.
+//! Reads committed entries from the log into the ring. Recovery, standbys and the live leader all use this
+//! code path, so the stages can't behave differently in a replay.
 
 use std::sync::{Arc, Mutex};
 
@@ -47,7 +47,7 @@ impl<D: Declaration> Feeder<D> {
                 return Ok(());
             }
             if requests.marker || requests.snapshot {
-                // The consumer passes over delayed events that someone published to the log.
+                // The consumer skips any delayed events that someone published to the log.
                 self.sequencer.cursor.next = self.sequencer.cursor.next.max(self.consumer.next_sequence());
                 let mut header = self.sequencer.marker();
                 if requests.snapshot {
@@ -79,7 +79,8 @@ impl<D: Declaration> Feeder<D> {
         for slot in slots.by_ref() {
             match self.fill_slot(slot, std::mem::take(&mut is_first)) {
                 Ok(true) if slot.header.is_call() => last_call = Some(&mut slot.header),
-                // An effect must finish its batch before a snapshot makes those calls final.
+                // An effect must finish its batch first, because the calls before a snapshot are never
+                // replayed.
                 Ok(true) if slot.header.has(Header::SNAPSHOT) => end_batch(last_call.take()),
                 Ok(true) => {}
                 nothing => {
@@ -110,7 +111,7 @@ impl<D: Declaration> Feeder<D> {
                 lock(&ports.hash_records).push_back(record.to_vec());
                 slot.header.flags |= Header::HASHES;
             }
-            // A leader that is still replaying has no use for old snapshots.
+            // A leader that is still replaying ignores old snapshot entries.
             Entry::Snapshot if ports.is_live.get() || !ports.signals.leads.get() => {
                 slot.header.flags |= self.begin_snapshot(true);
             }

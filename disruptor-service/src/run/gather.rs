@@ -71,7 +71,7 @@ pub(super) fn remove_ring(config: &Config) {
 }
 
 fn warn<D: Declaration>(stages: &[&str], directory: &Path) {
-    // A closed stderr is no reason to panic.
+    // Don't panic if stderr is closed.
     let _ = writeln!(
         io::stderr(),
         "the service `{}` is waiting for a process that runs `{}`: start a program that calls \
@@ -81,7 +81,7 @@ fn warn<D: Declaration>(stages: &[&str], directory: &Path) {
     );
 }
 
-/// Gives a new process those of the `missing` stages that it can run.
+/// Assigns to a new process every stage in `missing` that the process can run.
 fn admit<D: Declaration>(
     stream: UnixStream,
     shared: &Shared<D>,

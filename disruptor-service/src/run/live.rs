@@ -1,4 +1,4 @@
-//! Supervises a run: takes it live, writes the leader's own entries, and ends it.
+//! Supervises a run: switches it to live, writes the leader's internal entries, and ends the run.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -25,12 +25,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How often the leader writes its hashes to the log, and syncs the positions of the effects.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long the stages get to finish their slots when a run ends. A graceful stop waits for the calls before.
+/// How long the stages get to finish their slots when a run ends. In a graceful stop, this timeout starts
+/// after the wait for the calls in flight.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What must be settled before a run may go live.
+/// The conditions that must hold before a run may go live.
 pub(super) struct Preconditions {
-    /// The log must reach this sequence, because an output or a snapshot does.
+    /// The log must reach this sequence, because an output or a snapshot shows that the entries below it were
+    /// handled.
     pub(super) handled_below: Sequence,
     /// The new stages whose first sequence isn't recorded yet. They ignore all entries in this run.
     pub(super) unstarted: Vec<String>,
@@ -45,7 +47,7 @@ pub(super) struct Run<D: Declaration> {
     join: Box<dyn FnOnce(Duration)>,
     /// The time and the receipt of the last tick.
     tick: Option<(u64, Receipt)>,
-    /// The last request for a snapshot, until the request has passed the ring.
+    /// The last snapshot request. `None` once that request has passed through the ring.
     snapshot_request: Option<Receipt>,
     /// When the last snapshot was requested, and how much work had been done by then.
     snapshot: (Instant, i64),
@@ -142,7 +144,7 @@ impl<D: Declaration> Run<D> {
         if !unstarted.is_empty() && Decisions::load(&self.log).is_ok_and(is_started) {
             ports.fail(new_stages_start());
         }
-        // If the log's disk has failed since then, the log may be shorter.
+        // If the log's disk has failed since the target was set, the log may now be shorter.
         *target = self.log.next_sequence().min(*target);
         ports.wake_at_sequence.set(*target);
         if self.shared.gate.processed() < *target {
@@ -185,7 +187,8 @@ impl<D: Declaration> Run<D> {
         effects::announce::<D>(&self.log)?;
         gate.connect(&self.log);
         ports.is_live.set(true);
-        // A new log has no history to stay compatible with. If this entry is lost, `upgrade` writes it again.
+        // A new log has no history to stay compatible with, so it starts at the build's version. If this
+        // entry is lost, `upgrade` writes it again.
         if version > 1 && self.log.next_sequence() == 0 {
             drop(gate.append(Entry::Version(version), SystemTime::now()));
         }
@@ -208,8 +211,8 @@ impl<D: Declaration> Run<D> {
         Ok(self.tick())
     }
 
-    /// Writes a tick if a timer is due, unless a tick that fires the timer is already on its way. Returns the
-    /// time until the next timer is due.
+    /// Writes a tick if a timer is due, unless a tick that will fire the timer is already in flight. Returns
+    /// the time until the next timer is due.
     fn tick(&mut self) -> Duration {
         let time = SystemTime::now();
         let now = nanos(time);
@@ -314,8 +317,8 @@ impl<D: Declaration> Run<D> {
     }
 }
 
-/// Ends a run whose new stages have been given their first sequence. The decisions have changed, so the
-/// supervisor starts the next run without reporting this failure.
+/// Ends a run after its new stages have been assigned their first sequence. Because the decisions have
+/// changed, the supervisor starts the next run without reporting this failure.
 fn new_stages_start() -> Failure {
     Failure::storage("the new stages start in the next recovery")
 }

@@ -85,7 +85,7 @@ fn run_until_stopped<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Streams)
             } else {
                 report(shared, &failure);
             }
-            // Callers learn of the failure only now, so that they also find it in the status.
+            // Notify callers only now, so that the status already shows the failure when they check it.
             shared.gate.interrupt(&failure);
             if stops {
                 return;
@@ -122,7 +122,8 @@ fn decide<D: Declaration>(shared: &Shared<D>, streams: &Streams, failure: &Failu
         decisions.skips.push(Skip { sequence, kind, stage, reason });
     }
     decisions.save(&streams.log)?;
-    // One permission allows one decision, even if the service fails again at the same sequence.
+    // Each permission from the operator is used only once, even if the service fails again at the same
+    // sequence.
     shared.command(|commands| {
         commands.skips.retain(|allowed| *allowed != sequence);
         commands.accepted_divergences.retain(|allowed| *allowed != sequence);

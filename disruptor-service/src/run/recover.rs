@@ -56,7 +56,7 @@ pub(super) fn start<D: Declaration>(
             && !states.iter().flatten().any(|saved| saved.stage == **name)
     };
     let preconditions = Preconditions {
-        // Reading the snapshots again is only necessary if recovery has passed over one of them.
+        // The snapshots need to be read again only if recovery has skipped one of them.
         handled_below: match written {
             _ if has_newer_snapshot => checks::handled_below(log, written)?,
             Written::UpTo(sequence, _) => sequence + 1,
@@ -83,7 +83,8 @@ pub(super) fn start<D: Declaration>(
         gate: Arc::clone(&shared.gate),
         first: cursor.next,
         replies,
-        // The log recognises a retry before the collector answers it, and calls in flight pass in between.
+        // The log detects a retry before the collector answers it. The calls in flight are processed in the
+        // meantime, so the reply window must be larger than the id window.
         reply_window: log.id_window() + 2 * log.ring_size() as i64,
         writer: OutputWriter::new(outputs.publisher(), written, tail, produced),
         skipped: skipped.clone(),

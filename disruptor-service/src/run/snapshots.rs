@@ -23,7 +23,8 @@ pub(super) struct SnapshotWriter<D: Declaration> {
     pub(super) shared: Arc<Shared<D>>,
     pub(super) ports: Arc<Ports>,
     pub(super) store: Store,
-    /// Keeps at least one output in the output stream, from which recovery learns where to continue.
+    /// Makes retention keep at least one output in the output stream. Recovery reads that output to determine
+    /// where to resume.
     pub(super) outputs_hold: Position,
     pub(super) snapshot_hashes: Arc<Mutex<SnapshotHashes>>,
 }
@@ -48,8 +49,8 @@ impl<D: Declaration> SnapshotWriter<D> {
         }
     }
 
-    /// Waits for the part of every stage. Returns the snapshot with the longest pause of a stage, or `None`
-    /// if the run ends first.
+    /// Waits for every stage's part. Returns the snapshot and the longest time that any stage paused, or
+    /// `None` if the run ends first.
     fn collect(
         &self,
         parts: &Receiver<Part>,
@@ -70,7 +71,7 @@ impl<D: Declaration> SnapshotWriter<D> {
         }
         let (replies, produced, receipt) = collected;
         let finish = || {
-            // A recovery from this snapshot doesn't produce the earlier outputs again.
+            // Wait for the earlier outputs, because a recovery from this snapshot won't produce them again.
             if let Some(receipt) = receipt {
                 self.outputs_hold.advance(receipt.wait().map_err(outputs::unavailable)?);
                 self.outputs_hold.store().map_err(outputs::unavailable)?;

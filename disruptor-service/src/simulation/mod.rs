@@ -18,8 +18,8 @@ use crate::builder::Builder;
 use crate::declaration::{Declaration, Keeps};
 use crate::state::State;
 
-/// How often [`Simulation::replay`] runs a case. A fault that depends on a `HashMap`'s order doesn't show in
-/// every run.
+/// How many times [`Simulation::replay`] runs a case. A fault that depends on a `HashMap`'s iteration order
+/// doesn't appear in every run.
 const REPLAY_RUNS: usize = 64;
 
 type Generator<D> = dyn FnMut(&mut Random) -> <D as Declaration>::Input;
@@ -72,7 +72,7 @@ pub enum Fault {
     Encoding,
 }
 
-/// A fault, and the shortest case that was found to show it. Print it with `{}`.
+/// A fault, and the shortest known case that reproduces it. Print it with `{}`.
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Counterexample {
@@ -87,8 +87,8 @@ pub struct Counterexample {
 }
 
 impl<D: Declaration> Simulation<D> {
-    /// `service` creates the service as your program does. It is called for every start of a replica, so that
-    /// replicas share nothing. `generate` creates the input of a call.
+    /// `service` must create the service in the same way as your program. It is called each time a replica
+    /// starts, so that replicas share nothing. `generate` creates the input of a call.
     pub fn new(
         service: impl Fn() -> Builder<D> + 'static,
         generate: impl FnMut(&mut Random) -> D::Input + 'static,
@@ -107,8 +107,8 @@ impl<D: Declaration> Simulation<D> {
         Self { steps, ..self }
     }
 
-    /// Saves one second of real time. By default, one case replays its log a second later, which finds stages
-    /// that read the clock in whole seconds.
+    /// Disables the clock check, which saves one second of real time. By default, one case waits a second and
+    /// then replays its log, to detect stages that read the clock in whole seconds.
     pub fn without_clock_check(self) -> Self {
         Self { checks_clock: false, ..self }
     }
@@ -132,8 +132,8 @@ impl<D: Declaration> Simulation<D> {
         self
     }
 
-    /// Adds a query whose result must be the same on all replicas. This finds a field that is missing from
-    /// `save` even if only queries read the field.
+    /// Adds a query whose result must be the same on all replicas. This detects a field that `save` omits,
+    /// even if only queries read that field.
     pub fn compare<S: State, T: fmt::Debug, const STAGE: usize>(
         mut self,
         name: &str,
@@ -168,7 +168,7 @@ impl<D: Declaration> Simulation<D> {
     pub fn run(mut self) -> Result<Report, Counterexample> {
         let mut report = Report::default();
         for seed in self.seeds.clone() {
-            // The slow check comes last, because a case without it shrinks better.
+            // Run the slow clock check last, because cases without it are easier to shrink.
             let pauses = self.checks_clock && seed + 1 == self.seeds.end;
             let generated =
                 Case::generate::<D>(&mut Random::new(seed), self.steps, pauses, &mut self.generate);

@@ -1,19 +1,21 @@
-//! Removes the steps that a fault doesn't need.
+//! Removes the steps that aren't needed to reproduce a fault.
 
 use super::world::{Checks, World};
 use super::{Case, Counterexample, Report};
 use crate::declaration::Declaration;
 
-/// How often a shorter case runs before it counts as passing, since a nondeterministic fault may not show.
+/// How many times a shortened case runs before it counts as passing. A nondeterministic fault may not appear
+/// in every run.
 const RUNS: usize = 4;
 
 /// The maximum number of runs, which bounds the time of shrinking.
 const MAX_RUNS: usize = 20_000;
 
-/// What a run with a pause of real time counts as.
+/// A run that pauses in real time counts as this many runs.
 const PAUSE_COST: usize = MAX_RUNS / 12;
 
-/// Removes ever smaller ranges of steps, for as long as the same kind of fault remains.
+/// Tries to remove ranges of steps, from large to small. A removal is kept if the same kind of fault still
+/// occurs.
 pub(super) fn shrink<D: Declaration>(checks: &Checks<D>, mut found: Counterexample) -> Counterexample {
     let (mut length, mut cost) = (found.case.steps().div_ceil(2), 0);
     while length > 0 {

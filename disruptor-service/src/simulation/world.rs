@@ -60,7 +60,7 @@ struct Logged<'a> {
 
 struct Replica<D: Declaration> {
     machine: Machine<D>,
-    /// The sequence at which the snapshot that this replica started from ends.
+    /// The end sequence of the snapshot from which this replica started.
     restored_at: Option<Sequence>,
 }
 
@@ -69,12 +69,13 @@ pub(super) struct World<'a, D: Declaration> {
     log: Vec<Logged<'a>>,
     /// Applies every entry first, and never stops.
     reference: Machine<D>,
-    /// Never stops either. It applies every entry second, so that nondeterminism isn't blamed on a snapshot.
+    /// A second replica that never stops. It applies each entry right after the reference, so that
+    /// nondeterminism isn't mistaken for a snapshot bug.
     twin: Replica<D>,
     leader: Replica<D>,
     standby: Replica<D>,
     snapshot: Option<Snapshot>,
-    /// The leader has run the effects of the entries below this sequence for certain.
+    /// The leader has definitely run the effects of all entries below this sequence.
     effects_done: Sequence,
     clock: u64,
     version: u32,
@@ -84,7 +85,7 @@ pub(super) struct World<'a, D: Declaration> {
 impl<D: Declaration> Checks<D> {
     fn start(&self, snapshot: Option<&Snapshot>) -> Result<Replica<D>, Found> {
         let service = (self.service)();
-        // The snapshot takes the same path as a stored one.
+        // Encode and decode the snapshot, as if it had been stored.
         let decoded = snapshot.map(|snapshot| Snapshot::decode(&snapshot.encode())).transpose()?;
         let machine =
             Machine::new(&service.recipe, &service.config, decoded, Decisions::default(), usize::MAX)?;
@@ -105,7 +106,7 @@ impl<D: Declaration> Checks<D> {
         Ok(())
     }
 
-    /// Returns everything by which two replicas at the same sequence can be compared.
+    /// Returns all the values that are compared between two replicas at the same sequence.
     fn observe(&self, machine: &mut Machine<D>) -> Result<Vec<(String, String)>, Found> {
         let mut observed = Vec::new();
         for saved in machine.snapshot()?.states {

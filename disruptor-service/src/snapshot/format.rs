@@ -90,7 +90,8 @@ impl Snapshot {
     }
 }
 
-/// The file's checksum was correct, so a snapshot that can't be decoded isn't damaged.
+/// The file's checksum was correct, so a snapshot that can't be decoded has an unknown format rather than
+/// being damaged.
 fn unknown_format() -> Failure {
     Failure::new(FailureKind::Version, "the snapshot has an unknown format")
 }

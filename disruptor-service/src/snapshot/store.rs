@@ -1,4 +1,5 @@
-//! Keeps the last two snapshots as notes of the log, and holds retention back for them.
+//! Stores the last two snapshots as notes of the log, and keeps retention from removing the entries that they
+//! need.
 
 use disruptor_engine::{Error, HOLD_PREFIX, Position, Stream};
 use disruptor_journal::Sequence;
@@ -37,7 +38,8 @@ pub fn first_output_for(log: &Stream, needed: Sequence) -> Result<Sequence, Fail
 pub(crate) fn newest_snapshot(log: &Stream) -> Result<Sequence, Failure> {
     let mut newest = 0;
     for name in NOTES {
-        // The note's own sequence is the log's end at the time of writing, so the contents must be read.
+        // A note's own sequence is the end of the log when the note was written, not the end of the snapshot.
+        // So read the snapshot's sequence from its contents.
         match log.note(name) {
             Ok(Some(bytes)) => {
                 newest = newest.max(Snapshot::head(&bytes).map_or(0, |(cursor, ..)| cursor.next))
@@ -57,7 +59,7 @@ struct Candidate {
     bytes: Vec<u8>,
 }
 
-/// Returns the usable snapshots, the newest first. `problem` reports a damaged snapshot.
+/// Returns the usable snapshots, the newest first. If a snapshot is damaged, this is reported in `problem`.
 fn candidates(log: &Stream, problem: &mut Option<String>) -> Result<Vec<Candidate>, Failure> {
     read_candidates(log, problem, &mut false)
 }
@@ -134,7 +136,8 @@ impl Store {
         }
     }
 
-    /// Replaces the older snapshot. Retention may then remove the log up to the other snapshot.
+    /// Replaces the older of the two snapshots. Retention may then remove the log entries before the snapshot
+    /// that was kept.
     pub(crate) fn save(&mut self, next: Sequence, bytes: &[u8]) -> Result<(), Failure> {
         let previous = match self.newest {
             Some(newest) => Some(newest),
@@ -145,7 +148,8 @@ impl Store {
         self.log.save_note(NOTES[note], bytes).map_err(Failure::storage)?;
         self.newest = Some((note, next));
         if let Some((_, previous)) = previous {
-            // After a restart, the log finds the ids of recent calls by reading those calls.
+            // Keep the calls in the id window too, because after a restart the log rebuilds its ids by
+            // reading those calls.
             self.hold.advance(previous.min(next - self.log.id_window()));
             self.hold.store().map_err(Failure::storage)?;
         }

@@ -49,7 +49,7 @@ struct Page {
     oldest: [u32; PAGE_PRICES as usize],
 }
 
-/// A match, with both orders as the match has left them.
+/// A match, with the state of both orders after the match.
 #[derive(Clone, Copy, Debug)]
 pub struct Fill<'a> {
     /// The incoming order.
@@ -77,8 +77,8 @@ fn rank(order: &Order) -> u64 {
 }
 
 impl Books {
-    /// Matches an order against the resting orders, and returns the order as matching has left it. A
-    /// remainder [rests](Order::rests) in the book, unless the order is a market order.
+    /// Matches an order against the resting orders, and returns the order's state after matching. Any
+    /// unfilled quantity [rests](Order::rests) in the book, unless the order is a market order.
     #[inline]
     pub fn submit(&mut self, mut order: Order, filled: impl FnMut(Fill<'_>)) -> Order {
         let side = self.side_of(&order);
@@ -99,9 +99,9 @@ impl Books {
         Some(self.remove(node))
     }
 
-    /// Changes the limit price of a resting order of this account, and optionally its remaining quantity.
-    /// Returns the order as matching has left it. The order keeps its time priority only if its price is
-    /// unchanged and its quantity doesn't grow.
+    /// Changes the limit price of one of this account's resting orders, and optionally its remaining
+    /// quantity. Returns the order's state after matching. The order keeps its time priority only if its
+    /// price is unchanged and its quantity doesn't grow.
     ///
     /// # Panics
     /// Panics if the price or the quantity is 0.
@@ -248,8 +248,8 @@ impl Books {
             }
         };
         let page = &mut self.pages[index as usize];
-        // Whether the price has other orders is unpredictable, so a node that is alone is linked to itself by
-        // the same instructions.
+        // The CPU can't predict whether the price has other orders, so avoid a branch: the same instructions
+        // link a lone node to itself.
         let oldest = select_unpredictable(page.occupied >> at & 1 == 0, node, page.oldest[at]);
         (page.oldest[at], page.occupied) = (oldest, page.occupied | 1 << at);
         self.nodes[node as usize].previous = node;

@@ -36,9 +36,9 @@ pub fn order(id: u64, orders: u64) -> Order {
 
 /// An endless flow of commands for one symbol, like that of a market with many market makers.
 ///
-/// Of 100 commands, about 82 move an order, 12 place an order and 6 cancel an order. About 5 commands trade.
-/// Close to 1,000 orders of 1,000 accounts rest within 750 prices. No command is refused by an exchange that
-/// starts empty, because the flow keeps its own copy of the book.
+/// Out of 100 commands, about 82 move an order, 12 place an order and 6 cancel an order. About 5 of the
+/// commands cause a trade. The book holds close to 1,000 orders from 1,000 accounts, within 750 price levels.
+/// The generator keeps its own copy of the book, so an exchange that starts empty accepts every command.
 #[derive(Debug, Default)]
 pub struct Mix {
     books: Books,

@@ -22,7 +22,7 @@ pub trait Venue {
     /// Publishes an output.
     fn emit(&mut self, output: &Market);
 
-    /// Has [`Matching::place_part`] called with this id at a later time, given in milliseconds since 1970.
+    /// Schedules a call to [`Matching::place_part`] with this id. `due` is in milliseconds since 1970.
     fn set_timer(&mut self, id: u64, due: u64);
 }
 
@@ -42,7 +42,7 @@ pub struct Matching {
     pub twaps: BTreeMap<u64, (u64, Twap)>,
 }
 
-/// What trades change, apart from the books.
+/// The state that trades change, apart from the books.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Accounts {
     /// Each account's position in each symbol. A negative position is short.
@@ -171,7 +171,7 @@ impl Matching {
 
     #[inline]
     fn amend(&mut self, change: Change, new_id: Option<&str>, venue: &mut impl Venue) -> Reply {
-        // A FIX client must learn of the change before it learns of the fills that the change causes.
+        // A FIX client must receive the report of the change before the reports of any resulting fills.
         if let Some(ticket) = self.accounts.tickets.get(change.id)
             && ticket.is_open()
             && ticket.order.account == change.account

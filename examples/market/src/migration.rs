@@ -1,9 +1,9 @@
 //! Takes over the data of release 0.1, in which risk and matching were agents on the stream `stream`.
 //!
-//! The migration replays that stream, finishes the work that its agents had left, and writes the result to
-//! the file `opening`. That file is the initial state of the order path and of the analytics agent. It is
-//! written last and atomically, so a migration that is interrupted starts again. The old stream keeps its
-//! events.
+//! The migration replays that stream, finishes the agents' outstanding work, and writes the result to the
+//! file `opening`. That file holds the initial state of the order path and of the analytics agent. It is
+//! written atomically as the last step, so an interrupted migration starts again from the beginning. The old
+//! stream keeps its events.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
@@ -53,7 +53,8 @@ impl Opening {
     /// `orders` is the directory of the order path.
     ///
     /// # Errors
-    /// Returns an error if the old data can't be read, or if two releases have used the directory in turns.
+    /// Returns an error if the old data can't be read, or if the old and the new release have used the
+    /// directory alternately.
     pub fn of(directory: &Path, orders: &Path) -> Result<Self, BoxError> {
         let (path, stream) = (directory.join("opening"), directory.join("stream"));
         let conflict = || {
@@ -180,7 +181,7 @@ impl Replay {
         self.unpublished.bars.extend(self.opening.figures.entry(trade.symbol).or_default().add(trade));
     }
 
-    /// Does the work that the agents had left. Returns the messages that they would have published.
+    /// Finishes the agents' outstanding work. Returns the messages that the agents would have published.
     fn finish(&mut self) -> Vec<Market> {
         for order in std::mem::take(&mut self.unchecked) {
             let matching = &mut self.opening.matching;

@@ -50,8 +50,8 @@ fn check_limit_price(price: u64) -> Result<(), Refusal> {
 
 /// The position that each account would have if all its resting orders were filled.
 ///
-/// A cancel releases the order's unfilled quantity, which only the book knows. Therefore the matching stage
-/// owns this state, and the risk stage doesn't.
+/// A cancel releases the order's unfilled quantity, which is stored only in the book. This state therefore
+/// belongs to the matching stage rather than the risk stage.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Exposures(pub Totals<u32>);
 

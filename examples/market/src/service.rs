@@ -123,8 +123,8 @@ impl Gate {
         Ok(self.send(std::slice::from_ref(command))?.wait()?.value[0].0[0])
     }
 
-    /// Waits until the outputs of all commands that were answered before are in the output stream. The
-    /// service publishes outputs after it has replied, but before it handles a later call.
+    /// Waits until the output stream has the outputs of every command that has already been answered. The
+    /// service publishes a call's outputs after it replies, but before it handles a later call.
     ///
     /// # Errors
     /// Fails like [`call`](Self::call).

@@ -40,7 +40,7 @@ pub(crate) fn report(event: Execution, ticket: Ticket, original_id: Option<Strin
 
 impl Tickets {
     /// Records a request, and returns whether it is new. After a crash, a client may resend a request that
-    /// was journaled, but that the session's store doesn't know.
+    /// was journaled but not yet recorded in the session's store.
     pub(crate) fn admit(&mut self, request: &Request) -> bool {
         let (last, serial) = (self.serials.entry(request.session.clone()).or_default(), request.serial);
         let is_new = !request.is_resent || serial.epoch != last.epoch || serial.number > last.number;

@@ -88,13 +88,15 @@ impl Leading<'_> {
         Some(Error::NoQuorum { pipeline: pipeline(), missing }.to_string())
     }
 
-    /// Hands over if this node's disk has failed or its host isn't ready, and another node can take over.
+    /// Hands over leadership if this node's disk has failed or its host isn't ready, provided that another
+    /// node can take over.
     pub(super) fn check_fitness(&mut self) {
         let not_ready = self.node.host.readiness().reason();
         if not_ready.is_none() {
             self.was_ready = Instant::now();
         }
-        // The standbys' hosts may be about to fail for the same reason, so give them time to report that.
+        // The standbys' hosts may be about to fail for the same reason, so give the standbys time to report
+        // their own failures.
         let not_ready = not_ready.filter(|_| self.was_ready.elapsed() >= self.node.lease() * 2 / 3);
         if self.end.is_none()
             && let Some(reason) = self.stream.unavailable().or_else(|| self.node.host.problem()).or(not_ready)
@@ -111,8 +113,9 @@ impl Leading<'_> {
         let (voters, now) = (&self.term.voters, Instant::now());
         // With two voters, the leader must be able to remove the other voter without that voter's ack.
         let is_settled = voters.len() == 2 || self.voters.has_record(voters, self.voters_record);
-        // The other of two voters may respond to the poll, and stop before it accepts the term. This node
-        // could have won without that voter, so it may remove it before the term is established.
+        // With two voters, the other voter may respond to the poll and then stop before it accepts the term.
+        // This node could have won without that voter, so this node may remove the voter before the term is
+        // established.
         let may_continue_alone = |next: &[String]| next.len() == 1 && !self.term.is_rebuild;
         if is_settled && self.end.is_none() && !self.is_lost {
             let next = self.voters.change(voters, self.recent.1, self.node.lease(), now);

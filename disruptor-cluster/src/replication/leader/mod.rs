@@ -118,7 +118,8 @@ struct Leading<'a> {
     /// How many saved notes have been added to the backlog, and how many have been sent from it.
     gathered_notes: u64,
     sent_notes: u64,
-    /// Set once those notes are in the log. Holds their count, and the number of a later record.
+    /// `None` until the notes counted by `sent_notes` have been written to the log. Then holds their count,
+    /// and the number of a later record.
     logged_notes: Option<(u64, u64)>,
     /// When JetStream last responded, and any error since then.
     contact: Instant,

@@ -28,7 +28,7 @@ const HEAD_START: Duration = Duration::from_millis(100);
 /// The number of lease periods without a leader during which a node defers to a replica with more events.
 const PATIENT_LEASES: u32 = 4;
 
-/// The number of lease periods without a leader after which a node stands although its host isn't ready.
+/// After this many lease periods without a leader, a node stands for election even if its host isn't ready.
 const NOT_READY_LEASES: u32 = 2;
 
 /// A standby's election state.

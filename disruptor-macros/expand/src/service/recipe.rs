@@ -48,7 +48,8 @@ pub(super) fn items(
         (&named.name, fields.iter().map(|field| field.name), fields.iter().map(given));
     let wiring = quote_mixed!(__wiring: &mut __service::Wiring<#marker>);
     let first = quote!(<#marker as __service::Declaration>::event);
-    // Several processes need other threads. These items shadow those of the ring in one process.
+    // With several processes, stages are assigned to threads differently. These items shadow the items of the
+    // single-process ring.
     let (handlers, stage_set) =
         (stages::handlers(&ring.shared), stages::stages(body, &ring.shared, None, true));
     let shared_stages = quote!(#handlers #stage_set);

@@ -11,7 +11,7 @@ use crate::named::Field;
 use crate::pick::{numbered, pattern_path, picked_name};
 use crate::{call_site_at, hygienic_at, local, named};
 
-/// A name that appears in rustc's error about a replayed closure that changes what it captures.
+/// This name appears in rustc's error when a replayed closure mutates a captured variable.
 const ONLY_EFFECTS: &str = "only_an_effect_may_change_what_it_captures";
 
 /// A stage of the ring that has a handler.
@@ -43,8 +43,8 @@ pub(super) fn returned(field: &Field<'_>) -> Ident {
     format_ident!("DisruptorR{}", field.id)
 }
 
-/// Returns the bound of a function that can be the handler in this field. A replayed stage needs `Fn`,
-/// because snapshots don't store what a closure changes.
+/// Returns the trait bound for a function that is used as this field's handler. A replayed stage needs `Fn`,
+/// because snapshots don't store a closure's captured state.
 pub(super) fn function_bound(
     body: &Body,
     service: &Service,
@@ -190,7 +190,7 @@ impl Step<'_> {
             (Some(handler), _) => {
                 let value =
                     if handler.is_closure() { self.inferred(handler) } else { handler.tokens.clone() };
-                // Through a shared reference, a closure can't change what it captures.
+                // A closure that is called through a shared reference can't mutate its captured variables.
                 let reference = if self.stage().effect.is_some() { quote!(&mut) } else { quote!(&) };
                 let call = quote_spanned!(place=> {
                     let __function = #reference *__handler;
@@ -227,7 +227,7 @@ impl Step<'_> {
                 other => parameter_type(self.body, other),
             });
         }
-        // rustc shows the function's name if the closure changes what it captures.
+        // If the closure mutates a captured variable, rustc's error shows this function's name.
         let (name, function) = match options.effect {
             Some(_) => ("disruptor_check", quote!(FnMut)),
             None => (ONLY_EFFECTS, quote!(Fn)),
@@ -264,7 +264,8 @@ impl Step<'_> {
                     names.push(name.clone());
                 }
             }
-            // A reference from a pointer could have any lifetime, so a function could keep the reference.
+            // A reference that is created from a pointer has an unbounded lifetime, so the handler could
+            // otherwise keep it after the call.
             let lend = if mutable.is_some() { quote!(lend_mut) } else { quote!(lend) };
             typed.push(quote_spanned!(name.span()=> let #name = __service::#lend(&__call, #name);));
             typed.extend(kind.as_ref().map(|kind| quote!(let #name: &#mutable #kind = #name;)));
@@ -282,7 +283,7 @@ impl Step<'_> {
         quote_mixed!(let __call = (); #fields #(#whole)* #(#typed)*)
     }
 
-    /// Requires `Sync` of the data that this stage and another stage may read at the same time.
+    /// Requires `Sync` for any data that this stage and another stage may read at the same time.
     fn checks(&self) -> TokenStream {
         let (event, path) = (named::event(self.body), pattern_path(self.body));
         let mut checks = TokenStream::new();
@@ -302,8 +303,8 @@ impl Step<'_> {
         checks
     }
 
-    /// For a shard, generates the statement that evaluates the key function, and the statement that returns
-    /// if the slot has a call for another worker.
+    /// For a shard, generates two statements. The first evaluates the key function. The second returns early
+    /// if the slot's call belongs to another worker.
     fn routing(&self) -> (Option<TokenStream>, Option<TokenStream>) {
         let Some(workers) = &self.workers else { return (None, None) };
         let (event, path) = (named::event(self.body), pattern_path(self.body));

@@ -61,7 +61,7 @@ fn missing(args: &[String], handler: &Expr) -> Option<&'static str> {
 /// How messages show the first parameter of a state stage.
 const STATE: &str = "the state";
 
-/// Returns a parameter as the list has it.
+/// Returns a parameter as it is written in the argument list.
 pub(super) fn written(parameter: Parameter<'_>) -> String {
     match parameter {
         Parameter::Listed(Arg::Access { access, .. }) => access.to_string(),

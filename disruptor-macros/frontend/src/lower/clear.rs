@@ -44,7 +44,7 @@ pub(crate) fn clear(body: &mut Body, report: &mut Report) {
     body.chains.push(Seq { steps });
 }
 
-/// Reports that a stage has the name that the setting needs for its own stage.
+/// Reports that a user's stage has the name that is reserved for the stage of the `clear` setting.
 pub(super) fn report_taken(name: &Ident, report: &mut Report) {
     let text = "the setting `clear` adds a stage named `clear`, but there already is one";
     report.error(name.span(), text, "give that stage another name");

@@ -26,7 +26,7 @@ pub fn parse(input: TokenStream, report: &mut Report) -> Body {
     parse_any(input, &mut Service::default(), report)
 }
 
-/// Like [`parse`], and also records the words of a service.
+/// Like [`parse`], but also records the service-specific keywords.
 pub(crate) fn parse_any(input: TokenStream, service: &mut Service, report: &mut Report) -> Body {
     let mut body = Body::default();
     if let Some(deep) = depth::too_deep(&input) {

@@ -1,7 +1,8 @@
 //! Splits a complete body into events, within the memory budget.
 //!
-//! Events can need much more memory than their body: each event has an entry in an index, and each CSV row
-//! repeats the names of all columns. The decoder therefore gets a limit, which is doubled until it suffices.
+//! Events can need much more memory than the body they came from: each event has an entry in an index, and
+//! each CSV row repeats the names of all columns. The decoder therefore runs with a memory limit, which is
+//! doubled until decoding succeeds.
 
 use axum::body::Bytes;
 use disruptor_decode::{Error, ErrorKind, Events, Format, Options};
@@ -9,8 +10,8 @@ use disruptor_decode::{Error, ErrorKind, Events, Format, Options};
 use crate::http::body::{BodyMemory, COPIES};
 use crate::http::problem::Failure;
 
-/// Decoding may start with this much memory before it is reserved. Decoding doesn't yield, so each thread has
-/// at most one such request.
+/// Decoding may use this much memory before reserving it. Decoding doesn't yield, so at most one request per
+/// thread has unreserved memory.
 const UNRESERVED_BYTES: usize = 8 << 20;
 
 /// The size of an event's entry in the index, including the index's unused capacity.

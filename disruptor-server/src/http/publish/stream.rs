@@ -180,7 +180,8 @@ impl Intake<'_> {
                 continue;
             };
             let has_ended = part.is_none();
-            // The additional copy is the unused capacity of a buffer that grows with a long line.
+            // The extra copy in this estimate accounts for unused capacity when the buffer grows to hold a
+            // long line.
             let length = part.as_ref().map_or(0, Bytes::len);
             self.reserve((COPIES + 1) * (decoder.buffered_bytes() + length)).await?;
             match part {

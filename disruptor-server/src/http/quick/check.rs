@@ -15,7 +15,7 @@ use hyper_util::rt::TokioIo;
 
 use super::take_request;
 
-/// The method, target and version of a request, its headers, and its body unless that is incomplete.
+/// A request's method, target and version, its headers, and its body if the body is complete.
 type Parsed = (String, HeaderMap, Option<Bytes>);
 
 fn parsed(request: Request<Option<Bytes>>) -> Parsed {
@@ -41,7 +41,7 @@ fn with_hyper(input: &[u8]) -> Vec<Parsed> {
     requests.into_inner()
 }
 
-/// Returns the requests that the fast path takes, and the bytes that it leaves to hyper.
+/// Returns the requests that the fast path handles, and the remaining bytes, which are passed to hyper.
 fn with_fast_path(input: &[u8], chunk_bytes: usize) -> (Vec<Parsed>, Vec<u8>) {
     let (mut requests, mut read, mut chunks) = (Vec::new(), BytesMut::new(), input.chunks(chunk_bytes));
     loop {

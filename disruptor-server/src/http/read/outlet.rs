@@ -1,4 +1,4 @@
-//! Limits what a reader sends to what its socket accepts, and what it keeps to what the budget allows.
+//! Limits a reader to sending what its socket can accept, and to buffering what the memory budget allows.
 
 use std::future::poll_fn;
 use std::time::{Duration, Instant};
@@ -7,11 +7,11 @@ use disruptor_engine::memory::{Account, Reservation, Use};
 
 use crate::http::connection::Connection;
 
-/// The range of the amount that a reader hands to the kernel before it checks its socket again.
+/// The minimum and maximum number of bytes that a reader writes before it checks its socket again.
 const MIN_SEND_BYTES: usize = 8 << 10;
 const MAX_SEND_BYTES: usize = 256 << 10;
 
-/// A reader needs no reservation up to this size, because its connection has already reserved that much.
+/// Buffers up to this size need no reservation, because the connection's own reservation covers them.
 const FREE_BYTES: usize = 1 << 10;
 
 /// How long a reader keeps its buffers while it waits, or while other readers wait for memory.
@@ -29,7 +29,7 @@ pub(super) struct Outlet {
     /// The buffers that the reader keeps between two chunks.
     reservation: Reservation,
     reserved_at: Instant,
-    /// The size of the buffers that the reader had to free for lack of memory.
+    /// The size of the buffers that the reader had to free because the budget had no room.
     wanted: usize,
 }
 
@@ -53,8 +53,9 @@ impl Outlet {
         self.room == 0
     }
 
-    /// Returns a future that waits until the socket accepts more data, and yields the amount for
-    /// [`set_room`](Self::set_room). The more connections there are, the less each may queue in the kernel.
+    /// Returns a future that waits until the socket accepts more data. The future's output is the number of
+    /// bytes to pass to [`set_room`](Self::set_room). The more connections there are, the less data each
+    /// connection may queue in the kernel.
     pub(super) fn wait_for_socket(&self) -> impl Future<Output = usize> + Unpin + use<> {
         let (account, socket) = (self.reservation.account(), self.connection.socket().clone());
         let headroom = account.share(Use::Connections) / account.used(Use::Connections).max(1);
@@ -66,7 +67,7 @@ impl Outlet {
         self.room = bytes;
     }
 
-    /// Waits for the memory that the reader has lacked.
+    /// Waits until the memory that the reader previously failed to reserve is available.
     pub(super) async fn wait_for_memory(&mut self) {
         if self.wanted > 0 {
             let _ = tokio::time::timeout(MEMORY_TIMEOUT, self.reservation.resize_async(self.wanted)).await;
@@ -96,7 +97,8 @@ impl Outlet {
         self.reservation.account().is_contended(Use::Readers)
     }
 
-    /// Returns how long a reader that begins to wait may keep its buffers, or `None` if it must free them now.
+    /// Called when a reader starts to wait. Returns how long the reader may keep its buffers, or `None` if it
+    /// must free them now.
     pub(super) fn keep_timeout(&self) -> Option<Duration> {
         (self.reservation.bytes() > 0 && !self.is_contended()).then_some(KEEP_TIMEOUT)
     }

@@ -1,7 +1,7 @@
 //! The state of one client that reads a pipeline, independent of the transport.
 //!
-//! A reader that waits holds no events. If its client stalls in the middle of a large event, the reader keeps
-//! only the number of bytes that were sent, and later serializes the event again.
+//! A waiting reader holds no events in memory. If its client stalls in the middle of a large event, the
+//! reader keeps only the number of bytes that were sent, and serializes the event again later.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -165,13 +165,14 @@ impl Reading {
     }
 
     async fn wait_for_socket(&mut self) {
-        // This lets hyper write the previous chunks, which the socket's free space must account for.
+        // Yield so that hyper writes the previous chunks. Otherwise, the socket would report too much free
+        // space.
         tokio::task::yield_now().await;
         let room = self.wait(self.outlet.wait_for_socket()).await;
         self.outlet.set_room(room);
     }
 
-    /// Waits for a future, and frees the buffers unless the wait is short.
+    /// Awaits a future. If the future doesn't complete quickly, this frees the buffers.
     async fn wait<T>(&mut self, mut future: impl Future<Output = T> + Unpin) -> T {
         if let Some(result) = (&mut future).now_or_never() {
             return result;
@@ -274,7 +275,8 @@ impl Reading {
             }
             partial.rest = buffer.freeze().slice(partial.sent_bytes..);
         }
-        // A slice that waits in a buffer of the connection would keep the whole event allocated.
+        // Copy the bytes, because a slice queued in the connection's buffer would keep the whole event
+        // allocated.
         let bytes = Bytes::copy_from_slice(&partial.rest[..max_bytes.min(partial.rest.len())]);
         partial.rest.advance(bytes.len());
         partial.sent_bytes += bytes.len();
@@ -282,8 +284,8 @@ impl Reading {
         bytes
     }
 
-    /// Serializes the available events until the buffer has `enough` bytes. Returns the sequence of the last
-    /// event, and the offset at which it begins.
+    /// Serializes the available events until the buffer has `enough` bytes. Returns the last event's sequence
+    /// and its start offset in the buffer.
     fn fill(&mut self, buffer: &mut BytesMut, enough: usize) -> Option<(Sequence, usize)> {
         let is_server_sent = self.writer.frame() == Frame::ServerSent;
         let (mut last, mut time) = (None, None::<SystemTime>);

@@ -22,7 +22,8 @@ use super::reading::{End, Reading, Step};
 
 type WebSocket = WebSocketStream<TokioIo<Upgraded>>;
 
-/// Larger events are sent in fragments, because the library's write buffer keeps the size of its largest frame.
+/// Events above this size are sent in fragments, because the library's write buffer never shrinks after it
+/// has held a large frame.
 const FRAGMENT_BYTES: usize = 8 << 10;
 
 /// The maximum size of a message from the client. The server ignores these messages.
@@ -34,8 +35,8 @@ const GONE: u16 = 4410;
 /// How long a client has to receive the close frame and confirm it.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns the response to a valid handshake, and starts the task that sends the events. The WebSocket type of
-/// axum can't send fragments.
+/// Returns the response to a valid handshake, and starts the task that sends the events. This doesn't use
+/// axum's WebSocket type, which can't send fragments.
 pub(super) fn accept(headers: &HeaderMap, upgrade: OnUpgrade, reading: Reading) -> Response {
     let config = WebSocketConfig::default()
         .read_buffer_size(512)

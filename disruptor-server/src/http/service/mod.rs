@@ -242,7 +242,7 @@ fn decode(body: Bytes, headers: &HeaderMap) -> Result<Bytes, Failure> {
     }
     let media = headers.get(CONTENT_TYPE).and_then(|media| media.to_str().ok()).unwrap_or_default();
     let media = media.split(';').next().unwrap_or_default().trim();
-    // Without `-H`, curl sends the type of a form.
+    // Without `-H`, curl sends the content type of an HTML form.
     let is_text = matches!(media, "application/json" | "" | "application/x-www-form-urlencoded") || {
         let media = media.to_ascii_lowercase();
         media.starts_with("text/") || media.contains("json")
@@ -279,7 +279,7 @@ fn service_of(hosted: &Hosted) -> Result<Arc<ServiceHost>, Failure> {
     })
 }
 
-/// Returns the pipeline with this name, unless only a service may write to it.
+/// Returns the pipeline with this name. Fails if only a service may write to the pipeline.
 pub(super) fn find_writable(app: &App, name: &str) -> Result<Arc<Hosted>, Failure> {
     let hosted = find(app, name)?;
     match write_protection(hosted.pipeline.spec()) {

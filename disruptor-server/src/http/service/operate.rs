@@ -168,7 +168,7 @@ async fn operate(app: &App, service: Arc<ServiceHost>, action: Action) -> Result
         error => Failure::new(StatusCode::CONFLICT, error.to_string()),
     })?;
     log(format_args!("service `{}`: an operator {action}", service.name));
-    // If the recovery is short, the response shows whether the action has helped.
+    // Wait briefly for the recovery, so that the response can show whether the action has worked.
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
     while service.status().phase == ServicePhase::Recovering && Instant::now() < deadline {
         tokio::time::sleep(MAX_RETRY_INTERVAL).await;

@@ -27,8 +27,8 @@ impl Fingerprint {
         self.head
     }
 
-    /// Whether both files are long and start with the same bytes. Fingerprints give no other indication that
-    /// one file may be a prefix of the other.
+    /// Whether both files are long and start with the same bytes. This is the only way to tell from
+    /// fingerprints that one file may be a prefix of the other.
     pub(super) fn begins_like(&self, other: &Self) -> bool {
         self.length.min(other.length) >= SAMPLE_BYTES && self.head == other.head
     }

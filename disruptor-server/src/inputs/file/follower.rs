@@ -157,7 +157,7 @@ impl Follower {
         Ok(())
     }
 
-    /// Each store writes the positions of all files, so the interval grows with the number of files.
+    /// Storing rewrites the positions of all files, so the interval grows with the number of files.
     fn has_store_interval_passed(&self) -> bool {
         let intervals = self.known.files.len().div_ceil(FILES_PER_STORE_INTERVAL).max(1);
         self.stored.elapsed() >= STORE_INTERVAL * intervals as u32

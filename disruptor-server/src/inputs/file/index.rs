@@ -1,5 +1,5 @@
-//! Lookups that keep a scan from comparing every new file with every other file. Each lookup may return more
-//! candidates than match, so the caller still checks each candidate.
+//! Indexes that save a scan from comparing every new file with every other file. A lookup may return false
+//! positives, so the caller still checks each candidate.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -37,13 +37,14 @@ impl Names {
     }
 }
 
-/// The indices of a scan's entries by their first bytes. An unreadable entry has no bytes, so it is a
-/// candidate for everything.
+/// The indices of a scan's entries, keyed by each entry's first bytes. An unreadable entry has no bytes, so
+/// every lookup returns it as a candidate.
 #[derive(Debug)]
 pub(super) struct Starts {
     entries: BTreeMap<Vec<u8>, Vec<usize>>,
     lengths: BTreeSet<usize>,
-    /// For each length that was asked for, the entries by the hash of that many bytes.
+    /// For each prefix length that has been looked up: the entries, keyed by the hash of their prefix of that
+    /// length.
     heads: RefCell<HashMap<usize, HashMap<String, Vec<usize>>>>,
 }
 
@@ -84,7 +85,7 @@ impl Starts {
 #[derive(Debug, Default)]
 pub(super) struct Missing {
     names: Names,
-    /// By the length and the hash of their heads.
+    /// The files, keyed by the length and the hash of their heads.
     heads: BTreeMap<usize, HashMap<String, Vec<usize>>>,
     /// The files that may still reappear, by the checksum of their first block.
     beginnings: HashMap<u32, Vec<usize>>,

@@ -149,7 +149,7 @@ pub(super) struct AllKnown {
     /// this input's files.
     #[serde(default)]
     pub(super) foreign: BTreeSet<PathBuf>,
-    /// The indices of the files by their origins without a rotation suffix. It is built on first use.
+    /// The indices of the files, keyed by origin without the rotation suffix. This map is built on first use.
     #[serde(skip)]
     families: Option<HashMap<String, Vec<usize>>>,
 }

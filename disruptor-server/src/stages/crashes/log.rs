@@ -16,13 +16,13 @@ use sha2::{Digest, Sha256};
 const NAME: &str = ".running";
 const VERSION: u64 = 1;
 
-/// The size of the header and of each place.
+/// The size of the header and of each `Place` record.
 const RECORD_BYTES: usize = 24;
 
-/// Where the place of a fatal signal is written. The markers follow.
+/// The offset of the record for a fatal signal. The markers follow that record.
 pub(super) const FATAL_OFFSET: usize = RECORD_BYTES;
 
-/// The file is written in full at the start, so that later writes succeed on a full disk.
+/// The file is preallocated at startup, so that later writes succeed even on a full disk.
 const INITIAL_BYTES: usize = RECORD_BYTES * 170;
 
 /// A stage, identified by hashes so that a signal handler can copy it.
@@ -64,14 +64,14 @@ impl Place {
     }
 }
 
-/// What a process that didn't stop cleanly has left behind.
+/// The information left by a process that didn't stop cleanly.
 #[derive(Debug, Default)]
 pub(super) struct Crash {
     /// When that process started, in seconds since 1970.
     pub(super) started: u64,
     /// The number of consecutive crashes before that process started.
     pub(super) earlier_crashes: u64,
-    /// The place whose thread raised a fatal signal or called `exit`.
+    /// What the stage was doing when its thread raised a fatal signal or called `exit`.
     pub(super) fatal: Option<Place>,
     /// The places that had a marker.
     pub(super) marked: Vec<Place>,
@@ -97,7 +97,8 @@ pub(super) fn create(directory: &Path, started: u64, earlier_crashes: u64) -> io
     Ok(file)
 }
 
-/// Sets or clears a marker. If the write fails, the next start just knows less about a crash.
+/// Sets or clears a marker. If the write fails, the server just has less information about a crash when it
+/// restarts.
 pub(super) fn mark(file: &File, slot: usize, place: Option<Place>) {
     let offset = FATAL_OFFSET + (1 + slot) * RECORD_BYTES;
     let _ = file.write_all_at(&place.map_or([0; RECORD_BYTES], Place::encode), offset as u64);

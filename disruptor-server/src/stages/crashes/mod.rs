@@ -1,8 +1,9 @@
-//! Keeps an event or a stage that ends the process from ending it at every restart.
+//! Prevents an event or a stage that crashes the process from crashing it again after every restart.
 //!
-//! Normally, a stage writes nothing, and only a fatal signal leaves a record ([`signals`]). After a crash,
-//! each stage writes a marker around each event of its backlog ([`log`]), so that a second crash has suspects
-//! even if it is a kill. Suspects run one at a time, and [`verdict`] decides about them.
+//! Normally, a stage writes nothing, and a record is written only on a fatal signal ([`signals`]). After a
+//! crash, each stage sets a marker while it handles each event of its backlog ([`log`]). If the process
+//! crashes again, the markers identify the suspect events, even if the process was killed. Suspects are
+//! retried one at a time, and [`verdict`] decides what happens to them.
 
 mod log;
 mod signals;
@@ -35,13 +36,13 @@ const MAX_MARKED_EVENTS: u32 = 10_000;
 /// committed only after its stages have started.
 const MIN_MARKED_EVENTS: u32 = 1_000;
 
-/// How long a suspect and the other stages wait for each other.
+/// How long a suspect waits for the other stages to finish, and how long they wait for the suspect.
 const ISOLATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a [paused](Verdict::Paused) stage waits after the server has started.
 const PAUSE: Duration = Duration::from_secs(10);
 
-/// What a stage does between events. The values take the place of a sequence.
+/// What a stage does between events. These values are stored in place of a sequence.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Activity {
     Start = -1,
@@ -60,7 +61,8 @@ struct Open {
     directory: PathBuf,
     log: File,
     opened: Instant,
-    /// The number of consecutive crashes before this process. Untried suspects count as one crash.
+    /// The number of consecutive crashes before this process started. Suspects that haven't been retried yet
+    /// count as one crash.
     crashes: u64,
     state: Mutex<State>,
     /// Signals that a marker was cleared.
@@ -106,8 +108,8 @@ impl Drop for CrashWatch {
 }
 
 impl Crashes {
-    /// Judges the crash of the previous process, if there was one, and starts to watch this process. The
-    /// caller has locked the directory.
+    /// Analyses the previous process's crash, if there was one, and starts to record crashes of this process.
+    /// The caller must hold the directory's lock.
     pub(crate) fn watch(&self, directory: &Path) -> CrashWatch {
         let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
         let stored = fs::read(directory.join(RECORDS)).ok().and_then(|it| serde_json::from_slice(&it).ok());
@@ -159,7 +161,7 @@ pub(crate) struct PipelineCrashes {
 }
 
 impl PipelineCrashes {
-    /// Lets the halted stages try again.
+    /// Allows the halted stages to retry.
     pub(crate) fn release(&self) {
         self.forget_if(|verdict| matches!(verdict, Verdict::Halted | Verdict::Paused));
     }
@@ -208,7 +210,7 @@ fn store(directory: &Path, records: &[Record]) {
 }
 
 impl State {
-    /// Returns a stage's record, unless the stage has got past its last crash.
+    /// Returns a stage's record, unless the stage has advanced beyond the point of its last crash.
     fn pending(&mut self, id: StageId) -> Option<&mut Record> {
         self.records.iter_mut().find(|record| record.place.id == id && record.verdict != Verdict::Cleared)
     }
@@ -221,7 +223,8 @@ impl Open {
         }
     }
 
-    /// Writes a marker, after waiting for the turn of any suspect. A suspect also waits for other markers.
+    /// Waits until no other suspect is running, and then writes a marker. A suspect also waits until the
+    /// other markers are cleared.
     fn mark(&self, place: Place, is_suspect: bool, stopper: &Stopper) -> Marker<'_> {
         let is_recent = |began: Instant| began.elapsed() < ISOLATION_TIMEOUT;
         let mut state = self.wait(stopper, |state| state.turn.is_some_and(|(_, began)| is_recent(began)));
@@ -252,7 +255,8 @@ impl Open {
     }
 }
 
-/// Clears a marker when it is dropped. A panic doesn't end the process, so it also clears a suspect.
+/// A guard that clears a marker when it is dropped. A panic doesn't crash the process, so a suspect is also
+/// cleared after a panic.
 struct Marker<'a> {
     open: &'a Open,
     place: Place,
@@ -284,12 +288,12 @@ pub(crate) struct CrashGuard {
     pipeline: String,
     backlog_end: Sequence,
     marked_events: Cell<u32>,
-    /// The sequence of the stage's last crash, until the stage has got past it.
+    /// The sequence of the stage's last crash. `None` once the stage has advanced beyond that sequence.
     suspect: Cell<Option<Sequence>>,
 }
 
 impl CrashGuard {
-    /// Handles an event, unless it has crashed the process too often.
+    /// Handles an event, unless the event has crashed the process too many times.
     #[inline]
     pub(crate) fn handle<T>(
         &self,
@@ -315,8 +319,9 @@ impl CrashGuard {
         self.handle(activity as Sequence, stopper, run)
     }
 
-    /// Attributes fatal signals to an activity, but writes no marker. This suits work that is frequent, or
-    /// that waits for the network and would be suspected of every kill.
+    /// Attributes fatal signals to an activity, but writes no marker. Use this for frequent work, and for
+    /// work that waits for the network. With a marker, such work would become a suspect whenever the process
+    /// is killed.
     #[inline]
     pub(crate) fn attribute<T>(&self, activity: Activity, run: impl FnOnce() -> T) -> T {
         let place = Place { id: self.id, sequence: activity as Sequence };
@@ -331,7 +336,7 @@ impl CrashGuard {
         stopper: &Stopper,
     ) -> Result<Option<Marker<'a>>, Failure> {
         let suspect = self.suspect.get();
-        // A stage that crashes between events must not even start.
+        // If a stage crashed between events, apply the verdict before the stage even starts.
         let is_due = suspect.is_some_and(|at| at < 0) && place.sequence == Activity::Start as Sequence;
         if is_due || suspect == Some(place.sequence) {
             let record = lock(&open.state).pending(self.id).cloned();
@@ -351,7 +356,7 @@ impl CrashGuard {
         Ok(is_marked.then(|| open.mark(place, false, stopper)))
     }
 
-    /// Returns why the stage must not run at the place of its last crash.
+    /// Returns the reason why the stage must not retry the event or activity at which it last crashed.
     fn refusal(&self, open: &Open, record: &Record) -> Option<Failure> {
         let Record { place, signals, kills, stage_signals, .. } = *record;
         let task = match place.sequence {

@@ -1,7 +1,8 @@
 //! Records which event a thread was handling when that thread ended the process.
 //!
 //! `abort`, a stack overflow and a failed allocation all raise a signal on the thread that caused them, and
-//! `exit` runs its hooks on the calling thread. Until then, a stage only sets a thread-local variable.
+//! `exit` runs its hooks on the calling thread. So during normal operation, a stage only has to set a
+//! thread-local variable.
 #![expect(unsafe_code, reason = "the standard library can't install a signal handler")]
 
 use std::cell::Cell;
@@ -17,7 +18,8 @@ use super::log::{FATAL_OFFSET, Place};
 const FATAL_SIGNALS: [c_int; 6] =
     [libc::SIGABRT, libc::SIGSEGV, libc::SIGBUS, libc::SIGILL, libc::SIGFPE, libc::SIGTRAP];
 
-/// The action that each signal had before. The handler calls it, so that Rust still reports a stack overflow.
+/// The previous action for each signal. Our handler calls that action, so that Rust still reports a stack
+/// overflow.
 static PREVIOUS: [OnceLock<libc::sigaction>; FATAL_SIGNALS.len()] = [const { OnceLock::new() }; 6];
 
 thread_local! {
@@ -25,7 +27,7 @@ thread_local! {
     static CURRENT: Cell<Option<(RawFd, Place)>> = const { Cell::new(None) };
 }
 
-/// While this value lives, a fatal signal on its thread writes a place to a file.
+/// While this value is alive, a fatal signal on this thread causes a `Place` to be written to a file.
 pub(super) struct Attribution<'a>(PhantomData<(&'a File, *const ())>);
 
 impl<'a> Attribution<'a> {

@@ -1,21 +1,23 @@
-//! Decides what follows from a crash.
+//! Decides how to respond to a crash.
 //!
-//! Only a fatal signal on a stage's own thread can make an event a dead letter. A process that is killed
-//! leaves no such proof, because the kernel's OOM killer and an operator send the same signal. Repeated kills
-//! therefore only halt the stage, which loses nothing.
+//! An event is dead-lettered only because of fatal signals on the stage's own thread. A kill doesn't prove
+//! that the event is at fault, because the kernel's OOM killer and an operator send the same signal. Repeated
+//! kills therefore only halt the stage, so no event is lost.
 
 use serde::{Deserialize, Serialize};
 
 use super::log::{Crash, Place};
 
-/// An event becomes a dead letter at this many fatal signals, if no other stage was running at the last one.
-/// A failed allocation can hit any thread, so one signal isn't enough.
+/// An event is dead-lettered after it has caused this many fatal signals, provided that no other stage was
+/// running when the last signal was raised. A failed allocation can happen on any thread, so one signal isn't
+/// enough.
 const SIGNALS_WHEN_ALONE: u32 = 2;
 
-/// The same, if another stage was running. A blocked stage may never get out of the way.
+/// An event is dead-lettered after this many fatal signals even if another stage was running. That other
+/// stage may be blocked, so the event may never get to run alone.
 const SIGNALS_AMONG_OTHERS: u32 = 3;
 
-/// A stage halts at this many fatal signals, whatever their events are.
+/// A stage halts after it has caused this many fatal signals, even if they came from different events.
 const MAX_STAGE_SIGNALS: u32 = 5;
 
 /// A stage pauses once the process has been killed this many times during the same event. After one more
@@ -25,11 +27,11 @@ const KILLS_BEFORE_PAUSE: u32 = 3;
 /// Crashes that are further apart than this are unrelated.
 pub(super) const RELATED_SECONDS: u64 = 3_600;
 
-/// What a stage does when it reaches the place of a crash.
+/// What a stage does when it reaches the event or activity at which it crashed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Verdict {
-    /// The stage has got past the place.
+    /// The stage has advanced beyond the point of the crash.
     Cleared,
     /// The stage tries again while no other stage runs.
     Suspect,
@@ -46,11 +48,11 @@ pub(super) struct Record {
     /// The place of the last crash.
     pub(super) place: Place,
     pub(super) verdict: Verdict,
-    /// The fatal signals at this place.
+    /// The number of fatal signals at `place`.
     pub(super) signals: u32,
-    /// The other crashes at this place.
+    /// The number of other crashes at `place`.
     pub(super) kills: u32,
-    /// The fatal signals at any place in this stage.
+    /// The total number of fatal signals in this stage.
     pub(super) stage_signals: u32,
     /// When the last crash was noticed, in seconds since 1970.
     pub(super) time: u64,

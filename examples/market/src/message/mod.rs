@@ -23,7 +23,7 @@ pub const MAX_EXPOSURE: i64 = 1_000_000;
 /// An input of the order path.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Command {
-    /// Stands for bytes that are not a command.
+    /// Represents bytes that are not a valid command.
     Malformed,
     /// A new order. The exchange assigns its id.
     New(Order),
@@ -49,7 +49,7 @@ pub enum Command {
     Trade(Trade),
     /// A request from a FIX client.
     Client(Box<client::Request>),
-    /// Sets the timers of the large orders that a migration found unfinished.
+    /// Sets the timers for large orders that were still unfinished at the migration.
     Resume,
 }
 
@@ -152,7 +152,8 @@ pub struct Order {
     pub price: u64,
     /// How much is traded.
     pub quantity: u64,
-    /// When the client sent the order, in milliseconds since 1970. The journal's time replaces a 0.
+    /// When the client sent the order, in milliseconds since 1970. A value of 0 is replaced with the
+    /// journal's time.
     #[serde(default)]
     pub time: u64,
     /// The filled quantity. `quantity` is the remaining quantity.
@@ -161,7 +162,7 @@ pub struct Order {
 }
 
 impl Order {
-    /// Whether the order, as matching has left it, rests in the book.
+    /// Whether the order rests in the book after matching.
     #[must_use]
     pub fn rests(&self) -> bool {
         self.quantity > 0 && self.price > 0
@@ -247,7 +248,8 @@ impl FromStr for Symbol {
     }
 }
 
-// These two are written by hand, because a conversion through `String` would allocate for each order.
+// `Serialize` and `Deserialize` are implemented by hand, because converting through `String` would allocate
+// for each order.
 impl Serialize for Symbol {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(self.as_str())

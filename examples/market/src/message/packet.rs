@@ -1,8 +1,9 @@
 //! The input and the reply of the order path.
 //!
-//! A call carries a packet: the commands that its gate had ready, one after the other. The service's work for
-//! each call is then shared by those commands. New orders, cancels and moves have a fixed layout that begins
-//! with a letter. All other commands use postcard, and begin with their variant's number.
+//! Each call carries a packet, which is the concatenation of the commands that were ready at the gate.
+//! Packing spreads the service's per-call overhead over those commands. New orders, cancels and moves have a
+//! fixed layout that begins with a letter. All other commands use postcard, and begin with their variant's
+//! number.
 
 use disruptor_journal::{BoxError, Decode, Encode, Encoder};
 
@@ -35,8 +36,8 @@ fn put<const N: usize>(packet: &mut Vec<u8>, letter: u8, account: u32, numbers: 
     packet.extend_from_slice(numbers.map(u64::to_le_bytes).as_flattened());
 }
 
-/// Decodes the commands of a packet. [`Command::Malformed`] stands for a rest that can't be decoded, because
-/// an error would stop the service, and every replay after that.
+/// Decodes the commands of a packet. Remaining bytes that can't be decoded become a [`Command::Malformed`].
+/// Returning an error instead would stop the service, and also every later replay.
 pub fn unmarshal(mut packet: &[u8], commands: &mut Vec<Command>) {
     while !packet.is_empty() {
         if take_command(&mut packet, commands).is_none() {

@@ -118,7 +118,7 @@ fn a_book_of_steady_size_does_not_allocate_for_each_order() {
         ALLOCATIONS.get() - before
     };
     assert!(run(&commands[..20_000]) > 0, "the empty book must grow");
-    // A table may still double once.
+    // A hash table may still double in size once.
     assert!(run(&commands[20_000..]) <= 4);
     assert!((900..1_100).contains(&books.len()), "{} orders rest", books.len());
     assert!((800..3_200).contains(&trading), "{trading} of 40,000 commands have traded");

@@ -37,7 +37,7 @@ impl Client {
         self.next += 1;
     }
 
-    /// Returns the next message, or an empty text at the end of the connection.
+    /// Returns the next message, or an empty string if the connection has closed.
     fn read(&mut self) -> String {
         let mut message = Vec::new();
         while !message.windows(4).any(|part| part == b"\x0110=")
@@ -154,7 +154,8 @@ fn copy_files(from: &Path, to: &Path) {
     }
 }
 
-/// The exchange dies after it has journaled an order, but before the session's store knows of that order.
+/// The exchange crashes after it has journaled an order, but before the session's store has recorded that
+/// order.
 #[test]
 fn a_resent_order_that_was_already_journaled_is_not_executed_again() {
     within("a resend after a crash", || {

@@ -25,7 +25,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay before a client retries on the next node.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// How many calls back a client may reach when it repeats a call that was answered.
+/// A client may repeat any of this many most recently answered calls.
 const MAX_REPEAT_DISTANCE: usize = 200;
 
 /// The mean number of calls between two snapshots.
@@ -213,8 +213,8 @@ fn query(client: &Client, node: usize, account: usize) -> Result<Query, Option<S
     Ok(Query { account, sequence, balance })
 }
 
-/// Returns the sequence and the reply of one request. The error has a text if no client should get this
-/// response.
+/// Returns the sequence and the reply of one request. The error contains a message if the response is one
+/// that no client should ever get.
 fn request<T>(
     client: &Client,
     node: usize,

@@ -1,7 +1,8 @@
 //! Checks what the ledger's clients saw against a sequential model.
 //!
-//! Each reply names its sequence, so the check needs no search for an order. The history is linearizable if
-//! the order of the sequences respects real time, and if the model gives the same replies in that order.
+//! Each reply includes its sequence, so the check doesn't have to search for a valid order. The history is
+//! linearizable if the order of the sequences is consistent with real time, and the model gives the same
+//! replies in that order.
 
 use std::time::Instant;
 

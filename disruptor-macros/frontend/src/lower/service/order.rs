@@ -14,7 +14,7 @@ struct Order<'a> {
     service: &'a Service,
 }
 
-/// Reports every order in which recovery could lose or change a reply, a state or an effect.
+/// Reports any stage ordering that could make recovery lose or change a reply, a state or an effect.
 pub(super) fn check(body: &Body, service: &Service, lowered: &Lowered, plan: &Plan, report: &mut Report) {
     let (Some([input]), Some((reply, _))) = (body.settings.input.as_deref(), &service.reply) else { return };
     let order = Order { lowered, plan, service };
@@ -57,13 +57,13 @@ impl Order<'_> {
         self.service.stage(&self.lowered.stages[stage.index()]).effect.is_some()
     }
 
-    /// Returns where the stage's list has an access for which `is` returns true.
+    /// Returns the location of an access in the stage's argument list that satisfies the predicate `is`.
     fn access(&self, stage: StageId, is: &dyn Fn(&Access) -> bool) -> Option<(&Access, Location)> {
         let (id, access) = self.lowered.graph.accesses(stage).find(|(_, access)| is(access))?;
         Some((access, self.lowered.accesses[id.index()]))
     }
 
-    /// Returns where the stage's list writes this field.
+    /// Returns the location at which the stage's argument list declares a write to this field.
     fn write(&self, stage: StageId, field: &TokenTree) -> Option<Location> {
         let field = Target::Field(field_name(field));
         self.access(stage, &|access| access.writes() && access.target.overlaps(&field)).map(|(_, at)| at)

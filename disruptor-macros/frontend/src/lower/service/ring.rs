@@ -45,7 +45,8 @@ pub(super) fn plan(
     })
 }
 
-/// Checks the graph of the ring. Only the number of stages can be wrong, because of the added stages.
+/// Checks the ring's graph. The only possible error is that the added stages exceed the limit on the number
+/// of stages.
 fn checked(ring: &Lowered, report: &mut Report) -> Option<Plan> {
     let plan = disruptor_topology::check(&ring.graph);
     for finding in plan.as_ref().err().into_iter().flatten() {
@@ -100,8 +101,8 @@ fn add(ring: &mut Lowered, name: &Ident, upstreams: &[StageId], access: Access) 
     stage
 }
 
-/// Puts an added stage right after its last upstream stage on a thread, if the stage then never has to wait
-/// for another thread. Otherwise the stage gets its own thread.
+/// Puts an added stage on the thread of its last upstream stage, directly after that stage, provided that it
+/// then never has to wait for another thread. Otherwise the added stage gets its own thread.
 fn place(stage: StageId, ring: &Lowered, plan: &Plan, threads: &mut Vec<Vec<StageId>>) {
     let upstreams = plan.upstreams(stage);
     for thread in threads.iter_mut() {

@@ -94,7 +94,8 @@ fn unsupported(body: &Body, service: &Service, report: &mut Report) {
     }
 }
 
-/// Adds the clauses of `journal` and `replicate`, which read the input. Reports the user's clauses for them.
+/// Adds the clauses for `journal` and `replicate`, which read the input. Reports an error if the user has
+/// written a clause for either stage.
 fn log_stages(body: &mut Body, placed: &[Ident], report: &mut Report) {
     for stage in LOG_STAGES {
         if let Some(at) = body.stages.iter().position(|clause| clause.name == stage) {

@@ -35,7 +35,7 @@ const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(2);
 const TICK: Duration = Duration::from_millis(100);
 /// The maximum number of inputs that share one sync.
 const MAX_BATCH_INPUTS: usize = 256;
-/// A session learns its position among the outputs at least once in this many outputs.
+/// A session's position in the output stream is updated at least once per this many outputs.
 const POSITION_INTERVAL: Sequence = 10_000;
 
 /// Accepts connections until the process exits. Each client's session is stored in `directory`.
@@ -114,7 +114,8 @@ impl Connection<'_> {
         let mut store = loop {
             match Store::open(directory, &client)? {
                 Some(store) => break store,
-                // A Logout would need a sequence number of the session that is in use.
+                // Don't send a Logout, because it would use up a sequence number of a session that another
+                // connection is using.
                 None if Instant::now() > deadline => return Ok(format!("{client} is already logged on")),
                 None => thread::sleep(TICK),
             }
@@ -167,8 +168,8 @@ impl Connection<'_> {
         Ok(session.end().unwrap_or("the client disconnected without a Logout").to_owned())
     }
 
-    /// Passes the reports for all requests so far to the session, so that a client gets them before it
-    /// leaves.
+    /// Passes the reports for all requests so far to the session, so that the client receives them before it
+    /// disconnects.
     fn catch_up(
         &mut self,
         session: &mut Session,
@@ -229,7 +230,8 @@ impl Connection<'_> {
     /// the last messages. So this first waits for the client to close its side.
     fn close(self) {
         let (socket, _unsent) = self.client.into_parts();
-        // A shutdown fails if the client has reset the connection, which is closed in that case, too.
+        // The shutdown fails if the client has reset the connection, but then the connection is closed
+        // anyway.
         _ = socket.shutdown(Shutdown::Write);
         let deadline = Instant::now() + LOGOUT_TIMEOUT;
         while !self.is_disconnected && Instant::now() < deadline {

@@ -13,8 +13,8 @@ const NO_ID: &str = "NONE";
 /// What FIX puts in the Symbol field when there is no symbol.
 const NO_SYMBOL: &str = "[N/A]";
 
-/// Fields that change when, at what price or in what size an order trades or is displayed. Ignoring such a
-/// field would execute the order against the client's instructions.
+/// Fields that affect the time, price or size at which an order trades or is displayed. Ignoring such a field
+/// would execute the order against the client's instructions.
 const UNSUPPORTED_INSTRUCTIONS: [(u32, &str); 16] = [
     (18, "ExecInst"),
     (99, "StopPx"),
@@ -41,7 +41,7 @@ pub(super) enum Parsed {
     Response(char, Fields),
 }
 
-/// Completes a request that has the session's fields with the content of a message.
+/// Fills in a request from the content of a message. The request must already have the session's fields.
 pub(super) fn parse(message: &Message, request: Request) -> Result<Parsed, Rejection> {
     let kind = message.required(35)?;
     let action = match kind.as_bytes() {
@@ -123,7 +123,7 @@ fn order(message: &Message, action: Action) -> Result<Order, String> {
     order.quantity = whole.ok_or("OrderQty (38) must be a whole number")?;
     order.price = match field(40, "OrdType")? {
         "1" => 0,
-        // The order path would take a price of 0 for a market order.
+        // The order path would treat a price of 0 as a market order.
         "2" => {
             Some(price(field(44, "Price")?)?).filter(|price| *price > 0).ok_or(Refusal::Price.to_string())?
         }

@@ -71,7 +71,8 @@ impl Record {
         }
     }
 
-    /// Whether a ResendRequest gets this message again. A gap fill replaces all other messages.
+    /// Whether this message is sent again in response to a ResendRequest. All other messages are replaced by
+    /// a gap fill.
     #[must_use]
     pub fn is_resendable(&self) -> bool {
         !matches!(self.kind, 'A' | '0' | '1' | '2' | '4' | '5')
@@ -103,8 +104,9 @@ pub struct Logon {
     number: u64,
     heartbeat_seconds: u64,
     resets: bool,
-    /// Whether the Logon lacks a SendingTime, as the Logons of simple scripts do. Such a client may leave out
-    /// header fields and reuse ClOrdIDs. It starts at 1 on each connection, and gets only responses.
+    /// Whether the Logon has no SendingTime, which is typical of simple scripts. Such a client may omit
+    /// header fields and reuse ClOrdIDs. Its sequence numbers start at 1 on each connection, and it receives
+    /// only responses.
     is_minimal: bool,
 }
 
@@ -245,7 +247,8 @@ impl Session {
         }
     }
 
-    /// Passes an output of the order path, and sends its report if the output is a report for this client.
+    /// Advances past one output of the order path. If the output is a report for this client, sends the
+    /// report.
     pub fn pass(&mut self, output: Sequence, report: Option<&Report>, now: Now) {
         if self.end.is_some() || output < self.position.next_output {
             return;
@@ -423,8 +426,9 @@ impl Session {
         Ok(())
     }
 
-    /// Requests all messages from the expected one on, so messages beyond the gap needn't be queued. Further
-    /// messages beyond the same gap repeat the request only once per heartbeat interval.
+    /// Requests all messages from the expected sequence number on, so messages after the gap don't have to be
+    /// queued. If more messages arrive while the gap is open, the request is repeated at most once per
+    /// heartbeat interval.
     fn request_resend(&mut self) {
         let (expected, now) = (self.position.next_inbound, self.now.steady);
         let interval = if self.interval() == 0 { DEFAULT_HEARTBEAT_SECONDS * 1_000 } else { self.interval() };

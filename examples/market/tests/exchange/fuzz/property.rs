@@ -47,8 +47,8 @@ impl Venue for Outputs {
     fn set_timer(&mut self, _: u64, _: u64) {}
 }
 
-/// Uses the input twice: as the bytes of a connection, and as the messages of a session, one on each line.
-/// Returns the state that the messages have led to.
+/// Uses the input twice: first as the raw bytes of a connection, and then as the messages of a session, one
+/// per line. Returns the resulting state.
 pub(crate) fn check(input: &[u8]) -> Matching {
     assert_eq!(decode([input]), decode(input.chunks(1 + input.len() % 7)), "packet sizes must not matter");
 
