@@ -12,6 +12,9 @@ const INLINE_BYTES: usize = 160;
 /// The maximum heap capacity that a slot keeps for its next large event. Larger buffers are released.
 const MAX_KEPT_BYTES: usize = 64 << 10;
 
+/// The maximum heap capacity that a slot keeps while it holds a small event.
+const MAX_UNUSED_BYTES: usize = 512;
+
 /// A slot of the ring, with one encoded event.
 #[derive(Debug)]
 pub(crate) struct Slot {
@@ -92,9 +95,20 @@ impl Slot {
     pub(crate) fn set(&mut self, event: &[u8]) {
         if let Some(small) = self.small.get_mut(..event.len()) {
             small.copy_from_slice(event);
-            self.length = event.len() as u8;
+            if std::mem::replace(&mut self.length, event.len() as u8) == LARGE {
+                self.release_large();
+            }
         } else {
             self.set_large(event);
+        }
+    }
+
+    /// Frees a large buffer once a small event follows. Otherwise, rare large events would gradually leave a
+    /// buffer in every slot.
+    #[cold]
+    fn release_large(&mut self) {
+        if matches!(&self.large, Large::Own(own) if own.capacity() > MAX_UNUSED_BYTES) {
+            self.large = Large::Own(Vec::new());
         }
     }
 
@@ -159,6 +173,14 @@ mod tests {
             assert_eq!(Unpacker::default().get(&slot), event);
         }
         assert!(matches!(slot.large, Large::Own(own) if own.capacity() <= MAX_KEPT_BYTES));
+    }
+
+    #[test]
+    fn a_rare_large_event_leaves_no_buffer_behind() {
+        let mut slot = Slot::new();
+        slot.set(&[1; 16 << 10]);
+        slot.set(&[2]);
+        assert!(matches!(slot.large, Large::Own(own) if own.capacity() == 0));
     }
 
     #[test]

@@ -192,9 +192,10 @@ impl Step<'_> {
                     if handler.is_closure() { self.inferred(handler) } else { handler.tokens.clone() };
                 // A closure that is called through a shared reference can't mutate its captured variables.
                 let reference = if self.stage().effect.is_some() { quote!(&mut) } else { quote!(&) };
+                let function = Ident::new(ONLY_EFFECTS, place);
                 let call = quote_spanned!(place=> {
-                    let __function = #reference *__handler;
-                    __function(#(#passed),*)
+                    let #function = #reference *__handler;
+                    #function(#(#passed),*)
                 });
                 (value, call)
             }
