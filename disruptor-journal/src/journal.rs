@@ -185,7 +185,7 @@ impl Journal {
     }
 
     /// Appends an event. If `end_of_batch` is true, the batch is written and synced. When the call returns,
-    /// the batch is as durable as the [`SyncPolicy`] promises. A large batch is written in chunks before it
+    /// the batch is as durable as the sync policy promises. A large batch is written in chunks before it
     /// ends.
     ///
     /// This is for programs without a pipeline. In a pipeline whose batches may be rewound, use the journal
