@@ -1,4 +1,4 @@
-//! The metrics of the last hour or day: a list for each metric, ready for a chart.
+//! The metrics of the last five minutes, hour or day: a list for each metric, ready for a chart.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,6 +13,8 @@ pub enum Span {
     Hour,
     /// A day, with a point for each 2 minutes.
     Day,
+    /// Five minutes, with a point for each 10 seconds.
+    FiveMinutes,
 }
 
 /// The history of a pipeline. Each list has one value per time step, oldest first. A value is `null` if there

@@ -53,6 +53,20 @@ pub struct Overview {
     /// The server's memory budget.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory: Option<MemoryStatus>,
+    /// The disk that holds the data directory, if the operating system reports its size.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk: Option<DiskStatus>,
+}
+
+/// The size and the free space of a disk.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[non_exhaustive]
+pub struct DiskStatus {
+    /// The size of the disk in bytes.
+    pub size: u64,
+    /// The number of bytes that the server can still write.
+    pub free: u64,
 }
 
 /// How much of a server's memory budget is in use.
@@ -118,6 +132,10 @@ pub struct PipelineDetails {
     pub first: i64,
     /// The sequence of the next event.
     pub next: i64,
+    /// Identifies this version of the definition. Send it with a change, so that the change doesn't overwrite
+    /// a newer definition.
+    #[serde(default)]
+    pub revision: String,
 }
 
 /// The state of a pipeline.
@@ -134,6 +152,9 @@ pub struct PipelineStatus {
     pub state: PipelineState,
     /// The number of committed events, including those that retention has removed.
     pub events: u64,
+    /// The disk space of the pipeline's files in bytes, measured every 10 s. Only the overview has this field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk_bytes: Option<u64>,
     /// The stages, upstream first.
     pub stages: Vec<StageStatus>,
     /// The pipeline's inputs.

@@ -33,7 +33,7 @@ impl Client {
         ]))
     }
 
-    /// Returns the metrics of all pipelines over the last hour or day, downsampled to at most `points`
+    /// Returns the metrics of all pipelines over the given span, downsampled to at most `points`
     /// points.
     pub fn history(&self, span: Span, points: Option<u64>) -> Result<ServerHistory, Error> {
         self.http.json(&history(Call::new("GET /api/v1/history", &[]), span, points))
@@ -61,7 +61,7 @@ impl Pipeline {
         self.client.http.fetch(&self.call("GET /api/v1/disruptor/{pipeline}/metrics"))
     }
 
-    /// Returns the metrics of each stage over the last hour or day, downsampled to at most `points` points.
+    /// Returns the metrics of each stage over the given span, downsampled to at most `points` points.
     pub fn history(&self, span: Span, points: Option<u64>) -> Result<PipelineHistory, Error> {
         self.client.http.json(&history(self.call("GET /api/v1/disruptor/{pipeline}/history"), span, points))
     }

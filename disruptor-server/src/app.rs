@@ -1,7 +1,7 @@
 //! The state that all requests share.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Instant;
 
 use disruptor_engine::memory::Budget;
@@ -24,6 +24,8 @@ pub(crate) struct App {
     pub(crate) memory: Budget,
     /// Limits how many readers run filters at the same time, because each of them blocks a thread.
     pub(crate) filtering: Arc<Semaphore>,
+    /// Held from the check of a definition's revision until the definition has been replaced.
+    pub(crate) editing: Mutex<()>,
     /// For requests that are forwarded to other servers.
     pub(crate) connections: Connections,
     settings: RwLock<Arc<Settings>>,
@@ -64,6 +66,7 @@ impl App {
             pipelines,
             cluster,
             observer,
+            editing: Mutex::default(),
             connections: Connections::default(),
             acceptor: RwLock::new(acceptor),
             logs,

@@ -17,7 +17,7 @@ const TABLE_POINTS: u64 = 12;
 const FIELDS: &[&str] =
     &["time", "pipeline", "stage", "events_per_second", "backlog", "latency_p99", "failed"];
 
-/// Show throughput, backlog and latency over the last hour or day
+/// Show throughput, backlog and latency over the last five minutes, hour or day
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   disruptor history                                all pipelines, in steps of five minutes
@@ -29,6 +29,9 @@ pub(crate) struct History {
     /// Show the last day instead of the last hour
     #[arg(long)]
     day: bool,
+    /// Show the last five minutes instead of the last hour
+    #[arg(long, conflicts_with = "day")]
+    five_minutes: bool,
     /// The maximum number of data points [default: 12 in a table, otherwise all]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=100_000))]
     points: Option<u64>,
@@ -41,7 +44,11 @@ type Series<'a> = (&'a str, [&'a [Option<f32>]; 4]);
 impl History {
     pub(crate) fn run(self, shared: &Shared) -> Result<(), Failure> {
         let (client, format) = (client::connect(shared)?, shared.output);
-        let span = if self.day { Span::Day } else { Span::Hour };
+        let span = match (self.day, self.five_minutes) {
+            (true, _) => Span::Day,
+            (_, true) => Span::FiveMinutes,
+            _ => Span::Hour,
+        };
         let points = self.points.or((!format.is_data()).then_some(TABLE_POINTS));
         let (data, rows) = if let Some(name) = self.pipeline {
             let history = client.pipeline(name).history(span, points)?;

@@ -6,13 +6,29 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
 use disruptor_api::{Definition, PipelineDetails, Problem};
+use serde::Deserialize;
+use utoipa::IntoParams;
 
-use super::manage::{blocking, details, read_definition};
+use super::manage::{blocking, details, read_edited_definition, revision};
 use super::problem::{Failure, OtherResponses, json};
-use super::{Path, Payload, Shared, find};
+use super::{Path, Payload, Query, Shared, find};
+use crate::util::lock;
 
 /// How long a request waits for stages to finish their current events.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The condition of a change.
+#[derive(Clone, Debug, Default, Deserialize, IntoParams)]
+// This route has always ignored unknown parameters.
+#[serde(default)]
+#[into_params(parameter_in = Query)]
+pub(super) struct ChangeQuery {
+    /// The `revision` of the definition that you edited. If the pipeline has another revision, the response is
+    /// 412. With this parameter, a secret that is `***` keeps its value, unless the scheme, host or port of its
+    /// stage's URL has changed.
+    #[param(required = false)]
+    revision: Option<String>,
+}
 
 /// Change the definition of a pipeline
 ///
@@ -24,10 +40,16 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
     put,
     path = "/api/v1/disruptor/{pipeline}",
     tag = "pipelines",
-    params(("pipeline" = String, Path, description = "The name of the pipeline")),
+    params(("pipeline" = String, Path, description = "The name of the pipeline"), ChangeQuery),
     request_body(content = Definition, example = json!({"name": "orders", "retention": "7 days"})),
     responses(
         (status = 200, description = "It has this definition", body = PipelineDetails),
+        (
+            status = 412,
+            description = "The definition has changed since `revision`",
+            body = Failure,
+            content_type = "application/problem+json",
+        ),
         (
             status = 422,
             description = "The definition is invalid; `problems` lists the errors with their locations",
@@ -40,17 +62,33 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) async fn change(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
+    Query(query): Query<ChangeQuery>,
     Payload(body): Payload,
 ) -> Result<Response, Failure> {
-    let refused = |problems| Failure::problems(StatusCode::UNPROCESSABLE_ENTITY, problems);
-    find(&app, &pipeline)?;
-    let definition = read_definition(&body, &app.pipelines.kinds()).map_err(refused)?;
-    if definition.name != pipeline {
-        let text = format!("the pipeline's name is `{pipeline}`, and can't be changed");
-        return Err(refused(vec![
-            Problem::new(text).at("/name").help("create a pipeline with the new name"),
-        ]));
+    let changed = blocking(move || {
+        let refused = |problems| Failure::problems(StatusCode::UNPROCESSABLE_ENTITY, problems);
+        let _one_at_a_time = lock(&app.editing);
+        let original = original(&app, &pipeline, query.revision.as_deref())?;
+        let kinds = app.pipelines.kinds();
+        let definition = read_edited_definition(&body, &kinds, original.as_ref()).map_err(refused)?;
+        if definition.name != pipeline {
+            let text = format!("the pipeline's name is `{pipeline}`, and can't be changed");
+            return Err(refused(vec![
+                Problem::new(text).at("/name").help("create a pipeline with the new name"),
+            ]));
+        }
+        details(&*app.pipelines.change(definition, STOP_TIMEOUT)?)
+    });
+    Ok(json(StatusCode::OK, &changed.await??))
+}
+
+/// Checks the revision that a request names, and returns the definition with that revision.
+fn original(app: &Shared, pipeline: &str, expected: Option<&str>) -> Result<Option<Definition>, Failure> {
+    let hosted = find(app, pipeline)?;
+    if expected.is_some_and(|expected| expected != revision(&hosted)) {
+        let detail = format!("the definition of `{pipeline}` has changed since you read it");
+        let help = "read the definition again, and repeat your edit";
+        return Err(Failure::new(StatusCode::PRECONDITION_FAILED, detail).help(help));
     }
-    let hosted = blocking(move || app.pipelines.change(definition, STOP_TIMEOUT)).await??;
-    Ok(json(StatusCode::OK, &details(&hosted)?))
+    Ok(expected.map(|_| hosted.pipeline.spec().clone()))
 }

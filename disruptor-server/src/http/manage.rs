@@ -24,13 +24,24 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) fn details(hosted: &Hosted) -> Result<PipelineDetails, Failure> {
     let stream = hosted.pipeline.stream();
     Ok(build!(PipelineDetails {
-        // Users never set the key `service`, so including it would make the definition differ from their
-        // files.
-        definition: serde_json::json!(build!(Definition { service: None, ..hosted.pipeline.spec().clone() })),
+        definition: shown_definition(hosted),
+        revision: revision(hosted),
         status: hosted.pipeline.report(),
         first: stream.first_sequence()?,
         next: stream.committed(),
     }))
+}
+
+fn shown_definition(hosted: &Hosted) -> serde_json::Value {
+    // Users never set the key `service`, so including it would make the definition differ from their files.
+    serde_json::json!(build!(Definition { service: None, ..hosted.pipeline.spec().clone() }))
+}
+
+/// Returns a hash that changes when the definition changes, or when the pipeline is recreated. The hash doesn't
+/// cover the values of secrets, because a reader could use it to test guesses.
+pub(super) fn revision(hosted: &Hosted) -> String {
+    let instance = hosted.instance.map(|instance| instance.to_string()).unwrap_or_default();
+    crate::auth::digest(format!("{instance}{}", shown_definition(hosted)).as_bytes())[..16].to_owned()
 }
 
 impl From<Refusal> for Failure {
@@ -56,8 +67,20 @@ pub(super) async fn blocking<T: Send + 'static>(
 
 /// Parses and validates a definition, so that every error has a line number.
 pub(super) fn read_definition(body: &Bytes, kinds: &StageKinds) -> Result<Definition, Vec<Problem>> {
+    read_edited_definition(body, kinds, None)
+}
+
+/// Like [`read_definition`], but takes the values of masked secrets from `original`.
+pub(super) fn read_edited_definition(
+    body: &Bytes,
+    kinds: &StageKinds,
+    original: Option<&Definition>,
+) -> Result<Definition, Vec<Problem>> {
     let document = Document::parse("", body).map_err(ConfigError::into_syntax_problems)?;
-    let definition = document.read()?;
+    let mut definition = document.read()?;
+    if let Some(original) = original {
+        definition = crate::stages::unmask(&definition, original).unwrap_or(definition);
+    }
     Pipeline::validate(&definition, kinds).map_err(|problems| document.place_all(problems))?;
     Ok(definition)
 }

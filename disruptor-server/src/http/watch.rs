@@ -60,7 +60,7 @@ pub(super) async fn overview(
 #[serde(deny_unknown_fields, default)]
 #[into_params(parameter_in = Query)]
 pub(super) struct HistoryQuery {
-    /// The last hour, or the last day.
+    /// The period that the history covers. The default is `hour`.
     #[param(required = false, inline)]
     span: Option<Span>,
     /// The maximum number of points for each metric. Adjacent points are merged to fit: a merged point has
@@ -80,7 +80,7 @@ impl HistoryQuery {
     }
 }
 
-/// Show what all pipelines did in the last hour or day
+/// Show what all pipelines did in the last five minutes, hour or day
 #[utoipa::path(
     get,
     path = "/api/v1/history",
@@ -100,7 +100,7 @@ pub(super) async fn history(
     Ok(json(StatusCode::OK, &history))
 }
 
-/// Show what a pipeline did in the last hour or day
+/// Show what a pipeline did in the last five minutes, hour or day
 ///
 /// The response has a series for each metric of each stage.
 #[utoipa::path(

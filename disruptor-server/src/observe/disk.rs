@@ -6,6 +6,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Instant;
 
+use disruptor_api::{DiskStatus, Overview, build};
+
 /// The total and free space of a disk, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Space {
@@ -21,6 +23,15 @@ pub(super) struct DiskUse {
     pub(super) bytes_by_source: BTreeMap<String, u64>,
     /// When the measurement began, and when the last measurement that included idle sources began.
     pub(super) began: Option<(Instant, Instant)>,
+}
+
+impl DiskUse {
+    pub(super) fn add_to(&self, overview: &mut Overview) {
+        overview.disk = self.space.map(|Space { free, size }| build!(DiskStatus { size, free }));
+        for pipeline in &mut overview.pipelines {
+            pipeline.disk_bytes = self.bytes_by_source.get(&pipeline.name).copied();
+        }
+    }
 }
 
 /// Returns the space on the disk that holds this directory, if the OS reports it.

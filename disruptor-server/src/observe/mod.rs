@@ -167,7 +167,9 @@ impl Observer {
         // A replica that is closed for a handover has nothing to show.
         observed.samples.retain(|it| !it.is_closed || it.status.state == PipelineState::Unavailable);
         let pipelines = observed.samples.into_iter().map(|sample| sample.status).collect();
-        build!(Overview { status: HealthStatus::of(&alerts), alerts, pipelines })
+        let mut overview = build!(Overview { status: HealthStatus::of(&alerts), alerts, pipelines });
+        lock(&self.disk).add_to(&mut overview);
+        overview
     }
 
     /// Returns the level of the most severe alert at the last evaluation. If `pipeline` is given, only that

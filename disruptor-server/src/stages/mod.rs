@@ -173,6 +173,31 @@ pub(crate) fn to_stored(definition: &Definition) -> serde_json::Result<String> {
     serde_json::to_string_pretty(&disruptor_api::with_secrets(definition)?)
 }
 
+/// Replaces each `***` in an edited definition with the secret at the same place in the original. A stage keeps
+/// its secrets only if its URL has the same scheme, host and port. Otherwise, an editor could learn a secret
+/// by sending it to another server.
+pub(crate) fn unmask(edited: &Definition, original: &Definition) -> serde_json::Result<Definition> {
+    let (mut new, old) = (disruptor_api::with_secrets(edited)?, disruptor_api::with_secrets(original)?);
+    for (name, stage) in &edited.stages {
+        let kind = kind(stage);
+        let place = format!("{}/{}", pointer("stages", name), kind.name());
+        let origin = |definition: &serde_json::Value| {
+            let url = definition.pointer(&format!("{place}/url"))?.as_str()?;
+            Some(url.split('/').take(3).collect::<Vec<_>>().join("/"))
+        };
+        if origin(&new) != origin(&old) {
+            continue;
+        }
+        for (secret, _) in kind.secrets().iter().filter(|(_, secret)| secret.reveal() == Secret::HIDDEN) {
+            let secret = format!("{place}{secret}");
+            if let Some((masked, stored)) = new.pointer_mut(&secret).zip(old.pointer(&secret)) {
+                masked.clone_from(stored);
+            }
+        }
+    }
+    serde_json::from_value(new)
+}
+
 /// Returns the JSON pointer to an entry of a map.
 fn pointer(map: &str, key: &str) -> String {
     format!("/{map}/{}", key.replace('~', "~0").replace('/', "~1"))

@@ -8,6 +8,7 @@ mod browsers;
 mod codes;
 mod crashes;
 mod directory;
+mod editing;
 mod followers;
 mod greedy;
 mod http;

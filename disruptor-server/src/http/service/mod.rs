@@ -103,7 +103,7 @@ struct CallHeaders {
     params(("pipeline" = String, Path, description = "The name of the service"), CallOptions, CallHeaders),
     request_body(content(
         (Value = "application/json", example = json!({"from": "anna", "to": "ben", "amount": 5})),
-        (String = "application/octet-stream"),
+        ("application/octet-stream"),
     )),
     responses(
         (status = 200, description = "The input's sequence and the service's reply", body = Reply),

@@ -22,6 +22,8 @@ use series::{Point, Series, rounded};
 
 /// The time between two points of the last hour, in seconds.
 const STEP: u64 = 10;
+/// The number of points of the last five minutes, which are the last points of the hourly series.
+const FIVE_MINUTES: u64 = 30;
 /// The number of points of the last hour.
 const HOUR: u64 = 360;
 /// The number of points from the hourly series that are merged into one point of the daily series.
@@ -188,6 +190,15 @@ mod tests {
         assert_eq!((few.step, few.published.len()), (60, 60));
         assert_eq!(few.stages[0].backlog.last(), all.stages[0].backlog.last());
         assert_eq!(history.all(Span::Hour, Some(60)).pipelines[0].backlog, few.stages[0].backlog);
+    }
+
+    #[test]
+    fn five_minutes_are_the_end_of_the_hour() {
+        let history = history(400);
+        let hour = history.pipeline("orders", Span::Hour, None);
+        let recent = history.pipeline("orders", Span::FiveMinutes, None);
+        assert_eq!((recent.step, recent.start.as_str()), (10, "2027-01-15T09:01:30Z"));
+        assert_eq!(recent.stages[0].backlog, hour.stages[0].backlog[330..]);
     }
 
     #[test]

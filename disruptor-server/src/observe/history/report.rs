@@ -3,7 +3,7 @@
 use disruptor_api::{PipelineHistory, PipelineSummary, ServerHistory, Span, StageHistory, build};
 
 use super::series::{Point, Series};
-use super::{DAY, HOUR, History, MERGED, STEP, Track, Tracks, time_of};
+use super::{DAY, FIVE_MINUTES, HOUR, History, MERGED, STEP, Track, Tracks, time_of};
 
 /// The steps in a response.
 #[derive(Clone, Copy, Debug)]
@@ -21,6 +21,7 @@ impl Frame {
     fn new(history: &History, span: Span, points: Option<u64>) -> Self {
         let (all, end) = match span {
             Span::Day => (DAY, history.now / MERGED),
+            Span::FiveMinutes => (FIVE_MINUTES, history.now),
             _ => (HOUR, history.now),
         };
         let merged = all.div_ceil(points.unwrap_or(all).clamp(1, all));
