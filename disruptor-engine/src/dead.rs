@@ -122,15 +122,28 @@ impl DeadLetters {
         reason: &str,
         stored: &[u8],
     ) -> Result<(), Error> {
-        let reason = cut_reason(reason);
-        let mut payload = sequence.to_le_bytes().to_vec();
-        for text in [consumer, reason] {
-            payload.extend((text.len() as u16).to_le_bytes());
-            payload.extend(text.as_bytes());
+        self.add_all(consumer, [(sequence, reason, stored)])
+    }
+
+    /// Like [`add`](Self::add) for several events, which share their syncs.
+    pub(crate) fn add_all<'a>(
+        &self,
+        consumer: &str,
+        letters: impl IntoIterator<Item = (Sequence, &'a str, &'a [u8])>,
+    ) -> Result<(), Error> {
+        let (mut publisher, mut receipts) = (self.stream.publisher(), Vec::new());
+        for (sequence, reason, stored) in letters {
+            let reason = cut_reason(reason);
+            let mut payload = sequence.to_le_bytes().to_vec();
+            for text in [consumer, reason] {
+                payload.extend((text.len() as u16).to_le_bytes());
+                payload.extend(text.as_bytes());
+            }
+            payload.extend(stored);
+            let id = format!("{consumer}/{sequence}/{:08x}", crc32c::crc32c(reason.as_bytes()));
+            receipts.push(publisher.publish(Message::new(&payload).id(&id)).map_err(|it| self.failed(&it))?);
         }
-        payload.extend(stored);
-        let id = format!("{consumer}/{sequence}/{:08x}", crc32c::crc32c(reason.as_bytes()));
-        self.publish(Message::new(&payload).id(&id)).map(drop)
+        receipts.iter().try_for_each(|receipt| receipt.wait().map(drop).map_err(|error| self.failed(&error)))
     }
 
     /// Adds a dead letter in another replica's stored format, unless it is already present. Returns its local
@@ -156,11 +169,12 @@ impl DeadLetters {
     }
 
     fn publish(&self, message: Message<'_>) -> Result<Sequence, Error> {
-        let failed = |error: String| {
-            Error::io("add a dead letter to", self.stream.directory())(std::io::Error::other(error))
-        };
-        let receipt = self.stream.publisher().publish(message).map_err(|error| failed(error.to_string()))?;
-        receipt.wait().map_err(|error| failed(error.to_string()))
+        let receipt = self.stream.publisher().publish(message).map_err(|error| self.failed(&error))?;
+        receipt.wait().map_err(|error| self.failed(&error))
+    }
+
+    fn failed(&self, error: &dyn std::error::Error) -> Error {
+        Error::io("add a dead letter to", self.stream.directory())(std::io::Error::other(error.to_string()))
     }
 
     /// Returns the number of dead letters.

@@ -131,14 +131,18 @@ fn rewrite(path: &Path, contents: &[u8], mode: Option<u32>) -> io::Result<()> {
     disk::sync_directory(directory.unwrap_or(Path::new(".")))
 }
 
+/// Makes the removal of a directory's entries durable.
+pub(crate) fn sync_directory(directory: &Path) -> Result<(), Error> {
+    disk::sync_directory(directory).map_err(Error::io("sync", directory))
+}
+
 /// Removes a file durably, if it exists.
 pub(crate) fn remove(path: &Path) -> Result<(), Error> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(Error::io("remove", path)(error)),
         _ => {}
     }
-    let directory = path.parent().expect("a file is in a directory");
-    disk::sync_directory(directory).map_err(Error::io("sync", directory))
+    sync_directory(path.parent().expect("a file is in a directory"))
 }
 
 /// Returns the contents that [`replace_checksummed`] has written, or `None` if there is no such file.

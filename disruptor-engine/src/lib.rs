@@ -9,6 +9,7 @@
 //! | publish | [`Stream::publisher`], [`Message`], [`Receipt`] |
 //! | read | [`Stream::consumer`], [`Consumer`] |
 //! | continue after a restart | [`Stream::named`], [`Consumer::save_snapshot`] |
+//! | share events among workers | [`Stream::create_group`], [`Group`] |
 //! | learn what a consumer did with an event | [`Receipt::outcome`], [`Outcome`] |
 //! | read from another process | [`Reader`] |
 //! | limit the memory of several streams | [`memory`] |
@@ -28,6 +29,7 @@ mod dead;
 mod envelope;
 mod error;
 pub mod files;
+mod group;
 #[doc(hidden)]
 pub mod health;
 mod idempotency;
@@ -55,6 +57,9 @@ pub use disruptor_journal::{BoxError, Retention};
 pub use disruptor_runtime::Sequence;
 pub use envelope::{Event, Message};
 pub use error::{CommitError, ConsumeError, ControlError, Error, PublishError, StopError};
+pub use group::{
+    GROUP_STAGE_PREFIX, Group, GroupCounts, GroupError, GroupInfo, GroupOptions, PullChoice, Pulled,
+};
 pub use idempotency::{IdempotencyKey, Next};
 pub use idle::{Alarm, IdlePolicy};
 pub use options::Options;

@@ -6,6 +6,7 @@ mod file;
 mod order;
 pub(crate) mod outcome;
 mod record;
+mod slots;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -20,12 +21,16 @@ use fence::Fence;
 use outcome::Exceptions;
 pub use outcome::Outcome;
 use record::Record;
+use slots::Slots;
 
 use crate::lock::lock;
 use crate::{Error, files};
 
 /// The prefix of the consumers that hold [notes](crate::Stream::save_note).
 pub(crate) const NOTE_PREFIX: &str = "_note-";
+
+/// The prefix of the consumers that hold [groups](crate::Group).
+pub(crate) const GROUP_PREFIX: &str = "_group-";
 
 /// The name prefix of [positions](crate::Position) whose only purpose is to keep retention from removing
 /// events. These positions are expected to lag, so they aren't listed as consumers.
@@ -64,8 +69,9 @@ pub(crate) struct Named {
     snapshot: AtomicI64,
     /// The number of times that the state was saved since the stream was opened.
     saves: AtomicU64,
-    /// Held while a state is saved, because several threads may save the same note concurrently.
-    saving: Mutex<()>,
+    /// Held while a state is saved, because several threads may save the same note concurrently. Only a
+    /// group has slots.
+    saving: Mutex<Option<Slots>>,
     pub(crate) is_reading: AtomicBool,
     stored: Mutex<Record>,
     pub(crate) exceptions: Mutex<Exceptions>,
@@ -84,7 +90,13 @@ impl Named {
         files::create_directories(&directory)?;
         let (stored, position, counts) = Record::open(&directory.join("position"))?;
         let exceptions = Exceptions::open(&directory.join("outcomes"))?;
-        let snapshot = files::read_sequence(&directory.join(SNAPSHOT))?;
+        let slots = name.starts_with(GROUP_PREFIX).then(|| Slots::open(&directory)).transpose()?;
+        // Damage is reported when the group is loaded, so that it doesn't keep the stream from opening.
+        let in_slots = slots.as_ref().and_then(|slots| slots.read().ok()??.first_chunk().copied());
+        let snapshot = match in_slots {
+            Some(next) => Some(Sequence::from_le_bytes(next)),
+            None => files::read_sequence(&directory.join(SNAPSHOT))?,
+        };
         let mut upstream: Vec<Arc<Self>> = Vec::new();
         for consumer in before.iter().flat_map(|direct| [direct].into_iter().chain(&direct.upstream)) {
             if !upstream.iter().any(|known| Arc::ptr_eq(known, consumer)) {
@@ -100,7 +112,7 @@ impl Named {
             stored_position: position.unwrap_or(-1).into(),
             snapshot: snapshot.unwrap_or(Sequence::MAX).into(),
             saves: AtomicU64::new(0),
-            saving: Mutex::new(()),
+            saving: Mutex::new(slots),
             is_reading: AtomicBool::new(false),
             stored: Mutex::new(stored),
             exceptions: Mutex::new(exceptions),
@@ -192,6 +204,9 @@ impl Named {
     pub(crate) fn close_files(&self) {
         lock(&self.stored).file.close();
         lock(&self.exceptions).file.close();
+        if let Ok(mut slots) = self.saving.try_lock() {
+            slots.iter_mut().for_each(Slots::close);
+        }
     }
 
     /// Whether a [`Consumer`](crate::Consumer) with this name exists now.
@@ -212,9 +227,12 @@ impl Named {
 
     /// Saves a state that includes every event below `next`.
     pub(crate) fn save_snapshot(&self, next: Sequence, state: &[u8]) -> Result<(), Error> {
-        let _one_at_a_time = lock(&self.saving);
+        let mut slots = lock(&self.saving);
         let contents = [&next.to_le_bytes(), state].concat();
-        self.fence.guard(|| files::replace_checksummed(&self.snapshot_path(), &contents))?;
+        self.fence.guard(|| match &mut *slots {
+            Some(slots) => slots.write(&contents),
+            None => files::replace_checksummed(&self.snapshot_path(), &contents),
+        })?;
         self.snapshot.store(next, Ordering::Relaxed);
         self.saves.fetch_add(1, Ordering::Relaxed);
         Ok(())
@@ -228,7 +246,16 @@ impl Named {
 
     /// Returns the saved state, and the first event that it doesn't include.
     pub(crate) fn load_snapshot(&self) -> Result<Option<(Sequence, Vec<u8>)>, Error> {
-        load_snapshot(self.snapshot_path())
+        // A replica that ran an earlier version has stored a group's state in the usual file.
+        let in_slots = self.is_group().then(|| lock(&self.saving).as_ref().map(Slots::read)).flatten();
+        match in_slots.transpose()?.flatten() {
+            Some(contents) => split_snapshot(self.snapshot_path(), contents),
+            None => load_snapshot(self.snapshot_path()),
+        }
+    }
+
+    pub(crate) fn is_group(&self) -> bool {
+        self.name.starts_with(GROUP_PREFIX)
     }
 
     /// Returns the first event that the consumer may need after a restart.
@@ -252,7 +279,15 @@ impl Named {
     /// includes a truncated event, the state is removed and the consumer starts over.
     pub(crate) fn cut(&self, to: Sequence, first: Sequence) -> Result<(), Error> {
         lock(&self.exceptions).forget_from(to)?;
-        if self.snapshot().is_some_and(|next| next > to) {
+        let is_ahead = self.snapshot().is_some_and(|next| next > to);
+        // A group keeps its state, and ignores the part of the state from `to` on.
+        if is_ahead
+            && self.is_group()
+            && let Ok(Some((_, state))) = self.load_snapshot()
+        {
+            self.save_snapshot(to, &state)?;
+        }
+        if is_ahead && !self.is_group() {
             files::remove(&self.snapshot_path())?;
             self.snapshot.store(Sequence::MAX, Ordering::Relaxed);
             // A note has no position.
@@ -277,7 +312,10 @@ impl Named {
 }
 
 fn load_snapshot(path: PathBuf) -> Result<Option<(Sequence, Vec<u8>)>, Error> {
-    let Some(mut contents) = files::read(&path)? else { return Ok(None) };
+    files::read(&path)?.map_or(Ok(None), |contents| split_snapshot(path, contents))
+}
+
+fn split_snapshot(path: PathBuf, mut contents: Vec<u8>) -> Result<Option<(Sequence, Vec<u8>)>, Error> {
     let Some(next) = contents.first_chunk().copied().map(Sequence::from_le_bytes) else {
         return Err(Error::Damaged { path, reason: "it has less than 8 bytes" });
     };
@@ -370,7 +408,8 @@ impl Consumers {
             }
         };
         let is_note = |it: &Named| it.name.starts_with(NOTE_PREFIX) && it.position().is_none();
-        by_name.values().filter(|it| !is_note(it) && !it.name.starts_with(HOLD_PREFIX)).map(info).collect()
+        let is_hidden = |it: &Named| is_note(it) || it.is_group() || it.name.starts_with(HOLD_PREFIX);
+        by_name.values().filter(|it| !is_hidden(it)).map(info).collect()
     }
 
     /// Returns the first event that any consumer may need, now or after a restart.
@@ -407,7 +446,7 @@ impl Consumers {
         let directory = &consumer.directory;
         self.fence.guard(|| fs::remove_dir_all(directory).map_err(Error::io("remove", directory)))?;
         by_name.remove(name);
-        Ok(())
+        files::sync_directory(&self.directory)
     }
 }
 

@@ -6,6 +6,7 @@ use disruptor_runtime::Sequence;
 
 use super::source::saved_state;
 use super::{Progress, SavedState};
+use crate::group::{replace, stored_position};
 use crate::registry::Named;
 use crate::stream::StreamCore;
 use crate::{Error, HOLD_PREFIX, Stream};
@@ -31,7 +32,7 @@ impl Mirror {
     pub fn progress(&self) -> Vec<Progress> {
         let mut all = self.0.consumers.all();
         // Each machine decides for itself which events it retains.
-        all.retain(|named| !named.name.starts_with(HOLD_PREFIX));
+        all.retain(|named| !named.name.starts_with(HOLD_PREFIX) && !named.is_group());
         let slowest = all.iter().filter_map(|named| named.position()).min().unwrap_or(0);
         let export = |named: &Arc<Named>| {
             let is_short = named.export(0, Sequence::MAX, MAX_OUTCOME_BYTES)?.0.len() <= MAX_OUTCOME_BYTES;
@@ -45,7 +46,7 @@ impl Mirror {
     /// Returns a number that changes whenever a consumer saves its state, or a note is saved.
     #[must_use]
     pub fn saves(&self) -> u64 {
-        self.0.consumers.all().iter().map(|named| named.saves()).sum()
+        self.0.consumers.all().iter().filter(|named| !named.is_group()).map(|named| named.saves()).sum()
     }
 
     /// Returns the saved states of all consumers, and the notes.
@@ -53,7 +54,53 @@ impl Mirror {
     /// # Errors
     /// Fails like [`Consumer::load_snapshot`](crate::Consumer::load_snapshot).
     pub fn states(&self) -> Result<Vec<SavedState>, Error> {
-        self.0.consumers.all().iter().filter_map(|named| saved_state(named).transpose()).collect()
+        self.saved_states(false)
+    }
+
+    fn saved_states(&self, of_groups: bool) -> Result<Vec<SavedState>, Error> {
+        let wanted = self.0.consumers.all().into_iter().filter(|named| named.is_group() == of_groups);
+        wanted.filter_map(|named| saved_state(&named).transpose()).collect()
+    }
+
+    /// Returns the stored state of every [group](crate::Group). The other methods leave groups out.
+    ///
+    /// # Errors
+    /// Fails like [`Consumer::load_snapshot`](crate::Consumer::load_snapshot).
+    pub fn groups(&self) -> Result<Vec<SavedState>, Error> {
+        self.saved_states(true)
+    }
+
+    /// Returns the first event that any of these groups still needs.
+    #[must_use]
+    pub fn needed_by(groups: &[SavedState]) -> Option<Sequence> {
+        groups.iter().filter_map(|group| stored_position(group.next, &group.bytes)).min()
+    }
+
+    /// Replaces all groups with the groups of another machine.
+    ///
+    /// # Errors
+    /// Returns an [`Error`] if a group can't be stored or removed.
+    pub fn set_groups(&self, groups: &[SavedState]) -> Result<(), Error> {
+        let consumers = &self.0.consumers;
+        for named in consumers.all().iter().filter(|named| named.is_group()) {
+            if !groups.iter().any(|group| group.consumer == named.name) {
+                replace(&self.0, &named.name, || consumers.remove(&named.name))?;
+            }
+        }
+        for group in groups {
+            let named = consumers.get_or_add(&group.consumer)?;
+            // The loaded group is dropped in any case, because it may have changes that were never saved.
+            replace(&self.0, &named.name, || {
+                if saved_state(&named).is_ok_and(|own| own.as_ref() == Some(group)) {
+                    return Ok(());
+                }
+                named.save_snapshot(group.next, &group.bytes)?;
+                named.move_to(stored_position(group.next, &group.bytes).unwrap_or(0));
+                named.store()
+            })?;
+        }
+        self.0.update_retention();
+        Ok(())
     }
 
     /// Stores the progress of a consumer on another machine, unless a consumer with the same name is running

@@ -12,7 +12,7 @@ use crate::lock::lock;
 use crate::registry::Outcome;
 use crate::stream::StreamCore;
 use crate::stream::publisher::OwnRing;
-use crate::{CommitError, Error, PublishError, Stream};
+use crate::{CommitError, Error, PublishError, Stream, group};
 
 /// Writes replicated events to a stream that was opened as a [standby](crate::Options::standby).
 pub struct Replica {
@@ -112,7 +112,8 @@ impl Replica {
     /// # Errors
     /// Returns an [`Error`] if it can't be stored.
     pub fn save_state(&self, state: &SavedState) -> Result<(), Error> {
-        self.core.consumers.get_or_add(&state.consumer)?.save_snapshot(state.next, &state.bytes)
+        let named = self.core.consumers.get_or_add(&state.consumer)?;
+        group::replace(&self.core, &named.name, || named.save_snapshot(state.next, &state.bytes))
     }
 
     /// Removes a consumer that the leader has removed, unless it is reading this stream.
@@ -120,7 +121,7 @@ impl Replica {
     /// # Errors
     /// Returns an [`Error`] if its files can't be removed.
     pub fn remove_consumer(&self, name: &str) -> Result<(), Error> {
-        match self.core.consumers.remove(name) {
+        match group::replace(&self.core, name, || self.core.consumers.remove(name)) {
             Err(Error::Taken { .. }) => Ok(()),
             removed => removed,
         }

@@ -11,6 +11,8 @@ pub(crate) mod timer;
 pub(crate) mod window;
 mod writer;
 
+use std::any::Any;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
@@ -63,6 +65,8 @@ pub struct Stream {
     _owner: Arc<Owner>,
 }
 
+pub(crate) type LoadedGroups = BTreeMap<String, Arc<dyn Any + Send + Sync>>;
+
 /// The state that all parts of an open stream share.
 #[derive(Debug)]
 pub(crate) struct StreamCore {
@@ -77,6 +81,8 @@ pub(crate) struct StreamCore {
     pub(crate) consumers: Consumers,
     pub(crate) timers: Timers,
     pub(crate) notes: Notes,
+    /// The consumer groups that are loaded, by the names of their consumers. The module `group` knows the type.
+    pub(crate) groups: Mutex<LoadedGroups>,
     /// The stream of dead letters, once it is opened.
     pub(crate) dead: Mutex<Option<Stream>>,
     /// The maximum size of an event. Replication can lower it below the value in the options.
@@ -224,6 +230,8 @@ struct Owner {
 impl Drop for Owner {
     fn drop(&mut self) {
         self.core.close();
+        // Each group refers to the stream, so this breaks a cycle.
+        drop(std::mem::take(&mut *lock(&self.core.groups)));
         // A consumer that outlives the stream must not keep the dead letters locked.
         drop(lock(&self.core.dead).take());
         let own = thread::current().id();

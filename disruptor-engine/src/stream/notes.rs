@@ -37,7 +37,7 @@ impl NoteWatch {
     /// Returns the number of notes that were saved since the stream was opened.
     #[must_use]
     pub fn saved(&self) -> u64 {
-        // Acquire: pairs with the Release in `save_note`, so this thread finds that note.
+        // Acquire: pairs with the Release in `announce`, so this thread finds that note.
         self.0.notes.saved.load(Ordering::Acquire)
     }
 
@@ -62,6 +62,13 @@ impl NoteWatch {
 }
 
 impl Notes {
+    /// Tells the replication code that a note or a group has been saved.
+    pub(crate) fn announce(&self) {
+        // Release: pairs with the Acquire in `NoteWatch::saved`.
+        self.saved.fetch_add(1, Ordering::Release);
+        self.wake();
+    }
+
     /// Wakes the threads that wait, because the stream is closed.
     pub(crate) fn wake(&self) {
         self.changed.notify(usize::MAX);
@@ -77,9 +84,7 @@ impl Stream {
     pub fn save_note(&self, name: &str, value: &[u8]) -> Result<(), Error> {
         let core = self.core();
         core.consumers.get_or_add(&format!("{NOTE_PREFIX}{name}"))?.save_snapshot(self.committed(), value)?;
-        // Release: pairs with the Acquire in `NoteWatch::saved`.
-        core.notes.saved.fetch_add(1, Ordering::Release);
-        core.notes.wake();
+        core.notes.announce();
         Ok(())
     }
 
@@ -103,7 +108,13 @@ impl Stream {
     /// first. For a stream that isn't replicated, this returns true at once.
     #[must_use]
     pub fn wait_for_notes(&self, limit: Duration) -> bool {
-        let (core, notes) = (self.core(), &self.core().notes);
+        self.core().wait_for_notes(limit)
+    }
+}
+
+impl StreamCore {
+    pub(crate) fn wait_for_notes(&self, limit: Duration) -> bool {
+        let notes = &self.notes;
         // Relaxed: none of these values guards other data.
         let saved = notes.saved.load(Ordering::Relaxed);
         let check = || {
@@ -111,7 +122,7 @@ impl Stream {
             {
                 return Some(true);
             }
-            core.is_closed().then_some(false)
+            self.is_closed().then_some(false)
         };
         wait(&notes.changed, Instant::now().checked_add(limit), check).unwrap_or(false)
     }

@@ -134,6 +134,7 @@ fn load(options: Options, directory: PathBuf, tail: Tail) -> Result<Arc<StreamCo
         consumers,
         timers,
         notes: Notes::default(),
+        groups: Mutex::default(),
         dead: Mutex::default(),
         max_event_bytes: options.max_event.into(),
         confirmer,

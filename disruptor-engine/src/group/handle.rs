@@ -1,0 +1,265 @@
+//! The public handle of a consumer group.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use disruptor_runtime::Sequence;
+
+use super::ledger::Report;
+use super::options::{check_ack_wait, check_delay};
+use super::shared::Shared;
+use super::state::Offer;
+use super::{GroupError, GroupInfo, resolve};
+use crate::envelope::Event;
+use crate::registry::outcome::cut_reason;
+use crate::Start;
+
+/// A pull whose filter skips most events returns what it has after this time.
+const MAX_PULL_TIME: Duration = Duration::from_millis(100);
+
+/// A consumer group: workers share the stream's events, and the stream remembers which events are done.
+///
+/// Each event is with one worker at a time. If the worker doesn't acknowledge the event in time, another
+/// worker gets the event. After its last attempt, the event becomes a [dead letter](crate::DeadLetters).
+/// Events with the same key are with one worker at a time, in order. A clone is another handle to the same
+/// group.
+///
+/// ```
+/// use disruptor_engine::{GroupOptions, Message, Start, Stream};
+///
+/// # fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let scratch = tempfile::tempdir()?;
+/// # let directory = scratch.path().join("orders");
+/// let stream = Stream::open(&directory)?;
+/// stream.publisher().publish(Message::new("sell 5").key("account-7"))?.wait()?;
+///
+/// let billing = stream.create_group("billing", &GroupOptions::default(), Start::First)?;
+/// let pulled = billing.pull(100)?;                            // in each worker thread
+/// for (order, _attempt) in pulled.events() {
+///     assert_eq!(order.payload(), b"sell 5");
+/// }
+/// billing.ack(&pulled.sequences(), Some(pulled.lease()))?;    // these events never come again
+/// assert_eq!(billing.info().lag, 0);
+/// # Ok(())
+/// # }
+/// ```
+///
+/// [`ack`](Self::ack), [`extend`](Self::extend), [`nack`](Self::nack) and [`reject`](Self::reject) return once
+/// the change is on disk and replicated. They return the sequences that they ignored, because those events
+/// are finished or are with another worker. Pass them the [lease](Pulled::lease) of the pull. A worker whose
+/// time has run out then can't release an event that another worker has.
+#[derive(Clone, Debug)]
+pub struct Group(pub(super) Arc<Shared>);
+
+/// The events that a worker has pulled.
+#[derive(Debug)]
+pub struct Pulled {
+    lease: u64,
+    offers: Vec<Offer>,
+}
+
+impl Pulled {
+    /// Returns the number that identifies this pull.
+    #[must_use]
+    pub fn lease(&self) -> u64 {
+        self.lease
+    }
+
+    /// Returns the events, each with the number of its delivery, which starts at 1.
+    pub fn events(&self) -> impl ExactSizeIterator<Item = (Event<'_>, u32)> {
+        self.offers.iter().map(|offer| (offer.event(), offer.attempt))
+    }
+
+    /// Returns the sequences of the events.
+    #[must_use]
+    pub fn sequences(&self) -> Vec<Sequence> {
+        self.offers.iter().map(|offer| offer.sequence).collect()
+    }
+
+    /// Whether no event was available.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.offers.is_empty()
+    }
+}
+
+/// What the filter of [`Group::pull_with`] decides about an event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum PullChoice {
+    /// The worker gets the event.
+    Take,
+    /// No worker gets the event, which counts as filtered.
+    Skip,
+    /// The pull ends, and the event is left for a later pull.
+    Stop,
+}
+
+impl Group {
+    /// Returns the group's state. This never waits for the disk.
+    #[must_use]
+    pub fn info(&self) -> GroupInfo {
+        self.0.info()
+    }
+
+    /// Takes up to `max` events, without waiting for new ones. The result may have fewer events than are
+    /// available, for example if the events are large.
+    ///
+    /// # Errors
+    /// Returns a [`GroupError`] if the group was removed, if the stream is closed or is a standby, or if a file
+    /// can't be used.
+    pub fn pull(&self, max: usize) -> Result<Pulled, GroupError> {
+        self.pull_with(max, &mut |_, _| PullChoice::Take)
+    }
+
+    /// Like [`pull`](Self::pull), but waits up to `timeout` for the first event.
+    ///
+    /// # Errors
+    /// Fails like [`pull`](Self::pull).
+    pub fn pull_within(&self, max: usize, timeout: Duration) -> Result<Pulled, GroupError> {
+        let deadline = Instant::now().checked_add(timeout);
+        loop {
+            let pulled = self.pull(max)?;
+            if !pulled.is_empty() || max == 0 || deadline.is_some_and(|it| it <= Instant::now()) {
+                return Ok(pulled);
+            }
+            self.0.wait(deadline);
+        }
+    }
+
+    /// Like [`pull`](Self::pull), but asks `choose` about each event. `choose` also gets the number of the
+    /// delivery, and runs without the group's lock.
+    ///
+    /// # Errors
+    /// Fails like [`pull`](Self::pull).
+    pub fn pull_with(
+        &self,
+        max: usize,
+        choose: &mut dyn FnMut(&Event<'_>, u32) -> PullChoice,
+    ) -> Result<Pulled, GroupError> {
+        let (began, mut lease, mut taken) = (Instant::now(), None, Vec::new());
+        let result = loop {
+            let mut offers = Vec::new();
+            let offered = self.0.change(|state| {
+                let lease = *lease.get_or_insert_with(|| state.new_lease());
+                state.offer(lease, max - taken.len(), &mut offers)
+            });
+            offers.sort_unstable_by_key(|offer| offer.sequence);
+            let (mut returned, mut has_stopped) = (Vec::new(), false);
+            for offer in offers {
+                match if has_stopped { PullChoice::Stop } else { choose(&offer.event(), offer.attempt) } {
+                    PullChoice::Take => taken.push(offer),
+                    choice => {
+                        has_stopped = choice == PullChoice::Stop;
+                        returned.push((offer.sequence, !has_stopped));
+                    }
+                }
+            }
+            let wants_more = !has_stopped && (taken.is_empty() || !returned.is_empty());
+            self.0.take_back(lease.unwrap_or(0), &returned);
+            let has_time = || began.elapsed() < MAX_PULL_TIME;
+            if offered.is_err() || !(wants_more && taken.len() < max && self.is_ready() && has_time()) {
+                // The next pull reports the error, after the events before it have been delivered.
+                break if taken.is_empty() { offered } else { Ok(()) };
+            }
+        };
+        result?;
+        let pulled = Pulled { lease: lease.unwrap_or(0), offers: taken };
+        // A key must stay with its worker through a crash or a failover, so its lease must be durable.
+        let last = pulled.offers.iter().map(|offer| offer.sequence).max();
+        if pulled.offers.iter().any(|it| it.has_key) || last.is_some_and(|last| !self.0.may_skip_record(last)) {
+            self.0.commit().inspect_err(|_| self.undo(&pulled))?;
+        }
+        Ok(pulled)
+    }
+
+    /// Makes events available again that were pulled but never reached a worker. This costs no attempt.
+    pub fn undo(&self, pulled: &Pulled) {
+        let returned: Vec<_> = pulled.offers.iter().map(|offer| (offer.sequence, false)).collect();
+        self.0.take_back(pulled.lease, &returned);
+    }
+
+    /// Whether a pull may return an event or an error now. This never waits for the disk.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        self.0.is_ready()
+    }
+
+    /// Waits in an async task until the group may be [ready](Self::is_ready).
+    pub async fn wait_async(&self) {
+        self.0.wait_async().await;
+    }
+
+    /// Finishes events.
+    ///
+    /// # Errors
+    /// Fails like [`pull`](Self::pull). After an error, the events may be delivered again.
+    pub fn ack(&self, sequences: &[Sequence], lease: Option<u64>) -> Result<Vec<Sequence>, GroupError> {
+        self.0.change_durably(|state| state.report(sequences, lease, Report::Ack))
+    }
+
+    /// Gives the worker more time: `ack_wait` from now on, or else the group's `ack_wait`.
+    ///
+    /// # Errors
+    /// Fails like [`ack`](Self::ack).
+    pub fn extend(
+        &self,
+        sequences: &[Sequence],
+        lease: Option<u64>,
+        ack_wait: Option<Duration>,
+    ) -> Result<Vec<Sequence>, GroupError> {
+        ack_wait.map(check_ack_wait).transpose()?;
+        self.0.change_durably(|state| {
+            let until = state.after(ack_wait.unwrap_or(state.options.ack_wait));
+            state.report(sequences, lease, Report::Extend { until })
+        })
+    }
+
+    /// Returns events, so that they are delivered again after `delay`. This counts as a failed attempt. If it
+    /// was the last attempt, the dead letter shows `reason`.
+    ///
+    /// # Errors
+    /// Fails like [`ack`](Self::ack).
+    pub fn nack(
+        &self,
+        sequences: &[Sequence],
+        lease: Option<u64>,
+        delay: Duration,
+        reason: &str,
+    ) -> Result<Vec<Sequence>, GroupError> {
+        check_delay(delay)?;
+        self.0.change_durably(|state| {
+            let until = (!delay.is_zero()).then(|| state.after(delay));
+            state.report(sequences, lease, Report::Nack { until, reason: cut_reason(reason) })
+        })
+    }
+
+    /// Turns events into dead letters at once.
+    ///
+    /// # Errors
+    /// Fails like [`ack`](Self::ack).
+    pub fn reject(
+        &self,
+        sequences: &[Sequence],
+        lease: Option<u64>,
+        reason: &str,
+    ) -> Result<Vec<Sequence>, GroupError> {
+        let report = Report::Reject { reason: cut_reason(reason) };
+        self.0.change_durably(|state| state.report(sequences, lease, report))
+    }
+
+    /// Moves the group to an earlier or a later event. All leases end, and every event from `start` on is
+    /// delivered again.
+    ///
+    /// # Errors
+    /// Fails like [`ack`](Self::ack), and if the stream doesn't have that event.
+    pub fn rewind(&self, start: Start) -> Result<(), GroupError> {
+        let to = resolve(&self.0.core, start)?;
+        self.0.change(|state| {
+            state.rewind(to);
+            Ok(())
+        })?;
+        self.0.commit()?;
+        Ok(self.0.store_position()?)
+    }
+}

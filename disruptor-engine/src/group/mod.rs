@@ -1,0 +1,217 @@
+//! Consumer groups: workers that share a stream's events.
+//!
+//! A group is stored as the named consumer `_group-NAME`. That consumer's saved state holds the whole group, and
+//! its position tells retention which events to keep. Replication and backups therefore copy groups without
+//! knowing about them.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `handle`, `options` | the public types |
+//! | `shared` | locking, saving and waking |
+//! | `state` | connects the ledger to the stream, the dead letters and the clock |
+//! | `ledger` | decides which event goes to which worker |
+//! | `events` | reads and caches events |
+//! | `stored` | the stored format |
+
+mod events;
+mod handle;
+mod ledger;
+mod options;
+mod shared;
+mod state;
+mod stored;
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use disruptor_runtime::Sequence;
+
+pub use handle::{Group, PullChoice, Pulled};
+pub use options::{GroupCounts, GroupError, GroupInfo, GroupOptions};
+use shared::Shared;
+use state::GroupState;
+use stored::Head;
+
+use crate::lock::lock;
+use crate::registry::{GROUP_PREFIX, Named};
+use crate::stream::{LoadedGroups, StreamCore};
+use crate::{ConsumeError, Error, Start, Stream};
+
+/// A group's [dead letters](crate::DeadLetter) name this prefix and the group as their consumer.
+pub const GROUP_STAGE_PREFIX: &str = "group:";
+
+const MAX_GROUPS: usize = 1_000;
+const MAX_NAME_BYTES: usize = 90;
+
+/// How long a change waits for the replicas.
+const REPLICATION_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Runs a change of a consumer's files. If the consumer is a group, its next use loads the group again.
+pub(crate) fn replace<T>(core: &StreamCore, consumer: &str, change: impl FnOnce() -> T) -> T {
+    if !consumer.starts_with(GROUP_PREFIX) {
+        return change();
+    }
+    let mut loaded = lock(&core.groups);
+    if let Some(shared) = loaded.remove(consumer).and_then(|any| any.downcast::<Shared>().ok()) {
+        shared.retire();
+    }
+    change()
+}
+
+/// Returns the sequence below which a group may read.
+fn limit(core: &StreamCore, upstream: Option<&Named>) -> Sequence {
+    upstream.map_or(Sequence::MAX, |it| it.position().unwrap_or(0)).min(core.signal.committed())
+}
+
+fn check_writable(core: &StreamCore) -> Result<(), GroupError> {
+    match (core.signal.has_ended(), core.is_standby()) {
+        (true, _) => Err(GroupError::Closed),
+        (_, true) => Err(GroupError::Standby),
+        _ => Ok(()),
+    }
+}
+
+fn wait_for_replicas(core: &StreamCore) -> Result<(), GroupError> {
+    core.wait_for_notes(REPLICATION_TIMEOUT).then_some(()).ok_or(GroupError::Unconfirmed)
+}
+
+fn resolve(core: &StreamCore, start: Start) -> Result<Sequence, GroupError> {
+    let (first, end) = (core.tail().first_sequence().map_err(Error::from)?, core.signal.committed());
+    match start {
+        Start::First => Ok(first.min(end)),
+        Start::Live => Ok(end),
+        Start::At(wanted) if (0..first).contains(&wanted) => Err(ConsumeError::Gone { wanted, first }.into()),
+        Start::At(wanted) if (first..=end).contains(&wanted) => Ok(wanted),
+        Start::At(wanted) => {
+            Err(GroupError::invalid(format!("there is no event {wanted}: start between {first} and {end}")))
+        }
+    }
+}
+
+/// Returns the first event that a group with this stored state still needs.
+pub(crate) fn stored_position(end: Sequence, state: &[u8]) -> Option<Sequence> {
+    let (head, open) = stored::decode(state, end, SystemTime::now())?;
+    Some(open.first().map_or(head.frontier, |(sequence, _)| *sequence))
+}
+
+/// Returns a loaded group, or loads the group from its files.
+fn load(
+    core: &Arc<StreamCore>,
+    loaded: &mut LoadedGroups,
+    name: &str,
+) -> Result<Option<Arc<Shared>>, GroupError> {
+    let consumer = format!("{GROUP_PREFIX}{name}");
+    if let Some(shared) = loaded.get(&consumer) {
+        return Ok(Arc::clone(shared).downcast().ok());
+    }
+    let Some(named) = core.consumers.get(&consumer) else { return Ok(None) };
+    let (head, open) = match (named.load_snapshot()?, named.position()) {
+        (Some((end, bytes)), _) => stored::decode(&bytes, end, SystemTime::now()).ok_or(Error::Damaged {
+            path: named.snapshot_path(),
+            reason: "a newer version wrote this group, or its format is invalid",
+        })?,
+        // The group's creation or removal was interrupted. Its position holds back retention, so the group
+        // must be visible.
+        (None, Some(frontier)) => (Head { frontier, ..Head::default() }, Vec::new()),
+        (None, None) => return Ok(None),
+    };
+    let mut state = GroupState::new(core, name, head, open);
+    state.unrecorded_below = None;
+    let shared = Arc::new(Shared::new(core, named, name, state));
+    loaded.insert(consumer, Arc::clone(&shared) as _);
+    Ok(Some(shared))
+}
+
+impl Stream {
+    /// Creates a consumer group that begins at `start`. If the group exists, this only changes its options.
+    /// Retention keeps every event that a group hasn't finished.
+    ///
+    /// # Errors
+    /// Returns a [`GroupError`] if the name or an option is invalid, if the stream doesn't have the event at
+    /// `start`, or if the group can't be stored.
+    pub fn create_group(&self, name: &str, options: &GroupOptions, start: Start) -> Result<Group, GroupError> {
+        let core = self.core();
+        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
+        if !(1..=MAX_NAME_BYTES).contains(&name.len()) || !name.bytes().all(is_plain) {
+            let help = "use 1 to 90 ASCII letters, digits, `-` and `_`";
+            return Err(GroupError::invalid(format!("`{}` can't name a group: {help}", name.escape_debug())));
+        }
+        options.check()?;
+        check_writable(core)?;
+        if let Some(after) = options.after.clone().filter(|after| core.consumers.get(after).is_none()) {
+            return Err(GroupError::NoUpstream { after });
+        }
+        let mut loaded = lock(&core.groups);
+        let shared = match load(core, &mut loaded, name)? {
+            Some(shared) => shared,
+            None if self.group_names().len() >= MAX_GROUPS => {
+                return Err(GroupError::invalid("the stream has 1000 groups, the maximum: delete one first"));
+            }
+            None => {
+                let head = Head { options: options.clone(), frontier: resolve(core, start)?, ..Head::default() };
+                let (consumer, mut state) =
+                    (format!("{GROUP_PREFIX}{name}"), GroupState::new(core, name, head, Vec::new()));
+                state.version += 1;
+                let shared = Arc::new(Shared::new(core, core.consumers.get_or_add(&consumer)?, name, state));
+                loaded.insert(consumer, Arc::clone(&shared) as _);
+                shared
+            }
+        };
+        drop(loaded);
+        shared.change_durably(|state| {
+            state.configure(options);
+            Ok(())
+        })?;
+        Ok(Group(shared))
+    }
+
+    /// Returns an existing consumer group.
+    ///
+    /// # Errors
+    /// Returns [`GroupError::Unknown`] if there is no such group, and [`GroupError::Stream`] if its files can't
+    /// be read.
+    pub fn group(&self, name: &str) -> Result<Group, GroupError> {
+        let shared = load(self.core(), &mut lock(&self.core().groups), name)?;
+        shared.map(Group).ok_or_else(|| GroupError::Unknown { name: name.to_owned() })
+    }
+
+    fn group_names(&self) -> Vec<String> {
+        let all = self.core().consumers.all();
+        all.iter().filter_map(|named| Some(named.name.strip_prefix(GROUP_PREFIX)?.to_owned())).collect()
+    }
+
+    /// Returns the state of every consumer group, ordered by name.
+    #[must_use]
+    pub fn groups(&self) -> Vec<GroupInfo> {
+        let info = |name: String| match self.group(&name) {
+            Ok(group) => Some(group.info()),
+            Err(GroupError::Unknown { .. }) => None,
+            Err(error) => Some(GroupInfo { name, problem: Some(error.to_string()), ..GroupInfo::default() }),
+        };
+        self.group_names().into_iter().filter_map(info).collect()
+    }
+
+    /// Removes a consumer group, even if its files are damaged. Its dead letters stay.
+    ///
+    /// # Errors
+    /// Returns [`GroupError::Unknown`] if there is no such group. Otherwise fails like [`Group::ack`].
+    pub fn remove_group(&self, name: &str) -> Result<(), GroupError> {
+        let (core, consumer) = (self.core(), format!("{GROUP_PREFIX}{name}"));
+        check_writable(core)?;
+        let exists = core.consumers.get(&consumer).is_some();
+        replace(core, &consumer, || self.remove_consumer(&consumer))?;
+        core.notes.announce();
+        wait_for_replicas(core)?;
+        exists.then_some(()).ok_or_else(|| GroupError::Unknown { name: name.to_owned() })
+    }
+
+    /// Ends the expired leases of all groups, writes their dead letters, and frees the memory of unused groups.
+    /// Pulls and acknowledgements do the same for their own group, so call this about once a second only if
+    /// workers may be absent. A failure appears as the group's [problem](GroupInfo::problem).
+    pub fn maintain_groups(&self) {
+        if check_writable(self.core()).is_ok() {
+            let groups = self.group_names().into_iter().filter_map(|name| self.group(&name).ok());
+            groups.for_each(|group| _ = group.0.maintain());
+        }
+    }
+}

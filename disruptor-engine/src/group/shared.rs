@@ -1,0 +1,336 @@
+//! The part of a group that all its handles share: locking, saving and waking.
+
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::task::Poll;
+use std::time::{Duration, Instant};
+
+use disruptor_runtime::Sequence;
+use futures_timer::Delay;
+
+use super::ledger::Phase;
+use super::state::{GroupState, MAX_UNRECORDED_EVENTS};
+use super::{GroupError, GroupInfo, limit, wait_for_replicas};
+use crate::lock::lock;
+use crate::registry::Named;
+use crate::stream::StreamCore;
+use crate::{Error, files};
+
+/// How often the position, which only retention reads, is stored while workers are busy.
+const POSITION_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A group frees its buffers after no worker has made progress for this long.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Debug)]
+pub(super) struct Shared {
+    pub(super) core: Arc<StreamCore>,
+    pub(super) named: Arc<Named>,
+    /// Held while events are read and dead letters are written, but not while the state is saved.
+    state: Mutex<GroupState>,
+    /// A copy of the state's figures, for callers that must not wait for the disk.
+    summary: Mutex<Summary>,
+    saving: Mutex<Saving>,
+    saved: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct Summary {
+    /// `lag` and `waiting` cover only the events below `frontier`.
+    info: GroupInfo,
+    frontier: Sequence,
+    has_ready: bool,
+    has_room: bool,
+    next_due: Option<Instant>,
+    /// The state's version, and when it last changed. The time is `None` after the buffers were freed.
+    version: u64,
+    changed: Option<Instant>,
+    /// Whether the group was removed, or replaced by a replicated state.
+    is_removed: bool,
+}
+
+#[derive(Debug, Default)]
+struct Saving {
+    is_busy: bool,
+    /// The version of the state on disk.
+    version: u64,
+    /// The frontier of the state that this process last saved. It is `None` if the group follows a consumer.
+    frontier: Option<Sequence>,
+    /// The stored position, and when it was stored.
+    position: Option<(Sequence, Instant)>,
+}
+
+/// Counts a worker as waiting.
+struct Waiting<'a>(&'a Shared);
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        lock(&self.0.summary).info.waiting_workers -= 1;
+    }
+}
+
+impl Shared {
+    pub(super) fn new(core: &Arc<StreamCore>, named: Arc<Named>, name: &str, state: GroupState) -> Self {
+        let info = GroupInfo { name: name.to_owned(), ..GroupInfo::default() };
+        let shared = Self {
+            core: Arc::clone(core),
+            named,
+            state: Mutex::new(state),
+            summary: Mutex::new(Summary { info, ..Summary::default() }),
+            saving: Mutex::default(),
+            saved: Condvar::new(),
+        };
+        shared.summarize(&lock(&shared.state), None);
+        shared
+    }
+
+    fn check(&self) -> Result<(), GroupError> {
+        let summary = lock(&self.summary);
+        if summary.is_removed {
+            return Err(GroupError::Unknown { name: summary.info.name.clone() });
+        }
+        drop(summary);
+        super::check_writable(&self.core)
+    }
+
+    /// Changes the state in memory.
+    pub(super) fn change<T>(
+        &self,
+        change: impl FnOnce(&mut GroupState) -> Result<T, GroupError>,
+    ) -> Result<T, GroupError> {
+        let mut state = lock(&self.state);
+        self.check()?;
+        let result = change(&mut state);
+        self.summarize(&state, result.as_ref().err());
+        result
+    }
+
+    /// Changes the state, and waits until the state is on disk and replicated. It also waits if nothing has
+    /// changed, because the caller may be repeating a change that isn't durable yet.
+    pub(super) fn change_durably<T>(
+        &self,
+        change: impl FnOnce(&mut GroupState) -> Result<T, GroupError>,
+    ) -> Result<T, GroupError> {
+        let result = self.change(change)?;
+        self.commit().map(|()| result)
+    }
+
+    /// Takes back events that no worker has received. Each event comes with a flag that says whether it was
+    /// filtered.
+    pub(super) fn take_back(&self, lease: u64, events: &[(Sequence, bool)]) {
+        if !events.is_empty() {
+            let mut state = lock(&self.state);
+            events.iter().for_each(|(sequence, is_filtered)| state.ledger.take_back(*sequence, lease, *is_filtered));
+            state.version += 1;
+            self.summarize(&state, None);
+        }
+    }
+
+    /// Updates the summary, and wakes the waiting workers if they have something to do.
+    fn summarize(&self, state: &GroupState, error: Option<&GroupError>) {
+        let (ledger, mut tally) = (&state.ledger, state.ledger.tally());
+        let is_leased = |phase| matches!(phase, Phase::Leased { is_acked: false, .. });
+        tally.leased += state.unresolved.iter().filter(|(_, state)| is_leased(state.phase)).count() as u64;
+        let open = (ledger.open_events() + state.unresolved.len()) as u64 - tally.acked;
+        let has_ready = ledger.first_ready().is_some() || !state.unresolved.is_empty();
+        let (has_room, next_due) = (state.has_room(), state.next_due());
+
+        let mut summary = lock(&self.summary);
+        let must_wake = has_ready & !summary.has_ready
+            || has_room & !summary.has_room
+            || next_due.is_some_and(|new| summary.next_due.is_none_or(|old| new < old))
+            || ledger.frontier < summary.frontier
+            || state.options != summary.info.options;
+        if state.options != summary.info.options {
+            summary.info.options = state.options.clone();
+        }
+        if let Some(error @ GroupError::Stream(_)) = error {
+            summary.info.problem = Some(error.to_string());
+        } else if summary.version != state.version {
+            summary.info.problem = None;
+        }
+        if summary.version != state.version {
+            (summary.version, summary.changed) = (state.version, Some(Instant::now()));
+        }
+        (summary.frontier, summary.has_ready) = (ledger.frontier, has_ready);
+        (summary.has_room, summary.next_due) = (has_room, next_due);
+        let info = &mut summary.info;
+        (info.position, info.counts, info.pending) = (state.position(), ledger.counts, tally.leased);
+        // Events may be queued behind a delayed event, so nothing counts as waiting until the delay ends.
+        let is_paused = tally.delayed > 0 && !has_ready;
+        (info.lag, info.waiting) = (open, if is_paused { tally.leased } else { open - tally.delayed });
+        let has_workers = info.waiting_workers > 0;
+        drop(summary);
+        if must_wake && has_workers {
+            self.core.signal.wake_readers();
+        }
+    }
+
+    /// Returns the sequence below which the group may read, or `None` if its upstream consumer is missing.
+    fn limit(&self, summary: &Summary) -> Option<Sequence> {
+        let upstream = summary.info.options.after.as_ref().map(|after| self.core.consumers.get(after));
+        upstream.map_or(Some(None), |found| found.map(Some)).map(|it| limit(&self.core, it.as_deref()))
+    }
+
+    pub(super) fn info(&self) -> GroupInfo {
+        let summary = lock(&self.summary);
+        let unread = |end: Sequence| (end - summary.frontier).max(0).unsigned_abs();
+        let mut info = summary.info.clone();
+        info.lag += unread(self.core.signal.committed());
+        match self.limit(&summary) {
+            Some(limit) if summary.has_room || info.waiting > 0 => info.waiting += unread(limit),
+            Some(_) => {}
+            None => {
+                let after = info.options.after.clone().unwrap_or_default();
+                info.problem = Some(GroupError::NoUpstream { after }.to_string());
+            }
+        }
+        info
+    }
+
+    pub(super) fn is_ready(&self) -> bool {
+        let summary = lock(&self.summary);
+        summary.has_ready
+            || summary.is_removed
+            || self.limit(&summary).is_none_or(|limit| summary.has_room && summary.frontier < limit)
+            || summary.next_due.is_some_and(|due| due <= Instant::now())
+            || self.core.signal.has_ended()
+    }
+
+    /// Registers a waiting worker. Also returns when the next lease or delay ends.
+    fn begin_waiting(&self) -> (Waiting<'_>, Option<Instant>) {
+        let mut summary = lock(&self.summary);
+        summary.info.waiting_workers += 1;
+        (Waiting(self), summary.next_due)
+    }
+
+    /// Returns a value if a worker that sleeps until `due` must wake up.
+    fn has_news(&self, due: Option<Instant>) -> Option<()> {
+        let next_due = lock(&self.summary).next_due;
+        (self.is_ready() || next_due.is_some_and(|new| due.is_none_or(|old| new < old))).then_some(())
+    }
+
+    pub(super) fn wait(&self, deadline: Option<Instant>) {
+        let (_waiting, due) = self.begin_waiting();
+        self.core.signal.wait(deadline.into_iter().chain(due).min(), || self.has_news(due));
+    }
+
+    pub(super) async fn wait_async(&self) {
+        let (_waiting, due) = self.begin_waiting();
+        let mut timer = due.map(|due| Delay::new(due.saturating_duration_since(Instant::now())));
+        let mut news = pin!(self.core.signal.wait_async(|| self.has_news(due)));
+        poll_fn(|context| match news.as_mut().poll(context) {
+            Poll::Pending => timer.as_mut().map_or(Poll::Pending, |timer| Pin::new(timer).poll(context)),
+            ready => ready,
+        })
+        .await;
+    }
+
+    /// Whether an event without a key may be delivered before its lease is saved.
+    pub(super) fn may_skip_record(&self, sequence: Sequence) -> bool {
+        lock(&self.saving).frontier.is_some_and(|frontier| sequence < frontier + MAX_UNRECORDED_EVENTS)
+    }
+
+    /// Waits until all earlier changes are on disk and replicated.
+    pub(super) fn commit(&self) -> Result<(), GroupError> {
+        self.save()?;
+        wait_for_replicas(&self.core)
+    }
+
+    /// Waits until all earlier changes are on disk. One thread saves at a time, and its sync covers the changes
+    /// of all threads that were waiting.
+    fn save(&self) -> Result<(), GroupError> {
+        let wanted = lock(&self.summary).version;
+        let must_wait = |saving: &mut Saving| saving.is_busy && saving.version < wanted;
+        let saving = self.saved.wait_while(lock(&self.saving), must_wait);
+        let mut saving = saving.unwrap_or_else(PoisonError::into_inner);
+        if saving.version >= wanted {
+            return Ok(());
+        }
+        saving.is_busy = true;
+        drop(saving);
+        let written = self.write();
+        let mut saving = lock(&self.saving);
+        (saving.is_busy, saving.version) = (false, *written.as_ref().unwrap_or(&saving.version));
+        let is_due = saving.position.is_none_or(|(_, stored)| stored.elapsed() >= POSITION_INTERVAL);
+        drop(saving);
+        self.saved.notify_all();
+        if let Ok(_) | Err(GroupError::Stream(_)) = written {
+            lock(&self.summary).info.problem = written.as_ref().err().map(GroupError::to_string);
+        }
+        written?;
+        if is_due {
+            self.store_position()?;
+        }
+        Ok(())
+    }
+
+    /// Writes the state, and returns its version.
+    fn write(&self) -> Result<u64, GroupError> {
+        let state = lock(&self.state);
+        self.check()?;
+        let (version, position, end) = (state.version, state.position(), state.ledger.frontier);
+        let (bytes, follows) = (state.encode(), state.options.after.is_some());
+        drop(state);
+        if self.named.position().is_none_or(|old| position < old) {
+            // After a rewind, retention must keep the earlier events before the state refers to them.
+            self.named.move_to(position);
+            self.store_position()?;
+        }
+        files::point("group.save");
+        // A replica applies the state only once it has all events below this sequence.
+        self.named.save_snapshot(end.max(self.core.signal.committed()), &bytes)?;
+        files::point("group.saved");
+        self.named.move_to(position);
+        lock(&self.saving).frontier = Some(end).filter(|_| !follows);
+        self.core.notes.announce();
+        Ok(version)
+    }
+
+    /// Lets retention remove the events that the saved state has finished.
+    pub(super) fn store_position(&self) -> Result<(), Error> {
+        let Some(position) = self.named.position() else { return Ok(()) };
+        let before = lock(&self.saving).position.replace((position, Instant::now()));
+        if before.is_none_or(|(stored, _)| stored != position) {
+            self.named.store().inspect_err(|_| lock(&self.saving).position = None)?;
+            self.core.update_retention();
+        }
+        Ok(())
+    }
+
+    /// Does the work that can't wait for the next worker.
+    pub(super) fn maintain(&self) -> Result<(), GroupError> {
+        let summary = lock(&self.summary);
+        let is_due = summary.next_due.is_some_and(|due| due <= Instant::now())
+            || summary.info.problem.is_some()
+            || summary.info.pending > 0 && summary.next_due.is_none();
+        let changed = summary.changed;
+        drop(summary);
+        if is_due {
+            self.change(GroupState::refresh)?;
+        } else if changed.is_none() {
+            return Ok(());
+        }
+        self.save()?;
+        self.store_position()?;
+        if changed.is_none_or(|changed| changed.elapsed() >= RELEASE_TIMEOUT) {
+            let mut state = lock(&self.state);
+            if lock(&self.summary).changed == changed {
+                state.release();
+                self.summarize(&state, None);
+                lock(&self.summary).changed = None;
+                drop(state);
+                self.named.close_files();
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes all handles fail from now on, and waits for a save that is in progress.
+    pub(super) fn retire(&self) {
+        lock(&self.summary).is_removed = true;
+        drop(self.saved.wait_while(lock(&self.saving), |saving| saving.is_busy));
+        self.core.signal.wake_readers();
+    }
+}

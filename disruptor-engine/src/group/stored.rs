@@ -1,0 +1,146 @@
+//! The stored format of a group's state. `docs/reference/formats.md` describes it.
+
+use std::collections::HashMap;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use disruptor_runtime::Sequence;
+
+use super::ledger::{Millis, Phase, State};
+use super::{GroupCounts, GroupOptions};
+
+const FORMAT: u64 = 1;
+
+/// The fields of a group's state, except for the open events.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Head {
+    pub(super) options: GroupOptions,
+    pub(super) counts: GroupCounts,
+    pub(super) rewinds: u64,
+    pub(super) frontier: Sequence,
+}
+
+/// Encodes a state. The ledger's clock shows `now`, and the system clock shows `time`.
+pub(super) fn encode(
+    head: &Head,
+    open: impl Iterator<Item = (Sequence, State)>,
+    (now, time): (Millis, SystemTime),
+) -> Vec<u8> {
+    let (Head { options, counts, .. }, mut bytes) = (head, Vec::with_capacity(256));
+    let after = options.after.as_deref().unwrap_or_default();
+    put(&mut bytes, [FORMAT, unix_millis(time), options.ack_wait.as_nanos() as u64]);
+    put(&mut bytes, [options.attempts.into(), options.max_pending.into(), after.len() as u64]);
+    bytes.extend(after.as_bytes());
+    put(&mut bytes, [counts.acknowledged, counts.redeliveries, counts.dead, counts.filtered]);
+    put(&mut bytes, [counts.skipped, counts.expired, head.rewinds, head.frontier.unsigned_abs()]);
+    let (mut open, mut end) = (open.peekable(), 0);
+    let (mut known, mut last) = (HashMap::new(), None);
+    while let Some((first, state)) = open.next() {
+        let mut length = 1;
+        while open.next_if_eq(&(first + length, state)).is_some() {
+            length += 1;
+        }
+        let new = known.len() as u64;
+        let index = match last {
+            Some((last, index)) if last == state => index,
+            _ => *known.entry(state).or_insert(new),
+        };
+        put(&mut bytes, [(first - end).unsigned_abs(), length.unsigned_abs(), index]);
+        if index == new {
+            let (phase, lease, until) = match state.phase {
+                // After a restart, a failed event gets one more attempt.
+                Phase::Waiting | Phase::Failed => (0, 0, 0),
+                Phase::Delayed { until } => (1, 0, until),
+                Phase::Leased { lease, until, is_acked } => (2 + u64::from(is_acked), lease, until),
+            };
+            let (deliveries, failures) = (state.deliveries.into(), state.failures.into());
+            put(&mut bytes, [phase, lease, until.saturating_sub(now), deliveries, failures]);
+        }
+        (end, last) = (first + length, Some((state, index)));
+    }
+    bytes
+}
+
+/// Decodes a state for a ledger whose clock shows 0 while the system clock shows `time`. Events from `end` on
+/// count as unread, because the stream's tail may have been cut since the state was saved.
+pub(super) fn decode(bytes: &[u8], end: Sequence, time: SystemTime) -> Option<(Head, Vec<(Sequence, State)>)> {
+    let rest = &mut &*bytes;
+    let [FORMAT, saved_at, ack_wait, attempts, max_pending, length] = take(rest)? else { return None };
+    let after = str::from_utf8(rest.split_off(..usize::try_from(length).ok()?)?).ok()?;
+    let options = GroupOptions {
+        ack_wait: Duration::from_nanos(ack_wait),
+        attempts: attempts.try_into().ok()?,
+        max_pending: max_pending.try_into().ok()?,
+        after: Some(after.to_owned()).filter(|after| !after.is_empty()),
+    };
+    let [acknowledged, redeliveries, dead, filtered, skipped, expired, rewinds, frontier] = take(rest)?;
+    let counts = GroupCounts { acknowledged, redeliveries, dead, filtered, skipped, expired };
+    let head = Head { options, counts, rewinds, frontier: end.min(frontier.try_into().ok()?) };
+    // If the system clock has been set back, a lease lasts no longer than the time that it had left.
+    let elapsed = unix_millis(time).saturating_sub(saved_at);
+    let (mut open, mut known, mut next) = (Vec::new(), Vec::new(), 0_u64);
+    while !rest.is_empty() {
+        let [gap, length, index] = take(rest)?;
+        if index == known.len() as u64 {
+            let [phase, lease, left, deliveries, failures] = take(rest)?;
+            let until = left.saturating_sub(elapsed);
+            let phase = match phase {
+                0 => Phase::Waiting,
+                1 => Phase::Delayed { until },
+                2 | 3 => Phase::Leased { lease, until, is_acked: phase == 3 },
+                _ => return None,
+            };
+            let (deliveries, failures) = (deliveries.try_into().ok()?, failures.try_into().ok()?);
+            known.push(State { phase, deliveries, failures });
+        }
+        let (first, state) = (next.checked_add(gap)?, *known.get(usize::try_from(index).ok()?)?);
+        next = first.checked_add(length).filter(|next| *next <= frontier)?;
+        open.extend((first as Sequence..head.frontier.min(next as Sequence)).map(|sequence| (sequence, state)));
+    }
+    Some((head, open))
+}
+
+fn unix_millis(time: SystemTime) -> u64 {
+    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
+}
+
+/// Appends numbers in LEB128.
+fn put<const N: usize>(bytes: &mut Vec<u8>, numbers: [u64; N]) {
+    for mut number in numbers {
+        while number >= 0x80 {
+            bytes.push(number as u8 | 0x80);
+            number >>= 7;
+        }
+        bytes.push(number as u8);
+    }
+}
+
+fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u64; N]> {
+    let mut numbers = [0; N];
+    for number in &mut numbers {
+        let length = bytes.iter().take(10).position(|byte| *byte < 0x80)? + 1;
+        *number = bytes.split_off(..length)?.iter().rfold(0, |high, byte| high << 7 | u64::from(byte & 0x7f));
+    }
+    Some(numbers)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_state_survives_with_the_time_that_its_leases_have_left_and_without_events_that_were_cut() {
+        let head = Head { options: GroupOptions::default().after("check"), frontier: 400, ..Head::default() };
+        let leased = |until| State {
+            phase: Phase::Leased { lease: 1 << 50, until, is_acked: true },
+            deliveries: 2,
+            failures: 1,
+        };
+        let open = |until| [(5, leased(until)), (6, leased(until)), (7, State::default()), (300, leased(until))];
+        let at = |seconds| UNIX_EPOCH + Duration::from_secs(seconds);
+        let bytes = encode(&head, open(9_000).into_iter(), (1_000, at(100)));
+        assert_eq!(decode(&bytes, 400, at(103)), Some((head.clone(), open(5_000).to_vec())));
+        assert_eq!(decode(&bytes, 400, at(3)), Some((head.clone(), open(8_000).to_vec())));
+        assert_eq!(decode(&bytes, 6, at(200)), Some((Head { frontier: 6, ..head }, open(0)[..1].to_vec())));
+        assert_eq!(decode(&bytes[..bytes.len() - 1], 400, at(100)), None);
+    }
+}

@@ -1,0 +1,99 @@
+//! A saved state that changes so often that replacing a file for each save would be too slow.
+//!
+//! Saves overwrite the files `snapshot.0` and `snapshot.1` in turn, with one write and one sync. If a write is
+//! torn, the other file still has the previous state. A file holds a checksum, the length of the contents, a
+//! counter, and the contents. The file with the higher counter is the current one.
+
+use std::path::{Path, PathBuf};
+
+use super::file::LazyFile;
+use crate::Error;
+
+/// The size of the checksum, the length and the counter.
+const HEAD_BYTES: usize = 16;
+
+/// Writes are padded to this size, so that most syncs needn't record a new file size.
+const BLOCK_BYTES: usize = 4096;
+
+#[derive(Debug)]
+pub(super) struct Slots {
+    directory: PathBuf,
+    files: [LazyFile; 2],
+    writes: u64,
+}
+
+impl Slots {
+    pub(super) fn open(directory: &Path) -> Result<Self, Error> {
+        let (first, first_bytes) = LazyFile::read(&path(directory, 0))?;
+        let (second, second_bytes) = LazyFile::read(&path(directory, 1))?;
+        let writes = [first_bytes, second_bytes].iter().filter_map(|bytes| Some(decode(bytes)?.0)).max();
+        Ok(Self { directory: directory.to_owned(), files: [first, second], writes: writes.unwrap_or(0) })
+    }
+
+    /// Returns the contents of the last complete save.
+    pub(super) fn read(&self) -> Result<Option<Vec<u8>>, Error> {
+        let current = path(&self.directory, self.writes);
+        let bytes = std::fs::read(&current).map_err(Error::io("read", &current))?;
+        match decode(&bytes) {
+            Some((_, contents)) => Ok(Some(contents.to_vec())),
+            // The first save goes to the other file, and may have been torn.
+            None if self.writes == 0 && bytes.is_empty() => Ok(None),
+            None => Err(Error::Damaged { path: current, reason: "its checksum is wrong" }),
+        }
+    }
+
+    pub(super) fn write(&mut self, contents: &[u8]) -> Result<(), Error> {
+        let writes = self.writes + 1;
+        let length = (contents.len() as u32).to_le_bytes();
+        let mut bytes = [&[0; 4], &length, &writes.to_le_bytes()[..], contents].concat();
+        let checksum = crc32c::crc32c(&bytes[4..]);
+        bytes[..4].copy_from_slice(&checksum.to_le_bytes());
+        bytes.resize(bytes.len().next_multiple_of(BLOCK_BYTES), 0);
+        let file = &mut self.files[writes as usize % 2];
+        file.write_at(&bytes, 0)?;
+        file.sync()?;
+        // After a failure, the next save overwrites the same file, so the last complete save stays intact.
+        self.writes = writes;
+        Ok(())
+    }
+
+    pub(super) fn close(&mut self) {
+        self.files.iter_mut().for_each(LazyFile::close);
+    }
+}
+
+fn path(directory: &Path, writes: u64) -> PathBuf {
+    directory.join(format!("snapshot.{}", writes % 2))
+}
+
+/// Returns the counter and the contents, if the checksum is right.
+fn decode(bytes: &[u8]) -> Option<(u64, &[u8])> {
+    let (checksum, rest) = bytes.split_first_chunk()?;
+    let (length, rest) = rest.split_first_chunk()?;
+    let end = HEAD_BYTES + u32::from_le_bytes(*length) as usize;
+    let is_whole = crc32c::crc32c(bytes.get(4..end)?) == u32::from_le_bytes(*checksum);
+    is_whole.then_some((u64::from_le_bytes(*rest.first_chunk()?), &bytes[HEAD_BYTES..end]))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_torn_save_leaves_the_previous_state_and_two_damaged_files_are_an_error() {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let read = || Slots::open(scratch.path()).expect("opened").read();
+        let tear = |file| std::fs::write(path(scratch.path(), file), [7; 40]).expect("written");
+        tear(1);
+        assert_eq!(read().expect("readable"), None);
+        let mut slots = Slots::open(scratch.path()).expect("opened");
+        for contents in [&[1; 5000][..], b"second", b"third"] {
+            slots.write(contents).expect("saved");
+            assert_eq!(read().expect("readable").as_deref(), Some(contents));
+        }
+        tear(1);
+        assert_eq!(read().expect("readable").as_deref(), Some(&b"second"[..]));
+        tear(0);
+        assert!(matches!(read(), Err(Error::Damaged { .. })));
+    }
+}
