@@ -33,6 +33,8 @@ pub enum Code {
     PipelineNotFound,
     /// The pipeline has no such stage.
     StageNotFound,
+    /// The pipeline has no such consumer group.
+    GroupNotFound,
     /// There is no such agent.
     AgentNotFound,
     /// The pipeline has no such dead letter.

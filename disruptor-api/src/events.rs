@@ -83,6 +83,9 @@ pub struct Event<T = Value> {
     /// The version of the data's format.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u32>,
+    /// In a consumer group, the number of this delivery. The first delivery has the number 1.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub attempt: Option<u32>,
     /// What was published: JSON, other text as a string, or other bytes as `{"base64": "…"}`.
     #[cfg_attr(feature = "utoipa", schema(value_type = Value))]
     pub data: T,

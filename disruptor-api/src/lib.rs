@@ -20,6 +20,7 @@ mod defaults;
 mod definition;
 mod error;
 mod events;
+mod groups;
 mod history;
 mod inputs;
 #[doc(hidden)]
@@ -37,6 +38,7 @@ pub use cluster::*;
 pub use definition::*;
 pub use error::*;
 pub use events::*;
+pub use groups::*;
 pub use history::*;
 pub use inputs::*;
 pub use secret::*;

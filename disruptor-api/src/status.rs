@@ -8,6 +8,7 @@ use serde_json::Value;
 use crate::alerts::{Alert, HealthStatus};
 #[cfg(feature = "utoipa")]
 use crate::definition::Definition;
+use crate::groups::GroupStatus;
 use crate::inputs::InputStatus;
 use crate::services::ServiceStatus;
 
@@ -160,6 +161,9 @@ pub struct PipelineStatus {
     /// The pipeline's inputs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub inputs: Vec<InputStatus>,
+    /// The pipeline's consumer groups.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub groups: Vec<GroupStatus>,
     /// Why the pipeline isn't accepting events. Absent while the pipeline accepts events.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,

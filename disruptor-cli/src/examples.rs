@@ -11,6 +11,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("pipeline metrics", "disruptor pipeline metrics orders"),
     ("pipeline start", "disruptor pipeline start orders"),
     ("pipeline stop", "disruptor pipeline stop orders"),
+    ("group", "disruptor group create orders billing\n  disruptor group list orders"),
     ("service", "disruptor service query ledger '{\"account\": \"ben\"}'\n  disruptor service status ledger"),
     ("journal ls", "disruptor journal ls data/orders"),
     ("journal inspect", "disruptor journal inspect data/orders"),

@@ -144,6 +144,7 @@ fn hint(error: &Error) -> Option<String> {
             "store a token that has the required role with `disruptor login`, or set DISRUPTOR_TOKEN"
         }
         PipelineNotFound => "create it with `disruptor pipeline create NAME`",
+        GroupNotFound => "create it with `disruptor group create PIPELINE NAME`",
         PipelineExists => "choose another name, or change it with `disruptor pipeline apply FILE`",
         RouteNotFound => "check the URL; if it is right, the server is older than this CLI",
         NotService => "`disruptor service list` lists the services",

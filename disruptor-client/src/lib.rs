@@ -48,6 +48,7 @@ mod cluster;
 mod dead;
 mod definition;
 mod error;
+mod group;
 mod http;
 mod monitor;
 mod pipeline;
@@ -67,6 +68,7 @@ pub use disruptor_api::{
     TopologyStage, Version,
 };
 pub use error::{ConnectionFault, Error};
+pub use group::Group;
 pub use pipeline::Pipeline;
 pub use publish::Message;
 pub use read::{Events, Lines, Read};

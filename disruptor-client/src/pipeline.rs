@@ -71,15 +71,7 @@ impl Pipeline {
 
     /// Deletes the pipeline with all its events.
     pub fn delete(&self) -> Result<(), Error> {
-        let (call, mut may_be_deleted) = (self.call("DELETE /api/v1/disruptor/{pipeline}"), false);
-        let delete = || match self.client.http.attempt(&call) {
-            Err(error) if may_be_deleted && error.status() == Some(404) => Ok(()),
-            result => {
-                may_be_deleted |= result.as_ref().is_err_and(|error| !error.is_without_effect());
-                result.map(drop)
-            }
-        };
-        self.client.http.repeat(delete, true)
+        self.client.http.delete(&self.call("DELETE /api/v1/disruptor/{pipeline}"))
     }
 
     /// Returns the stages and their order, both as data and as drawings.

@@ -40,6 +40,19 @@ impl Http {
         self.repeat(|| self.text(&mut self.attempt(call)?), call.is_idempotent)
     }
 
+    /// Sends a `DELETE` request. A 404 counts as success if an earlier attempt may have taken effect.
+    pub(crate) fn delete(&self, call: &Call<'_>) -> Result<(), Error> {
+        let mut may_be_deleted = false;
+        let delete = || match self.attempt(call) {
+            Err(error) if may_be_deleted && error.status() == Some(404) => Ok(()),
+            result => {
+                may_be_deleted |= result.as_ref().is_err_and(|error| !error.is_without_effect());
+                result.map(drop)
+            }
+        };
+        self.repeat(delete, true)
+    }
+
     pub(crate) fn json<T: DeserializeOwned>(&self, call: &Call<'_>) -> Result<T, Error> {
         self.parse(self.fetch(call)?.as_bytes())
     }

@@ -192,6 +192,7 @@ impl Server {
         }
         builder.kinds.services.wait_for_recovery(RECOVERY_WAIT);
         let watch = Watch::start(Arc::clone(&app.observer)).map_err(Error::Start)?;
+        runtime.spawn(crate::http::groups::maintain(Arc::downgrade(&app.pipelines)));
         runtime.spawn(memory::return_unused(app.memory.clone()));
         // The receiver is gone if the server is already answering.
         let _ = started.send(());

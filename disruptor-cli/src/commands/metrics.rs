@@ -46,6 +46,8 @@ pub(crate) struct Line {
     /// Seconds from the publication of an event until it was handled.
     pub(crate) latency: Option<f64>,
     pub(crate) failed: u64,
+    /// A consumer group's pending events and redeliveries.
+    pub(crate) deliveries: Option<(u64, u64)>,
     /// The most severe alert of the pipeline or stage.
     pub(crate) problem: Option<ShownAlert>,
 }
@@ -124,7 +126,19 @@ impl Pipeline {
                 backlog: stage.lag,
                 latency: stage.latency,
                 failed: stage.failed,
-                problem: None,
+                ..Line::default()
+            });
+        }
+        for group in &status.groups {
+            let last = last.and_then(|last| last.groups.iter().find(|last| last.name == group.name));
+            stages.push(Line {
+                name: group.stage_name(),
+                state: "group".to_owned(),
+                rate: rate(group.finished(), last.map(|last| last.finished())),
+                backlog: group.lag,
+                failed: group.dead,
+                deliveries: Some((group.pending, group.redeliveries)),
+                ..Line::default()
             });
         }
         let line = Line {
@@ -137,7 +151,7 @@ impl Pipeline {
             backlog: stages.iter().map(|stage| stage.backlog).max().unwrap_or(0),
             latency: stages.iter().filter_map(|stage| stage.latency).reduce(f64::max),
             failed: stages.iter().map(|stage| stage.failed).sum(),
-            problem: None,
+            ..Line::default()
         };
         Self { line, stages, service: status.service.clone() }
     }
@@ -177,6 +191,8 @@ impl Metrics {
                     "backlog": shown.backlog,
                     "latency": shown.latency,
                     "failed": shown.failed,
+                    "pending": shown.deliveries.map(|(pending, _)| pending),
+                    "redeliveries": shown.deliveries.map(|(_, redeliveries)| redeliveries),
                     "problem": shown.problem.as_ref().map(|problem| &problem.text),
                 }));
             }

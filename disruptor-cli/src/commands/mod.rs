@@ -10,6 +10,7 @@ mod config;
 mod context;
 mod doctor;
 mod event;
+mod group;
 mod history;
 mod journal;
 mod metrics;
@@ -80,6 +81,9 @@ pub(crate) enum Command {
     /// Create, change, watch and delete pipelines
     #[command(subcommand)]
     Pipeline(pipeline::Pipeline),
+    /// Share a pipeline's events among workers
+    #[command(subcommand)]
+    Group(group::Group),
     /// Call, query and operate the services of a program that embeds the server
     #[command(subcommand)]
     Service(service::Service),
@@ -120,6 +124,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<(), Failure> {
         Command::History(command) => command.run(&shared),
         Command::Pipeline(command) => command.run(&shared),
         Command::Event(command) => command.run(&shared),
+        Command::Group(command) => command.run(&shared),
         Command::Service(command) => command.run(&shared),
         Command::Agent(command) => command.run(&shared),
         Command::Cluster(command) => command.run(&shared),

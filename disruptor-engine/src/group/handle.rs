@@ -10,9 +10,9 @@ use super::options::{check_ack_wait, check_delay};
 use super::shared::Shared;
 use super::state::Offer;
 use super::{GroupError, GroupInfo, resolve};
+use crate::Start;
 use crate::envelope::Event;
 use crate::registry::outcome::cut_reason;
-use crate::Start;
 
 /// A pull whose filter skips most events returns what it has after this time.
 const MAX_PULL_TIME: Duration = Duration::from_millis(100);
@@ -167,7 +167,8 @@ impl Group {
         let pulled = Pulled { lease: lease.unwrap_or(0), offers: taken };
         // A key must stay with its worker through a crash or a failover, so its lease must be durable.
         let last = pulled.offers.iter().map(|offer| offer.sequence).max();
-        if pulled.offers.iter().any(|it| it.has_key) || last.is_some_and(|last| !self.0.may_skip_record(last)) {
+        if pulled.offers.iter().any(|it| it.has_key) || last.is_some_and(|last| !self.0.may_skip_record(last))
+        {
             self.0.commit().inspect_err(|_| self.undo(&pulled))?;
         }
         Ok(pulled)

@@ -148,7 +148,9 @@ impl Ledger {
                 let entry = self.open.get_mut(&sequence).expect("the event is open");
                 (entry.key, std::mem::replace(&mut entry.state, new).phase)
             }
-            None => self.open.remove(&sequence).map(|it| (it.key, it.state.phase)).expect("the event is open"),
+            None => {
+                self.open.remove(&sequence).map(|it| (it.key, it.state.phase)).expect("the event is open")
+            }
         };
         let new = new.map(|state| state.phase);
         self.tally.of(old).into_iter().for_each(|count| *count -= 1);
@@ -235,7 +237,8 @@ impl Ledger {
             }
             return true;
         };
-        let leased = |until, is_acked| Some(State { phase: Phase::Leased { lease, until, is_acked }, ..state });
+        let leased =
+            |until, is_acked| Some(State { phase: Phase::Leased { lease, until, is_acked }, ..state });
         match (report, own.is_none_or(|own| own == lease)) {
             (Report::Extend { until }, true) => self.set(sequence, leased(until, is_acked)),
             (_, true) if is_acked => self.set(sequence, None),
@@ -261,7 +264,11 @@ impl Ledger {
         let is_first = self.open[&sequence].key.is_none_or(|key| self.keys[&key].queue[0] == sequence);
         let failures = state.failures.saturating_add(is_first.into());
         if is_first && failures >= self.attempts {
-            return self.give_up(sequence, state, format!("attempt {failures} of {failures} failed: {reason}"));
+            return self.give_up(
+                sequence,
+                state,
+                format!("attempt {failures} of {failures} failed: {reason}"),
+            );
         }
         let phase = until.map_or(Phase::Waiting, |until| Phase::Delayed { until });
         self.set(sequence, Some(State { phase, failures, ..state }));
@@ -290,7 +297,8 @@ impl Ledger {
             Phase::Waiting | Phase::Failed => None,
         };
         self.next_due = self.states().filter_map(|(_, state)| end(&state)).filter(|end| *end > now).min();
-        let due: Vec<_> = self.states().filter(|(_, state)| end(state).is_some_and(|end| end <= now)).collect();
+        let due: Vec<_> =
+            self.states().filter(|(_, state)| end(state).is_some_and(|end| end <= now)).collect();
         for &(sequence, state) in &due {
             match state.phase {
                 Phase::Leased { is_acked: true, .. } => self.set(sequence, None),
@@ -315,7 +323,11 @@ impl Ledger {
     /// Starts over at this sequence.
     pub(super) fn rewind(&mut self, to: Sequence) {
         let passed = self.open.range(..to).count() as u64 + (to - self.frontier).max(0).unsigned_abs();
-        *self = Self::new(to, GroupCounts { skipped: self.counts.skipped + passed, ..self.counts }, self.attempts);
+        *self = Self::new(
+            to,
+            GroupCounts { skipped: self.counts.skipped + passed, ..self.counts },
+            self.attempts,
+        );
     }
 
     /// Frees the memory that a burst has left unused.

@@ -129,7 +129,12 @@ impl Stream {
     /// # Errors
     /// Returns a [`GroupError`] if the name or an option is invalid, if the stream doesn't have the event at
     /// `start`, or if the group can't be stored.
-    pub fn create_group(&self, name: &str, options: &GroupOptions, start: Start) -> Result<Group, GroupError> {
+    pub fn create_group(
+        &self,
+        name: &str,
+        options: &GroupOptions,
+        start: Start,
+    ) -> Result<Group, GroupError> {
         let core = self.core();
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
         if !(1..=MAX_NAME_BYTES).contains(&name.len()) || !name.bytes().all(is_plain) {
@@ -148,7 +153,8 @@ impl Stream {
                 return Err(GroupError::invalid("the stream has 1000 groups, the maximum: delete one first"));
             }
             None => {
-                let head = Head { options: options.clone(), frontier: resolve(core, start)?, ..Head::default() };
+                let head =
+                    Head { options: options.clone(), frontier: resolve(core, start)?, ..Head::default() };
                 let (consumer, mut state) =
                     (format!("{GROUP_PREFIX}{name}"), GroupState::new(core, name, head, Vec::new()));
                 state.version += 1;

@@ -121,7 +121,9 @@ impl Shared {
     pub(super) fn take_back(&self, lease: u64, events: &[(Sequence, bool)]) {
         if !events.is_empty() {
             let mut state = lock(&self.state);
-            events.iter().for_each(|(sequence, is_filtered)| state.ledger.take_back(*sequence, lease, *is_filtered));
+            events
+                .iter()
+                .for_each(|(sequence, is_filtered)| state.ledger.take_back(*sequence, lease, *is_filtered));
             state.version += 1;
             self.summarize(&state, None);
         }

@@ -10,13 +10,13 @@ use super::events::Events;
 use super::ledger::{Ledger, Millis, Report, State};
 use super::stored::{self, Head};
 use super::{GROUP_STAGE_PREFIX, GroupError, GroupOptions};
+use crate::ConsumeError;
 use crate::dead::DeadLetters;
 use crate::envelope::Event;
 use crate::memory::{Reservation, Use};
 use crate::registry::Named;
 use crate::stream::StreamCore;
 use crate::stream::window::Batch;
-use crate::ConsumeError;
 
 /// The limits of one round of a pull. They bound the time for which a pull holds the group's lock, and the
 /// memory that its batches keep allocated.
@@ -81,7 +81,12 @@ pub(super) struct GroupState {
 }
 
 impl GroupState {
-    pub(super) fn new(core: &Arc<StreamCore>, name: &str, head: Head, mut open: Vec<(Sequence, State)>) -> Self {
+    pub(super) fn new(
+        core: &Arc<StreamCore>,
+        name: &str,
+        head: Head,
+        mut open: Vec<(Sequence, State)>,
+    ) -> Self {
         open.reverse();
         Self {
             core: Arc::clone(core),
@@ -236,7 +241,12 @@ impl GroupState {
 
     /// Leases up to `max` events, and appends them to `offers`. A key's queued events follow its first event,
     /// so that a pull takes few keys and leaves the other keys to other workers.
-    pub(super) fn offer(&mut self, lease: u64, max: usize, offers: &mut Vec<Offer>) -> Result<(), GroupError> {
+    pub(super) fn offer(
+        &mut self,
+        lease: u64,
+        max: usize,
+        offers: &mut Vec<Offer>,
+    ) -> Result<(), GroupError> {
         self.refresh()?;
         let (upstream, until) = (self.upstream()?, self.after(self.options.ack_wait));
         let limit = super::limit(&self.core, upstream.as_deref());

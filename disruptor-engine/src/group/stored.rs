@@ -62,7 +62,11 @@ pub(super) fn encode(
 
 /// Decodes a state for a ledger whose clock shows 0 while the system clock shows `time`. Events from `end` on
 /// count as unread, because the stream's tail may have been cut since the state was saved.
-pub(super) fn decode(bytes: &[u8], end: Sequence, time: SystemTime) -> Option<(Head, Vec<(Sequence, State)>)> {
+pub(super) fn decode(
+    bytes: &[u8],
+    end: Sequence,
+    time: SystemTime,
+) -> Option<(Head, Vec<(Sequence, State)>)> {
     let rest = &mut &*bytes;
     let [FORMAT, saved_at, ack_wait, attempts, max_pending, length] = take(rest)? else { return None };
     let after = str::from_utf8(rest.split_off(..usize::try_from(length).ok()?)?).ok()?;
@@ -94,7 +98,9 @@ pub(super) fn decode(bytes: &[u8], end: Sequence, time: SystemTime) -> Option<(H
         }
         let (first, state) = (next.checked_add(gap)?, *known.get(usize::try_from(index).ok()?)?);
         next = first.checked_add(length).filter(|next| *next <= frontier)?;
-        open.extend((first as Sequence..head.frontier.min(next as Sequence)).map(|sequence| (sequence, state)));
+        open.extend(
+            (first as Sequence..head.frontier.min(next as Sequence)).map(|sequence| (sequence, state)),
+        );
     }
     Some((head, open))
 }
@@ -135,7 +141,8 @@ mod tests {
             deliveries: 2,
             failures: 1,
         };
-        let open = |until| [(5, leased(until)), (6, leased(until)), (7, State::default()), (300, leased(until))];
+        let open =
+            |until| [(5, leased(until)), (6, leased(until)), (7, State::default()), (300, leased(until))];
         let at = |seconds| UNIX_EPOCH + Duration::from_secs(seconds);
         let bytes = encode(&head, open(9_000).into_iter(), (1_000, at(100)));
         assert_eq!(decode(&bytes, 400, at(103)), Some((head.clone(), open(5_000).to_vec())));

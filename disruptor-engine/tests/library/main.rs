@@ -4,6 +4,7 @@ mod agents;
 mod agents_random;
 mod agents_state;
 mod expiry;
+mod groups;
 mod idle;
 mod replica;
 mod supervise;

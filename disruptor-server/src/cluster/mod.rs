@@ -31,6 +31,8 @@ use disruptor_cluster::Error;
 use disruptor_cluster::membership::Membership;
 use disruptor_cluster::replication::{self, Details, Replication, Role, Status};
 
+pub(crate) use outputs::export_groups;
+
 use crate::pipelines::{Created, Hosted, Pipelines, Refusal, Replicated, is_replica, moved_aside_from};
 use crate::settings::{ClusterOptions, ClusterSettings};
 use crate::util::{lock, log};

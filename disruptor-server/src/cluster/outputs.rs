@@ -1,14 +1,19 @@
 //! Replicates the progress of the stages that read a service's outputs.
 //!
 //! Every replica computes the same outputs with the same sequences, so the outputs aren't replicated. The
-//! leader runs the stages that read the outputs, and stores their progress in two notes of the service's log.
+//! leader runs the stages that read the outputs, and stores their progress in notes of the service's log.
 //! Each note is a format byte, followed by a list that is encoded with `postcard`.
+
+use std::sync::Mutex;
 
 use disruptor_engine::replica::{Mirror, Progress, SavedState};
 use disruptor_engine::{BoxError, Sequence, Stream};
 use disruptor_service::first_output_for;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+
+use crate::pipeline::Pipeline;
+use crate::util::lock;
 
 const FORMAT: u8 = 1;
 
@@ -20,6 +25,27 @@ type StoredProgress = (String, Sequence, Sequence, Vec<u8>);
 const STATES_NOTE: &str = "outputs-states";
 type StoredState = (String, Sequence, Vec<u8>);
 
+/// Lists the state of each consumer group, like [`STATES_NOTE`].
+const GROUPS_NOTE: &str = "outputs-groups";
+
+/// Stores the groups of a service's outputs in the service's log, if they have changed.
+pub(crate) fn export_groups(log: &Stream, outputs: &Pipeline) -> Result<(), BoxError> {
+    // Otherwise an older state could overwrite a newer one.
+    static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
+    let _guard = lock(&ONE_AT_A_TIME);
+    if !outputs.runs_stages() {
+        return Err("this server no longer leads the service".into());
+    }
+    let groups = Mirror::new(outputs.stream()).groups()?.into_iter();
+    let groups: Vec<StoredState> = groups.map(|it| (it.consumer, it.next, it.bytes)).collect();
+    save(log, GROUPS_NOTE, &mut load(log, GROUPS_NOTE)?, groups)
+}
+
+fn load_groups(log: &Stream) -> Result<Vec<SavedState>, BoxError> {
+    let groups: Vec<StoredState> = load(log, GROUPS_NOTE)?;
+    Ok(groups.into_iter().map(|(consumer, next, bytes)| SavedState { consumer, next, bytes }).collect())
+}
+
 /// Tracks the progress that was last copied between an open log and an open outputs stream.
 #[derive(Debug, Default)]
 pub(super) struct StageProgress {
@@ -27,6 +53,7 @@ pub(super) struct StageProgress {
     states: Vec<StoredState>,
     /// The save counter of the outputs stream at the last export.
     saves: u64,
+    groups: Vec<SavedState>,
 }
 
 impl StageProgress {
@@ -66,20 +93,26 @@ impl StageProgress {
         for (consumer, next, bytes) in states.iter().filter(|it| !self.states.contains(it)).cloned() {
             mirror.save_state(&SavedState { consumer, next, bytes })?;
         }
+        // Without the note, the service has only just become replicated, and this server has the only groups.
+        if log.note(GROUPS_NOTE)?.is_some() {
+            self.groups = load_groups(log)?;
+            mirror.set_groups(&self.groups)?;
+        }
         (self.progress, self.states) = (progress, states);
         Ok(())
     }
 
-    /// Returns the first output that one of the leader's stages still has to handle.
+    /// Returns the first output that one of the leader's stages or groups still has to handle.
     pub(super) fn needed(&self) -> Option<Sequence> {
-        self.progress.iter().map(|(_, _, position, _)| *position).min()
+        self.progress.iter().map(|(_, _, position, _)| *position).chain(Mirror::needed_by(&self.groups)).min()
     }
 }
 
 /// Returns the first sequence of a new replica's outputs. The outputs must begin at a snapshot, and early
 /// enough to include every output that the leader's stages still need.
 pub(super) fn first_output(log: &Stream) -> Result<Sequence, BoxError> {
-    let stages = StageProgress { progress: load(log, PROGRESS_NOTE)?, ..StageProgress::default() };
+    let (progress, groups) = (load(log, PROGRESS_NOTE)?, load_groups(log)?);
+    let stages = StageProgress { progress, groups, ..StageProgress::default() };
     Ok(first_output_for(log, stages.needed().unwrap_or(Sequence::MAX))?)
 }
 

@@ -116,6 +116,7 @@ impl Keeper {
         if is_replicated && (takes_over || self.open.copied.is_none_or(|it| it.elapsed() >= COPY_INTERVAL)) {
             if leads && !takes_over {
                 self.open.progress.export(journal, stream)?;
+                outputs::export_groups(journal, &outputs.pipeline)?;
             } else {
                 self.open.progress.import(journal, stream, &outputs.pipeline.stage_names())?;
             }

@@ -89,7 +89,9 @@ pub(super) async fn detour(app: &App, method: &Method, uri: &Uri, headers: &Head
     // Servers may number dead letters differently, so clients always get the leader's numbers.
     let is_letter = rest == "dead" || rest.starts_with("dead/");
     let reads = matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS);
-    if reads && !is_letter {
+    // A standby doesn't know about all pending events of a group.
+    let is_group = rest == "groups" || rest.starts_with("groups/");
+    if reads && !is_letter && !is_group {
         return None;
     }
     let owner = match rest {
@@ -97,14 +99,16 @@ pub(super) async fn detour(app: &App, method: &Method, uri: &Uri, headers: &Head
         "query" | "service/restart" => return None,
         // If every replica has diverged, there is no leader until an operator chooses one.
         "service/accept-divergence" if !app.cluster.as_ref()?.is_available(name) => return None,
-        // The stages of a service's outputs run on the service's leader.
-        "start" | "stop" => app.pipelines.get(name).and_then(|it| it.pipeline.spec().service.clone()),
+        // The stages and groups of a service's outputs run on the service's leader.
+        _ if is_group || is_letter || matches!(rest, "start" | "stop") => {
+            app.pipelines.get(name).and_then(|it| it.pipeline.spec().service.clone())
+        }
         _ => None,
     };
     Some(match Leader::find(app, owner.as_deref().unwrap_or(name), headers).await.transpose()? {
         Err(_) if reads => return None,
         Err(failure) => Detour::Respond(failure.into_response()),
-        Ok(leader) if leader.cluster.redirects() && !is_letter => {
+        Ok(leader) if leader.cluster.redirects() && !is_letter && !reads => {
             Detour::Respond(leader.redirect(uri).unwrap_or_else(IntoResponse::into_response))
         }
         Ok(leader) => Detour::Forward(leader),

@@ -9,6 +9,7 @@ mod connection;
 mod cors;
 mod dead;
 mod forward;
+pub(crate) mod groups;
 mod guard;
 mod headers;
 mod health;
@@ -108,6 +109,7 @@ macro_rules! routes {
             ),
             tags(
                 (name = "events", description = "Publish and read"),
+                (name = "groups", description = "Share a pipeline's events among workers"),
                 (name = "pipelines", description = "Create, watch and delete"),
                 (name = "services", description = "Call, query and operate the services of a program"),
                 (name = "agents", description = "The agents of a program that embeds the server"),
@@ -309,8 +311,9 @@ impl FromRequest<Shared> for Payload {
 
     async fn from_request(request: Request, app: &Shared) -> Result<Self, Failure> {
         let caller = *request.extensions().get().expect("the connection has added the caller");
-        // The replacement data of a dead letter is an event, which isn't parsed into a tree.
-        let is_parsed = request.uri().path().rsplit('/').nth(1) != Some("dead");
+        // The replacement data of a dead letter is an event, which isn't parsed into a tree. Neither
+        // is a request to a group.
+        let is_parsed = !matches!(request.uri().path().split('/').nth(5), Some("dead" | "groups"));
         let mut memory = body::BodyMemory::new(app, "", caller);
         let body = memory.read(request.into_body(), MAX_PAYLOAD_BYTES).await?;
         let body =

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use disruptor_api::{Alert, AlertLevel, InputState, InputStatus, PipelineState, PipelineStatus, StageStatus};
+use disruptor_api::{
+    Alert, AlertLevel, GroupStatus, InputState, InputStatus, PipelineState, PipelineStatus, StageStatus,
+};
 use disruptor_cluster::replication::{Details, Role, Status};
 use disruptor_engine::supervise::LatencyHistogram;
 use prometheus_client::collector::Collector;
@@ -64,6 +66,16 @@ const STAGES: [PairMetric<StageStatus, StageSample>; 8] = [
     ("stage_errors_total", "Failures of the stage, retried or not", |_, it| it.reading.errors),
     ("stage_restarts_total", "Restarts of the stage", |_, it| it.reading.restarts),
     ("stage_halted", "1 while the stage needs an operator to resume", |_, it| it.reading.is_halted.into()),
+];
+
+const GROUPS: [Metric<GroupStatus>; 7] = [
+    ("group_lag", "Events that the group hasn't finished", |it| it.lag),
+    ("group_pending", "Events that are with the group's workers", |it| it.pending),
+    ("group_waiting_workers", "Pulls that are waiting for events", |it| it.waiting_workers),
+    ("group_acknowledged_total", "Events that workers acknowledged", |it| it.acknowledged),
+    ("group_redeliveries_total", "Deliveries of events that had been delivered before", |it| it.redeliveries),
+    ("group_dead_total", "Events that the group dead-lettered", |it| it.dead),
+    ("group_filtered_total", "Events that upstream stages withheld from the group", |it| it.filtered),
 ];
 
 const INPUTS: [Metric<InputStatus>; 4] = [
@@ -203,6 +215,15 @@ impl Scrape {
             "Size of the pipeline's directory",
             pipelines().filter_map(bytes),
         )?;
+        for (name, help, read) in GROUPS {
+            let groups = pipelines().flat_map(|it| it.groups.iter().map(move |group| (&it.name, group)));
+            family(
+                out,
+                name,
+                help,
+                groups.map(|(name, it)| (labels(name, [("group", &it.name)]), read(it))),
+            )?;
+        }
         for (name, help, read) in INPUTS {
             let inputs = pipelines().flat_map(|it| it.inputs.iter().map(move |input| (&it.name, input)));
             family(

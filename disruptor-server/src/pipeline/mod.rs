@@ -15,6 +15,7 @@ mod change;
 mod definition;
 mod examples;
 mod flow;
+pub(crate) mod groups;
 mod kinds;
 mod released;
 mod runner;
@@ -315,6 +316,12 @@ impl Pipeline {
         Ok(reader.without_service_entries(services::is_log(&self.definition)))
     }
 
+    /// Returns the filters and maps up to and including a stage.
+    pub(crate) fn view_after(&self, stage: Option<&str>) -> View {
+        let stage = stage.filter(|stage| self.plan.flow.names().any(|name| name == *stage));
+        stage.map_or_else(View::default, |stage| self.plan.view(stage, true))
+    }
+
     /// Waits until a stage has handled an event, and returns the outcome. Apply your own timeout: a stage may
     /// be stopped or stuck.
     ///
@@ -375,6 +382,7 @@ impl Pipeline {
             events: self.stream.committed().unsigned_abs(),
             stages: self.stages.status(&self.stream),
             inputs: self.inputs.status(),
+            groups: groups::statuses(&self.stream),
             problem: unavailable,
             outputs_of: self.definition.service.clone().filter(|_| !services::is_log(&self.definition)),
         });

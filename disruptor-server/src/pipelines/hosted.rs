@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
 use disruptor_engine::{IdempotencyKey, Message, PublishError, Publisher, Receipt, Sequence, Start};
+use tokio::sync::Semaphore;
 
 use super::Instance;
 use crate::letters::Settled;
@@ -25,6 +26,8 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The maximum number of idle publishers that a pipeline keeps for later requests.
 const MAX_IDLE_PUBLISHERS: usize = 64;
 
+const MAX_GROUP_THREADS: usize = 64;
+
 /// A pipeline that clients can use.
 #[derive(Debug)]
 pub(crate) struct Hosted {
@@ -32,6 +35,8 @@ pub(crate) struct Hosted {
     pub(crate) settled: Settled,
     pub(crate) instance: Option<Instance>,
     pub(crate) deletion: Deletion,
+    /// Limits the threads that wait for the pipeline's groups, so that other pipelines still get threads.
+    pub(crate) group_threads: Arc<Semaphore>,
     publishers: Arc<Mutex<Vec<Publisher>>>,
     /// The hashes of the idempotency keys with a [`Claim`].
     claimed: Mutex<HashSet<u64>>,
@@ -51,6 +56,7 @@ impl Hosted {
             pipeline,
             instance,
             deletion: Deletion::default(),
+            group_threads: Arc::new(Semaphore::new(MAX_GROUP_THREADS)),
             publishers,
             claimed: Mutex::default(),
             last_time: Mutex::default(),

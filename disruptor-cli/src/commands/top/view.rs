@@ -141,18 +141,21 @@ impl View {
                 let service = pipelines.next().and_then(|pipeline| pipeline.service.as_ref());
                 format!("{mark} {}{}", line.name, service.map(describe).unwrap_or_default())
             };
-            let row = Row::new([
+            let (pending, again) = line.deliveries.unzip();
+            let counts = [pending, again].map(|it| right(it.map(|it| short(it as f64)).unwrap_or_default()));
+            let cells = [
                 Cell::new(name),
                 Cell::new(line.state.clone()),
                 right(short(line.rate)),
                 right(short(line.backlog as f64)),
                 right(line.latency.map_or_else(|| "-".to_owned(), duration)),
                 right(short(line.failed as f64)),
-            ]);
+            ];
+            let row = Row::new(cells.into_iter().chain(counts.into_iter().filter(|_| pending.is_some())));
             let style = if is_stage { Style::new() } else { Style::new().add_modifier(Modifier::BOLD) };
             row.style(line.problem.as_ref().map_or(style, |problem| style.fg(color(problem))))
         });
-        let widths = [
+        let mut widths = vec![
             Constraint::Min(20),
             Constraint::Length(11),
             Constraint::Length(9),
@@ -160,9 +163,15 @@ impl View {
             Constraint::Length(9),
             Constraint::Length(7),
         ];
-        let names = ["EVENTS/S", "BACKLOG", "LATENCY", "FAILED"];
+        if self.lines().any(|(_, line, _)| line.deliveries.is_some()) {
+            // The columns of groups still fit into a terminal of 80 characters.
+            widths = [14, 10, 8, 7, 7, 7, 7, 11].map(Constraint::Length).to_vec();
+            widths[0] = Constraint::Min(14);
+        }
+        let names = ["EVENTS/S", "BACKLOG", "LATENCY", "FAILED", "PENDING", "REDELIVERED"];
         let header = [Cell::new("  PIPELINE, STAGE"), Cell::new("STATE")];
         let header = header.into_iter().chain(names.map(|name| right(name.to_owned())));
+        let header = header.take(widths.len());
         Table::new(rows, widths)
             .header(Row::new(header).style(Modifier::UNDERLINED))
             .row_highlight_style(Modifier::REVERSED)
@@ -269,6 +278,22 @@ mod tests {
         assert!(recovering.contains("archive (41 % replayed)"), "{recovering}");
         let live = shown(serde_json::json!({"snapshot": {"sequence": 900}}));
         assert!(live.contains("archive (snapshot at 900)"), "{live}");
+    }
+
+    #[test]
+    fn a_group_shows_its_lag_pending_events_and_redeliveries() {
+        use disruptor_client::api::{GroupStatus, Overview, PipelineStatus, build};
+        let group = build!(GroupStatus { name: "billing".into(), lag: 70, pending: 20, redeliveries: 3 });
+        let orders = build!(PipelineStatus { name: "orders".into(), groups: vec![group] });
+        let mut view = View::new("http://127.0.0.1:8080");
+        view.update(Ok(
+            crate::commands::metrics::Sampler::default().add(build!(Overview { pipelines: vec![orders] }))
+        ));
+        let screen = screen(&mut view, 100, 24);
+        let words =
+            |line: usize| screen.lines().nth(line).expect("a line").trim_matches('"').split_whitespace();
+        assert!(words(1).skip(6).eq(["FAILED", "PENDING", "REDELIVERED"]), "{screen}");
+        assert!(words(3).eq(["group:billing", "group", "0", "70", "-", "0", "20", "3"]), "{screen}");
     }
 
     #[test]

@@ -330,7 +330,9 @@ impl Leading<'_> {
             self.send(message, Content::Consumers(record), None).await;
         }
         let is_on_its_way = |flight: &Flight| matches!(flight.content, Content::Consumers(_));
+        // Replacing an unconfirmed count would postpone its confirmation for as long as new notes arrive.
         if self.sent_notes < self.gathered_notes
+            && self.logged_notes.is_none()
             && self.backlog.is_empty()
             && !self.flights.iter().any(is_on_its_way)
         {

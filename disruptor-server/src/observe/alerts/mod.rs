@@ -1,5 +1,6 @@
 //! Computes alerts. An alert reports a problem, when it began, and how to fix it.
 
+mod groups;
 mod rules;
 mod stages;
 
@@ -94,6 +95,13 @@ impl Alerts {
                     count(AlertKind::DeadLetters, &stage.name, stage.failed, 0);
                 }
             }
+            for group in status.groups.iter().filter(|_| !observed.standbys.contains(&status.name)) {
+                count(AlertKind::Expired, &group.stage_name(), group.expired, group.expired);
+                let (key, reading) = ((status.name.clone(), group.stage_name()), groups::reading(group));
+                let mut tracker = trackers.remove(&key).unwrap_or_else(|| Tracker::new(reading, instant));
+                tracker.record(reading, instant);
+                self.trackers.insert(key, tracker);
+            }
             // One alert covers all stages of a service that is recovering or has failed.
             let is_down = status.service.as_ref().is_some_and(|service| service.phase != ServicePhase::Live);
             if is_down || status.state == PipelineState::Stopped || observed.standbys.contains(&status.name) {
@@ -151,6 +159,13 @@ impl Alerts {
                     let stage = Stage { source: status.source, status: stage, details, tracker, dead };
                     own.extend(stage.judge(&limits, now));
                 }
+            }
+            for group in &status.groups {
+                let (stage, limits) = (group.stage_name(), with_overrides(groups::limits(group), overrides));
+                own.extend(rules::expired(&stage, lost(AlertKind::Expired, &stage)));
+                let tracker = self.trackers.get(&(status.name.clone(), stage.clone()));
+                let finding = tracker.and_then(|tracker| groups::judge(group, tracker, &limits, now));
+                own.extend(finding.map(|finding| finding.in_stage(&stage)));
             }
             found.extend(own.into_iter().map(|finding| finding.of(&status.name)));
         }

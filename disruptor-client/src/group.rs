@@ -1,0 +1,120 @@
+//! Consumer groups: workers that share a pipeline's events.
+
+use std::time::Duration;
+
+use disruptor_api::{
+    Accepted, Ack, Extension, GroupList, GroupSettings, GroupStart, GroupStatus, Nack, Pulled, Rejection,
+    Rewind, TimeSpan, build,
+};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::error::Error;
+use crate::http::Call;
+use crate::pipeline::Pipeline;
+
+/// A handle to a consumer group on a server. Every method is safe to repeat, so the client retries it.
+///
+/// Pass the `lease` of the pull to the methods that report about events. A worker whose time has run out then
+/// can't release an event that another worker has.
+#[derive(Clone, Debug)]
+pub struct Group {
+    pipeline: Pipeline,
+    name: String,
+}
+
+impl Pipeline {
+    /// Returns a handle to the consumer group with this name, without checking that it exists.
+    #[must_use]
+    pub fn group(&self, name: impl Into<String>) -> Group {
+        Group { pipeline: self.clone(), name: name.into() }
+    }
+
+    /// Returns the pipeline's consumer groups.
+    pub fn groups(&self) -> Result<Vec<GroupStatus>, Error> {
+        let list: GroupList = self.client.http.json(&self.call("GET /api/v1/disruptor/{pipeline}/groups"))?;
+        Ok(list.groups)
+    }
+}
+
+impl Group {
+    /// Creates the group, or changes its settings. An existing group keeps its progress.
+    pub fn create(&self, settings: &GroupSettings) -> Result<GroupStatus, Error> {
+        self.send("PUT /api/v1/disruptor/{pipeline}/groups/{group}", settings)
+    }
+
+    /// Returns the group's settings and state.
+    pub fn status(&self) -> Result<GroupStatus, Error> {
+        self.pipeline.client.http.json(&self.call("GET /api/v1/disruptor/{pipeline}/groups/{group}"))
+    }
+
+    /// Deletes the group. Its dead letters stay.
+    pub fn delete(&self) -> Result<(), Error> {
+        self.pipeline.client.http.delete(&self.call("DELETE /api/v1/disruptor/{pipeline}/groups/{group}"))
+    }
+
+    /// Moves the group to an earlier or a later event. Every event from `start` on is delivered again.
+    pub fn rewind(&self, start: GroupStart) -> Result<GroupStatus, Error> {
+        self.send("POST /api/v1/disruptor/{pipeline}/groups/{group}/rewind", &build!(Rewind { start }))
+    }
+
+    /// Takes up to `max` events, and waits up to `wait` for the first one.
+    ///
+    /// # Errors
+    /// If an event's data isn't a `T`, the whole pull fails, and its events are delivered again after the
+    /// group's `ack_wait`. To reject such events one by one, pull [`serde_json::Value`]s.
+    pub fn pull<T: DeserializeOwned>(&self, max: usize, wait: Duration) -> Result<Pulled<T>, Error> {
+        let query = [("max", Some(max.to_string())), ("wait", Some(wait.as_secs_f64().to_string()))];
+        let mut call = self.call("POST /api/v1/disruptor/{pipeline}/groups/{group}/pull").query(&query);
+        call.extra_time = wait;
+        self.pipeline.client.http.json(&call)
+    }
+
+    /// Finishes events. When this returns, the group never delivers them again.
+    pub fn ack(&self, sequences: &[i64], lease: Option<u64>) -> Result<Accepted, Error> {
+        let body = build!(Ack { sequences: sequences.to_vec(), lease });
+        self.send("POST /api/v1/disruptor/{pipeline}/groups/{group}/ack", &body)
+    }
+
+    /// Gives the worker more time: `ack_wait` from now on, or else the group's `ack_wait`.
+    pub fn extend(
+        &self,
+        sequences: &[i64],
+        lease: Option<u64>,
+        ack_wait: Option<Duration>,
+    ) -> Result<Accepted, Error> {
+        let body =
+            build!(Extension { sequences: sequences.to_vec(), lease, ack_wait: ack_wait.map(TimeSpan) });
+        self.send("POST /api/v1/disruptor/{pipeline}/groups/{group}/extend", &body)
+    }
+
+    /// Returns events, so that they are delivered again after `delay`. This counts as a failed attempt. If it
+    /// was the last attempt, the dead letter shows `reason`.
+    pub fn nack(
+        &self,
+        sequences: &[i64],
+        lease: Option<u64>,
+        delay: Duration,
+        reason: &str,
+    ) -> Result<Accepted, Error> {
+        let (delay, reason) = (Some(TimeSpan(delay)), Some(reason.to_owned()));
+        let body = build!(Nack { sequences: sequences.to_vec(), lease, delay, reason });
+        self.send("POST /api/v1/disruptor/{pipeline}/groups/{group}/nack", &body)
+    }
+
+    /// Turns events into dead letters at once.
+    pub fn reject(&self, sequences: &[i64], lease: Option<u64>, reason: &str) -> Result<Accepted, Error> {
+        let body =
+            build!(Rejection { sequences: sequences.to_vec(), lease, reason: Some(reason.to_owned()) });
+        self.send("POST /api/v1/disruptor/{pipeline}/groups/{group}/reject", &body)
+    }
+
+    fn call<'a>(&self, route: &'static str) -> Call<'a> {
+        Call::new(route, &[&self.pipeline.name, &self.name]).idempotent()
+    }
+
+    fn send<T: DeserializeOwned>(&self, route: &'static str, body: &impl Serialize) -> Result<T, Error> {
+        let body = serde_json::to_vec(body).map_err(Error::data)?;
+        self.pipeline.client.http.json(&self.call(route).body("application/json", &body))
+    }
+}

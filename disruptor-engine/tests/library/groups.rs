@@ -1,0 +1,285 @@
+//! Consumer groups in one process.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::Mutex;
+use std::thread;
+use std::time::Duration;
+
+use disruptor_engine::replica::{Batch, Replica, Source, cut};
+use disruptor_engine::{
+    Group, GroupError, GroupOptions, Message, Options, PullChoice, Pulled, Retention, Sequence, Start, Stream,
+};
+use testkit::{LONG, until, within};
+
+const HOUR: Duration = Duration::from_secs(3600);
+const AT_ONCE: Duration = Duration::from_millis(1);
+const NONE: [Sequence; 0] = [];
+
+/// Publishes an event for each character, with that character as its key. `-` stands for no key.
+fn publish(stream: &Stream, keys: &str) {
+    let mut publisher = stream.publisher();
+    let receipts = keys.chars().map(|key| {
+        let (message, key) = (Message::new("event"), key.to_string());
+        publisher.publish(if key == "-" { message } else { message.key(&key) }).expect("published")
+    });
+    receipts.collect::<Vec<_>>().last().expect("an event").wait().expect("committed");
+}
+
+fn patient() -> GroupOptions {
+    GroupOptions::default().ack_wait(HOUR)
+}
+
+fn open(directory: &Path, keys: &str, options: &GroupOptions) -> (Stream, Group) {
+    let stream = Stream::open(directory).expect("opened");
+    publish(&stream, keys);
+    let group = stream.create_group("work", options, Start::First).expect("created");
+    (stream, group)
+}
+
+fn reopen(directory: &Path, old: (Stream, Group)) -> (Stream, Group) {
+    drop(old);
+    let stream = Stream::open(directory).expect("opened");
+    let group = stream.group("work").expect("stored");
+    (stream, group)
+}
+
+#[track_caller]
+fn pull(group: &Group, max: usize) -> Vec<Sequence> {
+    group.pull(max).expect("pulled").sequences()
+}
+
+/// Ends a lease, as if its worker had taken too long.
+fn time_out(group: &Group, pulled: &Pulled) {
+    group.extend(&pulled.sequences(), Some(pulled.lease()), Some(AT_ONCE)).expect("extended");
+}
+
+fn letters(stream: &Stream) -> Vec<(Sequence, String)> {
+    let mut all = Vec::new();
+    let add = |letter: &disruptor_engine::DeadLetter<'_>| {
+        assert_eq!(letter.consumer, "group:work");
+        all.push((letter.event.sequence, letter.reason.to_owned()));
+    };
+    stream.dead_letters().expect("opened").read(0, add).expect("read");
+    all
+}
+
+#[test]
+fn a_key_is_with_one_worker_also_after_a_restart() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let both = open(scratch.path(), "aba-ab", &patient());
+    assert_eq!((pull(&both.1, 1), pull(&both.1, 9)), (vec![0], vec![1, 3, 5]));
+    both.1.ack(&[5, 3], None).expect("acknowledged");
+    let (_stream, group) = reopen(scratch.path(), both);
+    assert_eq!((group.info().pending, group.info().lag, pull(&group, 9)), (2, 4, vec![]));
+    assert_eq!(group.ack(&[0, 2, 3, 99, -1], None).expect("acknowledged"), [2, 3, 99, -1]);
+    assert_eq!(pull(&group, 9), [2, 4]);
+}
+
+#[test]
+fn an_acknowledgement_counts_although_a_restart_has_forgotten_the_pull() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let both = open(scratch.path(), "----", &patient());
+    let pulled = both.1.pull(3).expect("pulled");
+    let (_stream, group) = reopen(scratch.path(), both);
+    assert_eq!(group.ack(&[0, 2], Some(pulled.lease())).expect("acknowledged"), NONE);
+    assert_eq!(pull(&group, 9), [1, 3]);
+}
+
+#[test]
+fn a_late_worker_finishes_its_events_but_cannot_release_their_key() {
+    within("a late worker cannot release a key", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let (_stream, group) = open(scratch.path(), "aaa", &patient());
+        let late = group.pull(2).expect("pulled");
+        time_out(&group, &late);
+        let second = group.pull_within(2, LONG).expect("pulled");
+        assert!(second.events().map(|(event, attempt)| (event.sequence, attempt)).eq([(0, 2), (1, 2)]));
+        let lease = Some(late.lease());
+        assert_eq!(group.nack(&[0], lease, Duration::ZERO, "").expect("answered"), [0]);
+        assert_eq!(group.extend(&[0], lease, None).expect("answered"), [0]);
+        assert_eq!(group.ack(&[0, 1], lease).expect("answered"), NONE);
+        assert_eq!(pull(&group, 9), NONE, "the second worker is still busy with the key");
+        group.nack(&[0, 1], Some(second.lease()), Duration::ZERO, "").expect("returned");
+        assert_eq!(pull(&group, 9), [2]);
+        let counts = group.info().counts;
+        assert_eq!((counts.acknowledged, counts.redeliveries), (2, 2));
+    });
+}
+
+#[test]
+fn a_poison_event_becomes_a_dead_letter_without_the_events_behind_it() {
+    within("a poison event becomes a dead letter", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let (stream, group) = open(scratch.path(), "aa-", &patient().attempts(2));
+        assert_eq!(pull(&group, 9), [0, 1, 2]);
+        group.nack(&[1, 0], None, Duration::ZERO, "no").expect("returned");
+        group.reject(&[2], None, "unknown account").expect("rejected");
+        time_out(&group, &group.pull(9).expect("pulled"));
+        // No worker has to pull for the last attempt to end.
+        until("the event is dead", || {
+            stream.maintain_groups();
+            group.info().counts.dead >= 2
+        });
+        let dead = letters(&stream);
+        assert_eq!(dead[0], (2, "unknown account".to_owned()));
+        assert_eq!(dead[1..], [(0, "attempt 2 of 2 failed: no worker acknowledged it in time".to_owned())]);
+        assert_eq!(pull(&group, 9), [1]);
+
+        group.rewind(Start::At(2)).expect("rewound");
+        assert_eq!((pull(&group, 9), group.info().counts.skipped), (vec![2], 1));
+        group.reject(&[2], None, "unknown account").expect("rejected");
+        assert_eq!(letters(&stream).len(), 3, "a failure after a rewind is a new dead letter");
+    });
+}
+
+#[test]
+fn a_delayed_event_holds_back_its_key_and_max_pending_holds_back_the_group() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let both = open(scratch.path(), "aab--", &patient().max_pending(4));
+    assert_eq!(pull(&both.1, 1), [0]);
+    both.1.nack(&[0], None, HOUR, "later").expect("returned");
+    let (_stream, group) = reopen(scratch.path(), both);
+    assert_eq!((pull(&group, 9), group.is_ready()), (vec![2, 3], false));
+    group.ack(&[2], None).expect("acknowledged");
+    assert_eq!((group.is_ready(), pull(&group, 9)), (true, vec![4]));
+}
+
+#[test]
+fn a_group_gets_only_what_its_upstream_consumer_and_its_filter_pass() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let stream = Stream::open(scratch.path()).expect("opened");
+    let mut check = stream.named("check", Start::First).expect("a consumer");
+    let group = stream.create_group("work", &patient().after("check"), Start::First).expect("created");
+    publish(&stream, "aaaaa");
+    assert_eq!((pull(&group, 9), group.info().lag, group.info().waiting), (vec![], 5, 0));
+    for sequence in 0..4 {
+        check.next().expect("an event");
+        if sequence == 0 {
+            check.reject("no").expect("rejected");
+        }
+    }
+    check.done().expect("done");
+    let choices = [PullChoice::Take, PullChoice::Skip, PullChoice::Take, PullChoice::Stop];
+    let pulled = group.pull_with(9, &mut |event, _| choices[event.sequence as usize]).expect("pulled");
+    assert_eq!((pulled.sequences(), group.info().counts.filtered), (vec![2], 2));
+    group.undo(&pulled);
+    assert!(group.pull(9).expect("pulled").events().map(|it| (it.0.sequence, it.1)).eq([(2, 1), (3, 1)]));
+
+    drop(check);
+    stream.remove_consumer("check").expect("removed");
+    assert!(matches!(group.pull(1), Err(GroupError::NoUpstream { .. })) && group.info().problem.is_some());
+}
+
+#[test]
+fn retention_keeps_what_a_group_has_not_finished() {
+    within("retention respects a group", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let options = Options::new().segment_size(1 << 20).keep(Retention::Bytes(1 << 20));
+        let stream = options.open(scratch.path()).expect("opened");
+        let group = stream.create_group("work", &patient(), Start::First).expect("created");
+        let (mut publisher, large) = (stream.publisher(), vec![7; 300 << 10]);
+        let mut add = || publisher.publish(&large[..]).expect("published").wait().expect("committed");
+        (0..20).for_each(|_| _ = add());
+        let mut pulled = Vec::new();
+        while pulled.len() < 20 {
+            pulled.extend(pull(&group, 20));
+        }
+        group.ack(&pulled[1..], None).expect("acknowledged");
+        stream.maintain_groups();
+        (0..8).for_each(|_| _ = add());
+        assert_eq!(stream.first_sequence().expect("readable"), 0);
+        stream.remove_group("work").expect("removed");
+        assert!(matches!(group.pull(1), Err(GroupError::Unknown { .. })) && stream.groups().is_empty());
+        until("the events are removed", || add() > 0 && stream.first_sequence().expect("readable") > 0);
+    });
+}
+
+#[test]
+fn a_standby_continues_with_the_leaders_groups_and_a_cut_forgets_only_the_lost_events() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let (leader, group) = open(&scratch.path().join("leader"), "abab", &patient().attempts(9));
+    let directory = scratch.path().join("standby");
+    let standby = Options::new().standby().open(&directory).expect("opened");
+    let (mut source, mut batch) = (Source::new(&leader, "replicate").expect("a source"), Batch::default());
+    let mut replica = Replica::new(&standby).expect("a replica");
+    source.read(&mut batch, usize::MAX).expect("read");
+    replica.append(&batch).expect("appended");
+    replica.wait(4).expect("synced");
+    for acknowledged in [&[][..], &[0, 2, 3]] {
+        pull(&group, 9);
+        group.ack(acknowledged, None).expect("acknowledged");
+        source.new_states().expect("read").iter().for_each(|it| replica.save_state(it).expect("saved"));
+        assert_eq!(standby.groups()[0].lag, 4 - acknowledged.len() as u64);
+    }
+    assert!(matches!(standby.group("work").expect("replicated").pull(1), Err(GroupError::Standby)));
+
+    drop((replica, standby));
+    cut(&directory, &Options::new(), 3).expect("cut");
+    let stream = Stream::open(&directory).expect("opened");
+    publish(&stream, "c");
+    let group = stream.group("work").expect("kept");
+    assert_eq!((pull(&group, 9), group.info().pending, group.info().options.attempts), (vec![3], 2, 9));
+}
+
+#[test]
+fn a_damaged_group_is_reported_and_can_be_removed_while_the_stream_works() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    drop(open(scratch.path(), "-", &patient()));
+    for file in ["snapshot.0", "snapshot.1"] {
+        std::fs::write(scratch.path().join("consumers/_group-work").join(file), "damaged").expect("written");
+    }
+    let stream = Stream::open(scratch.path()).expect("opened");
+    assert!(stream.groups()[0].problem.as_ref().is_some_and(|problem| problem.contains("is damaged")));
+    assert!(stream.create_group("work", &patient(), Start::First).is_err());
+    stream.remove_group("work").expect("removed");
+    assert_eq!(pull(&stream.create_group("work", &patient(), Start::First).expect("created"), 9), [0]);
+}
+
+/// What the workers of the next test have seen.
+#[derive(Default)]
+struct Seen {
+    busy_keys: BTreeSet<String>,
+    last_by_key: BTreeMap<String, Sequence>,
+    finished: BTreeSet<Sequence>,
+}
+
+#[test]
+fn workers_that_fail_at_random_finish_every_event_once_and_in_the_order_of_its_key() {
+    const EVENTS: usize = 3_000;
+    within("the workers finish", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let mut random = fastrand::Rng::with_seed(7);
+        let keys: String =
+            (0..EVENTS).map(|_| random.choice("aaaabcdefgh---".chars()).expect("a key")).collect();
+        let (_stream, group) = open(scratch.path(), &keys, &patient().attempts(u32::MAX).max_pending(700));
+        let seen = Mutex::new(Seen::default());
+        let work = |mut random: fastrand::Rng| {
+            while group.info().lag > 0 {
+                let pulled = group.pull_within(random.usize(1..60), AT_ONCE * 20).expect("pulled");
+                let keys: BTreeSet<_> =
+                    pulled.events().filter_map(|it| Some(it.0.key()?.to_owned())).collect();
+                let (all, mut state) = (pulled.sequences(), seen.lock().expect("no panic"));
+                assert!(keys.iter().all(|key| state.busy_keys.insert(key.clone())), "a key has two workers");
+                let (done, failed) = all.split_at(if random.bool() { all.len() } else { all.len() / 2 });
+                for (event, _) in pulled.events().take(done.len()) {
+                    assert!(state.finished.insert(event.sequence), "{} came again", event.sequence);
+                    let last =
+                        event.key().and_then(|key| state.last_by_key.insert(key.into(), event.sequence));
+                    assert!(last < Some(event.sequence), "{} is out of order", event.sequence);
+                }
+                drop(state);
+                thread::yield_now();
+                seen.lock().expect("no panic").busy_keys.retain(|key| !keys.contains(key));
+                let lease = Some(pulled.lease());
+                group.nack(failed, lease, AT_ONCE * random.u32(0..2), "").expect("returned");
+                assert_eq!(group.ack(done, lease).expect("acknowledged"), NONE);
+            }
+        };
+        thread::scope(|scope| {
+            (0..4).for_each(|seed| _ = scope.spawn(move || work(fastrand::Rng::with_seed(seed))))
+        });
+        assert_eq!(seen.lock().expect("no panic").finished.len(), EVENTS);
+        assert_eq!((group.info().counts.acknowledged, group.info().position), (EVENTS as u64, EVENTS as i64));
+    });
+}

@@ -1,0 +1,258 @@
+//! Consumer groups: creating, showing, rewinding and deleting them.
+
+mod pull;
+mod report;
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::Response;
+use disruptor_api::{Code, GroupList, GroupSettings, GroupStart, GroupStatus, Rewind, build};
+use disruptor_engine::{Group, GroupError, GroupOptions, PublishError, Start, Stream};
+use serde::de::DeserializeOwned;
+use utoipa::IntoParams;
+
+pub(super) use pull::*;
+pub(super) use report::*;
+
+use super::access::Access;
+use super::manage::blocking;
+use super::problem::{Failure, OtherResponses, json};
+use super::publish::check_stage;
+use super::{MAX_LISTED_NAMES, NOTES_TIMEOUT, Path, Payload, Shared, find, find_led};
+use crate::Role;
+use crate::app::App;
+use crate::cluster::export_groups;
+use crate::pipeline::groups::{status, statuses};
+use crate::pipelines::{Hosted, Pipelines};
+
+/// How often expired leases are ended while no worker pulls.
+const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The names in the path of a group.
+#[derive(Clone, Debug, serde::Deserialize, IntoParams)]
+#[into_params(parameter_in = Path)]
+pub(super) struct Names {
+    /// The name of the pipeline
+    pipeline: String,
+    /// The name of the group
+    group: String,
+}
+
+impl From<GroupError> for Failure {
+    fn from(error: GroupError) -> Self {
+        let detail = error.to_string();
+        match error {
+            GroupError::Unknown { .. } => Self::new(StatusCode::NOT_FOUND, detail).code(Code::GroupNotFound),
+            GroupError::Invalid { .. } => Self::bad_request(detail).code(Code::InvalidParameter),
+            GroupError::NoUpstream { .. } => {
+                Self::new(StatusCode::CONFLICT, detail).code(Code::StageNotFound)
+            }
+            GroupError::Standby => PublishError::Standby.into(),
+            GroupError::Closed => PublishError::Closed.into(),
+            GroupError::Stream(error @ disruptor_engine::ConsumeError::Gone { first, .. }) => {
+                Self::from(error).help(format!("start at {first}, the oldest retained event"))
+            }
+            // The disk or the replicas may recover, and every request of a worker is safe to repeat.
+            _ => Self::later(detail),
+        }
+    }
+}
+
+fn parse<T: DeserializeOwned>(body: &[u8], example: &str) -> Result<T, Failure> {
+    let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
+    serde_json::from_slice(if body.trim_ascii().is_empty() { b"{}" } else { body }).map_err(|error| {
+        let code = if error.is_data() { Code::BadRequest } else { Code::NotJson };
+        Failure::bad_request(format!("the body is invalid: {error}"))
+            .code(code)
+            .help(format!("send {example}"))
+    })
+}
+
+fn find_group(stream: &Stream, name: &str) -> Result<Group, Failure> {
+    stream.group(name).map_err(|error| match error {
+        GroupError::Unknown { .. } => {
+            let names = stream.groups().into_iter().map(|group| group.name).take(MAX_LISTED_NAMES);
+            Failure::from(error).help("create it with PUT …/groups/NAME").known(names.collect())
+        }
+        error => error.into(),
+    })
+}
+
+/// Returns a pipeline whose groups this server may change.
+fn find_writable(app: &App, name: &str) -> Result<Arc<Hosted>, Failure> {
+    let hosted = find_led(app, name)?;
+    // The groups of a service's outputs run on the service's leader.
+    if hosted.pipeline.runs_stages() { Ok(hosted) } else { Err(PublishError::Standby.into()) }
+}
+
+/// Runs a change of a pipeline's groups on a thread that may block. The change is replicated when this returns.
+async fn change<T: Send + 'static>(
+    app: &Shared,
+    hosted: Arc<Hosted>,
+    change: impl FnOnce(&Hosted) -> Result<T, Failure> + Send + 'static,
+) -> Result<T, Failure> {
+    let permit = Arc::clone(&hosted.group_threads).acquire_owned().await;
+    let service = hosted.pipeline.spec().service.as_ref().filter(|it| **it != hosted.pipeline.spec().name);
+    let log = service.filter(|_| app.cluster.is_some()).map(|service| find(app, service)).transpose()?;
+    let run = move || {
+        let (_permit, result) = (permit, change(&hosted)?);
+        if let Some(log) = log.filter(|log| log.pipeline.spec().is_replicated()) {
+            let log = log.pipeline.stream();
+            export_groups(log, &hosted.pipeline).map_err(|error| Failure::later(error.to_string()))?;
+            log.wait_for_notes(NOTES_TIMEOUT).then_some(()).ok_or(GroupError::Unconfirmed)?;
+        }
+        Ok(result)
+    };
+    blocking(run).await?
+}
+
+fn resolve(stream: &Stream, start: GroupStart) -> Result<Start, Failure> {
+    Ok(match start {
+        GroupStart::New => Start::Live,
+        GroupStart::At(sequence) => Start::At(sequence),
+        GroupStart::Since(time) => Start::At(stream.sequence_at(time)?),
+        _ => Start::First,
+    })
+}
+
+/// Ends expired leases and frees the memory of unused groups, until the server stops.
+pub(crate) async fn maintain(pipelines: Weak<Pipelines>) {
+    loop {
+        tokio::time::sleep(MAINTENANCE_INTERVAL).await;
+        let Some(pipelines) = pipelines.upgrade() else { return };
+        let maintain = move || {
+            // Weak references let a pipeline close while the groups of other pipelines are maintained.
+            let all: Vec<_> = pipelines.list().iter().map(Arc::downgrade).collect();
+            let led = all.iter().filter_map(Weak::upgrade).filter(|it| it.pipeline.runs_stages());
+            led.for_each(|hosted| hosted.pipeline.stream().maintain_groups());
+        };
+        // If the task fails, the runtime is shutting down.
+        let _ = blocking(maintain).await;
+    }
+}
+
+/// Create a consumer group, or change its settings
+///
+/// Workers can send this request each time they start: an existing group keeps its progress. Omitted settings
+/// get their defaults. Changing the settings of an existing group needs the role `admin`.
+#[utoipa::path(
+    put,
+    path = "/api/v1/disruptor/{pipeline}/groups/{group}",
+    tag = "groups",
+    params(Names),
+    request_body(content = GroupSettings, content_type = "application/json"),
+    responses(
+        (status = 201, description = "The group was created", body = GroupStatus),
+        (status = 200, description = "The group existed, and has these settings now", body = GroupStatus),
+        OtherResponses,
+    ),
+)]
+pub(super) async fn put_group(
+    State(app): State<Shared>,
+    Path(names): Path<Names>,
+    access: Access,
+    Payload(body): Payload,
+) -> Result<Response, Failure> {
+    let hosted = find_writable(&app, &names.pipeline)?;
+    let settings: GroupSettings = parse(&body, r#"JSON such as {"ack_wait": "30 s", "attempts": 5}"#)?;
+    settings.after.as_ref().map(|stage| check_stage(&hosted, stage)).transpose()?;
+    let mut options = GroupOptions::default();
+    options.ack_wait = settings.ack_wait.map_or(options.ack_wait, |span| span.0);
+    options.attempts = settings.attempts.unwrap_or(options.attempts);
+    options.max_pending = settings.max_pending.unwrap_or(options.max_pending);
+    options.after = settings.after.filter(|stage| stage != "journal");
+    let may_change = access.require(Role::Admin);
+    let put = move |hosted: &Hosted| {
+        let stream = hosted.pipeline.stream();
+        let (status_code, start) = match stream.group(&names.group) {
+            Ok(group) if group.info().options == options => (StatusCode::OK, Start::First),
+            Ok(_) => may_change.map(|()| (StatusCode::OK, Start::First)).map_err(|failure| {
+                failure.help("the group exists with other settings: send its settings, or use an admin token")
+            })?,
+            Err(_) => (StatusCode::CREATED, resolve(stream, settings.start.unwrap_or_default())?),
+        };
+        Ok(json(status_code, &status(stream.create_group(&names.group, &options, start)?.info())))
+    };
+    change(&app, hosted, put).await
+}
+
+/// List the consumer groups of a pipeline
+#[utoipa::path(
+    get,
+    path = "/api/v1/disruptor/{pipeline}/groups",
+    tag = "groups",
+    params(("pipeline" = String, Path, description = "The name of the pipeline")),
+    responses((status = 200, description = "The groups", body = GroupList), OtherResponses),
+)]
+pub(super) async fn list_groups(
+    State(app): State<Shared>,
+    Path(pipeline): Path<String>,
+) -> Result<Response, Failure> {
+    let groups = statuses(find(&app, &pipeline)?.pipeline.stream());
+    Ok(json(StatusCode::OK, &build!(GroupList { groups })))
+}
+
+/// Show a consumer group
+#[utoipa::path(
+    get,
+    path = "/api/v1/disruptor/{pipeline}/groups/{group}",
+    tag = "groups",
+    params(Names),
+    responses((status = 200, description = "The group", body = GroupStatus), OtherResponses),
+)]
+pub(super) async fn get_group(
+    State(app): State<Shared>,
+    Path(names): Path<Names>,
+) -> Result<Response, Failure> {
+    let group = find_group(find(&app, &names.pipeline)?.pipeline.stream(), &names.group)?;
+    Ok(json(StatusCode::OK, &status(group.info())))
+}
+
+/// Delete a consumer group
+///
+/// Retention no longer keeps events for the group. Its dead letters stay.
+#[utoipa::path(
+    delete,
+    path = "/api/v1/disruptor/{pipeline}/groups/{group}",
+    tag = "groups",
+    params(Names),
+    responses((status = 204, description = "The group was deleted"), OtherResponses),
+)]
+pub(super) async fn delete_group(
+    State(app): State<Shared>,
+    Path(names): Path<Names>,
+) -> Result<StatusCode, Failure> {
+    let hosted = find_writable(&app, &names.pipeline)?;
+    change(&app, hosted, move |hosted| Ok(hosted.pipeline.stream().remove_group(&names.group)?)).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Move a consumer group to an earlier or a later event
+///
+/// All leases end, and every event from `start` on is delivered again.
+#[utoipa::path(
+    post,
+    path = "/api/v1/disruptor/{pipeline}/groups/{group}/rewind",
+    tag = "groups",
+    params(Names),
+    request_body(content = Rewind, content_type = "application/json"),
+    responses((status = 200, description = "The group at its new position", body = GroupStatus), OtherResponses),
+)]
+pub(super) async fn rewind_group(
+    State(app): State<Shared>,
+    Path(names): Path<Names>,
+    Payload(body): Payload,
+) -> Result<Response, Failure> {
+    let hosted = find_writable(&app, &names.pipeline)?;
+    let Rewind { start, .. } = parse(&body, r#"JSON such as {"start": "first"}"#)?;
+    let rewind = move |hosted: &Hosted| {
+        let stream = hosted.pipeline.stream();
+        let group = find_group(stream, &names.group)?;
+        group.rewind(resolve(stream, start)?)?;
+        Ok(json(StatusCode::OK, &status(group.info())))
+    };
+    change(&app, hosted, rewind).await
+}

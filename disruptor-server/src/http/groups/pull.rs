@@ -1,0 +1,248 @@
+//! Hands a group's events to a worker, and lets the worker wait for them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Extension;
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
+use axum::response::{IntoResponse, Response};
+use bytes::{Bytes, BytesMut};
+use disruptor_api::{Code, TimeSpan};
+use disruptor_engine::memory::{Reservation, Use};
+use disruptor_engine::{Event, Group, PullChoice, Pulled};
+use serde::Deserialize;
+use tokio::time::Instant;
+use utoipa::IntoParams;
+
+use super::{Names, change, find_group, find_writable};
+use crate::http::body::refuse;
+use crate::http::connection::Connection;
+use crate::http::forward::Caller;
+use crate::http::problem::{Failure, OtherResponses};
+use crate::http::{Count, Path, Query, Shared};
+use crate::lines::{Frame, Writer};
+use crate::pipelines::Hosted;
+use crate::services::is_log;
+use crate::stages::view::{Passage, View};
+
+const DEFAULT_EVENTS: u64 = 10;
+const MAX_EVENTS: u64 = 10_000;
+const MAX_WAIT: Duration = Duration::from_secs(300);
+
+/// Once a response exceeds this size, no further events are added.
+const MAX_RESPONSE_BYTES: usize = 8 << 20;
+
+/// A response's reservation is a multiple of this size, so that most events don't change it.
+const RESERVATION_STEP_BYTES: usize = 32 << 10;
+
+/// How long a pull waits for the memory for its first event.
+const MEMORY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a pull keeps searching after `wait` has passed, while filters skip all events.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How many events to pull, and how long to wait.
+#[derive(Clone, Debug, Default, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields, default)]
+#[into_params(parameter_in = Query)]
+pub(in crate::http) struct PullQuery {
+    /// The maximum number of events. The default is 10. A response has at most 10,000 events, and ends after 8
+    /// MiB.
+    #[param(required = false, value_type = i64, minimum = 1)]
+    max: Option<Count>,
+    /// How many seconds to wait for the first event, up to 300. By default, the request doesn't wait.
+    #[param(required = false, value_type = f64, minimum = 0, maximum = 300)]
+    wait: Option<String>,
+}
+
+impl PullQuery {
+    fn parse(&self) -> Result<(usize, Duration), Failure> {
+        let wrong = |detail: &str| Failure::bad_request(detail).code(Code::InvalidParameter);
+        let max = self.max.map_or(DEFAULT_EVENTS, |max| max.0.min(MAX_EVENTS));
+        if max == 0 {
+            return Err(wrong("`max` is 0").help("ask for at least one event"));
+        }
+        let text = self.wait.as_deref().unwrap_or("0");
+        let seconds = text.parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
+        let wait = seconds.or_else(|| text.parse().ok().map(|TimeSpan(wait)| wait));
+        let wait = wait.filter(|wait| *wait <= MAX_WAIT).ok_or_else(|| {
+            wrong("`wait` isn't a time between 0 and 300 seconds")
+                .help("write it like `wait=2` or `wait=0.5`")
+        })?;
+        Ok((max as usize, wait))
+    }
+}
+
+/// The body of a response while it is written.
+struct Page {
+    bytes: BytesMut,
+    memory: Reservation,
+    writer: Writer,
+    events: usize,
+    /// Why the last event was left out.
+    obstacle: Option<Obstacle>,
+}
+
+enum Obstacle {
+    Memory,
+    Filter(String),
+}
+
+impl AsRef<[u8]> for Page {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl Page {
+    fn new(memory: Reservation) -> Self {
+        let (bytes, writer) = (BytesMut::from("{\"events\":["), Writer::new(Frame::Nothing, false));
+        Self { bytes, memory, writer, events: 0, obstacle: None }
+    }
+
+    fn add(&mut self, event: &Event<'_>, attempt: u32) -> PullChoice {
+        let wanted = self.bytes.len() + event.payload().len();
+        if self.events > 0 && wanted > MAX_RESPONSE_BYTES {
+            return PullChoice::Stop;
+        }
+        if wanted > self.memory.bytes() {
+            let wanted = wanted.next_multiple_of(RESERVATION_STEP_BYTES);
+            let timeout = if self.events == 0 { MEMORY_TIMEOUT } else { Duration::ZERO };
+            if !self.memory.resize_within(wanted, timeout) {
+                self.obstacle = Some(Obstacle::Memory);
+                return PullChoice::Stop;
+            }
+            self.bytes.reserve(wanted - self.bytes.len());
+        }
+        if self.events > 0 {
+            self.bytes.extend_from_slice(b",");
+        }
+        self.writer.write(event, &mut self.bytes);
+        // Reopen the event's object, to add the attempt.
+        self.bytes.truncate(self.bytes.len() - 1);
+        self.append(",\"attempt\":", attempt.into(), "}");
+        self.events += 1;
+        PullChoice::Take
+    }
+
+    fn append(&mut self, before: &str, number: u64, after: &str) {
+        for part in [before, itoa::Buffer::new().format(number), after] {
+            self.bytes.extend_from_slice(part.as_bytes());
+        }
+    }
+
+    fn finish(mut self, lease: u64) -> Response {
+        self.append("],\"lease\":", lease, "}\n");
+        // Escaping may have made the text longer than the events.
+        self.memory.resize(self.bytes.len());
+        let headers = [(CONTENT_TYPE, "application/json"), (CACHE_CONTROL, "no-store")];
+        (headers, Bytes::from_owner(self)).into_response()
+    }
+}
+
+/// Events that are leased but not sent. If the request is cancelled or fails, they go back to the group.
+struct Unsent(Group, Option<Pulled>);
+
+impl Drop for Unsent {
+    fn drop(&mut self) {
+        self.1.iter().for_each(|pulled| self.0.undo(pulled));
+    }
+}
+
+fn pull(
+    hosted: &Hosted,
+    group: Group,
+    max: usize,
+    mut view: View,
+    page: &mut Page,
+) -> Result<Unsent, Failure> {
+    let is_service = is_log(hosted.pipeline.spec());
+    let pulled = group.pull_with(max, &mut |event, attempt| {
+        if is_service && disruptor_service::is_internal(event) {
+            return PullChoice::Skip;
+        }
+        match view.pass(event) {
+            Passage::Passed => page.add(&view.see(*event), attempt),
+            Passage::Stopped(_) | Passage::Failed(..) => PullChoice::Skip,
+            // The stage passed this event when the memory budget was larger, so the group must not skip it.
+            Passage::TooLarge(_, reason) => {
+                page.obstacle = Some(Obstacle::Filter(format!("event {}: {reason}", event.sequence)));
+                PullChoice::Stop
+            }
+            Passage::Interrupted => PullChoice::Stop,
+        }
+    })?;
+    Ok(Unsent(group, Some(pulled)))
+}
+
+/// Pull events from a consumer group
+///
+/// Each event is leased to the caller for the group's `ack_wait`. Its `attempt` counts its deliveries. If no
+/// event arrives within `wait`, the list is empty.
+#[utoipa::path(
+    post,
+    path = "/api/v1/disruptor/{pipeline}/groups/{group}/pull",
+    tag = "groups",
+    params(Names, PullQuery),
+    responses((status = 200, description = "The events", body = disruptor_api::Pulled), OtherResponses),
+)]
+pub(in crate::http) async fn pull_events(
+    State(app): State<Shared>,
+    Path(names): Path<Names>,
+    Query(query): Query<PullQuery>,
+    Extension(caller): Extension<Caller>,
+    Extension(connection): Extension<Connection>,
+) -> Result<Response, Failure> {
+    let (max, wait) = query.parse()?;
+    let (deadline, mut stops) = (Instant::now() + wait, app.stops());
+    loop {
+        // The pipeline is looked up in each round, so that a waiting worker doesn't keep it open.
+        let hosted = find_writable(&app, &names.pipeline)?;
+        let group = find_group(hosted.pipeline.stream(), &names.group)?;
+        let account = hosted.pipeline.stream().memory().clone().with_client(caller.0);
+        let mut page = Page::new(account.empty(Use::Readers));
+        if group.is_ready() {
+            let mut view = hosted.pipeline.view_after(group.info().options.after.as_deref());
+            if !view.is_empty() {
+                let (stops, deletion) = (app.stops(), hosted.deletion.clone());
+                view.charge_to(&account);
+                view.stop_when(Arc::new(move || *stops.borrow() || deletion.has_begun()));
+            }
+            let (own, mut unsent) = (group.clone(), None);
+            let run = move |hosted: &Hosted| Ok((Some(pull(hosted, own, max, view, &mut page)?), page));
+            let pulled = change(&app, hosted, run).await?;
+            (unsent, page) = (pulled.0.or(unsent), pulled.1);
+            if let Some(pulled) = unsent.and_then(|mut it| it.1.take()).filter(|it| !it.is_empty()) {
+                return Ok(page.finish(pulled.lease()));
+            }
+        } else {
+            drop(hosted);
+        }
+        match page.obstacle.take() {
+            Some(Obstacle::Memory) => {
+                return Err(refuse(&app, "the memory budget has no room for the events"));
+            }
+            Some(Obstacle::Filter(detail)) => {
+                return Err(Failure::new(StatusCode::INSUFFICIENT_STORAGE, detail));
+            }
+            None => {}
+        }
+        if app.is_stopping() || Instant::now() >= deadline + SEARCH_TIMEOUT {
+            return Ok(page.finish(0));
+        }
+        if !group.is_ready() {
+            if Instant::now() >= deadline {
+                return Ok(page.finish(0));
+            }
+            // A worker that has gone must not get events, or they would be stuck until their lease ends.
+            connection.end_when_closed();
+            tokio::select! {
+                () = group.wait_async() => {}
+                () = tokio::time::sleep_until(deadline) => {}
+                _ = stops.wait_for(|stops| *stops) => {}
+            }
+        }
+    }
+}

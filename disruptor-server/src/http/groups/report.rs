@@ -1,0 +1,112 @@
+//! What workers report about the events that they have pulled.
+
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::Response;
+use disruptor_api::{Accepted, Ack, Extension, Nack, Rejection, build};
+use disruptor_engine::{Group, GroupError, Sequence};
+
+use super::{Names, change, find_group, find_writable, parse};
+use crate::http::problem::{Failure, OtherResponses, json};
+use crate::http::{Path, Payload, Shared};
+
+const EXAMPLE: &str = r#"JSON such as {"sequences": [41, 42]}"#;
+
+/// Applies a report to these sequences, and returns the sequences that were ignored.
+type Call = dyn FnOnce(&Group, &[Sequence]) -> Result<Vec<Sequence>, GroupError> + Send;
+
+async fn report(
+    app: &Shared,
+    names: Names,
+    sequences: Vec<Sequence>,
+    call: Box<Call>,
+) -> Result<Response, Failure> {
+    let (hosted, count) = (find_writable(app, &names.pipeline)?, sequences.len());
+    let group = find_group(hosted.pipeline.stream(), &names.group)?;
+    let ignored = change(app, hosted, move |_| Ok(call(&group, &sequences)?)).await?;
+    Ok(json(StatusCode::OK, &build!(Accepted { accepted: (count - ignored.len()) as u64, ignored })))
+}
+
+/// Acknowledge events
+///
+/// The group never delivers these events again. The request is safe to repeat.
+#[utoipa::path(
+    post,
+    path = "/api/v1/disruptor/{pipeline}/groups/{group}/ack",
+    tag = "groups",
+    params(Names),
+    request_body(content = Ack, content_type = "application/json"),
+    responses((status = 200, description = "The change is durable", body = Accepted), OtherResponses),
+)]
+pub(in crate::http) async fn ack_events(
+    State(app): State<Shared>,
+    Path(names): Path<Names>,
+    Payload(body): Payload,
+) -> Result<Response, Failure> {
+    let Ack { sequences, lease, .. } = parse(&body, EXAMPLE)?;
+    report(&app, names, sequences, Box::new(move |group, all| group.ack(all, lease))).await
+}
+
+/// Ask for more time to handle events
+#[utoipa::path(
+    post,
+    path = "/api/v1/disruptor/{pipeline}/groups/{group}/extend",
+    tag = "groups",
+    params(Names),
+    request_body(content = Extension, content_type = "application/json"),
+    responses((status = 200, description = "The change is durable", body = Accepted), OtherResponses),
+)]
+pub(in crate::http) async fn extend_events(
+    State(app): State<Shared>,
+    Path(names): Path<Names>,
+    Payload(body): Payload,
+) -> Result<Response, Failure> {
+    let Extension { sequences, lease, ack_wait, .. } = parse(&body, EXAMPLE)?;
+    report(
+        &app,
+        names,
+        sequences,
+        Box::new(move |group, all| group.extend(all, lease, ack_wait.map(|it| it.0))),
+    )
+    .await
+}
+
+/// Return events, so that they are delivered again
+///
+/// This counts as a failed attempt. Also return the later events that have the same key.
+#[utoipa::path(
+    post,
+    path = "/api/v1/disruptor/{pipeline}/groups/{group}/nack",
+    tag = "groups",
+    params(Names),
+    request_body(content = Nack, content_type = "application/json"),
+    responses((status = 200, description = "The change is durable", body = Accepted), OtherResponses),
+)]
+pub(in crate::http) async fn nack_events(
+    State(app): State<Shared>,
+    Path(names): Path<Names>,
+    Payload(body): Payload,
+) -> Result<Response, Failure> {
+    let Nack { sequences, lease, delay, reason, .. } = parse(&body, EXAMPLE)?;
+    let (delay, reason) = (delay.unwrap_or_default().0, reason.unwrap_or("a worker returned it".to_owned()));
+    report(&app, names, sequences, Box::new(move |group, all| group.nack(all, lease, delay, &reason))).await
+}
+
+/// Turn events into dead letters, without another attempt
+#[utoipa::path(
+    post,
+    path = "/api/v1/disruptor/{pipeline}/groups/{group}/reject",
+    tag = "groups",
+    params(Names),
+    request_body(content = Rejection, content_type = "application/json"),
+    responses((status = 200, description = "The change is durable", body = Accepted), OtherResponses),
+)]
+pub(in crate::http) async fn reject_events(
+    State(app): State<Shared>,
+    Path(names): Path<Names>,
+    Payload(body): Payload,
+) -> Result<Response, Failure> {
+    let Rejection { sequences, lease, reason, .. } = parse(&body, EXAMPLE)?;
+    let reason = reason.unwrap_or("a worker rejected it".to_owned());
+    report(&app, names, sequences, Box::new(move |group, all| group.reject(all, lease, &reason))).await
+}

@@ -1,0 +1,100 @@
+//! The alerts about consumer groups. The engine's rules for stages detect the problems.
+
+use std::time::{Duration, SystemTime};
+
+use disruptor_api::{AlertKind, AlertLevel, GroupStatus};
+use disruptor_engine::health::{Reading, Tracker};
+use disruptor_engine::{AlertLimits, AlertReason};
+
+use super::rules::Finding;
+
+/// How much longer than its `ack_wait` a group may go without finishing an event. Workers come and go, so
+/// these times are longer than those of stages.
+const WARNING_AFTER: Duration = Duration::from_secs(30);
+const CRITICAL_AFTER: Duration = Duration::from_secs(600);
+
+pub(super) fn reading(group: &GroupStatus) -> Reading {
+    let GroupStatus { lag, waiting, redeliveries, .. } = *group;
+    // The group's position stands still while one event is retried, although other events are finished.
+    Reading { position: group.finished(), lag, waiting, errors: redeliveries, ..Reading::default() }
+}
+
+pub(super) fn limits(group: &GroupStatus) -> AlertLimits {
+    let ack_wait = group.ack_wait.0;
+    AlertLimits::default().critical_after(ack_wait + CRITICAL_AFTER).busy_for(ack_wait + WARNING_AFTER)
+}
+
+/// Returns the worst problem of a group.
+pub(super) fn judge(
+    group: &GroupStatus,
+    tracker: &Tracker,
+    limits: &AlertLimits,
+    now: SystemTime,
+) -> Option<Finding> {
+    let GroupStatus { name, lag, pending, .. } = group;
+    if let Some(problem) = &group.problem {
+        let text = format!("The group {name} can't deliver events: {problem}");
+        let help = "Fix the cause. No events are skipped meanwhile.";
+        return Some(Finding::new(AlertLevel::Critical, AlertKind::Halted, text, help));
+    }
+    let violation = *tracker.violations(limits).first()?;
+    let (kind, text, help) = match violation.reason {
+        AlertReason::Behind => (
+            AlertKind::Backlog,
+            format!("The group {name} is {lag} events behind"),
+            "Add workers, or pull larger batches. Events with the same key go to one worker at a time.",
+        ),
+        AlertReason::Errors => (
+            AlertKind::Failing,
+            format!("The group {name} has to deliver many events again"),
+            "Check the workers' logs. If the workers are slow, raise `ack_wait`, or pull smaller batches.",
+        ),
+        _ if *pending == 0 => (
+            AlertKind::NoProgress,
+            format!("No worker is pulling from the group {name}, which is {lag} events behind"),
+            "Start a worker, or delete the group. Retention keeps every event that the group hasn't finished.",
+        ),
+        _ => (
+            AlertKind::NoProgress,
+            format!("The workers of the group {name} have {pending} events, but acknowledge none"),
+            "Check whether the workers are stuck or keep crashing.",
+        ),
+    };
+    let level = if violation.is_critical { AlertLevel::Critical } else { AlertLevel::Warning };
+    let since = violation.duration.and_then(|duration| now.checked_sub(duration));
+    let mut finding = Finding::new(level, kind, text, help).with_events(*lag);
+    finding.since = since;
+    Some(finding)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Instant;
+
+    use disruptor_api::{TimeSpan, build};
+
+    use super::*;
+
+    fn after(seconds: u64, at: impl Fn(u64) -> GroupStatus) -> Option<(AlertKind, AlertLevel)> {
+        let at = |second| build!(GroupStatus { ack_wait: TimeSpan(Duration::from_secs(30)), ..at(second) });
+        let start = Instant::now();
+        let mut tracker = Tracker::new(reading(&at(0)), start);
+        (1..=seconds).for_each(|it| tracker.record(reading(&at(it)), start + Duration::from_secs(it)));
+        let finding = judge(&at(seconds), &tracker, &limits(&at(seconds)), SystemTime::now())?;
+        Some((finding.alert.kind, finding.alert.level))
+    }
+
+    #[test]
+    fn a_group_is_reported_if_it_stands_still_falls_behind_or_repeats_events() {
+        let abandoned = |_| build!(GroupStatus { lag: 5, waiting: 5 });
+        assert_eq!(after(59, abandoned), None);
+        assert_eq!(after(60, abandoned), Some((AlertKind::NoProgress, AlertLevel::Warning)));
+        assert_eq!(after(630, abandoned), Some((AlertKind::NoProgress, AlertLevel::Critical)));
+        assert_eq!(after(630, |_| build!(GroupStatus { lag: 5 })), None, "it waits for its stage");
+        assert_eq!(after(630, |it| build!(GroupStatus { lag: 5, waiting: 5, acknowledged: it * 9 })), None);
+        let slow = |it| build!(GroupStatus { lag: 900, waiting: 900, acknowledged: it });
+        assert_eq!(after(40, slow), Some((AlertKind::Backlog, AlertLevel::Warning)));
+        let failing = |it| build!(GroupStatus { acknowledged: it, redeliveries: it * 9 });
+        assert_eq!(after(40, failing), Some((AlertKind::Failing, AlertLevel::Warning)));
+    }
+}
