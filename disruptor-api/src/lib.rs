@@ -29,6 +29,7 @@ mod secret;
 mod services;
 mod stages;
 mod status;
+mod timestamp;
 mod topology;
 mod units;
 
@@ -45,6 +46,7 @@ pub use secret::*;
 pub use services::*;
 pub use stages::*;
 pub use status::*;
+pub use timestamp::*;
 pub use topology::*;
 pub use units::*;
 

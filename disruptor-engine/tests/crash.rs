@@ -6,7 +6,7 @@ use std::thread;
 use std::time::Duration;
 
 use disruptor_crash::{Harness, Run, directory, tell};
-use disruptor_engine::{Error, Message, Options, Retention, Sequence, Start, Stream};
+use disruptor_engine::{Error, GroupOptions, Message, Options, Retention, Sequence, Start, Stream};
 
 const EVENTS: Sequence = 400;
 
@@ -111,4 +111,62 @@ fn the_crash_test_fails_if_the_journal_does_not_sync() {
     let broken = Harness::of_test("child").without_syncs_of(".segment").passes(2);
     let found = broken.every_kill(check).expect_err("committed events are lost");
     assert!(matches!(found, disruptor_crash::Error::Check { .. }), "{found}");
+}
+
+/// The child process works in a group. It rejects every fifth event, keeps event 3, and acknowledges the others.
+#[test]
+fn group_child() {
+    let Some(directory) = directory() else { return };
+    let stream = open(&directory).expect("opened");
+    let options = GroupOptions::default().ack_wait(Duration::from_secs(3600));
+    let group = stream.create_group("work", &options, Start::First).expect("created");
+    tell("created 0");
+    for sequence in 0..12 {
+        let message = if sequence == 3 { Message::new("").key("kept") } else { Message::new("") };
+        stream.publisher().publish(message).expect("published").wait().expect("committed");
+        let lease = Some(group.pull(1).expect("pulled").lease());
+        tell(format!("pulled {sequence}"));
+        match sequence {
+            3 => continue,
+            _ if sequence % 5 == 0 => group.reject(&[sequence], lease, "no"),
+            _ => group.ack(&[sequence], lease),
+        }
+        .expect("stored");
+        tell(format!("finished {sequence}"));
+    }
+}
+
+fn check_group(run: &Run) -> Result<(), Box<dyn std::error::Error>> {
+    let stream = open(&run.directory)?;
+    if reported(run, "created").next().is_none() {
+        return Ok(());
+    }
+    let (group, mut dead) = (stream.group("work")?, Vec::new());
+    let again = group.pull(100)?.sequences();
+    stream.dead_letters()?.read(0, |letter| dead.push(letter.event.sequence))?;
+    for sequence in 0..stream.committed() {
+        let is = |word| reported(run, word).any(|(told, _)| told == sequence);
+        let is_right = match (is("pulled"), is("finished"), again.contains(&sequence)) {
+            (true, _, is_again) if sequence == 3 => !is_again,
+            (_, true, true) => false,
+            (false, _, false) => group.info().pending as usize > again.len(),
+            (true, _, false) if sequence % 5 == 0 => {
+                dead.contains(&sequence) || group.info().lag > 0 && !is("finished")
+            }
+            _ => true,
+        };
+        if !is_right {
+            return Err(format!("event {sequence}: {again:?} came again, and {dead:?} are dead").into());
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_groups_acknowledgements_dead_letters_and_leased_keys_survive_a_kill_at_every_step() {
+    let check = |run: &Run| check_group(run).map_err(|error| error.to_string());
+    let report = Harness::of_test("group_child").passes(4).every_kill(check);
+    assert!(report.unwrap_or_else(|error| panic!("{error}")).kills > 30);
+    let broken = Harness::of_test("group_child").without_syncs_of("snapshot.0").passes(4);
+    assert!(matches!(broken.every_kill(check), Err(disruptor_crash::Error::Check { .. })));
 }

@@ -7,6 +7,7 @@ mod accounting;
 mod aliases;
 mod api;
 mod check;
+mod groups;
 mod ids;
 mod local;
 mod manage;

@@ -175,7 +175,7 @@ fn a_group_gets_only_what_its_upstream_consumer_and_its_filter_pass() {
 fn retention_keeps_what_a_group_has_not_finished() {
     within("retention respects a group", || {
         let scratch = tempfile::tempdir().expect("a directory");
-        let options = Options::new().segment_size(1 << 20).keep(Retention::Bytes(1 << 20));
+        let options = Options::new().segment_size(1 << 20).keep(Retention::Size(1 << 20));
         let stream = options.open(scratch.path()).expect("opened");
         let group = stream.create_group("work", &patient(), Start::First).expect("created");
         let (mut publisher, large) = (stream.publisher(), vec![7; 300 << 10]);
@@ -251,7 +251,7 @@ fn workers_that_fail_at_random_finish_every_event_once_and_in_the_order_of_its_k
         let scratch = tempfile::tempdir().expect("a directory");
         let mut random = fastrand::Rng::with_seed(7);
         let keys: String =
-            (0..EVENTS).map(|_| random.choice("aaaabcdefgh---".chars()).expect("a key")).collect();
+            (0..EVENTS).map(|_| char::from(*random.choice(b"aaaabcdefgh---").expect("a key"))).collect();
         let (_stream, group) = open(scratch.path(), &keys, &patient().attempts(u32::MAX).max_pending(700));
         let seen = Mutex::new(Seen::default());
         let work = |mut random: fastrand::Rng| {

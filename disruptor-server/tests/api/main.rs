@@ -11,6 +11,7 @@ mod directory;
 mod editing;
 mod followers;
 mod greedy;
+mod groups;
 mod http;
 mod idempotency;
 mod idle;

@@ -191,3 +191,36 @@ fn one_skip_restarts_all_replicas_after_a_poison_input() {
         assert_eq!([0, 1, 2].map(|node| trio.total(node, &next)), [3, 3, 3]);
     });
 }
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn groups_of_the_log_and_of_the_outputs_continue_on_each_next_leader() {
+    within("groups continue on each next leader", || {
+        let trio = Trio::started();
+        (1..=4).for_each(|amount| _ = trio.add(0, amount));
+        trio.outputs(0, 4);
+        let groups = [SERVICE, OUTPUTS].map(|pipeline| format!("{pipeline}/groups/work"));
+        for group in &groups {
+            let create = || trio.request(1, &format!("PUT {group}"), &[], r#"{"ack_wait": "1 h"}"#);
+            until("the group is created", || create().status < 300);
+        }
+        let mut finished = [Vec::new(), Vec::new()];
+        for leader in [1, 2, 0] {
+            for (group, finished) in groups.iter().zip(&mut finished) {
+                let pulled = trio.retry(leader, &format!("{group}/pull?max=1&wait=60"), &[], "");
+                let event = &pulled["events"][0];
+                assert!(event["attempt"] == 1 && !finished.contains(&event["sequence"]), "{pulled}");
+                finished.push(event["sequence"].clone());
+                let ack = json!({"sequences": [event["sequence"]], "lease": pulled["lease"]});
+                trio.retry(leader, &format!("{group}/ack"), &[], &ack.to_string());
+            }
+            trio.promote(leader);
+        }
+        for group in &groups {
+            trio.wait(2, group, |status| status["acknowledged"] == 3);
+            until("it is deleted", || trio.request(2, &format!("DELETE {group}"), &[], "").status < 500);
+        }
+        trio.promote(1);
+        groups.iter().for_each(|group| _ = trio.wait(1, group, |error| error["code"] == "group_not_found"));
+    });
+}

@@ -20,8 +20,18 @@ use crate::failure::{Code, Failure};
 use crate::output::show;
 use view::View;
 
-const FIELDS: &[&str] =
-    &["pipeline", "stage", "state", "events_per_second", "backlog", "latency", "failed", "problem"];
+const FIELDS: &[&str] = &[
+    "pipeline",
+    "stage",
+    "state",
+    "events_per_second",
+    "backlog",
+    "latency",
+    "failed",
+    "pending",
+    "redeliveries",
+    "problem",
+];
 
 /// Watch throughput, backlog and latency of every stage
 ///

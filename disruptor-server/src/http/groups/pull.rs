@@ -32,7 +32,7 @@ const MAX_EVENTS: u64 = 10_000;
 const MAX_WAIT: Duration = Duration::from_secs(300);
 
 /// Once a response exceeds this size, no further events are added.
-const MAX_RESPONSE_BYTES: usize = 8 << 20;
+const MAX_RESPONSE_BYTES: usize = 4 << 20;
 
 /// A response's reservation is a multiple of this size, so that most events don't change it.
 const RESERVATION_STEP_BYTES: usize = 32 << 10;
@@ -48,7 +48,7 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
 #[serde(deny_unknown_fields, default)]
 #[into_params(parameter_in = Query)]
 pub(in crate::http) struct PullQuery {
-    /// The maximum number of events. The default is 10. A response has at most 10,000 events, and ends after 8
+    /// The maximum number of events. The default is 10. A response has at most 10,000 events, and ends after 4
     /// MiB.
     #[param(required = false, value_type = i64, minimum = 1)]
     max: Option<Count>,

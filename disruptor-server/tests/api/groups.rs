@@ -1,0 +1,163 @@
+//! Consumer groups over HTTP.
+
+use std::io::Write;
+use std::net::{SocketAddr, TcpStream};
+use std::thread;
+
+use serde_json::{Value, json};
+use testkit::{LONG, until, within};
+
+use crate::client::{Answer, call, get, start};
+
+fn request(server: SocketAddr, method: &str, path: &str, body: &str) -> Answer {
+    call(server, &format!("{method} /api/v1/disruptor/orders{path}"), &[], body.as_bytes())
+}
+
+/// Sends a worker's request to the group `work`.
+fn work(server: SocketAddr, action: &str, body: &Value) -> Value {
+    request(server, "POST", &format!("/groups/work/{action}"), &body.to_string()).expect(200).json()
+}
+
+fn pull(server: SocketAddr, query: &str) -> Vec<Value> {
+    let pulled = request(server, "POST", &format!("/groups/work/pull?{query}"), "").expect(200).json();
+    pulled["events"].as_array().expect("a list").clone()
+}
+
+fn field(events: &[Value], name: &str) -> Value {
+    events.iter().map(|event| event[name].clone()).collect()
+}
+
+fn status(server: SocketAddr) -> Value {
+    request(server, "GET", "/groups/work", "").expect(200).json()
+}
+
+#[test]
+fn workers_acknowledge_return_and_reject_events_and_a_restart_keeps_their_progress() {
+    within("workers keep their progress", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let server = start(scratch.path());
+        let at = server.address();
+        request(at, "POST", "/events?key=a&kind=sell", "[0, 1, 2, 3]").expect(200);
+        let settings = r#"{"ack_wait": "1 h", "attempts": 2}"#;
+        assert_eq!(request(at, "PUT", "/groups/work", settings).expect(201).json()["lag"], 4);
+        let events = pull(at, "max=3");
+        assert_eq!((field(&events, "data"), &events[0]["kind"]), (json!([0, 1, 2]), &json!("sell")));
+        assert!(pull(at, "").is_empty(), "another worker has the key");
+        assert_eq!(work(at, "ack", &json!({"sequences": [0, 3]})), json!({"accepted": 1, "ignored": [3]}));
+        work(at, "reject", &json!({"sequences": [1], "reason": "no <account>"}));
+        work(at, "extend", &json!({"sequences": [2], "ack_wait": "1 ms"}));
+        assert_eq!(field(&pull(at, "wait=300"), "attempt"), json!([2, 1]));
+        work(at, "nack", &json!({"sequences": [2, 3], "reason": "timeout"}));
+        server.stop(LONG).expect("nobody is busy");
+
+        let server = start(scratch.path());
+        let at = server.address();
+        request(at, "PUT", "/groups/work", settings).expect(200);
+        assert_eq!(field(&pull(at, ""), "sequence"), json!([3]));
+        let dead = request(at, "GET", "/dead?stage=group:work", "").lines();
+        assert_eq!(field(&dead, "reason"), json!(["no <account>", "attempt 2 of 2 failed: timeout"]));
+        let metrics = get(at, "/metrics");
+        for (name, value) in [("lag", 1), ("pending", 1), ("redeliveries_total", 2), ("dead_total", 2)] {
+            let line = format!("disruptor_group_{name}{{pipeline=\"orders\",group=\"work\"}} {value}\n");
+            assert!(metrics.text().contains(&line), "{line}");
+        }
+        let alerts = get(at, "/api/v1/alerts?backlog=0");
+        assert!(alerts.text().contains("The group work is 1 events behind"), "{}", alerts.text());
+
+        assert_eq!(work(at, "rewind", &json!({"start": "2000-01-01T01:00:00+01:00"}))["lag"], 4);
+        assert_eq!(field(&pull(at, ""), "attempt"), json!([1, 1, 1, 1]));
+        request(at, "DELETE", "/groups/work", "").expect(204);
+        assert_eq!(request(at, "GET", "/groups", "").json(), json!({"groups": []}));
+        server.stop(LONG).expect("nobody is busy");
+    });
+}
+
+#[test]
+fn a_group_follows_a_stage_through_its_filters_and_maps_and_reports_when_the_stage_is_gone() {
+    within("a group follows a stage", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let server = start(scratch.path());
+        let at = server.address();
+        let stages = json!({"rare": {"filter": ". % 1000 == 999"}, "wrap": {"map": "{n: .}"}});
+        let definition = json!({"name": "orders", "flow": "< journal -> rare -> wrap >", "stages": stages});
+        request(at, "PUT", "", &definition.to_string()).expect(200);
+        request(at, "PUT", "/groups/work", r#"{"after": "wrap", "ack_wait": "1 h"}"#).expect(201);
+        request(at, "POST", "/events", &json!((0..2500).collect::<Vec<_>>()).to_string()).expect(200);
+        until("the stages are done", || request(at, "GET", "", "").json()["status"]["stages"][1]["lag"] == 0);
+        assert_eq!(field(&pull(at, "max=1"), "data"), json!([{"n": 999}]));
+        assert_eq!(field(&pull(at, "max=1"), "data"), json!([{"n": 1999}]));
+        assert!(pull(at, "").is_empty());
+        assert_eq!((&status(at)["filtered"], &status(at)["lag"]), (&json!(2498), &json!(2)));
+
+        request(at, "PUT", "", r#"{"name": "orders"}"#).expect(200);
+        assert!(request(at, "POST", "/groups/work/pull", "").expect(409).text().contains("`wrap`"));
+        assert!(get(at, "/api/v1/alerts").text().contains("The group work can't deliver events"));
+        assert_eq!(request(at, "PUT", "/groups/work", "").expect(200).json()["pending"], 2);
+        server.stop(LONG).expect("nobody is busy");
+    });
+}
+
+#[test]
+fn a_waiting_worker_gets_the_next_event_unless_it_has_gone_and_never_delays_a_stop() {
+    within("waiting workers", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let server = start(scratch.path());
+        let at = server.address();
+        request(at, "PUT", "/groups/work", r#"{"start": "new"}"#).expect(201);
+        let wait_for_workers = |count: u64| until("they wait", || status(at)["waiting_workers"] == count);
+        let mut gone = TcpStream::connect(at).expect("connected");
+        let head =
+            "POST /api/v1/disruptor/orders/groups/work/pull?wait=300 HTTP/1.1\r\nHost: localhost\r\n\r\n";
+        gone.write_all(head.as_bytes()).expect("sent");
+        wait_for_workers(1);
+        drop(gone);
+        wait_for_workers(0);
+
+        let worker = thread::spawn(move || pull(at, "wait=300"));
+        wait_for_workers(1);
+        request(at, "POST", "/events", "5").expect(200);
+        assert_eq!(field(&worker.join().expect("no panic"), "attempt"), json!([1]));
+
+        let worker = thread::spawn(move || request(at, "POST", "/groups/work/pull?wait=5min", "").status);
+        wait_for_workers(1);
+        request(at, "DELETE", "/groups/work", "").expect(204);
+        assert_eq!(worker.join().expect("no panic"), 404);
+
+        request(at, "PUT", "/groups/work", r#"{"start": "new"}"#).expect(201);
+        let worker = thread::spawn(move || pull(at, "wait=300"));
+        wait_for_workers(1);
+        server.stop(LONG).expect("nobody is busy");
+        assert!(worker.join().expect("no panic").is_empty());
+    });
+}
+
+#[test]
+fn large_events_come_in_several_responses_and_wrong_requests_name_their_cause() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let server = start(scratch.path());
+    let at = server.address();
+    request(at, "PUT", "/groups/work", "\u{feff}{\"ack_wait\": \"1 h\"}\r\n").expect(201);
+    for (method, path, body, status, cause) in [
+        ("PUT", "/groups/a.b", "", 400, "can't name a group"),
+        ("PUT", "/groups/b", r#"{"ack_wait": 30}"#, 400, "no unit"),
+        ("PUT", "/groups/b", r#"{"ack_wait": "0 s"}"#, 400, "1 ms to 7 days"),
+        ("PUT", "/groups/b", r#"{"attempts": 0}"#, 400, "at least 1"),
+        ("PUT", "/groups/b", r#"{"max_deliver": 3}"#, 400, "attempts"),
+        ("PUT", "/groups/b", r#"{"start": 7}"#, 400, "no event 7"),
+        ("PUT", "/groups/b", r#"{"after": "check"}"#, 404, "stage_not_found"),
+        ("POST", "/groups/b/pull", "", 404, r#""known":["work"]"#),
+        ("POST", "/groups/work/pull?max=0", "", 400, "`max`"),
+        ("POST", "/groups/work/pull?wait=301", "", 400, "300 seconds"),
+        ("POST", "/groups/work/ack", "", 400, "`sequences`"),
+        ("POST", "/groups/work/nack", r#"{"sequences": [], "delay": "8 days"}"#, 400, "7 days"),
+    ] {
+        let response = request(at, method, path, body).expect(status);
+        assert!(response.text().contains(cause), "{path} {body}: {}", response.text());
+    }
+    let large = json!("x".repeat(1_000_000)).to_string();
+    (0..10).for_each(|_| _ = request(at, "POST", "/events", &large).expect(200));
+    let pages: Vec<_> =
+        std::iter::repeat_with(|| pull(at, "max=99999")).take_while(|it| !it.is_empty()).collect();
+    assert!(pages.len() > 1 && field(&pages.concat(), "attempt") == json!(vec![1; 10]));
+    server.stop(LONG).expect("nobody is busy");
+}
