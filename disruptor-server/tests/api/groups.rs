@@ -61,7 +61,7 @@ fn workers_acknowledge_return_and_reject_events_and_a_restart_keeps_their_progre
             let line = format!("disruptor_group_{name}{{pipeline=\"orders\",group=\"work\"}} {value}\n");
             assert!(metrics.text().contains(&line), "{line}");
         }
-        let alerts = get(at, "/api/v1/alerts?backlog=0");
+        let alerts = get(at, "/api/v1/overview?backlog=0");
         assert!(alerts.text().contains("The group work is 1 events behind"), "{}", alerts.text());
 
         assert_eq!(work(at, "rewind", &json!({"start": "2000-01-01T01:00:00+01:00"}))["lag"], 4);
