@@ -21,10 +21,29 @@
  * @property {"running" | "stopped" | "unavailable"} state
  * @property {number} events
  * @property {string | null} [problem]
+ * @property {number} [disk_bytes]
  * @property {StageStatus[]} stages
+ * @property {GroupStatus[]} [groups]
  * @property {InputStatus[]} [inputs]
  * @property {ServiceStatus} [service] The service whose log this pipeline is.
  * @property {string} [outputs_of] The service whose output events this pipeline holds.
+ *
+ * @typedef {object} GroupStatus
+ * @property {string} name
+ * @property {string} ack_wait
+ * @property {number} attempts
+ * @property {string} [after]
+ * @property {number} position
+ * @property {number} lag
+ * @property {number} pending
+ * @property {number} acknowledged
+ * @property {number} redeliveries
+ * @property {number} dead
+ * @property {number} waiting_workers
+ *
+ * @typedef {{retention?: string, stages?: Record<string, unknown>}} Definition
+ * @typedef {{definition: Definition, text: string, revision: string, first: number, next: number}} Details
+ * @typedef {{text: string, help?: string, line?: number, column?: number, pointer?: string}} Problem
  *
  * @typedef {object} ServiceStatus
  * @property {string} phase
@@ -114,10 +133,12 @@ export class Refused extends Error {
    * @param {number} status
    * @param {string} detail
    * @param {string} help
+   * @param {Problem[]} problems The errors of a definition.
    */
-  constructor(status, detail, help) {
+  constructor(status, detail, help, problems) {
     super(help ? `${detail}: ${help}` : detail);
     this.status = status;
+    this.problems = problems;
   }
 }
 
@@ -127,7 +148,7 @@ export class Refused extends Error {
  * @param {string} text
  */
 export function refusal(status, text) {
-  /** @type {{status?: number, detail?: string, help?: string}} */
+  /** @type {{status?: number, detail?: string, help?: string, problems?: Problem[]}} */
   let problem = {};
   try {
     problem = JSON.parse(text) ?? {};
@@ -135,7 +156,7 @@ export function refusal(status, text) {
     // The body isn't JSON, so it comes from a proxy.
   }
   const detail = problem.detail ?? `the response has the status ${status}`;
-  return new Refused(Number(problem.status) || status, detail, problem.help ?? "");
+  return new Refused(Number(problem.status) || status, detail, problem.help ?? "", problem.problems ?? []);
 }
 
 /** Whether this tab has a token. */
@@ -144,14 +165,15 @@ export function hasToken() {
 }
 
 /**
- * Keeps a token for this tab, or forgets it.
+ * Keeps a token for this tab, or forgets it together with unsaved definitions, which may contain secrets.
  * @param {string | null} token
  */
 export function keepToken(token) {
   if (token === null) {
-    sessionStorage.removeItem(TOKEN);
+    sessionStorage.clear();
   } else {
     sessionStorage.setItem(TOKEN, token);
+    hasCluster = true;
   }
 }
 
@@ -194,14 +216,32 @@ async function read(path) {
 }
 
 /**
+ * Sends a request with a JSON body.
+ * @param {string} method
+ * @param {string} path
+ * @param {object} [body]
+ */
+export function send(method, path, body) {
+  const headers = { "Content-Type": "application/json" };
+  return request(path, { method, headers, body: JSON.stringify(body), signal: AbortSignal.timeout(30_000) });
+}
+
+/**
  * The server's memory budget, in bytes.
  * @typedef {{limit: number, used: Record<string, number>, waiting: number, resident?: number}} Memory
+ *
+ * @typedef {object} Overview
+ * @property {Alert[]} alerts
+ * @property {PipelineStatus[]} pipelines
+ * @property {Memory} [memory]
+ * @property {{size: number, free: number}} [disk]
+ * @property {string} [role] The role of this tab's token.
  */
 
-/** @returns {Promise<{alerts: Alert[], pipelines: PipelineStatus[], memory: Memory}>} */
+/** @returns {Promise<Overview>} */
 export const readOverview = () => read("/api/v1/overview");
 
-/** Whether the server belongs to a cluster. That is decided when it starts. */
+/** Whether the server belongs to a cluster that this tab's token may see. */
 let hasCluster = true;
 
 /**
@@ -212,7 +252,7 @@ export async function readCluster() {
   try {
     return hasCluster ? await read("/api/v1/cluster") : undefined;
   } catch (error) {
-    if (error instanceof Refused && error.status === 404) {
+    if (error instanceof Refused && [403, 404].includes(error.status)) {
       hasCluster = false;
       return undefined;
     }
@@ -223,14 +263,46 @@ export async function readCluster() {
 /** @type {(pipeline: string) => Promise<Topology>} */
 export const readTopology = (pipeline) => read(`${address(pipeline)}/topology`);
 
-/** @type {(pipeline: string) => Promise<{first: number, next: number}>} */
-export const readDetails = (pipeline) => read(address(pipeline));
+/**
+ * Indents the first value of a JSON text. Parsing the text would round large numbers.
+ * @param {string} json
+ */
+function indent(json) {
+  let [text, depth] = ["", 0];
+  const newLine = () => `\n${"  ".repeat(depth)}`;
+  for (const [token] of json.matchAll(/"(?:[^"\\]|\\.)*"|\{\}|\[\]|[{}[\],:]|[^{}[\],:\s]+/g)) {
+    if (token === "{" || token === "[") {
+      depth += 1;
+      text += token + newLine();
+    } else if (token === "}" || token === "]") {
+      depth -= 1;
+      text += newLine() + token;
+    } else {
+      text += token === "," ? `,${newLine()}` : token === ":" ? ": " : token;
+    }
+    if (depth === 0) {
+      break;
+    }
+  }
+  return text;
+}
+
+/**
+ * Reads a pipeline's details, and formats its definition as `text`.
+ * @param {string} pipeline
+ * @returns {Promise<Details>}
+ */
+export async function readDetails(pipeline) {
+  const json = await (await request(address(pipeline), { signal: AbortSignal.timeout(10_000) })).text();
+  // The server writes the definition first.
+  return { ...JSON.parse(json), text: indent(json.slice(json.indexOf(":") + 1)) };
+}
 
 /** @type {(points: number) => Promise<ServerHistory>} */
 export const readHistory = (points) => read(`/api/v1/history?points=${points}`);
 
 /**
- * Reads what a pipeline did in the last hour or day.
+ * Reads what a pipeline did in the last five minutes, hour or day.
  * @param {string} pipeline
  * @param {string} span
  * @param {number} [points]

@@ -13,6 +13,8 @@ const HEIGHT = 132;
 /** The room for the times below the lines. */
 const BELOW = 20;
 const ABOVE = 6;
+/** Charts of up to this period show times with seconds. */
+const SHORT_SECONDS = 300;
 
 /**
  * Returns the path of a line. It has a gap where nothing is known.
@@ -87,12 +89,12 @@ export function makeChart(title, write = count) {
     const values = data.lines[data.selected] ?? [];
     const index = at ?? values.length - 1;
     const time = Date.parse(data.start) + (index + 1) * data.step * 1000;
-    const text = write(values[index]);
-    setText(value, `${text} at ${moment(time)}`);
+    const text = `${write(values[index])} at ${moment(time, values.length * data.step <= SHORT_SECONDS)}`;
+    setText(value, text);
     plot.setAttribute("aria-label", `${title}, ${data.selected}`);
     plot.setAttribute("aria-valuemax", String(values.length - 1));
     plot.setAttribute("aria-valuenow", String(index));
-    plot.setAttribute("aria-valuetext", `${text} at ${moment(time)}`);
+    plot.setAttribute("aria-valuetext", text);
     const x = (index / Math.max(1, values.length - 1)) * width;
     cursor.setAttribute("x1", String(x));
     cursor.setAttribute("x2", String(x));
@@ -113,12 +115,12 @@ export function makeChart(title, write = count) {
       svg.append(draw("line", { class: "grid", x1: 0, x2: width, y1: y, y2: y }));
     }
     const length = lines[selected]?.length ?? 0;
-    const from = Date.parse(start) / 1000;
-    // Whole tens of minutes in an hour, and whole four hours in a day.
-    const tick = length * step > 7200 ? 4 * 3600 : 600;
-    const gap = (tick / (length * step)) * width < 48 ? tick * 2 : tick;
-    for (let time = Math.ceil(from / gap) * gap; time < from + length * step; time += gap) {
-      const x = ((time - from) / (length * step)) * width;
+    // Each point is drawn at the end of its step.
+    const [from, period] = [Date.parse(start) / 1000 + step, (length - 1) * step];
+    const tick = period > 7200 ? 4 * 3600 : period > SHORT_SECONDS ? 600 : 60;
+    const gap = (tick / period) * width < 48 ? tick * 2 : tick;
+    for (let time = Math.ceil(from / gap) * gap; time < from + period; time += gap) {
+      const x = ((time - from) / period) * width;
       if (x > 16 && x < width - 16) {
         svg.append(draw("text", { x, y: HEIGHT - 5, class: "time" }, moment(time * 1000).slice(-5)));
       }

@@ -1,4 +1,4 @@
-// The last hour or day of a pipeline: charts, and the same as a table.
+// The last five minutes, hour or day of a pipeline: charts, and the same as a table.
 
 import { readPipelineHistory } from "./api.js";
 import { makeChart } from "./chart.js";
@@ -33,7 +33,7 @@ find("charts", HTMLElement).append(...charts.map(({ chart }) => chart.element));
 let name = "";
 let publishing = JOURNAL;
 let selected = JOURNAL;
-let span = "hour";
+let span = "five_minutes";
 /** @type {PipelineHistory | undefined} */
 let history;
 /** @type {number | undefined} */
@@ -50,8 +50,8 @@ function show() {
     for (const stage of stages) {
       lines[stage.name] = stage[figure];
     }
-    // Publishing has only a rate.
-    chart.element.hidden = !lines[selected];
+    // Publishing has only a rate, and groups have no latency.
+    chart.element.hidden = !lines[selected] || (figure === "latency_p99" && selected.startsWith("group:"));
     chart.update({ start, step, lines, selected });
   }
 }
@@ -63,7 +63,7 @@ async function showTable() {
   const { start, step, published, stages } = await readPipelineHistory(name, span, ROWS);
   const stage = stages.find((stage) => stage.name === selected);
   const lines = published.map((rate, index) => {
-    const time = moment(Date.parse(start) + index * step * 1000);
+    const time = moment(Date.parse(start) + index * step * 1000, step < 60);
     const texts = stage
       ? [
           count(stage.handled[index]),
@@ -93,7 +93,8 @@ async function refresh() {
       history = read;
       show();
       await showTable();
-      setText(status, "");
+      const isEmpty = read.published.every((rate) => rate === null);
+      setText(status, isEmpty ? "No data yet. The server records a point every 10 s." : "");
     }
   } catch (error) {
     setText(status, error instanceof Error ? error.message : String(error));

@@ -40,7 +40,7 @@ function memberRow({ name, url, state, since, leads, copies, lag, version }) {
 /** @param {Copy} copy */
 function copyRow({ name, leader, url, role, copies, voters, problem, warning }) {
   const others = copies.filter((copy) => copy.role === "standby");
-  const lead = make("button", { type: "button" }, "Make this server the leader");
+  const lead = make("button", { type: "button", class: "needs-admin" }, "Make this server the leader");
   lead.hidden = role === "leader";
   lead.addEventListener("click", () => {
     void act(lead, status, async () => {

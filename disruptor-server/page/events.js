@@ -1,8 +1,8 @@
 // Reads events, and follows new ones.
 
-import { Refused, address, lines, readDetails, refusal, request, takeApart } from "./api.js";
+import { Refused, address, lines, refusal, request, takeApart } from "./api.js";
 import { find, make, setText } from "./dom.js";
-import { count } from "./figures.js";
+import { count, parseTime } from "./figures.js";
 import { fillPublish } from "./publish.js";
 
 /** The maximum number of events that the page keeps. */
@@ -49,7 +49,7 @@ function row(line) {
   );
   const details = make("details", {}, summary);
   const open = () => {
-    const again = make("button", { type: "button" }, "Publish again…");
+    const again = make("button", { type: "button", class: "needs-write" }, "Publish again…");
     again.addEventListener("click", () => fillPublish(head, data));
     const about = line.slice(1, line.indexOf(',"data":'));
     again.hidden = find("publish", HTMLFormElement).closest("[hidden]") !== null;
@@ -89,47 +89,19 @@ function setPause(on) {
 }
 
 /**
- * Returns the sequence of the first event at or after a time, by binary search.
- * @param {string} pipeline
- * @param {number} time
- * @param {AbortSignal} signal
- */
-async function findTime(pipeline, time, signal) {
-  let { first, next } = await readDetails(pipeline);
-  while (first < next) {
-    const middle = Math.floor((first + next) / 2);
-    const response = await request(`${address(pipeline)}/events?from=${middle}&limit=1`, { signal });
-    // A service's log may end with entries that readers don't get.
-    const line = (await response.text()).trimEnd();
-    if (line && Date.parse(takeApart(line).head.time) < time) {
-      first = middle + 1;
-    } else {
-      next = middle;
-    }
-  }
-  return String(first);
-}
-
-/**
- * Parses the user's input: a sequence, `-50` for the last 50, or a time such as `02:13`. Returns a time
- * as a number.
+ * Converts the user's input to a query: a sequence, `-50` for the last 50, or a time such as `02:13`.
  * @param {string} text
- * @returns {string | number}
+ * @returns {Record<string, string>}
  */
 function readStart(text) {
   if (text === "" || /^-?\d+$/.test(text)) {
-    return text || "-50";
+    return { from: text || "-50" };
   }
-  const now = new Date().toISOString();
-  const day = /^\d?\d:\d\d/.test(text)
-    ? `${now.slice(0, 10)}T${text.padStart(5, "0")}`
-    : text.replace(" ", "T");
-  const time = Date.parse(day.endsWith("Z") ? day : `${day}Z`);
-  if (Number.isNaN(time)) {
+  const since = parseTime(text);
+  if (!since) {
     throw new Error(`“${text}” is not a sequence or a time: use 41, -100, 02:13 or 2026-12-20 02:13`);
   }
-  // A time of day in the future means yesterday.
-  return time > Date.now() && day.startsWith(now.slice(0, 10)) ? time - 86_400_000 : time;
+  return { since };
 }
 
 /**
@@ -148,11 +120,7 @@ async function follow(pipeline, from, signal) {
   let news = 0;
   while (!signal.aborted) {
     try {
-      if (!next) {
-        const begin = readStart(from);
-        next = typeof begin === "number" ? await findTime(pipeline, begin, signal) : begin;
-      }
-      const query = new URLSearchParams({ follow: "true", from: next });
+      const query = new URLSearchParams({ follow: "true", ...readStart(next || from) });
       if (behind) {
         query.set("after", behind);
       }

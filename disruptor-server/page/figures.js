@@ -18,10 +18,16 @@ export function count(number) {
 }
 
 /**
- * Formats a number of bytes in MiB or GiB.
- * @param {number} bytes
+ * Formats a number of bytes in KiB, MiB or GiB.
+ * @param {number | undefined} bytes
  */
 export function size(bytes) {
+  if (bytes === undefined) {
+    return "–";
+  }
+  if (bytes < 2 ** 20) {
+    return `${whole.format(bytes / 2 ** 10)} KiB`;
+  }
   return bytes < 2 ** 30 ? `${whole.format(bytes / 2 ** 20)} MiB` : `${(bytes / 2 ** 30).toFixed(1)} GiB`;
 }
 
@@ -51,11 +57,28 @@ export function duration(seconds) {
 /**
  * Writes a moment as the time of day, with the date if that isn't today.
  * @param {string | number} time
+ * @param {boolean} withSeconds
  */
-export function moment(time) {
+export function moment(time, withSeconds = false) {
   const text = new Date(time).toISOString();
+  const [day, clock] = [text.slice(0, 10), text.slice(11, withSeconds ? 19 : 16)];
+  return new Date().toISOString().startsWith(day) ? clock : `${day} ${clock}`;
+}
+
+/**
+ * Converts a time such as `02:13` or `2026-12-20 02:13` to RFC 3339. Returns `undefined` for any other text.
+ * @param {string} text
+ */
+export function parseTime(text) {
+  const [all, day, hour = "0", rest = ":00", zone = "Z"] =
+    /^(\d{4}-\d\d-\d\d)?[ T]?(?:(\d?\d)(:\d\d(?::[\d.]+)?)(Z|[+-]\d\d:\d\d)?)?$/.exec(text) ?? [];
   const today = new Date().toISOString().slice(0, 10);
-  return text.startsWith(today) ? text.slice(11, 16) : `${text.slice(0, 10)} ${text.slice(11, 16)}`;
+  const time = Date.parse(`${day ?? today}T${hour.padStart(2, "0")}${rest}${zone}`);
+  if (!all || all === "T" || Number.isNaN(time)) {
+    return undefined;
+  }
+  // A time of day in the future means yesterday.
+  return new Date(!day && time > Date.now() ? time - 86_400_000 : time).toISOString();
 }
 
 /** Turns counters into rates: the increase between the last two samples. */

@@ -96,8 +96,8 @@ function row(pipeline, line) {
   text.readOnly = data.startsWith('{"base64":');
   const own = make("p", { role: "status" });
   const [again, drop] = [
-    make("button", { type: "button" }, "Send again"),
-    make("button", { type: "button" }, "Dismiss"),
+    make("button", { type: "button", class: "needs-admin" }, "Send again"),
+    make("button", { type: "button", class: "needs-admin" }, "Dismiss"),
   ];
   const done = letter.dismissed
     ? "dismissed"
@@ -226,7 +226,7 @@ export function openLetters(pipeline) {
 /**
  * Reloads the dead letters if they have changed, unless the user is editing one.
  * @param {number} open
- * @param {number} failed
+ * @param {string} failed A text that changes whenever a stage or a group gives up on an event.
  */
 export function updateLetters(open, failed) {
   setText(find("dead-count", HTMLElement), open > 0 ? count(open) : "");

@@ -4,19 +4,16 @@ import { updateAlerts } from "./alerts.js";
 import { Refused, hasToken, keepToken, readCluster, readOverview } from "./api.js";
 import { cluster } from "./cluster.js";
 import { find, setText } from "./dom.js";
+import { editor } from "./editor.js";
 import { Rates, moment } from "./figures.js";
+import { consumerName } from "./groups.js";
 import { overview } from "./overview.js";
 import { pipeline } from "./pipeline.js";
 
-/** @import { Alert, Cluster, PipelineStatus } from "./api.js" */
+/** @import { Cluster, Overview } from "./api.js" */
 /**
  * The server's latest response.
- * @typedef {object} State
- * @property {PipelineStatus[]} pipelines
- * @property {Alert[]} alerts
- * @property {Rates} rates
- * @property {Cluster | undefined} cluster
- * @property {import("./api.js").Memory} memory
+ * @typedef {Overview & {rates: Rates, cluster: Cluster | undefined}} State
  *
  * A part of the page with its own URL.
  * @typedef {object} View
@@ -31,6 +28,7 @@ import { pipeline } from "./pipeline.js";
 const VIEWS = new Map([
   ["", overview],
   ["pipelines", pipeline],
+  ["edit", editor],
   ["cluster", cluster],
 ]);
 
@@ -58,7 +56,7 @@ let timer;
 
 function show() {
   if (state) {
-    updateAlerts(state, view === pipeline ? (names[0] ?? "") : "");
+    updateAlerts(state, view === pipeline || view === editor ? (names[0] ?? "") : "");
     view.update(state);
   }
   const title = [view.title(...names), "disruptor"].filter((part) => part).join(" – ");
@@ -69,16 +67,22 @@ function show() {
 async function refresh() {
   clearTimeout(timer);
   try {
-    const [{ alerts, pipelines, memory }, cluster] = await Promise.all([readOverview(), readCluster()]);
+    const [latest, cluster] = await Promise.all([readOverview(), readCluster()]);
     // A pipeline that can't be opened reports no events, so all of them would seem new once it is.
-    const open = pipelines.filter(({ state, events }) => state !== "unavailable" || events > 0);
-    for (const { name, events, stages } of open) {
+    const open = latest.pipelines.filter(({ state, events }) => state !== "unavailable" || events > 0);
+    for (const { name, events, stages, groups = [] } of open) {
       rates.next(name, events);
       for (const stage of stages) {
         rates.next(`${name}/${stage.name}`, stage.position);
       }
+      for (const group of groups) {
+        rates.next(`${name}/${consumerName(group)}`, group.acknowledged);
+      }
     }
-    state = { pipelines, alerts, rates, cluster, memory };
+    state = { ...latest, rates, cluster };
+    // The style sheet hides the controls that the role doesn't allow.
+    document.body.dataset.role = latest.role ?? "";
+    setText(find("role", HTMLElement), latest.role ? `Role: ${latest.role}` : "");
     show();
     answered = Date.now();
     offline.hidden = true;

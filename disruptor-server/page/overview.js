@@ -6,9 +6,9 @@ import { makeSparkline } from "./chart.js";
 import { act, find, make, setText } from "./dom.js";
 import { count, size } from "./figures.js";
 
-/** @import { Alert, Memory, PipelineStatus } from "./api.js" */
+/** @import { Alert, Memory, Overview, PipelineStatus } from "./api.js" */
 /** @import { State, View } from "./main.js" */
-/** @typedef {{name: string, state: number, rate: number, waiting: number}} Order */
+/** @typedef {{name: string, state: number, rate: number, waiting: number, disk: number}} Order */
 /** @typedef {ReturnType<typeof makeSparkline>} Sparkline */
 
 /** The time between two reads of the history, in milliseconds. */
@@ -43,6 +43,7 @@ function addRow(name) {
     make("span"),
     make("span", { class: "quiet" }),
   ];
+  const disk = make("td", { class: "number wide" });
   const row = make(
     "tr",
     {},
@@ -51,11 +52,12 @@ function addRow(name) {
     make("td", { class: "number" }, published.svg, rate),
     make("td", { class: "number" }, backlog.svg, waiting),
     make("td", { class: "wide" }, stage),
+    disk,
   );
   body.append(row);
   /** @type {Order} */
-  const order = { name, state: 0, rate: 0, waiting: 0 };
-  return { row, source, state, rate, waiting, stage, published, backlog, order };
+  const order = { name, state: 0, rate: 0, waiting: 0, disk: 0 };
+  return { row, source, state, rate, waiting, stage, disk, published, backlog, order };
 }
 
 /** Sorts and filters the rows. */
@@ -100,10 +102,11 @@ async function updateHistory() {
  * @param {number | undefined} rate
  * @param {string | undefined} leader Another server that leads the pipeline.
  */
-function updateRow({ name, source, service, state, stages }, alerts, rate, leader) {
+function updateRow({ name, source, service, state, stages, groups = [], disk_bytes }, alerts, rate, leader) {
   const shown = rows.get(name) ?? addRow(name);
   rows.set(name, shown);
-  const worst = stages.reduce((worst, stage) => (stage.waiting > worst.waiting ? stage : worst), {
+  const consumers = [...stages, ...groups.map(({ name, lag }) => ({ name: `group ${name}`, waiting: lag }))];
+  const worst = consumers.reduce((worst, stage) => (stage.waiting > worst.waiting ? stage : worst), {
     name: "",
     waiting: 0,
   });
@@ -113,10 +116,12 @@ function updateRow({ name, source, service, state, stages }, alerts, rate, leade
   shown.state.className = `state ${alert?.level ?? "well"}`;
   setText(shown.source, source ? ` ${SOURCES[source]}` : service ? " (service)" : "");
   setText(shown.rate, count(rate));
-  setText(shown.waiting, stages.length > 0 ? count(worst.waiting) : "–");
+  setText(shown.waiting, consumers.length > 0 ? count(worst.waiting) : "–");
   setText(shown.stage, worst.name && `for ${worst.name}`);
+  setText(shown.disk, size(disk_bytes));
   const severity = { critical: 2, warning: 1 };
-  shown.order = { name, state: alert ? severity[alert.level] : 0, rate: rate ?? 0, waiting: worst.waiting };
+  const level = alert ? severity[alert.level] : 0;
+  shown.order = { name, state: level, rate: rate ?? 0, waiting: worst.waiting, disk: disk_bytes ?? 0 };
 }
 
 /** @param {Memory} memory */
@@ -132,9 +137,27 @@ function updateMemory({ limit, used, waiting, resident }) {
   setText(find("memory-parts", HTMLElement), [...details, ...process].join(", "));
 }
 
+/**
+ * @param {NonNullable<Overview["disk"]>} disk
+ * @param {PipelineStatus[]} pipelines
+ */
+function updateDisk(disk, pipelines) {
+  find("disk-meter", HTMLMeterElement).value = 1 - disk.free / Math.max(1, disk.size);
+  setText(find("disk-total", HTMLElement), `${size(disk.free)} of ${size(disk.size)} free`);
+  const used = pipelines.reduce((sum, { disk_bytes = 0 }) => sum + disk_bytes, 0);
+  setText(find("disk-parts", HTMLElement), `pipelines ${size(used)}`);
+}
+
 /** @param {State} state */
-function update({ pipelines, alerts, rates, cluster, memory }) {
-  updateMemory(memory);
+function update({ pipelines, alerts, rates, cluster, memory, disk }) {
+  find("memory", HTMLElement).hidden = !memory;
+  find("disk", HTMLElement).hidden = !disk;
+  if (memory) {
+    updateMemory(memory);
+  }
+  if (disk) {
+    updateDisk(disk, pipelines);
+  }
   const names = new Set(pipelines.map(({ name }) => name));
   for (const [name, { row }] of rows) {
     if (!names.has(name)) {

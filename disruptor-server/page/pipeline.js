@@ -4,10 +4,12 @@ import { label } from "./alerts.js";
 import { address, readTopology, request } from "./api.js";
 import { JOURNAL, openCharts, selectStage } from "./charts.js";
 import { linkTo } from "./cluster.js";
+import { updateDefinition } from "./definition.js";
 import { act, find, make, setText } from "./dom.js";
 import { closeEvents, openEvents, setStages } from "./events.js";
 import { count, duration } from "./figures.js";
 import { drawGraph } from "./graph.js";
+import { consumerName, setGroupStages, updateGroups } from "./groups.js";
 import { openLetters, updateLetters } from "./letters.js";
 import { openPublish } from "./publish.js";
 import { updateService } from "./service.js";
@@ -51,6 +53,8 @@ let unread;
 let selected = "";
 /** The names of all stages but the journal, when they are known. @type {string[] | undefined} */
 let stages;
+/** The names of the groups in the history. @type {string[]} */
+let groups = [];
 /** @type {Topology | undefined} */
 let topology;
 /** @type {ReturnType<typeof drawGraph> | undefined} */
@@ -67,7 +71,7 @@ function redraw() {
 /** @param {string} stage */
 function select(stage) {
   selected = stage;
-  selectStage(stage, [entry, ...(stages ?? [])]);
+  selectStage(stage, [entry, ...(stages ?? []), ...groups]);
   showAgain();
 }
 
@@ -80,6 +84,7 @@ async function loadTopology(pipeline) {
       // Readers can't follow the declared stages of a service.
       const readable = loaded.stages.filter(({ name, kind }) => name !== JOURNAL && !DECLARED.includes(kind));
       setStages(readable.map((stage) => stage.name));
+      setGroupStages(readable.map((stage) => stage.name));
       redraw();
     }
   } catch {
@@ -114,6 +119,8 @@ function open(pipeline = "", part = "", from = "") {
     setText(find("name", HTMLElement), pipeline);
     setText(state, "");
     setText(find("figures", HTMLElement), "");
+    setGroupStages([]);
+    find("edit", HTMLAnchorElement).href = `#/edit/${encodeURIComponent(pipeline)}`;
     openCharts(pipeline);
     closeEvents();
     unread = from;
@@ -151,15 +158,14 @@ function close() {
 }
 
 /**
- * Returns the stage that most needs attention.
+ * Returns the stage or group that most needs attention.
  * @param {PipelineStatus} pipeline
  * @param {Alert[]} alerts
  */
-function findWorst({ stages }, alerts) {
-  const names = stages.map(({ name }) => name);
-  const worst = alerts.find(({ stage }) => names.includes(stage ?? ""))?.stage;
-  const busiest = stages.reduce((most, stage) => Math.max(most, stage.waiting), 0);
-  return worst ?? stages.find(({ waiting }) => busiest > 0 && waiting === busiest)?.name ?? stages[0]?.name;
+function findWorst({ stages, groups = [] }, alerts) {
+  const all = [...stages, ...groups.map((group) => ({ name: consumerName(group), waiting: group.lag }))];
+  const worst = alerts.find(({ stage }) => all.some(({ name }) => name === stage))?.stage;
+  return worst ?? all.sort((a, b) => b.waiting - a.waiting)[0]?.name;
 }
 
 /**
@@ -177,7 +183,7 @@ function showCopy(copy) {
     notice.replaceChildren(
       "This is a standby replica. ",
       link,
-      " leads the pipeline: see its stages there.",
+      " leads the pipeline: see its stages and groups there.",
     );
   }
 }
@@ -220,15 +226,18 @@ function update({ pipelines, alerts, rates, cluster }) {
     topology = undefined;
     rows.replaceChildren();
   }
-  stages = names;
+  const choices = [stages, groups].join();
+  [stages, groups] = [names, pipeline.groups?.map(consumerName) ?? []];
   if (!topology && isServed) {
     void loadTopology(pipeline.name);
   } else if (!topology) {
     topology = topologyOf(pipeline);
     redraw();
   }
-  if (selected !== entry && !stages.includes(selected)) {
+  if (selected !== entry && ![...stages, ...groups].includes(selected)) {
     select(findWorst(pipeline, own) ?? entry);
+  } else if (choices !== [stages, groups].join()) {
+    select(selected);
   }
   const canStop = isServed && !pipeline.service;
   toggle.hidden = !canStop || pipeline.stages.length === 0 || pipeline.state === "unavailable";
@@ -237,10 +246,13 @@ function update({ pipelines, alerts, rates, cluster }) {
   showAgain();
   const letters = own.find(({ kind }) => kind === "dead_letters");
   if (isServed) {
-    updateLetters(
-      letters?.events ?? 0,
-      pipeline.stages.reduce((sum, stage) => sum + stage.failed, 0),
-    );
+    const failures = [
+      ...pipeline.stages.map(({ failed }) => failed),
+      pipeline.groups?.map(({ dead }) => dead),
+    ];
+    updateLetters(letters?.events ?? 0, failures.join());
+    updateGroups(pipeline, own, rates);
+    void updateDefinition(pipeline);
   }
 }
 

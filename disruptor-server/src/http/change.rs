@@ -24,8 +24,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 #[into_params(parameter_in = Query)]
 pub(super) struct ChangeQuery {
     /// The `revision` of the definition that you edited. If the pipeline has another revision, the response is
-    /// 412. With this parameter, a secret that is `***` keeps its value, unless the scheme, host or port of its
-    /// stage's URL has changed.
+    /// 412. With this parameter, a secret that is `***` keeps its value, unless its stage's URL has
+    /// changed.
     #[param(required = false)]
     revision: Option<String>,
 }

@@ -9,7 +9,7 @@ use axum::routing::get;
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The dashboard's files, each as path, content type and content.
-const FILES: [(&str, &str, &str); 17] = [
+const FILES: [(&str, &str, &str); 21] = [
     ("/", "text/html; charset=utf-8", include_str!("../../page/index.html")),
     ("/page/style.css", "text/css; charset=utf-8", include_str!("../../page/style.css")),
     ("/page/alerts.js", SCRIPT, include_str!("../../page/alerts.js")),
@@ -17,10 +17,14 @@ const FILES: [(&str, &str, &str); 17] = [
     ("/page/chart.js", SCRIPT, include_str!("../../page/chart.js")),
     ("/page/charts.js", SCRIPT, include_str!("../../page/charts.js")),
     ("/page/cluster.js", SCRIPT, include_str!("../../page/cluster.js")),
+    ("/page/definition.js", SCRIPT, include_str!("../../page/definition.js")),
+    ("/page/dialog.js", SCRIPT, include_str!("../../page/dialog.js")),
     ("/page/dom.js", SCRIPT, include_str!("../../page/dom.js")),
+    ("/page/editor.js", SCRIPT, include_str!("../../page/editor.js")),
     ("/page/events.js", SCRIPT, include_str!("../../page/events.js")),
     ("/page/figures.js", SCRIPT, include_str!("../../page/figures.js")),
     ("/page/graph.js", SCRIPT, include_str!("../../page/graph.js")),
+    ("/page/groups.js", SCRIPT, include_str!("../../page/groups.js")),
     ("/page/letters.js", SCRIPT, include_str!("../../page/letters.js")),
     ("/page/main.js", SCRIPT, include_str!("../../page/main.js")),
     ("/page/overview.js", SCRIPT, include_str!("../../page/overview.js")),

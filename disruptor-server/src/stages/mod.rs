@@ -174,18 +174,14 @@ pub(crate) fn to_stored(definition: &Definition) -> serde_json::Result<String> {
 }
 
 /// Replaces each `***` in an edited definition with the secret at the same place in the original. A stage keeps
-/// its secrets only if its URL has the same scheme, host and port. Otherwise, an editor could learn a secret
-/// by sending it to another server.
+/// its secrets only if its URL is unchanged. Otherwise, an editor could learn a secret by redirecting it.
 pub(crate) fn unmask(edited: &Definition, original: &Definition) -> serde_json::Result<Definition> {
     let (mut new, old) = (disruptor_api::with_secrets(edited)?, disruptor_api::with_secrets(original)?);
     for (name, stage) in &edited.stages {
         let kind = kind(stage);
         let place = format!("{}/{}", pointer("stages", name), kind.name());
-        let origin = |definition: &serde_json::Value| {
-            let url = definition.pointer(&format!("{place}/url"))?.as_str()?;
-            Some(url.split('/').take(3).collect::<Vec<_>>().join("/"))
-        };
-        if origin(&new) != origin(&old) {
+        let url = format!("{place}/url");
+        if new.pointer(&url) != old.pointer(&url) {
             continue;
         }
         for (secret, _) in kind.secrets().iter().filter(|(_, secret)| secret.reveal() == Secret::HIDDEN) {

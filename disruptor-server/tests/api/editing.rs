@@ -9,21 +9,17 @@ use crate::client::{Answer, call, get};
 
 const ORDERS: &str = "/api/v1/disruptor/orders";
 
-/// Starts a server whose pipeline has a webhook with a secret, and returns the two targets that it allows.
-fn start(directory: &std::path::Path) -> (Server, [TcpListener; 2]) {
-    let targets = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").expect("a free port"));
-    let allowed = targets.each_ref().map(|target| target.local_addr().expect("bound").to_string());
-    let notify = json!({"url": url_of(&targets[0], "a"), "headers": {"authorization": "hunter2"}});
+/// Starts a server whose pipeline has a webhook with a secret, and returns the webhook's target.
+fn start(directory: &std::path::Path) -> (Server, TcpListener) {
+    let target = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let allowed = [target.local_addr().expect("bound").to_string()];
+    let notify = json!({"url": format!("http://{}/a", allowed[0]), "headers": {"authorization": "hunter2"}});
     let orders = json!({"name": "orders", "stages": {"notify": {"http": notify}}});
     let config = json!({"allow": {"targets": allowed}, "pipelines": [orders]});
     let file = directory.join("config.json");
     std::fs::write(&file, config.to_string()).expect("written");
     let builder = Server::builder().bind("127.0.0.1:0").data(directory.join("data")).config(file);
-    (builder.start().expect("started"), targets)
-}
-
-fn url_of(target: &TcpListener, path: &str) -> String {
-    format!("http://{}/{path}", target.local_addr().expect("bound"))
+    (builder.start().expect("started"), target)
 }
 
 /// Sends the definition of `details` with its revision, after setting the value at `pointer`.
@@ -35,9 +31,9 @@ fn edit(server: &Server, details: &Value, pointer: &str, value: Value) -> Answer
 }
 
 #[test]
-fn a_masked_secret_keeps_its_value_unless_it_would_go_to_another_server() {
+fn a_masked_secret_keeps_its_value_unless_it_would_go_to_another_url() {
     let scratch = tempfile::tempdir().expect("a directory");
-    let (server, targets) = start(scratch.path());
+    let (server, target) = start(scratch.path());
     let (url, secret) = ("/stages/notify/http/url", "/stages/notify/http/headers/authorization");
     let stored = || {
         let text = std::fs::read_to_string(scratch.path().join("data/orders/pipeline.json")).expect("stored");
@@ -46,13 +42,14 @@ fn a_masked_secret_keeps_its_value_unless_it_would_go_to_another_server() {
     let read = get(server.address(), ORDERS).expect(200).json();
     assert_eq!(read["definition"].pointer(secret), Some(&json!("***")));
 
-    let moved = edit(&server, &read, url, json!(url_of(&targets[1], "a"))).expect(422).json();
+    let other = format!("http://{}/b", target.local_addr().expect("bound"));
+    let moved = edit(&server, &read, url, json!(other)).expect(422).json();
     let problem = &moved["problems"][0];
     assert_eq!((&problem["code"], &problem["pointer"]), (&json!("missing_secret"), &json!(secret)));
     call(server.address(), &format!("PUT {ORDERS}"), &[], read["definition"].to_string().as_bytes())
         .expect(422);
 
-    let changed = edit(&server, &read, url, json!(url_of(&targets[0], "b"))).expect(200).json();
+    let changed = edit(&server, &read, "/stages/notify/http/attempts", json!(3)).expect(200).json();
     assert_eq!(stored(), "hunter2");
     let rotated = edit(&server, &changed, secret, json!("hunter3")).expect(200).json();
     assert_eq!((stored(), &rotated["revision"]), (json!("hunter3"), &changed["revision"]));
@@ -61,7 +58,7 @@ fn a_masked_secret_keeps_its_value_unless_it_would_go_to_another_server() {
 #[test]
 fn only_one_of_several_edits_of_the_same_revision_is_applied() {
     let scratch = tempfile::tempdir().expect("a directory");
-    let (server, _targets) = &start(scratch.path());
+    let (server, _target) = &start(scratch.path());
     let read = &get(server.address(), ORDERS).expect(200).json();
     let attempts = "/stages/notify/http/attempts";
     let statuses = std::thread::scope(|scope| {

@@ -3,44 +3,14 @@
 // `ci/page` runs them.
 
 import assert from "node:assert/strict";
-import { readFile } from "node:fs/promises";
-import { createRequire } from "node:module";
-import { after, before, describe, it } from "node:test";
-import puppeteer from "puppeteer-core";
+import { describe, it } from "node:test";
 
+import { browser, withServer } from "./browser.mjs";
 import { Nats, Server, Target, freePort, history, startProxy } from "./server.mjs";
 import { Tab } from "./tab.mjs";
 
-/** @import { Browser } from "puppeteer-core" */
-
 /** All alerts but one: the disk of the machine that runs the tests may be nearly full. */
 const ALERTS = "#alerts li:not([data-kind=disk])";
-
-/** @type {Browser} */
-let browser;
-before(async () => {
-  // Chromium refuses its sandbox to root.
-  const args = process.getuid?.() === 0 ? ["--no-sandbox"] : [];
-  browser = await puppeteer.launch({ executablePath: process.env.CHROMIUM, args, timeout: 120_000 });
-});
-after(() => browser.close());
-
-/**
- * Runs a test with a server and a tab.
- * @param {object} config
- * @param {(tab: Tab, server: Server) => Promise<void>} test
- * @param {{files?: Record<string, string>, phone?: boolean, dark?: boolean, example?: string}} [options]
- */
-async function withServer(config, test, { files, example, ...kind } = {}) {
-  const server = await Server.start(config, files, [], example);
-  try {
-    const tab = await Tab.open(browser, server.url, kind);
-    await test(tab, server);
-    await tab.close();
-  } finally {
-    await server.stop();
-  }
-}
 
 /**
  * Runs a test with a pipeline `orders` that sends its events to a web server.
@@ -225,7 +195,10 @@ describe("dashboard", { concurrency: 4 }, () => {
       { pipelines: [orders] },
       async (tab, server) => {
         await tab.click("#pipelines a", "orders");
-        await tab.see("figure", "Waiting events");
+        // The last five minutes are the default.
+        assert.match(await tab.see("figure", "Waiting events"), / at (\S+ )?\d\d:\d\d:\d\d/);
+        await tab.click("#charts-span label", "Last hour");
+        await tab.see('#charts [aria-valuemax="359"]', "");
         const plots = await tab.page.$$("#charts [role=slider]");
         const value = () => plots[1]?.evaluate((plot) => plot.getAttribute("aria-valuetext"));
         await plots[1]?.focus();
@@ -248,6 +221,7 @@ describe("dashboard", { concurrency: 4 }, () => {
         await tab.until("#offline", (notices) => notices.length === 0);
         await tab.page.reload();
         await tab.see("figure .value", "at ");
+        await tab.click("#charts-span label", "Last hour");
         await tab.until("#charts-rows tr", (rows) => rows.length === 0);
         await tab.click("#charts-table summary");
         await tab.until("#charts-rows tr", (rows) => rows.some((row) => row.includes("4,000")));
@@ -309,9 +283,9 @@ describe("dashboard", { concurrency: 4 }, () => {
       await tab.fill("#token", "abc");
       await tab.press("Enter");
       await tab.click("#pipelines a", "orders");
-      await tab.fill("#publish-data", "1");
-      await tab.click("#publish button");
-      await tab.see("#publish-status", "has the role read, but this request needs write");
+      await tab.see("#role", "Role: read");
+      await tab.see("#definition", '"name": "orders"');
+      assert.deepEqual(await tab.texts("#publish, #edit, #group-create"), []);
     });
   });
 
@@ -378,30 +352,16 @@ describe("dashboard", { concurrency: 4 }, () => {
         { pipelines: [orders, other] },
         async (tab, server) => {
           await server.publish("orders", text, { [text]: "long".repeat(200) });
+          await server.send("PUT", `/api/v1/disruptor/orders/groups/${"long-".repeat(10)}`, {});
           await tab.see("#alerts li", "<i>wrong</i>");
-          const axe = await readFile(createRequire(import.meta.url).resolve("axe-core"), "utf8");
-          for (const view of ["", "pipelines/orders/letters"]) {
+          for (const [view, expected] of [
+            ["", "a-name-that"],
+            ["pipelines/orders/letters", "Event 1"],
+            ["edit/orders", "Edit orders"],
+          ]) {
             await tab.page.goto(`${server.url}/#/${view}`);
-            await tab.see("main", view ? "Event 1" : "a-name-that");
-            await tab.page.evaluate(axe);
-            const report = await tab.page.evaluate(() => {
-              // @ts-expect-error The script above has added it.
-              return axe.run(document, { resultTypes: ["violations"] });
-            });
-            /** @type {{id: string, nodes: {html: string, failureSummary: string}[]}[]} */
-            const violations = report.violations;
-            assert.deepEqual(
-              violations.map(({ id, nodes }) => [id, nodes[0]?.html, nodes[0]?.failureSummary]),
-              [],
-            );
-            const [width, page] = await tab.page.evaluate(() => [
-              innerWidth,
-              document.documentElement.scrollWidth,
-            ]);
-            assert.ok(
-              (page ?? 0) <= (width ?? 0),
-              `${view || "overview"} is ${page} pixels wide, on ${width}`,
-            );
+            await tab.see("main", expected ?? "");
+            await tab.checkLayout();
           }
           assert.equal((await tab.page.$$("main img, main i")).length, 0);
         },

@@ -10,7 +10,10 @@ import { createInterface } from "node:readline";
 /** The target of `http` stages. It answers with this status, or not at all while that is 0. */
 export class Target {
   status = 200;
+  /** The header of each request so far. @type {(string | undefined)[]} */
+  authorizations = [];
   #server = createServer((incoming, response) => {
+    this.authorizations.push(incoming.headers.authorization);
     incoming.resume();
     incoming.on("end", () => {
       if (this.status > 0) {
@@ -61,6 +64,8 @@ export class Server {
   /** @type {import("node:child_process").ChildProcess | undefined} */
   #process;
   #bind = "127.0.0.1:0";
+  /** The token for the test's own requests. */
+  token = "";
 
   /**
    * @param {string} data
@@ -132,15 +137,26 @@ export class Server {
    * @param {string} path
    * @param {string} [body]
    * @param {string} [type]
+   * @param {string} [method]
    */
-  async call(path, body, type = "application/json") {
-    const method = body === undefined ? "GET" : "POST";
-    const response = await fetch(this.url + path, { method, body, headers: { "Content-Type": type } });
+  async call(path, body, type = "application/json", method = body === undefined ? "GET" : "POST") {
+    const headers = { "Content-Type": type, Authorization: `Bearer ${this.token}` };
+    const response = await fetch(this.url + path, { method, body, headers });
     const text = await response.text();
     if (!response.ok) {
       throw new Error(`${method} ${path}: ${text}`);
     }
     return text;
+  }
+
+  /**
+   * Sends a request with JSON, and returns the parsed response.
+   * @param {string} method
+   * @param {string} path
+   * @param {object} [body]
+   */
+  async send(method, path, body) {
+    return JSON.parse(await this.call(path, JSON.stringify(body), "application/json", method));
   }
 
   /**

@@ -1,6 +1,8 @@
 // A tab of a real browser, used as a person does: by what is visible, with the pointer and the keyboard.
 
 import assert from "node:assert/strict";
+import { readFile } from "node:fs/promises";
+import { createRequire } from "node:module";
 import { setTimeout as pause } from "node:timers/promises";
 
 /** @import { Browser, KeyInput, Page } from "puppeteer-core" */
@@ -18,7 +20,10 @@ export class Tab {
     page.on("pageerror", (error) => this.#errors.push(String(error)));
     page.on("console", (message) => {
       // The browser itself reports each answer that isn't 200, and some tests stop the server.
-      if (message.type() === "error" && !message.text().startsWith("Failed to load resource")) {
+      if (
+        message.type() === "error" &&
+        !/^(Failed to load resource|WebSocket connection to)/.test(message.text())
+      ) {
         this.#errors.push(message.text());
       }
     });
@@ -142,6 +147,41 @@ export class Tab {
     await this.page.click(selector, { count: 3 });
     await this.press("Backspace");
     await this.page.type(selector, text);
+  }
+
+  /**
+   * Replaces a field's whole text in one step, as pasting does.
+   * @param {string} selector
+   * @param {string} text
+   */
+  async paste(selector, text) {
+    await this.see(selector, "");
+    await this.page.$eval(selector, (field) => /** @type {HTMLTextAreaElement} */ (field).select());
+    await this.page.focus(selector);
+    await this.page.keyboard.sendCharacter(text);
+  }
+
+  /**
+   * Waits until a field is visible, and returns its text.
+   * @param {string} selector
+   */
+  async value(selector) {
+    await this.see(selector, "");
+    return this.page.$eval(selector, (field) => /** @type {HTMLTextAreaElement} */ (field).value);
+  }
+
+  /** Fails if the page violates an accessibility rule, or is wider than the screen. */
+  async checkLayout() {
+    await this.page.evaluate(await readFile(createRequire(import.meta.url).resolve("axe-core"), "utf8"));
+    const violations = /** @type {{id: string, nodes: {html: string, failureSummary: string}[]}[]} */ (
+      await this.page.evaluate('axe.run({ resultTypes: ["violations"] }).then((report) => report.violations)')
+    );
+    assert.deepEqual(
+      violations.map(({ id, nodes }) => [id, nodes[0]?.html, nodes[0]?.failureSummary]),
+      [],
+    );
+    const [width, page] = await this.page.evaluate(() => [innerWidth, document.documentElement.scrollWidth]);
+    assert.ok((page ?? 0) <= (width ?? 0), `${this.page.url()} is ${page} pixels wide, on ${width}`);
   }
 
   /** @param {KeyInput[]} keys */
