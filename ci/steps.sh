@@ -17,8 +17,9 @@ step_lint() {
   mapfile -t scripts < <(git grep --untracked -lE '^(#!.*(bash|/sh)|# shellcheck shell=bash)$' -- \
     .ci ci packaging "${older[@]/#/:!ci/}")
   shellcheck --external-sources "${scripts[@]}"
-  ruff check --no-cache ci ci/soak
-  ruff format --no-cache --check ci ci/soak
+  ruff check --no-cache ci ci/soak disruptor-server/tests/clients
+  ruff format --no-cache --check ci ci/soak disruptor-server/tests/clients
+  mypy --strict --cache-dir "${target:?}/mypy" disruptor-server/tests/clients
   mypy --strict --cache-dir "${target:?}/mypy" ci/idle.py ci/soak
   mypy --strict --cache-dir "${target:?}/mypy" ci/moved.py ci/passes.py ci/promises ci/reference.py \
     ci/tutorial.py
@@ -89,6 +90,7 @@ step_book() { build_programs && ci/book "$DISRUPTOR"; }
 step_packages() { build_programs && ci/quickstart "$DISRUPTOR"; }
 step_api() { build_programs && ci/api; }
 step_page() { build_programs && ci/page; }
+step_clients() { build_programs && ci/clients; }
 step_cluster() { build_programs && ci/cluster; }
 
 members() {

@@ -35,6 +35,7 @@
  * @property {string} [after]
  * @property {number} position
  * @property {number} lag
+ * @property {number} waiting
  * @property {number} pending
  * @property {number} acknowledged
  * @property {number} redeliveries

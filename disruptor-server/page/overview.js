@@ -105,7 +105,7 @@ async function updateHistory() {
 function updateRow({ name, source, service, state, stages, groups = [], disk_bytes }, alerts, rate, leader) {
   const shown = rows.get(name) ?? addRow(name);
   rows.set(name, shown);
-  const consumers = [...stages, ...groups.map(({ name, lag }) => ({ name: `group ${name}`, waiting: lag }))];
+  const consumers = [...stages, ...groups.map(({ name, waiting }) => ({ name: `group ${name}`, waiting }))];
   const worst = consumers.reduce((worst, stage) => (stage.waiting > worst.waiting ? stage : worst), {
     name: "",
     waiting: 0,

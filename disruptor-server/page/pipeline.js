@@ -163,7 +163,7 @@ function close() {
  * @param {Alert[]} alerts
  */
 function findWorst({ stages, groups = [] }, alerts) {
-  const all = [...stages, ...groups.map((group) => ({ name: consumerName(group), waiting: group.lag }))];
+  const all = [...stages, ...groups.map((group) => ({ name: consumerName(group), waiting: group.waiting }))];
   const worst = alerts.find(({ stage }) => all.some(({ name }) => name === stage))?.stage;
   return worst ?? all.sort((a, b) => b.waiting - a.waiting)[0]?.name;
 }
