@@ -32,7 +32,7 @@ pub struct PipelineHistory {
     pub step: u64,
     /// Events published per second.
     pub published: Vec<Option<f32>>,
-    /// The stages, by name.
+    /// The stages, by name. A consumer group appears as the stage `group:NAME`, without latencies.
     pub stages: Vec<StageHistory>,
 }
 

@@ -299,8 +299,8 @@ export async function readDetails(pipeline) {
   return { ...JSON.parse(json), text: indent(json.slice(json.indexOf(":") + 1)) };
 }
 
-/** @type {(points: number) => Promise<ServerHistory>} */
-export const readHistory = (points) => read(`/api/v1/history?points=${points}`);
+/** @type {() => Promise<ServerHistory>} */
+export const readHistory = () => read("/api/v1/history?span=five_minutes");
 
 /**
  * Reads what a pipeline did in the last five minutes, hour or day.

@@ -44,6 +44,9 @@ function show() {
     return;
   }
   const { start, step, published, stages } = history;
+  const rates = selected === publishing ? published : stages.find(({ name }) => name === selected)?.handled;
+  const hasData = rates?.some((rate) => rate !== null);
+  setText(status, hasData ? "" : "No data yet. The server records a point every 10 s.");
   for (const { figure, chart } of charts) {
     /** @type {Record<string, Values>} */
     const lines = figure === "handled" ? { [publishing]: published } : {};
@@ -93,8 +96,6 @@ async function refresh() {
       history = read;
       show();
       await showTable();
-      const isEmpty = read.published.every((rate) => rate === null);
-      setText(status, isEmpty ? "No data yet. The server records a point every 10 s." : "");
     }
   } catch (error) {
     setText(status, error instanceof Error ? error.message : String(error));

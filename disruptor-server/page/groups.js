@@ -57,7 +57,7 @@ function create(name) {
   after.append(...stages.map((stage) => make("option", { value: stage }, `after ${stage}`)));
   ask({
     title: `Create a group in ${name}`,
-    text: ["Retention keeps each event until the group has acknowledged it."],
+    text: ["Retention keeps every event that the group still needs."],
     fields: [
       ["Name", group],
       ["Start at", start],

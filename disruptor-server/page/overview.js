@@ -12,9 +12,7 @@ import { count, size } from "./figures.js";
 /** @typedef {ReturnType<typeof makeSparkline>} Sparkline */
 
 /** The time between two reads of the history, in milliseconds. */
-const PAUSE = 30_000;
-/** The number of points in the small charts. */
-const POINTS = 60;
+const PAUSE = 10_000;
 
 /** Labels for the sources of embedded pipelines. */
 const SOURCES = { agents: "(agents)", monitor: "(disruptor!)" };
@@ -86,7 +84,7 @@ async function updateHistory() {
   }
   read = performance.now();
   try {
-    const { pipelines } = await readHistory(POINTS);
+    const { pipelines } = await readHistory();
     for (const { name, published, backlog } of pipelines) {
       rows.get(name)?.published.update(published);
       rows.get(name)?.backlog.update(backlog);

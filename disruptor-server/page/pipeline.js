@@ -203,6 +203,7 @@ function update({ pipelines, alerts, rates, cluster }) {
   state.className = `state ${worst?.level ?? (pipeline ? "well" : "critical")}`;
   if (!pipeline) {
     toggle.hidden = true;
+    find("edit", HTMLElement).hidden = true;
     return;
   }
   const isServed = !pipeline.source;

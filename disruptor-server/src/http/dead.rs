@@ -2,16 +2,17 @@
 
 use axum::body::Bytes;
 use axum::extract::State;
-use axum::http::StatusCode;
 use axum::http::header::{CONTENT_TYPE, HeaderValue};
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use bytes::BytesMut;
 use disruptor_api::{Code, Published, build};
 use disruptor_engine::{DeadLetter, DeadLetters, Sequence};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
-use utoipa::IntoParams;
+use utoipa::{IntoParams, ToSchema};
 
+use super::headers::accepts;
 use super::manage::blocking;
 use super::problem::{Failure, OtherResponses, json};
 use super::service::check_resend;
@@ -51,6 +52,14 @@ pub(super) struct DeadQuery {
     newest: bool,
 }
 
+/// Dead letters as one JSON value.
+#[derive(ToSchema)]
+#[expect(dead_code, reason = "this is only the schema of a response")]
+struct DeadLetterPage {
+    /// To read the next page, set `from` to the number after the last dead letter.
+    letters: Vec<disruptor_api::DeadLetter>,
+}
+
 fn write(letter: &DeadLetter<'_>, done: Option<Settlement>, writer: &mut Writer, into: &mut BytesMut) {
     let text = |text: &str| serde_json::to_string(text).unwrap_or_default();
     let (number, stage, reason) = (letter.number, text(letter.consumer), text(letter.reason));
@@ -70,7 +79,8 @@ fn write(letter: &DeadLetter<'_>, done: Option<Settlement>, writer: &mut Writer,
 
 /// List the events that stages gave up on
 ///
-/// Each line is a dead letter that hasn't been resent or dismissed. `done=true` includes the others.
+/// Each line is a dead letter that hasn't been resent or dismissed. `done=true` includes the others. With
+/// `Accept: application/json`, the response is one JSON object.
 #[utoipa::path(
     get,
     path = "/api/v1/disruptor/{pipeline}/dead",
@@ -78,7 +88,10 @@ fn write(letter: &DeadLetter<'_>, done: Option<Settlement>, writer: &mut Writer,
     tag = "events",
     params(("pipeline" = String, Path, description = "The name of the pipeline"), DeadQuery),
     responses(
-        (status = 200, description = "The dead letters", body = disruptor_api::DeadLetter, content_type = "application/x-ndjson"),
+        (status = 200, description = "The dead letters", content(
+            (DeadLetterPage = "application/json"),
+            (disruptor_api::DeadLetter = "application/x-ndjson"),
+        )),
         OtherResponses,
     ),
 )]
@@ -86,10 +99,19 @@ pub(super) async fn list(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
     Query(query): Query<DeadQuery>,
+    headers: HeaderMap,
 ) -> Result<Response, Failure> {
     let hosted = find(&app, &pipeline)?;
-    let lines: Bytes = blocking(move || read(&hosted, &query)).await??;
-    Ok(([(CONTENT_TYPE, HeaderValue::from_static("application/x-ndjson"))], lines).into_response())
+    let is_page = accepts(&headers, "application/json") && !accepts(&headers, "ndjson");
+    let body = blocking(move || read(&hosted, &query).map(|it| if is_page { to_page(&it) } else { it }));
+    let media = if is_page { "application/json" } else { "application/x-ndjson" };
+    Ok(([(CONTENT_TYPE, HeaderValue::from_static(media))], body.await??).into_response())
+}
+
+/// Joins lines of JSON into a [`DeadLetterPage`].
+fn to_page(lines: &[u8]) -> Bytes {
+    let letters = lines.trim_ascii_end().iter().map(|&byte| if byte == b'\n' { b',' } else { byte });
+    br#"{"letters":["#.iter().copied().chain(letters).chain(*b"]}\n").collect()
 }
 
 fn read(hosted: &Hosted, query: &DeadQuery) -> Result<Bytes, Failure> {

@@ -96,6 +96,29 @@ impl utoipa::Modify for RenamedKeys {
     }
 }
 
+/// Declares an `Accept` header on the routes that respond with NDJSON unless a client asks for JSON. Generated
+/// clients can parse only JSON, and most of them send only the headers that are declared.
+struct AcceptJson;
+
+impl utoipa::Modify for AcceptJson {
+    fn modify(&self, api: &mut utoipa::openapi::OpenApi) {
+        let header = serde_json::json!({
+            "name": "Accept",
+            "in": "header",
+            "required": false,
+            "description": "The format of the response. Without this header, the response is NDJSON.",
+            "schema": {"type": "string", "default": "application/json"},
+        });
+        for operation in api.paths.paths.values_mut().filter_map(|path| path.get.as_mut()) {
+            let content = &serde_json::json!(operation.responses)["200"]["content"];
+            if ["application/json", "application/x-ndjson"].iter().all(|media| content.get(media).is_some()) {
+                let header = serde_json::from_value(header.clone()).expect("a parameter");
+                operation.parameters.get_or_insert_default().push(header);
+            }
+        }
+    }
+}
+
 /// Declares the router and the OpenAPI description from one table. The server serves the description from a
 /// generated file, so the code that builds the description isn't linked into the binary.
 macro_rules! routes {
@@ -118,7 +141,7 @@ macro_rules! routes {
             ),
             paths($($module::$function),*),
             security((), ("token" = [])),
-            modifiers(&Token, &RenamedKeys),
+            modifiers(&Token, &RenamedKeys, &AcceptJson),
         )]
         struct Api;
 

@@ -62,11 +62,14 @@ fn failed_events_are_an_alert_until_they_are_sent_again_or_dismissed_also_after_
     let server = start_strict(scratch.path());
     let dead = "/api/v1/disruptor/strict/dead";
     assert_eq!(get(server.address(), dead).expect(200).text(), "");
+    let page = || call(server.address(), &format!("GET {dead}"), &["Accept: application/json"], b"").json();
+    assert_eq!(page(), serde_json::json!({"letters": []}));
     call(server.address(), &format!("DELETE {dead}/0"), &[], b"").expect(404);
     let event = "POST /api/v1/disruptor/strict/events?until=double";
     for _ in 0..3 {
-        call(server.address(), event, &["Content-Type: application/json"], b"{}").expect(200);
+        call(server.address(), event, &["Content-Type: application/json"], b"{\n}").expect(200);
     }
+    assert_eq!(page(), serde_json::json!({"letters": get(server.address(), dead).lines()}));
     // The disk of the machine that runs the tests may be nearly full.
     let alerts = |server: &Server| {
         let alerts = get(server.address(), "/api/v1/alerts").expect(200).json();

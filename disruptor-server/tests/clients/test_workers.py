@@ -51,7 +51,7 @@ class Scenario:
         """Publish small batches with few keys, so that events often wait for their predecessors."""
         choose, number = random.Random(SEED), 0
         while not self.is_done.wait(0.03):
-            key, size, number = f"key-{choose.randrange(12)}", choose.randint(1, 5), number + 1
+            key, size, number = f"key-{choose.randrange(12)}", choose.randint(1, 30), number + 1
             request = ("POST", f"{ORDERS}/events?key={key}", [number] * size, str(number))
             send = partial(lambda it: choose.choice([*self.servers.values()]).attempt(*it), request)
             last = until("the batch is published", send)[0]["sequence"]
@@ -93,7 +93,7 @@ class Scenario:
 
             until("another server leads", has_new_leader)
         victim.start()
-        goal = self.confirmed() + self.random.randint(20, 100)
+        goal = self.confirmed() + self.random.randint(100, 500)
         until("the workers make progress", lambda: self.confirmed() >= goal)
 
     def confirmed(self) -> int:
@@ -139,7 +139,7 @@ class Workers(unittest.TestCase):
         Scenario(self, {"a": Server(self)}, "local").run(["worker", "leader"] * 2)
 
     def test_workers_leaders_and_standbys_are_killed(self) -> None:
-        Scenario(self, start_cluster(self), "quorum").run(["worker", "leader", "standby"])
+        Scenario(self, start_cluster(self), "quorum").run(["worker", "leader", "leader", "standby"])
 
     def test_a_worker_waits_for_its_server_but_ends_if_its_group_is_missing(self) -> None:
         for language in WORKERS:

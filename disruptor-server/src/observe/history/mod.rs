@@ -46,6 +46,7 @@ pub(crate) struct History {
 struct Tracks {
     /// The points for publishing.
     published: Track,
+    /// The points of the stages, and of the groups under their stage names.
     stages: BTreeMap<String, Track>,
 }
 
@@ -111,7 +112,15 @@ impl History {
             let is_first = is_first || !status.source.is_served();
             let tracks = self.pipelines.entry(status.name.clone()).or_default();
             tracks.published.look(step, seconds, status.events, 0, Point::default(), is_first);
-            tracks.stages.retain(|name, _| status.stages.iter().any(|stage| stage.name == *name));
+            let groups: BTreeMap<_, _> = status.groups.iter().map(|it| (it.stage_name(), it)).collect();
+            let is_stage = |name: &String| status.stages.iter().any(|stage| stage.name == *name);
+            tracks.stages.retain(|name, _| groups.contains_key(name) || is_stage(name));
+            for (name, group) in groups {
+                let point = Point { backlog: rounded(group.waiting as f64), ..Point::default() };
+                // A group's counts survive restarts and failovers, so its first sample is only a baseline.
+                let track = tracks.stages.entry(name).or_default();
+                track.look(step, seconds, group.acknowledged, group.dead, point, true);
+            }
             for (stage, details) in sample.stages() {
                 let track = tracks.stages.entry(stage.name.clone()).or_default();
                 let mut point = Point { backlog: rounded(stage.waiting as f64), ..Point::default() };
@@ -133,7 +142,7 @@ fn time_of(seconds: u64) -> SystemTime {
 
 #[cfg(test)]
 mod tests {
-    use disruptor_api::{PipelineStatus, Span, StageStatus, build};
+    use disruptor_api::{GroupStatus, PipelineStatus, Span, StageStatus, build};
 
     use super::*;
 
@@ -199,6 +208,25 @@ mod tests {
         let recent = history.pipeline("orders", Span::FiveMinutes, None);
         assert_eq!((recent.step, recent.start.as_str()), (10, "2027-01-15T09:01:30Z"));
         assert_eq!(recent.stages[0].backlog, hour.stages[0].backlog[330..]);
+    }
+
+    #[test]
+    fn a_group_has_points_until_it_is_deleted() {
+        let mut history = history(2);
+        let mut record = |look: u64, groups| {
+            let mut sample = sample(0, 0, 0);
+            sample.status.groups = groups;
+            history.record(time_of(1_800_000_000 + look * STEP), Duration::from_secs(STEP), &[sample]);
+            history.pipeline("orders", Span::FiveMinutes, None).stages
+        };
+        let billing = |acknowledged, dead| {
+            vec![build!(GroupStatus { name: "billing".into(), acknowledged, dead, waiting: 7 })]
+        };
+        record(2, billing(5_000, 40));
+        let group = record(3, billing(5_200, 41)).remove(0);
+        assert_eq!((group.name.as_str(), &group.handled[28..]), ("group:billing", &[None, Some(20.0)][..]));
+        assert_eq!((group.backlog[29], group.failed[29]), (Some(7.0), Some(1.0)));
+        assert_eq!(record(4, Vec::new()).len(), 1);
     }
 
     #[test]
