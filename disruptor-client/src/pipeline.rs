@@ -1,6 +1,8 @@
 //! Managing one pipeline.
 
-use disruptor_api::{PipelineDetails, PipelineStatus, Topology};
+use std::time::Duration;
+
+use disruptor_api::{PipelineDetails, PipelineStatus, Ticket, Topology};
 
 use crate::client::Client;
 use crate::definition::Definition;
@@ -83,6 +85,13 @@ impl Pipeline {
     pub fn picture(&self) -> Result<String, Error> {
         let call = self.call("GET /api/v1/disruptor/{pipeline}/topology");
         self.client.http.fetch(&call.query(&[("format", Some("svg".to_owned()))]))
+    }
+
+    /// Creates a ticket with which a browser can read this pipeline's events. The ticket opens connections for
+    /// `ttl`, which is rounded up to whole seconds and can be at most one day.
+    pub fn ticket(&self, ttl: Duration) -> Result<Ticket, Error> {
+        let call = self.call("POST /api/v1/disruptor/{pipeline}/tickets").idempotent();
+        self.client.http.json(&call.query(&[("ttl", Some(ttl.as_secs_f64().ceil().to_string()))]))
     }
 
     /// Creates a request for a route whose only placeholder is the pipeline.

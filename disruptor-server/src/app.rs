@@ -1,5 +1,7 @@
 //! The state that all requests share.
 
+use std::ops::Deref;
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Instant;
@@ -7,12 +9,14 @@ use std::time::Instant;
 use disruptor_engine::memory::Budget;
 use tokio::sync::{Semaphore, watch};
 
+use crate::auth::Grant;
 use crate::clients::{Client, Clients};
 use crate::cluster::Cluster;
 use crate::observe::{Observer, Outages};
 use crate::peers::Connections;
 use crate::pipelines::Pipelines;
-use crate::settings::Settings;
+use crate::settings::{ServerOptions, Settings};
+use crate::tickets::TicketKeys;
 use crate::tls::Acceptor;
 
 /// The state of the server.
@@ -28,7 +32,8 @@ pub(crate) struct App {
     pub(crate) editing: Mutex<()>,
     /// For requests that are forwarded to other servers.
     pub(crate) connections: Connections,
-    settings: RwLock<Arc<Settings>>,
+    settings: RwLock<Arc<Policy>>,
+    reloads: watch::Sender<()>,
     acceptor: RwLock<Acceptor>,
     /// Whether each request is logged.
     logs: bool,
@@ -37,6 +42,42 @@ pub(crate) struct App {
     pub(crate) clients: Clients,
     stops: watch::Sender<bool>,
     is_stopping: AtomicBool,
+}
+
+/// The settings that are in effect. A reload replaces all of them together.
+pub(crate) struct Policy {
+    settings: Settings,
+    pub(crate) grants: Vec<Arc<Grant>>,
+    pub(crate) ticket_keys: TicketKeys,
+}
+
+impl Policy {
+    pub(crate) fn new(settings: &Settings, options: &ServerOptions, data: &Path) -> Self {
+        let cluster_secrets = settings.cluster.as_ref().map(|cluster| &cluster.secrets[..]);
+        Self {
+            settings: settings.clone(),
+            grants: options.grants.iter().cloned().map(Arc::new).collect(),
+            ticket_keys: TicketKeys::new(options.ticket_secret.as_ref(), cluster_secrets, data),
+        }
+    }
+
+    /// Whether any token is limited to some pipelines.
+    pub(crate) fn has_scopes(&self) -> bool {
+        self.grants.iter().any(|grant| grant.pipelines.is_some())
+    }
+
+    /// Returns the token with this SHA-256. Comparing hashes leaks nothing about the token.
+    pub(crate) fn grant(&self, sha256: &str) -> Option<&Arc<Grant>> {
+        self.grants.iter().find(|grant| grant.sha256 == sha256)
+    }
+}
+
+impl Deref for Policy {
+    type Target = Settings;
+
+    fn deref(&self) -> &Settings {
+        &self.settings
+    }
 }
 
 /// Counters of the server's activity since startup.
@@ -54,10 +95,11 @@ impl App {
         pipelines: Arc<Pipelines>,
         cluster: Option<Arc<Cluster>>,
         observer: Arc<Observer>,
-        settings: Settings,
+        settings: Policy,
         acceptor: Acceptor,
         logs: bool,
     ) -> Self {
+        pipelines.kinds().hide_names(settings.has_scopes());
         Self {
             filtering: Arc::new(Semaphore::new(
                 2 * std::thread::available_parallelism().map_or(1, usize::from),
@@ -71,6 +113,7 @@ impl App {
             acceptor: RwLock::new(acceptor),
             logs,
             settings: RwLock::new(Arc::new(settings)),
+            reloads: watch::Sender::new(()),
             counters: Counters::default(),
             started: Instant::now(),
             clients: Clients::default(),
@@ -79,7 +122,7 @@ impl App {
         }
     }
 
-    pub(crate) fn settings(&self) -> Arc<Settings> {
+    pub(crate) fn settings(&self) -> Arc<Policy> {
         Arc::clone(&self.settings.read().unwrap_or_else(PoisonError::into_inner))
     }
 
@@ -98,10 +141,17 @@ impl App {
     }
 
     /// Applies new settings to subsequent requests, and a new certificate to subsequent connections.
-    pub(crate) fn reload(&self, settings: Settings, acceptor: Acceptor) {
+    pub(crate) fn reload(&self, settings: Policy, acceptor: Acceptor) {
+        self.pipelines.kinds().hide_names(settings.has_scopes());
         *self.acceptor.write().unwrap_or_else(PoisonError::into_inner) = acceptor;
         *self.settings.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(settings);
         self.connections.reset();
+        self.reloads.send_replace(());
+    }
+
+    /// Returns a receiver that is notified after each reload.
+    pub(crate) fn reloads(&self) -> watch::Receiver<()> {
+        self.reloads.subscribe()
     }
 
     /// Returns a receiver that turns true when the server stops.

@@ -4,6 +4,7 @@ use std::fmt;
 use std::fs::File;
 use std::io::{self, Read};
 
+use disruptor_api::Problem;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -59,17 +60,94 @@ impl Token {
     /// # Errors
     /// Returns an error if the OS provides no random numbers.
     pub fn generate(name: impl Into<String>, role: Role) -> io::Result<(String, Self)> {
-        let mut random = [0; 32];
-        File::open("/dev/urandom")?.read_exact(&mut random)?;
-        let secret = hexadecimal(&random);
+        let secret = random_secret()?;
         let token = Self { name: name.into(), role, sha256: digest(secret.as_bytes()) };
         Ok((secret, token))
     }
+}
 
-    /// Whether this entry has the given digest. Comparing hashes leaks nothing about the secret.
-    pub(crate) fn matches(&self, digest: &str) -> bool {
-        self.sha256 == digest
+/// A token, with the pipelines that it is limited to.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[schemars(
+    rename = "Token",
+    description = "A token as the configuration stores it: its hash, not the token itself."
+)]
+pub(crate) struct Grant {
+    /// The name of the token's holder, for the request log.
+    pub(crate) name: String,
+    /// What its holder may do.
+    pub(crate) role: Role,
+    /// The SHA-256 of the token, in hexadecimal digits.
+    #[serde(deserialize_with = "hash")]
+    pub(crate) sha256: String,
+    /// Limits the token to these pipelines. An entry is a name, or a prefix followed by `*`, such as
+    /// `billing-*`. Without this key, the token applies to all pipelines and to the server itself.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Vec<String>")]
+    pub(crate) pipelines: Option<Vec<String>>,
+}
+
+/// In YAML, a key whose entries are all commented out is null. That mistake must not remove the limit.
+fn present<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
+    Ok(Some(Option::deserialize(deserializer)?.unwrap_or_default()))
+}
+
+impl Grant {
+    pub(crate) fn new(token: Token, pipelines: Option<Vec<String>>) -> Self {
+        let Token { name, role, sha256 } = token;
+        Self { name, role, sha256, pipelines }
     }
+
+    pub(crate) fn token(&self) -> Token {
+        Token { name: self.name.clone(), role: self.role, sha256: self.sha256.clone() }
+    }
+
+    /// Whether the token's scope includes this name.
+    pub(crate) fn covers(&self, name: &str) -> bool {
+        let matches =
+            |entry: &String| entry.strip_suffix('*').map_or(entry == name, |it| name.starts_with(it));
+        self.pipelines.as_ref().is_none_or(|entries| entries.iter().any(matches))
+    }
+}
+
+/// Returns the errors in the scopes of tokens, with JSON pointers relative to the list.
+pub(crate) fn check_scopes(grants: &[Grant]) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for (index, grant) in grants.iter().enumerate() {
+        let Some(entries) = &grant.pipelines else { continue };
+        let mut add = |key: &str, text: String, help: &str| {
+            problems.push(Problem::new(text).at(format!("/{index}/{key}")).help(help));
+        };
+        if entries.is_empty() {
+            let help = "list its pipelines, or remove the key `pipelines` to allow all pipelines";
+            add("pipelines", format!("the token of `{}` has an empty list of pipelines", grant.name), help);
+        }
+        for (number, entry) in entries.iter().enumerate() {
+            let name = entry.strip_suffix('*').unwrap_or(entry);
+            if entry.is_empty() || !name.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_.".contains(&it))
+            {
+                let text = format!("`{}` is neither a pipeline's name nor a prefix", entry.escape_debug());
+                add(
+                    &format!("pipelines/{number}"),
+                    text,
+                    "write a name such as `orders`, or a prefix such as `billing-*`",
+                );
+            }
+        }
+        if grants.iter().filter(|other| other.sha256 == grant.sha256).count() > 1 {
+            let text = format!("the token of `{}` is listed more than once", grant.name);
+            add("sha256", text, "list all its pipelines in one entry, or create a token for each role");
+        }
+    }
+    problems
+}
+
+/// Returns 256 random bits in hexadecimal digits.
+pub(crate) fn random_secret() -> io::Result<String> {
+    let mut random = [0; 32];
+    File::open("/dev/urandom")?.read_exact(&mut random)?;
+    Ok(hexadecimal(&random))
 }
 
 /// Returns the SHA-256 in hexadecimal digits.
@@ -78,7 +156,8 @@ pub(crate) fn digest(secret: &[u8]) -> String {
 }
 
 fn hexadecimal(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
+    digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
 }
 
 #[cfg(test)]
@@ -89,7 +168,7 @@ mod tests {
     fn a_token_matches_its_own_secret_only() {
         let (secret, token) = Token::generate("ci", Role::Write).expect("random numbers");
         let (other, _) = Token::generate("ci", Role::Write).expect("random numbers");
-        assert!(token.matches(&digest(secret.as_bytes())) && !token.matches(&digest(other.as_bytes())));
+        assert!(token.sha256 == digest(secret.as_bytes()) && token.sha256 != digest(other.as_bytes()));
         // From RFC 6234: the hash of "abc".
         assert_eq!(digest(b"abc"), "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad");
     }

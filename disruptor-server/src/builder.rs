@@ -9,6 +9,7 @@ use disruptor_engine::{Engine, MessageType};
 use disruptor_runtime::Monitor;
 use disruptor_service::Declaration;
 
+use crate::auth::Grant;
 use crate::observe::Embedded;
 use crate::pipeline::{Stage, StageKinds};
 use crate::services::Backend;
@@ -21,7 +22,7 @@ pub struct Builder {
     pub(crate) address: Option<String>,
     pub(crate) data: PathBuf,
     pub(crate) config: Option<PathBuf>,
-    pub(crate) tokens: Vec<Token>,
+    pub(crate) tokens: Vec<Grant>,
     pub(crate) pipelines: Vec<Definition>,
     pub(crate) kinds: StageKinds,
     pub(crate) services: Vec<(String, Arc<dyn Backend>)>,
@@ -85,7 +86,21 @@ impl Builder {
 
     /// Adds a token in addition to the tokens in the configuration.
     pub fn token(mut self, token: Token) -> Self {
-        self.tokens.push(token);
+        self.tokens.push(Grant::new(token, None));
+        self
+    }
+
+    /// Adds a token that is limited to these pipelines. Each entry is a name, or a prefix followed by `*`.
+    ///
+    /// ```
+    /// use disruptor_server::{Role, Server, Token};
+    ///
+    /// let (secret, token) = Token::generate("billing", Role::Write)?;
+    /// let server = Server::builder().scoped_token(token, ["orders", "billing-*"]);
+    /// # Ok::<(), std::io::Error>(())
+    /// ```
+    pub fn scoped_token(mut self, token: Token, pipelines: impl IntoIterator<Item: Into<String>>) -> Self {
+        self.tokens.push(Grant::new(token, Some(pipelines.into_iter().map(Into::into).collect())));
         self
     }
 

@@ -83,6 +83,7 @@ pub fn config_settings(path: impl AsRef<Path>) -> Result<Vec<ConfigSetting>, Err
             server["cluster"][key] = value.clone();
         }
     }
+    server["tokens"] = json!(config.options.grants);
     for token in server["tokens"].as_array_mut().into_iter().flatten() {
         token["sha256"] = "***".into();
     }
@@ -187,6 +188,8 @@ impl Config {
             problems.extend(found.into_iter().map(|problem| problem.within(place)));
         };
         add(crate::memory::check(config.options.memory).into_iter().collect(), "/server/memory");
+        add(crate::auth::check_scopes(&config.options.grants), "/server/tokens");
+        add(crate::tickets::check_secret(config.options.ticket_secret.as_ref()), "/server/ticket_secret");
         add(kinds.permit(&file.allow).err().unwrap_or_default(), "/allow");
         for (index, definition) in file.pipelines.into_iter().enumerate() {
             let definition = definition.with_defaults(&file.defaults);

@@ -39,6 +39,7 @@ mod server;
 mod services;
 mod settings;
 mod stages;
+mod tickets;
 mod tls;
 mod traces;
 mod util;

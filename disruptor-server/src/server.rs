@@ -17,7 +17,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-use crate::app::App;
+use crate::app::{App, Policy};
+use crate::auth::{Grant, check_scopes};
 use crate::builder::Builder;
 use crate::cluster::Cluster;
 use crate::config::Config;
@@ -169,7 +170,7 @@ impl Server {
             pipelines,
             cluster,
             Arc::new(observer),
-            config.server.clone(),
+            Policy::new(&config.server, &config.options, &builder.data),
             acceptor,
             builder.logs,
         ));
@@ -220,7 +221,7 @@ impl Server {
     }
 
     /// Reloads the configuration, and applies new pipelines, tokens, origins, limits and the certificate.
-    /// Existing connections and events aren't affected.
+    /// Open connections continue, except event streams whose token was removed or no longer covers their pipeline.
     ///
     /// # Errors
     /// Returns an [`Error`], and changes nothing, if the configuration is invalid.
@@ -231,12 +232,12 @@ impl Server {
             return Err(Error::Open { address: self.address.to_string() });
         }
         let acceptor = tls::acceptor(config.server.tls.as_ref())?;
-        let settings = config.server.clone();
+        let policy = Policy::new(&config.server, &config.options, &builder.data);
         memory::set_limit(&app.memory, config.options.memory);
         app.pipelines.set_kinds(kinds);
         create_pipelines(app, config)?;
         log_failures(app);
-        app.reload(settings, acceptor);
+        app.reload(policy, acceptor);
         Ok(())
     }
 
@@ -354,7 +355,12 @@ fn read_config(builder: &Builder) -> Result<(Config, StageKinds), Error> {
         config.server.cluster = Some(cluster.clone().or(config.server.cluster.unwrap_or_default()));
     }
     config.cluster_options = builder.cluster_options.clone().or(config.cluster_options);
-    config.server.tokens.extend(builder.tokens.iter().cloned());
+    config.server.tokens.extend(builder.tokens.iter().map(Grant::token));
+    config.options.grants.extend(builder.tokens.iter().cloned());
+    let problems = check_scopes(&config.options.grants);
+    if !problems.is_empty() {
+        return Err(problems.into_iter().map(|it| it.within("/server/tokens")).collect::<Vec<_>>().into());
+    }
     config.pipelines.extend(builder.pipelines.iter().cloned());
     let is_cluster = config.server.cluster.is_some();
     kinds.services.add_pipelines(&mut config.pipelines, is_cluster).map_err(|problem| vec![problem])?;

@@ -5,12 +5,12 @@ mod cluster;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use disruptor_api::{ByteSize, TimeSpan};
+use disruptor_api::{ByteSize, Secret, TimeSpan};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::auth::Token;
+use crate::auth::{Grant, Token};
 use cluster::ClusterTable;
 pub use cluster::{ClusterOptions, ClusterSettings};
 
@@ -28,6 +28,7 @@ pub struct Settings {
     pub threads: Option<usize>,
     /// The tokens that clients may send. If there are no tokens, anyone who can reach the server has full
     /// access.
+    #[schemars(with = "Vec<Grant>")]
     pub tokens: Vec<Token>,
     /// The certificate and key for HTTPS. Without them, the server speaks HTTP.
     pub tls: Option<Tls>,
@@ -49,6 +50,13 @@ pub(crate) struct ServerOptions {
     /// How long a pipeline keeps its threads and its ring after its last event. The default is 5 seconds. A
     /// change takes effect at the next start.
     idle_timeout: Option<TimeSpan>,
+    /// The secret that signs tickets, at least 16 bytes. Servers with the same secret and the same tokens accept
+    /// each other's tickets. By default, a cluster uses `cluster.secrets`, and a single server generates a secret.
+    #[schemars(with = "Option<String>")]
+    pub(crate) ticket_secret: Option<Secret>,
+    /// The tokens with their scopes.
+    #[serde(skip)]
+    pub(crate) grants: Vec<Grant>,
 }
 
 impl ServerOptions {
@@ -73,7 +81,8 @@ fn add_options(schema: &mut schemars::Schema) {
 pub(crate) struct ServerTable {
     bind: Option<String>,
     threads: Option<usize>,
-    tokens: Vec<Token>,
+    tokens: Vec<Grant>,
+    ticket_secret: Option<Secret>,
     tls: Option<Tls>,
     origins: Vec<String>,
     limits: Limits,
@@ -84,10 +93,26 @@ pub(crate) struct ServerTable {
 
 impl ServerTable {
     pub(crate) fn split(self) -> (Settings, ServerOptions, ClusterOptions) {
-        let Self { bind, threads, tokens, tls, origins, limits, cluster, memory, idle_timeout } = self;
+        let Self {
+            bind,
+            threads,
+            tokens: grants,
+            ticket_secret,
+            tls,
+            origins,
+            limits,
+            cluster,
+            memory,
+            idle_timeout,
+        } = self;
         let (cluster, cluster_options) = cluster.map(ClusterTable::split).unzip();
+        let tokens = grants.iter().map(Grant::token).collect();
         let settings = Settings { bind, threads, tokens, tls, origins, limits, cluster };
-        (settings, ServerOptions { memory, idle_timeout }, cluster_options.unwrap_or_default())
+        (
+            settings,
+            ServerOptions { memory, idle_timeout, ticket_secret, grants },
+            cluster_options.unwrap_or_default(),
+        )
     }
 }
 

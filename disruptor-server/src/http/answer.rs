@@ -6,10 +6,13 @@ use std::time::Instant;
 
 use axum::body::Body;
 use axum::http::Request;
+use axum::http::header::ALLOW;
 use axum::response::{IntoResponse, Response};
+use disruptor_api::Code;
 
 use super::forward::{self, Caller, Detour};
-use super::{Shared, body, guard};
+use super::problem::Failure;
+use super::{Access, Shared, body, guard, suggest_pipelines, tickets};
 use crate::clients::Client;
 use crate::traces;
 use crate::util::log;
@@ -18,9 +21,9 @@ use crate::util::log;
 pub(super) async fn answer<B, F>(
     app: &Shared,
     client: &Client,
-    request: Request<B>,
+    mut request: Request<B>,
     started: Instant,
-    route: impl FnOnce(Request<B>, Caller) -> F,
+    route: impl FnOnce(Request<B>, Caller, Access) -> F,
 ) -> Response
 where
     B: Into<Body>,
@@ -30,11 +33,16 @@ where
     let span = traces::request_span(&request);
     let forwarded_for = forward::forwarded_for(request.headers()).filter(|_| app.is_member(client));
     let caller = Caller(forwarded_for.unwrap_or(client.address));
-    let (mut holder, is_safe) = (None, request.method().is_safe());
-    let mut response = match guard::check(app, forwarded_for.is_none().then_some(client), &request, started) {
+    let (mut access, is_safe) = (Access(None), request.method().is_safe());
+    tickets::move_to_header(&mut request);
+    let counted = forwarded_for.is_none().then_some(client);
+    let mut response = match guard::check(app, counted, &request, started, &mut access) {
+        Err(failure) if failure.has_code(Code::MethodNotAllowed) => {
+            (guard::allowed_methods(request.uri().path()).map(|methods| [(ALLOW, methods)]), failure)
+                .into_response()
+        }
         Err(failure) => failure.into_response(),
-        Ok(name) => {
-            holder = name;
+        Ok(()) => {
             match forward::detour(app, request.method(), request.uri(), request.headers()).await {
                 Some(Detour::Respond(response)) => response,
                 Some(Detour::Forward(leader)) => {
@@ -46,10 +54,13 @@ where
                     });
                     forwarded.await.unwrap_or_else(IntoResponse::into_response)
                 }
-                None => route(request, caller).await,
+                None => route(request, caller, access.clone()).await,
             }
         }
     };
+    if let Some(failure) = response.extensions_mut().remove::<Failure>() {
+        response = suggest_pipelines(app, &access, failure).into_response();
+    }
     if is_safe {
         // Box this future, so that the futures of all other requests stay small.
         response = Box::pin(body::reserve_response(app, caller, response)).await;
@@ -58,7 +69,7 @@ where
     // Relaxed: the counter guards no other data.
     app.counters.answers[usize::from(status / 100).min(5)].fetch_add(1, Ordering::Relaxed);
     if let Some(line) = line {
-        let by = holder.as_deref().unwrap_or("-");
+        let by = access.0.as_ref().map_or("-", |grant| &grant.name);
         let ms = started.elapsed().as_secs_f64() * 1e3;
         log(format_args!("{} {by} {line} {status} {ms:.1} ms", caller.0));
     }

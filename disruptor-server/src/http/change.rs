@@ -9,9 +9,9 @@ use disruptor_api::{Definition, PipelineDetails, Problem};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use super::manage::{blocking, details, read_edited_definition, revision};
+use super::manage::{blocking, details, read_definition, revision};
 use super::problem::{Failure, OtherResponses, json};
-use super::{Path, Payload, Query, Shared, find};
+use super::{Access, Path, Payload, Query, Shared, find};
 use crate::util::lock;
 
 /// How long a request waits for stages to finish their current events.
@@ -63,17 +63,17 @@ pub(super) async fn change(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
     Query(query): Query<ChangeQuery>,
+    access: Access,
     Payload(body): Payload,
 ) -> Result<Response, Failure> {
     let changed = blocking(move || {
-        let refused = |problems| Failure::problems(StatusCode::UNPROCESSABLE_ENTITY, problems);
         let _one_at_a_time = lock(&app.editing);
         let original = original(&app, &pipeline, query.revision.as_deref())?;
-        let kinds = app.pipelines.kinds();
-        let definition = read_edited_definition(&body, &kinds, original.as_ref()).map_err(refused)?;
+        let definition =
+            read_definition(&app, &access, &body, original.as_ref()).map_err(Failure::definition)?;
         if definition.name != pipeline {
             let text = format!("the pipeline's name is `{pipeline}`, and can't be changed");
-            return Err(refused(vec![
+            return Err(Failure::definition(vec![
                 Problem::new(text).at("/name").help("create a pipeline with the new name"),
             ]));
         }

@@ -14,7 +14,7 @@ use disruptor_cluster::replication::Role;
 
 use super::manage::blocking;
 use super::problem::{Failure, OtherResponses, json};
-use super::{Path, Payload, Shared};
+use super::{Access, Path, Payload, Shared};
 use crate::app::App;
 use crate::cluster::Cluster;
 
@@ -33,7 +33,9 @@ fn member_state(state: membership::State) -> MemberState {
     }
 }
 
-fn details(cluster: &Cluster) -> ClusterDetails {
+/// Describes the cluster. A scoped token sees the servers, and only its own pipelines.
+fn details(app: &App, access: &Access, cluster: &Cluster) -> ClusterDetails {
+    let is_visible = |name: &str| access.allows(app, name);
     let members = cluster.membership.members();
     let problems = cluster.membership.problem().map(|problem| problem.to_string());
     let copies = |name: &str| {
@@ -67,17 +69,24 @@ fn details(cluster: &Cluster) -> ClusterDetails {
             warning: details.and_then(|details| details.warning),
         })
     };
+    // These texts may name any pipeline.
+    let (problems, warnings) = if access.is_scoped() {
+        Default::default()
+    } else {
+        (problems.into_iter().chain(cluster.problem()).collect(), cluster.warnings())
+    };
     build!(ClusterDetails {
         node: cluster.node().to_owned(),
-        members: members.iter().map(member).collect(),
-        pipelines: cluster.statuses().into_iter().map(copy).collect(),
-        problems: problems.into_iter().chain(cluster.problem()).collect(),
-        warnings: cluster.warnings(),
+        members: members.iter().map(|it| member(it, &is_visible)).collect(),
+        pipelines: cluster.statuses().into_iter().filter(|(name, _)| is_visible(name)).map(copy).collect(),
+        problems,
+        warnings,
     })
 }
 
-fn member(member: &membership::Member) -> MemberDetails {
-    let leads = member.pipelines().filter(|pipeline| pipeline.role == membership::Role::Leader);
+fn member(member: &membership::Member, is_visible: &dyn Fn(&str) -> bool) -> MemberDetails {
+    let pipelines = || member.pipelines().filter(|pipeline| is_visible(&pipeline.name));
+    let leads = pipelines().filter(|pipeline| pipeline.role == membership::Role::Leader);
     let since = SystemTime::now().duration_since(member.since).unwrap_or_default();
     build!(MemberDetails {
         name: member.name.clone(),
@@ -87,8 +96,8 @@ fn member(member: &membership::Member) -> MemberDetails {
         since: since.as_secs(),
         version: member.version.clone(),
         leads: leads.map(|pipeline| pipeline.name.clone()).collect(),
-        copies: member.pipelines().len(),
-        lag: member.pipelines().map(|pipeline| pipeline.lag).sum(),
+        copies: pipelines().count(),
+        lag: pipelines().map(|pipeline| pipeline.lag).sum(),
     })
 }
 
@@ -110,8 +119,8 @@ fn cluster(app: &App) -> Result<Arc<Cluster>, Failure> {
         OtherResponses,
     ),
 )]
-pub(super) async fn show(State(app): State<Shared>) -> Result<Response, Failure> {
-    Ok(json(StatusCode::OK, &details(&*cluster(&app)?)))
+pub(super) async fn show(State(app): State<Shared>, access: Access) -> Result<Response, Failure> {
+    Ok(json(StatusCode::OK, &details(&app, &access, &*cluster(&app)?)))
 }
 
 /// Make this server the leader of a pipeline
@@ -130,8 +139,9 @@ pub(super) async fn show(State(app): State<Shared>) -> Result<Response, Failure>
 pub(super) async fn promote(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
+    access: Access,
 ) -> Result<Response, Failure> {
-    steer(&app, pipeline, |cluster, name| cluster.promote(name, HANDOVER_TIMEOUT)).await
+    steer(&app, &access, pipeline, |cluster, name| cluster.promote(name, HANDOVER_TIMEOUT)).await
 }
 
 /// Continue a pipeline from this server's replica
@@ -152,20 +162,22 @@ pub(super) async fn promote(
 pub(super) async fn resolve(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
+    access: Access,
 ) -> Result<Response, Failure> {
-    steer(&app, pipeline, |cluster, name| cluster.resolve(name, HANDOVER_TIMEOUT)).await
+    steer(&app, &access, pipeline, |cluster, name| cluster.resolve(name, HANDOVER_TIMEOUT)).await
 }
 
 /// Runs a command for a replicated pipeline, and shows the cluster afterwards.
 async fn steer(
     app: &App,
+    access: &Access,
     pipeline: String,
     command: fn(&Cluster, &str) -> Option<Result<(), disruptor_cluster::Error>>,
 ) -> Result<Response, Failure> {
     let cluster = cluster(app)?;
     let (it, name) = (Arc::clone(&cluster), pipeline.clone());
     match blocking(move || command(&it, &name)).await? {
-        Some(Ok(())) => Ok(json(StatusCode::OK, &details(&cluster))),
+        Some(Ok(())) => Ok(json(StatusCode::OK, &details(app, access, &cluster))),
         Some(Err(error)) => Err(Failure::later(error.to_string())),
         None => {
             let detail = format!("there is no replicated pipeline `{}`", pipeline.escape_debug());
@@ -187,7 +199,11 @@ async fn steer(
         OtherResponses,
     ),
 )]
-pub(super) async fn join(State(app): State<Shared>, Payload(body): Payload) -> Result<Response, Failure> {
+pub(super) async fn join(
+    State(app): State<Shared>,
+    access: Access,
+    Payload(body): Payload,
+) -> Result<Response, Failure> {
     let cluster = cluster(&app)?;
     let seed: Seed = serde_json::from_slice(&body).map_err(|error| {
         Failure::bad_request(error.to_string()).help("send {\"seed\": \"10.0.0.2:7946\"}")
@@ -196,7 +212,7 @@ pub(super) async fn join(State(app): State<Shared>, Payload(body): Payload) -> R
     blocking(move || it.membership.join(&seed.seed, JOIN_TIMEOUT))
         .await?
         .map_err(|error| Failure::new(StatusCode::BAD_GATEWAY, error.to_string()))?;
-    Ok(json(StatusCode::OK, &details(&cluster)))
+    Ok(json(StatusCode::OK, &details(&app, &access, &cluster)))
 }
 
 /// Leave the cluster
@@ -211,12 +227,12 @@ pub(super) async fn join(State(app): State<Shared>, Payload(body): Payload) -> R
         OtherResponses,
     ),
 )]
-pub(super) async fn leave(State(app): State<Shared>) -> Result<Response, Failure> {
+pub(super) async fn leave(State(app): State<Shared>, access: Access) -> Result<Response, Failure> {
     let cluster = cluster(&app)?;
     let it = Arc::clone(&cluster);
     let busy = blocking(move || it.leave(HANDOVER_TIMEOUT)).await?;
     if !busy.is_empty() {
         return Err(Failure::later(format!("these pipelines aren't handed over yet: {}", busy.join(", "))));
     }
-    Ok(json(StatusCode::OK, &details(&cluster)))
+    Ok(json(StatusCode::OK, &details(&app, &access, &cluster)))
 }

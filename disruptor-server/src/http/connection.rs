@@ -9,6 +9,7 @@ use std::task::{Context, Poll, ready};
 use disruptor_engine::memory::{Account, Reservation, Use};
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncReadExt, BufReader, ReadBuf, Take};
 use tokio::sync::oneshot;
+use tokio::task::JoinSet;
 
 use super::socket::Socket;
 use crate::util::lock;
@@ -28,6 +29,8 @@ pub(super) struct Connection(Arc<State>);
 struct State {
     socket: Socket,
     ends_when_closed: AtomicBool,
+    /// The task that closes the socket if the current request loses its permission. Dropping the set ends it.
+    closer: Mutex<Option<JoinSet<()>>>,
     _is_open: oneshot::Sender<()>,
 }
 
@@ -35,7 +38,15 @@ impl Connection {
     /// Returns a connection, and a receiver that completes when the connection's last clone is dropped.
     pub(super) fn new(socket: Socket) -> (Self, oneshot::Receiver<()>) {
         let (is_open, ended) = oneshot::channel();
-        (Self(Arc::new(State { socket, ends_when_closed: AtomicBool::new(false), _is_open: is_open })), ended)
+        (
+            Self(Arc::new(State {
+                socket,
+                ends_when_closed: AtomicBool::new(false),
+                closer: Mutex::default(),
+                _is_open: is_open,
+            })),
+            ended,
+        )
     }
 
     pub(super) fn socket(&self) -> &Socket {
@@ -49,7 +60,17 @@ impl Connection {
         self.0.ends_when_closed.store(true, Ordering::Relaxed);
     }
 
+    /// Closes the socket when `event` completes, unless another request has begun by then.
+    pub(super) fn close_after(&self, event: impl Future<Output = ()> + Send + 'static) {
+        let socket = self.0.socket.clone();
+        lock(&self.0.closer).insert(JoinSet::new()).spawn(async move {
+            event.await;
+            socket.close();
+        });
+    }
+
     pub(super) fn begin_request(&self) {
+        *lock(&self.0.closer) = None;
         // Relaxed: as above.
         self.0.ends_when_closed.store(false, Ordering::Relaxed);
     }

@@ -97,6 +97,8 @@ pub(super) async fn detour(app: &App, method: &Method, uri: &Uri, headers: &Head
     let owner = match rest {
         // Every replica of a service answers queries, and restarts by itself.
         "query" | "service/restart" => return None,
+        // Every server issues tickets.
+        "tickets" => return None,
         // If every replica has diverged, there is no leader until an operator chooses one.
         "service/accept-divergence" if !app.cluster.as_ref()?.is_available(name) => return None,
         // The stages and groups of a service's outputs run on the service's leader.

@@ -1,26 +1,31 @@
 //! Decides whether a request may proceed.
 
 use std::borrow::Cow;
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
 
 use axum::http::header::{AUTHORIZATION, AsHeaderName, HOST, IF_MATCH, IF_NONE_MATCH, ORIGIN};
-use axum::http::{HeaderMap, Method, Request, StatusCode};
+use axum::http::{HeaderMap, HeaderValue, Method, Request, StatusCode};
 
-use super::page;
+use super::access::{Access, Reach};
 use super::problem::Failure;
-use crate::app::App;
-use crate::auth::{Role, digest};
+use super::{RULES, Shared, page, tickets, unknown_route, wrong_method};
+use crate::app::{App, Policy};
+use crate::auth::{Grant, digest};
 use crate::clients::Client;
 use crate::settings::Settings;
+use crate::tickets::Rejection;
 
-/// Checks a request's token, origin and rate. Returns the name of the token's holder. `client` is `None` if
-/// another server forwarded the request and has already counted it against the real client's limit.
+/// Checks a request's token, origin and rate. `client` is `None` if another server forwarded the request and has
+/// already counted it against the real client's limit. The token is stored in `access` even if the request is
+/// rejected, so that the log can name the token's holder.
 pub(super) fn check<B>(
     app: &App,
     client: Option<&Client>,
     request: &Request<B>,
     now: Instant,
-) -> Result<Option<String>, Failure> {
+    access: &mut Access,
+) -> Result<(), Failure> {
     let settings = app.settings();
     if let Some(client) = client.filter(|client| !client.may_call(now, settings.limits.requests)) {
         let detail =
@@ -36,52 +41,107 @@ pub(super) fn check<B>(
     if !page::has(path) {
         check_origin(&settings, headers)?;
     }
-    let role = needed_role(method, path).filter(|_| !settings.tokens.is_empty());
-    let holder = role.map(|role| check_token(&settings, role, headers)).transpose()?;
+    if !settings.grants.is_empty() && *method != Method::OPTIONS && !page::has(path) {
+        authorize(app, &settings, (method, path, headers), access)?;
+    }
     if !method.is_safe()
         && let Some(name) = [IF_MATCH, IF_NONE_MATCH].iter().find(|name| headers.contains_key(*name))
     {
         let detail = format!("the request has the header `{name}`, and preconditions aren't supported");
         return Err(Failure::new(StatusCode::PRECONDITION_FAILED, detail).help("send it without the header"));
     }
-    Ok(holder)
+    Ok(())
 }
 
-/// Returns the role that a request needs, if any.
-fn needed_role(method: &Method, path: &str) -> Option<Role> {
-    let posts_to = |end: &str| *method == Method::POST && path.ends_with(end);
-    if path == "/health" || page::has(path) || *method == Method::OPTIONS {
-        None
-    } else if *method == Method::GET || *method == Method::HEAD || posts_to("/query") {
-        Some(Role::Read)
-    } else if ["/events", "/events/batch", "/call"].into_iter().any(posts_to) {
-        Some(Role::Write)
-    } else {
-        Some(Role::Admin)
+/// Checks a request against the rule of its route.
+fn authorize(
+    app: &App,
+    policy: &Policy,
+    (method, path, headers): (&Method, &str, &HeaderMap),
+    access: &mut Access,
+) -> Result<(), Failure> {
+    let (rule, pipeline) = match RULES.find(method, path) {
+        Ok(found) => found,
+        // The guard responds itself, so that a route outside the table can't be reached.
+        Err(methods) => {
+            access.0 = Some(identify(policy, headers, None)?);
+            return Err(if methods.is_empty() { unknown_route() } else { wrong_method() });
+        }
+    };
+    let ticket_for = pipeline.as_deref().filter(|_| rule.reach == Reach::PipelineOrTicket);
+    match identify(policy, headers, ticket_for) {
+        Ok(grant) => access.0 = Some(grant),
+        Err(_) if rule.reach == Reach::Public => {}
+        Err(failure) => return Err(failure),
+    }
+    access.require(rule.role)?;
+    match (rule.reach, pipeline) {
+        (Reach::Public | Reach::Filtered, _) => Ok(()),
+        (Reach::Pipeline | Reach::PipelineOrTicket, Some(name)) => access.require_pipeline(app, &name),
+        _ => access.require_server(),
     }
 }
 
-fn check_token(settings: &Settings, role: Role, headers: &HeaderMap) -> Result<String, Failure> {
-    let refused = |status, detail: String| Failure::new(status, detail);
+/// Returns the value of the `Allow` header for a path.
+pub(super) fn allowed_methods(path: &str) -> Option<HeaderValue> {
+    let methods = RULES.find(&Method::OPTIONS, path).err()?.iter();
+    let names: Vec<_> =
+        methods.map(|(it, _)| if it == Method::GET { "GET,HEAD" } else { it.as_str() }).collect();
+    names.join(",").try_into().ok()
+}
+
+/// Returns a request's token. `ticket_for` is the pipeline whose ticket the route accepts.
+fn identify(policy: &Policy, headers: &HeaderMap, ticket_for: Option<&str>) -> Result<Arc<Grant>, Failure> {
+    const SEND_TOKEN: &str = "send the header `Authorization: Bearer TOKEN`";
+    const RENEW: &str = "create a new ticket, and reconnect with `last_event_id`";
     let sent = headers.get(AUTHORIZATION).and_then(|sent| sent.to_str().ok()).unwrap_or_default();
-    let Some((_, secret)) = sent.split_once(' ').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))
-    else {
-        let failure = refused(StatusCode::UNAUTHORIZED, "the request has no token".to_owned());
-        return Err(failure.help("send the header `Authorization: Bearer TOKEN`"));
+    let found = match (sent.split_once(' '), ticket_for) {
+        (Some((scheme, secret)), _) if scheme.eq_ignore_ascii_case("bearer") => {
+            let help = "add the token's hash to `server.tokens` in the configuration";
+            policy
+                .grant(&digest(secret.trim().as_bytes()))
+                .ok_or(("the server doesn't know this token", help))
+        }
+        (Some((tickets::SCHEME, ticket)), Some(pipeline)) => {
+            let verified = policy.ticket_keys.verify(ticket, &policy.grants, pipeline, SystemTime::now());
+            verified.map_err(|rejection| match rejection {
+                Rejection::Expired => ("the ticket has expired", RENEW),
+                Rejection::Invalid => (
+                    "the ticket is invalid: it is for another pipeline, its token was removed, or a server with \
+                     another `ticket_secret` issued it",
+                    RENEW,
+                ),
+            })
+        }
+        (Some((tickets::SCHEME, _)), None) => Err(("a ticket allows only reading events", SEND_TOKEN)),
+        (_, Some(_)) => Err((
+            "the request has no token",
+            "send the header `Authorization: Bearer TOKEN`; in a browser, use a ticket from POST …/tickets",
+        )),
+        _ => Err(("the request has no token", SEND_TOKEN)),
     };
-    let digest = digest(secret.trim().as_bytes());
-    let Some(token) = settings.tokens.iter().find(|token| token.matches(&digest)) else {
-        let failure = refused(StatusCode::UNAUTHORIZED, "the server doesn't know this token".to_owned());
-        return Err(failure.help("add the token's hash to `server.tokens` in the configuration"));
-    };
-    if token.role < role {
-        let detail = format!(
-            "the token of `{}` has the role {}, but this request needs {role}",
-            token.name, token.role
-        );
-        return Err(refused(StatusCode::FORBIDDEN, detail));
-    }
-    Ok(token.name.clone())
+    found.cloned().map_err(|(detail, help)| Failure::new(StatusCode::UNAUTHORIZED, detail).help(help))
+}
+
+/// If a request with a token opens an event stream, returns a future that completes when a reload takes the
+/// pipeline away from that token.
+pub(super) fn revocation<B>(
+    app: &Shared,
+    access: &Access,
+    request: &Request<B>,
+) -> Option<impl Future<Output = ()> + use<B>> {
+    let grant = access.0.clone().filter(|_| request.method() == Method::GET)?;
+    let (rule, pipeline) = RULES.find(request.method(), request.uri().path()).ok()?;
+    let pipeline = pipeline.filter(|_| rule.reach == Reach::PipelineOrTicket)?.into_owned();
+    let (app, mut reloads) = (Arc::clone(app), app.reloads());
+    Some(async move {
+        let is_allowed = || {
+            let policy = app.settings();
+            let current = policy.grant(&grant.sha256).cloned();
+            (current.is_some() || policy.grants.is_empty()) && Access(current).allows(&app, &pipeline)
+        };
+        while is_allowed() && reloads.changed().await.is_ok() {}
+    })
 }
 
 /// Returns a header as a string. A value that isn't valid text is replaced by a string that can't match any
@@ -151,30 +211,6 @@ fn is_local(host: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn each_request_needs_the_role_for_what_it_does() {
-        let cases = [
-            ("GET", "/health", None),
-            ("GET", "/", None),
-            ("GET", "/metrics", Some(Role::Read)),
-            ("GET", "/api/v1/disruptor/a/events", Some(Role::Read)),
-            ("POST", "/api/v1/disruptor/a/events", Some(Role::Write)),
-            ("POST", "/api/v1/events/batch", Some(Role::Write)),
-            ("POST", "/api/v1/disruptor/a/query", Some(Role::Read)),
-            ("POST", "/api/v1/disruptor/a/call", Some(Role::Write)),
-            ("POST", "/api/v1/disruptor/a/service/skip", Some(Role::Admin)),
-            ("PUT", "/api/v1/disruptor/query", Some(Role::Admin)),
-            ("POST", "/api/v1/disruptor/a/stop", Some(Role::Admin)),
-            ("DELETE", "/api/v1/disruptor/a", Some(Role::Admin)),
-            // This pipeline is named `events`.
-            ("DELETE", "/api/v1/disruptor/events", Some(Role::Admin)),
-        ];
-        for (method, path, role) in cases {
-            let method = Method::from_bytes(method.as_bytes()).expect("a method");
-            assert_eq!(needed_role(&method, path), role, "{method} {path}");
-        }
-    }
 
     #[test]
     fn only_names_of_this_machine_are_local() {

@@ -10,7 +10,7 @@ use axum::response::{IntoResponse, Response};
 use disruptor_api::{Health, HealthStatus, PipelineState, Version, build};
 
 use super::problem::{Failure, OtherResponses, json};
-use super::{Path, Shared, find, is_replicated};
+use super::{Access, Path, Shared, find, is_replicated};
 use crate::observe::{CLUSTER, HttpMetrics};
 
 /// Check the health of the server and all its pipelines
@@ -27,13 +27,18 @@ use crate::observe::{CLUSTER, HttpMetrics};
         OtherResponses,
     ),
 )]
-pub(super) async fn health(State(app): State<Shared>) -> Response {
-    let is_open = app.settings().tokens.is_empty();
+pub(super) async fn health(State(app): State<Shared>, access: Access) -> Response {
+    let policy = app.settings();
+    // Otherwise the holder of a scoped token could learn other names by omitting the token.
+    let hides_all = access.0.is_none() && policy.has_scopes();
     // This route is public, so it omits the reason. The pipeline's own health route includes the reason, and
     // requires a token.
     let problems = app.outages().0.into_iter().map(|(name, outage)| match name.as_str() {
-        _ if is_open => (name, outage.reason),
+        _ if policy.grants.is_empty() => (name, outage.reason),
         CLUSTER => (name, "see the alerts".to_owned()),
+        _ if hides_all || !access.allows(&app, &name) => {
+            ("(hidden)".to_owned(), "send a token that covers these pipelines to see their names".to_owned())
+        }
         _ => (name, "see the health of the pipeline".to_owned()),
     });
     let problems: BTreeMap<_, _> = problems.collect();
@@ -110,7 +115,10 @@ pub(super) async fn version() -> Response {
         OtherResponses,
     ),
 )]
-pub(super) async fn metrics(State(app): State<Shared>) -> Response {
+pub(super) async fn metrics(State(app): State<Shared>, access: Access) -> Response {
+    if access.is_scoped() {
+        return text_response(app.observer.metrics_of(&|name| access.allows(&app, name)));
+    }
     let counters = &app.counters;
     // Relaxed: the counters are only for monitoring.
     text_response(app.observer.metrics(HttpMetrics {
@@ -142,7 +150,7 @@ pub(super) async fn pipeline_metrics(
     if app.observer.embedded_status(&pipeline).is_none() {
         find(&app, &pipeline)?;
     }
-    Ok(text_response(app.observer.metrics_of(&pipeline)))
+    Ok(text_response(app.observer.metrics_of(&|name| name == pipeline)))
 }
 
 fn text_response(text: String) -> Response {

@@ -33,7 +33,7 @@ use super::connection::{Connection, Input};
 use super::forward::Caller;
 use super::problem::Failure;
 use super::socket::Socket;
-use super::{Shared, body, cors, guard, quick};
+use super::{Access, Shared, body, cors, guard, quick};
 use crate::clients::Client;
 use crate::tls::Acceptor;
 use crate::util::lock;
@@ -215,7 +215,11 @@ async fn serve_with_hyper<S>(
     let service = TowerToHyperService::new(router);
     let reads = AtomicBool::new(false);
     let stalled = Mutex::new(None::<Pin<Box<dyn Future<Output = ()> + Send>>>);
-    let route = |mut request: Request<Body>, caller: Caller| {
+    let route = |mut request: Request<Body>, caller: Caller, access: Access| {
+        if let Some(revocation) = guard::revocation(app, &access, &request) {
+            connection.close_after(revocation);
+        }
+        request.extensions_mut().insert(access);
         request.extensions_mut().insert(caller);
         request.extensions_mut().insert(connection.clone());
         service.call(request).map(|Ok::<_, Infallible>(response)| response)

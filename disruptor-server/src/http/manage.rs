@@ -14,8 +14,9 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::problem::{Failure, OtherResponses, json};
 use super::service::{check_deletion, check_switch};
-use super::{Path, Payload, Query, Shared, find, find_led, wait_for_notes};
-use crate::pipeline::{Pipeline, StageKinds};
+use super::{Access, Path, Payload, Query, Shared, find, find_led, wait_for_notes};
+use crate::app::App;
+use crate::pipeline::Pipeline;
 use crate::pipelines::{Created, Hosted, Refusal};
 
 /// How long a request waits for stages to finish their current events.
@@ -65,15 +66,12 @@ pub(super) async fn blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(run).await.map_err(failed)
 }
 
-/// Parses and validates a definition, so that every error has a line number.
-pub(super) fn read_definition(body: &Bytes, kinds: &StageKinds) -> Result<Definition, Vec<Problem>> {
-    read_edited_definition(body, kinds, None)
-}
-
-/// Like [`read_definition`], but takes the values of masked secrets from `original`.
-pub(super) fn read_edited_definition(
+/// Parses and validates a definition, so that every error has a line number. Masked secrets take their values
+/// from `original`.
+pub(super) fn read_definition(
+    app: &App,
+    access: &Access,
     body: &Bytes,
-    kinds: &StageKinds,
     original: Option<&Definition>,
 ) -> Result<Definition, Vec<Problem>> {
     let document = Document::parse("", body).map_err(ConfigError::into_syntax_problems)?;
@@ -81,7 +79,13 @@ pub(super) fn read_edited_definition(
     if let Some(original) = original {
         definition = crate::stages::unmask(&definition, original).unwrap_or(definition);
     }
-    Pipeline::validate(&definition, kinds).map_err(|problems| document.place_all(problems))?;
+    // The scope is checked first, because other errors may describe pipelines outside the scope.
+    let forbidden = access.check_definition(app, &definition);
+    if !forbidden.is_empty() {
+        return Err(document.place_all(forbidden));
+    }
+    Pipeline::validate(&definition, &app.pipelines.kinds())
+        .map_err(|problems| document.place_all(problems))?;
     Ok(definition)
 }
 
@@ -117,9 +121,12 @@ pub(super) fn read_edited_definition(
         OtherResponses,
     ),
 )]
-pub(super) async fn create(State(app): State<Shared>, Payload(body): Payload) -> Result<Response, Failure> {
-    let refused = |problems| Failure::problems(StatusCode::UNPROCESSABLE_ENTITY, problems);
-    let definition = read_definition(&body, &app.pipelines.kinds()).map_err(refused)?;
+pub(super) async fn create(
+    State(app): State<Shared>,
+    access: Access,
+    Payload(body): Payload,
+) -> Result<Response, Failure> {
+    let definition = read_definition(&app, &access, &body, None).map_err(Failure::definition)?;
     let _permit = app.pipelines.creations.acquire().await.expect("the semaphore is never closed");
     let pipelines = std::sync::Arc::clone(&app.pipelines);
     let created = blocking(move || pipelines.create(definition)).await??;
@@ -151,10 +158,11 @@ pub(super) async fn create(State(app): State<Shared>, Payload(body): Payload) ->
         OtherResponses,
     ),
 )]
-pub(super) async fn list(State(app): State<Shared>) -> Response {
+pub(super) async fn list(State(app): State<Shared>, access: Access) -> Response {
     app.pipelines.opened().await;
     let outages = app.outages();
-    let list: Vec<_> = app.pipelines.list().iter().map(|it| outages.apply(it.pipeline.report())).collect();
+    let visible = app.pipelines.list().into_iter().filter(|it| access.allows(&app, &it.pipeline.spec().name));
+    let list: Vec<_> = visible.map(|it| outages.apply(it.pipeline.report())).collect();
     json(StatusCode::OK, &list)
 }
 
@@ -325,12 +333,16 @@ pub(super) async fn topology(
         OtherResponses,
     ),
 )]
-pub(super) async fn validate(State(app): State<Shared>, Payload(body): Payload) -> Result<Response, Failure> {
+pub(super) async fn validate(
+    State(app): State<Shared>,
+    access: Access,
+    Payload(body): Payload,
+) -> Result<Response, Failure> {
     if body.is_empty() {
         return Err(
             Failure::bad_request("the request has no definition").help("send one: {\"name\": \"orders\"}")
         );
     }
-    let problems = read_definition(&body, &app.pipelines.kinds()).err().unwrap_or_default();
+    let problems = read_definition(&app, &access, &body, None).err().unwrap_or_default();
     Ok(json(StatusCode::OK, &build!(Validity { valid: problems.is_empty(), problems })))
 }

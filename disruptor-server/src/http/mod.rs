@@ -1,5 +1,6 @@
 //! The REST API.
 
+mod access;
 mod agents;
 mod answer;
 mod body;
@@ -22,9 +23,10 @@ pub(crate) mod quick;
 mod read;
 mod service;
 mod socket;
+mod tickets;
 mod watch;
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use axum::Router;
@@ -43,6 +45,7 @@ use utoipa::OpenApi;
 
 use crate::app::App;
 use crate::pipelines::Hosted;
+use access::{Access, Line, Reach, Rule, Rules};
 pub(crate) use listen::serve;
 use problem::Failure;
 
@@ -58,9 +61,26 @@ struct Token;
 
 impl utoipa::Modify for Token {
     fn modify(&self, api: &mut utoipa::openapi::OpenApi) {
+        use utoipa::openapi::path::{ParameterBuilder, ParameterIn};
         use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityScheme};
         let token = SecurityScheme::Http(HttpBuilder::new().scheme(HttpAuthScheme::Bearer).build());
         api.components.get_or_insert_default().add_security_scheme("token", token);
+        let ticket = ParameterBuilder::new()
+            .name("ticket")
+            .parameter_in(ParameterIn::Query)
+            .description(Some("A ticket for this pipeline, in place of a token."))
+            .schema(Some(<String as utoipa::PartialSchema>::schema()))
+            .build();
+        for (_, path, _) in
+            LINES.iter().filter(|line| line.2.iter().any(|it| it.reach == Reach::PipelineOrTicket))
+        {
+            let operation = api.paths.paths.get_mut(*path).and_then(|path| path.get.as_mut());
+            operation
+                .expect("tickets only read")
+                .parameters
+                .get_or_insert_default()
+                .push(ticket.clone().into());
+        }
     }
 }
 
@@ -121,8 +141,11 @@ impl utoipa::Modify for AcceptJson {
 
 /// Declares the router and the OpenAPI description from one table. The server serves the description from a
 /// generated file, so the code that builds the description isn't linked into the binary.
+///
+/// A line ends with its rule: the role that the route needs, and its [`Reach`]. Without a rule, a route is denied
+/// to scoped tokens, and needs the role `read` for GET and `admin` for other methods.
 macro_rules! routes {
-    ($($method:ident $path:literal => $module:ident::$function:ident,)*) => {
+    ($($method:ident $path:literal => $module:ident::$function:ident $([$role:ident, $reach:ident])?,)*) => {
         #[derive(OpenApi)]
         #[openapi(
             info(
@@ -145,6 +168,11 @@ macro_rules! routes {
         )]
         struct Api;
 
+        const LINES: &[Line] = &[
+            $((stringify!($method), $path, &[$(Rule { role: crate::Role::$role, reach: Reach::$reach })?]),)*
+            ("get", "/api/v1/openapi.json", &[Rule { role: crate::Role::Read, reach: Reach::Filtered }]),
+        ];
+
         fn operations() -> Router<Shared> {
             Router::new()$(.route($path, axum::routing::$method($module::$function)))*
         }
@@ -161,57 +189,60 @@ macro_rules! routes {
 }
 
 routes! {
-    post "/api/v1/disruptor/{pipeline}/events" => publish::publish,
-    get "/api/v1/disruptor/{pipeline}/events" => read::read,
-    post "/api/v1/disruptor/{pipeline}/events/batch" => publish::publish_batch,
-    post "/api/v1/events/batch" => publish::publish_to_several,
-    get "/api/v1/disruptor/{pipeline}/groups" => groups::list_groups,
-    put "/api/v1/disruptor/{pipeline}/groups/{group}" => groups::put_group,
-    get "/api/v1/disruptor/{pipeline}/groups/{group}" => groups::get_group,
-    delete "/api/v1/disruptor/{pipeline}/groups/{group}" => groups::delete_group,
-    post "/api/v1/disruptor/{pipeline}/groups/{group}/pull" => groups::pull_events,
-    post "/api/v1/disruptor/{pipeline}/groups/{group}/ack" => groups::ack_events,
-    post "/api/v1/disruptor/{pipeline}/groups/{group}/extend" => groups::extend_events,
-    post "/api/v1/disruptor/{pipeline}/groups/{group}/nack" => groups::nack_events,
-    post "/api/v1/disruptor/{pipeline}/groups/{group}/reject" => groups::reject_events,
-    post "/api/v1/disruptor/{pipeline}/groups/{group}/rewind" => groups::rewind_group,
-    post "/api/v1/disruptor/{pipeline}/call" => service::call,
-    post "/api/v1/disruptor/{pipeline}/query" => service::query,
-    get "/api/v1/disruptor/{pipeline}/service" => service::service_status,
-    post "/api/v1/disruptor/{pipeline}/service/skip" => service::skip_input,
-    post "/api/v1/disruptor/{pipeline}/service/accept-divergence" => service::accept_divergence,
-    post "/api/v1/disruptor/{pipeline}/service/restart" => service::restart_service,
-    post "/api/v1/disruptor/{pipeline}/service/snapshot" => service::take_snapshot,
-    post "/api/v1/disruptor/{pipeline}/service/upgrade" => service::upgrade_service,
-    post "/api/v1/disruptor" => manage::create,
-    get "/api/v1/disruptor" => manage::list,
-    get "/api/v1/disruptor/{pipeline}" => manage::get,
-    delete "/api/v1/disruptor/{pipeline}" => manage::delete,
-    put "/api/v1/disruptor/{pipeline}" => change::change,
-    post "/api/v1/disruptor/{pipeline}/start" => manage::start,
-    post "/api/v1/disruptor/{pipeline}/stop" => manage::stop,
-    get "/api/v1/disruptor/{pipeline}/topology" => manage::topology,
-    post "/api/v1/validate" => manage::validate,
-    get "/api/v1/disruptor/{pipeline}/dead" => dead::list,
-    get "/api/v1/agents" => agents::list_agents,
-    post "/api/v1/agents/{agent}/restart" => agents::restart_agent,
-    post "/api/v1/disruptor/{pipeline}/dead/{number}" => dead::resend,
-    delete "/api/v1/disruptor/{pipeline}/dead/{number}" => dead::dismiss,
-    get "/api/v1/cluster" => cluster::show,
-    post "/api/v1/cluster/pipelines/{pipeline}/promote" => cluster::promote,
-    post "/api/v1/cluster/pipelines/{pipeline}/resolve" => cluster::resolve,
-    post "/api/v1/cluster/join" => cluster::join,
-    post "/api/v1/cluster/leave" => cluster::leave,
-    get "/api/v1/disruptor/{pipeline}/health" => health::pipeline_health,
-    get "/api/v1/disruptor/{pipeline}/metrics" => health::pipeline_metrics,
-    get "/api/v1/disruptor/{pipeline}/history" => watch::pipeline_history,
-    get "/api/v1/history" => watch::history,
-    get "/api/v1/alerts" => watch::alerts,
-    get "/api/v1/overview" => watch::overview,
-    get "/health" => health::health,
-    get "/metrics" => health::metrics,
-    get "/api/v1/version" => health::version,
+    post "/api/v1/disruptor/{pipeline}/events" => publish::publish [Write, Pipeline],
+    get "/api/v1/disruptor/{pipeline}/events" => read::read [Read, PipelineOrTicket],
+    post "/api/v1/disruptor/{pipeline}/tickets" => tickets::create_ticket [Read, Pipeline],
+    post "/api/v1/disruptor/{pipeline}/events/batch" => publish::publish_batch [Write, Pipeline],
+    post "/api/v1/events/batch" => publish::publish_to_several [Write, Filtered],
+    get "/api/v1/disruptor/{pipeline}/groups" => groups::list_groups [Read, Pipeline],
+    put "/api/v1/disruptor/{pipeline}/groups/{group}" => groups::put_group [Write, Pipeline],
+    get "/api/v1/disruptor/{pipeline}/groups/{group}" => groups::get_group [Read, Pipeline],
+    delete "/api/v1/disruptor/{pipeline}/groups/{group}" => groups::delete_group [Admin, Pipeline],
+    post "/api/v1/disruptor/{pipeline}/groups/{group}/pull" => groups::pull_events [Write, Pipeline],
+    post "/api/v1/disruptor/{pipeline}/groups/{group}/ack" => groups::ack_events [Write, Pipeline],
+    post "/api/v1/disruptor/{pipeline}/groups/{group}/extend" => groups::extend_events [Write, Pipeline],
+    post "/api/v1/disruptor/{pipeline}/groups/{group}/nack" => groups::nack_events [Write, Pipeline],
+    post "/api/v1/disruptor/{pipeline}/groups/{group}/reject" => groups::reject_events [Write, Pipeline],
+    post "/api/v1/disruptor/{pipeline}/groups/{group}/rewind" => groups::rewind_group [Admin, Pipeline],
+    post "/api/v1/disruptor/{pipeline}/call" => service::call [Write, Pipeline],
+    post "/api/v1/disruptor/{pipeline}/query" => service::query [Read, Pipeline],
+    get "/api/v1/disruptor/{pipeline}/service" => service::service_status [Read, Pipeline],
+    post "/api/v1/disruptor/{pipeline}/service/skip" => service::skip_input [Admin, Pipeline],
+    post "/api/v1/disruptor/{pipeline}/service/accept-divergence" => service::accept_divergence [Admin, Pipeline],
+    post "/api/v1/disruptor/{pipeline}/service/restart" => service::restart_service [Admin, Pipeline],
+    post "/api/v1/disruptor/{pipeline}/service/snapshot" => service::take_snapshot [Admin, Pipeline],
+    post "/api/v1/disruptor/{pipeline}/service/upgrade" => service::upgrade_service [Admin, Pipeline],
+    post "/api/v1/disruptor" => manage::create [Admin, Filtered],
+    get "/api/v1/disruptor" => manage::list [Read, Filtered],
+    get "/api/v1/disruptor/{pipeline}" => manage::get [Read, Pipeline],
+    delete "/api/v1/disruptor/{pipeline}" => manage::delete [Admin, Pipeline],
+    put "/api/v1/disruptor/{pipeline}" => change::change [Admin, Pipeline],
+    post "/api/v1/disruptor/{pipeline}/start" => manage::start [Admin, Pipeline],
+    post "/api/v1/disruptor/{pipeline}/stop" => manage::stop [Admin, Pipeline],
+    get "/api/v1/disruptor/{pipeline}/topology" => manage::topology [Read, Pipeline],
+    post "/api/v1/validate" => manage::validate [Admin, Filtered],
+    get "/api/v1/disruptor/{pipeline}/dead" => dead::list [Read, Pipeline],
+    get "/api/v1/agents" => agents::list_agents [Read, Server],
+    post "/api/v1/agents/{agent}/restart" => agents::restart_agent [Admin, Server],
+    post "/api/v1/disruptor/{pipeline}/dead/{number}" => dead::resend [Admin, Pipeline],
+    delete "/api/v1/disruptor/{pipeline}/dead/{number}" => dead::dismiss [Admin, Pipeline],
+    get "/api/v1/cluster" => cluster::show [Read, Filtered],
+    post "/api/v1/cluster/pipelines/{pipeline}/promote" => cluster::promote [Admin, Pipeline],
+    post "/api/v1/cluster/pipelines/{pipeline}/resolve" => cluster::resolve [Admin, Pipeline],
+    post "/api/v1/cluster/join" => cluster::join [Admin, Server],
+    post "/api/v1/cluster/leave" => cluster::leave [Admin, Server],
+    get "/api/v1/disruptor/{pipeline}/health" => health::pipeline_health [Read, Pipeline],
+    get "/api/v1/disruptor/{pipeline}/metrics" => health::pipeline_metrics [Read, Pipeline],
+    get "/api/v1/disruptor/{pipeline}/history" => watch::pipeline_history [Read, Pipeline],
+    get "/api/v1/history" => watch::history [Read, Filtered],
+    get "/api/v1/alerts" => watch::alerts [Read, Filtered],
+    get "/api/v1/overview" => watch::overview [Read, Filtered],
+    get "/health" => health::health [Read, Public],
+    get "/metrics" => health::metrics [Read, Filtered],
+    get "/api/v1/version" => health::version [Read, Filtered],
 }
+
+static RULES: LazyLock<Rules> = LazyLock::new(|| Rules::new(LINES));
 
 /// Returns the description of the API as OpenAPI 3.1.
 #[must_use]
@@ -223,16 +254,21 @@ pub fn openapi() -> String {
 pub(crate) fn routes(app: Shared) -> Router {
     let description = async || ([(CONTENT_TYPE, "application/json")], include_str!("../../openapi.json"));
     let router = operations().route("/api/v1/openapi.json", get(description)).merge(page::routes());
-    let unknown = async || {
-        Failure::new(StatusCode::NOT_FOUND, "no such route")
-            .code(Code::RouteNotFound)
-            .help("GET /api/v1/disruptor lists the pipelines, and docs/reference/rest.md lists all routes")
-    };
-    let wrong_method = async || {
-        Failure::new(StatusCode::METHOD_NOT_ALLOWED, "this route doesn't accept this method")
-            .help("the Allow header lists the methods that it accepts")
-    };
-    router.fallback(unknown).method_not_allowed_fallback(wrong_method).with_state(app)
+    router
+        .fallback(async || unknown_route())
+        .method_not_allowed_fallback(async || wrong_method())
+        .with_state(app)
+}
+
+fn unknown_route() -> Failure {
+    Failure::new(StatusCode::NOT_FOUND, "no such route")
+        .code(Code::RouteNotFound)
+        .help("GET /api/v1/disruptor lists the pipelines, and docs/reference/rest.md lists all routes")
+}
+
+fn wrong_method() -> Failure {
+    Failure::new(StatusCode::METHOD_NOT_ALLOWED, "this route doesn't accept this method")
+        .help("the Allow header lists the methods that it accepts")
 }
 
 /// Returns the pipeline with this name.
@@ -246,21 +282,21 @@ fn find(app: &App, name: &str) -> Result<Arc<Hosted>, Failure> {
     if is_replicated(app, name) {
         return Err(Failure::later(format!("this server's replica of `{name}` isn't open yet")));
     }
-    let mut names: Vec<String> =
-        app.pipelines.list().iter().map(|it| it.pipeline.spec().name.clone()).collect();
-    if names.len() > MAX_LISTED_NAMES {
-        names.clear();
-    }
-    let create = "create it with POST /api/v1/disruptor";
-    let help = if names.is_empty() {
-        create.to_owned()
-    } else {
-        format!("{create}, or choose from `{}`", names.join("`, `"))
-    };
     Err(Failure::new(StatusCode::NOT_FOUND, format!("there is no pipeline `{}`", name.escape_debug()))
         .code(Code::PipelineNotFound)
-        .help(help)
-        .known(names))
+        .help(CREATE_HELP))
+}
+
+const CREATE_HELP: &str = "create it with POST /api/v1/disruptor";
+
+/// Adds the pipelines that the caller may see to the error for an unknown pipeline.
+fn suggest_pipelines(app: &App, access: &Access, failure: Failure) -> Failure {
+    let names = app.pipelines.list().into_iter().map(|it| it.pipeline.spec().name.clone());
+    let names: Vec<_> = names.filter(|name| access.allows(app, name)).take(MAX_LISTED_NAMES + 1).collect();
+    if names.is_empty() || names.len() > MAX_LISTED_NAMES {
+        return failure;
+    }
+    failure.help(format!("{CREATE_HELP}, or choose from `{}`", names.join("`, `"))).known(names)
 }
 
 /// Returns a pipeline for a change that only its leader may make. A standby reaches this function only if the

@@ -54,7 +54,7 @@ impl Failure {
         let detail = problems.iter().map(|problem| problem.text.as_str()).collect::<Vec<_>>().join("; ");
         let help = problems.first().and_then(|problem| problem.help.clone());
         let mut failure = Self::new(status, detail);
-        if status.is_client_error() {
+        if status.is_client_error() && status != StatusCode::FORBIDDEN {
             failure.0.code = Code::InvalidDefinition;
         } else {
             // The definition didn't cause this failure, so the error codes for definitions don't apply.
@@ -62,6 +62,19 @@ impl Failure {
         }
         (failure.0.problems, failure.0.help) = (problems, help);
         failure
+    }
+
+    /// The error for a definition that is invalid, or outside the scope of the caller's token.
+    pub(crate) fn definition(problems: Vec<Problem>) -> Self {
+        let is_forbidden = problems.iter().any(|problem| problem.code == Code::Forbidden);
+        Self::problems(
+            if is_forbidden { StatusCode::FORBIDDEN } else { StatusCode::UNPROCESSABLE_ENTITY },
+            problems,
+        )
+    }
+
+    pub(crate) fn into_problem(self) -> Problem {
+        self.0.help.into_iter().fold(Problem::new(self.0.detail).code(self.0.code), Problem::help)
     }
 
     pub(crate) fn has_code(&self, code: Code) -> bool {
@@ -109,6 +122,10 @@ impl IntoResponse for Failure {
         if status == StatusCode::UNAUTHORIZED {
             let realm = HeaderValue::from_static("Bearer realm=\"disruptor\"");
             headers.insert(axum::http::header::WWW_AUTHENTICATE, realm);
+        }
+        if self.has_code(Code::PipelineNotFound) {
+            // `answer` adds the pipelines that the caller may see.
+            response.extensions_mut().insert(self);
         }
         response
     }

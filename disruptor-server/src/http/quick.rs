@@ -89,7 +89,7 @@ where
         };
         last_request = Instant::now();
         let response =
-            answer(app, client, request, last_request, |request, caller| route(app, caller, request));
+            answer(app, client, request, last_request, |request, caller, _| route(app, caller, request));
         let response = response.await;
         let ends = app.is_stopping();
         written.clear();

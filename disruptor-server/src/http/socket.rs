@@ -24,6 +24,12 @@ impl Socket {
         Self(Arc::new(Mutex::new(stream)))
     }
 
+    /// Shuts down both directions, which ends every task that uses the socket.
+    pub(super) fn close(&self) {
+        // An error means that the client has already disconnected.
+        let _ = SockRef::from(&*lock(&self.0)).shutdown(std::net::Shutdown::Both);
+    }
+
     /// Waits until the kernel can accept more data without blocking, and returns the number of bytes, up to
     /// `max_bytes`. Data that the kernel doesn't accept would stay in hyper's buffers for as long as the
     /// client stalls.

@@ -3,13 +3,15 @@
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
-use disruptor_api::{Alert, AlertOverrides, Code, Overview, PipelineHistory, ServerHistory, Span};
+use disruptor_api::{
+    Alert, AlertOverrides, Code, HealthStatus, Overview, PipelineHistory, ServerHistory, Span,
+};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::manage::blocking;
 use super::problem::{Failure, OtherResponses, json};
-use super::{Count, Path, Query, Shared, find};
+use super::{Access, Count, Path, Query, Shared, find};
 use crate::util::lock;
 
 /// List the active alerts
@@ -24,9 +26,9 @@ use crate::util::lock;
         OtherResponses,
     ),
 )]
-pub(super) async fn alerts(State(app): State<Shared>) -> Result<Response, Failure> {
+pub(super) async fn alerts(State(app): State<Shared>, access: Access) -> Result<Response, Failure> {
     app.pipelines.opened().await;
-    let overview = blocking(move || app.observer.evaluate(&AlertOverrides::default())).await?;
+    let overview = blocking(move || evaluate(&app, &access, &AlertOverrides::default())).await?;
     Ok(json(StatusCode::OK, &overview.alerts))
 }
 
@@ -47,12 +49,28 @@ pub(super) async fn alerts(State(app): State<Shared>) -> Result<Response, Failur
 pub(super) async fn overview(
     State(app): State<Shared>,
     Query(overrides): Query<AlertOverrides>,
+    access: Access,
 ) -> Result<Response, Failure> {
     app.pipelines.opened().await;
-    let memory = Some(crate::memory::status(&app.memory));
-    let mut overview = blocking(move || app.observer.evaluate(&overrides)).await?;
-    overview.memory = memory;
+    let overview = blocking(move || evaluate(&app, &access, &overrides)).await?;
     Ok(json(StatusCode::OK, &overview))
+}
+
+/// Returns the overview that the caller may see. A scoped token sees nothing about the server itself.
+fn evaluate(app: &Shared, access: &Access, overrides: &AlertOverrides) -> Overview {
+    let mut all = app.observer.evaluate(overrides);
+    if !access.is_scoped() {
+        all.memory = Some(crate::memory::status(&app.memory));
+        return all;
+    }
+    all.pipelines.retain(|pipeline| access.allows(app, &pipeline.name));
+    all.alerts.retain(|alert| alert.pipeline.as_ref().is_some_and(|name| access.allows(app, name)));
+    // Only the listed fields are copied, so a field that is added later stays hidden.
+    disruptor_api::build!(Overview {
+        status: HealthStatus::of(&all.alerts),
+        alerts: all.alerts,
+        pipelines: all.pipelines,
+    })
 }
 
 /// Which part of a history to return.
@@ -94,9 +112,11 @@ impl HistoryQuery {
 pub(super) async fn history(
     State(app): State<Shared>,
     Query(query): Query<HistoryQuery>,
+    access: Access,
 ) -> Result<Response, Failure> {
     let points = query.points()?;
-    let history = lock(&app.observer.history).all(query.span.unwrap_or_default(), points);
+    let mut history = lock(&app.observer.history).all(query.span.unwrap_or_default(), points);
+    history.pipelines.retain(|pipeline| access.allows(&app, &pipeline.name));
     Ok(json(StatusCode::OK, &history))
 }
 

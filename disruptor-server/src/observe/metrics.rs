@@ -101,23 +101,23 @@ const REPLICAS: [PairMetric<Status, Details>; 6] = [
 impl Observer {
     /// Returns the metrics of the whole server.
     pub(crate) fn metrics(&self, http: HttpMetrics) -> String {
-        self.scrape(Some(http), None)
+        self.scrape(Some(http), &|_| true)
     }
 
-    /// Returns the metrics of one source.
-    pub(crate) fn metrics_of(&self, name: &str) -> String {
-        self.scrape(None, Some(name))
+    /// Returns the metrics of the sources whose names pass `is_wanted`, without those of the server.
+    pub(crate) fn metrics_of(&self, is_wanted: &dyn Fn(&str) -> bool) -> String {
+        self.scrape(None, is_wanted)
     }
 
-    fn scrape(&self, http: Option<HttpMetrics>, only: Option<&str>) -> String {
-        let is_wanted = |name: &str| only.is_none_or(|only| only == name);
+    fn scrape(&self, http: Option<HttpMetrics>, is_wanted: &dyn Fn(&str) -> bool) -> String {
         let mut replicas = Vec::new();
         if let Some(cluster) = &self.cluster {
             for (name, status) in cluster.statuses().into_iter().filter(|(name, _)| is_wanted(name)) {
                 replicas.extend(cluster.details(&name).map(|details| (name, status, details)));
             }
         }
-        let alerts = self.last_alerts(only);
+        let mut alerts = self.last_alerts(None);
+        alerts.retain(|alert| alert.pipeline.as_deref().map_or(http.is_some(), is_wanted));
         let (samples, disk) = (self.samples(&self.outages(), is_wanted), lock(&self.disk).clone());
         let (mut registry, mut text) = (Registry::with_prefix("disruptor"), String::new());
         registry.register_collector(Box::new(Scrape { http, samples, replicas, alerts, disk }));

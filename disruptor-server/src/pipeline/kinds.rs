@@ -84,6 +84,11 @@ impl StageKinds {
         self.stages.crashes.watch(directory)
     }
 
+    /// Sets whether the errors of a stage omit the names of pipelines that its definition doesn't mention.
+    pub(crate) fn hide_names(&self, hides: bool) {
+        self.stages.neighbours.hide_names(hides);
+    }
+
     /// Lets stages publish to pipelines that other servers lead.
     pub(crate) fn relay_through(&self, relay: Box<dyn Relay>) {
         self.stages.neighbours.relay.set(relay).expect("a server starts once");

@@ -29,7 +29,7 @@ pub use served::Served;
 pub(crate) use served::{Action, Backend, QueryLimits, RequestError};
 
 /// The outputs pipeline has the name of its service with this suffix.
-const OUTPUTS_SUFFIX: &str = "-outputs";
+pub(crate) const OUTPUTS_SUFFIX: &str = "-outputs";
 
 /// Leaves room for the suffix in a pipeline's name.
 const MAX_NAME_BYTES: usize = 100 - OUTPUTS_SUFFIX.len();

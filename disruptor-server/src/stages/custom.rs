@@ -169,6 +169,10 @@ impl<'a> Kind<'a> for Custom<'a> {
         Vec::new()
     }
 
+    fn uses_host(&self) -> bool {
+        false
+    }
+
     fn targets(&self) -> Vec<(String, &'a str)> {
         Vec::new()
     }

@@ -35,6 +35,10 @@ impl<'a> Kind<'a> for Filter<'a> {
         Vec::new()
     }
 
+    fn uses_host(&self) -> bool {
+        false
+    }
+
     fn targets(&self) -> Vec<(String, &'a str)> {
         Vec::new()
     }

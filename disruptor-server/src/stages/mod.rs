@@ -63,6 +63,12 @@ trait Kind<'a> {
     /// Returns every pipeline that the stage publishes to, with its pointer, so that cycles can be rejected.
     fn targets(&self) -> Vec<(String, &'a str)>;
 
+    /// Whether the stage uses something that all pipelines of the server share, such as a program or a directory.
+    /// A scoped token can't add such a stage.
+    fn uses_host(&self) -> bool {
+        true
+    }
+
     /// Whether the stage runs in a dry run. If not, it is replaced by a stage that passes every event.
     fn runs_in_dry_run(&self) -> bool {
         false
@@ -166,6 +172,45 @@ pub(crate) fn targets(definition: &Definition) -> BTreeMap<String, String> {
         }
     }
     targets
+}
+
+/// Returns the parts of a definition that a scoped token may not add. `covers` is the token's scope. A stage or
+/// input that is the same in `existing` is allowed, because the operator has put it there.
+pub(crate) fn check_scope(
+    definition: &Definition,
+    existing: Option<&Definition>,
+    covers: &dyn Fn(&str) -> bool,
+) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    let mut forbid = |place: String, text: String| {
+        let help = "ask the holder of an admin token without `pipelines` to add it";
+        problems.push(Problem::new(text).at(place).help(help).code(disruptor_api::Code::Forbidden));
+    };
+    for (name, stage) in &definition.stages {
+        if existing.is_some_and(|it| it.stages.get(name) == Some(stage)) {
+            continue;
+        }
+        let kind = kind(stage);
+        let place = format!("{}/{}", pointer("stages", name), kind.name());
+        if kind.uses_host() {
+            let text = format!(
+                "a scoped token can't add or change this `{}` stage, which uses a resource that pipelines share",
+                kind.name()
+            );
+            forbid(place.clone(), text);
+        }
+        for (pointer, target) in kind.targets().into_iter().filter(|(_, target)| !covers(target)) {
+            let text = format!("the token doesn't cover the target pipeline `{}`", target.escape_debug());
+            forbid(format!("{place}{pointer}"), text);
+        }
+    }
+    for (name, input) in &definition.inputs {
+        if existing.is_none_or(|it| it.inputs.get(name) != Some(input)) {
+            let text = "a scoped token can't add or change an input, because inputs use the server's files and ports";
+            forbid(pointer("inputs", name), text.to_owned());
+        }
+    }
+    problems
 }
 
 /// Returns a definition as JSON with its secrets, to be stored.

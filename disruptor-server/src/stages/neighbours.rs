@@ -1,7 +1,7 @@
 //! The graph of a server's pipelines that publish to each other.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use disruptor_api::{Definition, Problem};
@@ -17,6 +17,8 @@ pub(crate) struct Neighbours {
     open: Mutex<BTreeMap<String, Neighbour>>,
     /// Distinguishes successive pipelines with the same name.
     count: AtomicU64,
+    /// Set if the server has scoped tokens, whose holders must not learn the names of other pipelines.
+    hides_names: AtomicBool,
     pub(crate) relay: OnceLock<Box<dyn Relay>>,
 }
 
@@ -58,6 +60,16 @@ impl Neighbours {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    pub(crate) fn hide_names(&self, hides: bool) {
+        // Relaxed: the flag guards no other data.
+        self.hides_names.store(hides, Ordering::Relaxed);
+    }
+
+    fn hides_names(&self) -> bool {
+        // Relaxed: as above.
+        self.hides_names.load(Ordering::Relaxed)
+    }
+
     /// Adds a pipeline to the graph, unless that would create a cycle.
     pub(crate) fn add(
         self: &Arc<Self>,
@@ -65,7 +77,7 @@ impl Neighbours {
         inlet: Inlet,
     ) -> Result<Membership, Problem> {
         let mut open = self.open();
-        check(definition, |name| open.get(name).map(|neighbour| &neighbour.targets))?;
+        check(definition, self.hides_names(), |name| open.get(name).map(|neighbour| &neighbour.targets))?;
         // Relaxed: the numbers only have to differ.
         let number = self.count.fetch_add(1, Ordering::Relaxed);
         let inlet =
@@ -78,7 +90,7 @@ impl Neighbours {
     /// Checks whether adding a pipeline would create a cycle.
     pub(crate) fn check(&self, definition: &Definition) -> Result<(), Problem> {
         let open = self.open();
-        check(definition, |name| open.get(name).map(|neighbour| &neighbour.targets))
+        check(definition, self.hides_names(), |name| open.get(name).map(|neighbour| &neighbour.targets))
     }
 
     /// Returns a handle for publishing to a pipeline, or an error if the pipeline doesn't exist.
@@ -87,7 +99,7 @@ impl Neighbours {
         if let Some(neighbour) = open.get(name) {
             return neighbour.inlet.clone();
         }
-        let hint = match closest(name, open.keys().map(String::as_str)) {
+        let hint = match closest(name, open.keys().map(String::as_str)).filter(|_| !self.hides_names()) {
             Some(closest) => format!("create it, or name `{closest}` instead"),
             None => "create it".to_owned(),
         };
@@ -101,18 +113,23 @@ pub(crate) fn check_together(definitions: &[Definition]) -> Vec<(usize, Problem)
         .iter()
         .map(|definition| (definition.name.as_str(), targets(definition).into_keys().collect()))
         .collect();
-    let problem = |(index, definition)| Some((index, check(definition, |name| all.get(name)).err()?));
+    let problem = |(index, definition)| Some((index, check(definition, false, |name| all.get(name)).err()?));
     definitions.iter().enumerate().filter_map(problem).collect()
 }
 
 fn check<'a>(
     definition: &Definition,
+    hides_names: bool,
     targets_of: impl Fn(&str) -> Option<&'a BTreeSet<String>>,
 ) -> Result<(), Problem> {
     for (target, place) in targets(definition) {
         let Some(path) = find_path(&target, &definition.name, &targets_of) else { continue };
-        let path: Vec<_> =
+        let mut path: Vec<_> =
             [&definition.name].into_iter().chain(&path).map(|name| format!("`{name}`")).collect();
+        if hides_names && path.len() > 3 {
+            path.drain(3..path.len() - 1);
+            path[2] = "…".to_owned();
+        }
         let text = format!("the pipelines would form a cycle: {}", path.join(" -> "));
         let help = "change or remove one of these routes, so that no event can return to a pipeline that it \
                     has left";

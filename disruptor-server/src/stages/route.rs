@@ -62,6 +62,10 @@ impl<'a> Kind<'a> for &'a RouteStage {
         Vec::new()
     }
 
+    fn uses_host(&self) -> bool {
+        false
+    }
+
     fn targets(&self) -> Vec<(String, &'a str)> {
         let cases = self.cases.iter().map(|(value, to)| (pointer("cases", value), to.as_str()));
         self.to.iter().map(|to| ("/to".to_owned(), to.as_str())).chain(cases).collect()

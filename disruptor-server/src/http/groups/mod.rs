@@ -20,7 +20,7 @@ pub(super) use report::*;
 use super::manage::blocking;
 use super::problem::{Failure, OtherResponses, json};
 use super::publish::check_stage;
-use super::{MAX_LISTED_NAMES, NOTES_TIMEOUT, Path, Payload, Shared, find, find_led};
+use super::{Access, MAX_LISTED_NAMES, NOTES_TIMEOUT, Path, Payload, Shared, find, find_led};
 use crate::app::App;
 use crate::cluster::export_groups;
 use crate::pipeline::groups::{status, statuses};
@@ -151,6 +151,7 @@ pub(crate) async fn maintain(pipelines: Weak<Pipelines>) {
 pub(super) async fn put_group(
     State(app): State<Shared>,
     Path(names): Path<Names>,
+    access: Access,
     Payload(body): Payload,
 ) -> Result<Response, Failure> {
     let hosted = find_writable(&app, &names.pipeline)?;
@@ -161,7 +162,7 @@ pub(super) async fn put_group(
     options.attempts = settings.attempts.unwrap_or(options.attempts);
     options.max_pending = settings.max_pending.unwrap_or(options.max_pending);
     options.after = settings.after.filter(|stage| stage != "journal");
-    let may_change = Ok::<(), Failure>(());
+    let may_change = access.require(crate::Role::Admin);
     let put = move |hosted: &Hosted| {
         let stream = hosted.pipeline.stream();
         let (status_code, start) = match stream.group(&names.group) {

@@ -15,11 +15,11 @@ use serde::de::{Deserializer, Error, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
 use super::{Envelope, Layout, PublishHeaders, PublishQuery, decode, read_all, store};
-use crate::http::Shared;
 use crate::http::forward::{Caller, Leader};
 use crate::http::headers::DRY_RUN;
 use crate::http::problem::{Failure, OtherResponses, json};
 use crate::http::service::find_writable;
+use crate::http::{Access, Shared};
 
 /// The maximum number of pipelines in one request.
 const MAX_PIPELINES: usize = 100_000;
@@ -50,6 +50,7 @@ const MAX_PIPELINES: usize = 100_000;
 pub(in crate::http) async fn publish_to_several(
     State(app): State<Shared>,
     Extension(caller): Extension<Caller>,
+    access: Access,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Failure> {
@@ -61,6 +62,7 @@ pub(in crate::http) async fn publish_to_several(
         Failure::bad_request(format!("this isn't an object with pipelines: {error}"))
             .help("send {\"PIPELINE\": [EVENT, …], …}")
     })?;
+    all.keys().try_for_each(|pipeline| access.require_pipeline(&app, pipeline))?;
     let (mut here, mut elsewhere) = (Vec::new(), Vec::new());
     for (pipeline, events) in all {
         let leader = Leader::find(&app, &pipeline, &headers).await?;

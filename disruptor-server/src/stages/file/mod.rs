@@ -59,6 +59,10 @@ impl<'a> Kind<'a> for &'a FileStage {
         Vec::new()
     }
 
+    fn uses_host(&self) -> bool {
+        self.directory.is_some()
+    }
+
     fn targets(&self) -> Vec<(String, &'a str)> {
         Vec::new()
     }

@@ -78,6 +78,10 @@ impl<'a> Kind<'a> for &'a HttpStage {
         self.headers.iter().map(|(name, value)| (pointer("headers", name), value)).collect()
     }
 
+    fn uses_host(&self) -> bool {
+        false
+    }
+
     fn targets(&self) -> Vec<(String, &'a str)> {
         Vec::new()
     }

@@ -1,0 +1,181 @@
+//! What a route requires, and what the caller of a request may do.
+
+use std::borrow::Cow;
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
+use axum::http::{Method, StatusCode};
+use disruptor_api::{Definition, Problem};
+
+use super::problem::Failure;
+use crate::app::App;
+use crate::auth::{Grant, Role};
+use crate::{services, stages};
+
+/// Which pipelines a route concerns. This decides how the route treats scoped tokens.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Reach {
+    /// The route needs no token.
+    Public,
+    /// The guard checks the path parameter `pipeline` against the token's scope.
+    Pipeline,
+    /// Like `Pipeline`, and a ticket for that pipeline can replace the token.
+    PipelineOrTicket,
+    /// The handler applies the token's scope, or its response is independent of pipelines.
+    Filtered,
+    /// Scoped tokens are denied.
+    Server,
+}
+
+/// What a route requires.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Rule {
+    pub(super) role: Role,
+    pub(super) reach: Reach,
+}
+
+/// A line of the route table: the method in lower case, the path, and the rule if the line declares one.
+pub(super) type Line = (&'static str, &'static str, &'static [Rule]);
+
+/// The methods that a path accepts, each with its rule.
+type Methods = [(Method, Rule)];
+
+/// Finds the rules of requests. It uses the router's own matcher, so both always choose the same route.
+pub(super) struct Rules(matchit::Router<Vec<(Method, Rule)>>);
+
+impl Rules {
+    pub(super) fn new(lines: &[Line]) -> Self {
+        let mut router = matchit::Router::new();
+        for (index, (_, path, _)) in lines.iter().enumerate() {
+            if lines[..index].iter().any(|line| line.1 == *path) {
+                continue;
+            }
+            let methods = lines.iter().filter(|line| line.1 == *path).map(|(method, _, declared)| {
+                let role = if *method == "get" { Role::Read } else { Role::Admin };
+                let rule = declared.first().copied().unwrap_or(Rule { role, reach: Reach::Server });
+                (method.to_ascii_uppercase().parse().expect("the table has valid methods"), rule)
+            });
+            router.insert(*path, methods.collect()).expect("the router accepts the same paths");
+        }
+        Self(router)
+    }
+
+    /// Returns a request's rule and the decoded name of the pipeline in its path. If no route matches, the error
+    /// has the methods that the path accepts.
+    pub(super) fn find<'a>(
+        &self,
+        method: &Method,
+        path: &'a str,
+    ) -> Result<(Rule, Option<Cow<'a, str>>), &Methods> {
+        let found = self.0.at(path).map_err(|_| &[][..])?;
+        let method = if method == Method::HEAD { &Method::GET } else { method };
+        let (_, rule) = found.value.iter().find(|(known, _)| known == method).ok_or(&found.value[..])?;
+        let name = found.params.get("pipeline");
+        Ok((*rule, name.map(|name| percent_encoding::percent_decode_str(name).decode_utf8_lossy())))
+    }
+}
+
+/// The token of a request. A request has no token if the server has none, or if the route is public.
+#[derive(Clone, Debug)]
+pub(super) struct Access(pub(super) Option<Arc<Grant>>);
+
+impl<S: Sync> FromRequestParts<S> for Access {
+    type Rejection = Infallible;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
+        Ok(parts.extensions.get::<Self>().expect("the connection has added the token").clone())
+    }
+}
+
+impl Access {
+    pub(super) fn role(&self) -> Role {
+        self.0.as_ref().map_or(Role::Admin, |grant| grant.role)
+    }
+
+    pub(super) fn is_scoped(&self) -> bool {
+        self.0.as_ref().is_some_and(|grant| grant.pipelines.is_some())
+    }
+
+    fn holder(&self) -> &str {
+        self.0.as_ref().map_or("", |grant| &grant.name)
+    }
+
+    /// Whether the token covers a pipeline. A token that covers a service also covers the service's outputs.
+    pub(super) fn allows(&self, app: &App, name: &str) -> bool {
+        let Some(grant) = &self.0 else { return true };
+        let is_outputs_of = |service: &str| {
+            grant.covers(service)
+                && app.pipelines.get(name).map_or_else(
+                    || app.pipelines.kinds().services.get(service).is_some(),
+                    |hosted| hosted.pipeline.spec().service.as_deref() == Some(service),
+                )
+        };
+        grant.covers(name) || name.strip_suffix(services::OUTPUTS_SUFFIX).is_some_and(is_outputs_of)
+    }
+
+    pub(super) fn require(&self, role: Role) -> Result<(), Failure> {
+        if self.role() >= role {
+            return Ok(());
+        }
+        let (holder, own) = (self.holder(), self.role());
+        Err(forbidden(format!("the token of `{holder}` has the role {own}, but this request needs {role}")))
+    }
+
+    /// Fails if the token doesn't cover a pipeline. The error is the same whether or not the pipeline exists.
+    pub(super) fn require_pipeline(&self, app: &App, name: &str) -> Result<(), Failure> {
+        if self.allows(app, name) {
+            return Ok(());
+        }
+        let detail =
+            format!("the token of `{}` doesn't cover the pipeline `{}`", self.holder(), name.escape_debug());
+        let scope = self.0.iter().flat_map(|grant| grant.pipelines.iter().flatten());
+        let scope: Vec<&str> = scope.map(String::as_str).collect();
+        Err(forbidden(detail).help(format!("the token is limited to `{}`", scope.join("`, `"))))
+    }
+
+    pub(super) fn require_server(&self) -> Result<(), Failure> {
+        if !self.is_scoped() {
+            return Ok(());
+        }
+        let detail = format!(
+            "the token of `{}` is limited to some pipelines, but this request concerns the whole server",
+            self.holder()
+        );
+        Err(forbidden(detail).help("use a token without `pipelines`"))
+    }
+
+    /// Returns the parts of a definition that are outside the token's scope.
+    pub(super) fn check_definition(&self, app: &App, definition: &Definition) -> Vec<Problem> {
+        if !self.is_scoped() {
+            return Vec::new();
+        }
+        if let Err(failure) = self.require_pipeline(app, &definition.name) {
+            return vec![failure.into_problem().at("/name")];
+        }
+        let existing = app.pipelines.get(&definition.name);
+        let existing = existing.as_ref().map(|hosted| hosted.pipeline.spec());
+        stages::check_scope(definition, existing, &|name| self.allows(app, name))
+    }
+}
+
+fn forbidden(detail: String) -> Failure {
+    Failure::new(StatusCode::FORBIDDEN, detail)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_route_without_a_rule_is_closed_to_scoped_tokens() {
+        let rules = Rules::new(&[("get", "/new/{pipeline}", &[]), ("post", "/new/{pipeline}", &[])]);
+        for (method, role) in
+            [(Method::GET, Role::Read), (Method::HEAD, Role::Read), (Method::POST, Role::Admin)]
+        {
+            let (rule, name) = rules.find(&method, "/new/%6Frders").expect("a route");
+            assert_eq!((rule, name.as_deref()), (Rule { role, reach: Reach::Server }, Some("orders")));
+        }
+    }
+}

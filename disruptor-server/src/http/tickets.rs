@@ -1,0 +1,94 @@
+//! Issues tickets, and moves the ticket of a request out of its URL.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use axum::extract::State;
+use axum::http::header::{AUTHORIZATION, CACHE_CONTROL};
+use axum::http::{HeaderValue, Request, StatusCode};
+use axum::response::{IntoResponse, Response};
+use disruptor_api::{Code, Ticket, build};
+use serde::Deserialize;
+use utoipa::IntoParams;
+
+use super::access::Access;
+use super::manage::blocking;
+use super::problem::{Failure, OtherResponses, json};
+use super::{Count, Path, Query, Shared, find, is_replicated};
+
+const DEFAULT_TTL_SECONDS: u64 = 300;
+const MAX_TTL_SECONDS: u64 = 24 * 3_600;
+
+/// The scheme of an `Authorization` header that carries a ticket.
+pub(super) const SCHEME: &str = "Ticket";
+
+/// The lifetime of a ticket.
+#[derive(Clone, Debug, Default, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields, default)]
+#[into_params(parameter_in = Query)]
+pub(super) struct TicketQuery {
+    /// For how many seconds the ticket can open connections. The default is 300.
+    #[param(required = false, value_type = i64, minimum = 1, maximum = 86400)]
+    ttl: Option<Count>,
+}
+
+/// Create a ticket for a browser
+///
+/// `EventSource` and `WebSocket` can't send a token. They add `?ticket=TICKET` to the URL of the pipeline's
+/// events instead. A ticket allows only reading these events, and only while its token is configured.
+#[utoipa::path(
+    post,
+    path = "/api/v1/disruptor/{pipeline}/tickets",
+    tag = "events",
+    params(("pipeline" = String, Path, description = "The name of the pipeline"), TicketQuery),
+    responses(
+        (status = 200, description = "The ticket", body = Ticket),
+        OtherResponses,
+    ),
+)]
+pub(super) async fn create_ticket(
+    State(app): State<Shared>,
+    Path(pipeline): Path<String>,
+    Query(query): Query<TicketQuery>,
+    access: Access,
+) -> Result<Response, Failure> {
+    let ttl = query.ttl.map_or(DEFAULT_TTL_SECONDS, |ttl| ttl.0);
+    if !(1..=MAX_TTL_SECONDS).contains(&ttl) {
+        let detail = format!("`ttl` must be from 1 to {MAX_TTL_SECONDS} seconds");
+        return Err(Failure::bad_request(detail).code(Code::InvalidParameter));
+    }
+    // A replica is closed for a moment during a failover, which is when browsers need new tickets.
+    if !is_replicated(&app, &pipeline) {
+        find(&app, &pipeline)?;
+    }
+    // Round up, so that the ticket is valid for at least `ttl`.
+    let expiry = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() + ttl + 1;
+    let ticket = match access.0 {
+        Some(grant) => {
+            blocking(move || app.settings().ticket_keys.issue(&grant, &pipeline, expiry)).await?.map_err(
+                |error| Failure::later(format!("cannot store the secret that signs tickets: {error}")),
+            )?
+        }
+        // A server without tokens ignores tickets, so the same page works with and without tokens.
+        None => "unused".to_owned(),
+    };
+    let expires = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(expiry)).to_string();
+    let response = json(StatusCode::OK, &build!(Ticket { ticket, expires }));
+    Ok(([(CACHE_CONTROL, "no-store")], response).into_response())
+}
+
+/// Moves the query parameter `ticket` to the `Authorization` header, unless the request has a token. Handlers,
+/// errors and redirects then never see the ticket, and a request to the leader carries it like a token.
+pub(super) fn move_to_header<B>(request: &mut Request<B>) {
+    let Some(query) = request.uri().query().filter(|query| query.contains("ticket=")) else { return };
+    let (tickets, others): (Vec<_>, Vec<_>) = query.split('&').partition(|pair| pair.starts_with("ticket="));
+    let Some(ticket) = tickets.last().and_then(|pair| pair.strip_prefix("ticket=")) else { return };
+    let header = HeaderValue::try_from(format!("{SCHEME} {ticket}"));
+    let uri = format!("{}?{}", request.uri().path(), others.join("&")).parse();
+    let (Ok(header), Ok(uri)) = (header, uri) else { return };
+    *request.uri_mut() = uri;
+    // A browser behind a proxy with a login may send the proxy's credentials in this header.
+    let sent = request.headers().get(AUTHORIZATION).and_then(|sent| sent.as_bytes().get(..7));
+    if !sent.is_some_and(|scheme| scheme.eq_ignore_ascii_case(b"bearer ")) {
+        request.headers_mut().insert(AUTHORIZATION, header);
+    }
+}

@@ -1,0 +1,159 @@
+//! Tickets: short-lived credentials with which a browser reads the events of one pipeline.
+//!
+//! A ticket is `EXPIRY.TOKEN.SIGNATURE`: its expiry in Unix seconds, a short id of its token, and an HMAC of the
+//! expiry, the token's hash and the pipeline's name. Servers store no tickets. The key is a secret of the server,
+//! because the hashes of tokens aren't secret.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::{fs, io};
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use disruptor_api::{Problem, Secret};
+use disruptor_engine::files;
+use ring::hmac;
+
+use crate::auth::{Grant, digest, random_secret};
+use crate::util::lock;
+
+/// The file in the data directory that holds a single server's secret. No pipeline can have this name.
+const SECRET_FILE: &str = "tickets.key";
+
+const MIN_SECRET_BYTES: usize = 16;
+
+/// Why a ticket is rejected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Rejection {
+    Invalid,
+    Expired,
+}
+
+/// The keys that sign and verify tickets.
+pub(crate) struct TicketKeys {
+    /// The first key signs. The list is empty until the secret has been read from `file`.
+    keys: Mutex<Vec<hmac::Key>>,
+    file: PathBuf,
+}
+
+/// Returns the errors in `server.ticket_secret`.
+pub(crate) fn check_secret(secret: Option<&Secret>) -> Vec<Problem> {
+    if secret.is_none_or(|secret| secret.reveal().len() >= MIN_SECRET_BYTES) {
+        return Vec::new();
+    }
+    let text = format!("`ticket_secret` must have at least {MIN_SECRET_BYTES} bytes");
+    vec![Problem::new(text).at("").help("generate a secret with: openssl rand -hex 32")]
+}
+
+/// Derives a key, so that a signature is useless to other protocols that use the same secret.
+fn key(secret: &str) -> hmac::Key {
+    let derived = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes()), b"disruptor tickets 1");
+    hmac::Key::new(hmac::HMAC_SHA256, derived.as_ref())
+}
+
+fn token_id(grant: &Grant) -> String {
+    digest(grant.sha256.as_bytes())[..8].to_owned()
+}
+
+fn signed_text(expiry: &str, grant: &Grant, pipeline: &str) -> String {
+    format!("{expiry}.{}.{pipeline}", grant.sha256)
+}
+
+impl TicketKeys {
+    /// `cluster` has the gossip secrets if the server belongs to a cluster.
+    pub(crate) fn new(configured: Option<&Secret>, cluster: Option<&[Secret]>, data: &Path) -> Self {
+        let keys = match (configured, cluster) {
+            (Some(secret), _) => vec![key(secret.reveal())],
+            // A cluster without secrets runs on one machine. Its servers share only the hashes of the tokens.
+            (None, Some([])) => vec![key("")],
+            (None, secrets) => secrets.unwrap_or_default().iter().map(|it| key(it.reveal())).collect(),
+        };
+        Self { keys: Mutex::new(keys), file: data.join(SECRET_FILE) }
+    }
+
+    /// Returns the keys. If `creates` is true, a missing secret is generated.
+    fn keys(&self, creates: bool) -> io::Result<Vec<hmac::Key>> {
+        let mut keys = lock(&self.keys);
+        if keys.is_empty() {
+            let secret = match fs::read_to_string(&self.file) {
+                Ok(secret) if secret.len() >= MIN_SECRET_BYTES => secret,
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                _ if !creates => return Ok(Vec::new()),
+                _ => {
+                    let secret = random_secret()?;
+                    files::replace_with_mode(&self.file, secret.as_bytes(), 0o600)?;
+                    secret
+                }
+            };
+            keys.push(key(&secret));
+        }
+        Ok(keys.clone())
+    }
+
+    /// Returns a ticket. The first call may write to the disk.
+    pub(crate) fn issue(&self, grant: &Grant, pipeline: &str, expiry_seconds: u64) -> io::Result<String> {
+        let expiry = expiry_seconds.to_string();
+        let signature = hmac::sign(&self.keys(true)?[0], signed_text(&expiry, grant, pipeline).as_bytes());
+        Ok(format!("{expiry}.{}.{}", token_id(grant), URL_SAFE_NO_PAD.encode(signature)))
+    }
+
+    /// Returns the token that a ticket for this pipeline was issued to.
+    pub(crate) fn verify<'a>(
+        &self,
+        ticket: &str,
+        grants: &'a [Arc<Grant>],
+        pipeline: &str,
+        now: SystemTime,
+    ) -> Result<&'a Arc<Grant>, Rejection> {
+        let parse = || {
+            let (expiry, rest) = ticket.split_once('.')?;
+            let (id, signature) = rest.split_once('.')?;
+            let (signature, keys) = (URL_SAFE_NO_PAD.decode(signature).ok()?, self.keys(false).ok()?);
+            let grant = grants.iter().filter(|grant| token_id(grant) == id).find(|grant| {
+                let text = signed_text(expiry, grant, pipeline);
+                keys.iter().any(|key| hmac::verify(key, text.as_bytes(), &signature).is_ok())
+            })?;
+            Some((grant, UNIX_EPOCH.checked_add(Duration::from_secs(expiry.parse().ok()?))?))
+        };
+        let (grant, expiry) = parse().ok_or(Rejection::Invalid)?;
+        if now < expiry { Ok(grant) } else { Err(Rejection::Expired) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::auth::{Role, Token};
+
+    fn grants() -> [Arc<Grant>; 1] {
+        [Arc::new(Grant::new(Token::generate("shop", Role::Read).expect("random").1, None))]
+    }
+
+    #[test]
+    fn a_ticket_is_valid_until_it_expires_and_only_if_no_character_is_changed() {
+        let (keys, grants) = (TicketKeys::new(Some(&"a secret".into()), None, Path::new("")), grants());
+        let ticket = keys.issue(&grants[0], "orders", 1_000).expect("a ticket");
+        let verify = |ticket: &str, pipeline, seconds| {
+            keys.verify(ticket, &grants, pipeline, UNIX_EPOCH + Duration::from_secs(seconds)).err()
+        };
+        assert_eq!(verify(&ticket, "orders", 999), None);
+        assert_eq!(verify(&ticket, "orders", 1_000), Some(Rejection::Expired));
+        assert_eq!(verify(&ticket, "orders2", 999), Some(Rejection::Invalid));
+        for (index, old) in ticket.char_indices() {
+            let mut changed = ticket.clone();
+            changed.replace_range(index..=index, if old == '2' { "3" } else { "2" });
+            assert_eq!(verify(&changed, "orders", 999), Some(Rejection::Invalid), "{changed}");
+        }
+    }
+
+    #[test]
+    fn a_cluster_signs_with_its_first_secret_and_verifies_with_all() {
+        let (old, new, grants) = (Secret::from("old"), Secret::from("new"), grants());
+        let keys = |secrets: &[Secret]| TicketKeys::new(None, Some(secrets), Path::new(""));
+        let ticket = keys(&[old.clone(), new.clone()]).issue(&grants[0], "orders", 1).expect("a ticket");
+        let accepts =
+            |secrets: &[Secret]| keys(secrets).verify(&ticket, &grants, "orders", UNIX_EPOCH).is_ok();
+        assert!(accepts(&[new.clone(), old]) && !accepts(&[new]) && !accepts(&[]));
+    }
+}
