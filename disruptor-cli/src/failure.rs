@@ -140,6 +140,8 @@ fn hint(error: &Error) -> Option<String> {
         return Some(hint.to_owned());
     };
     let hint = match refusal.code {
+        // The server's hint says what the token is limited to.
+        Forbidden if refusal.help.is_some() => return None,
         Unauthorized | Forbidden => {
             "store a token that has the required role with `disruptor login`, or set DISRUPTOR_TOKEN"
         }

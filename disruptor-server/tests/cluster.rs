@@ -611,3 +611,45 @@ fn servers_of_a_cluster_start_stop_and_are_dropped_inside_a_runtime() {
         });
     });
 }
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn scopes_and_tickets_apply_on_every_server_and_after_a_failover() {
+    within("scopes and tickets apply on every server and after a failover", || {
+        let (secret, token) = Token::generate("team", Role::Admin).expect("a token");
+        let mut pair = Pair::started(|node, config| {
+            let mut entry = json!(token);
+            // The leader checks a forwarded request against its own configuration.
+            entry["pipelines"] = if node == A { json!(["orders"]) } else { json!(["orders", "audit"]) };
+            config["server"]["tokens"].as_array_mut().expect("a list").push(entry);
+            config["server"]["cluster"]["secrets"] = json!(["sixteen bytes or more"]);
+            config["server"]["cluster"]["balance"] = false.into();
+        });
+        for name in ["orders", "audit", "secret-plans"] {
+            pair.create(A, json!({"name": name}));
+        }
+        let (standby, header) = (pair.server(B).address(), format!("Authorization: Bearer {secret}"));
+        let scoped = |request: &str, body| call(standby, request, &[&header], body);
+        scoped(PUBLISH, "7").expect(200);
+        scoped("POST /api/v1/disruptor/audit/events", "1").expect(403);
+        scoped("POST /api/v1/events/batch", r#"{"audit": [1]}"#).expect(403);
+        scoped("POST /api/v1/cluster/pipelines/secret-plans/promote", "").expect(403);
+        pair.wait(B, "/api/v1/cluster", |cluster| cluster["members"].to_string().contains("secret-plans"));
+        for path in ["/api/v1/cluster", "/metrics"] {
+            let answer = scoped(&format!("GET {path}"), "").expect(200);
+            assert!(
+                answer.text().contains("orders") && !answer.text().contains("secret"),
+                "{}",
+                answer.text()
+            );
+        }
+
+        let ticket = call(pair.server(A).address(), &format!("POST {ORDERS}/tickets"), &[&header], "").json();
+        let read =
+            format!("GET {ORDERS}/events?bare=true&ticket={}", ticket["ticket"].as_str().expect("a ticket"));
+        // The standby asks the leader about an event that it doesn't have, and sends the ticket along.
+        call(standby, &read, &["Last-Event-ID: 99"], "").expect(410);
+        pair.stop(A);
+        testkit::until("the standby accepts the ticket", || call(standby, &read, &[], "").text() == "7\n");
+    });
+}

@@ -43,13 +43,18 @@ pub(crate) enum Config {
     #[command(after_help = "Example:\n  disruptor config schema > disruptor.schema.json")]
     Schema,
     /// Create a token, and print the configuration entry that enables it
-    #[command(after_help = "Example:\n  disruptor config token ci --role write")]
+    #[command(after_help = "Examples:
+  disruptor config token ci --role write
+  disruptor config token billing --pipeline orders --pipeline 'billing-*'")]
     Token {
         /// The name of its holder
         name: String,
         /// What its holder may do
         #[arg(long, value_enum, default_value_t = Allows::Write)]
         role: Allows,
+        /// Limit the token to this pipeline, or to a prefix followed by `*`; can be repeated
+        #[arg(long = "pipeline", value_name = "NAME", value_delimiter = ',')]
+        pipelines: Vec<String>,
     },
 }
 
@@ -94,7 +99,7 @@ impl Config {
                     .collect();
                 show(shared.output, &rows.into(), &fields[..if origin { 3 } else { 2 }])
             }
-            Self::Token { name, role } => token(shared, name, role),
+            Self::Token { name, role, pipelines } => token(shared, name, role, &pipelines),
         }
     }
 }
@@ -117,7 +122,7 @@ fn own_settings(shared: &Shared) -> Result<Vec<(String, Value, String)>, Failure
     Ok(rows)
 }
 
-fn token(shared: &Shared, name: String, role: Allows) -> Result<(), Failure> {
+fn token(shared: &Shared, name: String, role: Allows, pipelines: &[String]) -> Result<(), Failure> {
     let role = match role {
         Allows::Read => Role::Read,
         Allows::Write => Role::Write,
@@ -125,14 +130,23 @@ fn token(shared: &Shared, name: String, role: Allows) -> Result<(), Failure> {
     };
     let made = Token::generate(name, role);
     let (secret, entry) = made.map_err(|error| Failure::new(Code::Failed, error.to_string()))?;
+    if !pipelines.is_empty() {
+        Server::builder().scoped_token(entry.clone(), pipelines).check()?;
+    }
     let Token { name, role, sha256 } = entry;
     if shared.output.is_data() {
-        let entry = json!({"name": name, "role": role, "sha256": sha256});
+        let mut entry = json!({"name": name, "role": role, "sha256": sha256});
+        if !pipelines.is_empty() {
+            entry["pipelines"] = json!(pipelines);
+        }
         return show(shared.output, &json!({"token": secret, "entry": entry}), &[]);
     }
     let mut out = std::io::stdout().lock();
     writeln!(out, "The token, which is shown only once:\n\n{secret}\n\nFor the configuration:\n")?;
     writeln!(out, "[[server.tokens]]\nname = {}\nrole = \"{role}\"\nsha256 = \"{sha256}\"", json!(name))?;
+    if !pipelines.is_empty() {
+        writeln!(out, "pipelines = {}", json!(pipelines))?;
+    }
     Ok(())
 }
 

@@ -28,6 +28,11 @@ impl Stopper {
         self.core.signal.wake();
     }
 
+    /// Makes a waiting [`Supervisor`](crate::supervise::Supervisor) check again whether it has work.
+    pub fn wake(&self) {
+        self.core.signal.wake();
+    }
+
     /// Undoes [`stop`](Self::stop).
     pub fn resume(&self) {
         self.stops.store(false, Ordering::Relaxed);

@@ -14,7 +14,7 @@ use crate::registry::Outcome;
 
 /// The maximum number of events that a batch reads, including skipped events. It is limited because
 /// downstream consumers wait for the end of the batch.
-const MAX_READ_EVENTS: Sequence = 4_096;
+pub(super) const MAX_READ_EVENTS: Sequence = 4_096;
 
 /// The information needed to recover if the batch fails or panics.
 #[derive(Debug, Default)]
@@ -150,7 +150,7 @@ impl<T: Task> Supervisor<T> {
 
     /// Passes the most recently read event to the task.
     #[inline]
-    fn take(&mut self, sequence: Sequence, is_replay: bool) -> Result<Taken, Failure> {
+    pub(super) fn take(&mut self, sequence: Sequence, is_replay: bool) -> Result<Taken, Failure> {
         let event = self.consumer.current().map_err(|error| Failure::Halt(error.to_string()))?;
         self.progress.begin_message(sequence);
         self.batch.suspect = match self.batch.taken {
@@ -181,7 +181,7 @@ impl<T: Task> Supervisor<T> {
 
     /// Counts the events that retention has removed, and resumes at `first`. A stateful task can't skip
     /// removed events.
-    fn expire(&mut self, first: Sequence) -> Result<(), Failure> {
+    pub(super) fn expire(&mut self, first: Sequence) -> Result<(), Failure> {
         let wanted = self.consumer.next;
         if self.has_state == Some(true) {
             return Err(self.gap_error(wanted, first));

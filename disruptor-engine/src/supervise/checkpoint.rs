@@ -63,6 +63,7 @@ impl<T: Task> Supervisor<T> {
     /// Starts the task. A task with state loads its snapshot, and the consumer rewinds to the snapshot's
     /// sequence.
     pub(super) fn start(&mut self) -> Result<(), Failure> {
+        self.window = Default::default();
         let has_state = self.task.start(self.handled.position)?;
         let restored = self.restore(has_state)?;
         self.consumer.next = restored.unwrap_or(self.handled.position);

@@ -21,6 +21,7 @@ mod status;
 mod supervisor;
 mod task;
 mod usage;
+mod window;
 
 pub use latency::{Latency, LatencyHistogram};
 pub use park::Parking;
@@ -29,7 +30,7 @@ pub(crate) use retry::catch;
 pub use retry::{Failure, Retry};
 pub use status::{AgentState, Status};
 pub use supervisor::{Step, Supervisor};
-pub use task::{Plan, Taken, Task};
+pub use task::{Plan, Report, Taken, Task};
 pub(crate) use usage::ThreadFiles;
 pub use usage::{ProcessUsage, ThreadUsage};
 

@@ -170,6 +170,12 @@ impl Progress {
         lock(&self.life).last_error = Some(reason);
     }
 
+    /// Counts a failure that doesn't interrupt the task.
+    pub(super) fn count_error(&self, reason: String) {
+        let mut life = lock(&self.life);
+        (life.errors, life.last_error) = (life.errors + 1, Some(reason));
+    }
+
     pub(crate) fn fail(&self, reason: String, halts: bool) {
         self.end_batch();
         let mut life = lock(&self.life);

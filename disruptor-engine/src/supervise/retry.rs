@@ -57,11 +57,15 @@ impl Failure {
         if let Self::RetryAfter(_, failure) = self { failure.cause() } else { self }
     }
 
-    pub(super) fn min_delay(&self) -> Duration {
+    /// Returns the minimum delay before the retry, which is zero unless the failure requests a delay.
+    #[must_use]
+    pub fn min_delay(&self) -> Duration {
         if let Self::RetryAfter(delay, _) = self { MAX_DELAY.min(*delay) } else { Duration::ZERO }
     }
 
-    pub(super) fn blames_event(&self) -> bool {
+    /// Whether the event may be the cause, so that the failure can lead to a dead letter.
+    #[must_use]
+    pub fn blames_event(&self) -> bool {
         matches!(self.cause(), Self::Event(_) | Self::Attempt(_))
     }
 
@@ -106,7 +110,7 @@ impl Retry {
     }
 
     /// Counts a failure at an event. Returns whether the event becomes a dead letter.
-    pub(crate) fn gives_up(&mut self, failure: &Failure, event: Sequence) -> bool {
+    pub fn gives_up(&mut self, failure: &Failure, event: Sequence) -> bool {
         if !failure.blames_event() {
             return false;
         }
@@ -116,7 +120,7 @@ impl Retry {
     }
 
     /// Returns how long to wait before the next attempt.
-    pub(crate) fn delay(&mut self, failure: &Failure) -> Duration {
+    pub fn delay(&mut self, failure: &Failure) -> Duration {
         self.backoff.next_delay().clamp(failure.min_delay(), MAX_DELAY)
     }
 

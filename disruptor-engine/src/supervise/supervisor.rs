@@ -9,6 +9,7 @@ use disruptor_runtime::Sequence;
 
 use super::batch::{Batch, Suspect};
 use super::checkpoint::{Mark, Snapshots};
+use super::window::Window;
 use super::{AgentState, Failure, Plan, Progress, Retry, Task, catch};
 use crate::consumer::{Consumer, Stopper};
 use crate::registry::{Named, Outcome};
@@ -34,7 +35,7 @@ pub enum Step {
 pub struct Supervisor<T> {
     pub(super) task: T,
     /// The consumer's next sequence normally equals the position. It is lower during a replay, and higher
-    /// during a batch.
+    /// during a batch or while the window has events.
     pub(super) consumer: Consumer,
     pub(super) named: Arc<Named>,
     pub(super) progress: Arc<Progress>,
@@ -47,6 +48,7 @@ pub struct Supervisor<T> {
     pub(super) stored_at: Instant,
     pub(super) snapshots: Snapshots,
     pub(super) batch: Batch,
+    pub(super) window: Window,
     /// Each of these events is handled in a batch of its own, to find the event that fails.
     pub(super) isolated: Range<Sequence>,
     /// While the task is paused, the event that it waits for.
@@ -84,6 +86,7 @@ impl<T: Task> Supervisor<T> {
             stored_at: Instant::now(),
             snapshots: Snapshots::default(),
             batch: Batch::default(),
+            window: Window::default(),
             isolated: 0..0,
             awaited: None,
             is_retrying: false,
@@ -113,13 +116,19 @@ impl<T: Task> Supervisor<T> {
 
     /// Asks the stream to keep new batches in memory, unless the task is paused.
     pub(super) fn go_live(&mut self) {
-        if self.awaited.is_none() {
+        if self.awaited.is_none() && !self.window.is_full {
             self.consumer.go_live();
         }
     }
 
     /// Whether the wait after a [`Step::Idle`] is over.
     pub(super) fn has_work(&self) -> bool {
+        if !self.window.is_empty() && self.task.has_reports() {
+            return true;
+        }
+        if self.window.is_full {
+            return self.has_ended() || self.stopper.is_stopped();
+        }
         let Some(awaited) = self.awaited else {
             return self.consumer.is_available(self.consumer.next).is_some();
         };
@@ -175,6 +184,12 @@ impl<T: Task> Supervisor<T> {
                     return self.end();
                 }
             }
+            Plan::Window(_) if self.has_ended() => return self.end(),
+            Plan::Window(max_events) => {
+                if self.slide_window(max_events, now)? {
+                    return Ok(Step::Busy);
+                }
+            }
             Plan::Pause(_) if self.has_ended() => return self.end(),
             Plan::Pause(awaited) => {
                 self.store()?;
@@ -193,6 +208,7 @@ impl<T: Task> Supervisor<T> {
     }
 
     fn end(&mut self) -> Result<Step, Failure> {
+        self.drain_window()?;
         self.checkpoint().map(|()| Step::Done)
     }
 

@@ -32,12 +32,27 @@ pub enum Taken {
 pub enum Plan {
     /// Take a batch of at most this many events.
     Batch(usize),
+    /// Take events without waiting for earlier events to finish, up to this many beyond the position. The task
+    /// must be stateless, and must always return this plan. It [reports](Task::poll) when each event is finished.
+    Window(usize),
     /// Take no events. Ask again when the event with this sequence is committed.
     Pause(Sequence),
     /// Save the state, and start again.
     Restart,
     /// Save the state, and end.
     End,
+}
+
+/// What has happened to an event that a task has taken into its [window](Plan::Window).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Report {
+    /// The event is handled.
+    Handled(Sequence),
+    /// The event becomes a dead letter, for this reason.
+    Dead(Sequence, String),
+    /// An attempt has failed for this reason, and the task will retry.
+    Failed(String),
 }
 
 /// Handles the events of a stream in batches: [`begin`](Self::begin), [`take`](Self::take) for each event,
@@ -74,6 +89,24 @@ pub trait Task {
     /// rejected or dead-lettered.
     fn finish(&mut self) -> Result<Vec<(Sequence, Outcome)>, Failure> {
         Ok(Vec::new())
+    }
+
+    /// Starts the work on the events in the [window](Plan::Window), and returns what has happened since the
+    /// last call. This must not block.
+    fn poll(&mut self) -> Vec<Report> {
+        Vec::new()
+    }
+
+    /// Whether [`poll`](Self::poll) has something to report. When this turns true, the task must call
+    /// [`Stopper::wake`](crate::Stopper::wake).
+    fn has_reports(&self) -> bool {
+        false
+    }
+
+    /// Empties the [window](Plan::Window) before the supervisor stops, and returns the last reports. The first
+    /// unfinished event and all later events are redelivered when the task resumes.
+    fn drain(&mut self) -> Vec<Report> {
+        Vec::new()
     }
 
     /// Called when the event that has just failed became a dead letter.

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use disruptor_engine::memory::{Reservation, Use};
-use disruptor_engine::supervise::{Backoff, Plan, Progress, Retry, Supervisor, Task};
+use disruptor_engine::supervise::{Plan, Progress, Report, Supervisor, Task};
 use disruptor_engine::{BoxError, Consumer, Event, Outcome, Sequence, Stopper};
 use tracing::Span;
 
 use crate::stages::crashes::{Activity, CrashGuard};
-use crate::stages::handler::{Failure, Handler, Recipe, Taken};
+use crate::stages::handler::{Failure, Handler, Link, Recipe, Taken};
 use crate::stages::view::{Passage, STOP_CHECK_INTERVAL, View};
 
 /// A batch up to this size needs no reservation, so small batches never take the budget's lock.
@@ -18,9 +18,6 @@ const UNRESERVED_BATCH_BYTES: usize = 128 << 10;
 
 /// The memory that a batch is assumed to need for each event, besides the event's data.
 const EVENT_OVERHEAD_BYTES: usize = 128;
-
-/// The delay before the first retry.
-const FIRST_BACKOFF: Duration = Duration::from_millis(100);
 
 const STARTED: &str = "the supervisor starts a task before it uses it";
 
@@ -64,7 +61,7 @@ impl Worker {
         (consumer, guard): (Consumer, CrashGuard),
         progress: &Arc<Progress>,
     ) -> Supervisor<Self> {
-        let retry = Retry::new(recipe.attempts, Backoff::new(FIRST_BACKOFF, recipe.longest_pause));
+        let retry = recipe.retry();
         let (memory, stopper) = (consumer.memory().empty(Use::Stages), consumer.stopper());
         limit(&mut view, &memory, &stopper);
         let stage = Stage {
@@ -200,7 +197,9 @@ impl Task for Worker {
         guard.perform(Activity::Start, stopper, || {
             // Drop the old handler first, because it may hold resources that the new handler needs.
             stage.handler = None;
-            let handler = stage.handler.insert((stage.recipe.make)()?);
+            let (progress, account) = (Arc::clone(&stage.progress), stage.memory.account().clone());
+            let link = Link { stopper: stopper.clone(), progress, account };
+            let handler = stage.handler.insert((stage.recipe.make)(link)?);
             handler.views().iter_mut().for_each(|view| limit(view, &stage.memory, stopper));
             *has_state = handler.has_state();
             Ok(*has_state)
@@ -231,9 +230,8 @@ impl Task for Worker {
         (stage.batch, stage.batch_bytes) = (None, 0);
         stage.spans.clear();
         let handler = stage.handler.as_mut().expect(STARTED);
-        let max_events = handler.batch();
         handler.begin();
-        Ok(Plan::Batch(max_events))
+        Ok(handler.window().map_or_else(|| Plan::Batch(handler.batch()), Plan::Window))
     }
 
     fn take(&mut self, event: Event<'_>, is_replay: bool) -> Result<Taken, Failure> {
@@ -254,6 +252,22 @@ impl Task for Worker {
 
     fn finish(&mut self) -> Result<Vec<(Sequence, Outcome)>, Failure> {
         self.guard.attribute(Activity::Finish, || self.stage.finish())
+    }
+
+    fn poll(&mut self) -> Vec<Report> {
+        self.stage.handler.as_mut().expect(STARTED).poll()
+    }
+
+    fn has_reports(&self) -> bool {
+        self.stage.handler.as_ref().is_some_and(|handler| handler.has_reports())
+    }
+
+    fn wake_within(&self) -> Option<Duration> {
+        self.stage.handler.as_ref()?.wake_within()
+    }
+
+    fn drain(&mut self) -> Vec<Report> {
+        self.stage.handler.as_mut().map_or_else(Vec::new, |handler| handler.drain())
     }
 
     fn must_store(&self) -> bool {

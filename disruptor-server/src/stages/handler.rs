@@ -4,8 +4,10 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub(crate) use disruptor_engine::supervise::{Failure, Taken};
-use disruptor_engine::{BoxError, Event, Outcome, Sequence};
+use disruptor_engine::memory::Account;
+use disruptor_engine::supervise::{Backoff, Progress, Retry};
+pub(crate) use disruptor_engine::supervise::{Failure, Report, Taken};
+use disruptor_engine::{BoxError, Event, Outcome, Sequence, Stopper};
 
 use super::view::View;
 
@@ -14,6 +16,28 @@ pub(crate) trait Handler: Send {
     /// Returns the maximum number of events in a batch.
     fn batch(&self) -> usize {
         1
+    }
+
+    /// Returns the maximum number of events beyond the position, if the handler works on several events at a time
+    /// instead of on batches. Only such a handler implements the next four methods, which are those of `Task`.
+    fn window(&self) -> Option<usize> {
+        None
+    }
+
+    fn poll(&mut self) -> Vec<Report> {
+        Vec::new()
+    }
+
+    fn has_reports(&self) -> bool {
+        false
+    }
+
+    fn wake_within(&self) -> Option<Duration> {
+        None
+    }
+
+    fn drain(&mut self) -> Vec<Report> {
+        Vec::new()
     }
 
     /// Whether the batch is large enough already.
@@ -82,11 +106,24 @@ pub(crate) trait Handler: Send {
     }
 }
 
+/// What a handler with a [window](Handler::window) needs from the stage that runs it.
+#[derive(Clone)]
+pub(crate) struct Link {
+    pub(crate) stopper: Stopper,
+    pub(crate) progress: Arc<Progress>,
+    pub(crate) account: Account,
+}
+
+type Make = dyn Fn(Link) -> Result<Box<dyn Handler>, Failure> + Send + Sync;
+
+/// The delay before the first retry.
+const FIRST_BACKOFF: Duration = Duration::from_millis(100);
+
 /// How a stage is created and retried.
 #[derive(Clone)]
 pub(crate) struct Recipe {
     /// Creates the handler, on the stage's thread.
-    pub(crate) make: Arc<dyn Fn() -> Result<Box<dyn Handler>, Failure> + Send + Sync>,
+    pub(crate) make: Arc<Make>,
     /// How many times an event may fail before it becomes a dead letter.
     pub(crate) attempts: u32,
     pub(crate) longest_pause: Duration,
@@ -98,10 +135,18 @@ impl Recipe {
         make: impl Fn() -> Result<H, Failure> + Send + Sync + 'static,
     ) -> Self {
         Self {
-            make: Arc::new(move || Ok(Box::new(make()?))),
+            make: Arc::new(move |_| Ok(Box::new(make()?))),
             attempts: 5,
             longest_pause: Duration::from_secs(10),
         }
+    }
+
+    pub(crate) fn backoff(&self) -> Backoff {
+        Backoff::new(FIRST_BACKOFF, self.longest_pause)
+    }
+
+    pub(crate) fn retry(&self) -> Retry {
+        Retry::new(self.attempts, self.backoff())
     }
 }
 

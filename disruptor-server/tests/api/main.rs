@@ -22,4 +22,6 @@ mod observe;
 mod page;
 mod paths;
 mod runtime;
+mod scopes;
 mod services;
+mod tickets;

@@ -434,3 +434,20 @@ fn monitoring_shows_the_declared_stages_and_the_snapshot() {
     assert_eq!(metric(address, "service_phase{pipeline=\"till\",phase=\"live\"}"), Some(1.0));
     until("the stage to catch up", || lag("sum") == Some(0.0));
 }
+
+#[test]
+fn a_token_for_a_service_covers_its_outputs_but_not_the_other_way_round() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let [service, outputs] = [(); 2].map(|()| Token::generate("test", Role::Write).expect("random"));
+    let server = builder(scratch.path(), &Arc::default(), 1).scoped_token(service.1, ["till"]);
+    let server = server.scoped_token(outputs.1, ["till-*"]).start().expect("started");
+    for (secret, expected) in [(service.0, [200, 200, 200]), (outputs.0, [403, 403, 200])] {
+        let header = format!("Authorization: Bearer {secret}");
+        let requests =
+            [format!("POST {TILL}/call"), format!("GET {TILL}/events"), format!("GET {TILL}-outputs/events")];
+        for (request, status) in requests.iter().zip(expected) {
+            let body = if request.starts_with("POST") { "{\"amount\": 1}" } else { "" };
+            until(request, || call(server.address(), request, &[&header], body.as_bytes()).status == status);
+        }
+    }
+}

@@ -10,6 +10,7 @@ mod nats;
 mod route;
 mod target;
 mod webhook;
+mod webhook_window;
 
 use std::fs;
 use std::path::Path;

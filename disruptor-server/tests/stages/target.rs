@@ -27,7 +27,7 @@ impl Request {
 
 /// Returns the status line without the HTTP version, followed by any header lines. If the string is empty,
 /// the target closes the connection instead of responding.
-type Answer = dyn FnMut(&Request) -> String + Send;
+pub(crate) type Answer = dyn FnMut(&Request) -> String + Send;
 
 pub(crate) struct Target {
     pub(crate) address: SocketAddr,
@@ -79,7 +79,7 @@ impl Target {
     }
 }
 
-fn serve(
+pub(crate) fn serve(
     stream: impl Read + Write,
     connection: usize,
     sender: &Sender<Request>,

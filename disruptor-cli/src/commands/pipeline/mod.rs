@@ -8,6 +8,7 @@ use std::io::Write;
 use clap::{Subcommand, ValueEnum};
 use disruptor_client::api::HealthStatus;
 use disruptor_client::api::StageCounts;
+use disruptor_client::api::TimeSpan;
 use serde::Serialize;
 use serde_json::json;
 
@@ -69,6 +70,15 @@ pub(crate) enum Pipeline {
         /// The pipeline's name
         name: String,
     },
+    /// Print a ticket with which a browser can read a pipeline's events
+    #[command(after_help = "Example:\n  disruptor pipeline ticket orders --ttl 1h")]
+    Ticket {
+        /// The pipeline's name
+        name: String,
+        /// How long the ticket can open connections, up to one day
+        #[arg(long, default_value = "5min")]
+        ttl: TimeSpan,
+    },
     /// Resume the stages of a pipeline
     Start {
         /// The pipeline's name
@@ -109,6 +119,13 @@ impl Pipeline {
         let client = client::connect(shared)?;
         match self {
             Self::Create(create) => show(shared.output, &json!(create.send(&client)?.status), FIELDS),
+            Self::Ticket { name, ttl } => {
+                let ticket = client.pipeline(name).ticket(ttl.0)?;
+                if shared.output.is_data() {
+                    return show(shared.output, &json!(ticket), &[]);
+                }
+                Ok(writeln!(std::io::stdout().lock(), "{}", ticket.ticket)?)
+            }
             Self::Apply(apply) => apply.run(&client, shared.output),
             Self::Diff(diff) => diff.run(&client, shared.output),
             Self::List => {

@@ -21,6 +21,9 @@ use crate::util::lock;
 /// body was read.
 const MAX_BODY_BYTES: u64 = 1 << 20;
 
+/// The number of bytes of a response's body that are kept for error messages.
+const MAX_KEPT_BYTES: u64 = 4 << 10;
+
 /// The timeout for reading the body. The status code has already decided the outcome of the events.
 const BODY_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -92,7 +95,9 @@ impl Client {
                 Ok(response.map(|body| {
                     let mut bytes = Vec::new();
                     // If the body is truncated, the only consequence is that the connection can't be reused.
-                    let _ = body.into_reader().take(MAX_BODY_BYTES).read_to_end(&mut bytes);
+                    let mut body = body.into_reader().take(MAX_BODY_BYTES);
+                    let kept = body.by_ref().take(MAX_KEPT_BYTES).read_to_end(&mut bytes);
+                    let _ = kept.and_then(|_| io::copy(&mut body, &mut io::sink()));
                     bytes
                 }))
             }

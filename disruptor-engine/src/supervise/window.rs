@@ -1,0 +1,157 @@
+//! Runs a task that works on several events at a time and finishes them in any order.
+//!
+//! The window has one slot for each event between the position and the consumer's next sequence. The position
+//! moves only past the finished events at the front, so it never passes an unfinished event.
+
+use std::collections::VecDeque;
+use std::time::Instant;
+
+use disruptor_runtime::Sequence;
+
+use super::batch::{Batch, MAX_READ_EVENTS};
+use super::checkpoint::Mark;
+use super::retry::wait;
+use super::{Failure, Report, Supervisor, Taken, Task};
+use crate::consumer::Found;
+use crate::error::ConsumeError;
+use crate::registry::Outcome;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Slot {
+    Unfinished,
+    Passed,
+    /// The event wasn't meant for the task.
+    Skipped,
+    Filtered,
+    Rejected,
+    Dead,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Window {
+    slots: VecDeque<Slot>,
+    /// Reports that aren't applied yet, because a dead letter couldn't be written.
+    reports: VecDeque<Report>,
+    /// Whether an event must finish before the next event can be taken.
+    pub(super) is_full: bool,
+}
+
+impl Window {
+    pub(super) fn is_empty(&self) -> bool {
+        self.slots.is_empty()
+    }
+}
+
+impl<T: Task> Supervisor<T> {
+    /// Takes new events, and moves the position past finished events. Returns false if nothing has changed.
+    pub(super) fn slide_window(&mut self, max_events: usize, now: Instant) -> Result<bool, Failure> {
+        let before = (self.handled.position, self.consumer.next);
+        self.progress.begin_batch(now);
+        // Poll first as well, so that an event that can't be read doesn't hold up the events before it.
+        let mut has_reports = self.poll_task()?;
+        let is_deferred = self.fill_window(max_events)?;
+        has_reports |= self.poll_task()?;
+        self.window.is_full =
+            !self.window.is_empty() && (is_deferred || self.window.slots.len() >= max_events);
+        self.progress.end_batch();
+        // With an empty window, no report will end the wait, so a deferred event is offered again at once.
+        let must_retry = is_deferred && self.window.is_empty();
+        Ok(has_reports || must_retry || before != (self.handled.position, self.consumer.next))
+    }
+
+    fn poll_task(&mut self) -> Result<bool, Failure> {
+        self.window.reports.extend(self.task.poll());
+        let has_reports = !self.window.reports.is_empty();
+        self.apply_reports().map(|()| has_reports)
+    }
+
+    /// Returns true if the task has deferred an event.
+    fn fill_window(&mut self, max_events: usize) -> Result<bool, Failure> {
+        let end = (self.handled.position + max_events as Sequence).min(self.consumer.next + MAX_READ_EVENTS);
+        let mut is_deferred = false;
+        while self.consumer.next < end && !is_deferred {
+            // After a failure, only this event is read again.
+            let sequence = self.consumer.next;
+            self.batch = Batch::at(sequence);
+            let slot = match self.consumer.read_next(&self.named) {
+                Ok(None) => break,
+                Ok(Some(Found::Withheld)) => Slot::Skipped,
+                Ok(Some(Found::Rejected)) => Slot::Rejected,
+                Ok(Some(Found::Dead)) => Slot::Dead,
+                Ok(Some(Found::Event)) => match self.take(sequence, false)? {
+                    Taken::Passed => Slot::Unfinished,
+                    Taken::Skipped => Slot::Skipped,
+                    Taken::Filtered => Slot::Filtered,
+                    Taken::Rejected(reason) => {
+                        self.consumer.reject(reason).map(|()| Slot::Rejected).map_err(wait)?
+                    }
+                    Taken::Deferred => {
+                        (self.consumer.next, is_deferred) = (sequence, true);
+                        continue;
+                    }
+                },
+                Err(ConsumeError::Gone { first, .. }) if self.window.is_empty() => {
+                    self.expire(first)?;
+                    break;
+                }
+                Err(error) => return Err(wait(error)),
+            };
+            self.window.slots.push_back(slot);
+        }
+        self.batch = Batch::at(self.consumer.next);
+        Ok(is_deferred)
+    }
+
+    /// Applies the task's reports, and moves the position past the finished events at the front.
+    fn apply_reports(&mut self) -> Result<(), Failure> {
+        while let Some(report) = self.window.reports.front().cloned() {
+            let finished = match report {
+                Report::Handled(sequence) => Some((sequence, Slot::Passed)),
+                Report::Dead(sequence, reason) => {
+                    self.refuse(sequence, Outcome::Dead(reason.clone()))?;
+                    self.progress.count_error(reason);
+                    Some((sequence, Slot::Dead))
+                }
+                Report::Failed(reason) => {
+                    self.progress.count_error(reason);
+                    None
+                }
+            };
+            if let Some((sequence, slot)) = finished {
+                self.window.slots[(sequence - self.handled.position) as usize] = slot;
+            }
+            self.window.reports.pop_front();
+        }
+        let (Mark { mut position, mut counts }, mut withheld) = (self.handled, 0);
+        while let Some(slot) = self.window.slots.front() {
+            match slot {
+                Slot::Unfinished => break,
+                Slot::Passed => counts.passed += 1,
+                Slot::Skipped => counts.filtered += 1,
+                Slot::Filtered => (counts.filtered, withheld) = (counts.filtered + 1, withheld + 1),
+                Slot::Rejected => (counts.rejected, withheld) = (counts.rejected + 1, withheld + 1),
+                Slot::Dead => counts.dead += 1,
+            }
+            self.window.slots.pop_front();
+            position += 1;
+        }
+        if position > self.handled.position {
+            self.progress.add(counts.passed - self.handled.counts.passed, withheld);
+            self.advance(Mark { position, counts });
+            self.retry.reset();
+        }
+        Ok(())
+    }
+
+    /// Applies the last reports, and rewinds to the first unfinished event.
+    pub(super) fn drain_window(&mut self) -> Result<(), Failure> {
+        if self.window.is_empty() || self.has_state.is_none() {
+            return Ok(());
+        }
+        self.window.reports.extend(self.task.drain());
+        let applied = self.apply_reports();
+        (self.window, self.consumer.next) = (Window::default(), self.handled.position);
+        self.batch = Batch::at(self.consumer.next);
+        applied
+    }
+}

@@ -1,0 +1,192 @@
+//! The `http` stage with several requests in flight. It retries each event by itself, so that other keys continue.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use disruptor_engine::memory::{Reservation, Use};
+use disruptor_engine::{Event, Sequence, system};
+
+use super::endpoint::Endpoint;
+use super::headers::EventHeaders;
+use super::pool::{Pool, Request};
+use super::schedule::Schedule;
+use crate::stages::handler::{Failure, Handler, Link, Report, Taken};
+use crate::stages::view::STOP_CHECK_INTERVAL;
+
+/// How far the stage runs ahead of its oldest unfinished event.
+const MAX_WINDOW_EVENTS: usize = 10_000;
+
+/// The stage takes no more events while its unfinished events use this much memory.
+const MAX_WINDOW_BYTES: usize = 32 << 20;
+
+/// Memory is reserved in steps of this size. The first step needs no reservation.
+const STEP_BYTES: usize = 128 << 10;
+
+/// The memory that the schedule needs for each event, besides its key.
+const EVENT_OVERHEAD_BYTES: usize = 256;
+
+/// How long a stopping stage keeps working, to avoid resending events when it resumes.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The delay after a request couldn't get a thread.
+const THREAD_RETRY_DELAY: Duration = Duration::from_millis(200);
+
+pub(super) struct Concurrent {
+    endpoint: Arc<Endpoint>,
+    link: Link,
+    schedule: Schedule,
+    pool: Pool,
+    /// The unfinished events, each with the memory that it uses.
+    requests: BTreeMap<Sequence, (Arc<Request>, usize)>,
+    bytes: usize,
+    memory: Reservation,
+    /// The last event that has finished.
+    last_finished: Sequence,
+    /// Whether the last request couldn't get a thread.
+    lacks_thread: bool,
+}
+
+impl Concurrent {
+    pub(super) fn new(endpoint: Arc<Endpoint>, schedule: Schedule, link: Link) -> Self {
+        Self {
+            pool: Pool::new(Arc::clone(&endpoint), &link),
+            memory: link.account.empty(Use::Stages),
+            endpoint,
+            link,
+            schedule,
+            requests: BTreeMap::new(),
+            bytes: 0,
+            last_finished: -1,
+            lacks_thread: false,
+        }
+    }
+
+    /// Reserves memory for another event. Only a stage without unfinished events waits for the memory.
+    fn make_room(&mut self, bytes: usize) -> bool {
+        let wanted = reservation_for(self.bytes + bytes);
+        if wanted <= self.memory.bytes() {
+            return true;
+        }
+        if self.requests.is_empty() {
+            return self.memory.resize_within(wanted, STOP_CHECK_INTERVAL);
+        }
+        // Memory that others are waiting for isn't used to read ahead.
+        self.bytes < MAX_WINDOW_BYTES
+            && !self.link.account.is_contended(Use::Stages)
+            && self.memory.try_resize(wanted)
+    }
+
+    /// Records the results that arrive within `timeout`.
+    fn collect(&mut self, timeout: Duration, reports: &mut Vec<Report>) {
+        let (results, now) = (self.pool.results(timeout), Instant::now());
+        for (sequence, result) in results {
+            let report = self.schedule.record(sequence, result, now);
+            if !matches!(report, Report::Failed(_)) {
+                let (request, bytes) = self.requests.remove(&sequence).expect("it was in flight");
+                (self.bytes, self.last_finished) = (self.bytes - bytes, self.last_finished.max(sequence));
+                if report == Report::Handled(sequence) {
+                    // The clock may have been set back.
+                    self.link.progress.measure(request.published.elapsed().unwrap_or_default(), 1);
+                }
+            }
+            reports.push(report);
+        }
+    }
+
+    /// Starts the requests that are due, for events before `end`.
+    fn dispatch(&mut self, end: Sequence) {
+        self.lacks_thread = false;
+        self.schedule.dispatch(Instant::now(), |sequence| {
+            if sequence >= end {
+                return false;
+            }
+            let is_started = self.pool.start(&self.requests[&sequence].0).unwrap_or_else(|error| {
+                self.link
+                    .progress
+                    .set_error(system::explain(&format_args!("cannot start a thread: {error}")));
+                false
+            });
+            self.lacks_thread = !is_started;
+            is_started
+        });
+    }
+}
+
+fn reservation_for(bytes: usize) -> usize {
+    if bytes <= STEP_BYTES { 0 } else { bytes.next_multiple_of(STEP_BYTES) }
+}
+
+impl Handler for Concurrent {
+    fn window(&self) -> Option<usize> {
+        Some(MAX_WINDOW_EVENTS)
+    }
+
+    /// The copies outlive a batch, so this handler reserves their memory itself.
+    fn copies_events(&self) -> bool {
+        false
+    }
+
+    fn take(&mut self, event: &Event<'_>) -> Result<Taken, Failure> {
+        let headers = EventHeaders::new(&self.endpoint.source, event);
+        let bytes = event.payload().len()
+            + headers.bytes()
+            + 2 * event.key().map_or(0, str::len)
+            + EVENT_OVERHEAD_BYTES;
+        if !self.make_room(bytes) {
+            return Ok(Taken::Deferred);
+        }
+        let (sequence, body) = (event.sequence, event.payload().to_vec());
+        self.requests.insert(
+            sequence,
+            (Arc::new(Request { sequence, published: event.time(), headers, body }), bytes),
+        );
+        self.bytes += bytes;
+        self.schedule.add(sequence, event.key());
+        Ok(Taken::Passed)
+    }
+
+    fn poll(&mut self) -> Vec<Report> {
+        let mut reports = Vec::new();
+        self.collect(Duration::ZERO, &mut reports);
+        self.dispatch(Sequence::MAX);
+        if reservation_for(self.bytes) < self.memory.bytes() {
+            self.memory.resize(reservation_for(self.bytes));
+        }
+        if self.requests.is_empty() && !reports.is_empty() {
+            self.schedule.clear();
+        }
+        reports
+    }
+
+    fn has_reports(&self) -> bool {
+        self.pool.has_results()
+    }
+
+    fn wake_within(&self) -> Option<Duration> {
+        if self.lacks_thread {
+            return Some(THREAD_RETRY_DELAY);
+        }
+        let now = Instant::now();
+        self.schedule.next_due(now).map(|due| due - now)
+    }
+
+    /// Waits for the requests in flight, and sends the events that are older than a finished event. Otherwise
+    /// the position would stay behind finished events, and the stage would send them again.
+    fn drain(&mut self) -> Vec<Report> {
+        let (deadline, mut reports) = (Instant::now() + DRAIN_TIMEOUT, Vec::new());
+        while let Some(left) = deadline.checked_duration_since(Instant::now()) {
+            self.dispatch(self.last_finished);
+            if self.schedule.in_flight() == 0 {
+                break;
+            }
+            self.collect(left, &mut reports);
+        }
+        self.pool = Pool::new(Arc::clone(&self.endpoint), &self.link);
+        self.schedule.clear();
+        self.requests.clear();
+        self.memory.resize(0);
+        (self.bytes, self.last_finished) = (0, -1);
+        reports
+    }
+}

@@ -1,0 +1,177 @@
+//! Sends one request to a stage's URL, and decides what its response means.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use disruptor_api::{HttpStage, Secret};
+use ureq::http::header::{DATE, LOCATION, RETRY_AFTER};
+use ureq::http::{HeaderMap, HeaderName, HeaderValue, Response, Uri};
+
+use super::client::{Client, Error};
+use super::headers::{EventHeaders, is_overridable};
+use super::signature::Signer;
+use crate::stages::Permissions;
+use crate::stages::handler::Failure;
+
+/// How much of a response an error quotes.
+const MAX_QUOTED_CHARS: usize = 200;
+
+/// The longest `Retry-After` that is honoured, so that one wrong header can't stop a stage for years.
+const MAX_RETRY_AFTER: Duration = Duration::from_secs(3_600);
+
+/// The parts of a stage's definition that all its requests share.
+pub(super) struct Endpoint {
+    url: Uri,
+    headers: HeaderMap,
+    signer: Signer,
+    timeout: Duration,
+    permissions: Arc<Permissions>,
+    /// The pipeline and the stage.
+    pub(super) source: String,
+}
+
+/// A request that has failed.
+pub(super) struct Unsent {
+    pub(super) failure: Failure,
+    /// Whether the request was sent twice, so that it counts as two attempts.
+    pub(super) counts_twice: bool,
+}
+
+impl From<Failure> for Unsent {
+    fn from(failure: Failure) -> Self {
+        Self { failure, counts_twice: false }
+    }
+}
+
+impl Endpoint {
+    pub(super) fn new(stage: &HttpStage, permissions: Arc<Permissions>, source: String) -> Self {
+        let header = |(name, value): (&String, &Secret)| {
+            Some((name.parse().ok()?, HeaderValue::from_str(value.reveal()).ok()?))
+        };
+        // Header names are case-insensitive.
+        let headers: HashMap<HeaderName, _> = stage.headers.iter().filter_map(header).collect();
+        Self {
+            url: stage.url.parse().expect("the URL was checked"),
+            headers: headers.into_iter().collect(),
+            signer: Signer::new(stage.secret.iter().chain(&stage.previous_secret)),
+            timeout: stage.timeout.0,
+            permissions,
+            source,
+        }
+    }
+
+    /// Returns a client with its own connection.
+    pub(super) fn client(&self) -> Client {
+        Client::new(Arc::clone(&self.permissions), self.timeout)
+    }
+
+    fn post(&self, client: &mut Client, own: &EventHeaders, body: &[u8]) -> Result<Response<Vec<u8>>, Error> {
+        let mut headers = self.headers.clone();
+        for (name, value) in own.iter() {
+            if !is_overridable(name) || !self.headers.contains_key(name) {
+                headers.insert(name, value.clone());
+            }
+        }
+        self.signer.sign(&mut headers, body, SystemTime::now());
+        client.post(&self.url, headers, body)
+    }
+
+    pub(super) fn send(
+        &self,
+        client: &mut Client,
+        headers: &EventHeaders,
+        body: &[u8],
+    ) -> Result<(), Unsent> {
+        let mut sent = self.post(client, headers, body);
+        // The target may have closed an idle connection, or may be down behind a proxy. The next request will
+        // show whether the events caused the failure. If they did, both requests count as attempts.
+        let is_resent = matches!(sent, Err(Error::Broken { is_verified: false, .. }));
+        if is_resent {
+            sent = self.post(client, headers, body);
+        }
+        Err(match sent {
+            Ok(response) if response.status().is_success() => return Ok(()),
+            Ok(response) => refusal(&response).into(),
+            Err(Error::Unreachable(reason)) => {
+                Failure::Wait(format!("cannot reach the target: {reason}")).into()
+            }
+            Err(Error::Timeout) => {
+                Failure::Attempt("the target didn't respond within `timeout`".to_owned()).into()
+            }
+            Err(Error::Broken { reason, .. }) => {
+                let reason = format!("the target closed the connection without a response: {reason}");
+                Unsent { failure: Failure::Attempt(reason), counts_twice: is_resent }
+            }
+        })
+    }
+}
+
+/// Returns the failure that an unsuccessful response maps to.
+fn refusal(response: &Response<Vec<u8>>) -> Failure {
+    let (status, delay) = (response.status(), retry_after(response.headers()));
+    let body: String =
+        String::from_utf8_lossy(response.body()).trim().chars().take(MAX_QUOTED_CHARS).collect();
+    let reason = format!("the target answered {status}{}{body}", if body.is_empty() { "" } else { ": " });
+    let failure = match status.as_u16() {
+        300..400 => {
+            let to = response.headers().get(LOCATION).and_then(|to| to.to_str().ok()).unwrap_or("elsewhere");
+            Failure::Wait(format!(
+                "the target redirects to {to}, which this stage doesn't follow: change its `url`"
+            ))
+        }
+        // The target is busy, and the event isn't the cause.
+        429 | 503 => Failure::Wait(reason),
+        // These statuses concern timing, credentials or the URL, so the same request can succeed later.
+        401 | 403 | 404 | 408 | 425 => Failure::Attempt(reason),
+        400..500 if delay.is_none() => Failure::Event(reason),
+        _ => Failure::Attempt(reason),
+    };
+    match delay {
+        Some(delay) => failure.retry_after(delay),
+        None => failure,
+    }
+}
+
+/// Reads `Retry-After` (RFC 9110, section 10.2.3). Some servers send fractions of a second.
+fn retry_after(headers: &HeaderMap) -> Option<Duration> {
+    let text = |name| Some(headers.get(name)?.to_str().ok()?.trim());
+    let date = |name| httpdate::parse_http_date(text(name)?).ok();
+    let seconds = match text(RETRY_AFTER)?.parse::<f64>() {
+        Ok(seconds) => Some(seconds).filter(|seconds| *seconds >= 0.0)?,
+        Err(_) => {
+            // The target's clock may differ from ours.
+            let now = date(DATE).unwrap_or_else(SystemTime::now);
+            date(RETRY_AFTER)?.duration_since(now).unwrap_or_default().as_secs_f64()
+        }
+    };
+    Some(Duration::from_secs_f64(seconds.min(MAX_RETRY_AFTER.as_secs_f64())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retry_after_is_seconds_or_a_date_by_the_targets_clock() {
+        let seconds = |value: &'static str| {
+            let date = HeaderValue::from_static("Mon, 03 Feb 2020 10:00:00 GMT");
+            let headers = [(RETRY_AFTER, HeaderValue::from_static(value)), (DATE, date)];
+            retry_after(&headers.into_iter().collect()).map(|delay| delay.as_secs_f64())
+        };
+        for (value, expected) in [
+            ("5", 5.0),
+            ("0.25", 0.25),
+            ("99999999999999999999999", 3_600.0),
+            ("Mon, 03 Feb 2020 10:01:30 GMT", 90.0),
+            ("Monday, 03-Feb-20 10:00:07 GMT", 7.0),
+            ("Mon Feb  3 10:00:08 2020", 8.0),
+            ("Mon, 03 Feb 2020 09:00:00 GMT", 0.0),
+        ] {
+            assert_eq!(seconds(value), Some(expected), "{value}");
+        }
+        for wrong in ["", "-1", "NaN", "soon"] {
+            assert_eq!(seconds(wrong), None, "{wrong}");
+        }
+    }
+}

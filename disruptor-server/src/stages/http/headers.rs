@@ -1,0 +1,104 @@
+//! The headers that describe the events of a request.
+
+use disruptor_engine::{Event, Sequence};
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
+use sha2::{Digest, Sha256};
+use ureq::http::header::CONTENT_TYPE;
+use ureq::http::{HeaderName, HeaderValue};
+
+use super::signature::ID;
+use crate::stages::deliveries::delivery_id;
+
+const FIRST: HeaderName = HeaderName::from_static("disruptor-sequence");
+const LAST: HeaderName = HeaderName::from_static("disruptor-last-sequence");
+
+/// Lists the headers that didn't fit into [`MAX_TEXT_BYTES`].
+const OMITTED: HeaderName = HeaderName::from_static("disruptor-omitted");
+
+/// The characters that the HTTP binding of CloudEvents encodes, besides those that aren't ASCII.
+const ENCODED: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'%');
+
+/// The maximum total size of the headers with an event's texts. Many web servers reject a request whose head
+/// exceeds 8 KiB, which would turn the event into a dead letter.
+const MAX_TEXT_BYTES: usize = 6 << 10;
+
+/// Whether a stage's definition can replace this header.
+pub(super) fn is_overridable(name: &HeaderName) -> bool {
+    *name != FIRST && *name != LAST
+}
+
+/// The headers that differ between the requests of a stage.
+pub(super) struct EventHeaders(Vec<(HeaderName, HeaderValue)>);
+
+impl EventHeaders {
+    /// Returns the headers of a request whose body is this event's data.
+    pub(super) fn new(source: &str, event: &Event<'_>) -> Self {
+        let media = if event.is_json() { "application/json" } else { "application/octet-stream" };
+        let mut headers = Self::common((event.sequence, event.sequence), identity(source, event), media);
+        let own =
+            [("disruptor-key", event.key()), ("disruptor-kind", event.kind()), ("disruptor-id", event.id())];
+        let texts = own.into_iter().filter_map(|(name, text)| Some((name.to_owned(), text?)));
+        let (mut room, mut omitted) = (MAX_TEXT_BYTES, Vec::new());
+        for (name, text) in texts {
+            let value = utf8_percent_encode(text, ENCODED).to_string();
+            match (room.checked_sub(name.len() + value.len()), name.parse(), value.parse()) {
+                (Some(left), Ok(name), Ok(value)) => {
+                    room = left;
+                    headers.0.push((name, value));
+                }
+                _ => omitted.push(name),
+            }
+        }
+        if !omitted.is_empty() {
+            headers.0.extend(omitted.join(", ").parse().ok().map(|names| (OMITTED, names)));
+        }
+        headers
+    }
+
+    fn common((first, last): (Sequence, Sequence), identity: Sha256, media: &'static str) -> Self {
+        let id = u128::from_be_bytes(*identity.finalize().first_chunk().expect("it has 32 bytes"));
+        Self(vec![
+            (CONTENT_TYPE, HeaderValue::from_static(media)),
+            (FIRST, first.into()),
+            (LAST, last.into()),
+            (HeaderName::from_static(ID), format!("msg_{id:032x}").parse().expect("it is ASCII")),
+        ])
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &(HeaderName, HeaderValue)> {
+        self.0.iter()
+    }
+
+    /// Returns an estimate of the memory that the headers use.
+    pub(super) fn bytes(&self) -> usize {
+        self.iter().map(|(name, value)| 128 + name.as_str().len() + value.len()).sum()
+    }
+}
+
+/// Hashes what identifies a delivery. It uses only what the journal stores, so every replica gets the same hash.
+fn identity(source: &str, event: &Event<'_>) -> Sha256 {
+    let parts = [&delivery_id(source, event), "\n", event.id().unwrap_or_default()];
+    parts.into_iter().fold(Sha256::new(), Sha256::chain_update)
+}
+
+/// The headers of a request with one line for each event.
+pub(super) struct BatchHeaders {
+    /// The first and the last event.
+    pub(super) events: (Sequence, Sequence),
+    identity: Sha256,
+}
+
+impl BatchHeaders {
+    pub(super) fn new(source: &str, first: &Event<'_>) -> Self {
+        Self { events: (first.sequence, first.sequence), identity: identity(source, first) }
+    }
+
+    pub(super) fn add(&mut self, event: &Event<'_>) {
+        self.events.1 = event.sequence;
+        self.identity.update(event.sequence.to_le_bytes());
+    }
+
+    pub(super) fn finish(self) -> EventHeaders {
+        EventHeaders::common(self.events, self.identity, "application/x-ndjson")
+    }
+}

@@ -1,0 +1,150 @@
+//! The threads that send the requests of a concurrent `http` stage. Each thread has its own connection, starts
+//! when a request needs it, and ends when it has been unused for a moment.
+
+use std::collections::VecDeque;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::time::{Duration, SystemTime};
+use std::{io, thread};
+
+use disruptor_engine::memory::{Reservation, Use};
+use disruptor_engine::{Sequence, Stopper};
+
+use super::endpoint::{Endpoint, Unsent};
+use super::headers::EventHeaders;
+use crate::stages::handler::{Failure, Link};
+use crate::util::lock;
+
+/// How long an unused thread keeps its connection.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The memory of a thread's stack, buffers and TLS state.
+const THREAD_BYTES: usize = 512 << 10;
+
+/// The request for one event.
+pub(super) struct Request {
+    pub(super) sequence: Sequence,
+    pub(super) published: SystemTime,
+    pub(super) headers: EventHeaders,
+    pub(super) body: Vec<u8>,
+}
+
+pub(super) type Sent = (Sequence, Result<(), Unsent>);
+
+/// Dropping the pool ends each thread after its current request, whose result is discarded.
+pub(super) struct Pool(Arc<Shared>);
+
+struct Shared {
+    endpoint: Arc<Endpoint>,
+    state: Mutex<State>,
+    has_request: Condvar,
+    has_result: Condvar,
+}
+
+struct State {
+    requests: VecDeque<Arc<Request>>,
+    results: Vec<Sent>,
+    threads: usize,
+    /// The number of requests that are queued or running. It never exceeds the number of threads.
+    busy: usize,
+    /// Covers all threads except the first, so that the stage makes progress even if the budget is exhausted.
+    memory: Reservation,
+    /// Wakes the stage's supervisor. It is `None` once the pool is dropped, so that a request that hangs
+    /// doesn't keep the stream alive.
+    stopper: Option<Stopper>,
+}
+
+impl Pool {
+    pub(super) fn new(endpoint: Arc<Endpoint>, link: &Link) -> Self {
+        let state = Mutex::new(State {
+            requests: VecDeque::new(),
+            results: Vec::new(),
+            threads: 0,
+            busy: 0,
+            memory: link.account.empty(Use::Stages),
+            stopper: Some(link.stopper.clone()),
+        });
+        Self(Arc::new(Shared { endpoint, state, has_request: Condvar::new(), has_result: Condvar::new() }))
+    }
+
+    /// Starts a request. Returns false if the memory budget has no room for another thread.
+    pub(super) fn start(&self, request: &Arc<Request>) -> io::Result<bool> {
+        let state = &mut *lock(&self.0.state);
+        if state.busy == state.threads {
+            if !state.memory.try_resize(state.threads * THREAD_BYTES) {
+                return Ok(false);
+            }
+            let shared = Arc::clone(&self.0);
+            let spawned = thread::Builder::new().name("webhook".to_owned()).spawn(move || shared.work());
+            state.set_threads(state.threads + usize::from(spawned.is_ok()));
+            spawned?;
+        }
+        state.busy += 1;
+        state.requests.push_back(Arc::clone(request));
+        self.0.has_request.notify_one();
+        Ok(true)
+    }
+
+    pub(super) fn has_results(&self) -> bool {
+        !lock(&self.0.state).results.is_empty()
+    }
+
+    /// Returns the results of finished requests. If there are none, this waits for at most `timeout`.
+    pub(super) fn results(&self, timeout: Duration) -> Vec<Sent> {
+        let mut state = lock(&self.0.state);
+        if !timeout.is_zero() {
+            let waited = self.0.has_result.wait_timeout_while(state, timeout, |it| it.results.is_empty());
+            state = waited.unwrap_or_else(PoisonError::into_inner).0;
+        }
+        std::mem::take(&mut state.results)
+    }
+}
+
+impl Drop for Pool {
+    fn drop(&mut self) {
+        let mut state = lock(&self.0.state);
+        state.requests.clear();
+        let stopper = state.stopper.take();
+        drop((state, stopper));
+        self.0.has_request.notify_all();
+    }
+}
+
+impl State {
+    fn set_threads(&mut self, threads: usize) {
+        self.threads = threads;
+        self.memory.resize(threads.saturating_sub(1) * THREAD_BYTES);
+    }
+}
+
+impl Shared {
+    fn work(&self) {
+        let mut client = self.endpoint.client();
+        while let Some(request) = self.next_request() {
+            let send = AssertUnwindSafe(|| self.endpoint.send(&mut client, &request.headers, &request.body));
+            // Without a result, the stage would wait for this event forever.
+            let result = catch_unwind(send)
+                .unwrap_or_else(|_| Err(Failure::Attempt("the HTTP client panicked".to_owned()).into()));
+            let mut state = lock(&self.state);
+            // An earlier result that hasn't been collected has already woken the supervisor.
+            let stopper = state.stopper.clone().filter(|_| state.results.is_empty());
+            state.results.push((request.sequence, result));
+            state.busy -= 1;
+            drop(state);
+            self.has_result.notify_one();
+            stopper.iter().for_each(Stopper::wake);
+        }
+    }
+
+    /// Waits for a request. Returns `None` if the thread must end.
+    fn next_request(&self) -> Option<Arc<Request>> {
+        let is_unused = |state: &mut State| state.requests.is_empty() && state.stopper.is_some();
+        let waited = self.has_request.wait_timeout_while(lock(&self.state), IDLE_TIMEOUT, is_unused);
+        let state = &mut *waited.unwrap_or_else(PoisonError::into_inner).0;
+        let request = state.requests.pop_front();
+        if request.is_none() {
+            state.set_threads(state.threads - 1);
+        }
+        request
+    }
+}

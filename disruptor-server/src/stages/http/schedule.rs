@@ -1,0 +1,203 @@
+//! Decides which event a concurrent `http` stage sends next.
+//!
+//! Only the oldest unfinished event of each key is ready, in flight or waiting for a retry. The key's other
+//! events are queued behind that event.
+
+use std::collections::hash_map::Entry as MapEntry;
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::time::Instant;
+
+use disruptor_engine::Sequence;
+use disruptor_engine::supervise::{Backoff, Retry};
+
+use super::endpoint::Unsent;
+use crate::stages::handler::Report;
+
+/// No new event is sent while this many events have failed and aren't finished. A target that fails every
+/// request therefore can't turn a whole backlog into dead letters within minutes.
+const MAX_FAILING_EVENTS: usize = 100;
+
+pub(super) struct Schedule {
+    concurrency: usize,
+    /// The retry policy, which is cloned for each event that fails.
+    policy: Retry,
+    /// The keys of the unfinished events that have a key.
+    keys: BTreeMap<Sequence, Box<str>>,
+    /// For each key with an unfinished event, the events that are queued behind that event.
+    queues: HashMap<Box<str>, VecDeque<Sequence>>,
+    /// Events that can be sent for the first time.
+    ready: BTreeSet<Sequence>,
+    failing: BTreeMap<Sequence, Retry>,
+    /// Failed events that aren't in flight, by the time of their retry.
+    retries: BTreeSet<(Instant, Sequence)>,
+    in_flight: usize,
+    /// The delays for the whole stage, while the target is down or busy.
+    backoff: Backoff,
+    paused_until: Option<Instant>,
+    /// Whether the stage sends one request at a time, until the target accepts a request.
+    is_probing: bool,
+}
+
+impl Schedule {
+    pub(super) fn new(concurrency: usize, policy: Retry, backoff: Backoff) -> Self {
+        Self {
+            concurrency,
+            policy,
+            keys: BTreeMap::new(),
+            queues: HashMap::new(),
+            ready: BTreeSet::new(),
+            failing: BTreeMap::new(),
+            retries: BTreeSet::new(),
+            in_flight: 0,
+            backoff,
+            paused_until: None,
+            is_probing: false,
+        }
+    }
+
+    /// Forgets all events, and frees their memory. A pause stays in effect.
+    pub(super) fn clear(&mut self) {
+        let empty = Self::new(self.concurrency, self.policy.clone(), self.backoff.clone());
+        *self = Self { paused_until: self.paused_until, is_probing: self.is_probing, ..empty };
+    }
+
+    pub(super) fn add(&mut self, sequence: Sequence, key: Option<&str>) {
+        if let Some(key) = key {
+            self.keys.insert(sequence, key.into());
+            match self.queues.entry(key.into()) {
+                MapEntry::Occupied(mut queue) => return queue.get_mut().push_back(sequence),
+                MapEntry::Vacant(place) => _ = place.insert(VecDeque::new()),
+            }
+        }
+        self.ready.insert(sequence);
+    }
+
+    pub(super) fn in_flight(&self) -> usize {
+        self.in_flight
+    }
+
+    fn has_free_slot(&self) -> bool {
+        self.in_flight < if self.is_probing { 1 } else { self.concurrency }
+    }
+
+    fn next_new(&self) -> Option<Sequence> {
+        self.ready.first().copied().filter(|_| self.failing.len() < MAX_FAILING_EVENTS)
+    }
+
+    /// Offers each event that may be sent now to `start`, until `start` returns false.
+    pub(super) fn dispatch(&mut self, now: Instant, mut start: impl FnMut(Sequence) -> bool) {
+        self.paused_until.take_if(|until| *until <= now);
+        while self.paused_until.is_none() && self.has_free_slot() {
+            let retry = self.retries.first().filter(|(due, _)| *due <= now).map(|(_, sequence)| *sequence);
+            if !retry.or_else(|| self.next_new()).is_some_and(&mut start) {
+                return;
+            }
+            if retry.is_some() {
+                self.retries.pop_first();
+            } else {
+                self.ready.pop_first();
+            }
+            self.in_flight += 1;
+        }
+    }
+
+    /// Returns when [`dispatch`](Self::dispatch) has an event to offer, unless a response arrives first.
+    pub(super) fn next_due(&self, now: Instant) -> Option<Instant> {
+        let due = self.next_new().map(|_| now).or_else(|| self.retries.first().map(|(due, _)| *due));
+        due.filter(|_| self.has_free_slot()).map(|due| due.max(self.paused_until.unwrap_or(now)))
+    }
+
+    /// Records the result of an event's request.
+    pub(super) fn record(&mut self, sequence: Sequence, result: Result<(), Unsent>, now: Instant) -> Report {
+        self.in_flight -= 1;
+        let Err(Unsent { failure, counts_twice }) = result else {
+            self.is_probing = false;
+            self.backoff.reset();
+            self.finish(sequence);
+            return Report::Handled(sequence);
+        };
+        if failure.blames_event() {
+            self.is_probing = false;
+        } else {
+            // If only the same event fails again, other keys may still work.
+            let is_new = !self.failing.contains_key(&sequence);
+            if is_new && self.paused_until.is_none() {
+                (self.paused_until, self.is_probing) = (Some(now + self.backoff.next_delay()), true);
+            }
+            if !failure.min_delay().is_zero() {
+                self.paused_until = self.paused_until.max(Some(now + failure.min_delay()));
+            }
+        }
+        let retry = self.failing.entry(sequence).or_insert_with(|| self.policy.clone());
+        if (0..=u8::from(counts_twice)).any(|_| retry.gives_up(&failure, sequence)) {
+            self.finish(sequence);
+            return Report::Dead(sequence, failure.reason().to_owned());
+        }
+        self.retries.insert((now + retry.delay(&failure), sequence));
+        Report::Failed(failure.reason().to_owned())
+    }
+
+    /// Makes the next event of the same key ready.
+    fn finish(&mut self, sequence: Sequence) {
+        self.failing.remove(&sequence);
+        let Some(key) = self.keys.remove(&sequence) else { return };
+        match self.queues.get_mut(&key).and_then(VecDeque::pop_front) {
+            Some(next) => _ = self.ready.insert(next),
+            None => _ = self.queues.remove(&key),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::stages::handler::Failure;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn schedule(concurrency: usize, events: Sequence) -> Schedule {
+        let backoff = Backoff::new(SECOND, SECOND);
+        let mut schedule = Schedule::new(concurrency, Retry::new(3, backoff.clone()), backoff);
+        (0..events).for_each(|sequence| schedule.add(sequence, None));
+        schedule
+    }
+
+    fn started(schedule: &mut Schedule, now: Instant) -> Vec<Sequence> {
+        let mut all = Vec::new();
+        schedule.dispatch(now, |sequence| {
+            all.push(sequence);
+            true
+        });
+        all
+    }
+
+    #[test]
+    fn a_busy_target_gets_a_pause_and_then_one_request_until_it_recovers() {
+        let (mut schedule, now) = (schedule(3, 10), Instant::now());
+        assert_eq!(started(&mut schedule, now), [0, 1, 2]);
+        schedule.record(0, Err(Failure::Wait("busy".into()).retry_after(60 * SECOND).into()), now);
+        for sequence in [1, 2] {
+            schedule.record(sequence, Err(Failure::Wait("busy".into()).into()), now);
+        }
+        assert_eq!(schedule.next_due(now), Some(now + 60 * SECOND));
+        assert_eq!(started(&mut schedule, now + 59 * SECOND), [0; 0]);
+        let later = now + 60 * SECOND;
+        let [probe] = started(&mut schedule, later)[..] else { panic!("one request") };
+        assert_eq!(schedule.next_due(later), None);
+        schedule.record(probe, Ok(()), later);
+        assert_eq!(started(&mut schedule, later).len(), 3);
+    }
+
+    #[test]
+    fn a_target_that_fails_everything_gets_only_a_limited_number_of_events() {
+        let (mut schedule, now, mut sent) = (schedule(1, 1_000), Instant::now(), 0);
+        while let [sequence] = started(&mut schedule, now)[..] {
+            schedule.record(sequence, Err(Failure::Attempt("500".into()).into()), now);
+            sent += 1;
+        }
+        assert_eq!(sent, MAX_FAILING_EVENTS);
+        assert!(schedule.next_due(now) > Some(now));
+    }
+}

@@ -1,0 +1,94 @@
+//! The `http` stage with one request at a time. The supervisor retries failures.
+
+use std::sync::Arc;
+
+use bytes::BytesMut;
+use disruptor_engine::{Event, Sequence};
+
+use super::client::Client;
+use super::endpoint::{Endpoint, Unsent};
+use super::headers::{BatchHeaders, EventHeaders};
+use crate::lines::{Frame, Writer};
+use crate::stages::MAX_BATCH_BYTES;
+use crate::stages::handler::{Failure, Handler, Taken};
+
+pub(super) struct Serial {
+    endpoint: Arc<Endpoint>,
+    client: Client,
+    batch: usize,
+    writer: Writer,
+    body: BytesMut,
+    content: Content,
+    /// A failed request that the supervisor hasn't counted as an attempt yet, with the range of its events.
+    uncounted: Option<((Sequence, Sequence), Failure)>,
+}
+
+/// What the body holds.
+enum Content {
+    Nothing,
+    Event(Sequence, EventHeaders),
+    Lines(BatchHeaders),
+}
+
+impl Serial {
+    pub(super) fn new(endpoint: Arc<Endpoint>, batch: usize) -> Self {
+        Self {
+            client: endpoint.client(),
+            endpoint,
+            batch,
+            writer: Writer::new(Frame::Lines, false),
+            body: BytesMut::new(),
+            content: Content::Nothing,
+            uncounted: None,
+        }
+    }
+}
+
+impl Handler for Serial {
+    fn batch(&self) -> usize {
+        self.batch
+    }
+
+    fn is_full(&self) -> bool {
+        self.body.len() >= MAX_BATCH_BYTES
+    }
+
+    fn release(&mut self) {
+        self.body = BytesMut::new();
+    }
+
+    fn begin(&mut self) {
+        self.body.clear();
+        self.content = Content::Nothing;
+    }
+
+    fn take(&mut self, event: &Event<'_>) -> Result<Taken, Failure> {
+        if self.batch == 1 {
+            self.body.extend_from_slice(event.payload());
+            self.content = Content::Event(event.sequence, EventHeaders::new(&self.endpoint.source, event));
+            return Ok(Taken::Passed);
+        }
+        self.writer.write(event, &mut self.body);
+        match &mut self.content {
+            Content::Lines(headers) => headers.add(event),
+            content => *content = Content::Lines(BatchHeaders::new(&self.endpoint.source, event)),
+        }
+        Ok(Taken::Passed)
+    }
+
+    fn finish(&mut self) -> Result<(), Failure> {
+        let (events, headers) = match std::mem::replace(&mut self.content, Content::Nothing) {
+            Content::Nothing => return Ok(()),
+            Content::Event(sequence, headers) => ((sequence, sequence), headers),
+            Content::Lines(headers) => (headers.events, headers.finish()),
+        };
+        if let Some((_, failure)) = self.uncounted.take().filter(|(broken, _)| *broken == events) {
+            return Err(failure);
+        }
+        let sent = self.endpoint.send(&mut self.client, &headers, &self.body);
+        sent.map_err(|Unsent { failure, counts_twice }| {
+            self.uncounted = counts_twice.then(|| (events, failure.clone()));
+            failure
+        })
+    }
+}

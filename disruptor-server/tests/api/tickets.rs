@@ -1,0 +1,145 @@
+//! Tickets, with which browsers read events from a server that has tokens.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::path::Path;
+
+use disruptor_server::{Role, Server, Token};
+use serde_json::{Value, json};
+use testkit::{LONG, until};
+
+use crate::client::{EVENTS, begin, call, get};
+
+const ORIGIN: &str = "Origin: https://shop.example";
+
+fn configure(scratch: &Path, mut server: Value) {
+    server["origins"] = json!(["https://shop.example"]);
+    let config = json!({"server": server, "pipelines": [{"name": "orders"}, {"name": "audit"}]});
+    std::fs::write(scratch.join("config.json"), config.to_string()).expect("written");
+}
+
+fn start(scratch: &Path, data: &str) -> Server {
+    let builder = Server::builder().bind("127.0.0.1:0").data(scratch.join(data));
+    builder.config(scratch.join("config.json")).start().expect("started")
+}
+
+fn token() -> (String, Token) {
+    let (secret, token) = Token::generate("shop", Role::Admin).expect("random");
+    (format!("Authorization: Bearer {secret}"), token)
+}
+
+fn ticket(server: &Server, header: &str, query: &str) -> String {
+    let request = format!("POST /api/v1/disruptor/orders/tickets{query}");
+    let answer = call(server.address(), &request, &[header], b"").expect(200);
+    assert_eq!(answer.header("cache-control"), Some("no-store"));
+    answer.json()["ticket"].as_str().expect("a ticket").to_owned()
+}
+
+fn status(server: &Server, ticket: &str) -> u16 {
+    get(server.address(), &format!("{EVENTS}?ticket={ticket}")).status
+}
+
+#[test]
+fn a_ticket_only_reads_the_events_of_its_pipeline() {
+    let (scratch, (header, token)) = (tempfile::tempdir().expect("a directory"), token());
+    configure(scratch.path(), json!({"tokens": [token]}));
+    let server = start(scratch.path(), "data");
+    let (address, ticket) = (server.address(), ticket(&server, &header, ""));
+    call(address, &format!("POST {EVENTS}"), &[&header], b"[7, 8]").expect(200);
+
+    // `EventSource` reconnects with the same URL.
+    let request = format!("GET {EVENTS}?follow=false&ticket={ticket}&bare=true");
+    for (resume, first) in [("Cache-Control: no-cache", "data: 7"), ("Last-Event-ID: 0", "data: 8")] {
+        let answer = call(address, &request, &[ORIGIN, "Accept: text/event-stream", resume], b"").expect(200);
+        assert_eq!(answer.header("access-control-allow-origin"), Some("https://shop.example"));
+        assert_eq!(answer.text().lines().find(|line| line.starts_with("data")), Some(first));
+    }
+    call(address, &request, &["Origin: https://other.example"], b"").expect(403);
+    let wrong = get(address, &format!("{EVENTS}?ticket={ticket}&limit=many")).expect(400);
+    assert!(!wrong.text().contains(&ticket));
+    for request in [
+        "GET /api/v1/disruptor/audit/events",
+        "POST /api/v1/disruptor/orders/events",
+        "POST /api/v1/disruptor/orders/tickets",
+        "GET /api/v1/disruptor/orders",
+        "GET /api/v1/disruptor/orders/dead",
+        "GET /metrics",
+    ] {
+        call(address, &format!("{request}?ticket={ticket}"), &[], b"").expect(401);
+    }
+    call(address, &format!("GET {EVENTS}"), &[&format!("Authorization: Bearer {ticket}")], b"").expect(401);
+    for ttl in ["0", "86401", "soon"] {
+        call(address, &format!("POST /api/v1/disruptor/orders/tickets?ttl={ttl}"), &[&header], b"")
+            .expect(400);
+    }
+}
+
+#[test]
+fn an_expired_ticket_opens_no_connection_and_an_open_stream_continues() {
+    let (scratch, (header, token)) = (tempfile::tempdir().expect("a directory"), token());
+    configure(scratch.path(), json!({"tokens": [token]}));
+    let server = start(scratch.path(), "data");
+    let mut opened = None;
+    until("a ticket is used before it expires", || {
+        let path = format!("{EVENTS}?follow=true&bare=true&ticket={}", ticket(&server, &header, "?ttl=1"));
+        opened.insert((begin(server.address(), &format!("GET {path}"), &[], b""), path)).0.status == 200
+    });
+    let (mut live, path) = opened.expect("it was set");
+    let path = path.replace("follow=true", "follow=false");
+    until("the ticket expires", || get(server.address(), &path).text().contains("has expired"));
+    server.reload().expect("reloaded");
+    call(server.address(), &format!("POST {EVENTS}"), &[&header], b"7").expect(200);
+    until("the event arrives", || live.lines().concat().trim() == "7");
+}
+
+#[test]
+fn removing_or_narrowing_a_token_ends_its_tickets_and_its_streams() {
+    let ((header, shop), (_, other)) = (token(), token());
+    let mut narrowed = json!(shop);
+    narrowed["pipelines"] = json!(["audit"]);
+    for (tokens, expected) in [(json!([other]), 401), (json!([narrowed]), 403)] {
+        let scratch = tempfile::tempdir().expect("a directory");
+        configure(scratch.path(), json!({"tokens": [shop]}));
+        let server = start(scratch.path(), "data");
+        let (address, ticket) = (server.address(), ticket(&server, &header, ""));
+        let connect = || {
+            let stream = TcpStream::connect(address).expect("connected");
+            stream.set_read_timeout(Some(LONG)).expect("set");
+            stream
+        };
+        let url = format!("ws://{address}{EVENTS}?ticket={ticket}");
+        let (mut socket, _) = tungstenite::client(url, connect()).expect("a WebSocket");
+        let mut follower = connect();
+        write!(follower, "GET {EVENTS}?follow=true HTTP/1.1\r\nHost: a\r\n{header}\r\n\r\n").expect("sent");
+        let mut head = [0; 12];
+        follower.read_exact(&mut head).expect("a response");
+        assert_eq!(&head, b"HTTP/1.1 200");
+        call(address, &format!("POST {EVENTS}"), &[&header], b"7").expect(200);
+        until("the event arrives", || socket.read().expect("a message").is_text());
+
+        configure(scratch.path(), json!({"tokens": tokens}));
+        server.reload().expect("reloaded");
+        assert_eq!(status(&server, &ticket), expected);
+        until("the WebSocket ends", || socket.read().is_err());
+        until("the response ends", || !follower.read(&mut [0; 512]).is_ok_and(|bytes| bytes > 0));
+    }
+}
+
+#[test]
+fn a_ticket_survives_a_restart_and_works_on_servers_with_the_same_secret() {
+    let (scratch, (header, token)) = (tempfile::tempdir().expect("a directory"), token());
+    configure(scratch.path(), json!({"tokens": [token]}));
+    let own = ticket(&start(scratch.path(), "a"), &header, "");
+    assert_eq!(status(&start(scratch.path(), "a"), &own), 200);
+    assert_eq!(status(&start(scratch.path(), "b"), &own), 401, "the hash of the token isn't enough to sign");
+
+    configure(scratch.path(), json!({"tokens": [token], "ticket_secret": "sixteen bytes or more"}));
+    let shared = ticket(&start(scratch.path(), "a"), &header, "");
+    assert_eq!(status(&start(scratch.path(), "b"), &shared), 200);
+    let shown = disruptor_server::config_settings(scratch.path().join("config.json")).expect("valid");
+    assert!(!format!("{shown:?}").contains("sixteen"));
+
+    configure(scratch.path(), json!({}));
+    let open = start(scratch.path(), "a");
+    assert_eq!(status(&open, &ticket(&open, ORIGIN, "")), 200);
+}
