@@ -21,7 +21,7 @@ pub enum Code {
     NotJson,
     /// The token is missing or unknown.
     Unauthorized,
-    /// The token's role, or the request's origin, doesn't allow this.
+    /// The token's role or scope, or the request's origin, doesn't allow this.
     Forbidden,
     /// The server has no tokens, so it only accepts requests for a local host name.
     HostNotAllowed,

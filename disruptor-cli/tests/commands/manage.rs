@@ -233,3 +233,36 @@ fn settings_of_a_server_are_shown_with_their_lines() {
     );
     assert_eq!(of("server.bind")["origin"], "default");
 }
+
+#[test]
+fn a_scoped_token_sees_only_its_pipelines_and_creates_tickets() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let generate = |pattern| {
+        let arguments = ["config", "token", "shop", "--pipeline", pattern, "-o", "json"];
+        Command::new(PROGRAM).args(arguments).output().expect("the program")
+    };
+    assert!(errors(&generate("*-eu")).contains("neither a pipeline's name nor a prefix"));
+    let token: Value = serde_json::from_slice(&generate("ord*").stdout).expect("JSON");
+    let file = directory.path().join("disruptor.json");
+    let config =
+        serde_json::json!({"server": {"tokens": [token["entry"]]}, "pipelines": [{"name": "audit"}]});
+    fs::write(&file, config.to_string()).expect("written");
+    let (process, url) = serve(directory.path(), "127.0.0.1:0", &["--config", file.to_str().expect("UTF-8")]);
+    let server = Server { process, url, directory };
+    let run = |arguments: &[&str]| {
+        let output = server
+            .command(arguments)
+            .env("DISRUPTOR_TOKEN", token["token"].as_str().expect("a text"))
+            .output();
+        let output = output.expect("the program");
+        (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned() + &errors(&output))
+    };
+    for command in [&["pipeline", "list"][..], &["check"], &["alerts"], &["metrics"]] {
+        let (code, text) = run(command);
+        assert!(code == Some(0) && !text.contains("audit"), "{command:?}: {text}");
+    }
+    let (code, ticket) = run(&["pipeline", "ticket", "orders", "--ttl", "1h"]);
+    assert!(code == Some(0) && ticket.trim().split('.').count() == 3, "{ticket}");
+    let (code, refusal) = run(&["pipeline", "ticket", "audit"]);
+    assert!(code == Some(4) && refusal.contains("limited to `ord*`"), "{refusal}");
+}

@@ -110,7 +110,7 @@ class Server(Process):
         return until(f"{method} {path} succeeds", lambda: self.attempt(method, path, body))[0]
 
 
-def start_cluster(test: unittest.TestCase) -> dict[str, Server]:
+def start_cluster(test: unittest.TestCase, *more: str) -> dict[str, Server]:
     """Start a nats-server and three servers, and return the servers by name."""
     nats, gossip = free_port(), {name: f"127.0.0.1:{free_port()}" for name in "abc"}
     program = [os.environ["NATS_SERVER"], "--addr", "127.0.0.1", "--port", nats, "--jetstream"]
@@ -118,6 +118,6 @@ def start_cluster(test: unittest.TestCase) -> dict[str, Server]:
     until("the nats-server is ready", lambda: "Server is ready" in carrier.output("stderr"))
     options = ["--cluster", f"--nats=nats://127.0.0.1:{nats}", *(f"--seed={it}" for it in gossip.values())]
     return {
-        name: Server(test, *options, f"--node={name}", f"--cluster-bind={address}")
+        name: Server(test, *options, *more, f"--node={name}", f"--cluster-bind={address}")
         for name, address in gossip.items()
     }

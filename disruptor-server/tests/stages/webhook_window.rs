@@ -173,7 +173,7 @@ fn texts_are_encoded_in_headers_and_ids_differ_between_recreated_pipelines() {
             let scratch = tempfile::tempdir().expect("a directory");
             let pipeline = create(scratch.path(), &target.url(), more, &allowing(&[&target]));
             let message = Message::new(b"1").key(" Zoë\r\nx-admin: 100%").kind("order.paid").id("a/1");
-            pipeline.stream().publisher().publish(message).expect("published");
+            pipeline.stream().publisher().publish(message).expect("published").wait().expect("committed");
             let request = target.next();
             assert_eq!(request.header("disruptor-key"), Some("%20Zo%C3%AB%0D%0Ax-admin:%20100%25"));
             assert_eq!(request.header("disruptor-kind"), Some("order.paid"));
