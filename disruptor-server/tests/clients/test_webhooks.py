@@ -12,8 +12,9 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from urllib.parse import quote, unquote
 
-from servers import ORDERS, Server, start_cluster, until
 from standardwebhooks.webhooks import Webhook, WebhookVerificationError
+
+from servers import ORDERS, Server, start_cluster, until
 
 
 def new_secret() -> str:
@@ -92,7 +93,9 @@ class Webhooks(unittest.TestCase):
             server.call("POST", f"{ORDERS}/events?key={quote(key)}", {"step": f"step-{step}"})
             request = receiver.wait_for(f"step-{step}".encode())
             self.assertEqual([request.is_signed_by(it) for it in (old, new)], expected)
-            self.assertFalse(Request(request.headers, request.body + b" ", True).is_signed_by(new))
+            self.assertFalse(
+                Request(request.headers, request.body + b" ", is_accepted=True).is_signed_by(new)
+            )
         self.assertEqual(unquote(receiver.requests[0].headers["disruptor-key"]), key)
 
     def test_ids_and_the_order_of_keys_survive_a_restart(self) -> None:
