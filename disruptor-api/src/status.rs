@@ -57,6 +57,9 @@ pub struct Overview {
     /// The disk that holds the data directory, if the operating system reports its size.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk: Option<DiskStatus>,
+    /// The role of the request's token: `read`, `write` or `admin`. Absent if the server has no tokens.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub role: Option<String>,
 }
 
 /// The size and the free space of a disk.

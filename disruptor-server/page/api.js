@@ -174,7 +174,6 @@ export function keepToken(token) {
     sessionStorage.clear();
   } else {
     sessionStorage.setItem(TOKEN, token);
-    hasCluster = true;
   }
 }
 
@@ -242,7 +241,7 @@ export function send(method, path, body) {
 /** @returns {Promise<Overview>} */
 export const readOverview = () => read("/api/v1/overview");
 
-/** Whether the server belongs to a cluster that this tab's token may see. */
+/** Whether the server belongs to a cluster. That is decided when it starts. */
 let hasCluster = true;
 
 /**
@@ -253,7 +252,7 @@ export async function readCluster() {
   try {
     return hasCluster ? await read("/api/v1/cluster") : undefined;
   } catch (error) {
-    if (error instanceof Refused && [403, 404].includes(error.status)) {
+    if (error instanceof Refused && error.status === 404) {
       hasCluster = false;
       return undefined;
     }

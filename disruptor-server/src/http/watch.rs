@@ -52,7 +52,9 @@ pub(super) async fn overview(
     access: Access,
 ) -> Result<Response, Failure> {
     app.pipelines.opened().await;
-    let overview = blocking(move || evaluate(&app, &access, &overrides)).await?;
+    let role = (!app.settings().tokens.is_empty()).then(|| access.role().to_string());
+    let mut overview = blocking(move || evaluate(&app, &access, &overrides)).await?;
+    overview.role = role;
     Ok(json(StatusCode::OK, &overview))
 }
 
