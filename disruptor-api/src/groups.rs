@@ -141,7 +141,7 @@ pub struct GroupStatus {
     pub position: u64,
     /// The number of events that the group hasn't finished.
     pub lag: u64,
-    /// The part of the lag that depends on the workers, and not on the upstream stage or on a delay.
+    /// The part of the lag that is waiting for a worker, and not for the upstream stage or for a delay.
     pub waiting: u64,
     /// The number of events that are with workers.
     pub pending: u64,

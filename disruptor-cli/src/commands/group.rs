@@ -15,6 +15,8 @@ use crate::output::{Format, confirm, show, write_data};
 const FIELDS: &[&str] =
     &["name", "after", "position", "lag", "pending", "acknowledged", "redeliveries", "dead", "problem"];
 
+const SETTINGS: &[&str] = &["ack_wait", "attempts", "max_pending"];
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum Group {
     /// Create a group, or change its settings; omitted settings get their defaults
@@ -144,7 +146,7 @@ impl Group {
     pub(super) fn run(self, shared: &Shared) -> Result<(), Failure> {
         let (client, format) = (&client::connect(shared)?, shared.output);
         let details = |status: GroupStatus| {
-            show(format, &json!(status), &[&FIELDS[..1], &["ack_wait", "attempts"], &FIELDS[1..]].concat())
+            show(format, &json!(status), &[&FIELDS[..1], SETTINGS, &FIELDS[1..], &["skipped"]].concat())
         };
         let accepted = |accepted: Accepted| show(format, &json!(accepted), &["accepted", "ignored"]);
         match self {

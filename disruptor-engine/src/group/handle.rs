@@ -84,13 +84,15 @@ impl Pulled {
 }
 
 /// What the filter of [`Group::pull_with`] decides about an event.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum PullChoice {
     /// The worker gets the event.
     Take,
     /// No worker gets the event, which counts as filtered.
     Skip,
+    /// The event becomes a dead letter with this reason.
+    Fail(String),
     /// The pull ends, and the event is left for a later pull.
     Stop,
 }
@@ -145,18 +147,20 @@ impl Group {
                 state.offer(lease, max - taken.len(), &mut offers)
             });
             offers.sort_unstable_by_key(|offer| offer.sequence);
-            let (mut returned, mut has_stopped) = (Vec::new(), false);
+            let (mut returned, mut failed, mut has_stopped) = (Vec::new(), Vec::new(), false);
             for offer in offers {
                 match if has_stopped { PullChoice::Stop } else { choose(&offer.event(), offer.attempt) } {
                     PullChoice::Take => taken.push(offer),
+                    PullChoice::Fail(reason) => failed.push((offer.sequence, reason)),
                     choice => {
                         has_stopped = choice == PullChoice::Stop;
                         returned.push((offer.sequence, !has_stopped));
                     }
                 }
             }
-            let wants_more = !has_stopped && (taken.is_empty() || !returned.is_empty());
+            let wants_more = !has_stopped && (taken.is_empty() || returned.len() + failed.len() > 0);
             self.0.take_back(lease.unwrap_or(0), &returned);
+            let offered = offered.and(self.0.fail(lease, &failed));
             let has_time = || began.elapsed() < MAX_PULL_TIME;
             if offered.is_err() || !(wants_more && taken.len() < max && self.is_ready() && has_time()) {
                 // The next pull reports the error, after the events before it have been delivered.

@@ -30,8 +30,9 @@ pub use handle::{Group, PullChoice, Pulled};
 pub use options::{GroupCounts, GroupError, GroupInfo, GroupOptions};
 use shared::Shared;
 use state::GroupState;
-use stored::Head;
+use stored::{Head, Run};
 
+use crate::dead::DeadLetters;
 use crate::lock::lock;
 use crate::registry::{GROUP_PREFIX, Named};
 use crate::stream::{LoadedGroups, StreamCore};
@@ -94,6 +95,17 @@ pub(crate) fn stored_position(end: Sequence, state: &[u8]) -> Option<Sequence> {
     Some(open.first().map_or(head.frontier, |(sequence, _)| *sequence))
 }
 
+/// Whether an earlier group with this name has left dead letters.
+fn has_dead_letters(core: &StreamCore, name: &str) -> Result<bool, ConsumeError> {
+    let Some(letters) = DeadLetters::existing(core)? else { return Ok(false) };
+    let mut is_found = false;
+    letters.read_while(0, |letter| {
+        is_found = letter.consumer.strip_prefix(GROUP_STAGE_PREFIX) == Some(name);
+        !is_found
+    })?;
+    Ok(is_found)
+}
+
 /// Returns a loaded group, or loads the group from its files.
 fn load(
     core: &Arc<StreamCore>,
@@ -153,8 +165,8 @@ impl Stream {
                 return Err(GroupError::invalid("the stream has 1000 groups, the maximum: delete one first"));
             }
             None => {
-                let head =
-                    Head { options: options.clone(), frontier: resolve(core, start)?, ..Head::default() };
+                let (frontier, run) = (resolve(core, start)?, Run::new(has_dead_letters(core, name)?));
+                let head = Head { options: options.clone(), frontier, run, ..Head::default() };
                 let (consumer, mut state) =
                     (format!("{GROUP_PREFIX}{name}"), GroupState::new(core, name, head, Vec::new()));
                 state.version += 1;

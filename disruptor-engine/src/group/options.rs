@@ -112,8 +112,7 @@ pub struct GroupInfo {
     pub lag: u64,
     /// The number of events that are with workers.
     pub pending: u64,
-    /// The number of unfinished events that the group could deliver, or has delivered. Events that wait for
-    /// the upstream consumer or for a delay don't count.
+    /// The part of the lag that is waiting for a worker, and not for the upstream consumer or for a delay.
     pub waiting: u64,
     /// The number of workers that are waiting for events.
     pub waiting_workers: u64,

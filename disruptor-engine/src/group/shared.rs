@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use disruptor_runtime::Sequence;
 use futures_timer::Delay;
 
-use super::ledger::Phase;
+use super::ledger::{Phase, Report};
 use super::state::{GroupState, MAX_UNRECORDED_EVENTS};
 use super::{GroupError, GroupInfo, limit, wait_for_replicas};
 use crate::lock::lock;
@@ -129,6 +129,19 @@ impl Shared {
         }
     }
 
+    /// Turns leased events into dead letters, each with its reason.
+    pub(super) fn fail(&self, lease: Option<u64>, events: &[(Sequence, String)]) -> Result<(), GroupError> {
+        if events.is_empty() {
+            return Ok(());
+        }
+        self.change(|state| {
+            for (sequence, reason) in events {
+                state.ledger.report(*sequence, lease, Report::Reject { reason });
+            }
+            state.refresh()
+        })
+    }
+
     /// Updates the summary, and wakes the waiting workers if they have something to do.
     fn summarize(&self, state: &GroupState, error: Option<&GroupError>) {
         let (ledger, mut tally) = (&state.ledger, state.ledger.tally());
@@ -161,7 +174,7 @@ impl Shared {
         (info.position, info.counts, info.pending) = (state.position(), ledger.counts, tally.leased);
         // Events may be queued behind a delayed event, so nothing counts as waiting until the delay ends.
         let is_paused = tally.delayed > 0 && !has_ready;
-        (info.lag, info.waiting) = (open, if is_paused { tally.leased } else { open - tally.delayed });
+        (info.lag, info.waiting) = (open, if is_paused { 0 } else { open - tally.delayed - tally.leased });
         let has_workers = info.waiting_workers > 0;
         drop(summary);
         if must_wake && has_workers {

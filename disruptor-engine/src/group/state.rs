@@ -8,7 +8,7 @@ use disruptor_runtime::Sequence;
 
 use super::events::Events;
 use super::ledger::{Ledger, Millis, Report, State};
-use super::stored::{self, Head};
+use super::stored::{self, Head, Run};
 use super::{GROUP_STAGE_PREFIX, GroupError, GroupOptions};
 use crate::ConsumeError;
 use crate::dead::DeadLetters;
@@ -61,7 +61,7 @@ pub(super) struct GroupState {
     name: String,
     pub(super) options: GroupOptions,
     pub(super) ledger: Ledger,
-    rewinds: u64,
+    run: Run,
     /// Stored open events that aren't in the ledger yet, the newest first. Keys aren't stored, so these events
     /// must be read again. A standby never does that.
     pub(super) unresolved: Vec<(Sequence, State)>,
@@ -93,13 +93,13 @@ impl GroupState {
             name: name.to_owned(),
             ledger: Ledger::new(head.frontier, head.counts, head.options.attempts),
             options: head.options,
-            rewinds: head.rewinds,
+            run: head.run,
             unresolved: open,
             unrecorded_below: Some(0),
             version: 0,
             origin: Instant::now(),
-            // Leases from before a restart must not be reused. JavaScript reads 53 bits exactly.
-            last_lease: fastrand::u64(..1 << 48),
+            // Leases from before a restart must not be reused.
+            last_lease: fastrand::u64(..1 << Run::COUNTER_BITS),
             hasher: RandomState::new(),
             events: Events::new(core),
             memory: core.options.memory.empty(Use::Ids),
@@ -121,8 +121,8 @@ impl GroupState {
     }
 
     pub(super) fn new_lease(&mut self) -> u64 {
-        self.last_lease += 1;
-        self.last_lease
+        self.last_lease = (self.last_lease + 1) % (1 << Run::COUNTER_BITS);
+        self.run.id << Run::COUNTER_BITS | self.last_lease
     }
 
     pub(super) fn position(&self) -> Sequence {
@@ -200,10 +200,10 @@ impl GroupState {
                     let batch = this.events.batch(*sequence, false)?;
                     let stored = batch.get(*sequence).expect("the batch has the event").to_vec();
                     bytes += stored.len() + reason.len();
-                    // Equal dead letters are stored only once, but a failure after a rewind is a new failure.
-                    let reason = match this.rewinds {
-                        0 => reason.clone(),
-                        rewinds => format!("after rewind {rewinds}: {reason}"),
+                    // Equal dead letters are stored only once, but a failure in a rerun is a new failure.
+                    let reason = match this.run {
+                        Run { is_rerun: true, id } => format!("in rerun {id:06x}: {reason}"),
+                        Run { is_rerun: false, .. } => reason.clone(),
                     };
                     letters.push((*sequence, reason, stored));
                     if bytes >= MAX_ROUND_BYTES {
@@ -293,6 +293,9 @@ impl GroupState {
         report: Report<'_>,
     ) -> Result<Vec<Sequence>, GroupError> {
         self.refresh()?;
+        if lease.is_some_and(|lease| lease >> Run::COUNTER_BITS != self.run.id) {
+            return Ok(sequences.to_vec());
+        }
         let mut ignored = Vec::new();
         for &sequence in sequences {
             if self.unrecorded_below.is_some_and(|end| sequence < end) {
@@ -336,7 +339,7 @@ impl GroupState {
         let passed = self.unresolved.drain(..).filter(|(sequence, _)| *sequence < to).count();
         self.ledger.counts.skipped += passed as u64;
         self.ledger.rewind(to);
-        (self.rewinds, self.version, self.unrecorded_below) = (self.rewinds + 1, self.version + 1, Some(0));
+        (self.run, self.version, self.unrecorded_below) = (Run::new(true), self.version + 1, Some(0));
         self.release();
     }
 
@@ -352,7 +355,7 @@ impl GroupState {
 
     pub(super) fn encode(&self) -> Vec<u8> {
         let (options, Ledger { counts, frontier, .. }) = (self.options.clone(), &self.ledger);
-        let head = Head { options, counts: *counts, rewinds: self.rewinds, frontier: *frontier };
+        let head = Head { options, counts: *counts, run: self.run, frontier: *frontier };
         let open = self.ledger.states().chain(self.unresolved.iter().rev().copied());
         stored::encode(&head, open, (self.now(), SystemTime::now()))
     }

@@ -10,12 +10,32 @@ use super::{GroupCounts, GroupOptions};
 
 const FORMAT: u64 = 1;
 
+/// The time from a group's creation or rewind until its next rewind or its removal.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Run {
+    /// A random number, which is part of every lease. The run's events may have the same sequences as the
+    /// events of an earlier run, so the leases of other runs must not count.
+    pub(super) id: u64,
+    /// Whether an earlier run may have made dead letters under the group's name.
+    pub(super) is_rerun: bool,
+}
+
+impl Run {
+    /// A lease has 53 bits, which JavaScript reads exactly: the run's id, and a counter.
+    const ID_BITS: u32 = 24;
+    pub(super) const COUNTER_BITS: u32 = 53 - Self::ID_BITS;
+
+    pub(super) fn new(is_rerun: bool) -> Self {
+        Self { id: fastrand::u64(1..1 << Self::ID_BITS), is_rerun }
+    }
+}
+
 /// The fields of a group's state, except for the open events.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Head {
     pub(super) options: GroupOptions,
     pub(super) counts: GroupCounts,
-    pub(super) rewinds: u64,
+    pub(super) run: Run,
     pub(super) frontier: Sequence,
 }
 
@@ -31,7 +51,8 @@ pub(super) fn encode(
     put(&mut bytes, [options.attempts.into(), options.max_pending.into(), after.len() as u64]);
     bytes.extend(after.as_bytes());
     put(&mut bytes, [counts.acknowledged, counts.redeliveries, counts.dead, counts.filtered]);
-    put(&mut bytes, [counts.skipped, counts.expired, head.rewinds, head.frontier.unsigned_abs()]);
+    put(&mut bytes, [counts.skipped, counts.expired, head.run.id, head.run.is_rerun.into()]);
+    put(&mut bytes, [head.frontier.unsigned_abs()]);
     let (mut open, mut end) = (open.peekable(), 0);
     let (mut known, mut last) = (HashMap::new(), None);
     while let Some((first, state)) = open.next() {
@@ -76,9 +97,10 @@ pub(super) fn decode(
         max_pending: max_pending.try_into().ok()?,
         after: Some(after.to_owned()).filter(|after| !after.is_empty()),
     };
-    let [acknowledged, redeliveries, dead, filtered, skipped, expired, rewinds, frontier] = take(rest)?;
+    let [acknowledged, redeliveries, dead, filtered, skipped, expired, id, is_rerun, frontier] = take(rest)?;
+    let run = Run { id, is_rerun: is_rerun == 1 };
     let counts = GroupCounts { acknowledged, redeliveries, dead, filtered, skipped, expired };
-    let head = Head { options, counts, rewinds, frontier: end.min(frontier.try_into().ok()?) };
+    let head = Head { options, counts, run, frontier: end.min(frontier.try_into().ok()?) };
     // If the system clock has been set back, a lease lasts no longer than the time that it had left.
     let elapsed = unix_millis(time).saturating_sub(saved_at);
     let (mut open, mut known, mut next) = (Vec::new(), Vec::new(), 0_u64);

@@ -134,6 +134,22 @@ fn a_poison_event_becomes_a_dead_letter_without_the_events_behind_it() {
 }
 
 #[test]
+fn a_recreated_or_rewound_group_ignores_old_leases_and_makes_its_own_dead_letters() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let (stream, group) = open(scratch.path(), "--", &patient());
+    let first = group.pull(9).expect("pulled").lease();
+    group.reject(&[1], Some(first), "no").expect("rejected");
+    stream.remove_group("work").expect("removed");
+    let group = stream.create_group("work", &patient(), Start::First).expect("created");
+    let second = group.pull(9).expect("pulled").lease();
+    assert_eq!(group.ack(&[0], Some(first)).expect("answered"), [0]);
+    group.reject(&[1], Some(second), "no").expect("rejected");
+    assert_eq!(letters(&stream).len(), 2);
+    group.rewind(Start::First).expect("rewound");
+    assert_eq!((pull(&group, 9), group.ack(&[0], Some(second)).expect("answered")), (vec![0, 1], vec![0]));
+}
+
+#[test]
 fn a_delayed_event_holds_back_its_key_and_max_pending_holds_back_the_group() {
     let scratch = tempfile::tempdir().expect("a directory");
     let both = open(scratch.path(), "aab--", &patient().max_pending(4));
@@ -161,7 +177,8 @@ fn a_group_gets_only_what_its_upstream_consumer_and_its_filter_pass() {
     }
     check.done().expect("done");
     let choices = [PullChoice::Take, PullChoice::Skip, PullChoice::Take, PullChoice::Stop];
-    let pulled = group.pull_with(9, &mut |event, _| choices[event.sequence as usize]).expect("pulled");
+    let pulled =
+        group.pull_with(9, &mut |event, _| choices[event.sequence as usize].clone()).expect("pulled");
     assert_eq!((pulled.sequences(), group.info().counts.filtered), (vec![2], 2));
     group.undo(&pulled);
     assert!(group.pull(9).expect("pulled").events().map(|it| (it.0.sequence, it.1)).eq([(2, 1), (3, 1)]));

@@ -33,7 +33,7 @@ where
     let span = traces::request_span(&request);
     let forwarded_for = forward::forwarded_for(request.headers()).filter(|_| app.is_member(client));
     let caller = Caller(forwarded_for.unwrap_or(client.address));
-    let (mut access, is_safe) = (Access(None), request.method().is_safe());
+    let (mut access, mut may_be_large) = (Access(None), request.method().is_safe());
     tickets::move_to_header(&mut request);
     let counted = forwarded_for.is_none().then_some(client);
     let mut response = match guard::check(app, counted, &request, started, &mut access) {
@@ -46,6 +46,7 @@ where
             match forward::detour(app, request.method(), request.uri(), request.headers()).await {
                 Some(Detour::Respond(response)) => response,
                 Some(Detour::Forward(leader)) => {
+                    may_be_large |= forward::is_pull(request.uri());
                     // Box this future, so that the futures of all other requests stay small.
                     let forwarded = Box::pin(async {
                         let (head, body) = request.into_parts();
@@ -61,7 +62,7 @@ where
     if let Some(failure) = response.extensions_mut().remove::<Failure>() {
         response = suggest_pipelines(app, &access, failure).into_response();
     }
-    if is_safe {
+    if may_be_large {
         // Box this future, so that the futures of all other requests stay small.
         response = Box::pin(body::reserve_response(app, caller, response)).await;
     }

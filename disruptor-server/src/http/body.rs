@@ -345,9 +345,18 @@ pub(super) async fn reserve_response(app: &App, caller: Caller, response: Respon
     let Some(reservation) = app.memory.client(caller.0).try_reserve(Use::Requests, bytes as usize) else {
         return refuse(app, "the server has no memory for this response now").into_response();
     };
-    let (mut head, body) = response.into_parts();
+    let (head, body) = response.into_parts();
     // A body of known length is already in memory, so collecting it can't fail.
     let body = body.collect().await.unwrap_or_default().to_bytes();
+    with_reservation(head, body, reservation)
+}
+
+/// Returns a response that holds a reservation until the client has received the body.
+pub(super) fn with_reservation(
+    mut head: axum::http::response::Parts,
+    body: Bytes,
+    reservation: Reservation,
+) -> Response {
     let account = reservation.account().clone();
     let reserved = Arc::new(Reserved { body, _reservation: Some(reservation) });
     head.extensions.insert(Unsent { body: Arc::downgrade(&reserved), account });

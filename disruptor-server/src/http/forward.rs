@@ -17,6 +17,7 @@ use futures_util::StreamExt;
 use http_body_util::BodyExt;
 
 use super::Shared;
+use super::connection::Connection;
 use super::headers::{ACCEL_BUFFERING, DRY_RUN, IDEMPOTENCY_KEY, IDEMPOTENCY_PART, LAST_EVENT_ID};
 use super::problem::Failure;
 use crate::app::App;
@@ -61,6 +62,11 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The address of the client that has sent a request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Caller(pub(super) IpAddr);
+
+/// Whether this request pulls events from a consumer group.
+pub(super) fn is_pull(uri: &Uri) -> bool {
+    uri.path().ends_with("/pull")
+}
 
 /// Returns the original client that a forwarded request names.
 pub(super) fn forwarded_for(headers: &HeaderMap) -> Option<IpAddr> {
@@ -202,6 +208,11 @@ impl Leader {
         mut request: Request<Body>,
     ) -> Result<Response, Failure> {
         let (node, address) = (self.node.clone(), self.address(request.uri())?);
+        let connection = request.extensions_mut().remove::<Connection>();
+        if is_pull(request.uri()) && request.uri().query().is_some_and(|query| query.contains("wait=")) {
+            // Closing the connection to the leader cancels the pull, so a worker that has gone gets no events.
+            connection.iter().for_each(Connection::end_when_closed);
+        }
         let mut headers = only(request.headers(), &REQUEST_HEADERS);
         let is_downgrade = app.settings().tls.is_some() && address.scheme_str() != Some("https");
         if is_downgrade && headers.contains_key(AUTHORIZATION) {

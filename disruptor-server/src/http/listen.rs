@@ -221,7 +221,6 @@ async fn serve_with_hyper<S>(
         }
         request.extensions_mut().insert(access);
         request.extensions_mut().insert(caller);
-        request.extensions_mut().insert(connection.clone());
         service.call(request).map(|Ok::<_, Infallible>(response)| response)
     };
     let respond = |request| answer(app, client, request, Instant::now(), route);
@@ -230,7 +229,8 @@ async fn serve_with_hyper<S>(
         reads.store(*request.method() == Method::GET, Ordering::Relaxed);
         connection.begin_request();
         input.expect_head(false);
-        let request = request.map(Body::new);
+        let mut request = request.map(Body::new);
+        request.extensions_mut().insert(connection.clone());
         let response = if guard::has_allowed_origin(app, request.headers()) {
             // Box this future, so that the futures of all other requests stay small.
             Box::pin(cors::serve(request, respond)).left_future()

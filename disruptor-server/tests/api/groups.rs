@@ -62,7 +62,7 @@ fn workers_acknowledge_return_and_reject_events_and_a_restart_keeps_their_progre
             assert!(metrics.text().contains(&line), "{line}");
         }
         let alerts = get(at, "/api/v1/overview?backlog=0");
-        assert!(alerts.text().contains("The group work is 1 events behind"), "{}", alerts.text());
+        assert!(alerts.text().contains("The group work is 1 event behind"), "{}", alerts.text());
 
         assert_eq!(work(at, "rewind", &json!({"start": "2000-01-01T01:00:00+01:00"}))["lag"], 4);
         assert_eq!(field(&pull(at, ""), "attempt"), json!([1, 1, 1, 1]));
@@ -89,10 +89,18 @@ fn a_group_follows_a_stage_through_its_filters_and_maps_and_reports_when_the_sta
         assert!(pull(at, "").is_empty());
         assert_eq!((&status(at)["filtered"], &status(at)["lag"]), (&json!(2498), &json!(2)));
 
+        let mut broken = definition;
+        broken["stages"]["wrap"]["map"] = json!("if . == 999 then error(\"no\") else . end");
+        request(at, "PUT", "", &broken.to_string()).expect(200);
+        work(at, "nack", &json!({"sequences": [999, 1999]}));
+        assert_eq!(field(&pull(at, ""), "data"), json!([1999]));
+        let dead = request(at, "GET", "/dead", "").lines();
+        assert!(dead.len() == 1 && dead[0]["reason"].to_string().contains("`wrap` failed"), "{dead:?}");
+
         request(at, "PUT", "", r#"{"name": "orders"}"#).expect(200);
         assert!(request(at, "POST", "/groups/work/pull", "").expect(409).text().contains("`wrap`"));
         assert!(get(at, "/api/v1/alerts").text().contains("The group work can't deliver events"));
-        assert_eq!(request(at, "PUT", "/groups/work", "").expect(200).json()["pending"], 2);
+        assert_eq!(request(at, "PUT", "/groups/work", "").expect(200).json()["pending"], 1);
         server.stop(LONG).expect("nobody is busy");
     });
 }

@@ -3,6 +3,8 @@
 mod rig;
 
 use std::fs;
+use std::io::Write;
+use std::net::{Shutdown, TcpStream};
 
 use disruptor_service::{Options, Retention};
 use rig::{BONUS, OUTPUTS, POISON, SERVICE, Sum, TIMER, Total, Trio};
@@ -216,6 +218,15 @@ fn groups_of_the_log_and_of_the_outputs_continue_on_each_next_leader() {
             }
             trio.promote(leader);
         }
+        // A standby cancels a forwarded pull when its worker disconnects.
+        trio.retry(0, &format!("{}/rewind", groups[1]), &[], r#"{"start": "new"}"#);
+        let mut worker = TcpStream::connect(trio.address(1)).expect("connected");
+        write!(worker, "POST {}/pull?wait=300 HTTP/1.1\r\nHost: localhost\r\n\r\n", groups[1]).expect("sent");
+        trio.wait(0, &groups[1], |status| status["waiting_workers"] == 1);
+        worker.shutdown(Shutdown::Write).expect("closed");
+        let response = std::io::read_to_string(worker).unwrap_or_default();
+        assert_eq!(response, "", "the pull ran to its end");
+        trio.wait(0, &groups[1], |status| status["waiting_workers"] == 0);
         for group in &groups {
             trio.wait(2, group, |status| status["acknowledged"] == 3);
             until("it is deleted", || trio.request(2, &format!("DELETE {group}"), &[], "").status < 500);

@@ -172,8 +172,12 @@ impl Trio {
         self.delivered.lock().expect("no panic").clone()
     }
 
+    pub(super) fn address(&self, node: usize) -> std::net::SocketAddr {
+        self.servers[node].as_ref().expect("it runs").address()
+    }
+
     pub(super) fn request(&self, node: usize, request: &str, headers: &[&str], body: &str) -> Answer {
-        crate::call(self.servers[node].as_ref().expect("it runs").address(), request, headers, body)
+        crate::call(self.address(node), request, headers, body)
     }
 
     pub(super) fn get(&self, node: usize, path: &str) -> Answer {

@@ -45,11 +45,10 @@ impl From<GroupError> for Failure {
         match error {
             GroupError::Unknown { .. } => Self::new(StatusCode::NOT_FOUND, detail).code(Code::GroupNotFound),
             GroupError::Invalid { .. } => Self::bad_request(detail).code(Code::InvalidParameter),
-            GroupError::NoUpstream { .. } => {
-                Self::new(StatusCode::CONFLICT, detail).code(Code::StageNotFound)
-            }
+            GroupError::NoUpstream { .. } => Self::new(StatusCode::CONFLICT, detail),
             GroupError::Standby => PublishError::Standby.into(),
-            GroupError::Closed => PublishError::Closed.into(),
+            GroupError::Closed => Self::later("the pipeline is closing, for example to change its leader")
+                .help("send the request again"),
             GroupError::Stream(error @ disruptor_engine::ConsumeError::Gone { first, .. }) => {
                 Self::from(error).help(format!("start at {first}, the oldest retained event"))
             }

@@ -8,7 +8,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use disruptor_api::{Code, TimeSpan};
 use disruptor_engine::memory::{Reservation, Use};
 use disruptor_engine::{Event, Group, PullChoice, Pulled};
@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use utoipa::IntoParams;
 
 use super::{Names, change, find_group, find_writable};
-use crate::http::body::refuse;
+use crate::http::body::{refuse, with_reservation};
 use crate::http::connection::Connection;
 use crate::http::forward::Caller;
 use crate::http::problem::{Failure, OtherResponses};
@@ -36,6 +36,9 @@ const MAX_RESPONSE_BYTES: usize = 4 << 20;
 
 /// A response's reservation is a multiple of this size, so that most events don't change it.
 const RESERVATION_STEP_BYTES: usize = 32 << 10;
+
+/// A smaller response never waits for memory, so that it doesn't queue behind large requests.
+const UNRESERVED_BYTES: usize = 16 << 10;
 
 /// How long a pull waits for the memory for its first event.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -90,12 +93,6 @@ enum Obstacle {
     Filter(String),
 }
 
-impl AsRef<[u8]> for Page {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
-}
-
 impl Page {
     fn new(memory: Reservation) -> Self {
         let (bytes, writer) = (BytesMut::from("{\"events\":["), Writer::new(Frame::Nothing, false));
@@ -107,7 +104,7 @@ impl Page {
         if self.events > 0 && wanted > MAX_RESPONSE_BYTES {
             return PullChoice::Stop;
         }
-        if wanted > self.memory.bytes() {
+        if wanted > self.memory.bytes().max(UNRESERVED_BYTES) {
             let wanted = wanted.next_multiple_of(RESERVATION_STEP_BYTES);
             let timeout = if self.events == 0 { MEMORY_TIMEOUT } else { Duration::ZERO };
             if !self.memory.resize_within(wanted, timeout) {
@@ -138,14 +135,14 @@ impl Page {
         // Escaping may have made the text longer than the events.
         self.memory.resize(self.bytes.len());
         let headers = [(CONTENT_TYPE, "application/json"), (CACHE_CONTROL, "no-store")];
-        (headers, Bytes::from_owner(self)).into_response()
+        with_reservation(headers.into_response().into_parts().0, self.bytes.freeze(), self.memory)
     }
 }
 
 /// Events that are leased but not sent. If the request is cancelled or fails, they go back to the group.
-struct Unsent(Group, Option<Pulled>);
+struct Leased(Group, Option<Pulled>);
 
-impl Drop for Unsent {
+impl Drop for Leased {
     fn drop(&mut self) {
         self.1.iter().for_each(|pulled| self.0.undo(pulled));
     }
@@ -157,7 +154,7 @@ fn pull(
     max: usize,
     mut view: View,
     page: &mut Page,
-) -> Result<Unsent, Failure> {
+) -> Result<Leased, Failure> {
     let is_service = is_log(hosted.pipeline.spec());
     let pulled = group.pull_with(max, &mut |event, attempt| {
         if is_service && disruptor_service::is_internal(event) {
@@ -165,7 +162,11 @@ fn pull(
         }
         match view.pass(event) {
             Passage::Passed => page.add(&view.see(*event), attempt),
-            Passage::Stopped(_) | Passage::Failed(..) => PullChoice::Skip,
+            Passage::Stopped(_) => PullChoice::Skip,
+            // The stage had passed this event, so its definition has changed since.
+            Passage::Failed(stage, reason) => {
+                PullChoice::Fail(format!("`{}` failed: {reason}", view.name(stage)))
+            }
             // The stage passed this event when the memory budget was larger, so the group must not skip it.
             Passage::TooLarge(_, reason) => {
                 page.obstacle = Some(Obstacle::Filter(format!("event {}: {reason}", event.sequence)));
@@ -174,7 +175,7 @@ fn pull(
             Passage::Interrupted => PullChoice::Stop,
         }
     })?;
-    Ok(Unsent(group, Some(pulled)))
+    Ok(Leased(group, Some(pulled)))
 }
 
 /// Pull events from a consumer group
@@ -202,7 +203,7 @@ pub(in crate::http) async fn pull_events(
         let hosted = find_writable(&app, &names.pipeline)?;
         let group = find_group(hosted.pipeline.stream(), &names.group)?;
         let account = hosted.pipeline.stream().memory().clone().with_client(caller.0);
-        let mut page = Page::new(account.empty(Use::Readers));
+        let mut page = Page::new(account.empty(Use::Requests));
         if group.is_ready() {
             let mut view = hosted.pipeline.view_after(group.info().options.after.as_deref());
             if !view.is_empty() {
@@ -210,11 +211,11 @@ pub(in crate::http) async fn pull_events(
                 view.charge_to(&account);
                 view.stop_when(Arc::new(move || *stops.borrow() || deletion.has_begun()));
             }
-            let (own, mut unsent) = (group.clone(), None);
-            let run = move |hosted: &Hosted| Ok((Some(pull(hosted, own, max, view, &mut page)?), page));
-            let pulled = change(&app, hosted, run).await?;
-            (unsent, page) = (pulled.0.or(unsent), pulled.1);
-            if let Some(pulled) = unsent.and_then(|mut it| it.1.take()).filter(|it| !it.is_empty()) {
+            let own = group.clone();
+            let run = move |hosted: &Hosted| Ok((pull(hosted, own, max, view, &mut page)?, page));
+            let mut leased;
+            (leased, page) = change(&app, hosted, run).await?;
+            if let Some(pulled) = leased.1.take().filter(|it| !it.is_empty()) {
                 return Ok(page.finish(pulled.lease()));
             }
         } else {

@@ -38,10 +38,12 @@ pub(super) fn judge(
         return Some(Finding::new(AlertLevel::Critical, AlertKind::Halted, text, help));
     }
     let violation = *tracker.violations(limits).first()?;
+    let events = |count: u64| if count == 1 { "1 event".to_owned() } else { format!("{count} events") };
+    let (behind, held) = (events(*lag), events(*pending));
     let (kind, text, help) = match violation.reason {
         AlertReason::Behind => (
             AlertKind::Backlog,
-            format!("The group {name} is {lag} events behind"),
+            format!("The group {name} is {behind} behind"),
             "Add workers, or pull larger batches. Events with the same key go to one worker at a time.",
         ),
         AlertReason::Errors => (
@@ -51,12 +53,12 @@ pub(super) fn judge(
         ),
         _ if *pending == 0 => (
             AlertKind::NoProgress,
-            format!("No worker is pulling from the group {name}, which is {lag} events behind"),
+            format!("No worker is pulling from the group {name}, which is {behind} behind"),
             "Start a worker, or delete the group. Retention keeps every event that the group hasn't finished.",
         ),
         _ => (
             AlertKind::NoProgress,
-            format!("The workers of the group {name} have {pending} events, but acknowledge none"),
+            format!("The workers of the group {name} have {held}, but acknowledge none"),
             "Check whether the workers are stuck or keep crashing.",
         ),
     };

@@ -14,6 +14,9 @@ use crate::letters::OpenLetters;
 use crate::observe::disk::Space;
 use crate::observe::outages::{CLUSTER, Cause, Outage};
 
+/// An alert quotes only the beginning of a dead letter's reason.
+const MAX_REASON_CHARACTERS: usize = 500;
+
 /// A problem that a rule has found. It becomes an alert once it has a start time.
 pub(super) struct Finding {
     pub(super) alert: Alert,
@@ -228,6 +231,7 @@ pub(super) fn expired(stage: &str, events: u64) -> Option<Finding> {
 
 pub(super) fn dead(letters: &OpenLetters) -> Finding {
     let OpenLetters { count, since, last: (stage, reason) } = letters;
+    let reason: String = reason.chars().take(MAX_REASON_CHARACTERS).collect();
     let text = match count {
         1 => format!("An event failed in {stage}: {reason}"),
         _ => format!("{count} events failed, most recently in {stage}: {reason}"),
