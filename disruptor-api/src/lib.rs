@@ -15,6 +15,7 @@
 
 mod agents;
 mod alerts;
+pub mod backup;
 mod cluster;
 mod defaults;
 mod definition;

@@ -43,6 +43,13 @@ pub enum Error {
         /// The number of events that this call stored before the error.
         stored: u64,
     },
+    /// A backup is damaged or incomplete, or its directory can't be used.
+    Backup {
+        /// What is wrong.
+        text: String,
+        /// What to do about it.
+        help: &'static str,
+    },
 }
 
 /// Why a server is unreachable.
@@ -89,7 +96,7 @@ impl Error {
     #[must_use]
     pub fn text(&self) -> String {
         match self {
-            Self::Settings { text, .. } => text.clone(),
+            Self::Settings { text, .. } | Self::Backup { text, .. } => text.clone(),
             Self::Unreachable { url, reason, .. } => format!("cannot reach {url}: {reason}"),
             Self::Refused(refusal) => refusal.detail.clone(),
             Self::Answer { url, reason } => format!("{url} sent an invalid response: {reason}"),
@@ -101,7 +108,7 @@ impl Error {
     #[must_use]
     pub fn help(&self) -> Option<&str> {
         match self {
-            Self::Settings { help, .. } => Some(help),
+            Self::Settings { help, .. } | Self::Backup { help, .. } => Some(help),
             Self::Unreachable { .. } => self.connection_fault().map(|fault| match fault {
                 ConnectionFault::Certificate => {
                     "for a private certificate, pass the PEM file of its certificate authority"

@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 use ureq::http::header::{LOCATION, RETRY_AFTER};
 use ureq::http::{Request, Response, Uri};
 use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig, parse_pem};
-use ureq::{Agent, Body, BodyReader, Proxy, Timeout};
+use ureq::{Agent, Body, BodyReader, Proxy, SendBody, Timeout};
 
 use crate::error::Error;
 
@@ -163,7 +163,7 @@ impl Http {
         let was_known = known.is_some();
         let mut url = format!("{}{}", known.as_deref().unwrap_or(&self.settings.url), call.path);
         for _ in 0..=MAX_REDIRECTS {
-            let response = self.attempt_at(&url, call);
+            let response = self.attempt_at(&url, call, None);
             // The leader may have changed, so ask the configured server again.
             if was_known && response.as_ref().map_or(true, |response| response.status().is_server_error()) {
                 *leader() = None;
@@ -181,7 +181,17 @@ impl Http {
         Err(self.wrong(format!("it redirects a request more than {MAX_REDIRECTS} times")))
     }
 
-    fn attempt_at(&self, url: &str, call: &Call<'_>) -> Result<HttpResponse, Error> {
+    /// Sends a request once, and streams its body from a reader. Redirects aren't followed.
+    pub(crate) fn upload(&self, call: &Call<'_>, body: &mut dyn Read) -> Result<HttpResponse, Error> {
+        self.check(self.attempt_at(&format!("{}{}", self.settings.url, call.path), call, Some(body))?)
+    }
+
+    fn attempt_at(
+        &self,
+        url: &str,
+        call: &Call<'_>,
+        streamed: Option<&mut dyn Read>,
+    ) -> Result<HttpResponse, Error> {
         let mut request = Request::builder().method(call.method).uri(url);
         for (name, value) in &call.headers {
             request = request.header(*name, *value);
@@ -194,7 +204,10 @@ impl Http {
             help: "a token or an id contains non-ASCII characters or line breaks",
         };
         let retries = self.settings.timeout.saturating_add(call.extra_time);
-        let sent = if call.method == "GET" || call.method == "DELETE" {
+        let sent = if let Some(body) = streamed {
+            let request = request.body(SendBody::from_reader(body)).map_err(wrong)?;
+            self.agent.run(self.agent.configure_request(request).timeout_per_read(Some(retries)).build())
+        } else if call.method == "GET" || call.method == "DELETE" {
             let request = request.body(()).map_err(wrong)?;
             self.agent.run(self.agent.configure_request(request).timeout_per_read(Some(retries)).build())
         } else {

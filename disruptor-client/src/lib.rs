@@ -42,6 +42,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod backup;
 mod builder;
 mod client;
 mod cluster;

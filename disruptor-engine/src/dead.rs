@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// The subdirectory of a stream that holds its dead letters.
-const DIRECTORY: &str = "dead";
+pub(crate) const DIRECTORY: &str = "dead";
 
 /// The maximum size of a dead letter, not counting its event.
 const MAX_HEAD_BYTES: usize = MAX_REASON_BYTES + 1_024;
@@ -26,7 +26,7 @@ const MAX_HEAD_BYTES: usize = MAX_REASON_BYTES + 1_024;
 /// The events that a stream's consumers failed to handle. You can read them, change them and send them again.
 #[derive(Clone, Debug)]
 pub struct DeadLetters {
-    stream: Stream,
+    pub(crate) stream: Stream,
 }
 
 /// An event that a consumer gave up on.

@@ -127,6 +127,19 @@ fn rewrite(path: &Path, contents: &[u8], mode: Option<u32>) -> io::Result<()> {
     point("replace.before");
     disk::rename(&unfinished, path)?;
     point("replace.renamed");
+    sync_parent(path)
+}
+
+/// Renames a file or a directory durably.
+///
+/// # Errors
+/// Returns the OS error, for example if `to` is a directory that isn't empty.
+pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
+    disk::rename(from, to)?;
+    sync_parent(to)
+}
+
+fn sync_parent(path: &Path) -> io::Result<()> {
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     disk::sync_directory(directory.unwrap_or(Path::new(".")))
 }

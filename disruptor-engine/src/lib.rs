@@ -13,6 +13,7 @@
 //! | learn what a consumer did with an event | [`Receipt::outcome`], [`Outcome`] |
 //! | read from another process | [`Reader`] |
 //! | limit the memory of several streams | [`memory`] |
+//! | back up an open stream | [`Stream::back_up`] |
 //! | copy a stream to other machines | [`replica`] |
 //! | run handlers that are created anew when they fail | [`Engine`], [`Agent`] |
 //!
@@ -22,6 +23,7 @@
 
 mod agents;
 mod backoff;
+pub mod backup;
 #[cfg(feature = "config")]
 pub mod config;
 mod consumer;

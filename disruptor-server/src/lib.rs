@@ -17,6 +17,7 @@
 mod app;
 mod arguments;
 mod auth;
+mod backup;
 mod builder;
 mod clients;
 mod cluster;
@@ -46,6 +47,7 @@ mod util;
 
 pub use arguments::Arguments;
 pub use auth::{Role, Token};
+pub use backup::DataDirectory;
 pub use builder::Builder;
 pub use config::{ConfigSetting, config_schema, config_settings};
 pub use disruptor_api as api;

@@ -2,6 +2,7 @@
 
 mod agent;
 mod alerts;
+mod backup;
 mod bench;
 mod bundle;
 mod check;
@@ -87,6 +88,9 @@ pub(crate) enum Command {
     /// Call, query and operate the services of a program that embeds the server
     #[command(subcommand)]
     Service(service::Service),
+    Backup(backup::Take),
+    Restore(backup::Restore),
+    Verify(backup::Verify),
     Journal(journal::Journal),
     Doctor(doctor::Doctor),
     Monitor(monitor::Monitor),
@@ -135,6 +139,9 @@ pub(crate) fn run(arguments: Arguments) -> Result<(), Failure> {
         Command::Bench(command) => command.run(&shared),
         Command::Check(command) => command.run(&shared),
         Command::Doctor(command) => command.run(&shared),
+        Command::Backup(command) => command.run(&shared),
+        Command::Restore(command) => command.run(&shared),
+        Command::Verify(command) => command.run(&shared),
         Command::Journal(command) => command.run(&shared),
         #[cfg(target_os = "linux")]
         Command::Ring(command) => command.run(&shared),

@@ -2,6 +2,7 @@
 //! `ci/nats cargo test -p disruptor-cli --test cluster -- --include-ignored`.
 
 mod access;
+mod backup;
 #[path = "../common/mod.rs"]
 mod common;
 mod list;

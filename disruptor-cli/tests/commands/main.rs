@@ -6,6 +6,7 @@ mod common;
 mod accounting;
 mod aliases;
 mod api;
+mod backup;
 mod check;
 mod groups;
 mod ids;

@@ -1,6 +1,7 @@
 //! The client against real servers, including ones that restart, lose responses, redirect, or require a
 //! token.
 
+mod backup;
 mod released;
 mod routes;
 

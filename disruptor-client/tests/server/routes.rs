@@ -23,8 +23,13 @@ fn the_client_calls_exactly_the_routes_of_the_api() {
         served.extend(methods.map(|method| format!("{} {path}", method.to_uppercase())));
     }
     let mut called = BTreeSet::from([ALIAS.to_owned()]);
-    for file in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/src")).expect("the sources") {
-        let source = fs::read_to_string(file.expect("a file").path()).expect("a source");
+    let mut paths = vec![std::path::PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/src"))];
+    while let Some(path) = paths.pop() {
+        if let Ok(entries) = fs::read_dir(&path) {
+            paths.extend(entries.map(|entry| entry.expect("an entry").path()));
+            continue;
+        }
+        let source = fs::read_to_string(path).expect("a source");
         let code = source.lines().take_while(|line| *line != "#[cfg(test)]");
         let literals = code.filter(|line| !line.trim().starts_with("//")).flat_map(|line| line.split('"'));
         let is_route = |text: &&str| text.split_once(" /").is_some_and(|(method, _)| is_method(method));

@@ -3,6 +3,7 @@
 mod agents;
 mod agents_random;
 mod agents_state;
+mod backup;
 mod expiry;
 mod groups;
 mod idle;

@@ -3,6 +3,7 @@
 mod access;
 mod agents;
 mod answer;
+mod backup;
 mod body;
 mod change;
 mod cluster;
@@ -160,6 +161,7 @@ macro_rules! routes {
                 (name = "services", description = "Call, query and operate the services of a program"),
                 (name = "agents", description = "The agents of a program that embeds the server"),
                 (name = "cluster", description = "The cluster's servers, and each pipeline's leader"),
+                (name = "backups", description = "What `disruptor backup` and `disruptor restore` call"),
                 (name = "server", description = "Health and metrics"),
             ),
             paths($($module::$function),*),
@@ -226,6 +228,11 @@ routes! {
     post "/api/v1/agents/{agent}/restart" => agents::restart_agent [Admin, Server],
     post "/api/v1/disruptor/{pipeline}/dead/{number}" => dead::resend [Admin, Pipeline],
     delete "/api/v1/disruptor/{pipeline}/dead/{number}" => dead::dismiss [Admin, Pipeline],
+    get "/api/v1/backup" => backup::list_backup_sources [Admin, Server],
+    get "/api/v1/backup/{pipeline}/state" => backup::export_state [Admin, Server],
+    get "/api/v1/backup/{pipeline}/end" => backup::export_end [Admin, Server],
+    get "/api/v1/backup/{pipeline}/events" => backup::export_events [Admin, Server],
+    put "/api/v1/backup/{pipeline}" => backup::restore_pipeline [Admin, Server],
     get "/api/v1/cluster" => cluster::show [Read, Filtered],
     post "/api/v1/cluster/pipelines/{pipeline}/promote" => cluster::promote [Admin, Pipeline],
     post "/api/v1/cluster/pipelines/{pipeline}/resolve" => cluster::resolve [Admin, Pipeline],

@@ -25,6 +25,7 @@ use std::time::{Duration, Instant};
 use disruptor_api::{InputDefinition, InputStatus, Problem};
 use disruptor_engine::Stream;
 use feed::{Feed, Progress};
+pub(crate) use file::{POSITIONS_NOTE_PREFIX, export_positions, import_positions};
 pub(crate) use sources::Sources;
 
 use crate::inlet::Inlet;
@@ -68,11 +69,15 @@ struct Context<'a> {
     sources: &'a Sources,
 }
 
+/// Whether an input may have this name, which is also part of a file name.
+pub(crate) fn is_valid_name(name: &str) -> bool {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
+    (1..=100).contains(&name.len()) && name.bytes().all(is_plain)
+}
+
 /// Returns the errors in an input's definition, with pointers relative to it.
 pub(crate) fn check(input: &InputDefinition, name: &str, sources: &Sources) -> Vec<Problem> {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
-    let is_valid = (1..=100).contains(&name.len()) && name.bytes().all(is_plain);
-    let invalid_name = (!is_valid).then(|| {
+    let invalid_name = (!is_valid_name(name)).then(|| {
         let text = format!("`{}` can't be an input's name", name.escape_debug());
         Problem::new(text).at("").help("use 1 to 100 ASCII letters, digits, `-` and `_`")
     });

@@ -9,6 +9,8 @@ use disruptor_api::{ByteSize, Code, MemoryStatus, Problem, build};
 use disruptor_engine::Options;
 use disruptor_engine::memory::{Account, Budget, Use};
 
+use crate::util::log;
+
 /// The smallest budget in which a pipeline with the default settings works.
 const MIN_LIMIT_BYTES: u64 = 16 << 20;
 
@@ -44,10 +46,27 @@ pub(crate) fn set_limit(budget: &Budget, setting: Option<ByteSize>) {
     allocator::configure(bytes);
 }
 
-/// Makes a stream count against an account. Fails if the stream's ring alone would exhaust the budget.
-pub(crate) fn attach(options: Options, account: Account) -> Result<Options, Problem> {
+/// Makes a stream count against an account. Fails if the ring of a new stream would exhaust the budget. The
+/// stream of an `existing` pipeline gets a smaller ring instead, because stored events must stay available.
+pub(crate) fn attach(
+    mut options: Options,
+    account: Account,
+    existing: Option<&str>,
+) -> Result<Options, Problem> {
     let (needed, share) = (options.running_bytes(), account.share(Use::Pipelines));
     if needed <= share {
+        return Ok(options.memory(account));
+    }
+    if let Some(name) = existing {
+        let fits = |slots: &usize| options.clone().ring(*slots).running_bytes() <= share;
+        let slots = (0..usize::BITS).rev().map(|bits| 1 << bits).find(fits).unwrap_or(1);
+        options = options.ring(slots);
+        log(format_args!(
+            "warning: the pipeline `{name}` runs with a ring of {slots} slots, because its `size` needs {} MiB \
+             and the memory budget allows {} MiB; choose a smaller `size`, or raise `server.memory`",
+            needed >> 20,
+            share >> 20
+        ));
         return Ok(options.memory(account));
     }
     let text =

@@ -9,7 +9,7 @@ pub(super) const SIZE: usize = 1 << 13;
 const MAX_RING_SLOTS: usize = 1 << 24;
 
 /// Returns the errors that concern the pipeline itself, not its stages.
-pub(super) fn problems(definition: &Definition) -> Vec<Problem> {
+pub(crate) fn problems(definition: &Definition) -> Vec<Problem> {
     let mut problems = Vec::new();
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
     if !(1..=100).contains(&definition.name.len()) || !definition.name.bytes().all(is_plain) {

@@ -167,6 +167,34 @@ fn name_problems(graph: &Graph, text: &str, definition: &Definition, custom: &Re
     problems
 }
 
+/// Returns the definition for a local pipeline with the same stages in the same order.
+pub(crate) fn as_local(definition: &Definition) -> Definition {
+    let mut local = definition.clone();
+    if !definition.is_replicated() {
+        return local;
+    }
+    local.consistency = None;
+    let graph = definition.flow.as_deref().and_then(|flow| parse(flow).ok()).unwrap_or_default();
+    let Some(replicate) = graph.stage_named(REPLICATE) else { return local };
+    let edges = || graph.edges().map(|(_, from, to)| (from, to));
+    // Each stage after `replicate` instead waits for the stages before `replicate`.
+    let around = edges().filter(|(_, to)| *to == replicate).flat_map(|(before, _)| {
+        edges().filter(|(from, _)| *from == replicate).map(move |(_, after)| (before, after))
+    });
+    let mut kept: Vec<_> = edges().filter(|(from, to)| ![*from, *to].contains(&replicate)).collect();
+    for edge in around {
+        if !kept.contains(&edge) {
+            kept.push(edge);
+        }
+    }
+    let is_alone =
+        |stage: &_| *stage != replicate && !kept.iter().any(|(from, to)| from == stage || to == stage);
+    let alone = graph.stages().filter(is_alone).map(|stage| format!("< {} >", graph.name(stage)));
+    let chains = kept.iter().map(|(from, to)| format!("< {} -> {} >", graph.name(*from), graph.name(*to)));
+    local.flow = Some(chains.chain(alone).collect::<Vec<_>>().join(" ")).filter(|flow| !flow.is_empty());
+    local
+}
+
 /// Makes the journal the first stage, even if the flow omits it.
 fn with_journal(graph: Graph, text: &str, problems: &mut Vec<Problem>) -> Graph {
     if let Some(journal) = graph.stage_named(JOURNAL) {

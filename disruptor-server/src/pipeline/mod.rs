@@ -38,8 +38,10 @@ use disruptor_engine::supervise::Status;
 pub use disruptor_engine::{BoxError, Event, Start};
 use disruptor_engine::{CommitError, Error, Options, Outcome, Receipt, Sequence, Stream, files, system};
 
+pub(crate) use definition::problems as own_problems;
 pub(crate) use examples::run_examples;
 pub use examples::{Difference, ExampleResult};
+pub(crate) use flow::as_local;
 use flow::{Flow, JOURNAL};
 pub use kinds::StageKinds;
 pub use released::try_examples;
@@ -70,8 +72,8 @@ pub(crate) const STREAM: &str = "stream";
 
 /// The name of the note that records whether an operator has stopped the stages, and the note's value when
 /// they are stopped.
-const STAGES_NOTE: &str = "stages";
-const STOPPED: &[u8] = b"stopped";
+pub(crate) const STAGES_NOTE: &str = "stages";
+pub(crate) const STOPPED: &[u8] = b"stopped";
 
 /// A durable stream with its stages. Each stage runs on its own thread, unless the pipeline is idle.
 #[derive(Debug)]
@@ -131,10 +133,12 @@ impl Plan {
         }
     }
 
+    /// `has_this_size` is true if the pipeline already exists with the ring size in this definition.
     fn stream_options(
         &self,
         definition: &api::Definition,
         kinds: &StageKinds,
+        has_this_size: bool,
     ) -> Result<Options, Vec<api::Problem>> {
         let mut options = stream_options(definition, &self.flow);
         if let Some(host) =
@@ -142,7 +146,8 @@ impl Plan {
         {
             options = host.outputs_options(options);
         }
-        crate::memory::attach(options, kinds.memory().account(&definition.name))
+        let name = definition.name.as_str();
+        crate::memory::attach(options, kinds.memory().account(name), has_this_size.then_some(name))
             .map_err(|problem| vec![problem])
     }
 
@@ -177,7 +182,8 @@ impl Pipeline {
         kinds: &StageKinds,
     ) -> Result<Self, Vec<api::Problem>> {
         let plan = Plan::new(&definition, kinds)?;
-        let options = plan.stream_options(&definition, kinds)?;
+        let has_this_size = stored.as_ref().is_some_and(|stored| stored.size == definition.size);
+        let options = plan.stream_options(&definition, kinds, has_this_size)?;
         // A service keeps its publishers and its threads, so its streams stay active.
         let policy = kinds.idle.clone().filter(|_| definition.service.is_none());
         let options = policy.into_iter().fold(options, Options::idle);
@@ -249,12 +255,12 @@ impl Pipeline {
         })
     }
 
-    /// Returns the stream options for a pipeline with this definition.
+    /// Returns the stream options for a replica of a pipeline that the cluster has declared.
     pub(crate) fn stream_options(
         definition: &api::Definition,
         kinds: &StageKinds,
     ) -> Result<Options, Vec<api::Problem>> {
-        Plan::new(definition, kinds)?.stream_options(definition, kinds)
+        Plan::new(definition, kinds)?.stream_options(definition, kinds, true)
     }
 
     /// Whether this directory contains a pipeline that [`new`](Self::new) created.
@@ -282,6 +288,10 @@ impl Pipeline {
     #[must_use]
     pub fn begin(&self) -> Sequence {
         self.begin
+    }
+
+    pub(crate) fn directory(&self) -> &Path {
+        &self.directory
     }
 
     /// Returns the definition.
@@ -550,7 +560,7 @@ pub(crate) fn read_definition(directory: &Path) -> Result<api::Definition, Vec<a
     })
 }
 
-fn write_definition(directory: &Path, definition: &api::Definition) -> std::io::Result<()> {
+pub(crate) fn write_definition(directory: &Path, definition: &api::Definition) -> std::io::Result<()> {
     // The definition contains secrets, so only the owner may read the file.
     let (path, text, mode) = (directory.join(DEFINITION), stages::to_stored(definition)?, 0o600);
     let is_current = fs::metadata(&path).is_ok_and(|it| it.permissions().mode() & 0o777 == mode)

@@ -1,14 +1,31 @@
 //! Locks a data directory against a second server, which could otherwise delete the first server's pipelines.
 
-use std::fs::{File, TryLockError};
+use std::fs::{self, File, TryLockError};
 use std::io;
 use std::path::Path;
 
+use super::UNFINISHED_RESTORES;
+use crate::util::log;
+
 #[derive(Debug)]
-pub(super) struct DirectoryLock(File);
+pub(crate) struct DirectoryLock(File);
 
 impl DirectoryLock {
-    pub(super) fn take(directory: &Path) -> io::Result<Self> {
+    /// Creates the directory if needed, locks it, and removes what an interrupted restore has left.
+    pub(crate) fn take(directory: &Path) -> io::Result<Self> {
+        match fs::create_dir_all(directory) {
+            // The path is a broken symlink. The next step reports the error.
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+            created => created?,
+        }
+        let owner = std::os::unix::fs::MetadataExt::uid(&fs::metadata(directory)?);
+        if rustix::process::geteuid().is_root() && owner != 0 {
+            let path = directory.display();
+            log(format_args!(
+                "warning: {path} belongs to user {owner}, who can't use the files that root writes there; \
+                 afterwards, run `chown -R {owner} {path}/`"
+            ));
+        }
         let file = File::open(directory)?;
         match file.try_lock() {
             Err(TryLockError::WouldBlock) => Err(io::Error::new(
@@ -16,7 +33,11 @@ impl DirectoryLock {
                 "another server is using it; stop that server, or choose another data directory",
             )),
             // NFS can't lock a directory. Each journal still has a lock of its own.
-            Ok(()) | Err(TryLockError::Error(_)) => Ok(Self(file)),
+            Ok(()) | Err(TryLockError::Error(_)) => {
+                // The directory usually doesn't exist. If it can't be removed, it only takes up space.
+                let _ = fs::remove_dir_all(directory.join(UNFINISHED_RESTORES));
+                Ok(Self(file))
+            }
         }
     }
 

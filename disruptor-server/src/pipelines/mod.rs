@@ -5,6 +5,7 @@ mod directory_lock;
 mod hosted;
 mod instance;
 mod opening;
+mod restoring;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -17,14 +18,15 @@ use disruptor_engine::{Options, Stream, system};
 use tokio::sync::Semaphore;
 
 use self::capacity::Capacity;
-use self::directory_lock::DirectoryLock;
 use self::opening::Unopened;
 use crate::pipeline::{Pipeline, STREAM, StageKinds, read_definition, remove_directory, targets};
 use crate::stages::crashes::CrashWatch;
-use crate::util::{lock, log};
+use crate::util::lock;
+pub(crate) use directory_lock::DirectoryLock;
 pub(crate) use hosted::{Claim, Deletion, Hosted};
 pub(crate) use instance::Instance;
 pub(crate) use opening::Opener;
+pub(crate) use restoring::{RESTORED_NOTE, Restored, UNFINISHED_RESTORES, move_into_place};
 
 /// How long to wait for a pipeline's journal to be reopened when its definition changes.
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -140,19 +142,6 @@ impl Pipelines {
     /// Locks this directory, and lists its pipelines. An [`Opener`] then opens them. If a pipeline can't be
     /// opened, the others still work.
     pub(crate) fn open(directory: &Path, kinds: StageKinds) -> io::Result<Self> {
-        match fs::create_dir_all(directory) {
-            // The path is a broken symlink. The next step reports the error.
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-            created => created?,
-        }
-        let owner = std::os::unix::fs::MetadataExt::uid(&fs::metadata(directory)?);
-        if rustix::process::geteuid().is_root() && owner != 0 {
-            let path = directory.display();
-            log(format_args!(
-                "warning: {path} belongs to user {owner}, who can't use the files that root writes there; \
-                 afterwards, run `chown -R {owner} {path}/`"
-            ));
-        }
         let lock = DirectoryLock::take(directory)?;
         let crashes = kinds.watch_crashes(directory);
         let entries = fs::read_dir(directory)?.collect::<io::Result<Vec<_>>>()?;

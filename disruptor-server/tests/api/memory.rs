@@ -272,3 +272,21 @@ fn the_budget_is_checked_shown_and_reloaded() {
     server.reload().expect("reloaded");
     assert_eq!(memory(address)["limit"], 64 * MIB);
 }
+
+#[test]
+fn a_stored_pipeline_whose_ring_exceeds_the_budget_opens_with_a_smaller_ring() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let create = |address, name: &str| {
+        let definition = format!(r#"{{"name": "{name}", "size": 262144}}"#);
+        call(address, "POST /api/v1/disruptor", &[JSON], definition.as_bytes())
+    };
+    let server = configure(scratch.path(), "1 GiB", "").start().expect("started");
+    create(server.address(), "large").expect(201);
+    publish(server.address(), "large", JSON, b"1").expect(200);
+    server.stop(LONG).expect("stopped");
+
+    let server = configure(scratch.path(), "16 MiB", "").start().expect("started");
+    assert_eq!(publish(server.address(), "large", JSON, b"2").expect(200).json()["sequence"], 1);
+    assert!(used(server.address(), "pipelines") <= 8 * MIB);
+    assert!(create(server.address(), "new").expect(422).text().contains("the ring needs"));
+}

@@ -80,8 +80,8 @@ impl LastEvent {
         let cluster = app.cluster.as_ref();
         let service = hosted.pipeline.spec().service.as_deref();
         let service = service.filter(|it| *it != name && cluster.is_some_and(|cluster| cluster.has(it)));
-        let instances = self.instance.zip(hosted.instance).filter(|_| service.is_none());
-        let is_other = if instances.is_some_and(|(read, own)| read.contradicts(own)) {
+        let instance = self.instance.filter(|_| service.is_none());
+        let is_other = if instance.is_some_and(|instance| hosted.lacks(instance, self.sequence)) {
             true
         } else if self.sequence < stream.committed() {
             self.time.is_some_and(|time| hosted.time_of(self.sequence).is_some_and(|own| own != time))

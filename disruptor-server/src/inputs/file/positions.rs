@@ -5,6 +5,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use disruptor_api::Definition;
 use disruptor_engine::Stream;
 
 use super::known::AllKnown;
@@ -13,6 +14,34 @@ use crate::inputs::feed::{Progress, Stop};
 
 /// How often an input that waits for the replicas checks whether it should stop.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The prefix of the notes that store the positions in a replicated pipeline.
+pub(crate) const POSITIONS_NOTE_PREFIX: &str = "input-";
+
+/// Returns the name and the stored positions of each input that has positions.
+pub(crate) fn export_positions(
+    directory: &Path,
+    definition: &Definition,
+    stream: &Stream,
+) -> io::Result<Vec<(String, Vec<u8>)>> {
+    let mut all = Vec::new();
+    for name in definition.inputs.keys() {
+        let positions = Positions::new(directory, name, definition.is_replicated().then_some(stream));
+        let read_note = || positions.read_note().map_err(io::Error::other);
+        // A new leader removes the file after it has saved the note, so the note is checked again.
+        let text = match read_note()? {
+            Some(text) => Some(text),
+            None => positions.read_file()?.map_or_else(read_note, |text| Ok(Some(text)))?,
+        };
+        all.extend(text.map(|text| (name.clone(), text)));
+    }
+    Ok(all)
+}
+
+/// Stores positions that [`export_positions`] has returned. Local and replicated pipelines both read them.
+pub(crate) fn import_positions(directory: &Path, input: &str, text: &[u8]) -> io::Result<()> {
+    Positions::new(directory, input, None).write(text)
+}
 
 /// Where an input's positions are stored. A local pipeline uses a file. A replicated pipeline uses a note of
 /// its stream, so that the next leader has the positions.
@@ -27,7 +56,7 @@ impl Positions {
     /// `directory` is the pipeline's directory.
     pub(super) fn new(directory: &Path, input: &str, replicated: Option<&Stream>) -> Self {
         // Input names can be longer than note names.
-        let name = || format!("input-{}", &digest(input.as_bytes())[..32]);
+        let name = || format!("{POSITIONS_NOTE_PREFIX}{}", &digest(input.as_bytes())[..32]);
         Self {
             file: directory.join("inputs").join(format!("{input}.json")),
             note: replicated.map(|stream| (stream.clone(), name())),
@@ -36,22 +65,28 @@ impl Positions {
 
     /// Loads what [`store`](Self::store) has stored, or returns `None` if there is nothing.
     pub(super) fn load(&self) -> Result<Option<AllKnown>, String> {
-        if let Some((stream, name)) = &self.note {
-            let failed = |reason: String| {
-                format!("cannot read the positions: {reason}; rename the input to read all files again")
-            };
-            if let Some(text) = stream.note(name).map_err(|error| failed(error.to_string()))? {
-                return serde_json::from_slice(&text).map(Some).map_err(|error| failed(error.to_string()));
-            }
+        let failed = |reason: String| {
+            format!("cannot read the positions: {reason}; rename the input to read all files again")
+        };
+        if let Some(text) = self.read_note().map_err(|error| failed(error.to_string()))? {
+            return serde_json::from_slice(&text).map(Some).map_err(|error| failed(error.to_string()));
         }
         let failed = |reason: String| {
             let file = self.file.display();
             format!("cannot read {file}: {reason}; remove it to read all files from their beginning")
         };
+        let text = self.read_file().map_err(|error| failed(error.to_string()))?;
+        text.map(|text| serde_json::from_slice(&text)).transpose().map_err(|error| failed(error.to_string()))
+    }
+
+    fn read_note(&self) -> Result<Option<Vec<u8>>, disruptor_engine::Error> {
+        self.note.as_ref().map_or(Ok(None), |(stream, name)| stream.note(name))
+    }
+
+    fn read_file(&self) -> io::Result<Option<Vec<u8>>> {
         match fs::read(&self.file) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(failed(error.to_string())),
-            Ok(text) => serde_json::from_slice(&text).map(Some).map_err(|error| failed(error.to_string())),
+            read => read.map(Some),
         }
     }
 

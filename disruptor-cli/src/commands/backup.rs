@@ -1,0 +1,258 @@
+//! `disruptor backup`, `disruptor restore` and `disruptor verify`.
+
+use std::num::NonZeroUsize;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use clap::Args;
+use disruptor_client::backup::{BackedUpPipeline, Backup};
+use disruptor_client::{Client, Error};
+use disruptor_server::DataDirectory;
+use serde_json::{Value, json};
+
+use crate::arguments::Shared;
+use crate::client;
+use crate::failure::{Code, Failure};
+use crate::output::{plain, show};
+
+/// How long a backup or a restore waits for a restart or a failover.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+
+const COLUMNS: &[&str] = &["pipeline", "first", "next", "dead_letters", "bytes", "time"];
+
+/// Take a consistent, incremental backup of a running server or cluster
+///
+/// Each run adds a numbered backup to DIRECTORY, and copies only the new events. The token needs the role
+/// `admin`. A backup contains the secrets in the definitions, so only its owner can read the files.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  disruptor backup /backups/events --keep 30
+  disruptor backup /backups/events orders payments
+  disruptor backup /backups/events --list")]
+pub(crate) struct Take {
+    /// The directory for the backups. It is created if it doesn't exist
+    directory: PathBuf,
+    /// The pipelines to copy, along with all pipelines that routes connect to them [default: all]
+    pipelines: Vec<String>,
+    /// Afterwards, remove all but the newest N backups [default: keep all]
+    #[arg(long, value_name = "N")]
+    keep: Option<NonZeroUsize>,
+    /// Copy all events again, instead of sharing files with the previous backup
+    #[arg(long)]
+    full: bool,
+    /// List the backups in the directory, instead of taking one
+    #[arg(long, conflicts_with_all = ["pipelines", "keep", "full"])]
+    list: bool,
+}
+
+/// Which part of which backup a command uses.
+#[derive(Debug, Args)]
+struct Selection {
+    /// The directory with the backups
+    directory: PathBuf,
+    /// The pipelines [default: all]
+    pipelines: Vec<String>,
+    /// The number of the backup [default: the newest]
+    #[arg(long, value_name = "NUMBER")]
+    backup: Option<u64>,
+}
+
+/// Restore pipelines from a backup, into a running server or a data directory
+///
+/// A restore never replaces a pipeline that exists. The stages resume at their positions in the backup.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  disruptor restore /backups/events
+  disruptor restore /backups/events orders --backup 41 --stopped
+  disruptor restore /backups/events --data /var/lib/disruptor      while the server is stopped")]
+pub(crate) struct Restore {
+    #[command(flatten)]
+    selection: Selection,
+    /// Restore into this data directory, which no server may be using. All pipelines become local
+    #[arg(long, value_name = "DIR")]
+    data: Option<PathBuf>,
+    /// Restore replicated pipelines as local pipelines
+    #[arg(long)]
+    local: bool,
+    /// Keep the stages stopped until `disruptor pipeline start`
+    #[arg(long)]
+    stopped: bool,
+    /// Skip the pipelines that exist, instead of failing
+    #[arg(long)]
+    skip_existing: bool,
+}
+
+/// Check that a backup is complete and undamaged, without a server
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  disruptor verify /backups/events
+  disruptor verify /backups/events orders --backup 41")]
+pub(crate) struct Verify {
+    #[command(flatten)]
+    selection: Selection,
+}
+
+fn format_time(time: SystemTime) -> String {
+    humantime::format_rfc3339_seconds(time).to_string()
+}
+
+fn row(pipeline: &BackedUpPipeline) -> Value {
+    json!({
+        "pipeline": pipeline.name(),
+        "first": pipeline.sequences().start,
+        "next": pipeline.sequences().end,
+        "dead_letters": pipeline.dead_letters(),
+        "bytes": pipeline.bytes(),
+        "time": format_time(pipeline.time()),
+    })
+}
+
+fn count(pipelines: usize) -> String {
+    format!("{pipelines} pipeline{}", if pipelines == 1 { "" } else { "s" })
+}
+
+fn print_error(pipeline: &str, error: &Error) {
+    let failure = Failure::new(Code::Failed, plain(&format!("pipeline `{pipeline}`: {}", error.text())));
+    error.help().into_iter().fold(failure, |failure, help| failure.help(plain(help))).print();
+}
+
+/// Returns a client that retries during outages. A wrong URL or token fails immediately.
+fn connect(shared: &Shared) -> Result<Client, Failure> {
+    match client::connect(shared)?.version() {
+        Err(error) if error.status() != Some(429) => Err(error.into()),
+        _ => client::connect_with_retries(shared, RETRY_TIMEOUT),
+    }
+}
+
+impl Take {
+    pub(crate) fn run(self, shared: &Shared) -> Result<(), Failure> {
+        if self.list {
+            return list(shared, &self.directory);
+        }
+        let mut request = connect(shared)?.backup(&self.directory).full(self.full);
+        request = self.pipelines.iter().fold(request, |request, name| request.pipeline(name));
+        let report = self.keep.into_iter().fold(request, |request, count| request.keep(count.get())).run()?;
+        report.warnings.iter().for_each(|warning| anstream::eprintln!("warning: {}", plain(warning)));
+        report.failures.iter().for_each(|(pipeline, error)| print_error(pipeline, error));
+        let shown = show(shared.output, &report.pipelines.iter().map(row).collect(), COLUMNS);
+        let (number, bytes) = (report.number, report.written_bytes);
+        if !report.failures.is_empty() {
+            let text = format!("backup {number} has no new copy of {}", count(report.failures.len()));
+            return Err(
+                Failure::new(Code::Failed, text).help("fix the errors above, and take the backup again")
+            );
+        }
+        anstream::eprintln!(
+            "backup {number} is complete: {}, {bytes} new bytes",
+            count(report.pipelines.len())
+        );
+        shown
+    }
+}
+
+fn list(shared: &Shared, directory: &Path) -> Result<(), Failure> {
+    let rows =
+        Backup::list(directory)?.into_iter().map(|number| match Backup::open_number(directory, number) {
+            Ok(backup) => json!({
+                "backup": number,
+                "time": format_time(backup.time()),
+                "pipelines": backup.pipelines().len(),
+                "bytes": backup.pipelines().iter().map(BackedUpPipeline::bytes).sum::<u64>(),
+            }),
+            Err(error) => json!({"backup": number, "problem": error.text()}),
+        });
+    show(shared.output, &rows.collect(), &["backup", "time", "pipelines", "bytes", "problem"])
+}
+
+impl Selection {
+    fn open(&self) -> Result<Backup, Error> {
+        let directory = &self.directory;
+        self.backup.map_or_else(|| Backup::open(directory), |number| Backup::open_number(directory, number))
+    }
+}
+
+impl Restore {
+    pub(crate) fn run(self, shared: &Shared) -> Result<(), Failure> {
+        let backup = self.selection.open()?;
+        let selected = backup.select(&self.selection.pipelines)?;
+        let names = match &self.data {
+            Some(data) => self.to_directory(&backup, &selected, data)?,
+            None => self.to_server(&backup, shared)?,
+        };
+        let names = std::collections::HashSet::<String>::from_iter(names);
+        let restored = selected.iter().filter(|pipeline| names.contains(pipeline.name()));
+        let shown = show(shared.output, &restored.map(|pipeline| row(pipeline)).collect(), COLUMNS);
+        anstream::eprintln!("restored {} from backup {}", count(names.len()), backup.number());
+        if names.len() < selected.len() {
+            anstream::eprintln!("skipped {} whose names are taken", count(selected.len() - names.len()));
+        }
+        shown
+    }
+
+    fn to_server(&self, backup: &Backup, shared: &Shared) -> Result<Vec<String>, Failure> {
+        let request = connect(shared)?.restore(backup).local(self.local).stopped(self.stopped);
+        let request = self.selection.pipelines.iter().fold(request, |request, name| request.pipeline(name));
+        match request.skip_existing(self.skip_existing).run() {
+            Ok(restored) => Ok(restored.into_iter().map(|details| details.status.name).collect()),
+            Err(error @ Error::Unreachable { .. }) => Err(Failure::from(error).help(
+                "look for the cause in the server's log, and resume the restore with `--skip-existing`",
+            )),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    fn to_directory(
+        &self,
+        backup: &Backup,
+        selected: &[&BackedUpPipeline],
+        data: &Path,
+    ) -> Result<Vec<String>, Failure> {
+        let failed = |error: disruptor_server::Error| Failure::new(Code::Failed, error.to_string());
+        let directory = DataDirectory::lock(data).map_err(failed)?.stopped(self.stopped);
+        let (existing, new): (Vec<&BackedUpPipeline>, _) =
+            selected.iter().partition(|it| directory.has(it.name()));
+        if let Some(pipeline) = existing.first().filter(|_| !self.skip_existing) {
+            let path = data.join(pipeline.name());
+            return Err(Failure::usage(format!(
+                "{} exists, and a restore never replaces a pipeline",
+                path.display()
+            ))
+            .help("move that directory out of the data directory, or add `--skip-existing`"));
+        }
+        new.iter().try_for_each(|pipeline| backup.verify(pipeline))?;
+        for pipeline in &new {
+            let definition =
+                directory.restore(pipeline.name(), &mut backup.records(pipeline)).map_err(failed)?;
+            if definition.is_replicated() && definition.service.is_none() && !self.local {
+                let name = definition.name;
+                anstream::eprintln!(
+                    "note: `{name}` is local until you run `disruptor cluster replicate {name}`"
+                );
+            }
+        }
+        Ok(new.iter().map(|pipeline| pipeline.name().to_owned()).collect())
+    }
+}
+
+impl Verify {
+    pub(crate) fn run(self, shared: &Shared) -> Result<(), Failure> {
+        let backup = self.selection.open()?;
+        let (selected, mut rows) = (backup.select(&self.selection.pipelines)?, Vec::new());
+        for pipeline in &selected {
+            match backup.verify(pipeline) {
+                Ok(()) => rows.push(row(pipeline)),
+                Err(error) => print_error(pipeline.name(), &error),
+            }
+        }
+        let (number, damaged) = (backup.number(), selected.len() - rows.len());
+        let shown = show(shared.output, &rows.into(), COLUMNS);
+        if damaged > 0 {
+            return Err(Failure::new(
+                Code::Failed,
+                format!("backup {number} can't restore {}", count(damaged)),
+            ));
+        }
+        anstream::eprintln!("backup {number} is intact: {}", count(selected.len()));
+        shown
+    }
+}

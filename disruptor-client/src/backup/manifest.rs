@@ -1,0 +1,118 @@
+//! The manifest of a backup: its pipelines, and the files that hold their records.
+
+use std::time::{Duration, SystemTime};
+
+use disruptor_api::backup::Bounds;
+use serde::{Deserialize, Serialize};
+
+/// The content of a manifest file.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Manifest {
+    pub(super) number: u64,
+    /// When the backup was completed, in seconds since 1970.
+    pub(super) time: u64,
+    pub(super) pipelines: Vec<BackedUpPipeline>,
+}
+
+/// The copy of one pipeline in a backup.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct BackedUpPipeline {
+    pub(super) name: String,
+    /// The service that owns the pipeline.
+    pub(super) service: Option<String>,
+    pub(super) targets: Vec<String>,
+    /// When the pipeline was copied, in seconds since 1970.
+    pub(super) time: u64,
+    pub(super) bounds: Bounds,
+    /// The bounds, the definition, and all other records except events and dead letters.
+    pub(super) state: Chunk,
+    pub(super) events: Track,
+    pub(super) dead_letters: Track,
+}
+
+/// Consecutive events or dead letters.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Track {
+    /// Identifies the history to which the events belong.
+    pub(super) origin: String,
+    /// The sequence after the last event.
+    pub(super) next: i64,
+    /// The CRC-32C of the last event.
+    pub(super) last_checksum: Option<u32>,
+    pub(super) chunks: Vec<Chunk>,
+}
+
+/// The first bytes of a file. A later backup may have appended more bytes to the file.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Chunk {
+    pub(super) file: FileId,
+    pub(super) bytes: u64,
+    /// The CRC-32C of these bytes.
+    pub(super) checksum: u32,
+    /// The sequence of the first event, if the file has events.
+    pub(super) first: i64,
+}
+
+/// The number of the backup that created a file, and a counter. File names consist only of these numbers, so
+/// neither a server nor a manifest can name a path outside the directory.
+pub(super) type FileId = (u64, u64);
+
+pub(super) fn now() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
+}
+
+pub(super) fn time(seconds: u64) -> SystemTime {
+    SystemTime::UNIX_EPOCH + Duration::from_secs(seconds.min(u32::MAX.into()))
+}
+
+impl Track {
+    /// Returns the sequence of the first event.
+    pub(super) fn first(&self) -> i64 {
+        self.chunks.first().map_or(self.next, |chunk| chunk.first)
+    }
+
+    /// Drops the chunks whose events all come before this sequence.
+    pub(super) fn drop_before(&mut self, first: i64) {
+        let ends = self.chunks.iter().skip(1).map(|chunk| chunk.first).chain([self.next]);
+        let expired = ends.take_while(|end| *end <= first).count().min(self.chunks.len());
+        self.chunks.drain(..expired);
+    }
+}
+
+impl BackedUpPipeline {
+    /// Returns the pipeline's name.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns when the pipeline was copied. A backup keeps the previous copy of a pipeline that it skips or
+    /// fails to copy, so this time may be much earlier than the time of the backup.
+    #[must_use]
+    pub fn time(&self) -> SystemTime {
+        time(self.time)
+    }
+
+    /// Returns the sequences of the events.
+    #[must_use]
+    pub fn sequences(&self) -> std::ops::Range<i64> {
+        self.bounds.first..self.bounds.next
+    }
+
+    /// Returns the number of dead letters, including those that were resent or dismissed.
+    #[must_use]
+    pub fn dead_letters(&self) -> u64 {
+        self.bounds.dead_letters.unsigned_abs()
+    }
+
+    /// Returns the size of the copy. Backups share their files, so their sizes don't add up.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.chunks().map(|chunk| chunk.bytes).sum()
+    }
+
+    /// Returns all chunks, in the order in which a restore needs them.
+    pub(super) fn chunks(&self) -> impl Iterator<Item = &Chunk> {
+        [&self.state].into_iter().chain(&self.events.chunks).chain(&self.dead_letters.chunks)
+    }
+}

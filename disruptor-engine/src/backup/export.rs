@@ -1,0 +1,165 @@
+//! Reads the parts of an open stream. Nothing here wakes an idle stream, or delays retention.
+
+use std::collections::HashSet;
+use std::ops::Range;
+use std::sync::Arc;
+
+use disruptor_runtime::Sequence;
+
+use crate::consumer::{Consumer, Start};
+use crate::dead::DeadLetters;
+use crate::registry::Named;
+use crate::replica::{Batch, Progress, SavedState};
+use crate::stream::StreamCore;
+use crate::{ConsumeError, Error, HOLD_PREFIX, Stream};
+
+/// A part of a stream's [`State`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Part {
+    /// A consumer's snapshot, or a note.
+    State(SavedState),
+    /// A consumer's position, with its outcomes and counts.
+    Progress(Progress),
+    /// A pending timer whose event was removed by retention: its sequence, and the stored event.
+    Timer(Sequence, Vec<u8>),
+}
+
+/// Iterates over everything that a stream stores besides events and dead letters. Each part is read when it
+/// is requested, so only one snapshot is in memory at a time.
+#[derive(Debug)]
+pub struct State {
+    core: Arc<StreamCore>,
+    first: Sequence,
+    timers: Vec<(Sequence, Vec<u8>)>,
+    /// The consumers whose snapshot hasn't been read yet.
+    states: Vec<Arc<Named>>,
+    /// The consumers whose position hasn't been read yet. The last consumer is read first.
+    positions: Vec<Arc<Named>>,
+}
+
+impl State {
+    /// Starts to read the state of a stream.
+    ///
+    /// # Errors
+    /// Fails like [`Stream::first_sequence`].
+    pub fn of(stream: &Stream) -> Result<Self, Error> {
+        // Read this before any position. Retention has then kept every event that the positions need.
+        let (first, core) = (stream.first_sequence()?, Arc::clone(stream.core()));
+        let mut states = core.consumers.all();
+        states.retain(|named| !core.is_confirmer(named));
+        let positions = upstream_first(states.clone());
+        Ok(Self { timers: core.timers.before(first), core, first, states, positions })
+    }
+
+    /// Returns the sequence of the first event that the copy needs.
+    #[must_use]
+    pub fn first_sequence(&self) -> Sequence {
+        self.first
+    }
+
+    fn read(&mut self) -> Result<Option<Part>, Error> {
+        if let Some((sequence, stored)) = self.timers.pop() {
+            return Ok(Some(Part::Timer(sequence, stored)));
+        }
+        // Snapshots come before positions, so that no snapshot is ahead of its consumer's position.
+        while let Some(named) = self.states.pop() {
+            let Some((next, bytes)) = named.load_snapshot()? else { continue };
+            let committed = self.core.signal.committed();
+            if next > committed && named.position().is_some() {
+                let reason = "it includes events that the stream hasn't committed";
+                return Err(Error::Damaged { path: named.snapshot_path(), reason });
+            }
+            let (consumer, next) = (named.name.clone(), next.min(committed));
+            return Ok(Some(Part::State(SavedState { consumer, next, bytes })));
+        }
+        while let Some(named) = self.positions.pop() {
+            // A consumer that was removed meanwhile would block retention in the copy.
+            if self.core.consumers.get(&named.name).is_none_or(|current| !Arc::ptr_eq(&current, &named)) {
+                continue;
+            }
+            // A hold may have advanced past the snapshots that were read earlier.
+            let limit = if named.name.starts_with(HOLD_PREFIX) { self.first } else { Sequence::MAX };
+            let Some((outcomes, position)) = named.export(self.first, limit, usize::MAX) else { continue };
+            let (consumer, position) = (named.name.clone(), position.min(self.core.signal.committed()));
+            return Ok(Some(Part::Progress(Progress { consumer, from: self.first, position, outcomes })));
+        }
+        Ok(None)
+    }
+}
+
+impl Iterator for State {
+    type Item = Result<Part, Error>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.read().transpose()
+    }
+}
+
+/// Sorts consumers so that each consumer comes after its upstream consumers. If the positions are read in the
+/// reverse order, no consumer is ahead of its upstream consumers.
+fn upstream_first(mut left: Vec<Arc<Named>>) -> Vec<Arc<Named>> {
+    // A position without a reader may follow any running consumer, so it counts as furthest downstream.
+    left.sort_by_cached_key(|named| named.is_read());
+    let mut sorted = Vec::new();
+    while !left.is_empty() {
+        let upstream: HashSet<_> = left.iter().flat_map(|named| &named.before).map(Arc::as_ptr).collect();
+        sorted.extend(left.extract_if(.., |named| !upstream.contains(&Arc::as_ptr(named))));
+    }
+    sorted.reverse();
+    sorted
+}
+
+/// Reads a range of committed events in their stored format, including timers.
+#[derive(Debug)]
+pub struct Events {
+    /// `None` for the dead letters of a stream that has none.
+    consumer: Option<Consumer>,
+    end: Sequence,
+}
+
+impl Events {
+    /// Reads these events of a stream.
+    #[must_use]
+    pub fn of(stream: &Stream, range: Range<Sequence>) -> Self {
+        let mut consumer = stream.consumer(Start::At(range.start));
+        consumer.next = range.start;
+        Self { consumer: Some(consumer), end: range.end.min(stream.committed()) }
+    }
+
+    /// Reads the dead letters with these numbers.
+    ///
+    /// # Errors
+    /// Fails like [`Stream::dead_letters`].
+    pub fn dead_letters(stream: &Stream, range: Range<Sequence>) -> Result<Self, Error> {
+        let letters = DeadLetters::existing(stream.core())?;
+        Ok(letters.map_or(Self { consumer: None, end: 0 }, |letters| Self::of(&letters.stream, range)))
+    }
+
+    /// Reads the next events, until the batch has at least `min_bytes` or the range ends. Returns false if
+    /// no event is left.
+    ///
+    /// # Errors
+    /// Fails like [`Consumer::next`].
+    pub fn read(&mut self, into: &mut Batch, min_bytes: usize) -> Result<bool, ConsumeError> {
+        let Some(consumer) = &mut self.consumer else { return Ok(false) };
+        into.begin(consumer.next);
+        while consumer.next < self.end && into.size() < min_bytes {
+            consumer.load()?;
+            into.push(consumer.batch.get(consumer.next).expect("it was just loaded"));
+            consumer.next += 1;
+        }
+        Ok(into.end() > into.first())
+    }
+}
+
+impl Stream {
+    /// Returns the number of dead letters. Unlike [`dead_letters`](Self::dead_letters), this never creates
+    /// the dead-letter stream.
+    ///
+    /// # Errors
+    /// Fails like [`dead_letters`](Self::dead_letters).
+    pub fn dead_letter_count(&self) -> Result<Sequence, Error> {
+        Ok(DeadLetters::existing(self.core())?.map_or(0, |letters| letters.stream.committed()))
+    }
+}

@@ -1,0 +1,140 @@
+//! Creates a stream from the parts of a backup.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use disruptor_journal::Journal;
+use disruptor_runtime::Sequence;
+
+use super::Part;
+use crate::registry::{Consumers, NOTE_PREFIX};
+use crate::stream::timer::Timers;
+use crate::{Error, dead, files};
+
+/// Writes a new stream. The stream's directory appears only when [`finish`](Self::finish) succeeds.
+#[derive(Debug)]
+pub struct Restore {
+    directory: PathBuf,
+    journal: Journal,
+    dead: Option<Journal>,
+    consumers: Consumers,
+    timers: Timers,
+    /// This field is dropped last, after the journals have closed their files.
+    unfinished: Unfinished,
+}
+
+/// A temporary directory, which is removed when this value is dropped.
+#[derive(Debug)]
+struct Unfinished(PathBuf);
+
+impl Drop for Unfinished {
+    fn drop(&mut self) {
+        // After a successful restore, the directory has another name.
+        let _ = fs::remove_dir_all(&self.0);
+    }
+}
+
+fn create_journal(stream: &Path, first: Sequence) -> Result<Journal, Error> {
+    files::create_directories(stream)?;
+    let options = disruptor_journal::Options::new().start_small(true).first_sequence(first);
+    Ok(options.open(stream.join("journal"))?)
+}
+
+fn append(journal: &mut Journal, events: &[&[u8]]) -> Result<(), Error> {
+    for (index, event) in events.iter().enumerate() {
+        journal.append_with(index + 1 == events.len(), |into| {
+            into.put(event);
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+impl Restore {
+    /// Starts a stream whose first event has the sequence `first`.
+    ///
+    /// # Errors
+    /// Returns an [`Error`] if the directory exists, or if its parent directory can't be written.
+    pub fn new(directory: &Path, first: Sequence) -> Result<Self, Error> {
+        let directory = std::path::absolute(directory).map_err(Error::io("find", directory))?;
+        if directory.symlink_metadata().is_ok() {
+            return Err(Error::io("create", &directory)(io::ErrorKind::AlreadyExists.into()));
+        }
+        let unfinished = Unfinished(directory.with_extension(format!("unfinished-{:x}", fastrand::u64(..))));
+        Ok(Self {
+            journal: create_journal(&unfinished.0, first)?,
+            dead: None,
+            consumers: Consumers::open(&unfinished.0, None)?,
+            timers: Timers::open(&unfinished.0)?,
+            directory,
+            unfinished,
+        })
+    }
+
+    /// Adds a part of the state. Add all timers before the first event.
+    ///
+    /// # Errors
+    /// Returns an [`Error`] if a consumer's name is invalid, or if the part can't be written.
+    pub fn add(&mut self, part: &Part) -> Result<(), Error> {
+        match part {
+            Part::State(it) => self.consumers.get_or_add(&it.consumer)?.save_snapshot(it.next, &it.bytes),
+            Part::Progress(progress) => {
+                let named = self.consumers.get_or_add(&progress.consumer)?;
+                named.import(progress.from, progress.position, &progress.outcomes)?;
+                named.store().map(|()| named.close_files())
+            }
+            Part::Timer(sequence, stored) => {
+                self.timers.copy(*sequence, stored);
+                Ok(())
+            }
+        }
+    }
+
+    /// Adds or replaces a [note](crate::Stream::save_note).
+    ///
+    /// # Errors
+    /// Fails like [`add`](Self::add).
+    pub fn save_note(&mut self, name: &str, value: &[u8]) -> Result<(), Error> {
+        self.consumers.get_or_add(&format!("{NOTE_PREFIX}{name}"))?.save_snapshot(self.next_sequence(), value)
+    }
+
+    /// Returns the sequence of the next event.
+    #[must_use]
+    pub fn next_sequence(&self) -> Sequence {
+        self.journal.next_sequence()
+    }
+
+    /// Appends events in their stored format, and syncs them.
+    ///
+    /// # Errors
+    /// Returns [`Error::Journal`] if the events can't be written.
+    pub fn append(&mut self, events: &[&[u8]]) -> Result<(), Error> {
+        (self.next_sequence()..).zip(events).for_each(|(sequence, event)| self.timers.copy(sequence, event));
+        append(&mut self.journal, events)
+    }
+
+    /// Appends dead letters in their stored format, and syncs them.
+    ///
+    /// # Errors
+    /// Fails like [`append`](Self::append).
+    pub fn append_dead_letters(&mut self, letters: &[&[u8]]) -> Result<(), Error> {
+        let journal = match &mut self.dead {
+            Some(journal) => journal,
+            none => none.insert(create_journal(&self.unfinished.0.join(dead::DIRECTORY), 0)?),
+        };
+        append(journal, letters)
+    }
+
+    /// Completes the stream, which can then be opened.
+    ///
+    /// # Errors
+    /// Returns an [`Error`] if the stream can't be written, or if its directory was created meanwhile.
+    pub fn finish(self) -> Result<(), Error> {
+        // With this file, opening the stream doesn't have to search all events for timers.
+        self.timers.commit(self.journal.next_sequence());
+        self.timers.save()?;
+        self.journal.close()?;
+        self.dead.map(Journal::close).transpose()?;
+        files::rename(&self.unfinished.0, &self.directory).map_err(Error::io("create", &self.directory))
+    }
+}

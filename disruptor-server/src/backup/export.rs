@@ -1,0 +1,143 @@
+//! Turns a running pipeline into backup records.
+
+use std::iter;
+
+use disruptor_api::backup::{Bounds, Kind, Record, push_item};
+use disruptor_api::{Definition, build};
+use disruptor_engine::backup::{Events, Part, State};
+use disruptor_engine::replica::Batch;
+use disruptor_engine::{ConsumeError, Error, Sequence, Stream};
+
+use crate::inputs::{self, POSITIONS_NOTE_PREFIX};
+use crate::pipelines::Hosted;
+use crate::{services, stages};
+
+/// The size at which a record of events is complete.
+pub(crate) const RECORD_BYTES: usize = 1 << 20;
+
+/// How often the positions of inputs are read again if they change while the end of the stream is read.
+const MAX_INPUT_ATTEMPTS: usize = 5;
+
+/// Encoded records. The iterator doesn't keep the pipeline open, so a slow client can't delay a deletion or a
+/// change of the definition.
+pub(crate) type Records = Box<dyn Iterator<Item = Result<Vec<u8>, ConsumeError>> + Send>;
+
+fn encode(kind: Kind, name: &str, sequence: Sequence, data: &[u8]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    Record::new(kind, name, sequence, data).encode(&mut bytes);
+    bytes
+}
+
+fn encode_bounds(bounds: &Bounds) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    bounds.encode(&mut bytes);
+    bytes
+}
+
+/// Returns the pipelines whose events are caused by this pipeline's events.
+pub(crate) fn targets(definition: &Definition) -> Vec<String> {
+    let outputs = services::is_log(definition).then(|| services::outputs_name(&definition.name));
+    stages::targets(definition).into_keys().chain(outputs).collect()
+}
+
+/// Whether a consumer's data belongs in a backup.
+fn is_copied(consumer: &str, is_replicated: bool) -> bool {
+    match consumer.strip_prefix("_note-") {
+        // The positions of inputs have their own records. The notes `outputs-…` of a service's log repeat
+        // the positions in the outputs pipeline, and would rewind those positions after a restore.
+        Some(note) => !note.starts_with(POSITIONS_NOTE_PREFIX) && !note.starts_with("outputs-"),
+        None => !is_replicated || consumer != disruptor_cluster::replication::REPLICATE,
+    }
+}
+
+fn unreadable(hosted: &Hosted, error: std::io::Error) -> Error {
+    Error::Io { action: "back up", path: hosted.pipeline.directory().to_owned(), error }
+}
+
+/// Returns the bounds before the state is read, the definition, and the stream's state.
+pub(crate) fn state(hosted: &Hosted, history: Bounds) -> Result<Records, Error> {
+    let (definition, stream) = (hosted.pipeline.spec(), hosted.pipeline.stream());
+    hosted.settled.share_file().map_err(|error| unreadable(hosted, error))?;
+    let stored = stages::to_stored(definition).map_err(|error| unreadable(hosted, error.into()))?;
+    let state = State::of(stream)?;
+    let bounds = build!(Bounds { first: state.first_sequence(), next: stream.committed(), ..history });
+    let head = [encode_bounds(&bounds), encode(Kind::Definition, "", 0, stored.as_bytes())].concat();
+    let is_replicated = definition.is_replicated();
+    let parts = state.filter_map(move |part| {
+        let (kind, name, sequence, data) = match part {
+            Ok(Part::State(it)) => (Kind::State, it.consumer, it.next, it.bytes),
+            Ok(Part::Progress(it)) => (Kind::Position, it.consumer, it.position, it.outcomes),
+            Ok(Part::Timer(sequence, stored)) => (Kind::Timer, String::new(), sequence, stored),
+            Ok(_) => unreachable!("the server knows every part of its engine's state"),
+            Err(error) => return Some(Err(error.into())),
+        };
+        is_copied(&name, is_replicated).then(|| Ok(encode(kind, &name, sequence, &data)))
+    });
+    // The last record tells the client that the response is complete.
+    Ok(Box::new(iter::once(Ok(head)).chain(parts).chain([Ok(encode_bounds(&bounds))])))
+}
+
+/// Returns the positions of the inputs, and then the bounds at which the copy ends.
+pub(crate) fn end(hosted: &Hosted, history: Bounds) -> Result<Records, Error> {
+    let (pipeline, stream) = (&hosted.pipeline, hosted.pipeline.stream());
+    let read_inputs = || {
+        let stored = inputs::export_positions(pipeline.directory(), pipeline.spec(), stream);
+        stored.map_err(|error| unreadable(hosted, error))
+    };
+    // Each dead letter refers to an earlier event, so the dead letters are counted first.
+    let (dead_letters, mut inputs) = (stream.dead_letter_count()?, read_inputs()?);
+    let mut next = stream.committed();
+    // An input stores a new file before it publishes the file's events. If the copy had these events but
+    // didn't know the file, the restored input would publish them again.
+    for _ in 0..MAX_INPUT_ATTEMPTS {
+        let later = read_inputs()?;
+        if later == inputs {
+            break;
+        }
+        (inputs, next) = (later, stream.committed());
+    }
+    let inputs = inputs.into_iter().map(|(name, text)| encode(Kind::Input, &name, 0, &text));
+    let bounds = build!(Bounds { next, dead_letters, ..history });
+    Ok(Box::new(inputs.chain([encode_bounds(&bounds)]).map(Ok)))
+}
+
+/// Which events a client asks for.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Wanted {
+    pub(crate) are_dead: bool,
+    /// The sequence and the CRC-32C of the last event that the client has.
+    pub(crate) last: Option<(Sequence, u32)>,
+    pub(crate) to: Option<Sequence>,
+}
+
+/// Returns bounds, followed by the events within these bounds. The events continue after the client's last
+/// event if the stream has exactly that event. Otherwise they start at the oldest retained event.
+pub(crate) fn events(stream: &Stream, history: Bounds, wanted: Wanted) -> Result<Records, ConsumeError> {
+    let (kind, first, committed) = match wanted.are_dead {
+        true => (Kind::DeadLetters, 0, stream.dead_letter_count()?),
+        false => (Kind::Events, stream.first_sequence()?, stream.committed()),
+    };
+    let next = wanted.to.map_or(committed, |to| to.clamp(first, committed.max(first)));
+    let open = |from| match wanted.are_dead {
+        true => Events::dead_letters(stream, from..next),
+        false => Ok(Events::of(stream, from..next)),
+    };
+    let (mut batch, mut continued) = (Batch::default(), None);
+    if let Some((last, checksum)) = wanted.last.filter(|(last, _)| (first..next).contains(last)) {
+        let mut events = open(last)?;
+        let is_same = events.read(&mut batch, 1)? && crc32c::crc32c(batch.bytes()) == checksum;
+        continued = is_same.then_some((last + 1, events));
+    }
+    let continues = continued.is_some();
+    let (first, mut events) = continued.map_or_else(|| open(first).map(|events| (first, events)), Ok)?;
+    let head = encode_bounds(&build!(Bounds { first, next, continues, ..history }));
+    let mut read = move || {
+        if !events.read(&mut batch, RECORD_BYTES)? {
+            return Ok(None);
+        }
+        let mut data = Vec::with_capacity(batch.size() + 4 * batch.ends().len());
+        (batch.first()..batch.end()).filter_map(|it| batch.get(it)).for_each(|it| push_item(&mut data, it));
+        Ok(Some(encode(kind, "", batch.first(), &data)))
+    };
+    Ok(Box::new(iter::once(Ok(head)).chain(iter::from_fn(move || read().transpose()))))
+}

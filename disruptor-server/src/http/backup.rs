@@ -1,0 +1,379 @@
+//! The routes for backups. `docs/reference/formats.md` describes the records and the order of the requests.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::body::{Body, Bytes};
+use axum::extract::{Request, State};
+use axum::http::StatusCode;
+use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
+use axum::response::{IntoResponse, Response};
+use disruptor_api::backup::{BackupSource, BackupSources, Bounds, FORMAT, Kind, MEDIA_TYPE, Record};
+use disruptor_api::{PipelineDetails, build};
+use disruptor_engine::Sequence;
+use disruptor_engine::memory::{Reservation, Use};
+use serde::Deserialize;
+use utoipa::{IntoParams, ToSchema};
+
+use super::body::{BodyMemory, refuse};
+use super::forward::{Caller, Leader};
+use super::manage::{blocking, details};
+use super::problem::{Failure, OtherResponses, json};
+use super::{Count, Path, Query, Shared, find, find_led};
+use crate::backup::export::{self, RECORD_BYTES, Records, Wanted};
+use crate::backup::{Options, Unpacker};
+use crate::pipeline::read_definition;
+use crate::pipelines::Hosted;
+use crate::util::log;
+
+/// A record is in memory up to three times: as it was read, as its data, and encoded.
+const COPIES: usize = 3;
+
+/// How long a request waits for memory, and for events that were published earlier to be committed.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// Backup records, in the binary format that `docs/reference/formats.md` describes.
+#[derive(ToSchema)]
+#[schema(value_type = String, format = Binary)]
+#[expect(dead_code, reason = "this is only for the description of the API")]
+struct BackupRecords(Vec<u8>);
+
+/// List the pipelines to back up
+///
+/// The list includes pipelines that can't be opened.
+#[utoipa::path(
+    get,
+    path = "/api/v1/backup",
+    tag = "backups",
+    responses((status = 200, description = "The pipelines", body = BackupSources), OtherResponses),
+)]
+pub(super) async fn list_backup_sources(State(app): State<Shared>) -> Result<Response, Failure> {
+    app.pipelines.opened().await;
+    let pipelines = blocking(move || {
+        // With this lock, a pipeline that is being changed can't be missing from both lists. A failover
+        // doesn't take the lock, so the failures are read both before and after the open pipelines.
+        let _one_at_a_time = app.pipelines.lock_changes();
+        let (mut failures, open) = (app.pipelines.failures(), app.pipelines.list());
+        failures.extend(app.pipelines.failures());
+        let replicas = app.cluster.iter().flat_map(|cluster| cluster.statuses().into_keys());
+        let mut all: BTreeMap<_, _> = open
+            .iter()
+            .map(|it| (it.pipeline.spec().name.clone(), export::targets(it.pipeline.spec())))
+            .collect();
+        // A name with a dot belongs to a copy of a directory, not to a pipeline.
+        for name in failures.into_keys().chain(replicas).filter(|name| !name.contains('.')) {
+            all.entry(name).or_insert_with_key(|name| {
+                let definition = read_definition(&app.pipelines.directory().join(name));
+                definition.map(|it| export::targets(&it)).unwrap_or_default()
+            });
+        }
+        all.into_iter().map(|(name, targets)| build!(BackupSource { name, targets })).collect()
+    });
+    Ok(json(StatusCode::OK, &build!(BackupSources { pipelines: pipelines.await? })))
+}
+
+/// Export the definition, snapshots, positions and timers of a pipeline
+///
+/// The definition includes its secrets. In a cluster, the request is forwarded to the leader.
+#[utoipa::path(
+    get,
+    path = "/api/v1/backup/{pipeline}/state",
+    tag = "backups",
+    params(("pipeline" = String, Path, description = "The name of the pipeline")),
+    responses(
+        (status = 200, description = "The records", body = BackupRecords, content_type = "application/octet-stream"),
+        OtherResponses,
+    ),
+)]
+pub(super) async fn export_state(
+    State(app): State<Shared>,
+    Path(pipeline): Path<String>,
+    request: Request,
+) -> Result<Response, Failure> {
+    respond(app, &pipeline, request, Export::State).await
+}
+
+/// Export the end of a pipeline's events, and the positions of its inputs
+#[utoipa::path(
+    get,
+    path = "/api/v1/backup/{pipeline}/end",
+    tag = "backups",
+    params(("pipeline" = String, Path, description = "The name of the pipeline")),
+    responses(
+        (status = 200, description = "The records", body = BackupRecords, content_type = "application/octet-stream"),
+        OtherResponses,
+    ),
+)]
+pub(super) async fn export_end(
+    State(app): State<Shared>,
+    Path(pipeline): Path<String>,
+    request: Request,
+) -> Result<Response, Failure> {
+    respond(app, &pipeline, request, Export::End).await
+}
+
+/// Which events to export.
+#[derive(Clone, Debug, Default, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields, default)]
+#[into_params(parameter_in = Query)]
+pub(super) struct ExportQuery {
+    /// Export the dead letters instead of the events.
+    #[param(required = false)]
+    dead: bool,
+    /// The sequence of the last event that the client has.
+    #[param(required = false, value_type = i64, minimum = 0)]
+    last: Option<Count>,
+    /// The CRC-32C of that event. If the checksum differs, the export starts at the oldest retained event.
+    #[param(required = false, value_type = i64, minimum = 0)]
+    checksum: Option<Count>,
+    /// The sequence before which the export ends. By default, all committed events are exported.
+    #[param(required = false, value_type = i64, minimum = 0)]
+    to: Option<Count>,
+}
+
+/// Export the events or the dead letters of a pipeline in their stored format
+#[utoipa::path(
+    get,
+    path = "/api/v1/backup/{pipeline}/events",
+    tag = "backups",
+    params(("pipeline" = String, Path, description = "The name of the pipeline"), ExportQuery),
+    responses(
+        (status = 200, description = "The records", body = BackupRecords, content_type = "application/octet-stream"),
+        OtherResponses,
+    ),
+)]
+pub(super) async fn export_events(
+    State(app): State<Shared>,
+    Path(pipeline): Path<String>,
+    Query(query): Query<ExportQuery>,
+    request: Request,
+) -> Result<Response, Failure> {
+    let checksum = query.checksum.and_then(|it| u32::try_from(it.0).ok());
+    let last = query.last.map(|it| it.0 as Sequence).zip(checksum);
+    let wanted = Wanted { are_dead: query.dead, last, to: query.to.map(|it| it.0 as Sequence) };
+    respond(app, &pipeline, request, Export::Events(wanted)).await
+}
+
+#[derive(Clone, Copy)]
+enum Export {
+    State,
+    End,
+    Events(Wanted),
+}
+
+fn caller(request: &Request) -> Caller {
+    *request.extensions().get().expect("the connection has added the caller")
+}
+
+async fn respond(app: Shared, name: &str, request: Request, export: Export) -> Result<Response, Failure> {
+    // The stages of a service's outputs run on the leader of the service's log.
+    let service = find(&app, name)?.pipeline.spec().service.clone();
+    let is_replicated = |log: &&str| app.cluster.as_ref().is_some_and(|cluster| cluster.has(log));
+    let (owner, caller) = (service.as_deref().filter(is_replicated).unwrap_or(name), caller(&request));
+    let (head, _) = request.into_parts();
+    // A standby may lag, and doesn't know which of its events are committed.
+    if let Some(leader) = Leader::find(&app, owner, &head.headers).await? {
+        let forwarded = leader.forward(&app, caller, Request::from_parts(head, Body::empty())).await?;
+        return Ok(([(CACHE_CONTROL, "no-store")], forwarded).into_response());
+    }
+    let (history, hosted) = (history(&app, owner)?, find(&app, name)?);
+    if !hosted.pipeline.runs_stages() {
+        return Err(Failure::later(format!("the service `{owner}` is still taking over its outputs")));
+    }
+    if matches!(export, Export::State) {
+        wait_for_commit(&hosted).await?;
+    }
+    let mut memory = app.memory.account(name).with_client(caller.0).empty(Use::Requests);
+    if tokio::time::timeout(TIMEOUT, memory.resize_async(COPIES * RECORD_BYTES)).await.is_err() {
+        return Err(refuse(&app, "the server has no memory for a backup now"));
+    }
+    let (records, piece) = blocking(move || {
+        let mut records = match export {
+            Export::State => export::state(&hosted, history)?,
+            Export::End => export::end(&hosted, history)?,
+            Export::Events(wanted) => export::events(hosted.pipeline.stream(), history, wanted)?,
+        };
+        let (piece, has_more) = next_piece(&mut records);
+        Ok::<_, Failure>((has_more.then_some(records), piece))
+    })
+    .await??;
+    let pieces = futures_util::stream::unfold((Some(piece), records, memory), next_chunk);
+    let headers = [(CONTENT_TYPE, MEDIA_TYPE), (CACHE_CONTROL, "no-store")];
+    Ok((headers, Body::from_stream(pieces)).into_response())
+}
+
+/// The piece that has been read but not sent, the remaining records, and the memory of both.
+type Sending = (Option<Vec<u8>>, Option<Records>, Reservation);
+
+async fn next_chunk((piece, records, mut memory): Sending) -> Option<(Result<Bytes, Infallible>, Sending)> {
+    let (piece, records) = match (piece, records) {
+        (Some(piece), records) => (piece, records),
+        (None, records) => {
+            let mut records = records?;
+            let ((piece, has_more), records) =
+                blocking(move || (next_piece(&mut records), records)).await.ok()?;
+            (piece, has_more.then_some(records))
+        }
+    };
+    // A large event or snapshot is already in memory. Other requests must make room for it.
+    memory.resize(piece.len().max(RECORD_BYTES).saturating_mul(COPIES));
+    Some((Ok(piece.into()), (None, records, memory)))
+}
+
+/// Reads records until they fill a piece of the response. Also returns whether more records may follow.
+fn next_piece(records: &mut Records) -> (Vec<u8>, bool) {
+    let mut piece = Vec::new();
+    while piece.len() < RECORD_BYTES {
+        match records.next() {
+            Some(Ok(record)) if piece.is_empty() => piece = record,
+            Some(Ok(record)) => piece.extend(record),
+            Some(Err(error)) => {
+                let failure = Failure::from(error).to_line();
+                Record::new(Kind::Failure, "", 0, failure.as_bytes()).encode(&mut piece);
+                return (piece, false);
+            }
+            None => return (piece, false),
+        }
+    }
+    (piece, true)
+}
+
+/// Returns bounds that identify the history of a pipeline, which this server must lead.
+fn history(app: &Shared, name: &str) -> Result<Bounds, Failure> {
+    let instance = find_led(app, name)?.instance.map(|it| it.to_string()).unwrap_or_default();
+    let mut bounds = build!(Bounds { format: FORMAT, instance });
+    if let Some(cluster) = &app.cluster
+        && let Some(status) = cluster.status(name)
+    {
+        if !cluster.is_available(name) {
+            let reason = status.problem.map(|problem| format!(": {problem}")).unwrap_or_default();
+            return Err(Failure::later(format!("the leader of `{name}` can't commit events now{reason}")));
+        }
+        (bounds.leader, bounds.epoch) = (cluster.node().to_owned(), status.epoch);
+    }
+    Ok(bounds)
+}
+
+/// Waits until the events that were published before this call are committed. A new leader may not yet have
+/// committed all events that the previous leader acknowledged.
+async fn wait_for_commit(hosted: &Arc<Hosted>) -> Result<(), Failure> {
+    let (stream, started) = (hosted.pipeline.stream(), Instant::now());
+    let published = stream.next_sequence();
+    while stream.committed() < published.min(stream.next_sequence()) {
+        if started.elapsed() >= TIMEOUT {
+            return Err(Failure::later(format!("event {} isn't committed yet", stream.committed())));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// How to restore a pipeline.
+#[derive(Clone, Debug, Default, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields, default)]
+#[into_params(parameter_in = Query)]
+pub(super) struct RestoreQuery {
+    /// Restore a replicated pipeline as a local pipeline.
+    #[param(required = false)]
+    local: bool,
+    /// Keep the stages stopped until an operator starts them.
+    #[param(required = false)]
+    stopped: bool,
+    /// Only check that the pipeline can be restored. The body needs only its first two records.
+    #[param(required = false)]
+    check: bool,
+}
+
+/// Restore a pipeline from a backup
+///
+/// The pipeline must not exist. It appears only after the whole body has arrived.
+#[utoipa::path(
+    put,
+    path = "/api/v1/backup/{pipeline}",
+    tag = "backups",
+    params(("pipeline" = String, Path, description = "The name of the pipeline"), RestoreQuery),
+    request_body(content = BackupRecords, content_type = "application/octet-stream"),
+    responses(
+        (status = 201, description = "The pipeline was restored", body = PipelineDetails),
+        (status = 204, description = "With `check`: the pipeline can be restored"),
+        (status = 409, description = "The pipeline exists", body = Failure, content_type = "application/problem+json"),
+        OtherResponses,
+    ),
+)]
+pub(super) async fn restore_pipeline(
+    State(app): State<Shared>,
+    Path(pipeline): Path<String>,
+    Query(query): Query<RestoreQuery>,
+    request: Request,
+) -> Result<Response, Failure> {
+    let mut memory = BodyMemory::new(&app, &pipeline, caller(&request));
+    let mut body = request.into_body();
+    let mut unpacker = match unpack(&app, &pipeline, &query, &mut memory, &mut body).await {
+        Ok(unpacker) => unpacker,
+        Err(failure) => {
+            if !query.check {
+                // A client that is still sending may see only a broken connection.
+                log(format_args!(
+                    "cannot restore `{}`: {}",
+                    pipeline.escape_debug(),
+                    failure.to_line().trim()
+                ));
+            }
+            memory.discard(body).await;
+            return Err(failure);
+        }
+    };
+    if query.check && unpacker.definition().is_some() {
+        return Ok(StatusCode::NO_CONTENT.into_response());
+    }
+    let pipelines = Arc::clone(&app.pipelines);
+    let hosted = blocking(move || {
+        let definition = unpacker.finish(Options { is_stopped: query.stopped })?;
+        pipelines.adopt_restored(unpacker.directory(), definition, query.local)
+    });
+    let details = details(&*hosted.await??)?;
+    log(format_args!("pipeline `{pipeline}`: restored from a backup; its next sequence is {}", details.next));
+    Ok(json(StatusCode::CREATED, &details))
+}
+
+/// Passes the records of a body to an unpacker. The definition is checked before any file is written.
+async fn unpack(
+    app: &Shared,
+    name: &str,
+    query: &RestoreQuery,
+    memory: &mut BodyMemory<'_>,
+    body: &mut Body,
+) -> Result<Unpacker, Failure> {
+    let (mut unpacker, mut buffer) = (Unpacker::new(app.pipelines.directory(), name), Vec::new());
+    while let Some(part) = memory.next_part(body, app.settings().limits.pause.0).await? {
+        memory.reserve(memory.bytes().max(COPIES * (buffer.len() + part.len()))).await?;
+        buffer.extend_from_slice(&part);
+        while let Some(size) = buffer.first_chunk().map(Record::size).filter(|it| *it <= buffer.len() as u64)
+        {
+            if app.is_stopping() {
+                return Err(Failure::later("the server is stopping"));
+            }
+            let rest = buffer.split_off(size as usize);
+            let (record, is_local) = (std::mem::replace(&mut buffer, rest), query.local);
+            let pipelines = Arc::clone(&app.pipelines);
+            unpacker = blocking(move || {
+                let had_definition = unpacker.definition().is_some();
+                unpacker.add(&record)?;
+                let new = unpacker.definition().filter(|_| !had_definition);
+                new.map_or(Ok(()), |it| pipelines.check_restore(it, is_local)).map(|()| unpacker)
+            })
+            .await??;
+            if query.check && unpacker.definition().is_some() {
+                return Ok(unpacker);
+            }
+        }
+    }
+    if !buffer.is_empty() {
+        return Err(Failure::bad_request("the backup ends in the middle of a record"));
+    }
+    Ok(unpacker)
+}

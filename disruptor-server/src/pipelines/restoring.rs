@@ -1,0 +1,131 @@
+//! Adds pipelines that were restored from a backup.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use disruptor_api::{Definition, Problem};
+use disruptor_engine::{Sequence, files};
+
+use super::{Hosted, Instance, Pipelines, Refusal};
+use crate::pipeline::{Pipeline, as_local, remove_directory};
+
+/// The directory in the data directory that holds pipelines while they are being restored.
+pub(crate) const UNFINISHED_RESTORES: &str = ".restoring";
+
+/// The name of the note that records from which pipeline a pipeline was restored.
+pub(crate) const RESTORED_NOTE: &str = "restored";
+
+/// How long the stages have to finish their current event before a restored pipeline becomes replicated.
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The origin of a restored pipeline.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Restored {
+    instance: Instance,
+    /// From this sequence on, the restored pipeline has different events than the original pipeline.
+    next: Sequence,
+}
+
+impl Restored {
+    pub(crate) fn encode(instance: &str, next: Sequence) -> String {
+        format!("{instance} {next}")
+    }
+
+    fn of(hosted: &Hosted) -> Option<Self> {
+        let note = String::from_utf8(hosted.pipeline.stream().note(RESTORED_NOTE).ok()??).ok()?;
+        let (instance, next) = note.split_once(' ')?;
+        Some(Self { instance: Instance::parse(instance)?, next: next.parse().ok()? })
+    }
+}
+
+impl Hosted {
+    /// Whether the event that a reader received from this instance is certainly not in this pipeline.
+    pub(crate) fn lacks(&self, instance: Instance, sequence: Sequence) -> bool {
+        if self.instance == Some(instance) {
+            return false;
+        }
+        match Restored::of(self).filter(|restored| restored.instance == instance) {
+            Some(restored) => sequence >= restored.next,
+            None => self.instance.is_some_and(|own| instance.contradicts(own)),
+        }
+    }
+}
+
+fn exists(name: &str) -> Refusal {
+    let text = format!("the pipeline `{name}` exists, and a restore never replaces a pipeline");
+    Refusal::Conflict(Problem::new(text).help("delete the pipeline first, or restore to another server"))
+}
+
+/// Makes a completely restored directory a pipeline of the data directory.
+pub(crate) fn move_into_place(restored: &Path, data: &Path, name: &str) -> Result<(), Refusal> {
+    let directory = data.join(name);
+    if directory.symlink_metadata().is_ok() {
+        return Err(exists(name));
+    }
+    files::rename(restored, &directory).map_err(|error| {
+        Refusal::Failed(Problem::new(format!("cannot create {}: {error}", directory.display())))
+    })
+}
+
+impl Pipelines {
+    /// Checks that a pipeline with this definition can be restored. With `is_local`, a replicated pipeline is
+    /// restored as a local pipeline.
+    pub(crate) fn check_restore(&self, definition: &Definition, is_local: bool) -> Result<(), Refusal> {
+        let (name, kinds, cluster) = (&definition.name, self.kinds(), self.cluster());
+        if let Some(host) = kinds.services.owner_of(name) {
+            let text = format!("this server runs the service `{}`, which is using `{name}`", host.name);
+            let help = "stop the server, and restore with `disruptor restore --data DIRECTORY`";
+            return Err(Refusal::Conflict(Problem::new(text).help(help)));
+        }
+        if self.get(name).is_some()
+            || self.failure(name).is_some()
+            || cluster.as_ref().is_some_and(|cluster| cluster.has(name))
+        {
+            return Err(exists(name));
+        }
+        if definition.is_replicated() && !is_local && cluster.is_none() {
+            let text = format!("`{name}` is replicated, but this server isn't part of a cluster");
+            let help = "restore into a cluster, or restore a local pipeline with `disruptor restore --local`";
+            return Err(Refusal::Wrong(vec![Problem::new(text).help(help)]));
+        }
+        self.prepare_cycle_check(definition);
+        Pipeline::validate(&as_local(definition), &kinds)?;
+        self.capacity.check(definition, None).map_err(Refusal::NoRoom)?;
+        // This comes after the validation, which rejects names that would escape the directory.
+        if self.directory.join(name).symlink_metadata().is_ok() {
+            let text = format!("the data directory already has an entry named `{name}`");
+            return Err(Refusal::Conflict(Problem::new(text).help("move that entry away")));
+        }
+        Ok(())
+    }
+
+    /// Opens a restored directory as a local pipeline, and then replicates the pipeline if its definition
+    /// asks for that.
+    pub(crate) fn adopt_restored(
+        &self,
+        restored: &Path,
+        definition: Definition,
+        is_local: bool,
+    ) -> Result<Arc<Hosted>, Refusal> {
+        let (name, one_at_a_time) = (definition.name.clone(), self.lock_changes());
+        self.check_restore(&definition, is_local)?;
+        move_into_place(restored, &self.directory, &name)?;
+        let hosted = self.open_stored(&name).inspect_err(|_| {
+            // No client has used the pipeline yet, and the backup still has all its data.
+            let _ = remove_directory(&self.directory.join(&name));
+        })?;
+        drop(one_at_a_time);
+        if is_local || !definition.is_replicated() {
+            return Ok(hosted);
+        }
+        // The conversion reopens the stream, so no handle may remain.
+        drop(hosted);
+        self.change(definition, STOP_TIMEOUT).map_err(|refusal| {
+            let reasons: Vec<_> = refusal.problems().into_iter().map(|problem| problem.text).collect();
+            let text = format!("`{name}` was restored, but isn't replicated yet: {}", reasons.join("; "));
+            let help = format!("fix the cause, and run `disruptor cluster replicate {name}`");
+            Refusal::Failed(Problem::new(text).help(help))
+        })
+    }
+}
