@@ -10,6 +10,7 @@ use disruptor_runtime::Sequence;
 use crate::consumer::Start;
 use crate::envelope::Event;
 use crate::lock::lock;
+use crate::memory::Use;
 use crate::registry::Outcome;
 use crate::registry::outcome::{MAX_REASON_BYTES, cut_reason};
 use crate::stream::StreamCore;
@@ -78,13 +79,15 @@ impl Consumer {
     /// Panics in the same cases as [`reject`](Self::reject).
     pub fn give_up(&mut self, reason: impl Into<String>) -> Result<(), Error> {
         let (reason, (named, sequence, stored)) = (reason.into(), self.last());
+        let outcome = Outcome::Dead(cut_reason(&reason).to_owned());
+        self.make_room(named, &outcome)?;
         let letters = DeadLetters::of(&self.core)?;
         // The dead letter is written without holding the fence's guard. The write blocks on a full disk, and
         // holding the guard would then prevent the stream from closing. The dead letters have their own lock.
         self.core.consumers.fence.guard(|| Ok(()))?;
         letters.add(&named.name, sequence, &reason, stored)?;
         files::point("dead.added");
-        named.add_exception(sequence, Outcome::Dead(cut_reason(&reason).to_owned()))
+        named.add_exception(sequence, outcome)
     }
 }
 
@@ -131,6 +134,8 @@ impl DeadLetters {
         consumer: &str,
         letters: impl IntoIterator<Item = (Sequence, &'a str, &'a [u8])>,
     ) -> Result<(), Error> {
+        // A server keeps an index of the dead letters in memory, and charges it to the same purpose.
+        drop(self.stream.memory().try_reserve(Use::Outcomes, 1).ok_or(Error::TooManyOutcomes)?);
         let (mut publisher, mut receipts) = (self.stream.publisher(), Vec::new());
         for (sequence, reason, stored) in letters {
             let reason = cut_reason(reason);

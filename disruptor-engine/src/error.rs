@@ -56,6 +56,12 @@ pub enum Error {
         /// The name.
         name: String,
     },
+    /// The [memory budget](crate::memory) has no room for another rejection or dead letter.
+    #[error(
+        "the memory budget has no room for more rejected events and dead letters: raise the budget, dismiss \
+         dead letters, or let retention remove these events"
+    )]
+    TooManyOutcomes,
     /// The stream is closed, and another stream may now be using its directory.
     #[error("the stream is closed, and another writer may now own its directory: open it again to write")]
     Fenced,

@@ -21,6 +21,7 @@ use std::path::Path;
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, SystemTime};
 
+use disruptor_engine::memory::{Reservation, Use};
 use disruptor_engine::{DeadLetter, DeadLetters, Error, Sequence, Stream};
 use sha2::{Digest, Sha256};
 
@@ -28,6 +29,10 @@ use crate::util::lock;
 
 /// The number of notes across which the lines are sharded by event. Each change rewrites a whole note.
 const NOTES: usize = 64;
+
+/// The approximate memory that [`Known`] needs for each open dead letter, and for each settled dead letter.
+const OPEN_LETTER_BYTES: usize = 256;
+const SETTLED_LETTER_BYTES: usize = 96;
 
 /// The scope that covers all dead letters of an event.
 pub(crate) const ALL_STAGES: &str = "*";
@@ -88,6 +93,7 @@ pub(crate) struct Known {
     summary: Option<((Sequence, Sequence), OpenLetters)>,
     /// The number of the first dead letter that hasn't been read yet.
     next: Sequence,
+    memory: Option<Reservation>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -258,6 +264,10 @@ impl Settled {
             }
         };
         known.refresh(&self.stream, letters)?;
+        // The stages and groups stop adding dead letters once this has exhausted the budget.
+        let (all, open) = (known.next as usize, known.open_numbers.len());
+        let memory = known.memory.get_or_insert_with(|| self.stream.memory().empty(Use::Outcomes));
+        memory.resize(open * OPEN_LETTER_BYTES + (all - open) * SETTLED_LETTER_BYTES);
         Ok(guard)
     }
 

@@ -28,7 +28,7 @@ fn a_full_disk_and_a_kill_leave_the_previous_backup_usable() {
     server.run(&["event", "publish", "orders", "1"]);
     assert!(server.run(&["backup", backups]).contains("orders"));
     let before = size(&path.join("data"));
-    let large = format!("\"{}\"\n", "x".repeat(100_000)).repeat(5);
+    let large = format!("[\"{}\"]\n", "x".repeat(100_000)).repeat(5);
     assert!(server.feed(&["event", "publish", "orders", "--file", "-"], large.as_bytes()).status.success());
 
     // A write beyond this limit kills the process. If the signal is ignored, the write fails instead.
@@ -83,7 +83,7 @@ impl Total {
     fn add(&mut self, amount: &u64, total: &mut u64, context: &mut Context) {
         self.0 += *amount;
         *total = self.0;
-        context.emit(&self.0);
+        context.emit(&format!("total {total}"));
     }
 }
 
@@ -137,7 +137,7 @@ fn a_busy_service_is_restored_with_its_snapshot_its_replies_and_each_output_once
         assert!(counter.status().expect("a status").snapshot.is_some());
         assert_eq!(counter.log().read().events::<Value>().count() as u64, total);
         until("the last output", || counter.outputs().get().expect("details").next as u64 >= total);
-        let outputs = counter.outputs().read().events::<u64>().map(|event| event.expect("read").data);
-        assert!(outputs.eq(1..=total));
+        let outputs = counter.outputs().read().events::<String>().map(|event| event.expect("read").data);
+        assert!(outputs.eq((1..=total).map(|total| format!("total {total}"))));
     }
 }

@@ -193,7 +193,8 @@ fn a_route_neither_loses_nor_invents_events_whenever_they_arrive() {
         site.publish("source", 0..3);
         site.back_up_with(request, |client| {
             let source = client.pipeline("source");
-            source.message().until("copy", testkit::LONG).publish_all(3..6).expect("routed");
+            source.publish_all(3..6).expect("published");
+            until("the events are routed", || source.get().is_ok_and(|it| it.status.stages[0].lag == 0));
         });
         let other = site.restored(1);
         other.wait_for_stages("source");
@@ -370,16 +371,43 @@ fn a_reader_resumes_only_within_the_restored_events() {
     site.publish("orders", 0..2);
     site.back_up();
     site.publish("orders", 2..4);
-    let events =
-        site.send("GET /api/v1/disruptor/orders/events?limit=4 HTTP/1.0\r\nAccept: text/event-stream", b"");
-    let ids: Vec<_> =
-        events.lines().filter_map(|line| line.strip_prefix("id: ")).filter(|it| it.contains('@')).collect();
+    let ids = [0, 1, 2, 3].map(|from| {
+        let head = format!("GET /api/v1/disruptor/orders/events?from={from}&limit=1 HTTP/1.0");
+        let event = site.send(&format!("{head}\r\nAccept: text/event-stream"), b"");
+        event.lines().filter_map(|line| line.strip_prefix("id: ")).next_back().expect("an id").to_owned()
+    });
     let other = site.restored(1);
     other.publish("orders", 12..15);
     let resume =
         |id| other.send(&format!("GET /api/v1/disruptor/orders/events HTTP/1.0\r\nLast-Event-ID: {id}"), b"");
-    assert!(resume(ids[1]).contains("\"data\":12"), "{}", resume(ids[1]));
-    assert!(resume(ids[2]).contains("pipeline_replaced") && resume(ids[3]).contains("pipeline_replaced"));
+    assert!(resume(&ids[1]).contains("\"data\":12"), "{}", resume(&ids[1]));
+    assert!(resume(&ids[2]).contains("pipeline_replaced") && resume(&ids[3]).contains("pipeline_replaced"));
+}
+
+#[test]
+fn a_consumer_group_resumes_with_exactly_its_unacknowledged_events() {
+    let site = Site::new();
+    site.create(json!({"name": "orders"}));
+    site.publish("orders", 0..6);
+    let group = site.client.pipeline("orders").group("billing");
+    group
+        .create(&serde_json::from_value(json!({"ack_wait": "100 ms", "attempts": 1000})).expect("settings"))
+        .expect("created");
+    assert_eq!(group.pull::<i64>(4, Duration::ZERO).expect("pulled").events.len(), 4);
+    group.ack(&[0, 2], None).expect("acknowledged");
+    site.back_up();
+    group.ack(&[1, 3], None).expect("acknowledged");
+
+    let (other, mut received) = (site.restored(1), Vec::new());
+    let group = other.client.pipeline("orders").group("billing");
+    while group.status().expect("a status").lag > 0 {
+        let pulled = group.pull::<i64>(10, Duration::from_millis(100)).expect("pulled");
+        let sequences: Vec<_> = pulled.events.iter().map(|event| event.sequence).collect();
+        group.ack(&sequences, None).expect("acknowledged");
+        received.extend(sequences);
+    }
+    received.sort_unstable();
+    assert_eq!(received, [1, 3, 4, 5]);
 }
 
 #[test]
@@ -408,10 +436,11 @@ fn secrets_need_the_role_admin_and_only_the_owner_can_read_them() {
     let scratch = tempfile::tempdir().expect("a directory");
     let (config, backups) = (scratch.path().join("config.json"), scratch.path().join("backups"));
     let hook = json!({"http": {"url": "http://127.0.0.1:1/", "headers": {"authorization": "hunter2"}}});
-    fs::write(&config, json!({"pipelines": [{"name": "orders", "stages": {"hook": hook}}], "allow": {"targets": ["127.0.0.1:1"]}}).to_string())
-        .expect("written");
+    let pipelines = json!([{"name": "orders", "stages": {"hook": hook}}]);
+    let text = json!({"pipelines": pipelines, "allow": {"targets": ["127.0.0.1:1"]}}).to_string();
+    fs::write(&config, text).expect("written");
     let [writer, admin] =
-        [Role::Write, Role::Admin].map(|role| Token::generate(&role.to_string(), role).expect("a token"));
+        [Role::Write, Role::Admin].map(|role| Token::generate(role.to_string(), role).expect("a token"));
     let builder = Server::builder().bind("127.0.0.1:0").data(scratch.path().join("data")).config(config);
     let server = builder.token(writer.1).token(admin.1).start().expect("started");
     let client =

@@ -130,7 +130,7 @@ fn unknown_fields_names_and_codes_of_a_newer_server_are_tolerated() {
     let (client, _) = mock(vec![("200 OK".into(), json!([alert]))]);
     assert_eq!(client.alerts().expect("alerts")[0].kind, AlertKind::Unknown);
 
-    let newer = json!({"status": 404, "detail": "no group", "code": "group_not_found", "group": "g"});
+    let newer = json!({"status": 404, "detail": "no group", "code": "planet_not_found", "planet": "p"});
     for refusal in [newer, json!({"status": 404, "detail": "no group"})] {
         let error = mock(vec![("404 Not Found".into(), refusal)]).0.version().expect_err("refused");
         assert_eq!((error.code(), error.text().as_str()), (Some(Code::NotFound), "no group"));

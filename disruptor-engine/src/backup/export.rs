@@ -1,6 +1,6 @@
 //! Reads the parts of an open stream. Nothing here wakes an idle stream, or delays retention.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use crate::dead::DeadLetters;
 use crate::registry::Named;
 use crate::replica::{Batch, Progress, SavedState};
 use crate::stream::StreamCore;
-use crate::{ConsumeError, Error, HOLD_PREFIX, Stream};
+use crate::{ConsumeError, Error, HOLD_PREFIX, Stream, group};
 
 /// A part of a stream's [`State`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,6 +36,8 @@ pub struct State {
     states: Vec<Arc<Named>>,
     /// The consumers whose position hasn't been read yet. The last consumer is read first.
     positions: Vec<Arc<Named>>,
+    /// The first event that each group needs, according to the state that was read.
+    groups: HashMap<String, Sequence>,
 }
 
 impl State {
@@ -49,7 +51,7 @@ impl State {
         let mut states = core.consumers.all();
         states.retain(|named| !core.is_confirmer(named));
         let positions = upstream_first(states.clone());
-        Ok(Self { timers: core.timers.before(first), core, first, states, positions })
+        Ok(Self { timers: core.timers.before(first), core, first, states, positions, groups: HashMap::new() })
     }
 
     /// Returns the sequence of the first event that the copy needs.
@@ -66,7 +68,10 @@ impl State {
         while let Some(named) = self.states.pop() {
             let Some((next, bytes)) = named.load_snapshot()? else { continue };
             let committed = self.core.signal.committed();
-            if next > committed && named.position().is_some() {
+            if named.is_group() {
+                let needed = group::stored_position(next.min(committed), &bytes).unwrap_or(self.first);
+                self.groups.insert(named.name.clone(), needed);
+            } else if next > committed && named.position().is_some() {
                 let reason = "it includes events that the stream hasn't committed";
                 return Err(Error::Damaged { path: named.snapshot_path(), reason });
             }
@@ -78,8 +83,13 @@ impl State {
             if self.core.consumers.get(&named.name).is_none_or(|current| !Arc::ptr_eq(&current, &named)) {
                 continue;
             }
-            // A hold may have advanced past the snapshots that were read earlier.
-            let limit = if named.name.starts_with(HOLD_PREFIX) { self.first } else { Sequence::MAX };
+            // These positions only hold back retention, and may have advanced since the states were read.
+            let limit = match self.groups.get(&named.name) {
+                Some(needed) => *needed,
+                None if named.is_group() => continue,
+                None if named.name.starts_with(HOLD_PREFIX) => self.first,
+                None => Sequence::MAX,
+            };
             let Some((outcomes, position)) = named.export(self.first, limit, usize::MAX) else { continue };
             let (consumer, position) = (named.name.clone(), position.min(self.core.signal.committed()));
             return Ok(Some(Part::Progress(Progress { consumer, from: self.first, position, outcomes })));

@@ -7,6 +7,7 @@ use disruptor_journal::Journal;
 use disruptor_runtime::Sequence;
 
 use super::Part;
+use crate::memory::Account;
 use crate::registry::{Consumers, NOTE_PREFIX};
 use crate::stream::timer::Timers;
 use crate::{Error, dead, files};
@@ -64,7 +65,7 @@ impl Restore {
         Ok(Self {
             journal: create_journal(&unfinished.0, first)?,
             dead: None,
-            consumers: Consumers::open(&unfinished.0, None)?,
+            consumers: Consumers::open(&unfinished.0, None, Account::default())?,
             timers: Timers::open(&unfinished.0)?,
             directory,
             unfinished,

@@ -354,13 +354,27 @@ impl Consumer {
     /// The publisher can query the [outcome](crate::Receipt::outcome).
     ///
     /// # Errors
-    /// Returns [`Error::Io`] if the outcome can't be stored.
+    /// Returns [`Error::Io`] if the outcome can't be stored, and [`Error::TooManyOutcomes`] if the memory
+    /// budget has no room for it.
     ///
     /// # Panics
     /// Panics if the consumer has no name, or has not received an event yet.
     pub fn reject(&mut self, reason: impl Into<String>) -> Result<(), Error> {
         let (named, sequence, _) = self.last();
-        named.add_exception(sequence, Outcome::Rejected(cut_reason(&reason.into()).to_owned()))
+        let outcome = Outcome::Rejected(cut_reason(&reason.into()).to_owned());
+        self.make_room(named, &outcome)?;
+        named.add_exception(sequence, outcome)
+    }
+
+    /// Reserves the memory for an outcome. If the budget is exhausted, this first drops the outcomes of
+    /// events that retention has removed.
+    pub(crate) fn make_room(&self, named: &Named, outcome: &Outcome) -> Result<(), Error> {
+        if lock(&named.exceptions).make_room(outcome) {
+            return Ok(());
+        }
+        let first = self.core.tail().first_sequence()?;
+        self.core.consumers.fence.guard(|| lock(&named.exceptions).forget_before(first))?;
+        lock(&named.exceptions).make_room(outcome).then_some(()).ok_or(Error::TooManyOutcomes)
     }
 
     /// Returns the consumer's shared state, and its last event with its sequence.

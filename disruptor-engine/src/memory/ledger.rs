@@ -33,10 +33,12 @@ pub enum Use {
     Stages,
     /// The working memory of filters.
     Filters,
+    /// The reasons for rejected and dead-lettered events, and the index of dead letters.
+    Outcomes,
 }
 
 /// Every purpose in the order of its declaration, with its name and its share of the budget in sixteenths.
-const USES: [(Use, &str, usize); 12] = [
+const USES: [(Use, &str, usize); 13] = [
     (Use::Connections, "connections", 13),
     (Use::Buffers, "buffers", 1),
     (Use::SmallRequests, "small_requests", 2),
@@ -49,6 +51,7 @@ const USES: [(Use, &str, usize); 12] = [
     (Use::Readers, "readers", 2),
     (Use::Stages, "stages", 4),
     (Use::Filters, "filters", 4),
+    (Use::Outcomes, "outcomes", 4),
 ];
 
 /// Each purpose is guaranteed `limit / GUARANTEE_DIVISOR` bytes, even if other purposes have reserved the
@@ -176,6 +179,8 @@ impl Ledger {
             Use::Rings if held == 0 => return true,
             Use::Inputs | Use::Readers | Use::Stages | Use::Filters if others == 0 => return true,
             Use::Requests | Use::Inputs | Use::Readers | Use::Stages | Use::Filters => to.min(share / 2 + 1),
+            // This memory is held for a long time, so one stage must leave room for the other pipelines.
+            Use::Outcomes => to.saturating_add(to / 2),
             _ => to,
         };
         needed.saturating_add(others + held / 2) <= room

@@ -24,6 +24,7 @@ use record::Record;
 use slots::Slots;
 
 use crate::lock::lock;
+use crate::memory::Account;
 use crate::{Error, files};
 
 /// The prefix of the consumers that hold [notes](crate::Stream::save_note).
@@ -85,11 +86,12 @@ pub(crate) struct Named {
 }
 
 impl Named {
-    fn open(consumers: &Path, name: &str, before: Vec<Arc<Self>>, fence: &Arc<Fence>) -> Result<Self, Error> {
+    fn open(consumers: &Consumers, name: &str, before: Vec<Arc<Self>>) -> Result<Self, Error> {
+        let Consumers { directory: consumers, fence, memory, .. } = consumers;
         let directory = consumers.join(name);
         files::create_directories(&directory)?;
         let (stored, position, counts) = Record::open(&directory.join("position"))?;
-        let exceptions = Exceptions::open(&directory.join("outcomes"))?;
+        let exceptions = Exceptions::open(&directory.join("outcomes"), memory)?;
         let slots = name.starts_with(GROUP_PREFIX).then(|| Slots::open(&directory)).transpose()?;
         // Damage is reported when the group is loaded, so that it doesn't keep the stream from opening.
         let in_slots = slots.as_ref().and_then(|slots| slots.read().ok()??.first_chunk().copied());
@@ -337,32 +339,35 @@ type ByName = BTreeMap<String, Arc<Named>>;
 pub(crate) struct Consumers {
     directory: PathBuf,
     pub(crate) fence: Arc<Fence>,
+    memory: Account,
     by_name: RwLock<ByName>,
 }
 
 impl Consumers {
     /// Opens all consumers that have a directory, and all consumers that are named in the `order` option.
-    pub(crate) fn open(stream: &Path, order: Option<&str>) -> Result<Self, Error> {
+    pub(crate) fn open(stream: &Path, order: Option<&str>, memory: Account) -> Result<Self, Error> {
         let directory = stream.join("consumers");
         files::create_directories(&directory)?;
         let fence = Arc::new(Fence::take_over(stream));
-        let mut by_name = ByName::new();
+        let (all, mut by_name) =
+            (Self { directory, fence, memory, by_name: RwLock::default() }, ByName::new());
+        let directory = &all.directory;
         // The order lists each consumer after its upstream consumers.
         for (name, before) in order.map_or(Ok(Vec::new()), order::read)? {
             check_name(&name)?;
             let before = before.iter().map(|before| Arc::clone(&by_name[before])).collect();
-            by_name.insert(name.clone(), Arc::new(Named::open(&directory, &name, before, &fence)?));
+            by_name.insert(name.clone(), Arc::new(Named::open(&all, &name, before)?));
         }
-        for entry in fs::read_dir(&directory).map_err(Error::io("list", &directory))? {
-            let entry = entry.map_err(Error::io("list", &directory))?;
+        for entry in fs::read_dir(directory).map_err(Error::io("list", directory))? {
+            let entry = entry.map_err(Error::io("list", directory))?;
             if let Ok(name) = entry.file_name().into_string()
                 && check_name(&name).is_ok()
                 && !by_name.contains_key(&name)
             {
-                by_name.insert(name.clone(), Arc::new(Named::open(&directory, &name, Vec::new(), &fence)?));
+                by_name.insert(name.clone(), Arc::new(Named::open(&all, &name, Vec::new())?));
             }
         }
-        Ok(Self { directory, fence, by_name: RwLock::new(by_name) })
+        Ok(Self { by_name: RwLock::new(by_name), ..all })
     }
 
     /// Returns the consumer with this name, creating it if needed, and marks it as reading.
@@ -386,8 +391,7 @@ impl Consumers {
         if let Some(consumer) = by_name.get(name) {
             return Ok(Arc::clone(consumer));
         }
-        let consumer =
-            Arc::new(self.fence.guard(|| Named::open(&self.directory, name, Vec::new(), &self.fence))?);
+        let consumer = Arc::new(self.fence.guard(|| Named::open(self, name, Vec::new()))?);
         by_name.insert(name.to_owned(), Arc::clone(&consumer));
         Ok(consumer)
     }

@@ -16,6 +16,7 @@ use disruptor_runtime::Sequence;
 use super::Counts;
 use super::file::LazyFile;
 use crate::Error;
+use crate::memory::{Account, Reservation, Use};
 
 /// What a named consumer did with an event.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,20 +56,50 @@ pub(crate) struct Exceptions {
     end: u64,
     /// When the number of exceptions reaches this threshold, the exceptions of removed events are pruned.
     clean_from: usize,
+    /// The memory that `known` takes up.
+    held_bytes: usize,
+    reservation: Reservation,
+}
+
+/// The memory of an exception without its reason: an entry in a half-full tree, and an allocation header.
+const ENTRY_BYTES: usize = 96;
+
+/// The reservation changes in steps of this size, so that most exceptions don't change it.
+const RESERVATION_STEP_BYTES: usize = 4 << 10;
+
+fn held_bytes(outcome: &Outcome) -> usize {
+    match outcome {
+        Outcome::Rejected(reason) | Outcome::Dead(reason) => ENTRY_BYTES + reason.len(),
+        Outcome::Handled | Outcome::Withheld { .. } => ENTRY_BYTES,
+    }
 }
 
 /// The minimum threshold for pruning.
 const CLEAN_FROM: usize = 10_000;
 
 impl Exceptions {
-    pub(super) fn open(path: &Path) -> Result<Self, Error> {
+    pub(super) fn open(path: &Path, account: &Account) -> Result<Self, Error> {
         let (file, bytes) = LazyFile::read(path)?;
         let (mut known, mut rest) = (BTreeMap::new(), &bytes[..]);
         while let Some((sequence, outcome)) = decode(&mut rest) {
             known.insert(sequence, outcome);
         }
         let end = (bytes.len() - rest.len()) as u64;
-        Ok(Self { known, file, end, clean_from: CLEAN_FROM })
+        let reservation = account.empty(Use::Outcomes);
+        let mut exceptions = Self { known, file, end, clean_from: CLEAN_FROM, held_bytes: 0, reservation };
+        exceptions.recount();
+        Ok(exceptions)
+    }
+
+    fn recount(&mut self) {
+        self.held_bytes = self.known.values().map(held_bytes).sum();
+        self.reservation.resize(self.held_bytes.next_multiple_of(RESERVATION_STEP_BYTES));
+    }
+
+    /// Reserves the memory for another exception. Returns false if the budget has no room.
+    pub(crate) fn make_room(&mut self, outcome: &Outcome) -> bool {
+        let bytes = self.held_bytes + held_bytes(outcome);
+        self.reservation.try_resize(bytes.next_multiple_of(RESERVATION_STEP_BYTES))
     }
 
     pub(crate) fn get(&self, sequence: Sequence) -> Option<&Outcome> {
@@ -79,7 +110,10 @@ impl Exceptions {
         let record = encode(sequence, &outcome);
         self.file.write_at(&record, self.end)?;
         self.end += record.len() as u64;
-        self.known.insert(sequence, outcome);
+        self.held_bytes += held_bytes(&outcome);
+        self.held_bytes -= self.known.insert(sequence, outcome).as_ref().map_or(0, held_bytes);
+        // A replica stores the leader's exceptions even if its own budget has no room.
+        self.reservation.resize(self.held_bytes.next_multiple_of(RESERVATION_STEP_BYTES));
         Ok(())
     }
 
@@ -104,6 +138,7 @@ impl Exceptions {
 
     /// Rewrites the file with all known exceptions.
     fn rewrite(&mut self) -> Result<(), Error> {
+        self.recount();
         let records: Vec<_> =
             self.known.iter().flat_map(|(sequence, outcome)| encode(*sequence, outcome)).collect();
         self.file.replace(&records)?;
@@ -224,17 +259,17 @@ mod tests {
     fn exceptions_are_read_back_and_a_torn_one_is_overwritten() {
         let scratch = tempfile::tempdir().expect("a directory");
         let path = scratch.path().join("outcomes");
-        let mut exceptions = Exceptions::open(&path).expect("opened");
+        let mut exceptions = Exceptions::open(&path, &Account::default()).expect("opened");
         exceptions.add(5, Outcome::Rejected("too large".to_owned())).expect("written");
         exceptions.add(9, Outcome::Dead(String::new())).expect("written");
         let length = std::fs::metadata(&path).expect("there").len();
         let file = std::fs::File::options().write(true).open(&path).expect("opened");
         file.set_len(length - 1).expect("cut");
-        let mut again = Exceptions::open(&path).expect("opened");
+        let mut again = Exceptions::open(&path, &Account::default()).expect("opened");
         assert_eq!(again.get(5), Some(&Outcome::Rejected("too large".to_owned())));
         assert_eq!(again.get(9), None);
         again.add(9, Outcome::Rejected("late".to_owned())).expect("written");
-        let known = Exceptions::open(&path).expect("opened").known;
+        let known = Exceptions::open(&path, &Account::default()).expect("opened").known;
         assert_eq!(known.into_keys().collect::<Vec<_>>(), [5, 9]);
     }
 
@@ -242,7 +277,7 @@ mod tests {
     fn exceptions_of_removed_events_are_forgotten_and_later_ones_follow() {
         let scratch = tempfile::tempdir().expect("a directory");
         let path = scratch.path().join("outcomes");
-        let mut exceptions = Exceptions::open(&path).expect("opened");
+        let mut exceptions = Exceptions::open(&path, &Account::default()).expect("opened");
         for sequence in [1, 5, 9] {
             exceptions.add(sequence, Outcome::Rejected("too large".to_owned())).expect("written");
         }
@@ -250,7 +285,7 @@ mod tests {
         exceptions.forget_before(5).expect("rewritten");
         assert!(std::fs::metadata(&path).expect("there").len() < length);
         exceptions.add(12, Outcome::Dead("never".to_owned())).expect("written");
-        let known = Exceptions::open(&path).expect("opened").known;
+        let known = Exceptions::open(&path, &Account::default()).expect("opened").known;
         assert_eq!((known.len(), &known[&5]), (3, &Outcome::Rejected("too large".to_owned())));
         assert!(known.contains_key(&9) && known.contains_key(&12));
     }

@@ -23,7 +23,7 @@ pub fn cut(directory: &Path, options: &Options, to: Sequence) -> Result<(), Cons
     // Roll back the consumers' positions first, so that an interrupted truncation causes redelivery instead
     // of skipped events.
     let first = disruptor_journal::Reader::open(&path)?.first_sequence();
-    for consumer in Consumers::open(&directory, options.order.as_deref())?.all() {
+    for consumer in Consumers::open(&directory, options.order.as_deref(), options.memory.clone())?.all() {
         consumer.cut(to, first)?;
     }
     Timers::open(&directory)?.cut(to)?;

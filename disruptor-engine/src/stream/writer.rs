@@ -123,7 +123,7 @@ fn load(options: Options, directory: PathBuf, tail: Tail) -> Result<Arc<StreamCo
     let mut ids = Ids::new(options.id_window).charged_to(&options.memory);
     let timers = Timers::open(&directory)?;
     restore(&tail, &mut ids, &timers)?;
-    let consumers = Consumers::open(&directory, options.order.as_deref())?;
+    let consumers = Consumers::open(&directory, options.order.as_deref(), options.memory.clone())?;
     let confirmer = options.commit_after.as_deref().map(|name| consumers.get_or_add(name)).transpose()?;
     let committed = confirmer.as_ref().map_or(next, |it| it.position().unwrap_or(0).min(next));
     let core = Arc::new_cyclic(|this| StreamCore {

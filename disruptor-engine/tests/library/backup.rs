@@ -80,7 +80,7 @@ fn timers_survive_even_if_retention_has_removed_their_events() {
     let (mut publisher, later) = (stream.publisher(), SystemTime::now() + 100 * LONG);
     publisher.publish_at(later, "removed").expect("published").wait().expect("committed");
     // The timer file is rewritten when a timer fires. Retention can then remove the timers' events.
-    publisher.publish_at(SystemTime::now(), "fired").expect("published");
+    publisher.publish_at(SystemTime::now(), "fired").expect("published").wait().expect("committed");
     until("the events expire", || stream.first_sequence().expect("a journal") == 3);
     let gone = Events::of(&stream, 0..3).read(&mut Batch::default(), 1);
     assert!(matches!(gone, Err(ConsumeError::Gone { first: 3, .. })), "{gone:?}");
@@ -102,7 +102,8 @@ fn uncommitted_events_are_left_out_and_an_existing_directory_is_never_touched() 
     let scratch = tempfile::tempdir().expect("a directory");
     let stream = Options::new().commit_after("replicate").open(scratch.path().join("live")).expect("opened");
     let mut source = Source::new(&stream, "replicate").expect("a source");
-    stream.publisher().publish_batch(["committed", "uncommitted"].map(Message::new)).expect("published");
+    let _receipt =
+        stream.publisher().publish_batch(["committed", "uncommitted"].map(Message::new)).expect("published");
     until("both are on the disk", || source.limit() == 2);
     source.confirm(1).expect("confirmed");
     assert_eq!(State::of(&stream).expect("a state").count(), 0, "the replication's position isn't copied");

@@ -44,8 +44,8 @@ impl DataDirectory {
         self.path.join(pipeline).symlink_metadata().is_ok()
     }
 
-    /// Restores a pipeline from its backup records, which `disruptor_client::Backup::records` returns. Returns
-    /// the definition from the backup. A replicated pipeline is restored as a local pipeline.
+    /// Restores a pipeline from its backup records, which `disruptor_client::Backup::records` returns.
+    /// Returns the definition from the backup. A replicated pipeline is restored as a local pipeline.
     ///
     /// # Errors
     /// Returns [`Error::Data`] if the pipeline exists, if the records are invalid, or if the directory can't

@@ -85,7 +85,7 @@ pub(super) async fn list_backup_sources(State(app): State<Shared>) -> Result<Res
     tag = "backups",
     params(("pipeline" = String, Path, description = "The name of the pipeline")),
     responses(
-        (status = 200, description = "The records", body = BackupRecords, content_type = "application/octet-stream"),
+        (status = 200, description = "The records", content((BackupRecords = "application/octet-stream"))),
         OtherResponses,
     ),
 )]
@@ -104,7 +104,7 @@ pub(super) async fn export_state(
     tag = "backups",
     params(("pipeline" = String, Path, description = "The name of the pipeline")),
     responses(
-        (status = 200, description = "The records", body = BackupRecords, content_type = "application/octet-stream"),
+        (status = 200, description = "The records", content((BackupRecords = "application/octet-stream"))),
         OtherResponses,
     ),
 )]
@@ -142,7 +142,7 @@ pub(super) struct ExportQuery {
     tag = "backups",
     params(("pipeline" = String, Path, description = "The name of the pipeline"), ExportQuery),
     responses(
-        (status = 200, description = "The records", body = BackupRecords, content_type = "application/octet-stream"),
+        (status = 200, description = "The records", content((BackupRecords = "application/octet-stream"))),
         OtherResponses,
     ),
 )]
@@ -300,7 +300,7 @@ pub(super) struct RestoreQuery {
     responses(
         (status = 201, description = "The pipeline was restored", body = PipelineDetails),
         (status = 204, description = "With `check`: the pipeline can be restored"),
-        (status = 409, description = "The pipeline exists", body = Failure, content_type = "application/problem+json"),
+        (status = 409, description = "The pipeline exists", content((Failure = "application/problem+json"))),
         OtherResponses,
     ),
 )]

@@ -62,8 +62,8 @@ pub(crate) fn attach(
         let slots = (0..usize::BITS).rev().map(|bits| 1 << bits).find(fits).unwrap_or(1);
         options = options.ring(slots);
         log(format_args!(
-            "warning: the pipeline `{name}` runs with a ring of {slots} slots, because its `size` needs {} MiB \
-             and the memory budget allows {} MiB; choose a smaller `size`, or raise `server.memory`",
+            "warning: the pipeline `{name}` runs with a ring of {slots} slots, because its `size` needs {} \
+             MiB and the memory budget allows {} MiB; choose a smaller `size`, or raise `server.memory`",
             needed >> 20,
             share >> 20
         ));

@@ -290,3 +290,21 @@ fn a_stored_pipeline_whose_ring_exceeds_the_budget_opens_with_a_smaller_ring() {
     assert!(used(server.address(), "pipelines") <= 8 * MIB);
     assert!(create(server.address(), "new").expect(422).text().contains("the ring needs"));
 }
+
+#[test]
+fn a_stage_waits_when_its_dead_letters_exhaust_their_share_and_resumes_with_a_larger_budget() {
+    let stages = "stages: {check: {map: 'error(.)'}}";
+    let (scratch, server, address) = start(stages);
+    let events = format!("{}\n", event(10_000)).repeat(500);
+    publish(address, "orders", LINES, events.as_bytes()).expect(200);
+    let stage = || status(address)["stages"][0].take();
+    until("the stage waits", || {
+        stage()["last_error"].as_str().is_some_and(|it| it.contains("memory budget"))
+    });
+    assert!((MIB..=4 * MIB).contains(&used(address, "outcomes")) && stage()["lag"] != 0);
+    publish(address, "other", JSON, b"1").expect(200);
+
+    drop(configure(scratch.path(), "128 MiB", stages));
+    server.reload().expect("reloaded");
+    until("every event is a dead letter", || stage()["counts"]["dead"] == 500);
+}
