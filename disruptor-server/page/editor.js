@@ -226,8 +226,10 @@ async function open(pipeline = "") {
       begin(loaded);
     }
   } catch (error) {
-    status.classList.add("bad");
-    setText(status, error instanceof Error ? error.message : String(error));
+    if (own === turn) {
+      status.classList.add("bad");
+      setText(status, error instanceof Error ? error.message : String(error));
+    }
   }
 }
 

@@ -45,6 +45,9 @@ class Scenario:
         for number, language in enumerate([*WORKERS] * 2):
             proxy = f"http://127.0.0.1:{self.recorder.server_port}/{language}-{number}"
             urls = [f"{proxy}/{server.port}" for server in servers.values()]
+            # A worker uses its first server until a request fails.
+            first = number % len(urls)
+            urls = urls[first:] + urls[:first]
             self.workers[f"{language}-{number}"] = start_worker(test, language, urls)
 
     def publish(self) -> None:
