@@ -257,7 +257,9 @@ fn a_scoped_token_sees_only_its_pipelines_and_creates_tickets() {
         let output = output.expect("the program");
         (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned() + &errors(&output))
     };
-    for command in [&["pipeline", "list"][..], &["check"], &["monitor", "alerts"], &["monitor", "metrics"]] {
+    for command in
+        [&["pipeline", "list"][..], &["check"], &["alerts"], &["history"], &["monitor", "system", "-n", "1"]]
+    {
         let (code, text) = run(command);
         assert!(code == Some(0) && !text.contains("audit"), "{command:?}: {text}");
     }
