@@ -178,6 +178,10 @@ pub struct Refusal {
     /// The first sequence that the pipeline still has, if older events were requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub first: Option<i64>,
+    /// If a conditional append has failed, the sequence of the last event of the key or the pipeline. It is
+    /// -1 if there is no such event.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub actual: Option<i64>,
     /// The number of events of this request that were stored before the error. Don't send them again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stored: Option<u64>,

@@ -1,5 +1,6 @@
 //! Events, their acknowledgements, and dead letters.
 
+use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
@@ -83,12 +84,30 @@ pub struct Event<T = Value> {
     /// The version of the data's format.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u32>,
+    /// The attributes of a CloudEvent that was published in binary mode.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub attributes: BTreeMap<String, String>,
     /// In a consumer group, the number of this delivery. The first delivery has the number 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub attempt: Option<u32>,
     /// What was published: JSON, other text as a string, or other bytes as `{"base64": "…"}`.
     #[cfg_attr(feature = "utoipa", schema(value_type = Value))]
     pub data: T,
+}
+
+/// Some of the events of a pipeline, and the position of the next page.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema), schema(bound = ""))]
+#[non_exhaustive]
+pub struct EventPage<T = Value> {
+    /// The events, in order.
+    #[cfg_attr(feature = "utoipa", schema(value_type = Vec<Event>))]
+    pub events: Vec<Event<T>>,
+    /// The value of `from` for the next page.
+    #[cfg_attr(feature = "utoipa", schema(example = 42))]
+    pub next: i64,
+    /// Whether the page ended before the last available event. The next page can still be empty.
+    pub more: bool,
 }
 
 /// An event that a stage failed to handle, even after retries.

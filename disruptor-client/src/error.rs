@@ -131,6 +131,13 @@ impl Error {
         }
     }
 
+    /// If the [condition](crate::Message::expect) of a publish request doesn't hold, returns the sequence of
+    /// the actual last event, or -1 if there is no event.
+    #[must_use]
+    pub fn actual(&self) -> Option<i64> {
+        if let Self::Refused(refusal) = self { refusal.actual } else { None }
+    }
+
     /// Returns the number of events that were stored before the error. Don't publish them again.
     #[must_use]
     pub fn stored(&self) -> u64 {

@@ -18,7 +18,7 @@ use ureq::{Agent, Body, BodyReader, Proxy, SendBody, Timeout};
 use crate::error::Error;
 
 /// The characters that are percent-encoded in URLs.
-const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
+pub(crate) const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
 
 /// The timeout for connecting to the server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -57,7 +57,7 @@ pub(crate) struct Settings {
 pub(crate) struct Call<'a> {
     method: &'static str,
     path: String,
-    pub(crate) headers: Vec<(&'static str, &'a str)>,
+    pub(crate) headers: Vec<(&'a str, &'a str)>,
     pub(crate) body: &'a [u8],
     /// Whether the request is idempotent.
     pub(crate) is_idempotent: bool,

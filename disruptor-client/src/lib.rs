@@ -64,14 +64,14 @@ pub use dead::DeadLetters;
 pub use definition::{Definition, Stage};
 pub use disruptor_api as api;
 pub use disruptor_api::{
-    AgentState, AgentStatus, Code, DeadLetter, Event, Health, InputStatus, Outcome, PipelineDetails,
-    PipelineState, PipelineStatus, Problem, Published, Refusal, Reply, ServiceStatus, StageStatus, Topology,
-    TopologyStage, Version,
+    AgentState, AgentStatus, Code, DeadLetter, Event, EventPage, Health, InputStatus, Outcome,
+    PipelineDetails, PipelineState, PipelineStatus, Problem, Published, Refusal, Reply, ServiceStatus,
+    StageStatus, Topology, TopologyStage, Version,
 };
 pub use error::{ConnectionFault, Error};
 pub use group::Group;
 pub use pipeline::Pipeline;
-pub use publish::Message;
+pub use publish::{Expect, Message};
 pub use read::{Events, Lines, Read};
 pub use service::{Service, ServiceRequest};
 

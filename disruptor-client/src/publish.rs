@@ -3,16 +3,20 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, Hasher, RandomState};
+use std::io::Write;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use disruptor_api::{Published, build};
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use percent_encoding::utf8_percent_encode;
 use serde::Serialize;
 
 use crate::client::Client;
 use crate::error::Error;
-use crate::http::{Call, Settings};
+use crate::http::{Call, ESCAPED, Settings};
 use crate::pipeline::Pipeline;
 use crate::retry::Retries;
 
@@ -42,6 +46,25 @@ pub struct Message<'a> {
     /// whether more parts follow.
     part: Option<(u32, &'static str)>,
     until: Option<(String, Duration)>,
+    expect: Option<Expect>,
+    /// The headers of a CloudEvent.
+    attributes: Vec<(String, String)>,
+    compresses: bool,
+}
+
+/// The condition of a [conditional append](Message::expect).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Expect {
+    /// The last event with the message's key has this sequence. -1 is the same as [`NoEvent`](Self::NoEvent).
+    Last(i64),
+    /// The message's key has never had an event. Once retention has removed any event of the pipeline, the
+    /// server can't check this, and rejects the request.
+    NoEvent,
+    /// The message's key has no retained event.
+    NoRetainedEvent,
+    /// The last event of the whole pipeline has this sequence, or the pipeline is empty and the value is -1.
+    LastOfPipeline(i64),
 }
 
 impl Client {
@@ -93,6 +116,9 @@ impl Pipeline {
             id: None,
             part: None,
             until: None,
+            expect: None,
+            attributes: Vec::new(),
+            compresses: false,
         }
     }
 }
@@ -138,12 +164,37 @@ impl Message<'_> {
         Self { until: Some((stage.into(), limit)), ..self }
     }
 
+    /// Publishes the events only if a condition holds. Otherwise the error has the code
+    /// [`PreconditionFailed`](crate::Code::PreconditionFailed), and [`Error::actual`] returns the sequence
+    /// of the last event. All events are sent in one request, so they must fit into the pipeline's ring.
+    pub fn expect(self, condition: Expect) -> Self {
+        Self { expect: Some(condition), ..self }
+    }
+
+    /// Adds a CloudEvents attribute, and so publishes the event as a CloudEvent in binary mode. The
+    /// attributes `id`, `source` and `type` are required, and `specversion` defaults to 1.0. The whole
+    /// request is then one event.
+    pub fn attribute(mut self, name: &str, value: &str) -> Self {
+        let (header, value) = (format!("ce-{name}"), utf8_percent_encode(value, ESCAPED).to_string());
+        if self.attributes.is_empty() {
+            self.attributes.push(("ce-specversion".to_owned(), "1.0".to_owned()));
+        }
+        self.attributes.retain(|(other, _)| *other != header);
+        self.attributes.push((header, value));
+        self
+    }
+
+    /// Compresses the requests with gzip.
+    pub fn compress(self) -> Self {
+        Self { compresses: true, ..self }
+    }
+
     /// Publishes an event.
     pub fn publish<T: Serialize + ?Sized>(&self, event: &T) -> Result<Published, Error> {
         let mut line = vec![];
         write_line(event, &mut line).map_err(Error::data)?;
         // The server would split an array into several events.
-        if line.first() == Some(&b'[') {
+        if line.first() == Some(&b'[') && self.attributes.is_empty() {
             line.insert(0, b'[');
             line.push(b']');
         }
@@ -168,7 +219,7 @@ impl Message<'_> {
             Ok::<_, Error>(())
         };
         for event in events {
-            if count == MAX_REQUEST_EVENTS || lines.len() >= MAX_REQUEST_BYTES {
+            if (count == MAX_REQUEST_EVENTS || lines.len() >= MAX_REQUEST_BYTES) && self.expect.is_none() {
                 send(&mut lines, &mut total, false)?;
                 count = 0;
             }
@@ -190,6 +241,12 @@ impl Message<'_> {
     /// Returns an [`Error`], whose [`stored`](Error::stored) has the number of events that were published.
     pub fn publish_lines(&self, lines: &[u8]) -> Result<Published, Error> {
         const MEDIA: &str = "application/x-ndjson";
+        if !self.attributes.is_empty() {
+            return Err(Error::Settings {
+                text: "a CloudEvent is a single event, but this call publishes lines".to_owned(),
+                help: "publish each CloudEvent with a call of its own",
+            });
+        }
         let events = lines.split(|byte| *byte == b'\n').filter(|line| !line.trim_ascii().is_empty());
         let fits_key = events.take(MAX_REQUEST_EVENTS as usize + 1).count() <= MAX_REQUEST_EVENTS as usize;
         let id = self.id.clone().or_else(|| if fits_key { self.new_key() } else { None });
@@ -223,14 +280,24 @@ impl Message<'_> {
     /// Publishes data that is already serialized. With the media type `application/json`, the data may be one
     /// value, an array of events, or several values. With any other media type, the bytes are a single event.
     pub fn publish_bytes(&self, media_type: &str, bytes: &[u8]) -> Result<Published, Error> {
-        let id = self.id.clone().or_else(|| self.new_key());
+        // The server deduplicates a CloudEvent by its attributes, unless the request has an idempotency key.
+        let id = self.id.clone().or_else(|| self.new_key().filter(|_| self.attributes.is_empty()));
         self.send(media_type, bytes, id.as_deref(), true)
     }
 
     fn send(&self, media: &str, bytes: &[u8], id: Option<&str>, repeats: bool) -> Result<Published, Error> {
         let (until, limit) = self.until.clone().unzip();
+        let (expect, tag) = match self.expect {
+            None => (None, None),
+            Some(Expect::Last(sequence)) => (Some(sequence.to_string()), None),
+            Some(Expect::NoEvent) => (Some("none".to_owned()), None),
+            Some(Expect::NoRetainedEvent) => (Some("none-retained".to_owned()), None),
+            Some(Expect::LastOfPipeline(sequence)) => (None, Some(format!("\"{sequence}\""))),
+        };
+        let compressed = self.compresses.then(|| gzip(bytes)).transpose().map_err(Error::data)?;
         let parameters = [
             ("key", self.key.clone()),
+            ("expect", expect),
             ("kind", self.kind.clone()),
             ("correlation", self.correlation.clone()),
             ("causation", self.causation.clone()),
@@ -241,7 +308,10 @@ impl Message<'_> {
             .pipeline
             .call("POST /api/v1/disruptor/{pipeline}/events")
             .query(&parameters)
-            .body(media, bytes);
+            .body(media, compressed.as_deref().unwrap_or(bytes));
+        call.headers.extend(self.compresses.then_some(("content-encoding", "gzip")));
+        call.headers.extend(tag.as_deref().map(|tag| ("if-match", tag)));
+        call.headers.extend(self.attributes.iter().map(|(name, value)| (name.as_str(), value.as_str())));
         // A generated key covers a single request, so it has no parts.
         let part =
             self.id.as_ref().zip(self.part).map(|(id, (number, next))| (format!("{id}-{number}"), next));
@@ -251,7 +321,7 @@ impl Message<'_> {
             }
             None => call.headers.extend(id.map(|id| ("idempotency-key", id))),
         }
-        call.is_idempotent = id.is_some();
+        call.is_idempotent = id.is_some() || !self.attributes.is_empty();
         call.extra_time = limit.unwrap_or_default();
         let http = &self.pipeline.client.http;
         if repeats { http.json(&call) } else { http.parse(http.text(&mut http.attempt(&call)?)?.as_bytes()) }
@@ -272,6 +342,12 @@ pub(crate) fn new_key(settings: &Settings) -> Option<String> {
         // Relaxed: only the number itself matters.
         format!("{process:x}-{:x}", REQUESTS.fetch_add(1, Ordering::Relaxed))
     })
+}
+
+fn gzip(bytes: &[u8]) -> std::io::Result<Vec<u8>> {
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+    encoder.write_all(bytes)?;
+    encoder.finish()
 }
 
 /// Appends an event as JSON on one line.

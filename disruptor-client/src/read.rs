@@ -2,14 +2,14 @@
 
 use std::fmt;
 use std::io::{BufRead, BufReader};
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use disruptor_api::{Event, Refusal};
+use disruptor_api::{Event, EventPage, Refusal};
 use serde::de::DeserializeOwned;
 use ureq::{BodyReader, Timeout};
 
 use crate::error::Error;
-use crate::http::reader;
+use crate::http::{Call, reader};
 use crate::pipeline::Pipeline;
 use crate::retry::Retries;
 
@@ -24,7 +24,7 @@ enum Start {
 
 /// Selects the events to read.
 #[derive(Clone, Debug)]
-#[must_use = "nothing is read before `events` or `lines`"]
+#[must_use = "nothing is read before `events`, `lines` or `page`"]
 pub struct Read {
     pipeline: Pipeline,
     start: Start,
@@ -32,12 +32,22 @@ pub struct Read {
     /// The number of events that are still wanted.
     left: Option<u64>,
     after: Option<String>,
+    key: Option<String>,
+    since: Option<SystemTime>,
 }
 
 impl Pipeline {
     /// Returns a reader that starts at the oldest retained event.
     pub fn read(&self) -> Read {
-        Read { pipeline: self.clone(), start: Start::First, follows: false, left: None, after: None }
+        Read {
+            pipeline: self.clone(),
+            start: Start::First,
+            follows: false,
+            left: None,
+            after: None,
+            key: None,
+            since: None,
+        }
     }
 }
 
@@ -70,6 +80,43 @@ impl Read {
     /// Reads only the events that have passed this stage, with the stage's changes applied.
     pub fn after(self, stage: impl Into<String>) -> Self {
         Self { after: Some(stage.into()), ..self }
+    }
+
+    /// Reads only the events with this key. [`last`](Self::last) and [`limit`](Self::limit) then count only
+    /// these events.
+    pub fn key(self, key: impl Into<String>) -> Self {
+        Self { key: Some(key.into()), ..self }
+    }
+
+    /// Starts at the first event whose time is at or after this time, unless another start is later.
+    pub fn since(self, time: SystemTime) -> Self {
+        Self { since: Some(time.max(UNIX_EPOCH)), ..self }
+    }
+
+    /// Returns one page of events, which by default has at most 1,000 events. Pass the page's `next` to
+    /// [`from`](Self::from) to read the next page. [`follow`](Self::follow) has no effect on a page.
+    pub fn page<T: DeserializeOwned>(&self) -> Result<EventPage<T>, Error> {
+        self.pipeline.client.http.json(&self.call("application/json", false))
+    }
+
+    fn call(&self, accept: &'static str, follows: bool) -> Call<'static> {
+        let from = match self.start {
+            Start::First => None,
+            Start::At(sequence) => Some(sequence.to_string()),
+            Start::Live | Start::Last(0) => Some("live".to_owned()),
+            Start::Last(events) => Some(format!("-{}", events.min(i64::MAX as u64))),
+        };
+        let parameters = [
+            ("from", from),
+            ("since", self.since.map(|time| humantime::format_rfc3339_nanos(time).to_string())),
+            ("key", self.key.clone()),
+            ("follow", follows.then(|| "true".to_owned())),
+            ("limit", self.left.map(|left| left.to_string())),
+            ("after", self.after.clone()),
+        ];
+        let mut call = self.pipeline.call("GET /api/v1/disruptor/{pipeline}/events").query(&parameters);
+        call.headers.push(("accept", accept));
+        call
     }
 
     /// Returns the events, with their data deserialized as `T`. `serde_json::Value` accepts any data.
@@ -203,30 +250,28 @@ impl Lines {
     }
 
     fn connect(&mut self) -> Result<BufReader<BodyReader<'static>>, Error> {
-        let Read { pipeline, start, follows, left, after } = &mut self.read;
+        let Read { pipeline, start, key, since, .. } = &mut self.read;
+        // Only the server can find a start by key or time. Servers that can do so also report the start.
+        let is_searched = key.is_some() || since.is_some();
         // Events that are published during a reconnect must not be missed.
-        if let Start::Live | Start::Last(_) = start {
+        if !is_searched && let Start::Live | Start::Last(_) = start {
             let now = pipeline.get()?;
             let back =
                 if let Start::Last(events) = start { i64::try_from(*events).unwrap_or(i64::MAX) } else { 0 };
             *start = Start::At((now.next - back).max(now.first));
         }
-        let parameters = [
-            ("from", if let Start::At(sequence) = start { Some(sequence.to_string()) } else { None }),
-            ("follow", follows.then(|| "true".to_owned())),
-            ("limit", left.map(|left| left.to_string())),
-            ("after", after.clone()),
-        ];
-        let mut call = pipeline.call("GET /api/v1/disruptor/{pipeline}/events").query(&parameters);
-        call.headers.push(("accept", "application/x-ndjson"));
+        let mut call = self.read.call("application/x-ndjson", self.read.follows);
         let last_id = str::from_utf8(&self.last_id).ok().filter(|id| id.contains('@'));
         let last_id = last_id.zip(self.instance.as_ref()).map(|(id, instance)| format!("{id}~{instance}"));
         call.headers.extend(last_id.as_deref().map(|id| ("last-event-id", id)));
-        let response = pipeline.client.http.attempt(&call)?;
+        let response = self.read.pipeline.client.http.attempt(&call)?;
         let header = |name| response.headers().get(name)?.to_str().ok();
         self.instance = header("disruptor-instance").map(str::to_owned);
         if let Some(id) = header("disruptor-last-event-id").and_then(|id| id.split('~').next()) {
             self.last_id = id.into();
+            if is_searched && let Some(Ok(before)) = id.split('@').next().map(str::parse::<i64>) {
+                (self.read.start, self.read.since) = (Start::At(before + 1), None);
+            }
         }
         Ok(BufReader::with_capacity(1 << 16, reader(response)))
     }

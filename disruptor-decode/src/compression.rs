@@ -1,9 +1,10 @@
-//! Decompresses gzip and zstd, which are recognized by their magic numbers and not by a file's name.
+//! Decompresses gzip and zstd, from a reader or from chunks. A reader's format is recognized by its magic
+//! number, and not by a file's name.
 
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 
+use bytes::{Buf, Bytes};
 use flate2::bufread::MultiGzDecoder;
-use ruzstd::decoding::errors::{FrameDecoderError, ReadFrameHeaderError};
 use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 
 /// The magic numbers of binary formats. Only gzip and zstd can be read.
@@ -23,8 +24,11 @@ const CONTAINERS: [(&[u8], &str); 9] = [
 /// The memory of a decompressor, besides the window of zstd.
 const STATE_BYTES: usize = 512 << 10;
 
-/// The size of the shortest header of a zstd frame. The window size ends there.
-const MIN_HEADER_BYTES: u64 = 6;
+/// The maximum size of a decompressed zstd block.
+const MAX_BLOCK_BYTES: usize = 128 << 10;
+
+/// The maximum size of a chunk that a [`Decompressor`] returns.
+const CHUNK_BYTES: usize = 64 << 10;
 
 /// Returns the name of the container whose magic number begins these bytes.
 #[inline]
@@ -72,10 +76,7 @@ pub fn decompress_with<'a>(
     let reader: Box<dyn Read + Send> = match container {
         None => Box::new(whole),
         Some("gzip") => Box::new(Gzip { decoder: MultiGzDecoder::new(BufReader::new(whole)), reserve }),
-        Some("zstd") => {
-            let (source, decoder) = (BufReader::new(whole), FrameDecoder::new());
-            Box::new(Zstd { source, decoder, is_in_frame: false, reserve })
-        }
+        Some("zstd") => Box::new(Zstd::new(BufReader::new(whole), reserve)),
         Some(name) => {
             let text = format!("this is {name} data; only plain text, gzip and zstd can be read");
             return Err(io::Error::new(io::ErrorKind::Unsupported, text));
@@ -104,59 +105,203 @@ fn window_bytes(head: &[u8]) -> Option<u64> {
     (descriptor & 0x20 == 0).then_some(base + base / 8 * u64::from(window & 7))
 }
 
-/// Reads all frames of a file. The library's own reader stops after the first.
+/// Reads all frames of a source. The library's own reader stops after the first frame, and can't continue
+/// after [`io::ErrorKind::WouldBlock`], so the library only gets complete headers and blocks.
 struct Zstd<R, F> {
     reserve: F,
-    source: BufReader<R>,
+    source: R,
     decoder: FrameDecoder,
     is_in_frame: bool,
+    has_checksum: bool,
+    window_bytes: usize,
+    /// The part of the next header or block that has arrived.
+    staged: Vec<u8>,
+    /// The remaining bytes of a skippable frame.
+    skipped_bytes: usize,
 }
 
-impl<R: Read, F: FnMut(usize) -> io::Result<()>> Zstd<R, F> {
-    /// Begins the next frame. Returns false at the end.
+impl<R: BufRead, F: FnMut(usize) -> io::Result<()>> Zstd<R, F> {
+    fn new(source: R, reserve: F) -> Self {
+        let (is_in_frame, has_checksum, window_bytes, staged, skipped_bytes) = Default::default();
+        let decoder = FrameDecoder::new();
+        Self { reserve, source, decoder, is_in_frame, has_checksum, window_bytes, staged, skipped_bytes }
+    }
+
+    /// Skips the rest of a skippable frame, and reads until `staged` has this many bytes.
+    fn stage(&mut self, bytes: usize) -> io::Result<()> {
+        while self.skipped_bytes > 0 || self.staged.len() < bytes {
+            let available = self.source.fill_buf()?;
+            if available.is_empty() {
+                return Err(io::Error::other("the data ends in the middle of a frame"));
+            }
+            let skipped = self.skipped_bytes.min(available.len());
+            let end = available.len().min(skipped + bytes.saturating_sub(self.staged.len()));
+            self.staged.extend_from_slice(&available[skipped..end]);
+            self.skipped_bytes -= skipped;
+            self.source.consume(end);
+        }
+        Ok(())
+    }
+
+    /// Begins the next frame. Returns false at the end. RFC 8878, section 3.1, specifies the headers.
     fn begin(&mut self) -> io::Result<bool> {
-        while !self.source.fill_buf()?.is_empty() {
-            let mut head = Vec::new();
-            self.source.by_ref().take(MIN_HEADER_BYTES).read_to_end(&mut head)?;
-            let window = window_bytes(&head);
-            match self.decoder.init(head.as_slice().chain(&mut self.source)) {
-                Ok(()) => {
-                    // The content's size is 0 if the header doesn't state it.
-                    let content = Some(self.decoder.content_size()).filter(|bytes| *bytes > 0);
-                    let window = window.into_iter().chain(content).min().unwrap_or(0);
-                    // The library's buffer doubles as it grows, and must be larger than the window.
-                    (self.reserve)(usize::try_from(2 * window).unwrap_or(usize::MAX / 2) + STATE_BYTES)?;
-                    return Ok(true);
-                }
-                Err(FrameDecoderError::ReadFrameHeaderError(ReadFrameHeaderError::SkipFrame {
-                    length,
-                    ..
-                })) => {
-                    io::copy(&mut self.source.by_ref().take(length.into()), &mut io::sink())?;
-                }
-                Err(error) => return Err(io::Error::other(error)),
+        let descriptor = loop {
+            self.stage(0)?;
+            if self.staged.is_empty() && self.source.fill_buf()?.is_empty() {
+                return Ok(false);
+            }
+            self.stage(5)?;
+            match self.staged[..5] {
+                [0x28, 0xb5, 0x2f, 0xfd, descriptor] => break usize::from(descriptor),
+                [0x50..=0x5f, 0x2a, 0x4d, 0x18, _] => self.stage(8)?,
+                _ => return Err(io::Error::other("a frame doesn't begin with the magic number of zstd")),
+            }
+            self.skipped_bytes = (&self.staged[4..]).get_u32_le() as usize;
+            self.staged.clear();
+        };
+        let is_single = descriptor >> 5 & 1;
+        self.stage(6 - is_single + [0, 1, 2, 4][descriptor & 3] + [is_single, 2, 4, 8][descriptor >> 6])?;
+        self.decoder.init(&self.staged[..]).map_err(io::Error::other)?;
+        // The content's size is 0 if the header doesn't state it.
+        let content = Some(self.decoder.content_size()).filter(|bytes| *bytes > 0);
+        let window = window_bytes(&self.staged).into_iter().chain(content).min().unwrap_or(0);
+        self.window_bytes = usize::try_from(window).unwrap_or(usize::MAX / 4);
+        // The library's buffer doubles as it grows, and must be larger than the window.
+        (self.reserve)(2 * self.window_bytes + STATE_BYTES)?;
+        self.staged.clear();
+        (self.is_in_frame, self.has_checksum) = (true, descriptor & 4 != 0);
+        Ok(true)
+    }
+
+    fn decode_block(&mut self) -> io::Result<()> {
+        self.stage(3)?;
+        let header = (&self.staged[..]).get_uint_le(3) as usize;
+        let (is_last, is_repeated_byte) = (header & 1 == 1, header >> 1 & 3 == 1);
+        let content = if is_repeated_byte { 1 } else { (header >> 3).min(MAX_BLOCK_BYTES) };
+        self.stage(3 + content + if is_last && self.has_checksum { 4 } else { 0 })?;
+        let one = BlockDecodingStrategy::UptoBlocks(1);
+        self.decoder.decode_blocks(&self.staged[..], one).map_err(io::Error::other)?;
+        self.staged.clear();
+        Ok(())
+    }
+
+    /// Like `read`, but decodes at most one block. Returns `None` if that has produced no output.
+    fn step(&mut self, into: &mut [u8]) -> io::Result<Option<usize>> {
+        if !self.is_in_frame && !self.begin()? {
+            return Ok(Some(0));
+        }
+        if self.decoder.can_collect() == 0 && !self.decoder.is_finished() {
+            self.decode_block()?;
+        }
+        let read = self.decoder.read(into)?;
+        if self.decoder.is_finished() && self.decoder.can_collect() == 0 {
+            self.is_in_frame = false;
+            if self.has_checksum
+                && self.decoder.get_checksum_from_data() != self.decoder.get_calculated_checksum()
+            {
+                return Err(io::Error::other("the checksum of a frame is wrong"));
             }
         }
-        Ok(false)
+        Ok(Some(read).filter(|read| *read > 0 || into.is_empty()))
     }
 }
 
-impl<R: Read, F: FnMut(usize) -> io::Result<()>> Read for Zstd<R, F> {
+impl<R: BufRead, F: FnMut(usize) -> io::Result<()>> Read for Zstd<R, F> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         loop {
-            if !self.is_in_frame && !self.begin()? {
-                return Ok(0);
-            }
-            self.is_in_frame = true;
-            while self.decoder.can_collect() == 0 && !self.decoder.is_finished() {
-                let one = BlockDecodingStrategy::UptoBlocks(1);
-                self.decoder.decode_blocks(&mut self.source, one).map_err(io::Error::other)?;
-            }
-            match self.decoder.read(into)? {
-                0 => self.is_in_frame = false,
-                read => return Ok(read),
+            if let Some(read) = self.step(into)? {
+                return Ok(read);
             }
         }
+    }
+}
+
+/// The compressed bytes that a [`Decompressor`] hasn't used yet.
+#[derive(Default)]
+struct Pushed {
+    bytes: Bytes,
+    has_ended: bool,
+}
+
+impl BufRead for Pushed {
+    fn fill_buf(&mut self) -> io::Result<&[u8]> {
+        if self.bytes.is_empty() && !self.has_ended {
+            Err(io::ErrorKind::WouldBlock.into())
+        } else {
+            Ok(&self.bytes)
+        }
+    }
+
+    fn consume(&mut self, amount: usize) {
+        self.bytes.advance(amount);
+    }
+}
+
+impl Read for Pushed {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        let read = self.fill_buf()?.read(into)?;
+        self.consume(read);
+        Ok(read)
+    }
+}
+
+type NoReservation = fn(usize) -> io::Result<()>;
+
+enum Codec {
+    Gzip(Box<MultiGzDecoder<Pushed>>),
+    Zstd(Box<Zstd<Pushed, NoReservation>>),
+}
+
+/// Decompresses data that arrives in chunks, such as the body of a request. It never blocks.
+pub struct Decompressor(Codec);
+
+impl Decompressor {
+    /// Creates a decompressor for one or more gzip members.
+    #[must_use]
+    pub fn gzip() -> Self {
+        Self(Codec::Gzip(Box::new(MultiGzDecoder::new(Pushed::default()))))
+    }
+
+    /// Creates a decompressor for one or more zstd frames.
+    #[must_use]
+    pub fn zstd() -> Self {
+        Self(Codec::Zstd(Box::new(Zstd::new(Pushed::default(), |_| Ok(())))))
+    }
+
+    /// Supplies the next compressed bytes, or `None` at the end of the input. Call this only after
+    /// [`next_chunk`](Self::next_chunk) has asked for input.
+    pub fn push(&mut self, bytes: Option<Bytes>) {
+        let source = match &mut self.0 {
+            Codec::Gzip(decoder) => decoder.get_mut(),
+            Codec::Zstd(decoder) => &mut decoder.source,
+        };
+        *source = Pushed { has_ended: bytes.is_none(), bytes: bytes.unwrap_or_default() };
+    }
+
+    /// Returns the memory that the decompressor may hold after the next call of
+    /// [`next_chunk`](Self::next_chunk).
+    #[must_use]
+    pub fn needed_bytes(&self) -> usize {
+        let Codec::Zstd(zstd) = &self.0 else { return 2 * CHUNK_BYTES };
+        // Streaming compressors declare a large window even for little data, and it is filled gradually.
+        STATE_BYTES + 2 * zstd.window_bytes.min((zstd.decoder.blocks_decoded() + 1) * MAX_BLOCK_BYTES)
+    }
+
+    /// Does a bounded amount of work, and returns the decompressed bytes, which may be empty. Returns `None`
+    /// at the end of the data.
+    ///
+    /// # Errors
+    /// Returns [`io::ErrorKind::WouldBlock`] to ask for more [input](Self::push). Any other error means that
+    /// the data is damaged or truncated.
+    pub fn next_chunk(&mut self) -> io::Result<Option<Bytes>> {
+        let mut chunk = vec![0; CHUNK_BYTES];
+        let read = match &mut self.0 {
+            Codec::Gzip(decoder) => Some(decoder.read(&mut chunk)?),
+            Codec::Zstd(decoder) => decoder.step(&mut chunk)?,
+        };
+        chunk.truncate(read.unwrap_or(0));
+        chunk.shrink_to_fit();
+        Ok((read != Some(0)).then(|| chunk.into()))
     }
 }
 
@@ -175,6 +320,19 @@ mod tests {
         let mut found = decompress(Cursor::new(compressed.to_vec()))?;
         found.reader.read_to_string(&mut text)?;
         Ok((text, found.is_compressed))
+    }
+
+    fn push_bytewise(compressed: &[u8]) -> io::Result<Vec<u8>> {
+        let mut decompressor =
+            if compressed[0] == 0x1f { Decompressor::gzip() } else { Decompressor::zstd() };
+        let (mut input, mut output) = (compressed.chunks(1).map(Bytes::copy_from_slice), Vec::new());
+        loop {
+            match decompressor.next_chunk() {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => decompressor.push(input.next()),
+                Ok(Some(chunk)) => output.extend(chunk),
+                end => return end.map(|_| output),
+            }
+        }
     }
 
     #[test]
@@ -200,6 +358,11 @@ mod tests {
         for compressed in [[gzip("a"), gzip("b")].concat(), [&zstd("a")[..], skipped, &zstd("b")].concat()] {
             assert_eq!(read(&compressed).expect("readable"), ("ab".to_owned(), true));
             assert!(read(&compressed[..compressed.len() - 3]).is_err(), "a part is missing");
+            assert_eq!(push_bytewise(&compressed).expect("readable"), b"ab");
+            assert!(push_bytewise(&compressed[..compressed.len() - 1]).is_err(), "a byte is missing");
+            let mut damaged = compressed.clone();
+            *damaged.last_mut().expect("not empty") ^= 1;
+            assert!(read(&damaged).is_err() && push_bytewise(&damaged).is_err(), "the trailer is wrong");
         }
         for plain in ["", "{}", "B", "(", "\u{1f}"] {
             assert_eq!(read(plain.as_bytes()).expect("readable"), (plain.to_owned(), false));

@@ -33,7 +33,7 @@ mod values;
 
 pub use charset::to_utf8;
 pub use check::is_value;
-pub use compression::{Decompressed, decompress, decompress_with};
+pub use compression::{Decompressed, Decompressor, decompress, decompress_with};
 pub use decoder::{Decoder, decode};
 pub use error::{Error, ErrorKind};
 pub use events::{Events, Part};

@@ -9,7 +9,8 @@
 //! | rest | the payload |
 //!
 //! Flag 128 has no field: it is [`Message::json`]. Numbers are little-endian. In an event with an id, 16
-//! reserved values of `version` encode a [`Mark`] instead of a version.
+//! reserved values of `version` encode a [`Mark`] instead of a version. The field `correlation` also holds
+//! the event's [attributes](crate::attributes).
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -18,6 +19,7 @@ use disruptor_runtime::Sequence;
 use twox_hash::XxHash64;
 
 use crate::PublishError;
+use crate::attributes::{self, Attributes};
 use crate::idempotency::{IdempotencyKey, Mark};
 
 const VERSION: u8 = 1;
@@ -52,6 +54,7 @@ pub struct Message<'a> {
     pub(crate) version: Option<u32>,
     pub(crate) correlation: Option<&'a str>,
     pub(crate) causation: Option<&'a str>,
+    pub(crate) attributes: Option<&'a str>,
     pub(crate) due: Option<SystemTime>,
     pub(crate) is_json: bool,
 }
@@ -87,9 +90,15 @@ impl<'a> Message<'a> {
     }
 
     /// Sets the correlation id, such as the id of a request. All events that result from that request share
-    /// it.
+    /// it. Ids that begin with a NUL character and `attributes` are reserved.
     pub fn correlation(self, correlation: &'a str) -> Self {
-        Self { correlation: Some(correlation), ..self }
+        let (attributes, correlation) = attributes::split(correlation);
+        Self { attributes: attributes.or(self.attributes), correlation, ..self }
+    }
+
+    /// Sets the attributes. Together with the correlation id, they can have up to 64 KiB.
+    pub fn attributes(self, attributes: &'a Attributes) -> Self {
+        Self { attributes: attributes.encoded(), ..self }
     }
 
     /// Sets the event that caused this one.
@@ -110,7 +119,7 @@ impl<'a> Message<'a> {
 
     /// Returns a hash of the publisher's fields and payload, without the id and the time. It is never stored.
     pub(crate) fn digest(&self) -> u64 {
-        let texts = [self.key, self.kind, self.correlation, self.causation];
+        let texts = [self.key, self.kind, self.correlation, self.causation, self.attributes];
         (1..).zip(texts).fold(XxHash64::oneshot(0, self.payload), |digest, (field, text)| {
             text.map_or(digest, |text| XxHash64::oneshot(digest.wrapping_add(field), text.as_bytes()))
         })
@@ -129,7 +138,7 @@ impl<'a> Message<'a> {
     pub(crate) fn encode(&self, now: u64, into: &mut Vec<u8>) -> Result<(), PublishError> {
         let time = self.time.map_or(now, nanos);
         if let Self { key: None, id: None, kind: None, version: None, correlation: None, .. } = self
-            && let Self { causation: None, due: None, .. } = self
+            && let Self { causation: None, attributes: None, due: None, .. } = self
         {
             let mut head = [VERSION, if self.is_json { JSON } else { 0 }, 0, 0, 0, 0, 0, 0, 0, 0];
             head[2..].copy_from_slice(&time.to_le_bytes());
@@ -141,11 +150,13 @@ impl<'a> Message<'a> {
     }
 
     fn encode_fields(&self, time: u64, into: &mut Vec<u8>) -> Result<(), PublishError> {
+        let joined = self.attributes.map(|encoded| attributes::join(encoded, self.correlation));
+        let correlation = joined.as_deref().or(self.correlation);
         let texts = [
             (KEY, "key", self.key),
             (ID, "id", self.id),
             (KIND, "kind", self.kind),
-            (CORRELATION, "correlation", self.correlation),
+            (CORRELATION, if joined.is_some() { "list of attributes" } else { "correlation" }, correlation),
             (CAUSATION, "causation", self.causation),
         ];
         let mut flags = if self.is_json { JSON } else { 0 };
@@ -166,7 +177,7 @@ impl<'a> Message<'a> {
         if let Some(version) = self.version {
             into.extend(version.to_le_bytes());
         }
-        put_text(into, self.correlation);
+        put_text(into, correlation);
         put_text(into, self.causation);
         if let Some(due) = self.due {
             into.extend(nanos(due).to_le_bytes());
@@ -296,6 +307,46 @@ impl<'a> Event<'a> {
         self.message().causation
     }
 
+    /// Returns the names and values of the [attributes](Message::attributes), in the order in which they were
+    /// added.
+    pub fn attributes(&self) -> impl Iterator<Item = (&'a str, &'a str)> + use<'a> {
+        let encoded = if self.stored[1] & CORRELATION == 0 { None } else { self.message().attributes };
+        encoded.into_iter().flat_map(attributes::pairs)
+    }
+
+    /// Returns the value of an attribute.
+    #[must_use]
+    pub fn attribute(&self, name: &str) -> Option<&'a str> {
+        self.attributes().find(|pair| pair.0 == name).map(|pair| pair.1)
+    }
+
+    /// Returns the correlation id and the attributes as one string, from which [`Message::correlation`]
+    /// restores both. This lets attributes pass through formats that only have a correlation id.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn stored_correlation(&self) -> Option<String> {
+        let Message { attributes, correlation, .. } = self.message();
+        attributes.map(|it| attributes::join(it, correlation)).or_else(|| correlation.map(str::to_owned))
+    }
+
+    /// Returns the key of a stored event without decoding its other fields. A timer counts as an event
+    /// without a key, because consumers never receive it.
+    #[inline]
+    pub(crate) fn key_of(stored: &[u8]) -> Option<&[u8]> {
+        if stored.get(1)? & (KEY | DUE) != KEY {
+            return None;
+        }
+        let (length, rest) = stored.get(PLAIN_BYTES..)?.split_first_chunk()?;
+        rest.get(..u16::from_le_bytes(*length).into())
+    }
+
+    /// Returns the time of a stored event in nanoseconds, or `None` for a timer.
+    #[inline]
+    pub(crate) fn time_of(stored: &[u8]) -> Option<u64> {
+        let time = stored.get(2..)?.first_chunk().filter(|_| !Self::is_timer(stored))?;
+        Some(u64::from_le_bytes(*time))
+    }
+
     /// Whether a stored event is a timer, whose event is published later.
     #[inline]
     pub(crate) fn is_timer(stored: &[u8]) -> bool {
@@ -382,6 +433,7 @@ impl<'a> Fields<'a> {
         let version = if flags & EVENT_VERSION == 0 { None } else { Some(u32::from_le_bytes(self.array()?)) };
         let mut text = |flag| if flags & flag == 0 { Some(None) } else { self.text().map(Some) };
         let (correlation, causation) = (text(CORRELATION)?, text(CAUSATION)?);
+        let (attributes, correlation) = correlation.map_or((None, None), attributes::split);
         let due = if flags & DUE == 0 { None } else { Some(self::time(self.array()?)) };
         Some(Message {
             payload: self.0,
@@ -392,6 +444,7 @@ impl<'a> Fields<'a> {
             version,
             correlation,
             causation,
+            attributes,
             due,
             is_json: flags & JSON != 0,
         })
@@ -420,13 +473,15 @@ mod tests {
             due in any::<Option<u64>>(),
             at in any::<u64>(),
             is_json in any::<bool>(),
+            attributes in prop::option::of("\x1fa=[a-z=]{0,5}"),
         ) {
             let [key, id, kind, correlation, causation] = texts.each_ref().map(Option::as_deref);
             let at = Some(time(at.to_le_bytes()));
             let due = due.map(|due| time(due.to_le_bytes()));
-            let payload = &payload[..];
-            let message =
-                Message { payload, time: at, key, id, kind, version, correlation, causation, due, is_json };
+            let (payload, attributes) = (&payload[..], attributes.as_deref());
+            let message = Message {
+                payload, time: at, key, id, kind, version, correlation, causation, attributes, due, is_json,
+            };
             let mut stored = Vec::new();
             message.encode(0, &mut stored).expect("short enough");
             let event = Event::decode(9, &stored).expect("whole");

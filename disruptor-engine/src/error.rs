@@ -169,6 +169,33 @@ pub enum PublishError {
         /// Whether that event ended the last request with the key.
         is_complete: bool,
     },
+    /// The last event isn't the event that the [condition](crate::Condition) expects.
+    #[error(
+        "the condition doesn't hold, because {}: read the new events, and try again",
+        actual.map_or("there is no event".to_owned(), |actual| format!("the last event is {actual}"))
+    )]
+    Conflict {
+        /// The sequence of the last event of the key, or of the stream. `None` if there is no such event.
+        actual: Option<Sequence>,
+    },
+    /// The [condition](crate::Condition) can't be checked, because the key has no retained event, and the key
+    /// may have had events that retention has removed.
+    #[error(
+        "the key has no retained event, and retention has removed the events before {first}: to publish \
+         anyway, use `Condition::no_retained_event`"
+    )]
+    HistoryRemoved {
+        /// The oldest sequence that the stream retains.
+        first: Sequence,
+    },
+    /// A conditional append must fit into the [ring](crate::Options::ring).
+    #[error("a conditional append can have at most {most} events, but this one has {events}")]
+    TooManyEvents {
+        /// The number of events.
+        events: usize,
+        /// The size of the ring.
+        most: usize,
+    },
 }
 
 /// Why a [control message](crate::Control) wasn't published.

@@ -8,6 +8,7 @@
 //! |---|---|
 //! | publish | [`Stream::publisher`], [`Message`], [`Receipt`] |
 //! | read | [`Stream::consumer`], [`Consumer`] |
+//! | read one key, seek a time, append conditionally | [`Consumer::with_key`], [`Stream::sequence_at`], [`Condition`] |
 //! | continue after a restart | [`Stream::named`], [`Consumer::save_snapshot`] |
 //! | share events among workers | [`Stream::create_group`], [`Group`] |
 //! | learn what a consumer did with an event | [`Receipt::outcome`], [`Outcome`] |
@@ -22,6 +23,7 @@
 #![forbid(unsafe_code)]
 
 mod agents;
+mod attributes;
 mod backoff;
 pub mod backup;
 #[cfg(feature = "config")]
@@ -36,6 +38,7 @@ mod group;
 pub mod health;
 mod idempotency;
 mod idle;
+mod index;
 mod lock;
 pub mod memory;
 mod options;
@@ -53,6 +56,7 @@ pub use agents::{
     Agent, AgentOptions, Alert, AlertLimits, AlertReason, Context, Control, Engine, EngineBuilder,
     MessageType, Metrics, Refused, TypedPublisher, WhenFull,
 };
+pub use attributes::Attributes;
 pub use consumer::{Consumer, Start, Stopper};
 pub use dead::{DeadLetter, DeadLetters};
 pub use disruptor_journal::{BoxError, Retention};
@@ -67,6 +71,6 @@ pub use idle::{Alarm, IdlePolicy};
 pub use options::Options;
 pub use reader::Reader;
 pub use registry::{ConsumerInfo, HOLD_PREFIX, Outcome};
-pub use stream::{Position, Publisher, Receipt, Stream};
+pub use stream::{Condition, Position, Publisher, Receipt, Stream};
 pub use supervise::{AgentState, Latency, ProcessUsage, Status as AgentStatus, ThreadUsage};
 pub use wait::WaitStrategy;

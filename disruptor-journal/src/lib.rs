@@ -71,7 +71,7 @@ pub use encode::{Decode, Encode, EncodeBuffer, Encoder, from_plain, plain};
 #[cfg(feature = "postcard")]
 pub use encode::{check_postcard, from_postcard, with_checked_postcard, with_postcard};
 pub use error::{Damage, Error};
-pub use follow::{Follow, Tail};
+pub use follow::{EventLocation, Follow, SegmentFile, Tail};
 pub use format::frame::{Frame, Kind};
 pub use journal::{Journal, Suspended, With};
 pub use options::{Check, Options, SyncPolicy};

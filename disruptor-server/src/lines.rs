@@ -3,7 +3,7 @@
 use std::time::SystemTime;
 
 use bytes::BytesMut;
-use disruptor_engine::Event;
+use disruptor_engine::{Event, Sequence};
 use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 
@@ -16,6 +16,8 @@ pub(crate) enum Frame {
     ServerSent,
     /// No framing, for WebSocket messages.
     Nothing,
+    /// Commas between the events, for a JSON array.
+    Array,
 }
 
 /// Appends events to a buffer.
@@ -27,11 +29,19 @@ pub(crate) struct Writer {
     /// The last timestamp and its formatted string. The events of a batch share a timestamp.
     time: SystemTime,
     time_text: String,
+    /// In an array, the sequence of the first event. A reader may serialize that event more than once.
+    first: Option<Sequence>,
 }
 
 impl Writer {
     pub(crate) fn new(frame: Frame, is_bare: bool) -> Self {
-        Self { frame, is_bare, time: SystemTime::UNIX_EPOCH, time_text: time_text(SystemTime::UNIX_EPOCH) }
+        Self {
+            frame,
+            is_bare,
+            time: SystemTime::UNIX_EPOCH,
+            time_text: time_text(SystemTime::UNIX_EPOCH),
+            first: None,
+        }
     }
 
     pub(crate) fn frame(&self) -> Frame {
@@ -43,6 +53,8 @@ impl Writer {
         let sequence = digits.format(event.sequence).as_bytes();
         if self.frame == Frame::ServerSent {
             put(into, &[b"id: ", sequence, b"\ndata: "]);
+        } else if self.frame == Frame::Array && *self.first.get_or_insert(event.sequence) != event.sequence {
+            into.extend_from_slice(b",");
         }
         let begin = into.len();
         if self.is_bare {
@@ -70,7 +82,7 @@ impl Writer {
                 }
                 into.extend_from_slice(b"\n\n");
             }
-            Frame::Nothing => {}
+            Frame::Nothing | Frame::Array => {}
         }
     }
 }
@@ -100,6 +112,16 @@ fn write_fields(event: &Event<'_>, into: &mut BytesMut) {
     }
     if let Some(version) = event.version() {
         put(into, &[b",\"version\":", version.to_string().as_bytes()]);
+    }
+    let mut is_first = true;
+    for (name, value) in event.attributes() {
+        into.extend_from_slice(if std::mem::take(&mut is_first) { b",\"attributes\":{" } else { b"," });
+        write_text(name, into);
+        into.extend_from_slice(b":");
+        write_text(value, into);
+    }
+    if !is_first {
+        into.extend_from_slice(b"}");
     }
 }
 

@@ -20,13 +20,15 @@ impl Consumer {
         let is_cached =
             self.core.window.find(self.batch.first()).is_some_and(|it| Arc::ptr_eq(&it, &self.batch));
         let batch = if is_cached { 0 } else { self.batch.held_bytes() };
-        batch + self.follow.as_ref().map_or(0, Follow::held_bytes)
+        let hits = self.key.as_ref().map_or(0, |key| key.held_bytes());
+        batch + hits + self.follow.as_ref().map_or(0, Follow::held_bytes)
     }
 
     /// Frees this consumer's buffers, including the [current](Self::current) event. The consumer reads the
     /// next event again when it needs it. Retention still keeps the segment that the consumer is reading.
     pub fn release_memory(&mut self) {
         self.batch = Arc::default();
+        self.key.iter_mut().for_each(|key| key.clear());
         self.follow.iter_mut().for_each(Follow::release_memory);
     }
 

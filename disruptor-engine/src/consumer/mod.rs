@@ -1,5 +1,6 @@
 //! Consumers: they read a stream from any sequence, and then follow it live.
 
+mod keyed;
 mod memory;
 mod stopper;
 mod supervised;
@@ -11,6 +12,7 @@ use std::time::{Duration, Instant};
 use disruptor_journal::Follow;
 use disruptor_runtime::Sequence;
 
+use keyed::KeyFilter;
 pub use stopper::Stopper;
 pub(crate) use supervised::Found;
 
@@ -86,6 +88,7 @@ pub struct Consumer {
     pub(crate) named: Option<Arc<Named>>,
     /// A named consumer that must handle each event before this consumer receives it.
     after: Option<Arc<Named>>,
+    key: Option<Box<KeyFilter>>,
     stored: Instant,
     /// Whether confirmation is manual. If so, only [`done`](Self::done) moves the position, and only
     /// [`store`](Self::store) persists the position.
@@ -136,6 +139,7 @@ impl Consumer {
             is_live: false,
             named: None,
             after: None,
+            key: None,
             stored: Instant::now(),
             is_by_hand: false,
             reads_uncommitted: false,
@@ -280,7 +284,7 @@ impl Consumer {
     pub fn seek(&mut self, start: Start) -> Result<(), Error> {
         self.start = Some(start);
         self.follow = None;
-        self.batch = Arc::default();
+        self.release_memory();
         self.begin()?;
         if let Some(named) = &self.named {
             named.move_to(self.next);
@@ -490,10 +494,15 @@ impl Consumer {
     /// Loads the next event into `batch`, and moves past it. Returns false if this consumer must not get the
     /// event.
     fn fetch(&mut self) -> Result<bool, ConsumeError> {
+        let start = self.next;
+        if self.key.is_some() && !self.skip_to_key()? {
+            return self.pass_from(start).map(|()| false);
+        }
         self.load()?;
         let sequence = self.next;
         let stored = self.batch.get(sequence).ok_or(ConsumeError::Closed { sequence })?;
         let is_passed = Event::is_timer(stored)
+            || self.key.as_ref().is_some_and(|key| !key.matches(stored))
             || self.named.as_ref().is_some_and(|named| {
                 named.withheld_by(self.next).is_some() || self.is_by_hand && named.has_exception(self.next)
             })
@@ -501,11 +510,18 @@ impl Consumer {
                 after.has_exception(self.next) || after.withheld_by(self.next).is_some()
             });
         self.next += 1;
-        if is_passed && self.is_by_hand && self.has_handled(self.next - 1) {
-            // Nothing else would mark this event as handled.
-            self.done()?;
+        if is_passed {
+            self.pass_from(start)?;
         }
         Ok(!is_passed)
+    }
+
+    /// Marks the events that were skipped since `start` as handled, if nothing else would do that.
+    fn pass_from(&mut self, start: Sequence) -> Result<(), ConsumeError> {
+        if self.is_by_hand && self.has_handled(start) {
+            self.done()?;
+        }
+        Ok(())
     }
 
     /// Whether everything before this event is handled.

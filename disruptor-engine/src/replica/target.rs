@@ -11,7 +11,7 @@ use crate::envelope::Event;
 use crate::lock::lock;
 use crate::registry::Outcome;
 use crate::stream::StreamCore;
-use crate::stream::publisher::OwnRing;
+use crate::stream::ring::OwnRing;
 use crate::{CommitError, Error, PublishError, Stream, group};
 
 /// Writes replicated events to a stream that was opened as a [standby](crate::Options::standby).

@@ -211,6 +211,7 @@ impl StreamCore {
         self.timers.save_if_useful();
         self.update_retention();
         self.window.clear();
+        self.in_flight.release_memory();
         self.consumers.all().iter().for_each(|consumer| consumer.close_files());
         lock(&self.idleness.hook).iter().for_each(|hook| hook());
         let state = self.state();
@@ -223,6 +224,7 @@ impl StreamCore {
         let idle =
             Idle { journal, epoch: suspension.epoch, since: Instant::now(), was_active: true, alarm: None };
         self.enter_idle(state, idle);
+        self.release_index();
         Ok(Stopped::Idle)
     }
 

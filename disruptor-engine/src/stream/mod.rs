@@ -1,10 +1,15 @@
 //! The stream: the public handle, and its shared state.
 
+mod condition;
 mod idle;
 mod ids;
+mod in_flight;
+mod lookup;
 pub(crate) mod notes;
 mod position;
-pub(crate) mod publisher;
+mod publisher;
+mod receipt;
+pub(crate) mod ring;
 mod signal;
 mod slot;
 pub(crate) mod timer;
@@ -21,10 +26,12 @@ use std::thread::{self, JoinHandle};
 use disruptor_journal::Tail;
 use disruptor_runtime::Sequence;
 
+pub use condition::Condition;
 pub(crate) use ids::Ids;
 use notes::Notes;
 pub use position::Position;
-pub use publisher::{Publisher, Receipt};
+pub use publisher::Publisher;
+pub use receipt::Receipt;
 pub(crate) use signal::{Signal, wait};
 pub(crate) use slot::Slot;
 use timer::Timers;
@@ -100,6 +107,8 @@ pub(crate) struct StreamCore {
     /// The stream's threads. An idle stream has none.
     threads: Mutex<Vec<JoinHandle<()>>>,
     idleness: idle::Idleness,
+    indexer: lookup::Indexer,
+    in_flight: in_flight::InFlight,
     /// A weak reference to `self`, so that any method can spawn threads that share ownership of the stream's
     /// state.
     this: Weak<Self>,
@@ -242,6 +251,7 @@ impl Drop for Owner {
                 let _ = thread.join();
             }
         }
+        self.core.join_indexer();
     }
 }
 

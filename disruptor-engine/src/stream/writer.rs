@@ -13,6 +13,7 @@ use disruptor_runtime::dynamic::{Builder, DynamicProducer, Handlers, Many, Stage
 use disruptor_runtime::{Fatal, Handler, HandlerResult, JoinError, Monitor, Running, Sequence};
 
 use super::idle::{Activity, Idle, Idleness};
+use super::lookup::UpdateTrigger;
 use super::slot::Unpacker;
 use super::window::{Batch, Window};
 use super::{Ids, Signal, Slot, StreamCore, lock};
@@ -93,7 +94,7 @@ const MAX_RETENTION_PERIOD: Duration = Duration::from_secs(60);
 
 /// The stack size of a stream's threads. The threads run no recursive code, and the default of 2 MiB would
 /// count against limits such as `ulimit -d`.
-const STACK_BYTES: usize = 512 << 10;
+pub(super) const STACK_BYTES: usize = 512 << 10;
 
 /// Why a ring has stopped without a failure.
 pub(super) enum Stopped {
@@ -145,6 +146,8 @@ fn load(options: Options, directory: PathBuf, tail: Tail) -> Result<Arc<StreamCo
         tail: Mutex::new(tail),
         threads: Mutex::default(),
         idleness: Idleness::default(),
+        indexer: Default::default(),
+        in_flight: Default::default(),
         this: this.clone(),
         directory,
         options,
@@ -220,6 +223,7 @@ impl StreamCore {
             batch: Batch::default(),
             copies: false,
             unpacker: Unpacker::default(),
+            index_trigger: UpdateTrigger::default(),
             _memory: self.options.memory.charge(Use::Pipelines, self.options.running_bytes()),
         };
         let mut builder = Builder::multi(self.options.ring, Slot::new);
@@ -295,6 +299,7 @@ impl StreamCore {
                 if let Some(parked) = parked.upgrade() {
                     lock(&parked).apply_retention();
                 }
+                self.remove_expired_runs();
                 retention_at = period.map(|period| Instant::now() + period);
             }
             if let Some(suspension) = activity.as_deref_mut().and_then(|it| self.begin_suspension(it)) {
@@ -376,6 +381,7 @@ struct Write {
     batch: Batch,
     copies: bool,
     unpacker: Unpacker,
+    index_trigger: UpdateTrigger,
     _memory: Reservation,
 }
 
@@ -402,6 +408,7 @@ impl Handler<Slot> for Write {
         } else if Event::is_timer(event) {
             self.core.timers.add(self.next, event);
         }
+        self.index_trigger.add(event);
         self.next += 1;
         if end_of_batch {
             self.commit();
@@ -424,6 +431,7 @@ impl Write {
             parked.apply_retention();
         }
         drop(parked);
+        self.index_trigger.end_batch(&self.core);
         self.core.wait_for_consumers(self.next);
     }
 }

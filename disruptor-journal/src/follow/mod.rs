@@ -1,5 +1,6 @@
 //! Reads new events as they become durable, in the writer's process or in another one.
 
+mod location;
 mod watch;
 
 use std::io;
@@ -15,6 +16,7 @@ use crate::recover::locate;
 use crate::replay::{Event, Replay};
 use crate::shared::Shared;
 use crate::storage::Directory;
+pub use location::{EventLocation, SegmentFile};
 use watch::Watch;
 
 /// Reads a journal starting at any sequence, and continues as new events become durable. Nothing is read

@@ -12,7 +12,7 @@ pub use reader::Reader;
 pub(crate) use resume::{Handed, Resuming};
 
 use crate::error::Error;
-use crate::format::frame::{EVENT_HEAD, Frame, split_event};
+use crate::format::frame::{self, EVENT_HEAD, Frame, split_event};
 use crate::format::reader::{SegmentReader, Stand};
 use crate::format::segment::HEAD;
 use crate::recover::{Chain, Surveyed, describe, index_file, locate};
@@ -98,6 +98,28 @@ impl Replay {
             replay.seek()?;
         }
         Ok(replay)
+    }
+
+    /// Creates a replay that begins and ends at the segment's `first` sequence, until it is
+    /// [extended](Self::extend_to).
+    pub(crate) fn empty(segment: Surveyed, writer: Arc<Shared>) -> Self {
+        let first = segment.first;
+        Self::new(&[segment], first, first, Some(writer)).expect("an empty replay reads no file")
+    }
+
+    /// Returns the next event's segment, the offset of its frame, and the offset of its bytes. The replay
+    /// must not be at its end.
+    #[inline]
+    pub(crate) fn locate_next(&mut self) -> Result<(u64, u64, u64), Error> {
+        loop {
+            match &self.open {
+                Some(open) if open.left > 0 => {
+                    let offset = open.at + frame::HEAD + (open.offset + EVENT_HEAD) as u64;
+                    return Ok((open.reader.head().id, open.at, offset));
+                }
+                _ => self.next_frame()?,
+            }
+        }
     }
 
     /// Makes the replay continue in segments that are created later.

@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody};
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use disruptor_api::Code;
 use disruptor_engine::memory::{Account, Reservation, Use};
@@ -13,6 +13,7 @@ use futures_util::FutureExt;
 use http_body_util::BodyExt;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, timeout};
 
+use super::encoding::{Encoded, Step};
 use super::forward::Caller;
 use super::problem::Failure;
 use crate::app::App;
@@ -60,6 +61,8 @@ pub(super) struct BodyMemory<'a> {
     /// lock.
     reservation: Option<Reservation>,
     pace: Pace,
+    /// For a compressed body, the decompressor and the reservation for its memory.
+    encoded: Option<(Box<Encoded>, Reservation)>,
 }
 
 /// Measures how fast a body arrives.
@@ -83,7 +86,12 @@ pub(super) fn refuse(app: &App, detail: &str) -> Failure {
 
 impl<'a> BodyMemory<'a> {
     pub(super) fn new(app: &'a App, pipeline: &'a str, caller: Caller) -> Self {
-        Self { app, pipeline, caller, bytes: 0, reservation: None, pace: Pace::default() }
+        Self { app, pipeline, caller, bytes: 0, reservation: None, pace: Pace::default(), encoded: None }
+    }
+
+    /// Makes all reads return the decompressed body, so that limits apply after decompression.
+    pub(super) fn decompressing(self, encoded: Option<Box<Encoded>>) -> Self {
+        Self { encoded: encoded.map(|encoded| (encoded, self.account().empty(Use::Requests))), ..self }
     }
 
     fn account(&self) -> Account {
@@ -141,17 +149,63 @@ impl<'a> BodyMemory<'a> {
         Ok(())
     }
 
-    /// Returns the next chunk of a body, or `None` at its end. A slow sender is refused if it holds memory
-    /// that other requests are waiting for.
+    /// Returns the next chunk of a body, or `None` at its end. No data is lost if the future is dropped.
     pub(super) async fn next_part(
         &mut self,
         body: &mut Body,
         pause: Duration,
     ) -> Result<Option<Bytes>, Failure> {
-        let Some(reservation) = &self.reservation else { return next_part(body, pause).await };
+        if self.encoded.is_none() {
+            return self.receive(body, pause).await;
+        }
+        // Box this future, so that the futures of all other requests stay small.
+        Box::pin(self.decompress(body, pause)).await
+    }
+
+    async fn decompress(&mut self, body: &mut Body, pause: Duration) -> Result<Option<Bytes>, Failure> {
+        loop {
+            // A few compressed bytes can take much CPU time, so let other requests run between the steps.
+            tokio::task::coop::consume_budget().await;
+            let available = self.max_bytes().saturating_sub(self.bytes);
+            let Some((encoded, reservation)) = &mut self.encoded else { return Ok(None) };
+            let needed = encoded.needed_bytes();
+            if needed > reservation.bytes() {
+                if needed > available {
+                    return Err(self
+                        .too_large()
+                        .help("compress with a smaller window, or raise `server.memory`"));
+                }
+                if !reservation.try_resize(needed)
+                    && timeout(MEMORY_TIMEOUT, reservation.resize_async(needed)).await.is_err()
+                {
+                    return Err(refuse(self.app, "the server has no memory to decompress this request now"));
+                }
+            }
+            match encoded.step(self.app.settings().limits.request.0)? {
+                Step::Output(Some(part)) if part.is_empty() => {}
+                Step::Output(part) => {
+                    self.pace.bytes += part.as_ref().map_or(0, Bytes::len);
+                    self.encoded.take_if(|_| part.is_none());
+                    return Ok(part);
+                }
+                Step::NeedsInput => {
+                    let part = self.receive(body, pause).await?;
+                    self.encoded.iter_mut().for_each(|(encoded, _)| encoded.push(part.clone()));
+                }
+            }
+        }
+    }
+
+    /// Returns the next chunk as the client has sent it. A slow sender is refused if it holds memory that
+    /// other requests are waiting for.
+    async fn receive(&mut self, body: &mut Body, pause: Duration) -> Result<Option<Bytes>, Failure> {
+        let decompressor = self.encoded.as_ref().map(|(_, reservation)| reservation);
+        let Some(reservation) = self.reservation.as_ref().or(decompressor) else {
+            return next_part(body, pause).await;
+        };
+        let bytes = self.bytes + decompressor.map_or(0, Reservation::bytes);
         let is_too_slow = |received: usize| {
-            received < self.bytes / COPIES / MAX_PERIODS
-                && reservation.account().is_contended(purpose(self.bytes))
+            received < bytes / COPIES / MAX_PERIODS && reservation.account().is_contended(purpose(bytes))
         };
         let part = self.pace.next_part(body, pause, is_too_slow).await;
         part.unwrap_or_else(|| {
@@ -167,6 +221,7 @@ impl<'a> BodyMemory<'a> {
             return Ok(None);
         }
         let max_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
+        let declared = declared.filter(|_| self.encoded.is_none());
         let declared = declared.map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
         let read = self.collect(&mut body, declared, max_bytes, pause).await;
         if read
@@ -219,6 +274,7 @@ impl<'a> BodyMemory<'a> {
     /// they read the response, and would otherwise see only a broken connection.
     pub(super) async fn discard(&mut self, mut body: Body) {
         self.charge(0);
+        self.encoded = None;
         let (limits, mut pace, mut bytes) = (&self.app.settings().limits, Pace::default(), 0);
         while bytes / 2 < limits.request.0
             && let Some(Ok(Some(part))) =
@@ -286,9 +342,11 @@ pub(super) async fn read_all<'a>(
     app: &'a App,
     pipeline: &'a str,
     caller: Caller,
+    headers: &HeaderMap,
     body: Body,
 ) -> Result<(Bytes, BodyMemory<'a>), Failure> {
-    let (mut memory, max_bytes) = (BodyMemory::new(app, pipeline, caller), app.settings().limits.request.0);
+    let mut memory = BodyMemory::new(app, pipeline, caller).decompressing(Encoded::of(headers)?);
+    let max_bytes = app.settings().limits.request.0;
     let body = memory.read(body, max_bytes).await?.ok_or_else(|| {
         let help = "send a line for each event as application/x-ndjson, which has no limit";
         Failure::new(StatusCode::PAYLOAD_TOO_LARGE, format!("the request has more than {max_bytes} bytes"))

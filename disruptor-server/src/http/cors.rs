@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::http::header::{LOCATION, RETRY_AFTER, WWW_AUTHENTICATE};
+use axum::http::header::{ETAG, LOCATION, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{Method, Request, StatusCode};
 use axum::response::Response;
 use futures_util::FutureExt;
@@ -25,7 +25,7 @@ pub(super) async fn serve<F: Future<Output = Response>>(
         .allow_origin(AllowOrigin::mirror_request())
         .allow_methods([Method::GET, Method::HEAD, Method::POST, Method::PUT, Method::DELETE])
         .allow_headers(AllowHeaders::mirror_request())
-        .expose_headers([INSTANCE, LOCATION, RESUME_ID, RETRY_AFTER, WWW_AUTHENTICATE])
+        .expose_headers([ETAG, INSTANCE, LOCATION, RESUME_ID, RETRY_AFTER, WWW_AUTHENTICATE])
         .max_age(MAX_AGE);
     let is_preflight = request.method() == Method::OPTIONS;
     let service = cors.layer(service_fn(move |request| respond(request).map(Ok::<_, Infallible>)));

@@ -12,7 +12,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use utoipa::{IntoParams, ToSchema};
 
-use super::headers::accepts;
+use super::headers::prefers_json;
 use super::manage::blocking;
 use super::problem::{Failure, OtherResponses, json};
 use super::service::check_resend;
@@ -102,7 +102,7 @@ pub(super) async fn list(
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
     let hosted = find(&app, &pipeline)?;
-    let is_page = accepts(&headers, "application/json") && !accepts(&headers, "ndjson");
+    let is_page = prefers_json(&headers);
     let body = blocking(move || read(&hosted, &query).map(|it| if is_page { to_page(&it) } else { it }));
     let media = if is_page { "application/json" } else { "application/x-ndjson" };
     Ok(([(CONTENT_TYPE, HeaderValue::from_static(media))], body.await??).into_response())

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 use axum::body::{Body, Bytes, HttpBody};
 use axum::http::header::{
-    ACCEPT, ALLOW, AUTHORIZATION, CONTENT_ENCODING, CONTENT_TYPE, LOCATION, RETRY_AFTER, WWW_AUTHENTICATE,
+    ACCEPT, ALLOW, AUTHORIZATION, CONTENT_ENCODING, CONTENT_TYPE, ETAG, IF_MATCH, LOCATION, RETRY_AFTER,
+    WWW_AUTHENTICATE,
 };
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
@@ -18,7 +19,9 @@ use http_body_util::BodyExt;
 
 use super::Shared;
 use super::connection::Connection;
-use super::headers::{ACCEL_BUFFERING, DRY_RUN, IDEMPOTENCY_KEY, IDEMPOTENCY_PART, LAST_EVENT_ID};
+use super::headers::{
+    ACCEL_BUFFERING, CLOUD_EVENT_PREFIX, DRY_RUN, IDEMPOTENCY_KEY, IDEMPOTENCY_PART, LAST_EVENT_ID,
+};
 use super::problem::Failure;
 use crate::app::App;
 use crate::cluster::Cluster;
@@ -28,7 +31,7 @@ const FORWARDED_FOR: HeaderName = HeaderName::from_static("disruptor-forwarded-f
 
 /// The request headers that are forwarded to the leader. `Origin` and `Host` are omitted, because they refer
 /// to this server, which has already checked them.
-const REQUEST_HEADERS: [HeaderName; 10] = [
+const REQUEST_HEADERS: [HeaderName; 11] = [
     ACCEPT,
     AUTHORIZATION,
     CONTENT_ENCODING,
@@ -36,6 +39,7 @@ const REQUEST_HEADERS: [HeaderName; 10] = [
     DRY_RUN,
     IDEMPOTENCY_KEY,
     IDEMPOTENCY_PART,
+    IF_MATCH,
     LAST_EVENT_ID,
     HeaderName::from_static("traceparent"),
     HeaderName::from_static("tracestate"),
@@ -43,8 +47,8 @@ const REQUEST_HEADERS: [HeaderName; 10] = [
 
 /// The response headers that are passed back to the client. All other headers concern only the connection to
 /// the leader.
-const RESPONSE_HEADERS: [HeaderName; 5] =
-    [ACCEL_BUFFERING, ALLOW, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE];
+const RESPONSE_HEADERS: [HeaderName; 6] =
+    [ACCEL_BUFFERING, ALLOW, CONTENT_TYPE, ETAG, RETRY_AFTER, WWW_AUTHENTICATE];
 
 /// How often a waiting request checks that its target is still the leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -320,8 +324,11 @@ fn reachable(url: &str, gossip: impl FnOnce() -> Option<IpAddr>) -> String {
     }
 }
 
+/// Returns the headers with these names, and the attributes of a CloudEvent.
 fn only(headers: &HeaderMap, names: &[HeaderName]) -> HeaderMap {
-    let kept = headers.iter().filter(|(name, _)| names.contains(name));
+    let kept = headers
+        .iter()
+        .filter(|(name, _)| names.contains(name) || name.as_str().starts_with(CLOUD_EVENT_PREFIX));
     kept.map(|(name, value)| (name.clone(), value.clone())).collect()
 }
 

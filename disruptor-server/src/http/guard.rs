@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use axum::http::header::{AUTHORIZATION, AsHeaderName, HOST, IF_MATCH, IF_NONE_MATCH, ORIGIN};
-use axum::http::{HeaderMap, HeaderValue, Method, Request, StatusCode};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode};
 
 use super::access::{Access, Reach};
 use super::problem::Failure;
-use super::{RULES, Shared, page, tickets, unknown_route, wrong_method};
+use super::{RULES, Shared, page, publish, tickets, unknown_route, wrong_method};
 use crate::app::{App, Policy};
 use crate::auth::{Grant, digest};
 use crate::clients::Client;
@@ -44,10 +44,13 @@ pub(super) fn check<B>(
     if !settings.grants.is_empty() && *method != Method::OPTIONS && !page::has(path) {
         authorize(app, &settings, (method, path, headers), access)?;
     }
+    let is_unsupported = |name: &&HeaderName| {
+        headers.contains_key(*name) && (*name != IF_MATCH || !publish::takes_conditions(method, path))
+    };
     if !method.is_safe()
-        && let Some(name) = [IF_MATCH, IF_NONE_MATCH].iter().find(|name| headers.contains_key(*name))
+        && let Some(name) = [IF_MATCH, IF_NONE_MATCH].iter().find(is_unsupported)
     {
-        let detail = format!("the request has the header `{name}`, and preconditions aren't supported");
+        let detail = format!("this route doesn't support the header `{name}`");
         return Err(Failure::new(StatusCode::PRECONDITION_FAILED, detail).help("send it without the header"));
     }
     Ok(())

@@ -10,6 +10,7 @@ mod cluster;
 mod connection;
 mod cors;
 mod dead;
+mod encoding;
 mod forward;
 pub(crate) mod groups;
 mod guard;
@@ -47,6 +48,7 @@ use utoipa::OpenApi;
 use crate::app::App;
 use crate::pipelines::Hosted;
 use access::{Access, Line, Reach, Rule, Rules};
+use encoding::Encoded;
 pub(crate) use listen::serve;
 use problem::Failure;
 
@@ -390,7 +392,8 @@ impl FromRequest<Shared> for Payload {
         // The replacement data of a dead letter is an event, which isn't parsed into a tree. Neither
         // is a request to a group.
         let is_parsed = !matches!(request.uri().path().split('/').nth(5), Some("dead" | "groups"));
-        let mut memory = body::BodyMemory::new(app, "", caller);
+        let mut memory =
+            body::BodyMemory::new(app, "", caller).decompressing(Encoded::of(request.headers())?);
         let body = memory.read(request.into_body(), MAX_PAYLOAD_BYTES).await?;
         let body =
             body.ok_or_else(|| Failure::new(StatusCode::PAYLOAD_TOO_LARGE, "the request exceeds 2 MiB"))?;

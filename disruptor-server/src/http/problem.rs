@@ -195,6 +195,27 @@ impl From<PublishError> for Failure {
             } else {
                 format!("read event {last}, and publish the remaining events with a new key")
             }),
+            PublishError::Conflict { actual } => {
+                let found =
+                    actual.map_or("there is no event".to_owned(), |it| format!("the last event is {it}"));
+                let detail = format!("the condition doesn't hold, because {found}");
+                let mut failure = Self::new(StatusCode::PRECONDITION_FAILED, detail);
+                failure.0.actual = Some(actual.unwrap_or(-1));
+                failure.help("read the new events, and then publish with the sequence of the last event")
+            }
+            PublishError::HistoryRemoved { first } => {
+                let detail = format!(
+                    "the condition can't be checked, because the key has no retained event, and retention has \
+                     removed the events before {first}"
+                );
+                let mut failure = Self::new(StatusCode::PRECONDITION_FAILED, detail);
+                failure.0.first = Some(first);
+                failure.help("if removed events don't matter, expect `none-retained`")
+            }
+            error @ PublishError::TooManyEvents { .. } => {
+                Self::new(StatusCode::PAYLOAD_TOO_LARGE, error.to_string())
+                    .help("send fewer events, or raise the pipeline's `size`")
+            }
             error => Self::bad_request(error.to_string()),
         }
     }

@@ -6,7 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
-use disruptor_engine::{IdempotencyKey, Message, PublishError, Publisher, Receipt, Sequence, Start};
+use disruptor_engine::{
+    Condition, IdempotencyKey, Message, PublishError, Publisher, Receipt, Sequence, Start,
+};
 use tokio::sync::Semaphore;
 
 use super::Instance;
@@ -67,17 +69,13 @@ impl Hosted {
         lock(&self.publishers).clear();
     }
 
-    fn try_publish<'a>(
+    fn with_publisher(
         &self,
-        key: Option<IdempotencyKey<'_>>,
-        messages: impl Iterator<Item = Message<'a>> + Clone,
+        publish: &mut impl FnMut(&mut Publisher) -> Result<Receipt, PublishError>,
     ) -> Result<Receipt, PublishError> {
         let kept = lock(&self.publishers).pop();
         let mut publisher = kept.unwrap_or_else(|| self.pipeline.stream().publisher());
-        let published = match key {
-            Some(key) => publisher.try_publish_once(key, messages),
-            None => publisher.try_publish_batch(messages),
-        };
+        let published = publish(&mut publisher);
         let mut publishers = lock(&self.publishers);
         if publishers.len() < MAX_IDLE_PUBLISHERS {
             publishers.push(publisher);
@@ -92,9 +90,34 @@ impl Hosted {
         key: Option<IdempotencyKey<'_>>,
         messages: impl Iterator<Item = Message<'a>> + Clone,
     ) -> Result<Receipt, PublishError> {
+        self.retry_while_full(move |publisher| match key {
+            Some(key) => publisher.try_publish_once(key, messages.clone()),
+            None => publisher.try_publish_batch(messages.clone()),
+        })
+        .await
+    }
+
+    /// Like [`publish`](Self::publish), but publishes only if a condition holds.
+    pub(crate) async fn publish_if(
+        &self,
+        condition: Condition<'_>,
+        key: Option<IdempotencyKey<'_>>,
+        messages: &[Message<'_>],
+    ) -> Result<Receipt, PublishError> {
+        // The check reads the index and the journal.
+        self.retry_while_full(|it| {
+            tokio::task::block_in_place(|| it.try_publish_if(condition, key, messages))
+        })
+        .await
+    }
+
+    async fn retry_while_full(
+        &self,
+        mut publish: impl FnMut(&mut Publisher) -> Result<Receipt, PublishError>,
+    ) -> Result<Receipt, PublishError> {
         let (mut began, mut retried) = (None, None::<Instant>);
         loop {
-            match self.try_publish(key, messages.clone()) {
+            match self.with_publisher(&mut publish) {
                 Err(PublishError::Full) => {}
                 published => return published,
             }

@@ -56,6 +56,7 @@ pub(crate) struct Delivery {
     key: Option<String>,
     kind: Option<String>,
     version: Option<u32>,
+    /// The correlation id together with the attributes.
     correlation: Option<String>,
     causation: String,
 }
@@ -121,7 +122,7 @@ impl Deliveries {
             key: owned(event.key()),
             kind: owned(event.kind()),
             version: event.version(),
-            correlation: owned(event.correlation()),
+            correlation: event.stored_correlation(),
             causation: format!("{}/{}", self.source, event.sequence),
         };
         self.size += data.len();

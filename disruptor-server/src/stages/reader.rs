@@ -57,6 +57,17 @@ impl Reader {
         Self { hides_service_entries, ..self }
     }
 
+    /// Makes the reader skip all events that don't have this key, as [`Consumer::with_key`] does.
+    #[must_use]
+    pub fn with_key(self, key: impl Into<String>) -> Self {
+        Self { consumer: self.consumer.with_key(key), ..self }
+    }
+
+    /// Whether a poll may run filters or wait for the index.
+    pub(crate) fn may_block(&self) -> bool {
+        self.has_filters() || self.consumer.has_key()
+    }
+
     /// Makes [`poll`](Self::poll) return [`Polled::Busy`] in the middle of a long evaluation, once `check`
     /// returns true.
     pub(crate) fn stop_when(&mut self, check: StopCheck) {

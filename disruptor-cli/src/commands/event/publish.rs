@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use disruptor_client::{Error, Message, Pipeline, Published};
+use disruptor_client::{Error, Expect, Message, Pipeline, Published};
 use serde_json::{Value, json};
 
 use super::source::{Decoding, Source, unreadable};
@@ -92,9 +92,41 @@ struct Envelope {
     /// An idempotency key: if you repeat the command, the events are published only once
     #[arg(long)]
     id: Option<String>,
+    /// Publish only if the key's last event has this sequence, or if the key has no event (`none` or
+    /// `none-retained`)
+    #[arg(long, value_name = "SEQUENCE", requires = "key", allow_negative_numbers = true, value_parser = parse_expect)]
+    expect: Option<Expect>,
+    /// Publish only if the pipeline's last event has this sequence; -1 expects an empty pipeline
+    #[arg(long, value_name = "SEQUENCE", conflicts_with = "expect", allow_negative_numbers = true)]
+    if_match: Option<i64>,
+    /// Publish a CloudEvent with this attribute; `id`, `source` and `type` are required
+    #[arg(long, value_name = "NAME=VALUE", value_parser = parse_attribute)]
+    attribute: Vec<(String, String)>,
+    /// Compress the requests with gzip
+    #[arg(long)]
+    compress: bool,
+}
+
+fn parse_expect(text: &str) -> Result<Expect, &'static str> {
+    match text {
+        "none" => Ok(Expect::NoEvent),
+        "none-retained" => Ok(Expect::NoRetainedEvent),
+        _ => text.parse().map(Expect::Last).map_err(|_| "pass a sequence, `none` or `none-retained`"),
+    }
+}
+
+fn parse_attribute(text: &str) -> Result<(String, String), &'static str> {
+    let is_name = |name: &str| !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric());
+    let pair = text.split_once('=').filter(|(name, _)| is_name(name));
+    let (name, value) = pair.ok_or("write NAME=VALUE, with a name of letters and digits")?;
+    Ok((name.to_ascii_lowercase(), value.to_owned()))
 }
 
 impl Envelope {
+    fn condition(&self) -> Option<Expect> {
+        self.expect.or(self.if_match.map(Expect::LastOfPipeline))
+    }
+
     fn message<'a>(&self, pipeline: &'a Pipeline) -> Message<'a> {
         let mut message = pipeline.message();
         type Set<'a> = fn(Message<'a>, String) -> Message<'a>;
@@ -110,7 +142,10 @@ impl Envelope {
                 message = set(message, text.clone());
             }
         }
-        message
+        message =
+            self.attribute.iter().fold(message, |message, (name, value)| message.attribute(name, value));
+        message = self.condition().into_iter().fold(message, Message::expect);
+        if self.compress { message.compress() } else { message }
     }
 }
 
@@ -124,6 +159,15 @@ impl Batch {
 
 impl Publish {
     pub(super) fn run(self, shared: &Shared) -> Result<(), Failure> {
+        let is_one_argument = self.data.len() == 1 && self.data != ["-"];
+        if !self.envelope.attribute.is_empty() && !is_one_argument && !self.whole {
+            return Err(Failure::usage("`--attribute` describes a single event")
+                .help("pass one event as an argument, or add `--whole`"));
+        }
+        if self.envelope.condition().is_some() && self.data.len() > 1 {
+            return Err(Failure::usage("a condition needs all events in one request")
+                .help("pass the events as one JSON array, or in a file"));
+        }
         let file = self.file.as_deref().filter(|file| file.as_os_str() != "-");
         if let Some(path) = file {
             let failed = |error| Failure::usage(format!("cannot open {}: {error}", path.display()));
@@ -196,7 +240,9 @@ impl Publish {
         let (mut shown, mut is_shown) = (Instant::now(), false);
         loop {
             // With an id, the same input must always be split into the same requests.
-            let lines = if id.is_some() {
+            let lines = if self.envelope.condition().is_some() {
+                take_whole(&mut source)
+            } else if id.is_some() {
                 source.take_all(MAX_REQUEST_EVENTS)
             } else {
                 source.take(MAX_REQUEST_EVENTS)
@@ -242,6 +288,18 @@ impl Publish {
             result["duplicate"] = true.into();
         }
         show(format, &result, FIELDS)
+    }
+}
+
+/// Returns all remaining events, because a condition applies to one request.
+fn take_whole(source: &mut Source) -> Result<Vec<u8>, Failure> {
+    let mut whole = Vec::new();
+    loop {
+        let lines = source.take_all(MAX_REQUEST_EVENTS)?;
+        if lines.is_empty() {
+            return Ok(whole);
+        }
+        whole.extend_from_slice(&lines);
     }
 }
 

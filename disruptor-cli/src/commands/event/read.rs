@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 use std::io::{self, BufWriter, Write};
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Args;
 use serde::Deserialize;
@@ -18,6 +18,7 @@ use crate::output::{Format, plain, write_item};
 #[command(after_help = "Examples:
   disruptor event read orders                          all retained events
   disruptor event read orders --from -10 --follow      the last ten, and new ones as they arrive
+  disruptor event read orders --key acc-7 --since 2h   the events of one key in the last two hours
   disruptor event read orders --data | jq .quantity    only the data")]
 pub(crate) struct Read {
     /// The pipeline's name
@@ -25,6 +26,12 @@ pub(crate) struct Read {
     /// Where to start: a sequence, `live` for new events, or `-10` for the last ten
     #[arg(long, allow_hyphen_values = true)]
     from: Option<String>,
+    /// Start at a time, such as `2026-12-20T21:39:00Z`, or this long ago, such as `2h`
+    #[arg(long, value_name = "TIME", value_parser = parse_since)]
+    since: Option<SystemTime>,
+    /// Print only the events with this key
+    #[arg(long)]
+    key: Option<String>,
     /// Keep printing new events as they arrive, even across server restarts
     #[arg(long, short)]
     follow: bool,
@@ -55,7 +62,25 @@ pub(crate) struct Tap {
 impl Tap {
     pub(super) fn into_read(self) -> Read {
         let Self { pipeline, stage, limit } = self;
-        Read { pipeline, from: Some("live".to_owned()), follow: true, limit, after: stage, data: false }
+        Read {
+            pipeline,
+            from: Some("live".to_owned()),
+            since: None,
+            key: None,
+            follow: true,
+            limit,
+            after: stage,
+            data: false,
+        }
+    }
+}
+
+fn parse_since(text: &str) -> Result<SystemTime, String> {
+    match humantime::parse_duration(text) {
+        Ok(age) => Ok(SystemTime::now().checked_sub(age).unwrap_or(UNIX_EPOCH)),
+        Err(_) => {
+            disruptor_client::api::parse_time(text).map_err(|text| text + ", or a duration such as `2h`")
+        }
     }
 }
 
@@ -88,6 +113,12 @@ impl Read {
                 }
             },
         };
+        if let Some(time) = self.since {
+            read = read.since(time);
+        }
+        if let Some(key) = &self.key {
+            read = read.key(key);
+        }
         if self.follow {
             read = read.follow();
         }

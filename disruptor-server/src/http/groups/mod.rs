@@ -110,7 +110,7 @@ fn resolve(stream: &Stream, start: GroupStart) -> Result<Start, Failure> {
     Ok(match start {
         GroupStart::New => Start::Live,
         GroupStart::At(sequence) => Start::At(sequence),
-        GroupStart::Since(_) => Start::At(stream.first_sequence()?),
+        GroupStart::Since(time) => Start::At(stream.sequence_at(time)?),
         _ => Start::First,
     })
 }

@@ -7,7 +7,7 @@ use axum::http::HeaderMap;
 use axum::response::Response;
 use disruptor_api::Published;
 
-use super::{OtherResponses, PublishHeaders, PublishQuery, publish_to};
+use super::{ConditionHeaders, OtherResponses, PublishHeaders, PublishQuery, publish_to};
 use crate::http::forward::Caller;
 use crate::http::problem::Failure;
 use crate::http::{Path, Query, Shared};
@@ -23,6 +23,7 @@ use crate::http::{Path, Query, Shared};
         ("pipeline" = String, Path, description = "The name of the pipeline"),
         PublishQuery,
         PublishHeaders,
+        ConditionHeaders,
     ),
     request_body(content(
         (Value = "application/json", example = json!([{"quantity": 5}, {"quantity": 6}])),

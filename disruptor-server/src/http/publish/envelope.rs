@@ -3,9 +3,12 @@
 use axum::http::{HeaderMap, StatusCode};
 use disruptor_api::Code;
 use disruptor_decode::{Events, Part};
-use disruptor_engine::{IdempotencyKey, Message, Next, Receipt};
+use disruptor_engine::{Attributes, IdempotencyKey, Message, Next, PublishError, Receipt};
 
 use super::PublishQuery;
+use super::cloud_events::{CloudFields, FIELDS_BYTES, Mode};
+use super::condition::Expectation;
+use crate::http::body::BodyMemory;
 use crate::http::headers::{IDEMPOTENCY_KEY, IDEMPOTENCY_PART};
 use crate::http::problem::Failure;
 use crate::inlet::messages;
@@ -19,13 +22,17 @@ const MAX_EVENTS_WITH_KEY: u64 = 10_000;
 const RESERVED: [&str; 4] = ["timer/", "dead/", "route/", "input/"];
 
 /// The maximum length of a key and of the other fields of an event.
-const MAX_FIELD_CHARS: usize = 1000;
+pub(super) const MAX_FIELD_CHARS: usize = 1000;
 
 /// The fields that a request sets on all its events.
 #[derive(Clone, Debug)]
 pub(super) struct Envelope {
     pub(super) query: PublishQuery,
     key: Option<RequestKey>,
+    expectation: Option<Expectation>,
+    cloud_mode: Option<Mode>,
+    /// For CloudEvents, the fields of each event.
+    cloud_fields: Vec<Option<CloudFields>>,
 }
 
 /// The headers `Idempotency-Key` and `Idempotency-Part`.
@@ -40,7 +47,7 @@ struct RequestKey {
 /// Events that were published to the ring, as the receipt of the last event and the event count.
 pub(super) type Sent = (Receipt, u64);
 
-fn invalid(detail: impl Into<String>) -> Failure {
+pub(super) fn invalid(detail: impl Into<String>) -> Failure {
     Failure::bad_request(detail).code(Code::InvalidParameter)
 }
 
@@ -115,7 +122,35 @@ impl Envelope {
                 return Err(invalid(format!("`{name}` has more than {MAX_FIELD_CHARS} characters")));
             }
         }
-        Ok(Self { query, key: RequestKey::parse(headers)? })
+        let (key, expectation) = (RequestKey::parse(headers)?, Expectation::parse(&query, headers)?);
+        Ok(Self { query, key, expectation, cloud_mode: None, cloud_fields: Vec::new() })
+    }
+
+    /// Treats the request as CloudEvents, if its headers declare that.
+    pub(super) fn with_cloud_events(self, headers: &HeaderMap) -> Result<Self, Failure> {
+        Ok(Self { cloud_mode: Mode::of(headers)?, ..self })
+    }
+
+    pub(super) fn is_binary_cloud_event(&self) -> bool {
+        matches!(self.cloud_mode, Some(Mode::Binary(_)))
+    }
+
+    /// Whether no event may be published before the whole body has arrived.
+    pub(super) fn needs_whole_body(&self) -> bool {
+        self.query.until.is_some() || self.expectation.is_some() || self.cloud_mode.is_some()
+    }
+
+    /// Derives the fields of each CloudEvent, and adds their size to `memory`.
+    pub(super) async fn read_cloud_fields(
+        &mut self,
+        events: &Events,
+        memory: &mut BodyMemory<'_>,
+    ) -> Result<(), Failure> {
+        if let Some(mode) = &self.cloud_mode {
+            memory.reserve(memory.bytes() + events.len() * FIELDS_BYTES).await?;
+            self.cloud_fields = mode.fields(events, self.query.key.as_deref());
+        }
+        Ok(())
     }
 
     pub(super) fn has_key(&self) -> bool {
@@ -126,6 +161,7 @@ impl Envelope {
     pub(super) fn field_bytes(&self, events: usize) -> usize {
         let PublishQuery { key, kind, correlation, causation, .. } = &self.query;
         let id = self.key.as_ref().map_or(0, |key| key.key.len());
+        let id = id + self.cloud_mode.as_ref().and_then(Mode::attributes).map_or(0, Attributes::stored_bytes);
         events * [key, kind, correlation, causation].into_iter().flatten().fold(id, |sum, it| sum + it.len())
     }
 
@@ -134,9 +170,14 @@ impl Envelope {
         Some(hosted.claim(&self.key.as_ref()?.key).await)
     }
 
-    fn messages<'a>(&'a self, part: Part<'a>) -> impl Iterator<Item = Message<'a>> + Clone {
+    /// Returns the messages for a part of the request. `before` is the number of earlier events.
+    fn messages<'a>(&'a self, part: Part<'a>, before: u64) -> impl Iterator<Item = Message<'a>> + Clone {
         let PublishQuery { key, kind, correlation, causation, .. } = &self.query;
-        messages(part).map(move |message| {
+        let attributes = self.cloud_mode.as_ref().and_then(Mode::attributes);
+        messages(part).zip(before as usize..).map(move |(message, index)| {
+            let cloud_fields = self.cloud_fields.get(index).and_then(Option::as_ref);
+            let message = cloud_fields.map_or(message, |fields| fields.apply(message));
+            let message = attributes.map_or(message, |attributes| message.attributes(attributes));
             let message = key.as_ref().map_or(message, |text| message.key(text));
             let message = kind.as_ref().map_or(message, |text| message.kind(text));
             let message = correlation.as_ref().map_or(message, |text| message.correlation(text));
@@ -148,7 +189,7 @@ impl Envelope {
     /// `before` is the number of earlier events in the request.
     pub(super) fn check(&self, hosted: &Hosted, events: &Events, before: u64) -> Result<(), Failure> {
         let Some(key) = &self.key else { return Ok(()) };
-        let messages = events.parts(usize::MAX).flat_map(|part| self.messages(part));
+        let messages = events.parts(usize::MAX).flat_map(|part| self.messages(part, before));
         Ok(hosted.pipeline.stream().publisher().check_key(key.cover(before, events.len())?, messages)?)
     }
 
@@ -163,14 +204,21 @@ impl Envelope {
         sent: &mut Vec<Sent>,
     ) -> Result<(), Failure> {
         let PublishQuery { key, kind, correlation, causation, .. } = &self.query;
-        let has_fields = [key, kind, correlation, causation].into_iter().any(Option::is_some);
+        let has_fields =
+            [key, kind, correlation, causation].into_iter().any(Option::is_some) || self.cloud_mode.is_some();
         let key = self.key.as_ref().map(|key| key.cover(before, events.len())).transpose()?;
+        if let Some(expectation) = &self.expectation {
+            // Box this future, so that the futures of all other requests stay small.
+            let receipt = Box::pin(self.publish_if(hosted, expectation, key, events)).await?;
+            sent.extend((!events.is_empty()).then_some((receipt, events.len() as u64)));
+            return Ok(());
+        }
         let end = before + events.len() as u64;
         for part in events.parts(max_events) {
             let next = if before + (part.len() as u64) < end { Some(Next::Event) } else { next };
             let key = key.map(|key| next.map_or(key, |next| key.followed_by(next)).after(before as u32));
             let receipt = if has_fields {
-                hosted.publish(key, self.messages(part)).await?
+                hosted.publish(key, self.messages(part, before)).await?
             } else {
                 hosted.publish(key, messages(part)).await?
             };
@@ -178,5 +226,23 @@ impl Envelope {
             sent.push((receipt, part.len() as u64));
         }
         Ok(())
+    }
+
+    /// Publishes all events of a conditional request with consecutive sequences.
+    async fn publish_if(
+        &self,
+        hosted: &Hosted,
+        expectation: &Expectation,
+        key: Option<IdempotencyKey<'_>>,
+        events: &Events,
+    ) -> Result<Receipt, PublishError> {
+        let stream = hosted.pipeline.stream();
+        if events.len() > stream.ring_size() {
+            return Err(PublishError::TooManyEvents { events: events.len(), most: stream.ring_size() });
+        }
+        let messages: Vec<_> = events.parts(usize::MAX).flat_map(|part| self.messages(part, 0)).collect();
+        let condition =
+            expectation.to_condition(self.query.key.as_deref().unwrap_or_default(), stream.committed());
+        hosted.publish_if(condition, key, &messages).await
     }
 }

@@ -1,6 +1,8 @@
 //! Publishing.
 
 mod batch;
+mod cloud_events;
+mod condition;
 mod decode;
 mod envelope;
 mod several;
@@ -11,8 +13,8 @@ use std::time::Duration;
 use axum::Extension;
 use axum::body::Body;
 use axum::extract::State;
-use axum::http::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE};
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE};
+use axum::http::{HeaderMap, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use disruptor_api::{Code, Outcome as StageOutcome, Published, build};
 use disruptor_decode::{CsvOptions, Events, Format, Options, Syntax};
@@ -21,8 +23,9 @@ use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::body::read_all;
+use super::encoding::Encoded;
 use super::forward::Caller;
-use super::headers::{DRY_RUN, accepts};
+use super::headers::{DRY_RUN, accepts, entity_tag};
 use super::problem::{Failure, OtherResponses, json};
 use super::service::find_writable;
 use super::{Path, Query, Shared};
@@ -46,6 +49,10 @@ pub(super) struct PublishQuery {
     /// What the events are about, such as an account.
     #[param(required = false, max_length = 1000)]
     key: Option<String>,
+    /// Publish only if the last event with this `key` has this sequence. Otherwise the status is 412. `none`
+    /// expects that the key has never had an event, and `none-retained` that it has no retained event.
+    #[param(required = false, pattern = "^(none|none-retained|-1|[0-9]{1,18})$")]
+    expect: Option<String>,
     /// The kind of the events, such as `order`.
     #[param(required = false, max_length = 1000)]
     kind: Option<String>,
@@ -124,6 +131,17 @@ struct PublishHeaders {
     idempotency_part: Option<String>,
 }
 
+/// The header for a condition on the whole pipeline.
+#[derive(IntoParams)]
+#[into_params(parameter_in = Header)]
+#[expect(dead_code, reason = "this is only the schema of a header")]
+struct ConditionHeaders {
+    /// Publish only if the pipeline's last event has this sequence, such as `"41"`, or `"-1"` for an empty
+    /// pipeline. Otherwise the status is 412. Reads and publish requests return this value as their `ETag`.
+    #[param(rename = "If-Match", required = false, value_type = String)]
+    if_match: Option<String>,
+}
+
 /// How long a request waits for its events to be replicated.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -183,20 +201,13 @@ enum Media {
 }
 
 impl Media {
-    fn of(headers: &HeaderMap) -> Result<Self, Failure> {
-        if headers
-            .get(CONTENT_ENCODING)
-            .is_some_and(|encoding| !encoding.as_bytes().eq_ignore_ascii_case(b"identity"))
-        {
-            let detail = "the request is compressed, which this server doesn't support";
-            return Err(Failure::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, detail).help("send it uncompressed"));
-        }
+    fn of(headers: &HeaderMap) -> Self {
         let media = headers.get(CONTENT_TYPE).map_or("", |media| media.to_str().unwrap_or_default());
         let media = media.split(';').next().unwrap_or_default().trim();
         if media == "application/json" {
-            return Ok(Self::Json);
+            return Self::Json;
         }
-        Ok(match &media.to_ascii_lowercase()[..] {
+        match &media.to_ascii_lowercase()[..] {
             "application/json" => Self::Json,
             "application/x-ndjson"
             | "application/ndjson"
@@ -208,7 +219,7 @@ impl Media {
             "" | "application/x-www-form-urlencoded" => Self::Unknown,
             media if media.ends_with("+json") => Self::Json,
             _ => Self::Bytes,
-        })
+        }
     }
 }
 
@@ -218,7 +229,8 @@ impl Media {
 /// (`application/x-ndjson`), which can be streamed indefinitely. Plain `curl -d` works, too. With any other
 /// content type, the body is a single event, unless `format=csv` asks for one event for each CSV row.
 ///
-/// With `Accept: application/x-ndjson`, lines are acknowledged as they become durable.
+/// With `Accept: application/x-ndjson`, lines are acknowledged as they become durable. The body may be
+/// compressed with `Content-Encoding: gzip` or `zstd`. CloudEvents keep their attributes.
 #[utoipa::path(
     post,
     path = "/api/v1/disruptor/{pipeline}/events",
@@ -227,6 +239,7 @@ impl Media {
         ("pipeline" = String, Path, description = "The name of the pipeline"),
         PublishQuery,
         PublishHeaders,
+        ConditionHeaders,
     ),
     request_body(content(
         (Value = "application/json", example = json!({"side": "sell", "quantity": 5})),
@@ -257,6 +270,19 @@ pub(super) fn find_pipeline(target: &str) -> Option<&str> {
     (is_plain && !name.is_empty()).then_some(name)
 }
 
+/// Whether this route supports `If-Match`.
+pub(super) fn takes_conditions(method: &Method, path: &str) -> bool {
+    let route = path.strip_prefix("/api/v1/disruptor/").and_then(|rest| rest.split_once('/'));
+    method == Method::POST && matches!(route, Some((_, "events" | "events/batch")))
+}
+
+/// Returns the response to a request whose events are committed.
+fn acknowledge(published: &Published) -> Response {
+    let (mut response, (name, tag)) = (json(StatusCode::OK, published), entity_tag(published.sequence));
+    response.headers_mut().insert(name, tag);
+    response
+}
+
 /// Publishes the events in a request's body.
 pub(super) async fn publish_to(
     app: &Shared,
@@ -267,30 +293,40 @@ pub(super) async fn publish_to(
     body: Body,
 ) -> Result<Response, Failure> {
     let hosted = find_writable(app, pipeline)?;
-    let media = Media::of(headers)?;
+    let media = Media::of(headers);
     let table = query.table().map_err(|cause| Failure::bad_request(cause).code(Code::InvalidParameter))?;
-    let envelope = Envelope::new(query, headers)?;
+    let mut envelope = Envelope::new(query, headers)?.with_cloud_events(headers)?;
+    if table.is_some() && envelope.is_binary_cloud_event() {
+        let failure = Failure::bad_request("a CloudEvent is one event, so `format=csv` can't split it");
+        return Err(failure.code(Code::InvalidParameter).help("remove `format`, or the `ce-` headers"));
+    }
     let is_dry_run = envelope.has_key() && headers.contains_key(DRY_RUN);
-    if media == Media::Lines && table.is_none() && envelope.query.until.is_none() && !is_dry_run {
+    if media == Media::Lines && table.is_none() && !envelope.needs_whole_body() && !is_dry_run {
+        let body = (body, Encoded::of(headers)?);
         let lines = stream::publish_lines(app, hosted, caller, envelope, body, accepts(headers, "ndjson"));
         // Box this future, so that the futures of all small requests stay small.
         return Box::pin(lines).await;
     }
-    let (body, mut memory) = read_all(app, pipeline, caller, body).await?;
+    let (body, mut memory) = read_all(app, pipeline, caller, headers, body).await?;
     let layout = match (table, media) {
         (Some(table), _) => Layout::Table(table),
         (None, Media::Bytes) => Layout::Bytes,
         (None, Media::Lines) if !body.trim_ascii().is_empty() => Layout::Lines,
         (None, media) => Layout::Json { takes_text: media == Media::Unknown },
     };
-    let events = decode(body, &layout, &mut memory).await?;
+    let events = if envelope.is_binary_cloud_event() {
+        cloud_events::binary_data(body, media)?
+    } else {
+        decode(body, &layout, &mut memory).await?
+    };
+    envelope.read_cloud_fields(&events, &mut memory).await?;
     let field_bytes = envelope.field_bytes(events.len().min(hosted.pipeline.stream().ring_size()));
     memory.reserve(memory.bytes() + field_bytes).await?;
     if is_dry_run {
         return envelope.check(&hosted, &events, 0).map(|()| StatusCode::NO_CONTENT.into_response());
     }
     let claim = envelope.claim(&hosted).await;
-    store(&hosted, &envelope, &events, claim).await.map(|published| json(StatusCode::OK, &published))
+    store(&hosted, &envelope, &events, claim).await.map(|published| acknowledge(&published))
 }
 
 /// Publishes events, and waits for the outcome if the request asks for that.

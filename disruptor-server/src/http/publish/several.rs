@@ -55,7 +55,7 @@ pub(in crate::http) async fn publish_to_several(
     body: Body,
 ) -> Result<Response, Failure> {
     let envelope = Envelope::new(PublishQuery::default(), &headers)?;
-    let (body, mut memory) = read_all(&app, "", caller, body).await?;
+    let (body, mut memory) = read_all(&app, "", caller, &headers, body).await?;
     let mut json_text = serde_json::Deserializer::from_slice(&body);
     let all = json_text.deserialize_map(ByPipeline).and_then(|all| json_text.end().map(|()| all));
     let all = all.map_err(|error| {
@@ -143,6 +143,8 @@ fn request(pipeline: &str, headers: &HeaderMap, events: Bytes) -> Request<Body> 
     request.headers_mut().clone_from(headers);
     request.headers_mut().remove(CONTENT_ENCODING);
     request.headers_mut().remove(DRY_RUN);
+    // This route doesn't take CloudEvents, so the leader must not treat the array as one.
+    request.headers_mut().remove("ce-specversion");
     request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     request
 }

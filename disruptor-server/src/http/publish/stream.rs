@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
-use axum::http::StatusCode;
 use axum::http::header::{CONTENT_TYPE, HeaderValue};
 use axum::response::{IntoResponse, Response};
 use disruptor_api::Code;
@@ -17,9 +16,10 @@ use tokio::sync::{mpsc, watch};
 use super::{Envelope, Progress, Sent, committed};
 use crate::http::Shared;
 use crate::http::body::{BodyMemory, COPIES};
+use crate::http::encoding::Encoded;
 use crate::http::forward::Caller;
 use crate::http::headers::UNBUFFERED;
-use crate::http::problem::{Failure, json};
+use crate::http::problem::Failure;
 use crate::pipelines::Hosted;
 
 /// The maximum number of chunks that may be waiting to become durable. The ring's capacity limits the number
@@ -44,7 +44,7 @@ pub(super) async fn publish_lines(
     hosted: Arc<Hosted>,
     caller: Caller,
     envelope: Envelope,
-    body: Body,
+    (body, encoded): (Body, Option<Box<Encoded>>),
     acknowledges: bool,
 ) -> Result<Response, Failure> {
     let turn = super::take_turn(&hosted)?;
@@ -52,14 +52,14 @@ pub(super) async fn publish_lines(
     let linger = if acknowledges { Duration::ZERO } else { LINGER };
     let app = Arc::clone(app);
     let work = async move {
-        let memory = BodyMemory::new(&app, &hosted.pipeline.spec().name, caller);
+        let memory = BodyMemory::new(&app, &hosted.pipeline.spec().name, caller).decompressing(encoded);
         let end = take_in(&hosted, &envelope, (body, linger), memory, app.stops(), &sender).await;
         drop(turn);
         sender.send_modify(|state| state.1 = Some(end));
     };
     if !acknowledges {
         work.await;
-        return result(&state.borrow()).map(|progress| json(StatusCode::OK, &progress.to_published()));
+        return result(&state.borrow()).map(|progress| super::acknowledge(&progress.to_published()));
     }
     tokio::spawn(work);
     // The response status reports whether the first events were published. A request whose idempotency key is

@@ -1,9 +1,11 @@
 //! Reading stored events, and following new events live.
 
 mod outlet;
+mod page;
 mod reading;
 mod resume;
 mod socket;
+mod start;
 
 use std::io;
 
@@ -14,8 +16,7 @@ use axum::extract::{State, WebSocketUpgrade};
 use axum::http::HeaderMap;
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue, SEC_WEBSOCKET_KEY, USER_AGENT};
 use axum::response::{IntoResponse, Response};
-use disruptor_api::Code;
-use disruptor_engine::{ConsumeError, Sequence, Start};
+use disruptor_engine::{ConsumeError, Start};
 use futures_util::{StreamExt, stream};
 use hyper::upgrade::OnUpgrade;
 use serde::Deserialize;
@@ -23,13 +24,11 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::connection::Connection;
 use super::forward::Caller;
-use super::headers::{INSTANCE, LAST_EVENT_ID, RESUME_ID, UNBUFFERED, accepts};
+use super::headers::{INSTANCE, LAST_EVENT_ID, RESUME_ID, UNBUFFERED, accepts, entity_tag, prefers_json};
 use super::problem::{Failure, OtherResponses};
 use super::{Count, Path, Query, Shared, find};
 use crate::http::publish::check_stage;
 use crate::lines::{Frame, Writer};
-use crate::pipeline::Pipeline;
-use crate::services;
 use outlet::Outlet;
 use reading::{End, Reading, Step, id_block};
 use resume::LastEvent;
@@ -46,10 +45,17 @@ pub(super) struct ReadQuery {
     /// reading begins with the oldest retained event.
     #[param(required = false, pattern = "^(live|-?[0-9]{1,18})$")]
     from: Option<String>,
+    /// Begin with the first event whose time is at or after this time, such as `2026-12-20T21:39:00Z`. With
+    /// `from`, reading begins at the later of the two.
+    #[param(required = false)]
+    since: Option<String>,
+    /// Read only the events with this key. `limit` and a negative `from` then count only these events.
+    #[param(required = false)]
+    key: Option<String>,
     /// Keep streaming new events as they arrive. Without it, reading ends with the last event.
     #[param(required = false)]
     follow: Option<bool>,
-    /// The maximum number of events.
+    /// The maximum number of events. For a page of JSON, the default is 1,000.
     #[param(required = false, value_type = i64, minimum = 0)]
     limit: Option<Count>,
     /// Read only events that this stage has handled and passed on.
@@ -85,7 +91,8 @@ enum EventId {
 
 /// Read events
 ///
-/// Each line is an event. With `Accept: text/event-stream`, events are sent as server-sent events; over a
+/// Each line is an event. With `Accept: application/json`, the response is one page of events instead.
+/// With `Accept: text/event-stream`, events are sent as server-sent events; over a
 /// WebSocket, as one message each. To resume after a broken connection, name the last event in
 /// `last_event_id`; browsers do this automatically with `Last-Event-ID`.
 #[utoipa::path(
@@ -99,6 +106,7 @@ enum EventId {
     ),
     responses(
         (status = 200, description = "The events", content(
+            (disruptor_api::EventPage = "application/json"),
             (disruptor_api::Event = "application/x-ndjson"),
             (String = "text/event-stream"),
         )),
@@ -131,12 +139,14 @@ pub(super) async fn read(
                 .help("a proxy must use HTTP/1.1, and forward the Upgrade and Connection headers"));
         }
         Err(_) if accepts(&headers, "text/event-stream") => Frame::ServerSent,
+        // A page has an end, so it can't follow new events.
+        Err(_) if prefers_json(&headers) && query.follow != Some(true) => Frame::Array,
         Err(_) => Frame::Lines,
     };
     if let Some(stage) = &query.after {
         check_stage(&hosted, stage)?;
     }
-    let mut start = parse_start(&hosted.pipeline, query.from.as_deref())?;
+    let mut start = start::find(&hosted, &query).await?;
     let header = headers.get(LAST_EVENT_ID).filter(|id| !id.is_empty());
     let last = header.map(|id| id.to_str().unwrap_or_default()).or(query.last_event_id.as_deref());
     let last = last.map(str::parse::<LastEvent>).transpose()?;
@@ -150,13 +160,16 @@ pub(super) async fn read(
         return Err(ConsumeError::Gone { wanted, first }.into());
     }
     let consumer = hosted.pipeline.reader(query.after.as_deref(), start)?;
+    let consumer = query.key.iter().fold(consumer, |consumer, key| consumer.with_key(key));
     // Browsers reconnect when an SSE stream ends, so SSE requests follow new events by default.
-    let follows = query.follow.unwrap_or(frame != Frame::Lines);
+    let follows = query.follow.unwrap_or(matches!(frame, Frame::ServerSent | Frame::Nothing));
+    let end = stream.committed();
     let before = wanted - 1;
     let writer = Writer::new(frame, query.bare.unwrap_or(false));
-    let limit = query.limit.map_or(u64::MAX, |limit| limit.0);
+    let default_limit = if frame == Frame::Array { page::DEFAULT_EVENTS } else { u64::MAX };
+    let limit = query.limit.map_or(default_limit, |limit| limit.0);
     let outlet = Outlet::new(connection.clone(), stream.memory().clone().with_client(caller.0));
-    let reading = Reading::new(&app, &hosted, consumer, writer, (follows, limit), outlet);
+    let reading = Reading::new(&app, &hosted, consumer, writer, ((!follows).then_some(end), limit), outlet);
     if let (Ok(_), Some(Extension(upgrade))) = (upgrade, on_upgrade) {
         return Ok(socket::accept(&headers, upgrade, reading));
     }
@@ -171,6 +184,8 @@ pub(super) async fn read(
         // would appear to belong to another pipeline.
         let greeting = (last.is_none() && before < stream.committed()).then(|| id_block(resume));
         ("text/event-stream", body(reading, frame, greeting, Some(":\n\n")))
+    } else if frame == Frame::Array {
+        ("application/json", page::body(reading, (wanted, end)).await?)
     } else {
         // A space is safe to send, because JSON may begin with whitespace. An empty line wouldn't be valid
         // JSON.
@@ -183,31 +198,7 @@ pub(super) async fn read(
         UNBUFFERED,
     ];
     let instance = hosted.instance.map(|instance| [(INSTANCE, instance.to_string())]);
-    Ok((headers, instance, body).into_response())
-}
-
-fn parse_start(pipeline: &Pipeline, from: Option<&str>) -> Result<Start, Failure> {
-    let stream = pipeline.stream();
-    Ok(match from {
-        None => Start::First,
-        Some("live") => Start::At(stream.committed()),
-        Some(from) => match from.parse::<Sequence>() {
-            Ok(from) if from < 0 && services::is_log(pipeline.spec()) => {
-                Start::At(tokio::task::block_in_place(|| {
-                    services::find_last_calls(stream, from.unsigned_abs())
-                })?)
-            }
-            // Start that many events before the end, or at the oldest retained event if there are fewer.
-            Ok(from) if from < 0 => {
-                Start::At(stream.committed().saturating_add(from).max(stream.first_sequence()?))
-            }
-            Ok(from) => Start::At(from),
-            Err(_) => {
-                let detail = "`from` must be a sequence, `live`, or a negative number for the last events";
-                return Err(Failure::bad_request(detail).code(Code::InvalidParameter));
-            }
-        },
-    })
+    Ok((headers, instance, (!follows).then(|| [entity_tag(end - 1)]), body).into_response())
 }
 
 /// Releases of the Rust client that don't request NDJSON explicitly can't handle a heartbeat before an event.

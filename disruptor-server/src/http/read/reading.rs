@@ -93,7 +93,7 @@ impl Reading {
         hosted: &Hosted,
         mut consumer: Reader,
         writer: Writer,
-        (follows, limit): (bool, u64),
+        (until, limit): (Option<Sequence>, u64),
         outlet: Outlet,
     ) -> Self {
         let mut ticks = interval_at(Instant::now() + HEARTBEAT / 2, HEARTBEAT / 2);
@@ -107,7 +107,7 @@ impl Reading {
             partial: None,
             capacity: 0,
             filtering: Arc::clone(&app.filtering),
-            until: (!follows).then(|| hosted.pipeline.stream().committed()),
+            until,
             left: limit,
             end: None,
             stops: app.stops(),
@@ -120,6 +120,15 @@ impl Reading {
 
     pub(super) fn stops(&self) -> watch::Receiver<bool> {
         self.stops.clone()
+    }
+
+    /// Returns the sequence at which another read continues.
+    pub(super) fn next_sequence(&self) -> Sequence {
+        self.consumer.next_sequence()
+    }
+
+    pub(super) fn has_reached_limit(&self) -> bool {
+        self.left == 0
     }
 
     /// Whether the client has received only the beginning of an event.
@@ -157,7 +166,7 @@ impl Reading {
     }
 
     fn must_filter(&self) -> bool {
-        self.consumer.has_filters() && self.partial.as_ref().is_none_or(|partial| partial.rest.is_empty())
+        self.consumer.may_block() && self.partial.as_ref().is_none_or(|partial| partial.rest.is_empty())
     }
 
     async fn wait_to_filter(&mut self) -> Option<OwnedSemaphorePermit> {

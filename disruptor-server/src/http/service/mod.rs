@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use axum::Extension;
 use axum::body::{Body, Bytes};
 use axum::extract::State;
-use axum::http::header::{CONTENT_ENCODING, CONTENT_TYPE};
+use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::Response;
 use disruptor_api::Code;
@@ -187,7 +187,7 @@ pub(super) async fn respond(
     }
     let id = if route == Route::Call { idempotency_key(headers)? } else { None };
     let help = "send less data, or raise `max_event` in the definition of the service's pipeline";
-    let (body, _memory) = read_all(app, name, caller, body)
+    let (body, _memory) = read_all(app, name, caller, headers, body)
         .await
         .map_err(|failure| if failure.has_code(Code::TooLarge) { failure.help(help) } else { failure })?;
     // Check this before parsing, because parsed values need memory that the budget doesn't cover.
@@ -236,10 +236,6 @@ pub(super) async fn respond(
 
 /// Converts a text body to UTF-8 without a byte order mark. Binary bodies are returned unchanged.
 fn decode(body: Bytes, headers: &HeaderMap) -> Result<Bytes, Failure> {
-    if headers.get(CONTENT_ENCODING).is_some_and(|it| !it.as_bytes().eq_ignore_ascii_case(b"identity")) {
-        let detail = "the request is compressed, which this server doesn't support";
-        return Err(Failure::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, detail).help("send it uncompressed"));
-    }
     let media = headers.get(CONTENT_TYPE).and_then(|media| media.to_str().ok()).unwrap_or_default();
     let media = media.split(';').next().unwrap_or_default().trim();
     // Without `-H`, curl sends the content type of an HTML form.
@@ -253,7 +249,7 @@ fn decode(body: Bytes, headers: &HeaderMap) -> Result<Bytes, Failure> {
     disruptor_decode::to_utf8(body).map_err(|error| {
         Failure::bad_request(format!("the body isn't readable text: {}", error.text))
             .code(Code::InvalidInput)
-            .help("send uncompressed UTF-8, or send binary data as application/octet-stream")
+            .help("send UTF-8, declare any compression in Content-Encoding, or send binary data as application/octet-stream")
     })
 }
 

@@ -1,0 +1,78 @@
+//! Attributes: named strings that describe an event, such as the attributes of a CloudEvent.
+//!
+//! The envelope has no free flag, and a new envelope version would be unreadable for a replica of an earlier
+//! release. The attributes are therefore stored at the start of the correlation id: first [`PREFIX`], then
+//! [`SEPARATOR`] and `name=value` for each attribute, and then a NUL and the correlation id, if there is one.
+
+use crate::PublishError;
+
+const PREFIX: &str = "\0attributes";
+const SEPARATOR: char = '\x1f';
+
+/// Named strings for [`Message::attributes`](crate::Message::attributes).
+///
+/// ```
+/// use disruptor_engine::{Attributes, Message};
+///
+/// let mut attributes = Attributes::default();
+/// attributes.add("source", "/shop")?;
+/// let message = Message::new("sell 5").attributes(&attributes);
+/// # Ok::<(), disruptor_engine::PublishError>(())
+/// ```
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Attributes(String);
+
+impl Attributes {
+    /// Adds an attribute.
+    ///
+    /// # Errors
+    /// Returns [`PublishError::Encode`] if the name is empty, contains `=` or was already added, or if the
+    /// name or the value contains a control character.
+    pub fn add(&mut self, name: &str, value: &str) -> Result<(), PublishError> {
+        let problem = if name.is_empty() || name.contains('=') || name.contains(char::is_control) {
+            "has an invalid name"
+        } else if value.contains(char::is_control) {
+            "contains a control character"
+        } else if self.get(name).is_some() {
+            "occurs twice"
+        } else {
+            self.0.push(SEPARATOR);
+            self.0.extend([name, "=", value]);
+            return Ok(());
+        };
+        Err(PublishError::Encode { reason: format!("the attribute `{}` {problem}", name.escape_debug()) })
+    }
+
+    /// Returns the value of an attribute.
+    #[must_use]
+    pub fn get(&self, name: &str) -> Option<&str> {
+        pairs(&self.0).find(|pair| pair.0 == name).map(|pair| pair.1)
+    }
+
+    /// Returns the number of bytes that the attributes add to a stored event.
+    #[must_use]
+    pub fn stored_bytes(&self) -> usize {
+        self.encoded().map_or(0, |encoded| PREFIX.len() + encoded.len())
+    }
+
+    pub(crate) fn encoded(&self) -> Option<&str> {
+        Some(self.0.as_str()).filter(|encoded| !encoded.is_empty())
+    }
+}
+
+/// Returns the names and values of encoded attributes.
+pub(crate) fn pairs(encoded: &str) -> impl Iterator<Item = (&str, &str)> {
+    encoded.split(SEPARATOR).filter_map(|pair| pair.split_once('='))
+}
+
+/// Returns the stored string that holds both the attributes and the correlation id.
+pub(crate) fn join(encoded: &str, correlation: Option<&str>) -> String {
+    let (end, correlation) = correlation.map_or(("", ""), |correlation| ("\0", correlation));
+    [PREFIX, encoded, end, correlation].concat()
+}
+
+/// Splits a stored string into the attributes and the correlation id.
+pub(crate) fn split(stored: &str) -> (Option<&str>, Option<&str>) {
+    let Some(rest) = stored.strip_prefix(PREFIX) else { return (None, Some(stored)) };
+    rest.split_once('\0').map_or((Some(rest), None), |(encoded, id)| (Some(encoded), Some(id)))
+}

@@ -1,0 +1,318 @@
+//! A run: an immutable index file for consecutive events of one segment. `docs/reference/formats.md`
+//! specifies the format.
+//!
+//! Runs aren't synced. A power failure can therefore damage a run, and the checksums detect the damage.
+
+use std::fs::{self, File};
+use std::io::{self, BufWriter, ErrorKind, Write};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use disruptor_runtime::Sequence;
+
+const MAGIC: [u8; 8] = *b"DPINDEX1";
+
+/// A run is written under this name, and then renamed.
+const UNFINISHED: &str = "unfinished";
+
+const RECORD_BYTES: usize = 20;
+const CHECKSUM_BYTES: usize = 4;
+const PAGE_RECORDS: u32 = 100;
+const PAGE_BYTES: u64 = PAGE_RECORDS as u64 * RECORD_BYTES as u64 + CHECKSUM_BYTES as u64;
+const HEAD_BYTES: usize = 60;
+
+/// The five numbers of an [`Entry`] or a [`Block`].
+type Record = [u32; 5];
+
+/// An event with a key. Entries sort by the key's hash, and then by sequence.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Entry {
+    pub(super) hash: u32,
+    /// The event's sequence minus the run's first sequence.
+    pub(super) number: u32,
+    pub(super) offset: u32,
+    pub(super) length: u32,
+    pub(super) checksum: u32,
+}
+
+impl Entry {
+    pub(super) fn order(&self) -> u64 {
+        u64::from(self.hash) << 32 | u64::from(self.number)
+    }
+
+    fn from_record([hash, number, offset, length, checksum]: Record) -> Self {
+        Self { hash, number, offset, length, checksum }
+    }
+
+    fn to_record(self) -> Record {
+        [self.hash, self.number, self.offset, self.length, self.checksum]
+    }
+}
+
+/// Consecutive events, for searches by time.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Block {
+    /// The sequence of the block's first event minus the run's first sequence.
+    pub(super) number: u32,
+    /// The offset of that event's frame.
+    pub(super) frame: u32,
+    /// The latest time of any event from the start of the run to the end of this block. This value never
+    /// decreases from block to block, even if the times of the events do.
+    pub(super) max_time: u64,
+}
+
+impl Block {
+    fn from_record([number, frame, low, high, _]: Record) -> Self {
+        Self { number, frame, max_time: u64::from(high) << 32 | u64::from(low) }
+    }
+
+    fn to_record(self) -> Record {
+        [self.number, self.frame, self.max_time as u32, (self.max_time >> 32) as u32, 0]
+    }
+}
+
+/// The head of a run. The file has the entries first, and then the blocks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Run {
+    pub(super) first: Sequence,
+    pub(super) end: Sequence,
+    pub(super) segment: u64,
+    pub(super) max_time: u64,
+    /// The offset and the checksum of the frame with the run's last event. A journal only grows at its end,
+    /// so if the journal has this frame, it also has all the other events of the run.
+    pub(super) last_frame: u32,
+    pub(super) frame_checksum: u32,
+    pub(super) entries: u32,
+    pub(super) blocks: u32,
+}
+
+fn damaged() -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, "its checksum is wrong")
+}
+
+impl Run {
+    pub(super) fn path(&self, directory: &Path) -> PathBuf {
+        directory.join(format!("{:020}-{:020}.run", self.first, self.end))
+    }
+
+    /// Returns the end of the run with this file name.
+    pub(super) fn end_of(path: &Path) -> Option<Sequence> {
+        path.file_name()?.to_str()?.strip_suffix(".run")?.split_once('-')?.1.parse().ok()
+    }
+
+    pub(super) fn records(&self) -> u32 {
+        self.entries.saturating_add(self.blocks)
+    }
+
+    fn to_bytes(self) -> Vec<u8> {
+        let long = [self.first as u64, self.end as u64, self.segment, self.max_time].map(u64::to_le_bytes);
+        let short = [self.last_frame, self.frame_checksum, self.entries, self.blocks].map(u32::to_le_bytes);
+        let mut bytes = [&MAGIC, long.as_flattened(), short.as_flattened()].concat();
+        bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
+        bytes
+    }
+
+    /// Reads the head of a file. Returns `None` if the file isn't an intact run of this version.
+    pub(super) fn read(path: &Path) -> io::Result<Option<Self>> {
+        let mut bytes = [0; HEAD_BYTES];
+        match File::open(path)?.read_exact_at(&mut bytes, 0) {
+            Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(None),
+            read => read?,
+        }
+        let long = |index: usize| u64::from_le_bytes(bytes.as_chunks().0[index]);
+        let short = |index: usize| u32::from_le_bytes(bytes.as_chunks().0[index]);
+        let run = Self {
+            first: long(1) as Sequence,
+            end: long(2) as Sequence,
+            segment: long(3),
+            max_time: long(4),
+            last_frame: short(10),
+            frame_checksum: short(11),
+            entries: short(12),
+            blocks: short(13),
+        };
+        Ok((run.to_bytes() == bytes).then_some(run))
+    }
+
+    /// Returns the checksum of a page. It also covers the head and the page's number, so that a page of
+    /// another file or from another offset is rejected.
+    fn page_checksum(head: &[u8], page: u32, records: &[u8]) -> [u8; CHECKSUM_BYTES] {
+        let salt = u32::from_le_bytes(*head.last_chunk().expect("a head ends with its checksum"));
+        crc32c::crc32c_append(salt ^ page, records).to_le_bytes()
+    }
+
+    /// Writes the file. `add` must supply exactly the entries and blocks that the head announces.
+    pub(super) fn write(
+        &self,
+        directory: &Path,
+        add: &mut dyn FnMut(&mut RunWriter) -> io::Result<()>,
+    ) -> io::Result<()> {
+        match fs::create_dir(directory) {
+            Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
+            _ => {}
+        }
+        let unfinished = directory.join(UNFINISHED);
+        let file = BufWriter::with_capacity(64 << 10, File::create(&unfinished)?);
+        let mut writer = RunWriter { file, head: self.to_bytes(), page: Vec::new(), pages: 0 };
+        let mut write = || {
+            writer.file.write_all(&writer.head)?;
+            add(&mut writer)?;
+            writer.end_page()?;
+            writer.file.flush()?;
+            fs::rename(&unfinished, self.path(directory))
+        };
+        // The disk may be full, and then the journal needs the space.
+        write().inspect_err(|_| _ = fs::remove_file(&unfinished))
+    }
+
+    /// Writes one run that replaces consecutive runs of a segment. This holds one page of each run in memory.
+    pub(super) fn merge(runs: &[Self], directory: &Path) -> io::Result<Self> {
+        let merged = Self {
+            first: runs[0].first,
+            max_time: runs.iter().map(|run| run.max_time).max().unwrap_or(0),
+            entries: runs.iter().map(|run| run.entries).sum(),
+            blocks: runs.iter().map(|run| run.blocks).sum(),
+            ..runs[runs.len() - 1]
+        };
+        let shift = |reader: &RunReader| (reader.run.first - merged.first) as u32;
+        let mut readers = runs.iter().map(|run| run.open(directory)).collect::<io::Result<Vec<_>>>()?;
+        let entry = |reader: &mut RunReader, index: u32| -> io::Result<Option<Entry>> {
+            let entry = (index < reader.run.entries).then(|| reader.entry(index)).transpose()?;
+            Ok(entry.map(|entry| Entry { number: entry.number + shift(reader), ..entry }))
+        };
+        merged.write(directory, &mut |writer| {
+            // For each run that has more entries: the next entry, the run, and the entry's index.
+            let mut heads = Vec::new();
+            for (run, reader) in readers.iter_mut().enumerate() {
+                heads.extend(entry(reader, 0)?.map(|entry| (entry, run, 0)));
+            }
+            while let Some(least) = (0..heads.len()).min_by_key(|head| heads[*head].0.order()) {
+                let (next, run, index) = heads[least];
+                writer.add_entry(next)?;
+                match entry(&mut readers[run], index + 1)? {
+                    Some(entry) => heads[least] = (entry, run, index + 1),
+                    None => _ = heads.swap_remove(least),
+                }
+            }
+            let mut max_time = 0;
+            for reader in &mut readers {
+                for index in 0..reader.run.blocks {
+                    let block = reader.block(index)?;
+                    max_time = block.max_time.max(max_time);
+                    writer.add_block(Block { number: block.number + shift(reader), max_time, ..block })?;
+                }
+            }
+            Ok(())
+        })?;
+        Ok(merged)
+    }
+
+    pub(super) fn open(&self, directory: &Path) -> io::Result<RunReader> {
+        let path = self.path(directory);
+        let file = File::open(&path)?;
+        Ok(RunReader { run: *self, head: self.to_bytes(), path, file, page: None, bytes: Vec::new() })
+    }
+}
+
+/// Appends the records of a new run.
+pub(super) struct RunWriter {
+    file: BufWriter<File>,
+    head: Vec<u8>,
+    page: Vec<u8>,
+    pages: u32,
+}
+
+impl RunWriter {
+    pub(super) fn add_entry(&mut self, entry: Entry) -> io::Result<()> {
+        self.add(entry.to_record())
+    }
+
+    pub(super) fn add_block(&mut self, block: Block) -> io::Result<()> {
+        self.add(block.to_record())
+    }
+
+    fn add(&mut self, record: Record) -> io::Result<()> {
+        if self.page.len() == PAGE_RECORDS as usize * RECORD_BYTES {
+            self.end_page()?;
+        }
+        self.page.extend_from_slice(record.map(u32::to_le_bytes).as_flattened());
+        Ok(())
+    }
+
+    fn end_page(&mut self) -> io::Result<()> {
+        self.file.write_all(&self.page)?;
+        self.file.write_all(&Run::page_checksum(&self.head, self.pages, &self.page))?;
+        self.page.clear();
+        self.pages += 1;
+        Ok(())
+    }
+}
+
+/// Reads the records of a run, and caches the last page.
+pub(super) struct RunReader {
+    run: Run,
+    head: Vec<u8>,
+    path: PathBuf,
+    file: File,
+    page: Option<u32>,
+    bytes: Vec<u8>,
+}
+
+impl RunReader {
+    #[inline]
+    fn record(&mut self, index: u32) -> io::Result<Record> {
+        if self.page != Some(index / PAGE_RECORDS) {
+            // Once the file is removed, the index rebuilds the run from the journal.
+            self.load(index / PAGE_RECORDS).inspect_err(|_| _ = fs::remove_file(&self.path))?;
+        }
+        let numbers = self.bytes[(index % PAGE_RECORDS) as usize * RECORD_BYTES..].as_chunks().0;
+        Ok(std::array::from_fn(|index| u32::from_le_bytes(numbers[index])))
+    }
+
+    fn load(&mut self, page: u32) -> io::Result<()> {
+        self.page = None;
+        let length = (self.run.records() - page * PAGE_RECORDS).min(PAGE_RECORDS) as usize * RECORD_BYTES;
+        self.bytes.resize(length + CHECKSUM_BYTES, 0);
+        self.file.read_exact_at(&mut self.bytes, HEAD_BYTES as u64 + u64::from(page) * PAGE_BYTES)?;
+        let (records, checksum) = self.bytes.split_at(length);
+        if checksum != Run::page_checksum(&self.head, page, records) {
+            return Err(damaged());
+        }
+        self.page = Some(page);
+        Ok(())
+    }
+
+    pub(super) fn entry(&mut self, index: u32) -> io::Result<Entry> {
+        self.record(index).map(Entry::from_record)
+    }
+
+    fn block(&mut self, index: u32) -> io::Result<Block> {
+        self.record(self.run.entries + index).map(Block::from_record)
+    }
+
+    /// Returns the first index in `low..high` whose record satisfies `is_reached`, or else `high`.
+    fn search(
+        &mut self,
+        mut low: u32,
+        mut high: u32,
+        is_reached: &dyn Fn(Record) -> bool,
+    ) -> io::Result<u32> {
+        while low < high {
+            let middle = low + (high - low) / 2;
+            if is_reached(self.record(middle)?) { high = middle } else { low = middle + 1 }
+        }
+        Ok(low)
+    }
+
+    /// Returns the number of entries that sort before this hash and number.
+    pub(super) fn entries_before(&mut self, hash: u32, number: u32) -> io::Result<u32> {
+        self.search(0, self.run.entries, &|record| (record[0], record[1]) >= (hash, number))
+    }
+
+    /// Returns the first block with an event at or after this time. The run must have such an event.
+    pub(super) fn block_at(&mut self, time: u64) -> io::Result<Block> {
+        let is_reached = |record| Block::from_record(record).max_time >= time;
+        let index = self.search(self.run.entries, self.run.records() - 1, &is_reached)?;
+        self.record(index).map(Block::from_record)
+    }
+}

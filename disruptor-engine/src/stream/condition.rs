@@ -1,0 +1,151 @@
+//! Conditional appends.
+//!
+//! A check has two steps. First it finds the last committed event in the index, without blocking other
+//! publishers. Then it locks the records of [uncommitted events](super::in_flight), and claims its slots
+//! unless one of those events affects the condition. In that case the check is repeated after the commit, so
+//! a conflict always names a committed event.
+
+use std::time::{Duration, Instant};
+
+use disruptor_runtime::{Sequence, TryPublishError};
+
+use super::StreamCore;
+use super::in_flight::key_hashes;
+use super::ring::OwnRing;
+use crate::PublishError;
+
+/// The longest time before a blocked conditional append checks again. A commit ends the wait earlier.
+const RETRY_INTERVAL: Duration = Duration::from_millis(1);
+
+/// What must hold for [`Publisher::publish_if`](crate::Publisher::publish_if) to publish its events.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[must_use]
+pub struct Condition<'a> {
+    pub(super) key: Option<&'a str>,
+    last: Option<Sequence>,
+    ignores_removed: bool,
+}
+
+impl<'a> Condition<'a> {
+    /// The last event with this key must have the sequence `last`. With `None`, the key must never have had
+    /// an event. Once retention has removed any event of the stream, that can't be checked, and the append
+    /// fails with [`PublishError::HistoryRemoved`].
+    pub fn key(key: &'a str, last: Option<Sequence>) -> Self {
+        Self { key: Some(key), last, ignores_removed: false }
+    }
+
+    /// No retained event may have this key. Events that retention has removed don't count.
+    pub fn no_retained_event(key: &'a str) -> Self {
+        Self { key: Some(key), last: None, ignores_removed: true }
+    }
+
+    /// The stream's last event must have the sequence `last`, which is
+    /// [`committed`](crate::Stream::committed) minus 1. With `None`, the stream must be empty.
+    pub fn stream(last: Option<Sequence>) -> Self {
+        Self { key: None, last, ignores_removed: false }
+    }
+}
+
+/// A condition, with the committed state that it is compared with.
+pub(super) struct Check<'a> {
+    core: &'a StreamCore,
+    condition: Condition<'a>,
+    /// The check has looked at the events below this sequence.
+    committed: Sequence,
+    actual: Option<Sequence>,
+    /// The oldest retained sequence, if the condition has a key.
+    first: Sequence,
+    /// Whether uncommitted events were published before their keys were tracked.
+    has_untracked: bool,
+}
+
+impl<'a> Check<'a> {
+    /// Joins the ring, and finds the last committed event.
+    pub(super) fn begin(
+        core: &'a StreamCore,
+        ring: &mut Option<OwnRing>,
+        condition: Condition<'a>,
+    ) -> Result<Self, PublishError> {
+        ring.take_if(|own| !own.is_open());
+        let own = match ring {
+            Some(own) => own,
+            None => ring.insert(OwnRing::join(core, false)?),
+        };
+        let tracked_from = core.in_flight.track(|| core.next_sequence()).ok_or(PublishError::Full)?;
+        let mut records = core.in_flight.records();
+        let committed = core.signal.committed();
+        records.begin_check(committed);
+        drop(records);
+        // A journal failure may have lost untracked events, and then the next ring begins below them.
+        let has_untracked = committed < tracked_from.min(own.next_sequence()).max(own.base);
+        let actual = (committed > 0).then_some(committed - 1);
+        let mut check = Self { core, condition, committed, actual, first: 0, has_untracked };
+        if let Some(key) = condition.key {
+            let found = core.find_last(key, committed, 1);
+            (check.actual, check.first) =
+                found.map_err(|error| PublishError::Unavailable { reason: error.to_string() })?;
+        }
+        Ok(check)
+    }
+
+    /// If an earlier attempt has stored the events up to `last`, expects that event instead.
+    pub(super) fn continuing(mut self, last: Option<Sequence>) -> Self {
+        self.condition.last = last.or(self.condition.last);
+        self
+    }
+
+    /// Copies encoded events into the ring if the condition holds. Returns the ring's epoch, and the sequence
+    /// of the first event.
+    pub(super) fn send(
+        self,
+        ring: &mut Option<OwnRing>,
+        stored: &mut Vec<u8>,
+        ends: &[usize],
+    ) -> Result<(usize, Option<Sequence>), PublishError> {
+        let own = ring.as_mut().expect("`begin` has joined the ring");
+        let Condition { key, last, ignores_removed } = self.condition;
+        if last.is_some_and(|last| (self.committed..own.next_sequence()).contains(&last)) {
+            // The expected event isn't committed yet.
+            return Err(PublishError::Full);
+        }
+        if self.actual.is_none() && self.first > 0 && !(ignores_removed && last.is_none()) {
+            return Err(PublishError::HistoryRemoved { first: self.first });
+        }
+        if self.actual != last {
+            return Err(PublishError::Conflict { actual: self.actual });
+        }
+        let hashes = key_hashes(stored, ends).collect();
+        let mut records = self.core.in_flight.records();
+        let is_undecided = match key {
+            Some(key) => self.has_untracked || records.has_key(key, own.epoch, self.committed),
+            None => records.has_claims() || own.next_sequence() != self.committed,
+        };
+        if is_undecided {
+            return Err(PublishError::Full);
+        }
+        match own.publish_buffer(stored, ends, false) {
+            Ok(first) => {
+                if let Some(first) = first {
+                    records.add_claimed(hashes, own.epoch, first + ends.len() as Sequence);
+                }
+                Ok((own.epoch, first))
+            }
+            // If the ring has stopped, the next attempt joins the new ring, or reports the journal's failure.
+            Err(TryPublishError::Full | TryPublishError::Closed(_)) => Err(PublishError::Full),
+        }
+    }
+}
+
+impl Drop for Check<'_> {
+    fn drop(&mut self) {
+        self.core.in_flight.records().end_check(self.committed);
+    }
+}
+
+impl StreamCore {
+    /// Waits briefly for a commit beyond this sequence.
+    pub(super) fn wait_to_check_again(&self, committed: Sequence) {
+        let has_moved = || (self.signal.committed() > committed).then_some(());
+        self.signal.wait(Some(Instant::now() + RETRY_INTERVAL), has_moved);
+    }
+}

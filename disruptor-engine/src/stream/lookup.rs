@@ -1,0 +1,364 @@
+//! Keeps a stream's index up to date, and finds events with it.
+//!
+//! Each lookup first indexes the events that the index lacks. Once a stream has keys or an index, a
+//! background thread does most of that work in advance. If the index can't be written, lookups scan the rest
+//! of the journal instead.
+
+use std::io;
+use std::ops::Range;
+use std::sync::{Arc, Mutex};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant, SystemTime};
+
+use disruptor_journal::Error::Gone;
+use disruptor_journal::Tail;
+use disruptor_runtime::Sequence;
+
+use super::writer::STACK_BYTES;
+use super::{Stream, StreamCore};
+use crate::envelope::{Event, nanos};
+use crate::index::{self, Direction, Hit, HitReader, Index};
+use crate::lock::lock;
+use crate::{ConsumeError, Error};
+
+/// The background thread starts after this many bytes of new events.
+const UPDATE_INTERVAL_BYTES: u64 = 4 << 20;
+
+/// While events keep arriving, the background thread pauses this many times as long as it has worked.
+/// Indexing then takes little CPU time and disk bandwidth from the publishers.
+const PAUSE_FACTOR: u32 = 9;
+const MAX_PAUSE: Duration = Duration::from_millis(500);
+
+/// The maximum number of hits that one lookup returns.
+const MAX_HITS: usize = 1 << 10;
+
+/// After the index has failed this many times in one lookup, the lookup scans the journal.
+const MAX_REBUILDS: usize = 3;
+
+/// The index of a stream, and the thread that updates it.
+#[derive(Debug, Default)]
+pub(super) struct Indexer {
+    /// `None` until the index is used, and while the stream is idle.
+    index: Mutex<Option<Box<Index>>>,
+    thread: Mutex<Option<JoinHandle<()>>>,
+}
+
+/// Decides when the journal's stage starts the background thread.
+#[derive(Debug, Default)]
+pub(super) struct UpdateTrigger {
+    has_keys: bool,
+    bytes: u64,
+}
+
+impl UpdateTrigger {
+    #[inline]
+    pub(super) fn add(&mut self, event: &[u8]) {
+        self.has_keys = self.has_keys || Event::key_of(event).is_some();
+        self.bytes += event.len() as u64;
+    }
+
+    pub(super) fn end_batch(&mut self, core: &Arc<StreamCore>) {
+        if self.bytes >= UPDATE_INTERVAL_BYTES.min(core.options.segment_size) {
+            self.bytes = 0;
+            if self.has_keys || core.directory.join(index::DIRECTORY).exists() {
+                core.start_indexing();
+            }
+        }
+    }
+}
+
+/// The result of a lookup.
+pub(crate) struct Lookup<T> {
+    pub(crate) found: T,
+    /// The events that the lookup has covered. The range begins with the oldest retained event, and the
+    /// caller must scan the events after the range.
+    pub(crate) indexed: Range<Sequence>,
+}
+
+/// The progress of an index towards a sequence.
+enum Progress {
+    Behind,
+    Complete,
+    /// The index can't be written.
+    Failed,
+}
+
+impl StreamCore {
+    fn start_indexing(self: &Arc<Self>) {
+        let mut running = lock(&self.indexer.thread);
+        if running.as_ref().is_none_or(JoinHandle::is_finished) {
+            let (core, thread) = (Arc::clone(self), thread::Builder::new().name("stream-index".to_owned()));
+            // If the thread can't start, the next lookup does its work.
+            *running = thread.stack_size(STACK_BYTES).spawn(move || core.index_in_background()).ok();
+        }
+    }
+
+    fn index_in_background(&self) {
+        let mut target = self.signal.committed();
+        loop {
+            let (started, before) = (Instant::now(), self.next_sequence());
+            let progress = self.extend_index(&mut lock(&self.indexer.index), &self.tail(), target);
+            if self.next_sequence() != before {
+                thread::park_timeout((started.elapsed() * PAUSE_FACTOR).min(MAX_PAUSE));
+            }
+            match progress {
+                Ok(Progress::Behind) => {}
+                // A few new events are left to the next start, so that the thread doesn't run forever.
+                Ok(Progress::Complete) if self.signal.committed() - target > MAX_HITS as Sequence => {
+                    target = self.signal.committed();
+                }
+                // The next lookup reports an error of the journal.
+                _ => break,
+            }
+        }
+        if self.is_idle() {
+            self.unload_index(&mut lock(&self.indexer.index));
+        }
+    }
+
+    /// Waits for the background thread of a closed stream.
+    pub(super) fn join_indexer(&self) {
+        let running = lock(&self.indexer.thread).take();
+        if let Some(thread) = running {
+            thread.thread().unpark();
+            // A thread that panicked has already printed its message.
+            let _ = thread.join();
+        }
+    }
+
+    /// Frees the index of a stream that has just gone idle. If another thread is using the index, that thread
+    /// frees it.
+    pub(super) fn release_index(&self) {
+        lock(&self.indexer.thread).take_if(|thread| thread.is_finished());
+        if let Ok(mut index) = self.indexer.index.try_lock() {
+            self.unload_index(&mut index);
+        }
+    }
+
+    fn unload_index(&self, slot: &mut Option<Box<Index>>) {
+        if let Some(mut index) = slot.take() {
+            let tail = self.tail();
+            // A fenced stream must not write, and loses nothing if it doesn't.
+            let _ = self.consumers.fence.guard(|| {
+                index.save(&tail);
+                Ok(())
+            });
+        }
+    }
+
+    /// Removes the index files of the events that retention has removed.
+    pub(super) fn remove_expired_runs(&self) {
+        let directory = self.directory.join(index::DIRECTORY);
+        if directory.exists()
+            && let Ok(first) = self.tail().first_sequence()
+        {
+            index::remove_before(&directory, first);
+        }
+    }
+
+    /// Loads the index if necessary, and indexes some of the events below `target`.
+    fn extend_index(
+        &self,
+        slot: &mut Option<Box<Index>>,
+        tail: &Tail,
+        target: Sequence,
+    ) -> Result<Progress, Error> {
+        // Another stream may own the directory of a closed stream.
+        if self.is_closed() {
+            *slot = None;
+            return Ok(Progress::Failed);
+        }
+        let extended = self.consumers.fence.guard(|| {
+            if slot.as_ref().map(|index| index.is_outdated(tail)).transpose()? == Some(true) {
+                slot.take().iter_mut().for_each(|index| index.save(tail));
+            }
+            let directory = || self.directory.join(index::DIRECTORY);
+            let index = match &mut *slot {
+                Some(index) => index,
+                empty => empty.insert(Box::new(Index::load(directory(), tail, &self.options.memory)?)),
+            };
+            if index.end() < target && index.extend(tail, target)?.is_err() {
+                return Ok(Progress::Failed);
+            }
+            Ok(if index.end() < target { Progress::Behind } else { Progress::Complete })
+        });
+        match extended {
+            // Retention has overtaken the index.
+            Err(Error::Journal(Gone { .. })) => {
+                *slot = None;
+                Ok(Progress::Behind)
+            }
+            // The cause may be a damaged run, which the next load replaces.
+            Ok(Progress::Failed) | Err(Error::Fenced) => {
+                *slot = None;
+                Ok(Progress::Failed)
+            }
+            extended => extended,
+        }
+    }
+
+    /// Indexes the events below `target`, and then calls `find`. With `is_early`, `find` is also called while
+    /// the index is behind, and a result that satisfies `is_early` ends the lookup.
+    fn look_up<T: Default>(
+        &self,
+        target: Sequence,
+        find: &dyn Fn(&Index) -> io::Result<T>,
+        is_early: Option<fn(&T) -> bool>,
+    ) -> Result<Lookup<T>, Error> {
+        let mut failures = 0;
+        while failures < MAX_REBUILDS {
+            let (tail, mut slot) = (self.tail(), lock(&self.indexer.index));
+            let is_behind = matches!(self.extend_index(&mut slot, &tail, target)?, Progress::Behind);
+            let Some(index) = slot.as_ref() else {
+                failures += usize::from(!is_behind);
+                continue;
+            };
+            if is_behind && is_early.is_none() {
+                continue;
+            }
+            match find(index) {
+                Ok(found) if !is_behind || is_early.is_some_and(|is_early| is_early(&found)) => {
+                    let indexed = index.first()..index.end().min(target).max(index.first());
+                    if self.is_idle() {
+                        self.unload_index(&mut slot);
+                    }
+                    return Ok(Lookup { found, indexed });
+                }
+                Ok(_) => {}
+                Err(_) => (*slot, failures) = (None, failures + 1),
+            }
+        }
+        let first = self.tail().first_sequence()?;
+        Ok(Lookup { found: T::default(), indexed: first..first })
+    }
+
+    /// Returns the first events in this range that may have this key. The lookup's range ends where the next
+    /// lookup must continue.
+    pub(crate) fn find_hits(&self, key: &str, range: Range<Sequence>) -> Result<Lookup<Vec<Hit>>, Error> {
+        let find = |index: &Index| index.find_key(key, range.clone(), Direction::OldestFirst, MAX_HITS);
+        let mut lookup = self.look_up(range.end, &find, None)?;
+        if let Some(last) = lookup.found.get(MAX_HITS - 1) {
+            lookup.indexed.end = last.sequence + 1;
+        }
+        Ok(lookup)
+    }
+
+    /// Returns the oldest of the last `count` retained events with this key below `end`, and the oldest
+    /// retained sequence.
+    pub(super) fn find_last(
+        &self,
+        key: &str,
+        end: Sequence,
+        count: u64,
+    ) -> Result<(Option<Sequence>, Sequence), ConsumeError> {
+        loop {
+            match self.try_find_last(key, end, count) {
+                // Retention has removed an event during the search.
+                Err(ConsumeError::Gone { .. }) => {}
+                found => return found,
+            }
+        }
+    }
+
+    fn try_find_last(
+        &self,
+        key: &str,
+        mut end: Sequence,
+        mut left: u64,
+    ) -> Result<(Option<Sequence>, Sequence), ConsumeError> {
+        let (tail, mut reader, mut oldest) = (self.tail(), HitReader::default(), None);
+        loop {
+            let max_hits = left.min(MAX_HITS as u64) as usize;
+            let find = |index: &Index| index.find_key(key, 0..end, Direction::NewestFirst, max_hits);
+            let Lookup { found: hits, indexed } = self.look_up(end, &find, None)?;
+            if indexed.end < end {
+                let found = scan_for_last(&tail, key, indexed.start..end, left)?;
+                return Ok((found.or(oldest), indexed.start));
+            }
+            for hit in &hits {
+                if Event::key_of(reader.read(&tail, hit)?) == Some(key.as_bytes()) {
+                    (oldest, left) = (Some(hit.sequence), left - 1);
+                }
+                end = hit.sequence;
+            }
+            if left == 0 || hits.len() < max_hits {
+                return Ok((oldest, indexed.start));
+            }
+        }
+    }
+
+    fn find_time(&self, time: u64, end: Sequence) -> Result<Sequence, Error> {
+        let lookup = self.look_up(end, &|index| index.find_time(time), Some(Option::is_some))?;
+        let mut events = match lookup.found {
+            Some((first, segment, frame)) => self.tail().follow_near(first, segment, frame)?,
+            None if lookup.indexed.end >= end => return Ok(end),
+            None => self.tail().follow(lookup.indexed.end)?,
+        };
+        while let Some(event) = events.next_event()?.filter(|event| event.sequence < end) {
+            if Event::time_of(event.bytes) >= Some(time) {
+                return Ok(event.sequence);
+            }
+        }
+        Ok(end)
+    }
+}
+
+/// Returns the oldest of the last `count` events with this key in a range, without using the index. This
+/// reads the range twice, so that it needs no memory for the sequences.
+fn scan_for_last(
+    tail: &Tail,
+    key: &str,
+    range: Range<Sequence>,
+    count: u64,
+) -> Result<Option<Sequence>, ConsumeError> {
+    let scan = |max_events: u64| {
+        let (mut events, mut found, mut last) = (tail.follow(range.start)?, 0_u64, None);
+        while found < max_events
+            && let Some(event) = events.next_event()?.filter(|event| event.sequence < range.end)
+        {
+            if Event::key_of(event.bytes) == Some(key.as_bytes()) {
+                (found, last) = (found + 1, Some(event.sequence));
+            }
+        }
+        Ok::<_, ConsumeError>((found, last))
+    };
+    let (found, last) = scan(u64::MAX)?;
+    Ok(if count > 1 { scan(found.saturating_sub(count) + 1)?.1 } else { last })
+}
+
+impl Stream {
+    /// Returns the sequence of the first retained event whose [time](crate::Event::time) is at or after this
+    /// time, or [`committed`](Self::committed) if there is no such event. Later events can have earlier
+    /// times, because publishers can set the time and the clock can be set back.
+    ///
+    /// # Errors
+    /// Returns [`Error::Journal`] if the journal can't be read.
+    pub fn sequence_at(&self, time: SystemTime) -> Result<Sequence, Error> {
+        loop {
+            match self.core.find_time(nanos(time), self.committed()) {
+                // Retention has removed the event during the search.
+                Err(Error::Journal(Gone { .. })) => {}
+                found => return found,
+            }
+        }
+    }
+
+    /// Returns the sequence from which a consumer [with this key](crate::Consumer::with_key) gets the key's
+    /// last `count` events. With a `count` of 1, this is the sequence of the key's last committed event.
+    /// Returns `None` if the key has no retained event, or if `count` is 0.
+    ///
+    /// # Errors
+    /// Returns a [`ConsumeError`] if the journal can't be read.
+    pub fn last_of_key(&self, key: &str, count: u64) -> Result<Option<Sequence>, ConsumeError> {
+        if count == 0 { Ok(None) } else { Ok(self.core.find_last(key, self.committed(), count)?.0) }
+    }
+
+    /// Indexes all committed events now. Lookups do this themselves, so call it only to move that work to
+    /// another thread or an earlier time.
+    ///
+    /// # Errors
+    /// Returns [`Error::Journal`] if the journal can't be read.
+    pub fn update_index(&self) -> Result<(), Error> {
+        self.core.look_up(self.committed(), &|_| Ok(()), None).map(drop)
+    }
+}

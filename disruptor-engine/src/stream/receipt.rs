@@ -1,0 +1,147 @@
+//! Receipts, with which publishers wait for commits and outcomes.
+
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use disruptor_runtime::Sequence;
+
+use super::StreamCore;
+use crate::CommitError;
+use crate::registry::Outcome;
+
+/// The receipt of a published event. It is also a future: `receipt.await` waits until the event is committed.
+/// In an in-memory engine, it completes immediately.
+#[derive(Clone, Debug)]
+#[must_use = "an event is committed when `wait` returns"]
+pub struct Receipt {
+    /// `None` for an in-memory message, which is final as soon as it is published.
+    core: Option<Arc<StreamCore>>,
+    epoch: usize,
+    sequence: Sequence,
+    is_new: bool,
+}
+
+impl Receipt {
+    /// Returns the receipt of a call that published `events` events, starting at the sequence `first`. If all
+    /// events were duplicates, this returns the receipt of the `known` event, or else of the last committed
+    /// event.
+    #[inline]
+    pub(super) fn new(
+        core: &Arc<StreamCore>,
+        epoch: usize,
+        first: Option<Sequence>,
+        events: usize,
+        known: Option<Sequence>,
+    ) -> Self {
+        let last = first.map(|first| first + events as Sequence - 1);
+        let sequence = last.or(known).unwrap_or_else(|| core.signal.committed() - 1);
+        Self { core: Some(Arc::clone(core)), epoch, sequence, is_new: last.is_some() }
+    }
+
+    pub(crate) fn in_memory(sequence: Sequence) -> Self {
+        Self { core: None, epoch: 0, sequence, is_new: true }
+    }
+
+    /// Returns the event's sequence. It is final once the event is committed.
+    #[must_use]
+    pub fn sequence(&self) -> Sequence {
+        self.sequence
+    }
+
+    /// Whether this call published the event. It is false if an event with the same id already existed.
+    #[must_use]
+    pub fn is_new(&self) -> bool {
+        self.is_new
+    }
+
+    /// Whether the event was lost in a journal failure. If so, its sequence may have been reused for another
+    /// event.
+    #[must_use]
+    pub fn is_lost(&self) -> bool {
+        self.core.as_ref().is_some_and(|core| core.signal.is_lost(self.epoch, self.sequence))
+    }
+
+    /// Whether the journal was reopened between the two events. If so, the earlier one may be lost even
+    /// though the later one is committed.
+    pub(crate) fn is_of_other_journal(&self, other: &Self) -> bool {
+        self.epoch != other.epoch
+    }
+
+    /// Waits until the event is committed, and returns its sequence.
+    ///
+    /// # Errors
+    /// Returns a [`CommitError`] if the event won't be committed.
+    pub fn wait(&self) -> Result<Sequence, CommitError> {
+        let Some(core) = &self.core else { return Ok(self.sequence) };
+        core.signal.wait(None, || self.result(core)).expect("without a deadline there is an answer")
+    }
+
+    /// Waits until the event is committed, for at most `limit`.
+    ///
+    /// # Errors
+    /// Fails like [`wait`](Self::wait). Also returns [`CommitError::Timeout`] if `limit` passes first.
+    pub fn wait_within(&self, limit: Duration) -> Result<Sequence, CommitError> {
+        let Some(core) = &self.core else { return Ok(self.sequence) };
+        let deadline = Instant::now() + limit;
+        core.signal.wait(Some(deadline), || self.result(core)).unwrap_or(Err(CommitError::Timeout))
+    }
+
+    /// Waits until a named consumer has handled the event, and returns the outcome. Returns `None` if the
+    /// limit has passed or the consumer doesn't exist.
+    #[must_use]
+    pub fn outcome(&self, consumer: &str, limit: Duration) -> Option<Outcome> {
+        let deadline = Instant::now() + limit;
+        self.wait_within(limit).ok()?;
+        let core = self.core.as_ref()?;
+        core.signal.wait(Some(deadline), || core.consumers.outcome(consumer, self.sequence))
+    }
+
+    /// Waits in an async task until the event is committed. `receipt.await` does the same, but consumes the
+    /// receipt.
+    ///
+    /// # Errors
+    /// Fails like [`wait`](Self::wait).
+    pub async fn committed(&self) -> Result<Sequence, CommitError> {
+        let Some(core) = &self.core else { return Ok(self.sequence) };
+        core.signal.committed_async(self.sequence, || self.result(core)).await
+    }
+
+    /// Waits in an async task until a named consumer has handled the event, and returns the outcome. Apply
+    /// your own timeout: if there is no such consumer, this never completes.
+    ///
+    /// # Errors
+    /// Fails like [`wait`](Self::wait). An in-memory engine records no outcomes, so it returns
+    /// [`CommitError::Closed`].
+    pub async fn outcome_async(&self, consumer: &str) -> Result<Outcome, CommitError> {
+        let core = self.core.as_ref().ok_or(CommitError::Closed)?;
+        self.committed().await?;
+        let handled = || {
+            let outcome = core.consumers.outcome(consumer, self.sequence).map(Ok);
+            outcome.or_else(|| core.signal.has_ended().then_some(Err(CommitError::Closed)))
+        };
+        core.signal.wait_async(handled).await
+    }
+
+    fn result(&self, core: &StreamCore) -> Option<Result<Sequence, CommitError>> {
+        // Check for a loss first. After a failure, another event may get the same sequence and be committed.
+        if core.signal.is_lost(self.epoch, self.sequence) {
+            return Some(Err(CommitError::Lost));
+        }
+        let ended = core.signal.has_ended();
+        if core.signal.committed() > self.sequence {
+            return Some(Ok(self.sequence));
+        }
+        ended.then_some(Err(CommitError::Closed))
+    }
+}
+
+impl IntoFuture for Receipt {
+    type Output = Result<Sequence, CommitError>;
+    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(async move { self.committed().await })
+    }
+}

@@ -1,0 +1,85 @@
+//! Decompresses request bodies according to their `Content-Encoding`.
+
+use std::io::ErrorKind;
+
+use axum::body::Bytes;
+use axum::http::header::CONTENT_ENCODING;
+use axum::http::{HeaderMap, StatusCode};
+use disruptor_decode::Decompressor;
+
+use super::problem::Failure;
+
+/// NDJSON has no size limit. Beyond the limit for other requests, it may expand at most by this factor, so
+/// that a small request can't fill the disk.
+const MAX_RATIO: u64 = 500;
+
+/// The state of a compressed body.
+pub(super) struct Encoded {
+    name: &'static str,
+    decompressor: Decompressor,
+    compressed_bytes: u64,
+    decompressed_bytes: u64,
+}
+
+/// The result of [`Encoded::step`].
+pub(super) enum Step {
+    /// Decompressed bytes, which may be empty, or `None` at the end of the body.
+    Output(Option<Bytes>),
+    NeedsInput,
+}
+
+impl Encoded {
+    /// Returns `None` if the body isn't compressed.
+    pub(super) fn of(headers: &HeaderMap) -> Result<Option<Box<Self>>, Failure> {
+        if !headers.contains_key(CONTENT_ENCODING) {
+            return Ok(None);
+        }
+        let values = headers.get_all(CONTENT_ENCODING).iter().map(|value| value.to_str().unwrap_or("?"));
+        let values = values.collect::<Vec<_>>().join(",").to_ascii_lowercase();
+        let codings: Vec<_> =
+            values.split(',').map(str::trim).filter(|it| !matches!(*it, "" | "identity")).collect();
+        let (name, decompressor) = match codings[..] {
+            [] => return Ok(None),
+            ["gzip" | "x-gzip"] => ("gzip", Decompressor::gzip()),
+            ["zstd"] => ("zstd", Decompressor::zstd()),
+            _ => {
+                let detail =
+                    format!("the server doesn't support the Content-Encoding `{}`", codings.join(", "));
+                return Err(Failure::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, detail)
+                    .help("compress the body once with gzip or zstd, or send it uncompressed"));
+            }
+        };
+        Ok(Some(Box::new(Self { name, decompressor, compressed_bytes: 0, decompressed_bytes: 0 })))
+    }
+
+    /// Returns the memory that the next step needs.
+    pub(super) fn needed_bytes(&self) -> usize {
+        self.decompressor.needed_bytes()
+    }
+
+    /// Supplies the next chunk of the body, or `None` at its end.
+    pub(super) fn push(&mut self, part: Option<Bytes>) {
+        self.compressed_bytes += part.as_ref().map_or(0, Bytes::len) as u64;
+        self.decompressor.push(part);
+    }
+
+    /// Decompresses a little. The first `free_bytes` of the output may have any compression ratio.
+    pub(super) fn step(&mut self, free_bytes: u64) -> Result<Step, Failure> {
+        if self.decompressed_bytes > free_bytes.max(self.compressed_bytes.saturating_mul(MAX_RATIO)) {
+            let detail = format!("the body expands to more than {MAX_RATIO} times its compressed size");
+            return Err(Failure::new(StatusCode::PAYLOAD_TOO_LARGE, detail)
+                .help("divide the events among several requests, or send them uncompressed"));
+        }
+        match self.decompressor.next_chunk() {
+            Ok(part) => {
+                self.decompressed_bytes += part.as_ref().map_or(0, Bytes::len) as u64;
+                Ok(Step::Output(part))
+            }
+            Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(Step::NeedsInput),
+            // Some clients set the header on every request, even on requests without a body.
+            Err(_) if self.compressed_bytes == 0 => Ok(Step::Output(None)),
+            Err(error) => Err(Failure::bad_request(format!("the body isn't valid {}: {error}", self.name))
+                .help("check that the body is complete and matches its Content-Encoding; curl needs --data-binary")),
+        }
+    }
+}

@@ -1,0 +1,185 @@
+//! CloudEvents over HTTP.
+//!
+//! In binary mode, the attributes arrive in headers, and are stored with the event. In structured and batch
+//! mode, they are part of the data, which is stored unchanged. In all modes, some attributes also become the
+//! event's key, kind and id.
+
+use std::borrow::Cow;
+
+use axum::body::Bytes;
+use axum::http::HeaderMap;
+use axum::http::header::CONTENT_TYPE;
+use disruptor_decode::Events;
+use disruptor_engine::{Attributes, Message};
+use percent_encoding::percent_decode;
+use serde::Deserialize;
+use serde_json::value::RawValue;
+use sha2::{Digest, Sha256};
+
+use super::Media;
+use super::envelope::{MAX_FIELD_CHARS, invalid};
+use crate::http::headers::CLOUD_EVENT_PREFIX;
+use crate::http::problem::Failure;
+
+/// The memory that [`CloudFields`] need, besides the strings that they copy from the event.
+pub(super) const FIELDS_BYTES: usize = 192;
+
+/// How a request carries CloudEvents.
+#[derive(Clone, Debug)]
+pub(super) enum Mode {
+    Binary(Attributes),
+    /// Structured mode or batch mode.
+    Structured,
+}
+
+/// The envelope fields that an event gets from its attributes.
+#[derive(Clone, Debug)]
+pub(super) struct CloudFields {
+    key: Option<String>,
+    kind: String,
+    id: String,
+}
+
+/// The attributes that identify an event, and its data.
+#[derive(Deserialize)]
+struct Identity<'a> {
+    id: Cow<'a, str>,
+    source: Cow<'a, str>,
+    #[serde(rename = "type")]
+    kind: Cow<'a, str>,
+    subject: Option<Cow<'a, str>>,
+    partitionkey: Option<Cow<'a, str>>,
+    #[serde(borrow, alias = "data_base64")]
+    data: Option<&'a RawValue>,
+}
+
+impl Identity<'_> {
+    /// `source` and `id` identify a CloudEvent. The hash also covers the data, so that no event is lost if a
+    /// sender reuses an id. It omits attributes such as `traceparent`, which can change in a retry.
+    fn to_fields(&self, data: &[u8], request_key: Option<&str>) -> CloudFields {
+        let key = self.partitionkey.as_deref().or(self.subject.as_deref());
+        let texts = [
+            Some(&*self.source),
+            Some(&*self.id),
+            Some(&*self.kind),
+            self.subject.as_deref(),
+            request_key.or(key),
+        ];
+        let mut hash = Sha256::new();
+        for part in texts.map(|text| text.unwrap_or_default().as_bytes()).into_iter().chain([data]) {
+            hash.update((part.len() as u64).to_le_bytes());
+            hash.update(part);
+        }
+        let hash = u128::from_be_bytes(*hash.finalize().first_chunk().expect("it has 32 bytes"));
+        let field = |text: &str| text.chars().take(MAX_FIELD_CHARS).collect();
+        CloudFields { key: key.map(field), kind: field(&self.kind), id: format!("ce/{hash:032x}") }
+    }
+}
+
+impl CloudFields {
+    pub(super) fn apply<'a>(&'a self, message: Message<'a>) -> Message<'a> {
+        self.key.as_ref().map_or(message, |key| message.key(key)).kind(&self.kind).id(&self.id)
+    }
+}
+
+/// Decodes a header as the HTTP binding specifies: first the quotes of HTTP, then one round of
+/// percent-decoding.
+fn decode_header(value: &[u8]) -> Option<String> {
+    let mut unquoted = Vec::new();
+    let value = match value {
+        [b'"', inner @ .., b'"'] => {
+            let mut bytes = inner.iter().copied();
+            while let Some(byte) = bytes.next() {
+                unquoted.push(if byte == b'\\' { bytes.next().unwrap_or(byte) } else { byte });
+            }
+            &unquoted[..]
+        }
+        plain => plain,
+    };
+    String::from_utf8(percent_decode(value).collect()).ok()
+}
+
+impl Mode {
+    /// Returns `None` if the request doesn't carry CloudEvents.
+    pub(super) fn of(headers: &HeaderMap) -> Result<Option<Self>, Failure> {
+        const STRUCTURED: &[u8] = b"application/cloudevents";
+        let media = headers.get(CONTENT_TYPE);
+        if media
+            .and_then(|it| it.as_bytes().get(..STRUCTURED.len()))
+            .is_some_and(|it| it.eq_ignore_ascii_case(STRUCTURED))
+        {
+            return Ok(Some(Self::Structured));
+        }
+        if !headers.keys().any(|name| name.as_str() == "ce-specversion") {
+            return Ok(None);
+        }
+        let mut attributes = Attributes::default();
+        let mut add = |header: &str, name: &str, value: Option<&str>| {
+            let value = value.ok_or_else(|| {
+                invalid(format!("the header `{header}` isn't UTF-8"))
+                    .help("percent-encode the UTF-8 bytes of the value")
+            })?;
+            attributes
+                .add(name, value)
+                .map_err(|error| invalid(format!("the header `{header}` is invalid: {error}")))
+        };
+        for (header, value) in headers {
+            // The binding takes `datacontenttype` from Content-Type.
+            let name = header.as_str().strip_prefix(CLOUD_EVENT_PREFIX);
+            if let Some(name) = name.filter(|name| *name != "datacontenttype" || media.is_none()) {
+                add(header.as_str(), name, decode_header(value.as_bytes()).as_deref())?;
+            }
+        }
+        if let Some(media) = media {
+            add("content-type", "datacontenttype", str::from_utf8(media.as_bytes()).ok())?;
+        }
+        let is_missing = |name: &&str| attributes.get(name).is_none_or(str::is_empty);
+        if let Some(name) = ["id", "source", "type"].into_iter().find(is_missing) {
+            return Err(invalid(format!("the CloudEvent has no header `ce-{name}`"))
+                .help("send `ce-specversion`, `ce-id`, `ce-source` and `ce-type`"));
+        }
+        Ok(Some(Self::Binary(attributes)))
+    }
+
+    pub(super) fn attributes(&self) -> Option<&Attributes> {
+        if let Self::Binary(attributes) = self { Some(attributes) } else { None }
+    }
+
+    /// Returns the fields of each event. In structured mode, a value that isn't a CloudEvent gets no fields.
+    pub(super) fn fields(&self, events: &Events, request_key: Option<&str>) -> Vec<Option<CloudFields>> {
+        let of_event = |data: &[u8]| match self {
+            Self::Structured => {
+                let identity: Identity<'_> = serde_json::from_slice(data).ok()?;
+                Some(identity.to_fields(identity.data.map_or("", RawValue::get).as_bytes(), request_key))
+            }
+            Self::Binary(attributes) => {
+                let get = |name| attributes.get(name).map(Cow::Borrowed);
+                let (id, source, kind) = (get("id")?, get("source")?, get("type")?);
+                let (subject, partitionkey) = (get("subject"), get("partitionkey"));
+                Some(
+                    Identity { id, source, kind, subject, partitionkey, data: None }
+                        .to_fields(data, request_key),
+                )
+            }
+        };
+        events.iter().map(of_event).collect()
+    }
+}
+
+/// Returns the data of a CloudEvent in binary mode. The body is always one event, even if it is a JSON array
+/// or empty.
+pub(super) fn binary_data(body: Bytes, media: Media) -> Result<Events, Failure> {
+    if media != Media::Json || body.trim_ascii().is_empty() {
+        return Ok(Events::one(body));
+    }
+    let text = disruptor_decode::to_utf8(body)?;
+    // The wrapping array keeps an array from being split into its elements.
+    let is_array = text.trim_ascii_start().starts_with(b"[");
+    let text = if is_array { [b"[", &text[..], b"]"].concat().into() } else { text };
+    let several = || Failure::bad_request("the data of a CloudEvent must be one JSON value");
+    match Events::find_at_most(text, false, 2) {
+        Ok(events) if events.len() == 1 => Ok(events),
+        Err(error) if error.kind != disruptor_decode::ErrorKind::TooLarge => Err(error.into()),
+        _ => Err(several()),
+    }
+}

@@ -1,0 +1,67 @@
+//! Events as one JSON object, for clients that can't parse NDJSON.
+
+use std::io;
+
+use axum::body::{Body, Bytes};
+use disruptor_engine::Sequence;
+use futures_util::{StreamExt, stream};
+
+use super::WRITE_BYTES;
+use super::reading::{End, Reading, Step};
+use crate::http::problem::Failure;
+
+/// The number of events in a page, unless the request has a `limit`.
+pub(super) const DEFAULT_EVENTS: u64 = 1000;
+
+/// Once a page exceeds this size, no further events are added.
+const MAX_PAGE_BYTES: usize = 8 << 20;
+
+/// A page that is being sent. It is streamed, so it needs no more memory than NDJSON does.
+struct Page {
+    reading: Reading,
+    /// The first sequence that was requested, and the pipeline's end at the time of the request.
+    range: (Sequence, Sequence),
+    bytes: usize,
+    is_complete: bool,
+}
+
+impl Page {
+    /// Returns the next part of the page. After the first event, an error just ends the page early. The
+    /// request for the next page then gets that error with its status.
+    async fn next(&mut self) -> Result<Bytes, Failure> {
+        let is_cut_short = loop {
+            if self.bytes >= MAX_PAGE_BYTES && !self.reading.is_within_event() {
+                break true;
+            }
+            match self.reading.next(WRITE_BYTES).await {
+                Step::Events { bytes, .. } => {
+                    self.bytes += bytes.len();
+                    return Ok(bytes);
+                }
+                Step::Heartbeat => {}
+                Step::End(End::Complete) => break self.reading.has_reached_limit(),
+                Step::End(_) if self.bytes > 0 && !self.reading.is_within_event() => break true,
+                Step::End(End::Gone(failure) | End::Failed(failure)) => return Err(failure),
+                Step::End(_) => return Err(Failure::later("the pipeline was closed during the request")),
+            }
+        };
+        self.is_complete = true;
+        let next = self.reading.next_sequence().max(self.range.0);
+        Ok(format!("],\"next\":{next},\"more\":{}}}\n", is_cut_short && next < self.range.1).into())
+    }
+}
+
+/// Returns the body of a page, or the error that occurs before its first event.
+pub(super) async fn body(reading: Reading, range: (Sequence, Sequence)) -> Result<Body, Failure> {
+    let mut page = Box::new(Page { reading, range, bytes: 0, is_complete: false });
+    let head = [Bytes::from_static(b"{\"events\":["), page.next().await?];
+    let rest = stream::try_unfold(page, async |mut page| {
+        if page.is_complete {
+            return Ok(None);
+        }
+        // Breaking the connection tells the client that the page is incomplete.
+        let part = page.next().await.map_err(|_| io::Error::from(io::ErrorKind::UnexpectedEof))?;
+        Ok::<_, io::Error>(Some((part, page)))
+    });
+    Ok(Body::from_stream(stream::iter(head.map(Ok)).chain(rest)))
+}

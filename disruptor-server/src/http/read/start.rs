@@ -1,0 +1,66 @@
+//! Finds the first event of a read from the parameters `from`, `since` and `key`.
+
+use std::sync::Arc;
+
+use disruptor_api::{Code, parse_time};
+use disruptor_engine::{Sequence, Start};
+
+use super::ReadQuery;
+use crate::http::manage::blocking;
+use crate::http::problem::Failure;
+use crate::pipeline::Pipeline;
+use crate::pipelines::Hosted;
+use crate::services;
+
+fn invalid(detail: impl Into<String>) -> Failure {
+    Failure::bad_request(detail).code(Code::InvalidParameter)
+}
+
+pub(super) async fn find(hosted: &Arc<Hosted>, query: &ReadQuery) -> Result<Start, Failure> {
+    let since = query.since.as_deref().map(parse_time).transpose();
+    let since = since.map_err(|reason| invalid(format!("`since` is invalid: {reason}")))?;
+    let (start, last_events) = match query.from.as_deref() {
+        None => (Start::First, None),
+        Some("live") => return Ok(Start::At(hosted.pipeline.stream().committed())),
+        Some(from) => match from.parse::<Sequence>() {
+            Ok(from) if from < 0 => (Start::First, Some(from.unsigned_abs())),
+            Ok(from) => (Start::At(from), None),
+            Err(_) => {
+                return Err(invalid(
+                    "`from` must be a sequence, `live`, or a negative number for the last events",
+                ));
+            }
+        },
+    };
+    if since.is_none() && last_events.is_none() && query.key.is_none() {
+        return Ok(start);
+    }
+    let (hosted, key) = (Arc::clone(hosted), query.key.clone());
+    let search = move || {
+        let stream = hosted.pipeline.stream();
+        if key.is_some() {
+            // Building a missing index can take long, and a reader would hold a permit for filters meanwhile.
+            stream.update_index()?;
+        }
+        let last = last_events.map(|count| find_last(&hosted.pipeline, key.as_deref(), count)).transpose()?;
+        let from = if let Start::At(from) = start { Some(from) } else { last };
+        let since = since.map(|time| stream.sequence_at(time)).transpose()?;
+        // If the time leads to the oldest retained event, removed events may match too. A reader whose `from`
+        // was removed must then get an error.
+        let first = stream.first_sequence()?;
+        let since = since.filter(|since| *since > first || from.is_none());
+        Ok::<_, Failure>(from.max(since).map_or(Start::First, Start::At))
+    };
+    blocking(search).await?
+}
+
+/// Returns the sequence from which a reader gets the last `count` events, or all events if there are fewer.
+fn find_last(pipeline: &Pipeline, key: Option<&str>, count: u64) -> Result<Sequence, Failure> {
+    let stream = pipeline.stream();
+    let end = stream.committed();
+    Ok(match key {
+        Some(key) => stream.last_of_key(key, count)?.unwrap_or(end),
+        None if services::is_log(pipeline.spec()) => services::find_last_calls(stream, count)?,
+        None => end.saturating_sub_unsigned(count).max(stream.first_sequence()?),
+    })
+}
