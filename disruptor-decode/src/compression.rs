@@ -72,7 +72,7 @@ pub fn decompress_with<'a>(
     // Read byte by byte, so that a short first line from a pipe isn't delayed.
     while could_be(&head) && source.by_ref().take(1).read_to_end(&mut head)? > 0 {}
     let container = container(&head);
-    let whole = Cursor::new(head).chain(source);
+    let whole = Read::chain(Cursor::new(head), source);
     let reader: Box<dyn Read + Send> = match container {
         None => Box::new(whole),
         Some("gzip") => Box::new(Gzip { decoder: MultiGzDecoder::new(BufReader::new(whole)), reserve }),

@@ -653,3 +653,37 @@ fn scopes_and_tickets_apply_on_every_server_and_after_a_failover() {
         testkit::until("the standby accepts the ticket", || call(standby, &read, &[], "").text() == "7\n");
     });
 }
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn conditions_and_attributes_work_through_a_standby_and_after_a_failover() {
+    within("conditions survive a failover", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let nats = start_nats(scratch.path());
+        let (first, gossip) = start(&nats, scratch.path(), "a", None);
+        let (second, _) = start(&nats, scratch.path(), "b", Some(gossip));
+        let (a, b) = (first.address(), second.address());
+        let definition = r#"{"name": "orders", "consistency": "quorum", "flow": "< journal -> replicate >"}"#;
+        call(a, "POST /api/v1/disruptor", &[], definition).expect(201);
+        call(a, "POST /api/v1/cluster/pipelines/orders/promote", &[], "").expect(200);
+        wait(b, |cluster| cluster["pipelines"][0]["leader"] == "a");
+
+        let post = |query: &str, headers: &[&str]| {
+            call(b, &format!("POST {}?{query}", client::EVENTS), headers, "1")
+        };
+        let event =
+            ["ce-specversion: 1.0", "ce-id: 7", "ce-source: /shop", "ce-type: t", "Idempotency-Key: k"];
+        assert_eq!(post("key=a&expect=none", &event).expect(200).header("etag"), Some("\"0\""));
+        assert_eq!(post("key=b", &["If-Match: \"-1\""]).expect(412).json()["actual"], 0);
+        post("key=b", &["If-Match: \"0\""]).expect(200);
+        let read = || call(b, &format!("GET {}?key=a", client::EVENTS), &[], "");
+        until("the standby to have the event", || read().text().contains(r#""source":"/shop""#));
+
+        first.stop(Duration::from_secs(30)).expect("stopped");
+        wait(b, |cluster| cluster["pipelines"][0]["leader"] == "b");
+        assert_eq!(post("key=a&expect=none", &event).expect(200).json()["duplicate"], true);
+        assert_eq!(post("key=a&expect=none", &[]).expect(412).json()["actual"], 0);
+        assert_eq!(post("key=a&expect=0", &[]).expect(200).json()["sequence"], 2);
+        assert_eq!(read().lines().len(), 2);
+    });
+}

@@ -16,6 +16,7 @@ mod program;
 mod rings;
 mod rotation;
 mod services;
+mod sourcing;
 mod system_limits;
 mod systemd;
 mod tables;

@@ -8,5 +8,6 @@ mod expiry;
 mod groups;
 mod idle;
 mod replica;
+mod sourcing;
 mod supervise;
 mod tasks;

@@ -396,7 +396,7 @@ fn mistakes_in_requests_are_refused_with_cause_and_remedy() {
         (format!("POST {EVENTS}?untl=risk"), &[][..], "1", 400),
         (format!("POST {EVENTS}?until=risk"), &[], "1", 404),
         (format!("POST {EVENTS}"), &[], "", 400),
-        (format!("POST {EVENTS}"), &["Content-Encoding: gzip"], "1", 415),
+        (format!("POST {EVENTS}"), &["Content-Encoding: br"], "1", 415),
         (format!("GET {EVENTS}?from=x"), &[], "", 400),
         ("POST /api/v1/disruptor/orders/dead/x".to_owned(), &[], "", 400),
         (format!("GET {EVENTS}?after=risk"), &[], "", 404),

@@ -24,4 +24,6 @@ mod paths;
 mod runtime;
 mod scopes;
 mod services;
+mod sourcing;
+mod stock_clients;
 mod tickets;

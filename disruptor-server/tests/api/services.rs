@@ -190,7 +190,7 @@ fn a_body_that_is_not_an_input_is_refused_and_never_reaches_the_log() {
             );
         }
     }
-    assert_eq!(call(address, &route, &["Content-Encoding: gzip"], b"x").status, 415);
+    assert_eq!(call(address, &route, &["Content-Encoding: br"], b"x").status, 415);
     assert_eq!(code(call(address, &route, &[], &vec![b' '; 2 << 20])), (413, "too_large".into()));
     assert_eq!(code(post(address, "call?timeout=-1", "{}")), (400, "invalid_parameter".into()));
     assert_eq!(code(post(address, "query", "\"x\"")), (400, "invalid_input".into()));
