@@ -213,7 +213,13 @@ impl Matching {
         if !self.accounts.tickets.admit(request) {
             return Reply::default();
         }
-        let refusal = refusal.or(self.accounts.tickets.check_id(request).err());
+        let duplicate = self.accounts.tickets.check_id(request).err();
+        if request.is_resent && duplicate.is_some() && request.action != Action::Status {
+            // The request was executed under another MsgSeqNum. A rejection would tell the client that its
+            // order isn't in the book.
+            return self.status(&Request { original_id: None, order_id: None, ..request.clone() }, venue);
+        }
+        let refusal = refusal.or(duplicate);
         let (reply, ticket) = match request.action {
             Action::New | Action::Immediate => {
                 let mut reply = self.place(&request.order, refusal, Some(request), venue);

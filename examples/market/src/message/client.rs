@@ -20,7 +20,7 @@ pub struct Request {
     pub session: String,
     /// Identifies the message, so that a resent message isn't executed twice.
     pub serial: Serial,
-    /// Whether the message has the PossDupFlag.
+    /// Whether the message has PossDupFlag or PossResend, so the exchange may have executed it already.
     pub is_resent: bool,
     /// Whether the client may use a ClOrdID for several orders.
     pub may_reuse_id: bool,

@@ -116,6 +116,29 @@ fn orders_are_filled_replaced_and_canceled_with_a_report_for_each_change() {
 }
 
 #[test]
+fn a_request_with_poss_resend_is_executed_once_and_then_gets_the_status_of_its_order() {
+    within("requests with PossResend", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let (_exchange, [port, ..]) = serve(scratch.path());
+        let mut client = Client::connect(port, "A", 1);
+        client.ask(LOGON, &["35=A"]);
+        let new = format!("{}|97=Y", order("a", 2, 5, "10"));
+        let replace = format!("{}|41=a|97=Y", order("b", 2, 7, "10").replace("35=D", "35=G"));
+        let cancel = "35=F|11=c|41=b|55=ACME|54=2|97=Y";
+        for (request, first, again) in [
+            (new.as_str(), "150=0|37=0", "150=I|39=0|37=0|11=a|151=5"),
+            (&replace, "150=5", "150=I|39=0|37=0|11=b|151=7"),
+            (cancel, "150=4", "150=I|39=4|37=0|11=c|151=0"),
+        ] {
+            client.ask(request, &[first]);
+            client.ask(request, &[again]);
+        }
+        client.ask(&order("a", 2, 5, "10"), &["150=8|103=6"]);
+        client.log_out();
+    });
+}
+
+#[test]
 fn a_session_survives_a_kill_and_gets_the_fills_that_it_missed() {
     within("a session across a kill", || {
         let scratch = tempfile::tempdir().expect("a directory");

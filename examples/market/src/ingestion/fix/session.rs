@@ -392,7 +392,7 @@ impl Session {
                 let request = Request {
                     session: self.logon.client.clone(),
                     serial: Serial { epoch: self.position.epoch, number },
-                    is_resent: message.flag(43),
+                    is_resent: message.flag(43) || message.flag(97),
                     may_reuse_id: self.logon.is_minimal,
                     ..Request::default()
                 };
