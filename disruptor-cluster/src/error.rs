@@ -112,8 +112,10 @@ pub enum Error {
     },
     /// A consumer's saved state is too large for the log.
     #[error(
-        "the state of consumer `{consumer}` isn't replicated: it has {bytes} bytes; set `keep` to at least \
-         four times that size"
+        "the snapshot of {} isn't replicated, because its {bytes} bytes exceed a quarter of `keep`; set \
+         `server.cluster.keep` to at least {} MiB on all servers",
+        describe_owner(consumer),
+        bytes.div_ceil(1 << 18)
     )]
     State {
         /// The consumer's name.
@@ -151,6 +153,14 @@ pub enum Error {
     /// The OS can't start a thread.
     #[error("cannot start a thread: {0}")]
     Thread(std::io::Error),
+}
+
+/// Names the owner of a saved state. A service stores its snapshots as notes, whose names users don't know.
+fn describe_owner(consumer: &str) -> String {
+    match consumer.starts_with("_note-snapshot-") {
+        true => "the service".to_owned(),
+        false => format!("consumer `{consumer}`"),
+    }
 }
 
 impl Error {

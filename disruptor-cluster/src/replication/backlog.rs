@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use disruptor_engine::Sequence;
 use disruptor_engine::replica::{Progress, SavedState, Source};
+use disruptor_engine::{HOLD_PREFIX, Sequence};
 
 use super::record::{Extension, Record, StatePart};
+use super::snapshot::Letters;
 use crate::Error;
 
 /// The maximum size of a consumer's progress, excluding its name and outcomes.
@@ -15,6 +16,9 @@ const MAX_PROGRESS_BYTES: usize = 32;
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
     records: VecDeque<Record>,
+    /// The records that wait until the remaining dead letters have been read from the disk and sent. `None`
+    /// if no dead letters remain.
+    after_letters: Option<VecDeque<Record>>,
     /// The consumers whose last state was too large for the log, with that state's size.
     too_large: BTreeMap<String, u64>,
     /// The number of the next dead letter.
@@ -30,7 +34,7 @@ impl Backlog {
     /// Queues new changes as records of at most about `size` bytes. `keep` is the log's retention in bytes.
     pub(super) fn gather(&mut self, source: &mut Source, size: usize, keep: u64) -> Result<(), Error> {
         let removed = source.removed_consumers().into_iter();
-        self.records.extend(removed.map(|consumer| Record::Extension(Extension::Removed(consumer))));
+        self.queue().extend(removed.map(|consumer| Record::Extension(Extension::Removed(consumer))));
         // Values that are read later cover more events, so they must be queued first. A consumer's state must
         // not be ahead of its position in the log. A position must not pass a dead letter that isn't in the
         // log yet, because a later leader won't handle that event again.
@@ -38,35 +42,68 @@ impl Backlog {
         // The counts are valid only for the exact position. The record therefore waits until its events are
         // in the log, instead of being clamped to an earlier sequence.
         let progress = source.progress(Sequence::MAX, usize::MAX);
-        for bytes in source.dead_letters(self.dead_letters, (keep / 8) as usize)? {
+        if self.after_letters.is_none() && self.add_letters(source, size)? {
+            self.after_letters = Some(VecDeque::new());
+        }
+        self.add_consumers(progress, states, size, keep);
+        Ok(())
+    }
+
+    /// Queues the next page of dead letters, once the previous page has been sent.
+    pub(super) fn refill(&mut self, source: &Source, size: usize) -> Result<(), Error> {
+        if self.after_letters.is_some() && self.records.is_empty() && !self.add_letters(source, size)? {
+            self.records.extend(self.after_letters.take().into_iter().flatten());
+        }
+        Ok(())
+    }
+
+    /// Returns the queue to which new records are appended.
+    fn queue(&mut self) -> &mut VecDeque<Record> {
+        self.after_letters.as_mut().unwrap_or(&mut self.records)
+    }
+
+    /// Queues a page of dead letters, and returns whether more dead letters remain.
+    fn add_letters(&mut self, source: &Source, size: usize) -> Result<bool, Error> {
+        let page = Letters::read(source, self.dead_letters)?;
+        for bytes in page.stored {
             let letter = SavedState { consumer: String::new(), next: self.dead_letters, bytes };
             self.records.extend(split(&whole(letter), size).map(dead_letter));
             self.dead_letters += 1;
         }
-        self.add_progress(progress.into_iter().flat_map(|it| it.split(size / 2)).collect(), size);
-        states.into_iter().for_each(|state| self.add_state(state, size, keep));
-        Ok(())
+        Ok(page.has_more)
     }
 
-    fn add_state(&mut self, state: SavedState, size: usize, keep: u64) {
-        let total = state.bytes.len();
-        // A larger state would push events out of the log before standbys have read them.
-        if total as u64 > keep / 4 {
-            self.too_large.insert(state.consumer.clone(), total as u64);
-            return;
+    fn add_consumers(
+        &mut self,
+        mut progress: Vec<Progress>,
+        mut states: Vec<SavedState>,
+        size: usize,
+        keep: u64,
+    ) {
+        // A large state would push events out of the log before standbys have read them.
+        states.retain(|SavedState { consumer, bytes, .. }| {
+            self.too_large.remove(consumer);
+            let fits = bytes.len() as u64 <= keep / 4;
+            self.too_large.extend((!fits).then(|| (consumer.clone(), bytes.len() as u64)));
+            fits
+        });
+        // A service advances its hold after a snapshot. Standbys that lack the snapshot still need the events
+        // before it, so their retention must keep those events.
+        progress.retain(|it| self.too_large.is_empty() || !it.consumer.starts_with(HOLD_PREFIX));
+        self.add_progress(progress.into_iter().flat_map(|it| it.split(size / 2)).collect(), size);
+        for state in states {
+            self.queue().extend(split(&whole(state), size).map(Record::State));
         }
-        self.too_large.remove(&state.consumer);
-        self.records.extend(split(&whole(state), size).map(Record::State));
     }
 
     fn add_progress(&mut self, all: Vec<Progress>, size: usize) {
         let mut room = 0;
         for progress in all {
             let bytes = MAX_PROGRESS_BYTES + progress.consumer.len() + progress.outcomes.len();
-            match self.records.back_mut() {
+            match self.queue().back_mut() {
                 Some(Record::Progress(consumers)) if bytes <= room => consumers.push(progress.into()),
                 _ => {
-                    self.records.push_back(Record::Progress(vec![progress.into()]));
+                    self.queue().push_back(Record::Progress(vec![progress.into()]));
                     room = size;
                 }
             }
@@ -75,7 +112,16 @@ impl Backlog {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.records.is_empty()
+        self.records.is_empty() && self.after_letters.is_none()
+    }
+
+    /// Returns the size of the queued states and dead letters. All other records are small.
+    pub(super) fn bytes(&self) -> usize {
+        let bytes = |record: &Record| match record {
+            Record::State(part) | Record::Extension(Extension::DeadLetter(part)) => part.bytes.len(),
+            _ => 0,
+        };
+        self.records.iter().chain(self.after_letters.iter().flatten()).map(bytes).sum()
     }
 
     /// Removes the first record, unless it refers to events at or after `sent`. Those events must reach the
@@ -138,5 +184,19 @@ mod tests {
         backlog.add_progress((1..=5).map(progress).collect(), 1_000);
         let mut take = |sent| backlog.take(sent).map(|record| record.needs());
         assert_eq!([1, 2, 3, 5, 5, 5].map(&mut take), [None, Some(2), None, Some(4), Some(5), None]);
+    }
+
+    #[test]
+    fn holds_are_not_replicated_while_a_state_is_too_large() {
+        let mut backlog = Backlog::default();
+        let mut replicates_hold = |state_bytes| {
+            let consumer = format!("{HOLD_PREFIX}snapshots");
+            let hold = Progress { consumer, from: 0, position: 7, outcomes: Vec::new() };
+            let state = SavedState { consumer: "snapshot".into(), next: 7, bytes: vec![0; state_bytes] };
+            backlog.add_consumers(vec![hold], vec![state], 1_000, 400);
+            let has_hold = std::iter::from_fn(|| backlog.take(7)).any(|it| matches!(it, Record::Progress(_)));
+            (has_hold, backlog.problem().is_some())
+        };
+        assert_eq!([101, 100].map(&mut replicates_hold), [(false, true), (true, false)]);
     }
 }

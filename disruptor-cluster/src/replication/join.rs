@@ -11,7 +11,7 @@ use disruptor_engine::replica::{Batch, Progress, SavedState};
 use super::copy::{StreamCopy, Taken};
 use super::node::Next;
 use super::record::{Record, fill};
-use super::snapshot::{Snapshot, download};
+use super::snapshot::{Letters, Snapshot, download};
 use super::talk::{Ask, Talk};
 use super::term::MIN_QUORUM_VOTERS;
 use crate::Error;
@@ -43,9 +43,19 @@ impl StreamCopy<'_> {
 
     /// Takes one step of catching up with the leader.
     pub(super) async fn join(&mut self, talk: &Talk) -> Result<Step, Error> {
-        let Some(snapshot) = self.snapshot.take() else { return self.begin_join(talk).await };
+        let Some(mut snapshot) = self.snapshot.take() else { return self.begin_join(talk).await };
         let from = self.place.next;
         if from == snapshot.next {
+            if let Some((from, term)) = snapshot.next_letter.zip(snapshot.term.as_mut()) {
+                term.dead_letters.iter().try_for_each(|letter| self.add_dead_letter(letter))?;
+                let page = download(talk, &Ask::DeadLetters { term: term.term.id, from }).await;
+                let page: Letters =
+                    page.and_then(|it| postcard::from_bytes(&it).ok()).ok_or_else(|| self.gap())?;
+                snapshot.next_letter = page.has_more.then_some(from + page.stored.len() as Sequence);
+                term.dead_letters = page.stored;
+                self.snapshot = Some(snapshot);
+                return Ok(Step::More);
+            }
             return self.finish_join(snapshot).map(|()| Step::Joined);
         }
         let (first, lengths, bytes) = self.fetch(talk, &snapshot, from..snapshot.next).await?;
@@ -146,7 +156,7 @@ impl StreamCopy<'_> {
         Range { start: from, end: to }: Range<Sequence>,
     ) -> Result<(Sequence, Vec<u32>, bytes::Bytes), Error> {
         let response = match &snapshot.term {
-            Some(it) => download(talk, Ask::Stored { term: it.term.id, from, to }).await.map(Into::into),
+            Some(it) => download(talk, &Ask::Stored { term: it.term.id, from, to }).await.map(Into::into),
             None => talk.ask(&Ask::Events { from }).await,
         };
         let Record::Events { first, mut lengths, bytes } =

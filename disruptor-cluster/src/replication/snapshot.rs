@@ -16,6 +16,12 @@ use crate::Error;
 /// How long the leader keeps an idle download.
 const DOWNLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How many bytes of dead letters are read into memory at once. Clients can cause any number of dead letters.
+const LETTERS_PAGE_BYTES: usize = 1 << 20;
+
+/// The second value of a request for a snapshot. Leaders of earlier versions ignore that value.
+const WANTS_PAGES: bool = true;
+
 /// The state of the log up to a record, without the events.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Snapshot {
@@ -32,6 +38,25 @@ pub(super) struct Snapshot {
     /// Encoded as a second value after the other fields. Leaders of earlier versions don't send it.
     #[serde(skip)]
     pub(super) term: Option<TermSnapshot>,
+    /// The number of the first dead letter that the snapshot lacks, if it lacks any. Encoded as a third
+    /// value, and only for a standby that has asked for pages.
+    #[serde(skip)]
+    pub(super) next_letter: Option<Sequence>,
+}
+
+/// A page of dead letters in their stored format.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Letters {
+    pub(super) stored: Vec<Vec<u8>>,
+    pub(super) has_more: bool,
+}
+
+impl Letters {
+    pub(super) fn read(source: &Source, from: Sequence) -> Result<Self, Error> {
+        let stored = source.dead_letters(from, LETTERS_PAGE_BYTES)?;
+        let next = from + stored.len() as Sequence;
+        Ok(Self { has_more: next > from && !source.dead_letters(next, 1)?.is_empty(), stored })
+    }
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -54,8 +79,9 @@ struct Part<'a> {
 }
 
 impl Snapshot {
-    /// Takes a snapshot of the leader's stream, and encodes it.
-    pub(super) fn take(source: &Source, place: &Place) -> Result<Vec<u8>, Error> {
+    /// Takes a snapshot of the leader's stream, and encodes it. If `is_paged`, the snapshot has only the first
+    /// page of dead letters.
+    pub(super) fn take(source: &Source, place: &Place, is_paged: bool) -> Result<Vec<u8>, Error> {
         // States that are saved later are replicated through the log.
         let states = source.all_states()?.into_iter().filter(|state| state.next <= place.next);
         let snapshot = Self {
@@ -67,35 +93,42 @@ impl Snapshot {
             states: states.map(|state| (state.consumer, state.next, state.bytes)).collect(),
             timers: source.old_timers()?,
             term: None,
+            next_letter: None,
         };
+        let Letters { stored, has_more } = match is_paged {
+            true => Letters::read(source, 0)?,
+            false => Letters { stored: source.dead_letters(0, usize::MAX)?, has_more: false },
+        };
+        let next_letter = has_more.then_some(stored.len() as Sequence);
         let term = TermSnapshot {
             term: place.term.clone().expect("this node leads"),
             is_established: place.is_ranked(),
             checksum: place.checksum,
             end: source.limit(),
-            dead_letters: source.dead_letters(0, usize::MAX)?,
+            dead_letters: stored,
         };
-        Ok(talk::encode(&(snapshot, term)))
+        Ok(talk::encode(&(snapshot, term, next_letter)))
     }
 
     /// Asks the leader for a snapshot. Returns `None` if no leader responds.
     pub(super) async fn fetch(talk: &Talk) -> Option<Self> {
-        let (snapshot, term) = talk::decode_both(&download(talk, Ask::Snapshot).await?)?;
-        Some(Self { term, ..snapshot })
+        let bytes = download(talk, &(Ask::Snapshot, WANTS_PAGES)).await?;
+        let (snapshot, rest) = postcard::take_from_bytes(&bytes).ok()?;
+        let (term, next_letter) = talk::decode_both(rest).unzip();
+        Some(Self { term, next_letter: next_letter.flatten().flatten(), ..snapshot })
     }
 }
 
 /// Fetches all parts of the leader's response to `ask`.
-pub(super) async fn download(talk: &Talk, mut ask: Ask) -> Option<Vec<u8>> {
-    let mut bytes = Vec::new();
+pub(super) async fn download(talk: &Talk, ask: &(impl Serialize + Sync)) -> Option<Vec<u8>> {
+    let (mut bytes, mut response) = (Vec::new(), talk.ask(ask).await?);
     loop {
-        let response = talk.ask(&ask).await?;
         let part: Part<'_> = postcard::from_bytes(&response).ok()?;
         bytes.extend_from_slice(part.bytes);
         if part.is_last {
             return Some(bytes);
         }
-        ask = Ask::Part { id: part.id, offset: bytes.len() };
+        response = talk.ask(&Ask::Part { id: part.id, offset: bytes.len() }).await?;
     }
 }
 
@@ -123,6 +156,10 @@ impl Downloads {
             self.0.remove(&id);
         }
         Some(message)
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.0.values().map(|(bytes, _)| bytes.len()).sum()
     }
 
     pub(super) fn forget_old(&mut self) {

@@ -76,6 +76,8 @@ pub(super) enum Ask {
     /// Asks this term's leader for the events in this range. The response is the first chunk of a record that
     /// contains them.
     Stored { term: u64, from: Sequence, to: Sequence },
+    /// Asks this term's leader for the page of dead letters that starts with this number.
+    DeadLetters { term: u64, from: Sequence },
 }
 
 /// The subjects of one pipeline.
@@ -164,7 +166,7 @@ impl Talk {
     }
 
     /// Sends a request to the leader, and returns its response, if any.
-    pub(super) async fn ask(&self, ask: &Ask) -> Option<Bytes> {
+    pub(super) async fn ask(&self, ask: &(impl Serialize + Sync)) -> Option<Bytes> {
         let response =
             self.client.request_with_headers(self.shared("ask"), self.headers(), encode(ask).into());
         Some(response.await.ok()?.payload)

@@ -64,6 +64,45 @@ fn a_new_copy_gets_what_the_log_no_longer_has_from_the_leader() {
 
 #[test]
 #[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn several_pages_of_dead_letters_reach_a_standby_and_a_new_replica() {
+    within("several pages of dead letters reach a standby and a new replica", || {
+        const LETTERS: usize = 60;
+        let scratch = tempfile::tempdir().expect("a directory");
+        let server = Server::start(scratch.path());
+        let first = Node::start(&server, &scratch, "a", Consistency::Quorum);
+        first.wait_to_lead();
+        let standby = Node::start(&server, &scratch, "b", Consistency::Quorum);
+        (0..LETTERS).for_each(|_| _ = first.publish(&[&"x".repeat(50 << 10)]));
+        standby.wait_to_have(LETTERS as i64);
+        let mut risk = first.stream().named("risk", Start::First).expect("named");
+        while risk.try_next().expect("readable").is_some() {
+            risk.give_up("too large").expect("stored");
+        }
+        risk.done().expect("done");
+        let has_all = |node: &Node| {
+            let stream = node.stream();
+            until("the position arrives", || {
+                stream.consumers().iter().any(|it| it.name == "risk" && it.position == LETTERS as i64)
+            });
+            let mut events = Vec::new();
+            stream
+                .dead_letters()
+                .expect("opened")
+                .read(0, |it| events.push(it.event.sequence))
+                .expect("read");
+            assert!(events.iter().copied().eq(0..LETTERS as i64), "{events:?}");
+        };
+        has_all(&standby);
+        // These events push the dead letters out of the log.
+        (0..40).for_each(|_| _ = first.publish(&[&random(8 << 10)]));
+        let new = Node::start(&server, &scratch, "c", Consistency::Quorum);
+        new.wait_to_have(LETTERS as i64 + 40);
+        has_all(&new);
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
 fn a_former_leader_cuts_its_tail_after_a_long_absence() {
     within("a former leader cuts its tail after a long absence", || {
         let scratch = tempfile::tempdir().expect("a directory");

@@ -35,10 +35,12 @@ pub enum Use {
     Filters,
     /// The reasons for rejected and dead-lettered events, and the index of dead letters.
     Outcomes,
+    /// The records that a leader hasn't replicated yet, and the records that a standby caches.
+    Replication,
 }
 
 /// Every purpose in the order of its declaration, with its name and its share of the budget in sixteenths.
-const USES: [(Use, &str, usize); 13] = [
+const USES: [(Use, &str, usize); 14] = [
     (Use::Connections, "connections", 13),
     (Use::Buffers, "buffers", 1),
     (Use::SmallRequests, "small_requests", 2),
@@ -52,6 +54,7 @@ const USES: [(Use, &str, usize); 13] = [
     (Use::Stages, "stages", 4),
     (Use::Filters, "filters", 4),
     (Use::Outcomes, "outcomes", 4),
+    (Use::Replication, "replication", 2),
 ];
 
 /// Each purpose is guaranteed `limit / GUARANTEE_DIVISOR` bytes, even if other purposes have reserved the

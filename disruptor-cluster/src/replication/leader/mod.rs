@@ -11,6 +11,7 @@ use std::time::Duration;
 use async_nats::jetstream::context::PublishError;
 use async_nats::jetstream::publish::PublishAck;
 use bytes::Bytes;
+use disruptor_engine::memory::{Reservation, Use};
 use disruptor_engine::replica::{Batch, NoteWatch, Source};
 use disruptor_engine::supervise::Backoff;
 use disruptor_engine::{Sequence, Stream};
@@ -97,6 +98,10 @@ struct Leading<'a> {
     place: &'a mut Place,
     flights: VecDeque<Flight>,
     bytes: usize,
+    /// The memory of the flights, the backlog and the downloads at the last tick.
+    memory: Reservation,
+    /// Whether replication exceeds its share of the memory budget. If so, only one record is in flight.
+    is_over_budget: bool,
     /// The number and the checksum of the last record that was sent.
     sent: (u64, Option<u32>),
     /// The term as recorded in the log.
@@ -190,6 +195,8 @@ impl Node {
             probe: None,
             flights: VecDeque::new(),
             bytes: 0,
+            memory: stream.memory().empty(Use::Replication),
+            is_over_budget: false,
             backlog: Backlog::new(place.dead_letters),
             downloads: Downloads::default(),
             encoder: Encoder::default(),
@@ -323,6 +330,7 @@ impl Leading<'_> {
 
     /// Sends one backlog record per turn, so that events keep flowing while a large state is sent.
     async fn send_backlog(&mut self) -> Result<(), Error> {
+        self.backlog.refill(self.source, self.record_size())?;
         if self.has_room()
             && let Some(record) = self.backlog.take(self.source.next_sequence())
         {
@@ -353,7 +361,7 @@ impl Leading<'_> {
         let last = self.flights.back().map(|flight| &flight.content);
         !self.is_lost
             && self.bytes < MAX_IN_FLIGHT_BYTES
-            && self.flights.len() < MAX_IN_FLIGHT_RECORDS
+            && self.flights.len() < if self.is_over_budget { 1 } else { MAX_IN_FLIGHT_RECORDS }
             && !matches!(last, Some(Content::Epoch(_) | Content::Handover))
     }
 
@@ -470,6 +478,9 @@ impl Leading<'_> {
             self.probe = Some((self.log.probe().boxed_local(), self.place.log));
         }
         self.downloads.forget_old();
+        self.memory.resize(self.bytes + self.backlog.bytes() + self.downloads.bytes());
+        let account = self.memory.account();
+        self.is_over_budget = account.used(Use::Replication) > account.share(Use::Replication);
         self.check_fitness();
         self.check_voters();
         self.tell();

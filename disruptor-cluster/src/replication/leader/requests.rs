@@ -5,12 +5,14 @@ use disruptor_engine::replica::Batch;
 
 use super::{Leading, Next};
 use crate::Error;
-use crate::replication::snapshot::Snapshot;
+use crate::replication::snapshot::{Letters, Snapshot};
 use crate::replication::talk::{self, Ask};
 
 impl Leading<'_> {
     pub(super) async fn respond(&mut self, request: async_nats::Message) -> Result<(), Error> {
-        let Some(ask) = talk::decode(&request).filter(|_| self.node.talk.is_own(&request)) else {
+        let Some((ask, wants_pages)) =
+            talk::decode_both(&request.payload).filter(|_| self.node.talk.is_own(&request))
+        else {
             return Ok(());
         };
         let (size, mut batch) = (self.record_size(), Batch::default());
@@ -25,14 +27,18 @@ impl Leading<'_> {
                 self.downloads.begin(self.encoder.events(&batch).into(), size).map(Bytes::from)
             }
             Ask::Snapshot => {
-                self.downloads.begin(Snapshot::take(self.source, self.place)?, size).map(Bytes::from)
+                let snapshot = Snapshot::take(self.source, self.place, wants_pages == Some(true))?;
+                self.downloads.begin(snapshot, size).map(Bytes::from)
+            }
+            Ask::DeadLetters { term, from } if term == self.term.id => {
+                self.downloads.begin(talk::encode(&Letters::read(self.source, from)?), size).map(Bytes::from)
             }
             Ask::Part { id, offset } => self.downloads.part(id, offset, size).map(Bytes::from),
             Ask::Handover { to } if to != self.node.own_name() && self.has_begun => {
                 self.begin_end(Some(to), self.node.lease() * 4, Next::Open);
                 None
             }
-            Ask::Handover { .. } | Ask::Stored { .. } | Ask::Progress => None,
+            Ask::Handover { .. } | Ask::Stored { .. } | Ask::DeadLetters { .. } | Ask::Progress => None,
         };
         if let Some((to, response)) = request.reply.zip(response) {
             self.node.talk.respond(to, response).await;

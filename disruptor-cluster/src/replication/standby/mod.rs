@@ -291,7 +291,7 @@ impl Standby<'_> {
             return Err(Error::Log);
         }
         if self.recent.is_none() && self.copy.is_quorum {
-            self.recent = Some(Recent::listen(self.log).await?);
+            self.recent = Some(Recent::listen(self.log, self.copy.stream.memory()).await?);
         }
         Ok(self.takeover.has_won.then_some(Next::Lead))
     }
