@@ -123,7 +123,7 @@ pub struct ServiceSnapshot {
 #[non_exhaustive]
 pub struct ServiceFailure {
     /// The kind of failure: `input`, `timer`, `effect`, `diverged`, `snapshot`, `outputs_behind`,
-    /// `log_behind`, `settings`, `version` or `storage`. Newer servers may add kinds.
+    /// `log_behind`, `settings`, `version`, `storage` or `crash`. Newer servers may add kinds.
     #[cfg_attr(feature = "utoipa", schema(example = "input"))]
     pub kind: String,
     /// The stage that failed, if the failure concerns one stage.

@@ -50,6 +50,9 @@ pub enum FailureKind {
     Unreadable,
     /// A process that runs stages has died. The service recovers as soon as every stage has a process again.
     Process,
+    /// The process ended during several recoveries in a row, and the [isolation](crate::Isolation) couldn't
+    /// trace those crashes to an input.
+    Crash,
 }
 
 impl Failure {
@@ -98,6 +101,7 @@ impl Failure {
             FailureKind::Version => "run a newer build",
             FailureKind::Storage => "the service retries automatically",
             FailureKind::Unreadable => "check the directory and the sequence",
+            FailureKind::Crash => "fix the cause, and restart the service",
             FailureKind::Process => "the service recovers when that process has been restarted",
         }
     }

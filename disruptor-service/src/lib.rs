@@ -13,6 +13,7 @@
 //! | `gate` | admits calls to the log, and remembers who waits for each reply |
 //! | `collector`, `replies`, `hashes`, `outputs` | the last stage, which delivers replies and outputs |
 //! | `run`, `shared` | the threads that recover, feed and supervise the ring |
+//! | `isolation`, `abort` | handlers that crash the process |
 //! | [`simulation`], `replay`, `machine` | the same stages on one thread, for tests and for checking a stored log |
 //! | `places`, `link`, `processes` | stages in other processes, with the feature `processes` |
 
@@ -30,6 +31,7 @@ mod failure;
 mod fields;
 mod gate;
 mod hashes;
+mod isolation;
 mod json;
 #[cfg(all(feature = "processes", target_os = "linux"))]
 mod link;
@@ -67,6 +69,7 @@ pub use disruptor_pipeline::Elsewhere;
 pub use entry::is_internal;
 pub use error::{CallError, Error};
 pub use failure::{Failure, FailureKind};
+pub use isolation::Isolation;
 pub use pending::{Answer, Pending};
 #[cfg(all(feature = "processes", target_os = "linux"))]
 pub use processes::Query;

@@ -13,6 +13,7 @@ use disruptor_pipeline::HandlerResult;
 
 use crate::declaration::{StageInfo, StageKind};
 use crate::failure::Failure;
+use crate::isolation::Isolation;
 use crate::outputs::Produced;
 use crate::replies::Replies;
 use crate::sequencer::Cursor;
@@ -130,6 +131,15 @@ pub(crate) struct Signals {
     /// Wakes the supervisor.
     pub(crate) supervisor: Waker,
     pub(crate) leads: Flag,
+    pub(crate) isolation: Mutex<Option<Arc<dyn Isolation>>>,
+}
+
+impl Signals {
+    /// Calls a method of the service's isolation, if the service has one.
+    pub(crate) fn with_isolation<T>(&self, call: impl FnOnce(&dyn Isolation) -> T) -> Option<T> {
+        let isolation = lock(&self.isolation).clone();
+        isolation.map(|isolation| call(&*isolation))
+    }
 }
 
 /// A flag that guards no other data. A thread that needs to see a change promptly is woken separately.

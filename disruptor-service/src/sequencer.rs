@@ -5,8 +5,9 @@ use disruptor_journal::{Decode, Sequence};
 use crate::declaration::Declaration;
 use crate::entry::Entry;
 use crate::failure::{Failure, FailureKind};
+use crate::isolation::Guard;
+use crate::ports::Signals;
 use crate::slot::{Header, Slot};
-use crate::sync::catch;
 
 /// A position in the log, with the time and the version that apply there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,11 +31,13 @@ pub(crate) struct Sequencer<D: Declaration> {
     skipped: Vec<Sequence>,
     /// An event that no stage has seen.
     initial: D::Event,
+    /// Runs the code that decodes the inputs.
+    guard: Guard,
 }
 
 impl<D: Declaration> Sequencer<D> {
-    pub(crate) fn new(cursor: Cursor, build: u32, skipped: Vec<Sequence>) -> Self {
-        Self { cursor, build, skipped, initial: D::event() }
+    pub(crate) fn new(cursor: Cursor, build: u32, skipped: Vec<Sequence>, signals: &Signals) -> Self {
+        Self { cursor, build, skipped, initial: D::event(), guard: Guard::new(signals, "") }
     }
 
     /// Returns the header of a slot that isn't in the log.
@@ -53,7 +56,7 @@ impl<D: Declaration> Sequencer<D> {
     ) -> Result<(), Failure> {
         let flags = match entry {
             Entry::Call { input, has_id } if self.skipped.binary_search(&sequence).is_err() => {
-                let decoded = catch(|| {
+                let decoded = self.guard.run(sequence, FailureKind::Input, || {
                     // In a replay, the call may land in a different slot, so no data from the slot's previous
                     // call may remain.
                     D::reset(&mut slot.event, &self.initial);

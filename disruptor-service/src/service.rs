@@ -14,6 +14,7 @@ use crate::declaration::{Declaration, Keeps};
 use crate::entry::Entry;
 use crate::error::{CallError, Error};
 use crate::failure::{Failure, FailureKind};
+use crate::isolation::Isolation;
 use crate::pending::{Answer, Pending};
 use crate::replay::Replay;
 use crate::request::Request;
@@ -236,6 +237,7 @@ impl<D: Declaration> Service<D> {
                 reason: "the service hasn't failed, so it needs no restart".to_owned(),
             });
         }
+        self.0.shared.signals.with_isolation(|it| it.allow_all());
         self.recover_after(&status, |commands| commands.restart = true)
     }
 
@@ -252,6 +254,7 @@ impl<D: Declaration> Service<D> {
     pub fn snapshot(&self) -> Result<SnapshotStatus, Error> {
         let (shared, before) = (&self.0.shared, self.live_status()?);
         shared.update(|current| current.status.snapshot_problem = None);
+        shared.signals.with_isolation(|it| it.allow_snapshots());
         shared.command(|commands| commands.snapshot = true);
         self.wait_for(|status| match status {
             Status { snapshot: Some(it), .. } if it.next > before.committed => Some(Ok(*it)),
@@ -333,6 +336,12 @@ impl<D: Declaration> Service<D> {
         });
         *supervisor = Some(spawned.map_err(disruptor_engine::Error::Thread)?);
         Ok(())
+    }
+
+    /// Reports every run of a handler to `isolation`, which can then keep a handler from crashing the process
+    /// again. Call this before [`attach`](Self::attach).
+    pub fn isolate(&self, isolation: Arc<dyn Isolation>) {
+        *lock(&self.0.shared.signals.isolation) = Some(isolation);
     }
 
     /// Returns false if this replica has diverged, unless

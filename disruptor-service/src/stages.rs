@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use disruptor_journal::{BoxError, Sequence};
 use disruptor_pipeline::{Fatal, HandlerResult};
 
-use crate::abort;
 use crate::context::Context;
 use crate::failure::{Failure, FailureKind};
 use crate::fields::Fields;
+use crate::isolation::Guard;
 use crate::ports::{Part, Ports};
 use crate::slot::Header;
 use crate::state::State;
@@ -53,16 +53,17 @@ pub(crate) fn stop(ports: &Ports, failure: Failure) -> BoxError {
     Fatal::new(failure).into()
 }
 
-/// Calls a handler, and describes its error or panic.
+/// Describes the error or the panic of a handler.
 #[inline(always)]
-fn attempt<R: Returns>(call: impl FnOnce() -> R) -> Result<(), String> {
-    catch(|| call().into_result())?.map_err(|error| error.to_string())
+fn describe(outcome: Result<HandlerResult, String>) -> Result<(), String> {
+    outcome?.map_err(|error| error.to_string())
 }
 
 /// Runs a stage that is a function of its arguments.
 #[derive(Clone)]
 pub struct Plain {
     pub(crate) name: &'static str,
+    pub(crate) guard: Guard,
     pub(crate) ports: Arc<Ports>,
 }
 
@@ -73,18 +74,21 @@ impl Plain {
         if !header.is_call() {
             return Ok(());
         }
-        attempt(|| abort::at(header.sequence, FailureKind::Input, call)).map_err(|reason| {
-            stop(
-                &self.ports,
-                Failure::new(FailureKind::Input, reason).at(header.sequence).in_stage(self.name),
-            )
-        })
+        describe(self.guard.run(header.sequence, FailureKind::Input, || call().into_result())).map_err(
+            |reason| {
+                stop(
+                    &self.ports,
+                    Failure::new(FailureKind::Input, reason).at(header.sequence).in_stage(self.name),
+                )
+            },
+        )
     }
 }
 
 /// Runs one worker of a stage with state.
 pub struct Stateful<S> {
     pub(crate) name: &'static str,
+    pub(crate) guard: Guard,
     /// The first sequence that the stage handles. It is 0 unless the stage was added to an existing service.
     pub(crate) first: Sequence,
     pub(crate) state: S,
@@ -115,9 +119,8 @@ impl<S: State> Stateful<S> {
             self.handle_other();
             return Ok(());
         }
-        if let Err(reason) = attempt(|| {
-            abort::at(header.sequence, FailureKind::Input, || call(&mut self.state, &mut self.context))
-        }) {
+        let call = || call(&mut self.state, &mut self.context).into_result();
+        if let Err(reason) = describe(self.guard.run(header.sequence, FailureKind::Input, call)) {
             return Err(self.fail(FailureKind::Input, reason));
         }
         if self.context.has_changes {
@@ -132,8 +135,8 @@ impl<S: State> Stateful<S> {
         while let Some(id) = self.context.timers.pop(time) {
             let kind = FailureKind::Timer(id);
             if !self.skips.contains(&(sequence, kind)) {
-                attempt(|| abort::at(sequence, kind, || self.state.on_timer(id, &mut self.context)))
-                    .map_err(|why| self.fail(kind, why))?;
+                let call = || self.state.on_timer(id, &mut self.context);
+                self.guard.run(sequence, kind, call).map_err(|why| self.fail(kind, why))?;
             }
             self.pass_on_changes(kind)?;
         }
@@ -171,7 +174,7 @@ impl<S: State> Stateful<S> {
     fn freeze(&self) {
         let started = Instant::now();
         let (name, ids, timers) = (self.name, self.context.ids, self.context.timers.clone());
-        let state = catch(|| self.state.clone());
+        let (state, guard) = (self.guard.save(|| self.state.clone()), self.guard.clone());
         let (initial, has_started) =
             (Arc::clone(&self.initial), self.context.header.sequence + 1 >= self.first);
         let frozen = Box::new(move || {
@@ -180,11 +183,11 @@ impl<S: State> Stateful<S> {
             }
             let (mut bytes, mut saved) = (ids.to_le_bytes().to_vec(), Vec::new());
             timers.encode(&mut bytes);
-            let result = state.and_then(|state| attempt(|| state.save(&mut saved)));
+            let result = state.and_then(|state| describe(guard.save(|| state.save(&mut saved))));
             result.map_err(|reason| format!("stage `{name}` can't save its state: {reason}"))?;
             // Check that the snapshot can be loaded. Otherwise retention could remove the log, and leave only
             // unusable snapshots.
-            let loaded = attempt(|| S::clone(&lock(&initial)).load(&saved));
+            let loaded = describe(guard.save(|| S::clone(&lock(&initial)).load(&saved)));
             loaded.map_err(|reason| {
                 format!("stage `{name}` can't load the state that it has saved: {reason}")
             })?;
@@ -202,7 +205,7 @@ impl<S: State> Stateful<S> {
         };
         self.ports.set_timers(self.port, timers.earliest(), timers.len());
         (self.context.ids, self.context.timers) = (ids, timers);
-        attempt(|| self.state.load(fields.0))
+        describe(catch(|| self.state.load(fields.0)))
     }
 
     #[cold]
@@ -214,6 +217,7 @@ impl<S: State> Stateful<S> {
 /// Runs a stage with an effect.
 pub struct Effect {
     pub(crate) name: &'static str,
+    pub(crate) guard: Guard,
     pub(crate) ports: Arc<Ports>,
     /// The index in [`Ports::effects`].
     pub(crate) port: usize,
@@ -244,7 +248,7 @@ impl Effect {
         }
         self.is_in_batch = self.works_in_batches && !header.ends_batch();
         if !self.skips.contains(&(header.sequence, FailureKind::Effect)) {
-            match catch(|| abort::at(header.sequence, FailureKind::Effect, call).into_result()) {
+            match self.guard.run(header.sequence, FailureKind::Effect, || call().into_result()) {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => {
                     self.is_in_batch = self.works_in_batches;

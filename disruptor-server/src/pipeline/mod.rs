@@ -239,7 +239,7 @@ impl Pipeline {
         let is_original = directory.file_name().is_some_and(|name| *name == *definition.name);
         let host = definition.service.as_ref().filter(|_| is_original).and_then(|it| kinds.services.get(it));
         Ok(Self {
-            link: host.map(|host| host.link(&definition, stream.clone())),
+            link: host.map(|host| host.link(&definition, stream.clone(), crashes.isolation())),
             inputs: Inputs::new(directory, inputs, definition.is_replicated(), kinds.sources.clone(), inlet),
             directory: directory.to_owned(),
             definition,

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use disruptor_api::Definition;
 use disruptor_engine::{Options, Sequence, Stream};
+use disruptor_service::Isolation;
 
 use super::replica::ReplicaState;
 use super::{Backend, is_log, outputs_name};
@@ -75,10 +76,16 @@ impl ServiceHost {
 
     /// Gives the service the stream of one of its pipelines. Once the service has both streams, it starts to
     /// recover.
-    pub(crate) fn link(self: &Arc<Self>, definition: &Definition, stream: Stream) -> Link {
+    pub(crate) fn link(
+        self: &Arc<Self>,
+        definition: &Definition,
+        stream: Stream,
+        isolation: Option<Arc<dyn Isolation>>,
+    ) -> Link {
         let (is_log, mut streams) = (is_log(definition), lock(&self.streams));
         *if is_log { &mut streams.log } else { &mut streams.outputs } = Some(stream);
         if is_log {
+            isolation.into_iter().for_each(|isolation| self.backend.isolate(isolation));
             streams.log_state =
                 if definition.is_replicated() { LogState::Restoring } else { LogState::Usable };
         } else {

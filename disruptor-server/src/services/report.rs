@@ -159,6 +159,9 @@ impl ServiceHost {
                 ("diverged", format!("{hint} with `disruptor service accept-divergence {name} {at}`"))
             }
             (FailureKind::Diverged, None) => ("diverged", hint.to_owned()),
+            (FailureKind::Crash, _) => {
+                ("crash", format!("fix the cause, and run `disruptor service restart {name}`"))
+            }
             (FailureKind::Snapshot, _) => ("snapshot", hint.to_owned()),
             (FailureKind::OutputsBehind, _) => ("outputs_behind", hint.to_owned()),
             (FailureKind::LogBehind, _) => ("log_behind", hint.to_owned()),

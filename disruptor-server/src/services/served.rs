@@ -12,8 +12,8 @@ use disruptor_engine::Stream;
 use disruptor_journal::EncodeBuffer;
 use disruptor_runtime::{Monitor, Sequence};
 use disruptor_service::{
-    Answer, BoxError, CallError, Declaration, Decode, Error, FailureKind, Keeps, Phase, Service, StageInfo,
-    State, Status,
+    Answer, BoxError, CallError, Declaration, Decode, Error, FailureKind, Isolation, Keeps, Phase, Service,
+    StageInfo, State, Status,
 };
 use disruptor_topology::Topology;
 use futures_util::future::BoxFuture;
@@ -256,6 +256,7 @@ impl fmt::Display for Action {
 pub(crate) trait Backend: fmt::Debug + Send + Sync {
     fn declaration(&self) -> (&'static Topology, &'static [StageInfo]);
     fn attach(&self, log: Stream, outputs: Stream) -> Result<(), Error>;
+    fn isolate(&self, isolation: Arc<dyn Isolation>);
     fn may_lead(&self) -> bool;
     fn lead(&self);
     fn detach(&self);
@@ -284,6 +285,10 @@ impl<D: Declaration> Backend for Served<D> {
 
     fn replay(&self, log: PathBuf, outputs: PathBuf, state_at: Option<Sequence>) -> ExitCode {
         self.service.replay(log, outputs).print(state_at)
+    }
+
+    fn isolate(&self, isolation: Arc<dyn Isolation>) {
+        self.service.isolate(isolation);
     }
 
     fn may_lead(&self) -> bool {

@@ -14,6 +14,8 @@ use testkit::{until, within};
 
 use crate::client::{curl, get};
 
+mod service;
+
 /// The variable that makes this program a server, and names its directory.
 const DIRECTORY: &str = "CRASH_TEST_DIRECTORY";
 
@@ -58,8 +60,11 @@ fn child() {
             Ok(Verdict::Pass)
         }
     };
-    let server =
-        Server::builder().bind("127.0.0.1:0").data(data).stage("obey", make).start().expect("started");
+    let mut server = Server::builder().bind("127.0.0.1:0").data(data).stage("obey", make);
+    if directory.join("service").exists() {
+        server = service::add_to(server, &directory);
+    }
+    let server = server.start().expect("started");
     fs::write(directory.join("address"), format!("{}\n", server.address())).expect("written");
     server.run().expect("stopped");
 }
@@ -81,7 +86,10 @@ fn spawn(directory: &Path) -> Child {
 impl Supervised {
     /// Starts a server, creates a pipeline for each list of events, and then arms the stages.
     fn start(pipelines: &[(&str, &str)]) -> Self {
-        let scratch = tempfile::tempdir().expect("a directory");
+        Self::start_in(tempfile::tempdir().expect("a directory"), pipelines)
+    }
+
+    fn start_in(scratch: tempfile::TempDir, pipelines: &[(&str, &str)]) -> Self {
         let mut server = Self { child: spawn(scratch.path()), scratch, deaths: 0 };
         server.until("the server listens", |_| true);
         let address = server.address().expect("it listens");

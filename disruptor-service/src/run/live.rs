@@ -153,6 +153,7 @@ impl<D: Declaration> Run<D> {
             return POLL_INTERVAL;
         }
         ports.wake_at_sequence.set(Sequence::MAX);
+        ports.signals.with_isolation(|it| it.end_recovery());
         if *leads {
             self.go_live().unwrap_or_else(|failure| ports.fail(failure));
             return Duration::ZERO;

@@ -56,7 +56,9 @@ fn run_until_stopped<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Streams)
             loaded.clone().and_then(|it| checks::force_skips(streams, it, &shared.config.forced_skips));
         let decisions = if forced.is_ok() { forced.clone() } else { loaded };
         let started = forced.and_then(|decisions| recover::start(shared, streams, decisions));
-        let Err(failure) = started.and_then(|run| run.supervise(&mut backoff)) else {
+        let ended = started.and_then(|run| run.supervise(&mut backoff));
+        shared.signals.with_isolation(|it| it.end_recovery());
+        let Err(failure) = ended else {
             return shared.gate.interrupt(&"the service stopped");
         };
         if failure.kind == FailureKind::Process {

@@ -14,7 +14,7 @@ use super::{checks, effects};
 use crate::collector::Setup;
 use crate::decisions::Decisions;
 use crate::declaration::{Declaration, StageKind};
-use crate::failure::Failure;
+use crate::failure::{Failure, FailureKind};
 use crate::outputs::{self, ENVELOPE_BYTES, OutputWriter, Produced, Written};
 use crate::ports::Ports;
 use crate::replies::Replies;
@@ -31,6 +31,9 @@ pub(super) fn start<D: Declaration>(
     decisions: Decisions,
 ) -> Result<Run<D>, Failure> {
     let (Streams { log, outputs }, config) = (streams, &shared.config);
+    if let Some(Err(reason)) = shared.signals.with_isolation(|it| it.begin_recovery()) {
+        return Err(Failure::new(FailureKind::Crash, reason));
+    }
     let store = Store::open(log)?;
     let first_output = outputs.first_sequence().map_err(outputs::unavailable)?;
     let hold =
@@ -109,7 +112,7 @@ pub(super) fn start<D: Declaration>(
     let feeder = Feeder::<D> {
         log: log.clone(),
         consumer,
-        sequencer: Sequencer::new(cursor, config.version, skipped),
+        sequencer: Sequencer::new(cursor, config.version, skipped, &shared.signals),
         handle: Arc::clone(&handle),
         snapshot_hashes: Arc::clone(&snapshot_hashes),
         accepted_below,

@@ -3,9 +3,11 @@
 //! Normally, a stage writes nothing, and a record is written only on a fatal signal ([`signals`]). After a
 //! crash, each stage sets a marker while it handles each event of its backlog ([`log`]). If the process
 //! crashes again, the markers identify the suspect events, even if the process was killed. Suspects are
-//! retried one at a time, and [`verdict`] decides what happens to them.
+//! retried one at a time, and [`verdict`] decides what happens to them. [`service`] applies the same records
+//! to a service.
 
 mod log;
+mod service;
 mod signals;
 mod verdict;
 
@@ -172,12 +174,8 @@ impl PipelineCrashes {
     }
 
     fn forget_if(&self, is_obsolete: impl Fn(Verdict) -> bool) {
-        let Some(open) = &self.open else { return };
-        let (mut state, pipeline) = (lock(&open.state), hash(&self.pipeline));
-        let count = state.records.len();
-        state.records.retain(|it| it.place.id.pipeline != pipeline || !is_obsolete(it.verdict));
-        if state.records.len() < count {
-            open.store(&state);
+        if let Some(open) = &self.open {
+            open.forget_if(hash(&self.pipeline), |record| is_obsolete(record.verdict));
         }
     }
 
@@ -223,6 +221,15 @@ impl Open {
         }
     }
 
+    fn forget_if(&self, pipeline: u64, is_obsolete: impl Fn(&Record) -> bool) {
+        let mut state = lock(&self.state);
+        let count = state.records.len();
+        state.records.retain(|it| it.place.id.pipeline != pipeline || !is_obsolete(it));
+        if state.records.len() < count {
+            self.store(&state);
+        }
+    }
+
     /// Waits until no other suspect is running, and then writes a marker. A suspect also waits until the
     /// other markers are cleared.
     fn mark(&self, place: Place, is_suspect: bool, stopper: &Stopper) -> Marker<'_> {
@@ -236,13 +243,26 @@ impl Open {
             state = self.wait(stopper, |state| state.slots.contains(&true) && is_recent(began));
             state.turn = Some((place.id, Instant::now()));
         }
+        Marker { open: self, place, slot: self.set_marker(&mut state, place), is_suspect }
+    }
+
+    /// Writes a marker to a free slot, and returns the slot.
+    fn set_marker(&self, state: &mut State, place: Place) -> usize {
         let slot = state.slots.iter().position(|is_used| !is_used).unwrap_or(state.slots.len());
         let length = state.slots.len().max(slot + 1);
         state.slots.resize(length, false);
         state.slots[slot] = true;
         // A stopped server's file is already unlinked, so this write can't affect another server.
         log::mark(&self.log, slot, Some(place));
-        Marker { open: self, place, slot, is_suspect }
+        slot
+    }
+
+    fn clear_marker(&self, state: &mut State, slot: usize) {
+        log::mark(&self.log, slot, None);
+        state.slots[slot] = false;
+        if state.turn.is_some() {
+            self.changed.notify_all();
+        }
     }
 
     fn wait(&self, stopper: &Stopper, must_wait: impl Fn(&State) -> bool) -> MutexGuard<'_, State> {
@@ -267,11 +287,7 @@ struct Marker<'a> {
 impl Drop for Marker<'_> {
     fn drop(&mut self) {
         let mut state = lock(&self.open.state);
-        log::mark(&self.open.log, self.slot, None);
-        state.slots[self.slot] = false;
-        if state.turn.is_some() {
-            self.open.changed.notify_all();
-        }
+        self.open.clear_marker(&mut state, self.slot);
         if self.is_suspect {
             state.turn.take_if(|(id, _)| *id == self.place.id);
             state.pending(self.place.id).into_iter().for_each(|record| record.verdict = Verdict::Cleared);

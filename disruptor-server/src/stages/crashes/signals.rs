@@ -33,7 +33,7 @@ pub(super) struct Attribution<'a>(PhantomData<(&'a File, *const ())>);
 impl<'a> Attribution<'a> {
     #[inline]
     pub(super) fn new(file: &'a File, place: Place) -> Self {
-        CURRENT.set(Some((file.as_raw_fd(), place)));
+        enter(file, place);
         Self(PhantomData)
     }
 }
@@ -41,8 +41,19 @@ impl<'a> Attribution<'a> {
 impl Drop for Attribution<'_> {
     #[inline]
     fn drop(&mut self) {
-        CURRENT.set(None);
+        leave();
     }
+}
+
+/// Like an [`Attribution`], for a caller that can't hold a guard. The file must stay open until [`leave`].
+#[inline]
+pub(super) fn enter(file: &File, place: Place) {
+    CURRENT.set(Some((file.as_raw_fd(), place)));
+}
+
+#[inline]
+pub(super) fn leave() {
+    CURRENT.set(None);
 }
 
 /// Installs the handlers, once for the whole process.
@@ -72,8 +83,8 @@ pub(super) fn install() {
 extern "C" fn record() {
     let Some((file, place)) = CURRENT.get() else { return };
     let bytes = place.encode();
-    // SAFETY: `pwrite` is async-signal-safe, and reads only `bytes`. The `Attribution` borrows the file, so
-    // the descriptor is still open.
+    // SAFETY: `pwrite` is async-signal-safe, and reads only `bytes`. The caller of `enter` keeps the file
+    // open until it calls `leave`.
     unsafe { libc::pwrite(file, bytes.as_ptr().cast(), bytes.len(), FATAL_OFFSET as _) };
 }
 

@@ -1,0 +1,124 @@
+//! Isolates a service that crashes the process. A service's inputs never become dead letters, because all
+//! replicas must apply the same inputs. Instead, the service fails and waits for an operator.
+//!
+//! A replay must stay fast, so a service writes one marker for its whole recovery rather than one for each
+//! input. Therefore a fatal signal identifies the input, but a kill doesn't.
+
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::{Arc, Mutex};
+
+use disruptor_engine::Sequence;
+use disruptor_service::Isolation;
+
+use super::log::{Place, StageId, hash};
+use super::verdict::{Record, Verdict};
+use super::{Activity, Open, PipelineCrashes, signals};
+use crate::util::lock;
+
+/// A handler doesn't run again after it has caused this many fatal signals at the same sequence. A failed
+/// allocation can happen on any thread, so one signal isn't enough.
+const MAX_SIGNALS: u32 = 2;
+
+/// The id of the recovery, which stands in for the id of a handler.
+const RECOVERY: u64 = 0;
+
+#[derive(Debug)]
+struct ServiceCrashes {
+    open: Arc<Open>,
+    name: String,
+    pipeline: u64,
+    /// No record forbids a handler to run at a higher sequence. Relaxed: the number only saves taking the
+    /// records' lock, and it is stored before the service's threads start.
+    last_culprit: AtomicI64,
+    /// The slot of the recovery's marker, while a recovery runs.
+    recovery_slot: Mutex<Option<usize>>,
+}
+
+impl PipelineCrashes {
+    /// Returns the isolation for the service whose log is this pipeline.
+    pub(crate) fn isolation(&self) -> Option<Arc<dyn Isolation>> {
+        Some(Arc::new(ServiceCrashes {
+            open: self.open.clone()?,
+            name: self.pipeline.clone(),
+            pipeline: hash(&self.pipeline),
+            last_culprit: AtomicI64::new(Sequence::MIN),
+            recovery_slot: Mutex::default(),
+        }))
+    }
+}
+
+impl ServiceCrashes {
+    fn place(&self, handler: u64, sequence: Sequence) -> Place {
+        Place { id: StageId { pipeline: self.pipeline, stage: handler }, sequence }
+    }
+
+    fn recovery(&self) -> Place {
+        self.place(RECOVERY, Activity::Start as Sequence)
+    }
+
+    fn is_culprit(&self, record: &Record) -> bool {
+        record.place.id.pipeline == self.pipeline && record.signals >= MAX_SIGNALS
+    }
+
+    #[cold]
+    fn check(&self, place: Place) -> Result<(), String> {
+        let state = lock(&self.open.state);
+        let Some(record) = state.records.iter().find(|it| it.place == place && self.is_culprit(it)) else {
+            return Ok(());
+        };
+        let action = if place.sequence == Activity::Save as Sequence { "snapshot" } else { "restart" };
+        Err(format!(
+            "it crashed the server's process {} times, and won't run again until you run \
+             `disruptor service {action} {}`",
+            record.signals, self.name
+        ))
+    }
+
+    fn forget_if(&self, is_obsolete: impl Fn(Place) -> bool) {
+        self.open.forget_if(self.pipeline, |record| is_obsolete(record.place));
+    }
+}
+
+impl Isolation for ServiceCrashes {
+    fn enter(&self, handler: u64, sequence: Option<Sequence>) -> Result<(), String> {
+        let place = self.place(handler, sequence.unwrap_or(Activity::Save as Sequence));
+        if place.sequence <= self.last_culprit.load(Ordering::Relaxed) {
+            self.check(place)?;
+        }
+        signals::enter(&self.open.log, place);
+        Ok(())
+    }
+
+    fn leave(&self) {
+        signals::leave();
+    }
+
+    fn begin_recovery(&self) -> Result<(), String> {
+        let (mut slot, mut state) = (lock(&self.recovery_slot), lock(&self.open.state));
+        let is_halted = |it: &&Record| it.place == self.recovery() && it.verdict == Verdict::Halted;
+        if let Some(Record { kills, .. }) = state.records.iter().find(is_halted) {
+            return Err(format!(
+                "the server's process ended {kills} times while the service was recovering, possibly because \
+                 it ran out of memory"
+            ));
+        }
+        let culprits = state.records.iter().filter(|it| self.is_culprit(it)).map(|it| it.place.sequence);
+        self.last_culprit.store(culprits.max().unwrap_or(Sequence::MIN), Ordering::Relaxed);
+        slot.get_or_insert_with(|| self.open.set_marker(&mut state, self.recovery()));
+        Ok(())
+    }
+
+    fn end_recovery(&self) {
+        let Some(slot) = lock(&self.recovery_slot).take() else { return };
+        self.open.clear_marker(&mut lock(&self.open.state), slot);
+        self.forget_if(|place| place == self.recovery());
+    }
+
+    fn allow_all(&self) {
+        self.forget_if(|_| true);
+    }
+
+    fn allow_snapshots(&self) {
+        self.forget_if(|place| place.sequence == Activity::Save as Sequence);
+    }
+}
