@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `requests` | creating, changing and deleting pipelines |
 //! | `reconcile`, `step` | keeps the list in NATS and this server alike |
+//! | `bootstrap` | whether this server may create a pipeline that the list lacks |
 //! | `disk` | what the server keeps of that list |
 //! | `host` | a replicated stream as a pipeline |
 //! | `service`, `outputs` | a replica of a service, and the stages that read its outputs |
@@ -11,6 +12,7 @@
 //! | `balance` | spreads the leaders |
 
 mod balance;
+mod bootstrap;
 mod disk;
 mod host;
 mod outputs;
@@ -37,6 +39,7 @@ use crate::pipelines::{Created, Hosted, Pipelines, Refusal, Replicated, is_repli
 use crate::settings::{ClusterOptions, ClusterSettings};
 use crate::util::{lock, log};
 use balance::{Balancer, Steadiness};
+use bootstrap::Bootstrap;
 use disk::{Record, Tombstones};
 use service::Keeper;
 
@@ -59,6 +62,7 @@ pub(crate) struct Cluster {
     pub(crate) membership: Membership,
     pipelines: Arc<Pipelines>,
     options: ClusterOptions,
+    seeds: Vec<String>,
     /// Every publish request takes this lock, so never block while holding it.
     replicas: Mutex<BTreeMap<String, Replica>>,
     tombstones: Mutex<Tombstones>,
@@ -70,6 +74,7 @@ pub(crate) struct Cluster {
 struct State {
     /// Pipelines from the configuration that aren't declared in the cluster yet.
     wanted: Vec<Definition>,
+    bootstrap: Bootstrap,
     /// The names and ids of logs that are to be removed.
     unused_logs: BTreeSet<(String, u64)>,
     /// Replicated pipelines that are hidden here by a local pipeline with the same name.
@@ -128,6 +133,7 @@ impl Cluster {
                 .map_err(|error| failed(&error))?,
             pipelines,
             options: options.clone(),
+            seeds: settings.seeds.clone(),
             replicas: Mutex::default(),
             tombstones: Mutex::new(tombstones),
             state: Mutex::default(),
@@ -186,8 +192,7 @@ impl Cluster {
             let warnings = self.nats.check_streams(&ids);
             (lock(&self.state).warnings, *checked) = (warnings, Some(Instant::now()));
         }
-        // A member's version arrives with the first chunk of its pipeline list.
-        let has_joined = self.membership.members().iter().filter(|it| !it.version.is_empty()).count() > 1;
+        let has_joined = self.count_servers() > 1;
         if (has_joined || Instant::now() >= alone_until) && (result.is_ok() || self.nats.list(None).is_ok()) {
             result = result.and(self.declare_wanted());
         }

@@ -64,6 +64,7 @@ impl Cluster {
             if let Some(known) = slot.listing() {
                 return Ok((known.clone(), known.id == new.id));
             }
+            self.ensure_bootstrapped(definition)?;
             self.ensure_unused(name, &slot)?;
             // Create the log first, so that nothing is declared if NATS has no room for the log.
             let created = self.nats.create_log(name, new.id);

@@ -174,15 +174,18 @@ impl Keeper {
         if cluster.pipelines.get(&definition.name).is_none_or(|current| !Arc::ptr_eq(&current, &outputs)) {
             return Ok(());
         }
-        let stream = outputs.pipeline.stream();
-        let (directory, was_empty) = (stream.directory().to_owned(), is_empty(stream)?);
+        let stream = outputs.pipeline.stream().clone();
+        let (directory, first) = (stream.directory().to_owned(), stream.first_sequence()?);
         cluster.pipelines.close_local(outputs, CLOSE_TIMEOUT).map_err(|it| describe(&it.problems()))?;
         let name = self.closed.insert(definition).name.clone();
         let deadline = Instant::now() + CLOSE_TIMEOUT;
         while users.strong_count() > 0 && Instant::now() < deadline {
             thread::sleep(POLL_INTERVAL);
         }
-        if was_empty {
+        // The service can write outputs until the stream is closed, so read the stream's end only now.
+        let is_empty = stream.next_sequence() == first;
+        drop(stream);
+        if is_empty {
             fs::remove_dir_all(&directory)?;
         } else {
             let aside = move_aside(&directory)?;

@@ -291,6 +291,10 @@ fn find(app: &App, name: &str) -> Result<Arc<Hosted>, Failure> {
     if is_replicated(app, name) {
         return Err(Failure::later(format!("this server's replica of `{name}` isn't open yet")));
     }
+    if let Some(cluster) = app.cluster.as_ref().filter(|cluster| cluster.has_service(name)) {
+        let reason = cluster.problem().unwrap_or_else(|| "this server is joining the cluster".to_owned());
+        return Err(Failure::later(format!("the service `{name}` hasn't started yet: {reason}")));
+    }
     Err(Failure::new(StatusCode::NOT_FOUND, format!("there is no pipeline `{}`", name.escape_debug()))
         .code(Code::PipelineNotFound)
         .help(CREATE_HELP))

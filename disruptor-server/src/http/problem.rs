@@ -45,6 +45,13 @@ impl Failure {
         Self::new(StatusCode::BAD_REQUEST, detail)
     }
 
+    /// The events before `first` aren't available.
+    pub(crate) fn gone(detail: String, first: i64) -> Self {
+        let mut failure = Self::new(StatusCode::GONE, detail);
+        failure.0.first = Some(first);
+        failure
+    }
+
     /// A temporary failure: the client should retry soon.
     pub(crate) fn later(detail: impl Into<String>) -> Self {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, detail).retry(Duration::from_secs(1))
@@ -243,9 +250,7 @@ impl From<ConsumeError> for Failure {
             ConsumeError::Gone { wanted, first } => {
                 let detail = format!("event {wanted} was removed by retention");
                 let help = format!("continue with ?from={first}, the oldest retained event");
-                let mut failure = Self::new(StatusCode::GONE, detail).help(help);
-                failure.0.first = Some(first);
-                failure
+                Self::gone(detail, first).help(help)
             }
             ConsumeError::Closed { .. } => closed(),
             error => Self::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),

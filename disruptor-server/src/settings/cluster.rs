@@ -108,6 +108,9 @@ keys! {
         /// Whether this server takes part in balancing, so that all servers lead about the same number of
         /// pipelines. The default is true.
         balance: Option<bool>,
+        /// How many servers, including this one, must have joined before this server creates a replicated
+        /// pipeline. The default is 1. For a service, the default is a majority of the servers in `seeds`.
+        bootstrap_expect: Option<usize>,
         /// The CA certificates for verifying the other servers, in PEM format.
         ca_file: Option<PathBuf>,
         /// A file with the token for NATS.

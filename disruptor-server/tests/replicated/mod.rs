@@ -85,6 +85,60 @@ fn an_emptied_server_starts_from_a_snapshot() {
         trio.promote(2);
         assert_eq!((trio.total(2, &last), trio.add(2, 1)), (json!(7), first));
         assert_eq!(trio.outputs(2, 3), [(2, 7)], "the outputs keep their sequences");
+        let gone = trio.get(2, &format!("{OUTPUTS}/events?from=0")).expect(410);
+        assert!(
+            gone.text().contains("another server") && !gone.text().contains("retention"),
+            "{}",
+            gone.text()
+        );
+    });
+}
+
+/// Returns stopped servers after a call that added 1. NATS and the last server have lost their data.
+fn after_a_loss_of_data() -> Trio {
+    let mut trio = Trio::started();
+    trio.total(1, &trio.add(0, 1));
+    trio.stop_and_wipe_nats();
+    fs::remove_dir_all(trio.data(2)).expect("removed");
+    trio
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn an_empty_server_waits_for_its_seeds_instead_of_starting_a_second_service() {
+    within("an empty server waits for its seeds", || {
+        let mut trio = after_a_loss_of_data();
+        trio.start(2);
+        until("the server explains why it waits", || {
+            trio.post(2, &format!("{SERVICE}/call"), "1000").expect(503).text().contains("after 2 servers")
+        });
+        trio.start(0);
+        trio.start(1);
+        let next = trio.add(2, 7);
+        for node in 0..3 {
+            assert_eq!((trio.total(node, &next), trio.outputs(node, 2)), (json!(8), vec![(0, 1), (1, 8)]));
+        }
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn the_outputs_of_a_log_that_is_moved_aside_are_moved_aside_too() {
+    within("the outputs of a log that is moved aside are moved aside too", || {
+        let mut trio = after_a_loss_of_data();
+        let mut cluster = trio.cluster(2);
+        cluster["bootstrap_expect"] = 1.into();
+        trio.start_with(2, json!({"cluster": cluster}));
+        trio.add(2, 1_000);
+        assert_eq!(trio.outputs(2, 1), [(0, 1_000)]);
+        trio.stop_and_wipe_nats();
+        trio.start(0);
+        trio.start(1);
+        let next = trio.add(0, 7);
+        trio.start(2);
+        assert_eq!((trio.total(2, &next), trio.outputs(2, 2)), (json!(8), vec![(0, 1), (1, 8)]));
+        let entries = fs::read_dir(trio.data(2).join("sum-outputs")).expect("listed").flatten();
+        assert_eq!(entries.filter(|it| it.file_name().to_string_lossy().contains(".aside-")).count(), 1);
     });
 }
 

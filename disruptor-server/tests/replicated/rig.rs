@@ -118,12 +118,26 @@ impl Trio {
     }
 
     pub(super) fn start(&mut self, node: usize) {
+        self.start_with(node, json!({"cluster": self.cluster(node)}));
+    }
+
+    /// Returns a server's `cluster` settings.
+    pub(super) fn cluster(&self, node: usize) -> Value {
         let gossip = self.gossip.map(|port| format!("127.0.0.1:{port}"));
         let mut cluster =
             json!({"node": NODES[node], "bind": gossip[node], "seeds": gossip, "nats": [self.nats.url()]});
         // The tests need a stable leader, also on a busy machine.
         cluster["lease"] = "3s".into();
-        self.start_with(node, json!({"cluster": cluster}));
+        cluster
+    }
+
+    /// Stops all servers, and restarts NATS without its data.
+    pub(super) fn stop_and_wipe_nats(&mut self) {
+        let running: Vec<_> = (0..3).filter(|node| self.servers[*node].is_some()).collect();
+        running.into_iter().for_each(|node| self.stop(node));
+        self.nats.kill();
+        std::fs::remove_dir_all(self.scratch.path().join("nats/store")).expect("removed");
+        self.nats.resume();
     }
 
     /// Starts a server with these `server` settings. A stage on the service's outputs records what it gets.

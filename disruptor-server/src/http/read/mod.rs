@@ -16,7 +16,7 @@ use axum::extract::{State, WebSocketUpgrade};
 use axum::http::HeaderMap;
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue, SEC_WEBSOCKET_KEY, USER_AGENT};
 use axum::response::{IntoResponse, Response};
-use disruptor_engine::{ConsumeError, Start};
+use disruptor_engine::Start;
 use futures_util::{StreamExt, stream};
 use hyper::upgrade::OnUpgrade;
 use serde::Deserialize;
@@ -157,7 +157,7 @@ pub(super) async fn read(
     let first = stream.first_sequence()?;
     let wanted = if let Start::At(wanted) = start { wanted } else { first };
     if wanted < first {
-        return Err(ConsumeError::Gone { wanted, first }.into());
+        return Err(super::service::gone(&app, &hosted, wanted, first));
     }
     let consumer = hosted.pipeline.reader(query.after.as_deref(), start)?;
     let consumer = query.key.iter().fold(consumer, |consumer, key| consumer.with_key(key));

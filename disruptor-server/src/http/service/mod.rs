@@ -11,8 +11,8 @@ use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::Response;
-use disruptor_api::Code;
-use disruptor_engine::PublishError;
+use disruptor_api::{Code, Retention};
+use disruptor_engine::{ConsumeError, PublishError, Sequence};
 use disruptor_service::{CallError, FailureKind};
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
@@ -24,7 +24,7 @@ use super::publish::idempotency_key;
 use super::{Path, Query, Shared, find};
 use crate::app::App;
 use crate::pipelines::Hosted;
-use crate::services::{QueryLimits, RequestError, ServiceHost, write_protection};
+use crate::services::{QueryLimits, RequestError, ServiceHost, is_log, write_protection};
 
 pub(super) use operate::*;
 
@@ -251,6 +251,23 @@ fn decode(body: Bytes, headers: &HeaderMap) -> Result<Bytes, Failure> {
             .code(Code::InvalidInput)
             .help("send UTF-8, declare any compression in Content-Encoding, or send binary data as application/octet-stream")
     })
+}
+
+/// Explains why a pipeline begins after the event that a reader wants. Retention is the only possible cause,
+/// unless the pipeline holds a service's outputs, which can begin at a snapshot.
+pub(super) fn gone(app: &App, hosted: &Hosted, wanted: Sequence, first: Sequence) -> Failure {
+    let definition = hosted.pipeline.spec();
+    let is_outputs = definition.service.is_some() && !is_log(definition);
+    let is_clustered = app.cluster.is_some();
+    let cause = match definition.retention.unwrap_or_default() {
+        Retention::All if is_outputs => "this server started from a snapshot",
+        _ if is_outputs && is_clustered => "of retention, or because this server started from a snapshot",
+        _ => return ConsumeError::Gone { wanted, first }.into(),
+    };
+    let detail =
+        format!("output {wanted} isn't on this server: its outputs begin at {first} because {cause}");
+    let elsewhere = if is_clustered { "read from another server, or " } else { "" };
+    Failure::gone(detail, first).help(format!("{elsewhere}skip the earlier outputs with ?from={first}"))
 }
 
 /// Returns the service whose log this pipeline is.

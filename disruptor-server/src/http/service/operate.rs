@@ -15,7 +15,7 @@ use crate::app::App;
 use crate::http::manage::blocking;
 use crate::http::problem::{Failure, OtherResponses, json};
 use crate::http::{Path, Payload, Shared, find};
-use crate::services::{Action, ServiceHost};
+use crate::services::Action;
 use crate::util::log;
 
 /// Show the state of a service on this server
@@ -56,8 +56,7 @@ pub(in crate::http) async fn skip_input(
     Path(pipeline): Path<String>,
     Payload(body): Payload,
 ) -> Result<Response, Failure> {
-    let service = service_of(&*find(&app, &pipeline)?)?;
-    operate(&app, service, Action::Skip(parse::<AtSequence>(&body, "sequence")?.sequence)).await
+    operate(&app, &pipeline, Action::Skip(parse::<AtSequence>(&body, "sequence")?.sequence)).await
 }
 
 /// Accept that a service has diverged
@@ -80,8 +79,7 @@ pub(in crate::http) async fn accept_divergence(
     Path(pipeline): Path<String>,
     Payload(body): Payload,
 ) -> Result<Response, Failure> {
-    let service = service_of(&*find(&app, &pipeline)?)?;
-    operate(&app, service, Action::AcceptDivergence(parse::<AtSequence>(&body, "sequence")?.sequence)).await
+    operate(&app, &pipeline, Action::AcceptDivergence(parse::<AtSequence>(&body, "sequence")?.sequence)).await
 }
 
 /// Restart a failed service on this server
@@ -101,8 +99,7 @@ pub(in crate::http) async fn restart_service(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
 ) -> Result<Response, Failure> {
-    let service = service_of(&*find(&app, &pipeline)?)?;
-    operate(&app, service, Action::Restart).await
+    operate(&app, &pipeline, Action::Restart).await
 }
 
 /// Take a snapshot of a service's state
@@ -122,8 +119,7 @@ pub(in crate::http) async fn take_snapshot(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
 ) -> Result<Response, Failure> {
-    let service = service_of(&*find(&app, &pipeline)?)?;
-    operate(&app, service, Action::Snapshot).await
+    operate(&app, &pipeline, Action::Snapshot).await
 }
 
 /// Switch a service to a version of its behaviour
@@ -145,8 +141,7 @@ pub(in crate::http) async fn upgrade_service(
     Path(pipeline): Path<String>,
     Payload(body): Payload,
 ) -> Result<Response, Failure> {
-    let service = service_of(&*find(&app, &pipeline)?)?;
-    operate(&app, service, Action::Upgrade(parse::<Upgrade>(&body, "version")?.version)).await
+    operate(&app, &pipeline, Action::Upgrade(parse::<Upgrade>(&body, "version")?.version)).await
 }
 
 fn parse<T: DeserializeOwned>(body: &[u8], field: &str) -> Result<T, Failure> {
@@ -156,7 +151,8 @@ fn parse<T: DeserializeOwned>(body: &[u8], field: &str) -> Result<T, Failure> {
     })
 }
 
-async fn operate(app: &App, service: Arc<ServiceHost>, action: Action) -> Result<Response, Failure> {
+async fn operate(app: &App, pipeline: &str, action: Action) -> Result<Response, Failure> {
+    let service = service_of(&*find(app, pipeline)?)?;
     let (host, cluster) = (Arc::clone(&service), app.cluster.clone());
     let run = move || match (action, cluster) {
         (Action::AcceptDivergence(sequence), Some(cluster)) => cluster.accept_divergence(&host, sequence),
