@@ -1,0 +1,118 @@
+//! The ledger on ultima_cluster. Callers reach it through its TCP gateway, with its own client library.
+
+mod ledger;
+
+use std::path::Path;
+use std::process::Command;
+use std::sync::Arc;
+use std::thread;
+
+use bincode::config::standard;
+use bincode::serde::{decode_from_slice, encode_to_vec};
+use testkit::free_port;
+use uc_gateway::{Edge, EdgeConfig, Member};
+use uc_node::{Node, config_file};
+use uc_remote::{Consistency, RemoteClient, RemoteConfig};
+
+use crate::load::{Caller, Cluster};
+use crate::process::{Process, retry};
+use crate::{Outcome, PAYEE};
+use ledger::Transfer;
+
+/// The first argument with which the benchmark starts itself as a server of the peer.
+pub(crate) const SERVE: &str = "serve-peer";
+
+pub(crate) const USER_CODE: &str = include_str!("ledger.rs");
+
+/// The name of the application, and of its only state machine.
+const APPLICATION: &str = "ledger";
+
+/// Runs a node, its service and its gateway, with their default settings. They share a process, so that one
+/// SIGKILL stops all three and clients notice the failure at once.
+pub(crate) fn serve(config: &Path, gateways: &[String]) -> Outcome<()> {
+    let (config, _) = config_file::load_from_path(config)?;
+    let (directory, listen) = (config.instance_dir.clone(), gateways[config.id as usize].parse()?);
+    let _node = Node::start(config)?;
+    let _service = ledger::start(&directory)?;
+    let members = (0..).zip(gateways).map(|(node_id, gateway)| Member { node_id, gateway: gateway.clone() });
+    let _gateway = Edge::start(EdgeConfig {
+        instance_dir: directory,
+        app_id: APPLICATION.to_owned(),
+        listen,
+        members: members.collect(),
+        ..EdgeConfig::defaults()
+    })?;
+    loop {
+        thread::park();
+    }
+}
+
+pub(crate) struct Peer {
+    servers: Vec<Process>,
+    gateways: Vec<String>,
+}
+
+impl Peer {
+    pub(crate) fn start(directory: &Path, nodes: usize) -> Outcome<Self> {
+        let addresses = || (0..nodes).map(|_| format!("127.0.0.1:{}", free_port())).collect::<Vec<_>>();
+        let (binds, gateways) = (addresses(), addresses());
+        let members = binds.iter().enumerate().map(|(id, bind)| format!("{{ id = {id}, addr = {bind:?} }}"));
+        let members = members.collect::<Vec<_>>().join(", ");
+        let mut servers = Vec::new();
+        for (id, bind) in binds.iter().enumerate() {
+            let data = directory.join(format!("node-{id}"));
+            let config = format!(
+                "id = {id}\nbind = {bind:?}\ninstance_dir = {data:?}\napp_id = {APPLICATION:?}\n\
+                 members = [{members}]\nservices.names = [{APPLICATION:?}]\n\
+                 crypto.enabled = false\nadmin.auth = \"none\"\n"
+            );
+            std::fs::create_dir(&data)?;
+            std::fs::write(data.with_extension("toml"), config)?;
+            let mut command = Command::new(std::env::current_exe()?);
+            command.arg(SERVE).arg(data.with_extension("toml")).args(&gateways);
+            servers.push(Process::start(&command, &data.with_extension("log"))?);
+        }
+        let peer = Self { servers, gateways };
+        retry("leader", || peer.balance())?;
+        Ok(peer)
+    }
+
+    fn connect(&self) -> Outcome<RemoteClient> {
+        let (app_id, members) = (APPLICATION.to_owned(), self.gateways.clone());
+        Ok(RemoteClient::connect(RemoteConfig { app_id, members, ..RemoteConfig::default() })?)
+    }
+
+    /// Returns the payee's balance, and the client that has found the leader to ask for that balance.
+    fn query(&self) -> Outcome<(i128, RemoteClient)> {
+        let client = self.connect()?;
+        let response = client.query(&encode_to_vec(PAYEE, standard())?, Consistency::Linearizable)?.wait()?;
+        Ok((decode_from_slice(&response.bytes, standard())?.0, client))
+    }
+}
+
+impl Cluster for Peer {
+    fn callers(&mut self, count: usize, share_connection: bool) -> Outcome<Vec<Caller>> {
+        let transfer = Transfer { from: "bank".to_owned(), to: PAYEE.to_owned(), amount: 1 };
+        let command = encode_to_vec(transfer, standard())?;
+        let shared = share_connection.then(|| self.connect()).transpose()?.map(Arc::new);
+        let caller = |_| -> Outcome<Caller> {
+            let client = shared.clone().map_or_else(|| self.connect().map(Arc::new), Ok)?;
+            let command = command.clone();
+            // The client library finds the leader, and resends the command after a failover.
+            Ok(Box::new(
+                move || Ok(decode_from_slice(&client.submit(&command)?.wait()?.bytes, standard())?.0),
+            ))
+        };
+        (0..count).map(caller).collect()
+    }
+
+    fn balance(&self) -> Outcome<i128> {
+        Ok(self.query()?.0)
+    }
+
+    fn leader(&mut self) -> Outcome<&mut Process> {
+        let address = self.query()?.1.connected_addr();
+        let index = self.gateways.iter().position(|gateway| Some(gateway) == address.as_ref());
+        Ok(&mut self.servers[index.ok_or("the client isn't connected to a gateway")?])
+    }
+}
