@@ -72,7 +72,7 @@ fn several_pages_of_dead_letters_reach_a_standby_and_a_new_replica() {
         let first = Node::start(&server, &scratch, "a", Consistency::Quorum);
         first.wait_to_lead();
         let standby = Node::start(&server, &scratch, "b", Consistency::Quorum);
-        (0..LETTERS).for_each(|_| _ = first.publish(&[&"x".repeat(50 << 10)]));
+        (0..LETTERS).for_each(|_| first.publish(&[&"x".repeat(50 << 10)]));
         standby.wait_to_have(LETTERS as i64);
         let mut risk = first.stream().named("risk", Start::First).expect("named");
         while risk.try_next().expect("readable").is_some() {
@@ -94,7 +94,7 @@ fn several_pages_of_dead_letters_reach_a_standby_and_a_new_replica() {
         };
         has_all(&standby);
         // These events push the dead letters out of the log.
-        (0..40).for_each(|_| _ = first.publish(&[&random(8 << 10)]));
+        (0..40).for_each(|_| first.publish(&[&random(8 << 10)]));
         let new = Node::start(&server, &scratch, "c", Consistency::Quorum);
         new.wait_to_have(LETTERS as i64 + 40);
         has_all(&new);
