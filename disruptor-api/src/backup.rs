@@ -12,6 +12,9 @@ pub const FORMAT: u32 = 1;
 /// The size of the length and the checksum at the start of a record.
 pub const HEADER_BYTES: usize = 12;
 
+/// No stream reaches this sequence.
+const MAX_SEQUENCE: i64 = 1 << 60;
+
 /// The pipelines that a server can back up.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
@@ -202,6 +205,7 @@ impl<'a> Record<'a> {
         let bounds = serde_json::from_slice(self.data).ok().filter(|_| self.kind == Kind::Bounds);
         match bounds.ok_or(RecordError::Damaged)? {
             Bounds { format, .. } if format != FORMAT => Err(RecordError::Unknown),
+            Bounds { next: MAX_SEQUENCE.., .. } => Err(RecordError::Damaged),
             bounds if (0..=bounds.next).contains(&bounds.first) && bounds.dead_letters >= 0 => Ok(bounds),
             _ => Err(RecordError::Damaged),
         }

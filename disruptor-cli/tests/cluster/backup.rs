@@ -1,10 +1,15 @@
 //! Backups of a cluster, and restores into a cluster.
 
+use std::fs;
+
+use disruptor_client::backup::Backup;
+use disruptor_server::DataDirectory;
 use serde_json::{Value, json};
 use testkit::within;
 
 use crate::common::Server;
-use crate::rig::{Nats, Node};
+use crate::counter::serve_counter;
+use crate::rig::{Nats, Node, eventually};
 
 fn cluster(nats: &Nats) -> [Node; 2] {
     let [a, b] = ["a", "b"].map(|name| Node::start(name, nats));
@@ -59,6 +64,67 @@ fn a_backup_follows_the_leaders_and_restores_into_a_cluster_or_a_single_server()
         testkit::until("the route catches up", || single.data("target") == ["10", "5", "2"]);
         let details: Value =
             serde_json::from_str(&single.run(&["pipeline", "get", "source", "-o", "json"])).expect("JSON");
-        assert_eq!(details["definition"]["flow"], "< check -> copy > < journal -> check >");
+        assert_eq!(details["definition"]["flow"], "< journal -> check > < check -> copy >");
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats sets NATS_SERVER"]
+fn a_replicated_service_is_backed_up_through_a_standby_and_restored_into_a_new_cluster() {
+    within("a backup of a replicated service", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let path = |name: &str| scratch.path().join(name);
+        let start = |node: &str, nats: &Nats| {
+            let cluster = json!({"node": node, "bind": "127.0.0.1:0", "nats": [nats.url()], "keep": "1 MiB"});
+            let copy = json!({"name": "counter-outputs", "stages": {"check": {"filter": "true"}}});
+            let config = path(&format!("{node}.json"));
+            fs::write(&config, json!({"server": {"cluster": cluster}, "pipelines": [copy]}).to_string())
+                .expect("written");
+            serve_counter(disruptor_server::Server::builder().data(path(node)).config(config))
+        };
+        // A server that is only dropped keeps its replication threads.
+        let stop = |servers: [disruptor_server::Server; 2]| {
+            servers.into_iter().for_each(|server| drop(server.stop(std::time::Duration::from_secs(5))));
+        };
+        let promote = |client: &disruptor_client::Client| {
+            eventually(|| client.pipeline("counter").promote().map_err(|error| error.to_string()));
+        };
+        let call = |client: &disruptor_client::Client, id: u64| {
+            let service = client.service("counter");
+            eventually(|| service.request().id(id.to_string()).call::<u64>(&1).map_err(|it| it.to_string()))
+                .reply
+        };
+        let nats = Nats::start();
+        let (a, b) = (start("a", &nats), start("b", &nats));
+        for (id, leader, standby) in [(1, &a.1, &b.1), (2, &b.1, &a.1)] {
+            promote(leader);
+            assert_eq!(call(leader, id), id);
+            leader.service("counter").snapshot().expect("a snapshot");
+            let report = eventually(|| standby.backup(path("backups")).run().map_err(|it| it.to_string()));
+            assert!(report.failures.is_empty() && report.pipelines.len() == 2, "{report:?}");
+        }
+        stop([a.0, b.0]);
+        drop(nats);
+
+        let (backup, directory) = (Backup::open(path("backups")), DataDirectory::lock(path("c")));
+        let (backup, directory) = (backup.expect("a backup"), directory.expect("locked"));
+        for pipeline in backup.pipelines() {
+            directory.restore(pipeline.name(), &mut backup.records(pipeline)).expect("restored");
+        }
+        drop(directory);
+        let nats = Nats::start();
+        let c = start("c", &nats);
+        promote(&c.1);
+        assert_eq!([call(&c.1, 2), call(&c.1, 3)], [2, 3]);
+        let d = start("d", &nats);
+        promote(&d.1);
+        assert_eq!(call(&d.1, 4), 4);
+        let outputs = c.1.service("counter").outputs();
+        testkit::until("the last output", || outputs.get().is_ok_and(|it| it.next >= 4));
+        // The outputs of a replica that joined late begin at a snapshot.
+        let totals: Vec<_> = outputs.read().events::<String>().map(|it| it.expect("read").data).collect();
+        let first = backup.pipelines()[1].sequences().start;
+        assert_eq!(totals, (first + 1..=4).map(|total| format!("total {total}")).collect::<Vec<_>>());
+        stop([c.0, d.0]);
     });
 }

@@ -5,6 +5,8 @@ mod access;
 mod backup;
 #[path = "../common/mod.rs"]
 mod common;
+#[path = "../common/counter.rs"]
+mod counter;
 mod list;
 mod rig;
 mod steering;

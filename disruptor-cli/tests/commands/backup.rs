@@ -6,13 +6,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fs, thread};
 
 use disruptor_client::Client;
-use disruptor_server::Served;
-use disruptor_service::{Context, disruptor, state_as_json};
-use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use testkit::until;
 
 use crate::common::{PROGRAM, Server, errors};
+use crate::counter::serve_counter;
 
 fn size(directory: &Path) -> u64 {
     fs::read_dir(directory).expect("listed").flatten().map(|it| it.metadata().expect("there").len()).sum()
@@ -59,46 +57,14 @@ fn a_full_disk_and_a_kill_leave_the_previous_backup_usable() {
     assert!(server.fail(&["verify", backups], 1).contains("000001-000001 is damaged"));
 }
 
-disruptor! {
-    struct Counter;
-    event: Slot;
-    input: amount: u64;
-    reply: total: u64;
-    add(&amount, &mut total, context) { state: Total };
-    < journal -> add >
-}
-
-#[derive(Default)]
-struct Slot {
-    amount: u64,
-    total: u64,
-}
-
-#[derive(Clone, Serialize, Deserialize)]
-struct Total(u64);
-
-state_as_json!(Total);
-
-impl Total {
-    fn add(&mut self, amount: &u64, total: &mut u64, context: &mut Context) {
-        self.0 += *amount;
-        *total = self.0;
-        context.emit(&format!("total {total}"));
-    }
-}
-
-fn serve_counter(data: &Path) -> (disruptor_server::Server, Client) {
-    let server = disruptor_server::Server::builder().bind("127.0.0.1:0").data(data);
-    let server = server.service("counter", Served::new(Counter { add: Total(0) }.service())).start();
-    let server = server.expect("started");
-    let client = Client::new(server.address().to_string()).expect("an address");
-    (server, client)
+fn serve(data: &Path) -> (disruptor_server::Server, Client) {
+    serve_counter(disruptor_server::Server::builder().data(data))
 }
 
 #[test]
 fn a_busy_service_is_restored_with_its_snapshot_its_replies_and_each_output_once() {
     let scratch = tempfile::tempdir().expect("a directory");
-    let ((_server, client), stops) = (serve_counter(&scratch.path().join("live")), AtomicBool::new(false));
+    let ((_server, client), stops) = (serve(&scratch.path().join("live")), AtomicBool::new(false));
     let run = |line: &str| {
         let mut command = Command::new(PROGRAM);
         command.args(["--url", client.url()]).args(line.split(' ')).current_dir(scratch.path());
@@ -130,7 +96,7 @@ fn a_busy_service_is_restored_with_its_snapshot_its_replies_and_each_output_once
     for number in [1, 2] {
         let restore = format!("restore backups counter-outputs --backup {number} --data copy-{number}");
         assert_eq!([run(&restore).0, run(&restore).0], [Some(0), Some(2)]);
-        let (_server, client) = serve_counter(&scratch.path().join(format!("copy-{number}")));
+        let (_server, client) = serve(&scratch.path().join(format!("copy-{number}")));
         let counter = client.service("counter");
         assert_eq!(counter.request().id("first").call::<u64>(&1).expect("the stored reply").reply, 1);
         let total = counter.call::<u64>(&1).expect("a reply").reply;

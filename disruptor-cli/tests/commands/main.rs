@@ -2,6 +2,8 @@
 
 #[path = "../common/mod.rs"]
 mod common;
+#[path = "../common/counter.rs"]
+mod counter;
 
 mod accounting;
 mod aliases;

@@ -104,7 +104,8 @@ impl Directory {
         })?;
         [MANIFESTS, DATA].into_iter().try_for_each(|name| create(&path.join(name)))?;
         sync_directory(path)?;
-        sync_directory(&path.join(".."))?;
+        // The user may lack the permission to read the parent directory.
+        let _ = sync_directory(&path.join(".."));
         Ok(Self { path: path.to_owned(), lock })
     }
 

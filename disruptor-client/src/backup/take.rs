@@ -12,7 +12,7 @@
 //! If a pipeline's history changes in between, for example in a failover, the steps are repeated. Events that
 //! are still valid aren't copied again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::fs;
 use std::path::PathBuf;
 
@@ -277,8 +277,9 @@ impl Run<'_> {
             (copy.bounds, copy.service) = (bounds, service(&states[index]));
         }
         let mut overlapping = Vec::new();
-        // The last pipeline of a set has no source.
-        let targets = set.len().saturating_sub(1);
+        // A service recognizes its stored outputs without a deduplication window.
+        let sources = set.iter().filter(|it| it.service.as_ref() != Some(&it.name));
+        let targets: HashSet<_> = sources.flat_map(|it| it.targets.clone()).collect();
         for (index, copy) in set.iter_mut().enumerate() {
             *current = index;
             let call = Call::new("GET /api/v1/backup/{pipeline}/end", &[&copy.name]);
@@ -286,7 +287,7 @@ impl Run<'_> {
             let end = response.read_to_bounds(&mut states[index])?;
             response.finish();
             check_history(&copy.bounds, &end)?;
-            if index < targets && copy.service.is_none() && end.next - copy.bounds.next > MAX_OVERLAP_EVENTS {
+            if targets.contains(&copy.name) && end.next - copy.bounds.next > MAX_OVERLAP_EVENTS {
                 overlapping.push(copy.name.clone());
             }
             (copy.bounds, copy.time) = (build!(Bounds { first: copy.bounds.first, ..end }), now());

@@ -9,6 +9,7 @@ use disruptor_api::{Definition, Problem};
 use disruptor_engine::backup::{Part, Restore};
 use disruptor_engine::replica::{Progress, SavedState};
 use disruptor_engine::{Error, Sequence, system};
+use tokio::runtime::{Handle, RuntimeFlavor};
 
 use crate::inputs;
 use crate::pipeline::{self, STAGES_NOTE, STOPPED, STREAM};
@@ -167,8 +168,14 @@ impl Unpacker {
 
 impl Drop for Unpacker {
     fn drop(&mut self) {
-        drop(self.stream.take());
-        // If this fails, the server removes the directory at its next start.
-        let _ = fs::remove_dir_all(&self.directory);
+        let mut remove = || {
+            drop(self.stream.take());
+            // If this fails, the server removes the directory at its next start.
+            let _ = fs::remove_dir_all(&self.directory);
+        };
+        // Removing many segments takes a while, and must not block the other requests on the same thread.
+        let is_request =
+            Handle::try_current().is_ok_and(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread);
+        if is_request { tokio::task::block_in_place(remove) } else { remove() }
     }
 }

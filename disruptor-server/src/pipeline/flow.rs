@@ -187,6 +187,7 @@ pub(crate) fn as_local(definition: &Definition) -> Definition {
             kept.push(edge);
         }
     }
+    kept.sort_by_key(|(from, to)| (from.index(), to.index()));
     let is_alone =
         |stage: &_| *stage != replicate && !kept.iter().any(|(from, to)| from == stage || to == stage);
     let alone = graph.stages().filter(is_alone).map(|stage| format!("< {} >", graph.name(stage)));
