@@ -4,7 +4,9 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use axum::http::header::{AUTHORIZATION, AsHeaderName, HOST, IF_MATCH, IF_NONE_MATCH, ORIGIN};
+use axum::http::header::{
+    AUTHORIZATION, AsHeaderName, HOST, IF_MATCH, IF_NONE_MATCH, ORIGIN, TRANSFER_ENCODING,
+};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode};
 
 use super::access::{Access, Reach};
@@ -126,22 +128,24 @@ fn identify(policy: &Policy, headers: &HeaderMap, ticket_for: Option<&str>) -> R
     found.cloned().map_err(|(detail, help)| Failure::new(StatusCode::UNAUTHORIZED, detail).help(help))
 }
 
-/// If a request with a token opens an event stream, returns a future that completes when a reload takes the
-/// pipeline away from that token.
+/// If a request with a token reads or publishes a stream, which may never end, returns a future that completes
+/// when a reload takes that permission away.
 pub(super) fn revocation<B>(
     app: &Shared,
     access: &Access,
     request: &Request<B>,
 ) -> Option<impl Future<Output = ()> + use<B>> {
-    let grant = access.0.clone().filter(|_| request.method() == Method::GET)?;
+    let is_chunked = request.headers().contains_key(TRANSFER_ENCODING);
+    let grant = access.0.clone().filter(|_| is_chunked || request.method() == Method::GET)?;
     let (rule, pipeline) = RULES.find(request.method(), request.uri().path()).ok()?;
-    let pipeline = pipeline.filter(|_| rule.reach == Reach::PipelineOrTicket)?.into_owned();
+    let pipeline = pipeline.filter(|_| is_chunked || rule.reach == Reach::PipelineOrTicket)?.into_owned();
     let (app, mut reloads) = (Arc::clone(app), app.reloads());
     Some(async move {
         let is_allowed = || {
             let policy = app.settings();
-            let current = policy.grant(&grant.sha256).cloned();
-            (current.is_some() || policy.grants.is_empty()) && Access(current).allows(&app, &pipeline)
+            let current = Access(policy.grant(&grant.sha256).cloned());
+            let is_known = current.0.is_some() || policy.grants.is_empty();
+            is_known && current.role() >= rule.role && current.allows(&app, &pipeline)
         };
         while is_allowed() && reloads.changed().await.is_ok() {}
     })

@@ -35,7 +35,7 @@ fn is_idle(server: SocketAddr) -> bool {
 }
 
 /// Whether a thread of this process has this name. Tests give their stages unique names.
-fn has_thread(name: &str) -> bool {
+pub(crate) fn has_thread(name: &str) -> bool {
     let tasks = fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
     tasks
         .filter_map(|task| fs::read_to_string(task.path().join("comm")).ok())

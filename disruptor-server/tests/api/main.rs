@@ -2,6 +2,9 @@
 
 #[path = "../client/mod.rs"]
 mod client;
+#[path = "../stages/target.rs"]
+#[expect(dead_code, reason = "these tests use a part")]
+mod target;
 
 mod agents;
 mod browsers;
@@ -27,3 +30,4 @@ mod services;
 mod sourcing;
 mod stock_clients;
 mod tickets;
+mod webhooks;

@@ -1,6 +1,6 @@
 //! Tickets, with which browsers read events from a server that has tokens.
 
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
 
@@ -117,11 +117,20 @@ fn removing_or_narrowing_a_token_ends_its_tickets_and_its_streams() {
         call(address, &format!("POST {EVENTS}"), &[&header], b"7").expect(200);
         until("the event arrives", || socket.read().expect("a message").is_text());
 
+        let mut publisher = connect();
+        let chunked = "Transfer-Encoding: chunked\r\nAccept: application/x-ndjson\r\n\r\n2\r\n8\n\r\n";
+        let head = format!("Host: a\r\n{header}\r\nContent-Type: application/x-ndjson");
+        write!(publisher, "POST {EVENTS} HTTP/1.1\r\n{head}\r\n{chunked}").expect("sent");
+        until("the streamed event arrives", || socket.read().expect("a message").is_text());
+
         configure(scratch.path(), json!({"tokens": tokens}));
         server.reload().expect("reloaded");
         assert_eq!(status(&server, &ticket), expected);
         until("the WebSocket ends", || socket.read().is_err());
-        until("the response ends", || !follower.read(&mut [0; 512]).is_ok_and(|bytes| bytes > 0));
+        for mut stream in [follower, publisher] {
+            let ended = stream.read_to_end(&mut Vec::new()).map_err(|error| error.kind());
+            assert!(matches!(ended, Ok(_) | Err(ErrorKind::ConnectionReset)), "{ended:?}");
+        }
     }
 }
 

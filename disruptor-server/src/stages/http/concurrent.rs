@@ -71,9 +71,10 @@ impl Concurrent {
         if self.requests.is_empty() {
             return self.memory.resize_within(wanted, STOP_CHECK_INTERVAL);
         }
-        // Memory that others are waiting for isn't used to read ahead.
-        self.bytes < MAX_WINDOW_BYTES
-            && !self.link.account.is_contended(Use::Stages)
+        // Reading ahead must leave memory for this stage's threads, and for other stages.
+        let account = &self.link.account;
+        self.bytes < MAX_WINDOW_BYTES.min(account.share(Use::Stages) / 4)
+            && !account.is_contended(Use::Stages)
             && self.memory.try_resize(wanted)
     }
 

@@ -19,7 +19,7 @@ use crate::util::lock;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The memory of a thread's stack, buffers and TLS state.
-const THREAD_BYTES: usize = 512 << 10;
+const THREAD_BYTES: usize = 256 << 10;
 
 /// The request for one event.
 pub(super) struct Request {
@@ -71,7 +71,9 @@ impl Pool {
     pub(super) fn start(&self, request: &Arc<Request>) -> io::Result<bool> {
         let state = &mut *lock(&self.0.state);
         if state.busy == state.threads {
-            if !state.memory.try_resize(state.threads * THREAD_BYTES) {
+            if state.threads > 0 && state.is_contended()
+                || !state.memory.try_resize(state.threads * THREAD_BYTES)
+            {
                 return Ok(false);
             }
             let shared = Arc::clone(&self.0);
@@ -111,6 +113,11 @@ impl Drop for Pool {
 }
 
 impl State {
+    /// Whether other stages are waiting for memory. The pool then shrinks to one thread.
+    fn is_contended(&self) -> bool {
+        self.memory.account().is_contended(Use::Stages)
+    }
+
     fn set_threads(&mut self, threads: usize) {
         self.threads = threads;
         self.memory.resize(threads.saturating_sub(1) * THREAD_BYTES);
@@ -138,7 +145,11 @@ impl Shared {
 
     /// Waits for a request. Returns `None` if the thread must end.
     fn next_request(&self) -> Option<Arc<Request>> {
-        let is_unused = |state: &mut State| state.requests.is_empty() && state.stopper.is_some();
+        let is_unused = |state: &mut State| {
+            state.requests.is_empty()
+                && state.stopper.is_some()
+                && (state.threads == 1 || !state.is_contended())
+        };
         let waited = self.has_request.wait_timeout_while(lock(&self.state), IDLE_TIMEOUT, is_unused);
         let state = &mut *waited.unwrap_or_else(PoisonError::into_inner).0;
         let request = state.requests.pop_front();

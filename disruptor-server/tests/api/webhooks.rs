@@ -1,0 +1,71 @@
+//! Webhooks of a served pipeline: memory, idleness and CloudEvents.
+
+use std::path::Path;
+use std::sync::mpsc::channel;
+
+use disruptor_server::Server;
+use serde_json::json;
+use testkit::until;
+
+use crate::client::{EVENTS, call, curl, get};
+use crate::idle::has_thread;
+use crate::target::Target;
+
+fn start(scratch: &Path, target: &Target, concurrency: u32) -> Server {
+    let stage = json!({"url": target.url(), "concurrency": concurrency, "timeout": "1 h"});
+    let config = json!({
+        "server": {"memory": "16 MiB", "idle_timeout": "1 ms"},
+        "allow": {"targets": [target.address]},
+        "pipelines": [{"name": "orders", "size": 64, "stages": {"idle_webhook": {"http": stage}}}],
+    });
+    let file = scratch.join("config.json");
+    std::fs::write(&file, config.to_string()).expect("written");
+    Server::builder().bind("127.0.0.1:0").data(scratch.join("data")).config(file).start().expect("started")
+}
+
+#[test]
+fn a_concurrent_webhook_stays_within_the_budget_and_frees_everything_when_idle() {
+    let (scratch, (release, released)) = (tempfile::tempdir().expect("a directory"), channel::<()>());
+    let target = Target::start(move |_| released.recv().map_or("200 OK", |()| "").to_owned());
+    let server = start(scratch.path(), &target, 64);
+    let used = || get(server.address(), "/api/v1/overview").json()["memory"]["used"]["stages"].as_u64();
+    let event = json!("a".repeat(256 << 10)).to_string();
+    for _ in 0..32 {
+        curl(server.address(), EVENTS, &event).expect(200);
+    }
+    until("the stage reserves memory for its events and threads", || used() > Some(1 << 20));
+    assert!(used() <= Some(4 << 20), "{:?}", used());
+    // The stage gives up its own thread while it waits, and a response wakes it.
+    until("the stage parks", || has_thread("webhook") && !has_thread("idle_webhook"));
+    drop(release);
+    for _ in 0..32 {
+        assert_eq!(target.next().body, event);
+    }
+    until("all is freed", || used() == Some(0) && !has_thread("webhook") && !has_thread("idle_webhook"));
+    let status = get(server.address(), "/api/v1/disruptor/orders").json()["status"]["stages"][0].take();
+    assert_eq!((&status["position"], &status["handled"]), (&json!(32), &json!(32)));
+    curl(server.address(), EVENTS, "7").expect(200);
+    assert_eq!(target.next().body, "7");
+}
+
+#[test]
+fn a_cloud_event_is_sent_with_the_attributes_that_it_was_published_with() {
+    let (scratch, target) =
+        (tempfile::tempdir().expect("a directory"), Target::start(|_| "200 OK".to_owned()));
+    let server = start(scratch.path(), &target, 1);
+    let headers = [
+        "ce-specversion: 1.0",
+        "ce-id: a-1",
+        "ce-source: /shop",
+        "ce-type: order.paid",
+        "ce-time: 2026-01-02T03:04:05+01:00",
+        "ce-buyer: Zo%C3%AB%0D%0A%22100%25%22",
+        "content-type: application/xml; charset=utf-8",
+    ];
+    call(server.address(), &format!("POST {EVENTS}"), &headers, b"<order/>").expect(200);
+    let request = target.next();
+    for (name, value) in headers.iter().filter_map(|line| line.split_once(": ")) {
+        assert_eq!(request.header(name), Some(value), "{}", request.head);
+    }
+    assert_eq!((request.header("ce-datacontenttype"), request.body.as_str()), (None, "<order/>"));
+}
