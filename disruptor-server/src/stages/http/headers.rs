@@ -15,6 +15,8 @@ const LAST: HeaderName = HeaderName::from_static("disruptor-last-sequence");
 /// Lists the headers that didn't fit into [`MAX_TEXT_BYTES`].
 const OMITTED: HeaderName = HeaderName::from_static("disruptor-omitted");
 
+const MEDIA_ATTRIBUTE: &str = "datacontenttype";
+
 /// The characters that the HTTP binding of CloudEvents encodes, besides those that aren't ASCII.
 const ENCODED: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'%');
 
@@ -37,7 +39,13 @@ impl EventHeaders {
         let mut headers = Self::common((event.sequence, event.sequence), identity(source, event), media);
         let own =
             [("disruptor-key", event.key()), ("disruptor-kind", event.kind()), ("disruptor-id", event.id())];
-        let texts = own.into_iter().filter_map(|(name, text)| Some((name.to_owned(), text?)));
+        let own = own.into_iter().filter_map(|(name, text)| Some((name.to_owned(), text?)));
+        // The HTTP binding of CloudEvents sends this attribute as `Content-Type`, without percent-encoding.
+        if let Some(Ok(media)) = event.attribute(MEDIA_ATTRIBUTE).map(str::parse) {
+            headers.0[0] = (CONTENT_TYPE, media);
+        }
+        let attributes = event.attributes().filter(|(name, _)| *name != MEDIA_ATTRIBUTE);
+        let texts = attributes.map(|(name, text)| (format!("ce-{name}"), text)).chain(own);
         let (mut room, mut omitted) = (MAX_TEXT_BYTES, Vec::new());
         for (name, text) in texts {
             let value = utf8_percent_encode(text, ENCODED).to_string();
