@@ -59,7 +59,7 @@ fn a_cloud_event_is_sent_with_the_attributes_that_it_was_published_with() {
         "ce-source: /shop",
         "ce-type: order.paid",
         "ce-time: 2026-01-02T03:04:05+01:00",
-        "ce-buyer: Zo%C3%AB%0D%0A%22100%25%22",
+        "ce-buyer: Zo%C3%AB%20%22100%25%22",
         "content-type: application/xml; charset=utf-8",
     ];
     call(server.address(), &format!("POST {EVENTS}"), &headers, b"<order/>").expect(200);
