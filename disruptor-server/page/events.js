@@ -13,6 +13,7 @@ const MAX_CHARS = 100_000;
 const list = find("events", HTMLOListElement);
 const status = find("events-status", HTMLElement);
 const filter = find("events-filter", HTMLInputElement);
+const key = find("events-key", HTMLInputElement);
 const start = find("events-from", HTMLInputElement);
 const after = find("events-after", HTMLSelectElement);
 const pause = find("events-pause", HTMLButtonElement);
@@ -111,7 +112,7 @@ function readStart(text) {
  * @param {AbortSignal} signal
  */
 async function follow(pipeline, from, signal) {
-  const behind = after.value;
+  const selection = Object.entries({ after: after.value, key: key.value }).filter(([, value]) => value);
   // A user who chose a start position wants to see those events, so pause when the page is full.
   const stops = !from.startsWith("-") && from !== "";
   let next = "";
@@ -121,9 +122,7 @@ async function follow(pipeline, from, signal) {
   while (!signal.aborted) {
     try {
       const query = new URLSearchParams({ follow: "true", ...readStart(next || from) });
-      if (behind) {
-        query.set("after", behind);
-      }
+      selection.forEach(([name, value]) => query.set(name, value));
       if (lastId.includes("@")) {
         query.set("last_event_id", lastId);
       }
@@ -196,7 +195,7 @@ export function openEvents(pipeline, from) {
   closeEvents();
   reading = new AbortController();
   if (pipeline !== name) {
-    [name, filter.value] = [pipeline, ""];
+    [name, filter.value, key.value] = [pipeline, "", ""];
     setStages([]);
   }
   start.value = from;

@@ -125,6 +125,8 @@ function open(pipeline = "", part = "", from = "") {
     closeEvents();
     unread = from;
   } else if (part === "events" && from && entry === JOURNAL) {
+    // A link to an event must show that event, whatever key the user has entered.
+    find("events-key", HTMLInputElement).value = "";
     openEvents(pipeline, from);
   }
   for (const link of links) {

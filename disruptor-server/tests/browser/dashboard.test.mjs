@@ -154,7 +154,7 @@ describe("dashboard", { concurrency: 4 }, () => {
       assert.equal((await tab.texts("#dead summary")).length, 4);
     }));
 
-  it("events are found by text, and read again from a sequence, from a time and behind a stage", () =>
+  it("events are found by text and by key, and read from a sequence, from a time and behind a stage", () =>
     withTarget(async (tab, server) => {
       await server.publish("orders", ...Array.from({ length: 80 }, (_, quantity) => ({ quantity })));
       await tab.click("#pipelines a", "orders");
@@ -174,9 +174,14 @@ describe("dashboard", { concurrency: 4 }, () => {
       await tab.click("#events-form button", "Read");
       await tab.until("#events li", (events) => events.length === 79 && events[0]?.startsWith("1") === true);
 
-      await tab.fill("#events-from", "00:00");
+      await server.call("/api/v1/disruptor/orders/events?key=a%26b", '{"quantity": 80}');
+      await tab.fill("#events-from", "2020-01-01 0:00");
+      await tab.fill("#events-key", "a&b");
       await tab.click("#events-form button", "Read");
-      await tab.until("#events li", (events) => events.length === 79);
+      await tab.until("#events li", (events) => events.length === 1 && events[0]?.startsWith("80") === true);
+      await tab.fill("#events-from", "2100-01-01");
+      await tab.click("#events-form button", "Read");
+      await tab.see("#events-status", "No event yet");
       await tab.fill("#events-from", "yesterday");
       await tab.press("Enter");
       await tab.see("#events-status", "“yesterday” is not a sequence or a time");
