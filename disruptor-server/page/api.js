@@ -125,6 +125,9 @@
 
 const TOKEN = "disruptor-token";
 
+/** The pattern of a JSON string. */
+const STRING = /"(?:[^"\\]|\\.)*"/.source;
+
 /** Where the server's paths begin. A proxy may serve them under a path of its own. */
 const ROOT = new URL("..", import.meta.url);
 
@@ -270,7 +273,7 @@ export const readTopology = (pipeline) => read(`${address(pipeline)}/topology`);
 function indent(json) {
   let [text, depth] = ["", 0];
   const newLine = () => `\n${"  ".repeat(depth)}`;
-  for (const [token] of json.matchAll(/"(?:[^"\\]|\\.)*"|\{\}|\[\]|[{}[\],:]|[^{}[\],:\s]+/g)) {
+  for (const [token] of json.matchAll(new RegExp(`${STRING}|\\{\\}|\\[\\]|[\\w.+-]+|\\S`, "g"))) {
     if (token === "{" || token === "[") {
       depth += 1;
       text += token + newLine();
@@ -352,14 +355,17 @@ export async function* lines(response) {
   }
 }
 
+/** Matches an event up to its data. */
+const HEAD = new RegExp(`^\\{(?:${STRING}|\\{(?:${STRING}|[^"}])*\\}|[^"{])*?(?=,"data":)`);
+
 /**
  * Splits an event into its fields. Its data stays as it was written: JavaScript would round large numbers.
  * @param {string} event
  * @returns {{head: Head, data: string}}
  */
 export function takeApart(event) {
-  // The server writes the data last. Earlier strings escape their quotes, so this finds the field itself.
-  const field = ',"data":';
-  const at = event.indexOf(field);
-  return { head: JSON.parse(`${event.slice(0, at)}}`), data: event.slice(at + field.length, -1) };
+  // The server writes the data last. A CloudEvent can have an attribute with the same name, so skip the
+  // attributes, and all strings, as a whole.
+  const [head = ""] = HEAD.exec(event) ?? [];
+  return { head: JSON.parse(`${head}}`), data: event.slice(head.length + ',"data":'.length, -1) };
 }

@@ -52,7 +52,7 @@ function row(line) {
   const open = () => {
     const again = make("button", { type: "button", class: "needs-write" }, "Publish again…");
     again.addEventListener("click", () => fillPublish(head, data));
-    const about = line.slice(1, line.indexOf(',"data":'));
+    const about = JSON.stringify(head).slice(1, -1);
     again.hidden = find("publish", HTMLFormElement).closest("[hidden]") !== null;
     details.append(make("pre", {}, `${about}\n\n${data.slice(0, MAX_CHARS)}${rest}`), again);
   };

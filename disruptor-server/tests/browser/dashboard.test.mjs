@@ -93,6 +93,13 @@ describe("dashboard", { concurrency: 4 }, () => {
       await tab.click("#publish button");
       await tab.see("#publish-status", "Published as event 2.");
       await tab.see("#events li:last-child", 'ann"twelve"');
+
+      // An attribute has the same name as the field with the data.
+      const attributes = { specversion: "1.0", id: "1", source: "shop", type: '"}', data: "decoy" };
+      const headers = Object.entries(attributes).map(([name, value]) => [`ce-${name}`, value]);
+      const init = { method: "POST", headers: Object.fromEntries(headers), body: "real" };
+      assert.ok((await fetch(`${server.url}/api/v1/disruptor/orders/events`, init)).ok);
+      await tab.until("#events code", (data) => data.at(-1) === '"real"');
     }));
 
   it("a stage whose target is down: every view says which, at which event, since when and what to do", () =>

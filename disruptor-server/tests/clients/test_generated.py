@@ -32,11 +32,9 @@ class Generated(unittest.TestCase):
         self.assertEqual(sorted(modules), sorted(it["operationId"] for it in operations))
         log = (PROGRAMS / "generator.log").read_text()
         warnings = re.findall(r"^(?:WARNING|ERROR|Unable).*\n\n(.*)", log, re.MULTILINE)
-        bodies = [media for it in operations for media in it.get("requestBody", {}).get("content", {})]
-        expected = {
-            "application/x-ndjson": "Unsupported content type application/x-ndjson",
-            "text/plain": "Unsupported content type text/plain",
-            "application/octet-stream": "Missing schema",
-        }
-        self.assertCountEqual(warnings, [expected[media] for media in bodies if media in expected])
+        bodies = [body for it in operations for body in it.get("requestBody", {}).get("content", {}).items()]
+        unsupported = {"application/x-ndjson", "text/plain"}
+        expected = [f"Unsupported content type {media}" for media, _ in bodies if media in unsupported]
+        # A service's binary input has no schema, because the generator writes invalid code otherwise.
+        self.assertCountEqual(warnings, [*expected, "Missing schema"])
         self.assertNotIn("will not be generated", log)
