@@ -221,6 +221,7 @@ macro_rules! report {
             /// The `lease` of the pull. With it, a worker whose time has run out can't release an event that
             /// another worker has.
             #[serde(default, skip_serializing_if = "Option::is_none")]
+            #[cfg_attr(feature = "utoipa", schema(format = "uint64"))]
             pub lease: Option<u64>,
             $(
                 $(#[$field_meta])*

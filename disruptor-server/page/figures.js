@@ -77,6 +77,10 @@ export function parseTime(text) {
   if (!all || all === "T" || Number.isNaN(time)) {
     return undefined;
   }
+  // The browser turns February 30 into a day in March.
+  if (day && !new Date(day).toISOString().startsWith(day)) {
+    return undefined;
+  }
   // A time of day in the future means yesterday.
   return new Date(!day && time > Date.now() ? time - 86_400_000 : time).toISOString();
 }

@@ -51,7 +51,8 @@ function create(name) {
   const rule = { pattern: "[A-Za-z0-9_\\-]+", title: "ASCII letters, digits, - and _" };
   const group = make("input", { required: "", autocapitalize: "off", spellcheck: "false", ...rule });
   const start = makeStart("first");
-  const wait = make("input", { value: "30 s", required: "" });
+  const unit = { pattern: "\\s*\\d.*[a-z]\\s*", title: "A number with a unit, such as 30 s or 5 min" };
+  const wait = make("input", { value: "30 s", required: "", ...unit });
   const attempts = make("input", { value: "5", required: "", type: "number", min: "1" });
   const after = make("select", {}, make("option", { value: "" }, "as published"));
   after.append(...stages.map((stage) => make("option", { value: stage }, `after ${stage}`)));

@@ -47,7 +47,7 @@ pub(super) fn check<B>(
         authorize(app, &settings, (method, path, headers), access)?;
     }
     let is_unsupported = |name: &&HeaderName| {
-        headers.contains_key(*name) && (*name != IF_MATCH || !publish::takes_conditions(method, path))
+        headers.contains_key(*name) && (*name != IF_MATCH || !publish::takes_conditions(path))
     };
     if !method.is_safe()
         && let Some(name) = [IF_MATCH, IF_NONE_MATCH].iter().find(is_unsupported)

@@ -1,4 +1,5 @@
-// Managing pipelines and groups in the dashboard, and reading events with tickets. `ci/page` runs these tests.
+// Managing pipelines and groups in the dashboard, and reading events with tickets.
+// `ci/page` runs these tests.
 
 import assert from "node:assert/strict";
 import { createHash } from "node:crypto";
@@ -53,7 +54,7 @@ describe("managing", { concurrency: 3 }, () => {
       await tab.click("#group-create");
       await tab.page.keyboard.type("billing");
       await tab.fill("dialog label:nth-of-type(2) input", "1");
-      await tab.fill("dialog label:nth-of-type(3) input", "soon");
+      await tab.fill("dialog label:nth-of-type(3) input", "5 soon");
       await tab.press("Enter");
       await tab.see("#dialog-status", "soon");
       await tab.checkLayout();
@@ -77,10 +78,14 @@ describe("managing", { concurrency: 3 }, () => {
       await tab.click("#dialog-cancel");
 
       await tab.click("#group-rows button", "Rewind");
-      await tab.page.keyboard.type("yesterday\n");
-      await tab.see("#dialog-status", "“yesterday” is not a position");
-      await tab.fill("dialog input", "2020-01-01 7:00");
+      await tab.page.keyboard.type("2026-02-30 10:00\n");
+      await tab.see("#dialog-status", "“2026-02-30 10:00” is not a position");
+      await tab.fill("dialog input", "2100-01-01 7:00");
       await tab.press("Enter");
+      await tab.see("#groups-status", "billing resumes at event 6.");
+      await tab.until("dialog", (dialogs) => dialogs.length === 0);
+      await tab.click("#group-rows button", "Rewind");
+      await tab.page.keyboard.type("first\n");
       await tab.see("#groups-status", "billing resumes at event 0.");
       await seeGroup(tab, 6, 0);
       await tab.click("header nav a", "Pipelines");

@@ -60,7 +60,7 @@ export class Tab {
    * @returns {Promise<string[]>}
    */
   texts(selector) {
-    // One call finds and reads the elements, because a refresh of the page may replace them between two calls.
+    // One call finds and reads the elements, because a refresh may replace them between two calls.
     return this.page.evaluate(
       (selector) =>
         [...document.querySelectorAll(selector)]
@@ -144,6 +144,7 @@ export class Tab {
    * @param {string} text
    */
   async fill(selector, text) {
+    await this.see(selector, "");
     await this.page.click(selector, { count: 3 });
     await this.press("Backspace");
     await this.page.type(selector, text);

@@ -140,7 +140,7 @@ pub(crate) async fn maintain(pipelines: Weak<Pipelines>) {
     path = "/api/v1/disruptor/{pipeline}/groups/{group}",
     tag = "groups",
     params(Names),
-    request_body(content = GroupSettings, content_type = "application/json"),
+    request_body(content = Option<GroupSettings>, content_type = "application/json"),
     responses(
         (status = 201, description = "The group was created", body = GroupStatus),
         (status = 200, description = "The group existed, and has these settings now", body = GroupStatus),

@@ -14,7 +14,7 @@ use axum::Extension;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE};
-use axum::http::{HeaderMap, Method, StatusCode};
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use disruptor_api::{Code, Outcome as StageOutcome, Published, build};
 use disruptor_decode::{CsvOptions, Events, Format, Options, Syntax};
@@ -270,10 +270,10 @@ pub(super) fn find_pipeline(target: &str) -> Option<&str> {
     (is_plain && !name.is_empty()).then_some(name)
 }
 
-/// Whether this route supports `If-Match`.
-pub(super) fn takes_conditions(method: &Method, path: &str) -> bool {
+/// Whether this route supports `If-Match`. The router rejects the methods that the route lacks.
+pub(super) fn takes_conditions(path: &str) -> bool {
     let route = path.strip_prefix("/api/v1/disruptor/").and_then(|rest| rest.split_once('/'));
-    method == Method::POST && matches!(route, Some((_, "events" | "events/batch")))
+    matches!(route, Some((_, "events" | "events/batch")))
 }
 
 /// Returns the response to a request whose events are committed.

@@ -101,7 +101,8 @@ impl History {
     /// Adds a point for each source, and drops the sources that no longer exist. `elapsed` is the time since
     /// the last call.
     pub(super) fn record(&mut self, now: SystemTime, elapsed: Duration, samples: &[Sample]) {
-        let (step, seconds) = (Self::step(now), elapsed.as_secs_f64().max(0.001));
+        // The first interval after a start is shorter than a step, but its point stands for a whole step.
+        let (step, seconds) = (Self::step(now), elapsed.as_secs_f64().max(STEP as f64));
         let is_first = !std::mem::replace(&mut self.has_looked, true);
         self.now = step;
         let names: BTreeSet<_> = samples.iter().map(|sample| &sample.status.name).collect();
@@ -199,6 +200,13 @@ mod tests {
         assert_eq!((few.step, few.published.len()), (60, 60));
         assert_eq!(few.stages[0].backlog.last(), all.stages[0].backlog.last());
         assert_eq!(history.all(Span::Hour, Some(60)).pipelines[0].backlog, few.stages[0].backlog);
+    }
+
+    #[test]
+    fn a_burst_right_after_the_start_is_spread_over_its_step() {
+        let mut history = history(1);
+        history.record(time_of(1_800_000_010), Duration::from_millis(900), &[sample(50, 50, 0)]);
+        assert_eq!(history.pipeline("orders", Span::Hour, None).published.last(), Some(&Some(5.0)));
     }
 
     #[test]
