@@ -161,6 +161,8 @@ impl<R: BufRead, F: FnMut(usize) -> io::Result<()>> Zstd<R, F> {
         };
         let is_single = descriptor >> 5 & 1;
         self.stage(6 - is_single + [0, 1, 2, 4][descriptor & 3] + [is_single, 2, 4, 8][descriptor >> 6])?;
+        // A reused decoder would keep the buffer of an earlier frame, which the reservation doesn't cover.
+        self.decoder = FrameDecoder::new();
         self.decoder.init(&self.staged[..]).map_err(io::Error::other)?;
         // The content's size is 0 if the header doesn't state it.
         let content = Some(self.decoder.content_size()).filter(|bytes| *bytes > 0);

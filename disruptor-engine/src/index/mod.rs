@@ -216,7 +216,6 @@ impl Index {
             let (entries, blocks) = (self.entries.len() as u32, self.blocks.len() as u32);
             let frame_checksum = checksum.ok_or(ErrorKind::NotFound)?;
             let run = Run { frame_checksum, entries, blocks, ..self.buffer };
-            // Sorting keeps the entries of each key in sequence order, which is all that lookups need.
             self.entries.sort_unstable_by_key(Entry::order);
             run.write(&self.directory, &mut |writer| {
                 self.entries.iter().try_for_each(|entry| writer.add_entry(*entry))?;

@@ -32,6 +32,9 @@ pub(super) const COPIES: usize = 2;
 /// reserved only its next chunk, incomplete bodies could fill the budget, and none of them could finish.
 const MAX_PIECEMEAL_BYTES: usize = MAX_SMALL_BYTES / COPIES;
 
+/// A compressed NDJSON body up to this size is verified before its first line is published.
+const MAX_VERIFIED_BYTES: u64 = 4 << 20;
+
 /// The longest time that a request waits for memory.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -335,6 +338,27 @@ impl Pace {
         }
         Some(part)
     }
+}
+
+/// Decompresses a small body once to verify it, and returns the body unchanged. A checksum comes after the
+/// data, so a caller that publishes while it decompresses would otherwise store damaged events.
+pub(super) async fn verify_compression(
+    app: &App,
+    pipeline: &str,
+    caller: Caller,
+    headers: &HeaderMap,
+    body: Body,
+) -> Result<Body, Failure> {
+    let is_small = body.size_hint().exact().is_some_and(|bytes| bytes <= MAX_VERIFIED_BYTES);
+    let Some(encoded) = Encoded::of(headers)?.filter(|_| is_small) else { return Ok(body) };
+    let mut memory = BodyMemory::new(app, pipeline, caller);
+    let compressed = memory.read(body, MAX_VERIFIED_BYTES).await?.expect("the declared length is small");
+    // The compressed bytes are never copied.
+    memory.charge(compressed.len());
+    let (mut copy, pause) = (Body::from(compressed.clone()), app.settings().limits.pause.0);
+    let mut check = BodyMemory::new(app, pipeline, caller).decompressing(Some(encoded));
+    while check.next_part(&mut copy, pause).await?.is_some() {}
+    Ok(memory.attach_to(compressed).into())
 }
 
 /// Reads a whole request, up to `server.limits.max_request`.

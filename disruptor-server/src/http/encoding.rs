@@ -79,7 +79,31 @@ impl Encoded {
             // Some clients set the header on every request, even on requests without a body.
             Err(_) if self.compressed_bytes == 0 => Ok(Step::Output(None)),
             Err(error) => Err(Failure::bad_request(format!("the body isn't valid {}: {error}", self.name))
-                .help("check that the body is complete and matches its Content-Encoding; curl needs --data-binary")),
+                .help(
+                    "send the complete body with curl's --data-binary; any stored lines may be damaged too",
+                )),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use disruptor_api::Code;
+
+    use super::*;
+
+    #[test]
+    fn a_body_may_expand_without_bounds_only_up_to_the_free_size() {
+        // A zstd frame of 1 MiB, whose blocks each repeat a line break 128 Ki times.
+        let frame = [&b"\x28\xb5\x2f\xfd\x00\x38"[..], &[2, 0, 16, 10].repeat(7), &[3, 0, 16, 10]].concat();
+        let expand = |free_bytes| {
+            let headers = HeaderMap::from_iter([(CONTENT_ENCODING, "zstd".parse().expect("ASCII"))]);
+            let mut encoded = Encoded::of(&headers)?.expect("it is compressed");
+            encoded.push(Some(frame.clone().into()));
+            while let Step::Output(_) = encoded.step(free_bytes)? {}
+            Ok::<_, Failure>(encoded.decompressed_bytes)
+        };
+        assert_eq!(expand(1 << 20).expect("within the free size"), 1 << 20);
+        assert!(expand(1 << 19).expect_err("a bomb").has_code(Code::TooLarge));
     }
 }

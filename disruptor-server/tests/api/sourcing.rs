@@ -136,6 +136,7 @@ fn if_match_compares_the_entity_tag_of_the_whole_pipeline() {
     }
     assert_eq!(get(address, &format!("{EVENTS}?limit=1")).header("etag"), Some("\"4\""));
     call(address, "POST /api/v1/events/batch", &["If-Match: 4"], br#"{"orders": [1]}"#).expect(412);
+    call(address, "POST /api/v1/events/batch?key=a&expect=4", &[], br#"{"orders": [1]}"#).expect(400);
     call(address, "DELETE /api/v1/disruptor/orders", &[], b"").expect(204);
     curl(address, "/api/v1/disruptor", r#"{"name": "orders"}"#).expect(201);
     assert_conflict(publish("4"), -1);

@@ -45,7 +45,7 @@ fn compressed_bodies_work_on_every_route_and_damaged_ones_are_refused() {
         call(address, &format!("POST {EVENTS}?format=csv"), &[encoding], &compress(b"a\n6\n")).expect(200);
         call(address, "POST /api/v1/disruptor", &[encoding], &compress(br#"{"name": "other"}"#)).expect(201);
 
-        let whole = compress(b"7");
+        let whole = compress(b"7\n7\n");
         for damaged in [&whole[..whole.len() - 1], &[&whole[..], b"garbage after the end"].concat(), b"7"] {
             for media in [JSON, LINES] {
                 let problem = post(address, &[encoding, media], damaged).expect(400).json();
@@ -175,6 +175,7 @@ fn a_binary_cloud_event_keeps_its_attributes_through_routes_and_groups() {
     {
         publish(&[header], body.as_bytes()).expect(400);
     }
+    publish(&[&format!("ce-subject: {}", "x".repeat(1_001))], b"1").expect(400);
     post(address, &CLOUD_EVENT[..3], b"1").expect(400);
     assert_eq!(stored(address).len(), 3);
 }
@@ -183,14 +184,16 @@ fn a_binary_cloud_event_keeps_its_attributes_through_routes_and_groups() {
 fn structured_cloud_events_are_stored_whole_with_their_own_keys() {
     let scratch = tempfile::tempdir().expect("a directory");
     let server = start(scratch.path());
-    let event =
-        |id, subject| json!({"specversion": "1.0", "id": id, "source": "/", "type": "t", "subject": subject});
-    let one = event("1", "a").to_string();
+    let event = |id, subject: Value| json!({"specversion": "1.0", "id": id, "source": "/", "type": "t", "subject": subject});
+    let one = event("1", json!("a")).to_string();
     post(server.address(), &["Content-Type: application/cloudevents+json"], one.as_bytes()).expect(200);
-    let batch = json!([event("1", "a"), event("2", "b"), 3]).to_string();
+    let batch = json!([event("1", json!("a")), event("2", json!(7)), 3]).to_string();
     post(server.address(), &["Content-Type: application/cloudevents-batch+json"], batch.as_bytes())
         .expect(200);
     let events = get(server.address(), EVENTS).lines();
     let fields: Value = events.iter().map(|it| json!([it["key"], it["kind"], it["data"]])).collect();
-    assert_eq!(fields, json!([["a", "t", event("1", "a")], ["b", "t", event("2", "b")], [null, null, 3]]));
+    assert_eq!(
+        fields,
+        json!([["a", "t", event("1", json!("a"))], ["7", "t", event("2", json!(7))], [null, null, 3]])
+    );
 }

@@ -16,8 +16,8 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use sha2::{Digest, Sha256};
 
-use super::Media;
 use super::envelope::{MAX_FIELD_CHARS, invalid};
+use super::{Media, PublishQuery};
 use crate::http::headers::CLOUD_EVENT_PREFIX;
 use crate::http::problem::Failure;
 
@@ -40,39 +40,60 @@ pub(super) struct CloudFields {
     id: String,
 }
 
-/// The attributes that identify an event, and its data.
-#[derive(Deserialize)]
+/// The attributes that identify an event.
 struct Identity<'a> {
     id: Cow<'a, str>,
     source: Cow<'a, str>,
-    #[serde(rename = "type")]
     kind: Cow<'a, str>,
     subject: Option<Cow<'a, str>>,
     partitionkey: Option<Cow<'a, str>>,
-    #[serde(borrow, alias = "data_base64")]
+}
+
+/// The members of a CloudEvent in JSON that the server uses.
+#[derive(Deserialize)]
+struct Members<'a> {
+    #[serde(borrow)]
+    id: &'a RawValue,
+    source: &'a RawValue,
+    #[serde(rename = "type")]
+    kind: &'a RawValue,
+    subject: Option<&'a RawValue>,
+    partitionkey: Option<&'a RawValue>,
+    #[serde(alias = "data_base64")]
     data: Option<&'a RawValue>,
+}
+
+/// Returns a string without its quotes. Senders also use numbers as ids and keys, so any other value counts
+/// as its JSON text.
+fn text_of(value: &RawValue) -> Cow<'_, str> {
+    serde_json::from_str(value.get()).map_or(Cow::Borrowed(value.get()), Cow::Owned)
 }
 
 impl Identity<'_> {
     /// `source` and `id` identify a CloudEvent. The hash also covers the data, so that no event is lost if a
     /// sender reuses an id. It omits attributes such as `traceparent`, which can change in a retry.
-    fn to_fields(&self, data: &[u8], request_key: Option<&str>) -> CloudFields {
-        let key = self.partitionkey.as_deref().or(self.subject.as_deref());
-        let texts = [
-            Some(&*self.source),
-            Some(&*self.id),
-            Some(&*self.kind),
-            self.subject.as_deref(),
-            request_key.or(key),
-        ];
+    fn to_fields(&self, data: &[u8], query: &PublishQuery) -> Result<CloudFields, Failure> {
+        let key = query.key.as_deref().or(self.partitionkey.as_deref()).or(self.subject.as_deref());
+        let kind = query.kind.as_deref().unwrap_or(&self.kind);
+        for (name, text) in [("key", key.unwrap_or_default()), ("kind", kind)] {
+            if text.chars().count() > MAX_FIELD_CHARS {
+                let detail = format!("the {name} of a CloudEvent has more than {MAX_FIELD_CHARS} characters");
+                return Err(
+                    invalid(detail).help(format!("shorten the attribute, or add the parameter `{name}`"))
+                );
+            }
+        }
+        let texts = [Some(&*self.source), Some(&*self.id), Some(&*self.kind), self.subject.as_deref(), key];
         let mut hash = Sha256::new();
         for part in texts.map(|text| text.unwrap_or_default().as_bytes()).into_iter().chain([data]) {
             hash.update((part.len() as u64).to_le_bytes());
             hash.update(part);
         }
         let hash = u128::from_be_bytes(*hash.finalize().first_chunk().expect("it has 32 bytes"));
-        let field = |text: &str| text.chars().take(MAX_FIELD_CHARS).collect();
-        CloudFields { key: key.map(field), kind: field(&self.kind), id: format!("ce/{hash:032x}") }
+        // The request's own parameters are set later, so they aren't copied for each event.
+        let key = key.filter(|_| query.key.is_none()).map(str::to_owned);
+        let kind = if query.kind.is_none() { kind.to_owned() } else { String::new() };
+        Ok(CloudFields { key, kind, id: format!("ce/{hash:032x}") })
     }
 }
 
@@ -146,23 +167,28 @@ impl Mode {
     }
 
     /// Returns the fields of each event. In structured mode, a value that isn't a CloudEvent gets no fields.
-    pub(super) fn fields(&self, events: &Events, request_key: Option<&str>) -> Vec<Option<CloudFields>> {
+    pub(super) fn fields(
+        &self,
+        events: &Events,
+        query: &PublishQuery,
+    ) -> Result<Vec<Option<CloudFields>>, Failure> {
         let of_event = |data: &[u8]| match self {
             Self::Structured => {
-                let identity: Identity<'_> = serde_json::from_slice(data).ok()?;
-                Some(identity.to_fields(identity.data.map_or("", RawValue::get).as_bytes(), request_key))
+                let members: Members<'_> = serde_json::from_slice(data).ok()?;
+                let [id, source, kind] = [members.id, members.source, members.kind].map(text_of);
+                let (subject, partitionkey) =
+                    (members.subject.map(text_of), members.partitionkey.map(text_of));
+                let data = members.data.map_or("", RawValue::get).as_bytes();
+                Some(Identity { id, source, kind, subject, partitionkey }.to_fields(data, query))
             }
             Self::Binary(attributes) => {
                 let get = |name| attributes.get(name).map(Cow::Borrowed);
                 let (id, source, kind) = (get("id")?, get("source")?, get("type")?);
                 let (subject, partitionkey) = (get("subject"), get("partitionkey"));
-                Some(
-                    Identity { id, source, kind, subject, partitionkey, data: None }
-                        .to_fields(data, request_key),
-                )
+                Some(Identity { id, source, kind, subject, partitionkey }.to_fields(data, query))
             }
         };
-        events.iter().map(of_event).collect()
+        events.iter().map(|data| of_event(data).transpose()).collect()
     }
 }
 

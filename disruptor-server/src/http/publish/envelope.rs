@@ -148,7 +148,7 @@ impl Envelope {
     ) -> Result<(), Failure> {
         if let Some(mode) = &self.cloud_mode {
             memory.reserve(memory.bytes() + events.len() * FIELDS_BYTES).await?;
-            self.cloud_fields = mode.fields(events, self.query.key.as_deref());
+            self.cloud_fields = mode.fields(events, &self.query)?;
         }
         Ok(())
     }

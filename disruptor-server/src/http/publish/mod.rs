@@ -22,7 +22,7 @@ use disruptor_engine::{Outcome, Receipt};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use super::body::read_all;
+use super::body::{read_all, verify_compression};
 use super::encoding::Encoded;
 use super::forward::Caller;
 use super::headers::{DRY_RUN, accepts, entity_tag};
@@ -302,8 +302,11 @@ pub(super) async fn publish_to(
     }
     let is_dry_run = envelope.has_key() && headers.contains_key(DRY_RUN);
     if media == Media::Lines && table.is_none() && !envelope.needs_whole_body() && !is_dry_run {
-        let body = (body, Encoded::of(headers)?);
-        let lines = stream::publish_lines(app, hosted, caller, envelope, body, accepts(headers, "ndjson"));
+        let lines = async {
+            let body =
+                (verify_compression(app, pipeline, caller, headers, body).await?, Encoded::of(headers)?);
+            stream::publish_lines(app, hosted, caller, envelope, body, accepts(headers, "ndjson")).await
+        };
         // Box this future, so that the futures of all small requests stay small.
         return Box::pin(lines).await;
     }

@@ -11,6 +11,7 @@ use axum::http::header::{CONTENT_ENCODING, CONTENT_TYPE, RETRY_AFTER};
 use axum::http::{HeaderMap, HeaderValue, Request, StatusCode};
 use axum::response::Response;
 use disruptor_api::{Published, Refusal};
+use serde::Deserialize;
 use serde::de::{Deserializer, Error, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
@@ -19,10 +20,15 @@ use crate::http::forward::{Caller, Leader};
 use crate::http::headers::DRY_RUN;
 use crate::http::problem::{Failure, OtherResponses, json};
 use crate::http::service::find_writable;
-use crate::http::{Access, Shared};
+use crate::http::{Access, Query, Shared};
 
 /// The maximum number of pipelines in one request.
 const MAX_PIPELINES: usize = 100_000;
+
+/// Rejects all query parameters, so that a condition such as `expect` is never ignored.
+#[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(in crate::http) struct NoParameters {}
 
 /// Publish events to several pipelines
 ///
@@ -51,6 +57,7 @@ pub(in crate::http) async fn publish_to_several(
     State(app): State<Shared>,
     Extension(caller): Extension<Caller>,
     access: Access,
+    Query(NoParameters {}): Query<NoParameters>,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Failure> {
