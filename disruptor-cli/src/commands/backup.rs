@@ -1,5 +1,6 @@
 //! `disruptor backup`, `disruptor restore` and `disruptor verify`.
 
+use std::collections::HashSet;
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -37,6 +38,9 @@ pub(crate) struct Take {
     /// Afterwards, remove all but the newest N backups [default: keep all]
     #[arg(long, value_name = "N")]
     keep: Option<NonZeroUsize>,
+    /// Let `--keep` also remove the last backup of a pipeline that was deleted or replaced
+    #[arg(long, requires = "keep")]
+    remove_deleted: bool,
     /// Copy all events again, instead of sharing files with the previous backup
     #[arg(long)]
     full: bool,
@@ -129,7 +133,8 @@ impl Take {
         if self.list {
             return list(shared, &self.directory);
         }
-        let mut request = connect(shared)?.backup(&self.directory).full(self.full);
+        let mut request =
+            connect(shared)?.backup(&self.directory).full(self.full).remove_deleted(self.remove_deleted);
         request = self.pipelines.iter().fold(request, |request, name| request.pipeline(name));
         let report = self.keep.into_iter().fold(request, |request, count| request.keep(count.get())).run()?;
         report.warnings.iter().for_each(|warning| anstream::eprintln!("warning: {}", plain(warning)));
@@ -175,16 +180,32 @@ impl Restore {
     pub(crate) fn run(self, shared: &Shared) -> Result<(), Failure> {
         let backup = self.selection.open()?;
         let selected = backup.select(&self.selection.pipelines)?;
+        if selected.is_empty() {
+            return Err(Failure::new(Code::Failed, format!("backup {} has no pipelines", backup.number()))
+                .help(
+                    "find an earlier backup with `disruptor backup --list DIRECTORY`, and pass `--backup`",
+                ));
+        }
         let names = match &self.data {
             Some(data) => self.to_directory(&backup, &selected, data)?,
             None => self.to_server(&backup, shared)?,
         };
-        let names = std::collections::HashSet::<String>::from_iter(names);
+        let names = HashSet::<String>::from_iter(names);
         let restored = selected.iter().filter(|pipeline| names.contains(pipeline.name()));
         let shown = show(shared.output, &restored.map(|pipeline| row(pipeline)).collect(), COLUMNS);
         anstream::eprintln!("restored {} from backup {}", count(names.len()), backup.number());
-        if names.len() < selected.len() {
-            anstream::eprintln!("skipped {} whose names are taken", count(selected.len() - names.len()));
+        for skipped in selected.iter().map(|it| it.name()).filter(|name| !names.contains(*name)) {
+            anstream::eprintln!("skipped `{}`, because it exists", plain(skipped));
+        }
+        let known: HashSet<_> = selected.iter().map(|it| it.name()).collect();
+        for (source, target) in selected.iter().flat_map(|it| it.targets().iter().map(|to| (it.name(), to))) {
+            if known.contains(target.as_str()) && names.contains(source) != names.contains(target) {
+                let (source, target) = (plain(source), plain(target));
+                anstream::eprintln!(
+                    "warning: `{source}` publishes to `{target}`, but one of them was skipped; unless it was \
+                     restored from this backup earlier, `{target}` may lack events or get duplicates"
+                );
+            }
         }
         shown
     }

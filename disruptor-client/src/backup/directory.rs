@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use super::manifest::{Chunk, FileId, Manifest};
+use super::manifest::{BackedUpPipeline, Chunk, FileId, Manifest, list_names};
 use crate::error::Error;
 
 /// The version of the directory's layout and of its manifests.
@@ -191,23 +191,40 @@ impl Directory {
         self.remove_files(&|file| file.0 >= newest.number && !used.contains(&file))
     }
 
-    /// Removes all but the newest backups. Returns false, and removes nothing, if a backup is being read.
-    pub(super) fn keep_newest(&self, count: usize) -> Result<bool, Error> {
+    /// Removes all but the newest backups. Unless `removes_deleted` is set, this keeps the last backup of
+    /// each pipeline that was deleted or replaced, because the server may have lost that pipeline. Returns a
+    /// warning for each old backup that is kept.
+    pub(super) fn keep_newest(&self, count: usize, removes_deleted: bool) -> Result<Vec<String>, Error> {
         let readers = File::open(&self.path).map_err(failed("open", &self.path))?;
         if matches!(readers.try_lock(), Err(TryLockError::WouldBlock)) {
-            return Ok(false);
+            return Ok(vec!["old backups weren't removed, because a backup is being read".to_owned()]);
         }
-        let readers = Self { path: self.path.clone(), lock: readers };
-        let (numbers, mut used) = (self.numbers()?, HashSet::new());
-        let (old, kept) = numbers.split_at(numbers.len().saturating_sub(count));
-        for number in kept {
-            used.extend(files_of(&self.manifest(*number)?));
+        let _readers = Self { path: self.path.clone(), lock: readers };
+        let (mut used, mut copied) = (HashSet::new(), HashSet::new());
+        let (mut old, mut warnings) = (Vec::new(), Vec::new());
+        for (age, number) in self.numbers()?.into_iter().rev().enumerate() {
+            let is_old = age >= count;
+            let manifest =
+                if is_old && removes_deleted { Manifest::default() } else { self.manifest(number)? };
+            let with_events = manifest.pipelines.iter().filter(|it| !it.sequences().is_empty());
+            let last: Vec<_> = with_events.filter(|it| !copied.contains(&it.identity())).collect();
+            if is_old && last.is_empty() {
+                old.push(self.manifest_path(number));
+                continue;
+            }
+            if is_old {
+                let names = list_names(&last);
+                warnings.push(format!(
+                    "backup {number} is kept, because it has the last copy of {names}; to remove the backups \
+                     of deleted and replaced pipelines, add `--remove-deleted`"
+                ));
+            }
+            copied.extend(manifest.pipelines.iter().map(BackedUpPipeline::identity));
+            used.extend(files_of(&manifest));
         }
-        for path in old.iter().map(|number| self.manifest_path(*number)) {
-            fs::remove_file(&path).map_err(failed("remove", &path))?;
-        }
+        old.iter().try_for_each(|path| fs::remove_file(path).map_err(failed("remove", path)))?;
         sync_directory(&self.path.join(MANIFESTS))?;
-        readers.remove_files(&|file| !used.contains(&file)).map(|()| true)
+        self.remove_files(&|file| !used.contains(&file)).map(|()| warnings)
     }
 
     fn remove_files(&self, is_unused: &dyn Fn(FileId) -> bool) -> Result<(), Error> {

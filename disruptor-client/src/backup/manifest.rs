@@ -65,6 +65,13 @@ pub(super) fn time(seconds: u64) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(seconds.min(u32::MAX.into()))
 }
 
+/// Returns the names of the first few pipelines, for a message.
+pub(super) fn list_names(pipelines: &[&BackedUpPipeline]) -> String {
+    let (listed, more) = pipelines.split_at(pipelines.len().min(10));
+    let names = listed.iter().map(|it| format!("`{}`", it.name)).collect::<Vec<_>>().join(", ");
+    if more.is_empty() { names } else { format!("{names} and {} more", more.len()) }
+}
+
 impl Track {
     /// Returns the sequence of the first event.
     pub(super) fn first(&self) -> i64 {
@@ -84,6 +91,17 @@ impl BackedUpPipeline {
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
+    }
+
+    /// Returns the pipelines to which this pipeline's stages or service publish.
+    #[must_use]
+    pub fn targets(&self) -> &[String] {
+        &self.targets
+    }
+
+    /// Returns the name and the instance, which together distinguish the pipeline from a recreated one.
+    pub(super) fn identity(&self) -> (String, String) {
+        (self.name.clone(), self.bounds.instance.clone())
     }
 
     /// Returns when the pipeline was copied. A backup keeps the previous copy of a pipeline that it skips or

@@ -20,7 +20,7 @@ use disruptor_api::backup::{BackupSource, BackupSources, Bounds, Kind, Record};
 use disruptor_api::{Code, build};
 
 use super::directory::Directory;
-use super::manifest::{BackedUpPipeline, Manifest, Track, now};
+use super::manifest::{BackedUpPipeline, Manifest, Track, list_names, now};
 use super::order;
 use super::track::{Response, Writer};
 use crate::client::Client;
@@ -43,6 +43,7 @@ pub struct BackupRequest {
     directory: PathBuf,
     pipelines: Vec<String>,
     keep: Option<usize>,
+    removes_deleted: bool,
     is_full: bool,
 }
 
@@ -67,7 +68,14 @@ impl Client {
     /// Prepares a backup of the server into a directory. The token needs the role `admin`.
     pub fn backup(&self, directory: impl Into<PathBuf>) -> BackupRequest {
         let (client, directory) = (self.clone(), directory.into());
-        BackupRequest { client, directory, pipelines: Vec::new(), keep: None, is_full: false }
+        BackupRequest {
+            client,
+            directory,
+            pipelines: Vec::new(),
+            keep: None,
+            removes_deleted: false,
+            is_full: false,
+        }
     }
 }
 
@@ -87,6 +95,12 @@ impl BackupRequest {
     /// are kept.
     pub fn keep(self, backups: usize) -> Self {
         Self { keep: Some(backups.max(1)), ..self }
+    }
+
+    /// Sets whether [`keep`](Self::keep) also removes the last backup of a pipeline that was deleted or
+    /// replaced. By default, that backup is kept, because the server may have lost the pipeline.
+    pub fn remove_deleted(self, removes_deleted: bool) -> Self {
+        Self { removes_deleted, ..self }
     }
 
     /// Sets whether to copy all events again, instead of sharing files with the previous backup.
@@ -117,12 +131,18 @@ impl BackupRequest {
             let _ = directory.roll_back_to(&previous);
         })?;
         directory.commit(&manifest)?;
-        let keep = |count| directory.keep_newest(count);
-        match directory.roll_back_to(&manifest).and_then(|()| self.keep.map_or(Ok(true), keep)) {
-            Ok(true) => {}
-            Ok(false) => {
-                report.warnings.push("old backups weren't removed, because one is being read".to_owned())
-            }
+        let current: HashSet<_> = manifest.pipelines.iter().map(BackedUpPipeline::identity).collect();
+        let gone: Vec<_> = previous.pipelines.iter().filter(|it| !current.contains(&it.identity())).collect();
+        if !gone.is_empty() {
+            report.warnings.push(format!(
+                "since backup {}, these pipelines were deleted, replaced or lost on the server: {}",
+                previous.number,
+                list_names(&gone)
+            ));
+        }
+        let keep = |count| directory.keep_newest(count, self.removes_deleted);
+        match directory.roll_back_to(&manifest).and_then(|()| self.keep.map_or(Ok(Vec::new()), keep)) {
+            Ok(warnings) => report.warnings.extend(warnings),
             Err(error) => report.warnings.push(format!("old files weren't removed: {}", error.text())),
         }
         Ok(report)

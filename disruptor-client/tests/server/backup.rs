@@ -69,7 +69,7 @@ impl Site {
 
     fn back_up(&self) -> BackupReport {
         let report = self.client.backup(self.path("backups")).run().expect("a backup");
-        assert!(report.failures.is_empty() && report.warnings.is_empty(), "{report:?}");
+        assert!(report.failures.is_empty(), "{report:?}");
         report
     }
 
@@ -246,14 +246,20 @@ fn deleted_and_recreated_pipelines_never_mix_with_their_earlier_events() {
     site.publish("orders", 0..5);
     site.back_up();
     recreate(&site.client, 10..20);
-    site.back_up();
+    assert!(site.back_up().warnings[0].contains("replaced or lost on the server: `orders`"));
     site.back_up_with("orders/end", move |client| recreate(client, 30..42));
     let report =
         site.back_up_with("orders/state", |client| client.pipeline("orders").delete().expect("deleted"));
     assert!(report.warnings[0].contains("deleted") && site.open(4).pipelines().len() == 1);
+    // The server may have lost these pipelines, so their last copies outlive `keep`.
+    let prune =
+        |all| site.client.backup(site.path("backups")).keep(1).remove_deleted(all).run().expect("a backup");
+    let list = || Backup::list(site.path("backups")).expect("listed");
+    assert_eq!((prune(false).warnings.len(), list()), (3, vec![1, 2, 3, 5]));
     for (number, events) in [(1, 0..5), (2, 10..20), (3, 30..42)] {
         assert_eq!(site.restored(number).data("orders"), numbers(events));
     }
+    assert_eq!((prune(true).warnings.len(), list(), site.files().len()), (0, vec![6], 1));
 }
 
 #[test]
@@ -376,8 +382,9 @@ fn a_reader_resumes_only_within_the_restored_events() {
         let event = site.send(&format!("{head}\r\nAccept: text/event-stream"), b"");
         event.lines().filter_map(|line| line.strip_prefix("id: ")).next_back().expect("an id").to_owned()
     });
-    let other = site.restored(1);
-    other.publish("orders", 12..15);
+    let between = site.restored(1);
+    between.publish("orders", 12..15);
+    let other = between.restored(between.back_up().number);
     let resume =
         |id| other.send(&format!("GET /api/v1/disruptor/orders/events HTTP/1.0\r\nLast-Event-ID: {id}"), b"");
     assert!(resume(&ids[1]).contains("\"data\":12"), "{}", resume(&ids[1]));
@@ -390,10 +397,8 @@ fn a_consumer_group_resumes_with_exactly_its_unacknowledged_events() {
     site.create(json!({"name": "orders"}));
     site.publish("orders", 0..6);
     let group = site.client.pipeline("orders").group("billing");
-    group
-        .create(&serde_json::from_value(json!({"ack_wait": "100 ms", "attempts": 1000})).expect("settings"))
-        .expect("created");
-    assert_eq!(group.pull::<i64>(4, Duration::ZERO).expect("pulled").events.len(), 4);
+    group.create(&serde_json::from_value(json!({"ack_wait": "1 h"})).expect("settings")).expect("created");
+    let old = group.pull::<i64>(4, Duration::ZERO).expect("pulled");
     group.ack(&[0, 2], None).expect("acknowledged");
     site.back_up();
     group.ack(&[1, 3], None).expect("acknowledged");
@@ -403,6 +408,7 @@ fn a_consumer_group_resumes_with_exactly_its_unacknowledged_events() {
     while group.status().expect("a status").lag > 0 {
         let pulled = group.pull::<i64>(10, Duration::from_millis(100)).expect("pulled");
         let sequences: Vec<_> = pulled.events.iter().map(|event| event.sequence).collect();
+        assert_eq!(group.ack(&sequences, Some(old.lease)).expect("a response").accepted, 0);
         group.ack(&sequences, None).expect("acknowledged");
         received.extend(sequences);
     }

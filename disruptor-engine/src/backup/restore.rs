@@ -10,7 +10,7 @@ use super::Part;
 use crate::memory::Account;
 use crate::registry::{Consumers, NOTE_PREFIX};
 use crate::stream::timer::Timers;
-use crate::{Error, dead, files};
+use crate::{Error, dead, files, group};
 
 /// Writes a new stream. The stream's directory appears only when [`finish`](Self::finish) succeeds.
 #[derive(Debug)]
@@ -78,7 +78,14 @@ impl Restore {
     /// Returns an [`Error`] if a consumer's name is invalid, or if the part can't be written.
     pub fn add(&mut self, part: &Part) -> Result<(), Error> {
         match part {
-            Part::State(it) => self.consumers.get_or_add(&it.consumer)?.save_snapshot(it.next, &it.bytes),
+            Part::State(state) => {
+                let named = self.consumers.get_or_add(&state.consumer)?;
+                // A group's state that can't be decoded is kept, and the group reports it when it is loaded.
+                let renewed = named.is_group().then(|| group::stored::restored(&state.bytes, state.next));
+                named.save_snapshot(state.next, renewed.flatten().as_ref().unwrap_or(&state.bytes))?;
+                named.close_files();
+                Ok(())
+            }
             Part::Progress(progress) => {
                 let named = self.consumers.get_or_add(&progress.consumer)?;
                 named.import(progress.from, progress.position, &progress.outcomes)?;

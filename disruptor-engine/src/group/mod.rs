@@ -19,7 +19,7 @@ mod ledger;
 mod options;
 mod shared;
 mod state;
-mod stored;
+pub(crate) mod stored;
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};

@@ -127,6 +127,22 @@ pub(super) fn decode(
     Some((head, open))
 }
 
+/// Returns the state for a group in a restored stream. The restored stream reuses sequences, so the group
+/// starts a new run, in which all earlier leases have ended.
+pub(crate) fn restored(bytes: &[u8], end: Sequence) -> Option<Vec<u8>> {
+    let time = SystemTime::now();
+    let (head, open) = decode(bytes, end, time)?;
+    let release = |(sequence, state): (Sequence, State)| match state.phase {
+        // This event is already acknowledged, and is finished as soon as its lease expires.
+        Phase::Leased { lease, is_acked: true, .. } => {
+            (sequence, State { phase: Phase::Leased { lease, until: 0, is_acked: true }, ..state })
+        }
+        Phase::Leased { .. } => (sequence, State { phase: Phase::Waiting, ..state }),
+        _ => (sequence, state),
+    };
+    Some(encode(&Head { run: Run::new(head.run.is_rerun), ..head }, open.into_iter().map(release), (0, time)))
+}
+
 fn unix_millis(time: SystemTime) -> u64 {
     time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }

@@ -13,7 +13,7 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 
 use crate::inputs;
 use crate::pipeline::{self, STAGES_NOTE, STOPPED, STREAM};
-use crate::pipelines::{RESTORED_NOTE, Refusal, Restored, UNFINISHED_RESTORES};
+use crate::pipelines::{RESTORED_NOTE, Refusal, UNFINISHED_RESTORES, restored_note};
 
 /// How a pipeline is restored.
 #[derive(Clone, Copy, Debug, Default)]
@@ -33,6 +33,8 @@ pub(crate) struct Unpacker {
     stream: Option<Restore>,
     /// The number of the next dead letter.
     dead_letters: Sequence,
+    /// The note [`RESTORED_NOTE`] in the backup, if the pipeline had been restored before.
+    origins: Vec<u8>,
 }
 
 fn invalid(reason: impl Display) -> Refusal {
@@ -58,6 +60,7 @@ impl Unpacker {
             definition: None,
             stream: None,
             dead_letters: 0,
+            origins: Vec::new(),
         }
     }
 
@@ -87,6 +90,10 @@ impl Unpacker {
         let written = match kind {
             Kind::State | Kind::Position if sequence > next => {
                 return Err(invalid(format_args!("`{}` is ahead of the events", name.escape_debug())));
+            }
+            Kind::State if name.strip_prefix("_note-") == Some(RESTORED_NOTE) => {
+                self.origins = data.into();
+                Ok(())
             }
             Kind::State => {
                 stream.add(&Part::State(SavedState { consumer, next: sequence, bytes: data.into() }))
@@ -154,7 +161,7 @@ impl Unpacker {
                 self.dead_letters
             )));
         }
-        let restored = Restored::encode(&bounds.instance, bounds.next);
+        let restored = restored_note(&bounds.instance, bounds.next, &self.origins);
         stream.save_note(RESTORED_NOTE, restored.as_bytes()).map_err(failed)?;
         // A service's log has no stages that an operator could start again.
         if options.is_stopped && !crate::services::is_log(&definition) {

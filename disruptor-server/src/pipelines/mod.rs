@@ -26,7 +26,7 @@ pub(crate) use directory_lock::DirectoryLock;
 pub(crate) use hosted::{Claim, Deletion, Hosted};
 pub(crate) use instance::Instance;
 pub(crate) use opening::Opener;
-pub(crate) use restoring::{RESTORED_NOTE, Restored, UNFINISHED_RESTORES, move_into_place};
+pub(crate) use restoring::{RESTORED_NOTE, UNFINISHED_RESTORES, move_into_place, restored_note};
 
 /// How long to wait for a pipeline's journal to be reopened when its definition changes.
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(5);

@@ -13,30 +13,29 @@ use crate::pipeline::{Pipeline, as_local, remove_directory};
 /// The directory in the data directory that holds pipelines while they are being restored.
 pub(crate) const UNFINISHED_RESTORES: &str = ".restoring";
 
-/// The name of the note that records from which pipeline a pipeline was restored.
+/// The name of the note that records from which pipelines a pipeline was restored.
 pub(crate) const RESTORED_NOTE: &str = "restored";
 
 /// How long the stages have to finish their current event before a restored pipeline becomes replicated.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The origin of a restored pipeline.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Restored {
-    instance: Instance,
-    /// From this sequence on, the restored pipeline has different events than the original pipeline.
-    next: Sequence,
+/// How many earlier pipelines a restored pipeline remembers.
+const MAX_ORIGINS: usize = 100;
+
+/// Parses the note [`RESTORED_NOTE`]. Each line has an earlier pipeline's instance, and the sequence from
+/// which that pipeline had other events.
+fn origins(note: &[u8]) -> impl Iterator<Item = (Instance, Sequence)> {
+    str::from_utf8(note).unwrap_or_default().lines().filter_map(|line| {
+        let (instance, next) = line.split_once(' ')?;
+        Some((Instance::parse(instance)?, next.parse().ok()?))
+    })
 }
 
-impl Restored {
-    pub(crate) fn encode(instance: &str, next: Sequence) -> String {
-        format!("{instance} {next}")
-    }
-
-    fn of(hosted: &Hosted) -> Option<Self> {
-        let note = String::from_utf8(hosted.pipeline.stream().note(RESTORED_NOTE).ok()??).ok()?;
-        let (instance, next) = note.split_once(' ')?;
-        Some(Self { instance: Instance::parse(instance)?, next: next.parse().ok()? })
-    }
+/// Returns the note for a pipeline that is restored from this instance, up to the sequence `next`. `earlier`
+/// is the note in the backup.
+pub(crate) fn restored_note(instance: &str, next: Sequence, earlier: &[u8]) -> String {
+    let all = Instance::parse(instance).map(|instance| (instance, next)).into_iter().chain(origins(earlier));
+    all.take(MAX_ORIGINS).map(|(instance, end)| format!("{instance} {}\n", end.min(next))).collect()
 }
 
 impl Hosted {
@@ -45,8 +44,9 @@ impl Hosted {
         if self.instance == Some(instance) {
             return false;
         }
-        match Restored::of(self).filter(|restored| restored.instance == instance) {
-            Some(restored) => sequence >= restored.next,
+        let note = self.pipeline.stream().note(RESTORED_NOTE).ok().flatten().unwrap_or_default();
+        match origins(&note).find(|(origin, _)| *origin == instance) {
+            Some((_, next)) => sequence >= next,
             None => self.instance.is_some_and(|own| instance.contradicts(own)),
         }
     }
