@@ -67,16 +67,18 @@ fn main() -> Outcome<()> {
         [program, ..] => Path::new(program).canonicalize().map_err(|error| format!("{program}: {error}"))?,
     };
     let parent = PathBuf::from(arguments.get(1).map_or(".", String::as_str)).canonicalize()?;
-    let rounds: usize = arguments.get(2).map_or(Ok(5), |rounds| rounds.parse())?;
+    let rounds: usize = arguments.get(2).map_or(Ok(3), |rounds| rounds.parse())?;
     let length = Duration::try_from_secs_f64(arguments.get(3).map_or(Ok(1.5), |seconds| seconds.parse())?)?;
-    let mut table = Table::default();
+    let (mut table, mut failures) = (Table::default(), 0);
     for round in 0..rounds {
         for nodes in [1, 3] {
             for is_peer in [round % 2 == 1, round % 2 == 0] {
                 let directory = tempfile::tempdir_in(&parent)?;
                 let program = (!is_peer).then_some(program.as_path());
                 if let Err(error) = measure(program, directory.path(), nodes, length, &mut table) {
-                    return Err(format!("{error}; the logs are in {}", directory.keep().display()).into());
+                    let (side, logs) = (if is_peer { "the peer" } else { "our side" }, directory.keep());
+                    eprintln!("{side} failed on {nodes} nodes: {error}; the logs are in {}", logs.display());
+                    failures += 1;
                 }
             }
         }
@@ -84,7 +86,7 @@ fn main() -> Outcome<()> {
     table.print();
     let [ours, peer] = [ours::USER_CODE, peer::USER_CODE].map(lines_of_code);
     println!("{:52} {ours:>32} {peer:>32}", "lines of user code");
-    Ok(())
+    if failures == 0 { Ok(()) } else { Err(format!("{failures} runs failed").into()) }
 }
 
 /// Runs one round of one side. `program` is our ledger, or `None` for the peer.
@@ -96,9 +98,9 @@ fn measure(
     table: &mut Table,
 ) -> Outcome<()> {
     let (size, is_peer) = (if nodes == 1 { "one node" } else { "three nodes" }, program.is_none());
-    let cluster: &mut dyn Cluster = match program {
-        Some(program) => &mut ours::Ours::start(program, directory, nodes)?,
-        None => &mut peer::Peer::start(directory, nodes)?,
+    let mut cluster: Box<dyn Cluster> = match program {
+        Some(program) => Box::new(ours::Ours::start(program, directory, nodes)?),
+        None => Box::new(peer::Peer::start(directory, nodes, nodes > 1)?),
     };
     let loads =
         [("1 caller", 1, false), ("64 connections", 64, false), ("64 callers, 1 connection", 64, true)];
@@ -107,17 +109,22 @@ fn measure(
             continue;
         }
         let callers = cluster.callers(count, share_connection)?;
-        let figures = load::speed(cluster, callers, length)?;
+        let figures = load::speed(&mut *cluster, callers, length)?;
         for (unit, figure) in ["calls/s", "p50, ms", "p99, ms"].into_iter().zip(figures) {
             table.add(format!("{size}, {load}: {unit}"), is_peer, figure);
         }
     }
     if nodes > 1 {
+        if is_peer {
+            // The peer fails over fastest with its default election timeout.
+            drop(cluster);
+            cluster = Box::new(peer::Peer::start(&directory.join("failover"), nodes, false)?);
+        }
         let callers = cluster.callers(FAILOVER_CALLERS, true)?;
         table.add(
             format!("{size}: SIGKILL to the next reply, ms"),
             is_peer,
-            load::failover(cluster, callers)?,
+            load::failover(&mut *cluster, callers)?,
         );
     }
     Ok(())

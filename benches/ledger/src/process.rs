@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use crate::Outcome;
 
 /// How long a cluster may take to start or to fail over.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A server. It is killed when this value is dropped, or when the benchmark exits.
 pub(crate) struct Process(Child);

@@ -27,7 +27,10 @@ pub(crate) const USER_CODE: &str = include_str!("ledger.rs");
 /// The name of the application, and of its only state machine.
 const APPLICATION: &str = "ledger";
 
-/// Runs a node, its service and its gateway, with their default settings. They share a process, so that one
+const PATIENT_TIMEOUTS: &str =
+    "election_timeout_min_ns = 1_500_000_000\nelection_timeout_max_ns = 3_000_000_000";
+
+/// Runs a node, its service and its gateway, with default settings. They share a process, so that one
 /// SIGKILL stops all three and clients notice the failure at once.
 pub(crate) fn serve(config: &Path, gateways: &[String]) -> Outcome<()> {
     let (config, _) = config_file::load_from_path(config)?;
@@ -53,7 +56,10 @@ pub(crate) struct Peer {
 }
 
 impl Peer {
-    pub(crate) fn start(directory: &Path, nodes: usize) -> Outcome<Self> {
+    /// On a machine with fewer cores than the nodes have polling threads, the default election timeout causes
+    /// needless elections. If `is_patient`, the timeout is therefore as long as our lease.
+    pub(crate) fn start(directory: &Path, nodes: usize, is_patient: bool) -> Outcome<Self> {
+        let timeouts = if is_patient { PATIENT_TIMEOUTS } else { "" };
         let addresses = || (0..nodes).map(|_| format!("127.0.0.1:{}", free_port())).collect::<Vec<_>>();
         let (binds, gateways) = (addresses(), addresses());
         let members = binds.iter().enumerate().map(|(id, bind)| format!("{{ id = {id}, addr = {bind:?} }}"));
@@ -64,9 +70,9 @@ impl Peer {
             let config = format!(
                 "id = {id}\nbind = {bind:?}\ninstance_dir = {data:?}\napp_id = {APPLICATION:?}\n\
                  members = [{members}]\nservices.names = [{APPLICATION:?}]\n\
-                 crypto.enabled = false\nadmin.auth = \"none\"\n"
+                 crypto.enabled = false\nadmin.auth = \"none\"\n{timeouts}"
             );
-            std::fs::create_dir(&data)?;
+            std::fs::create_dir_all(&data)?;
             std::fs::write(data.with_extension("toml"), config)?;
             let mut command = Command::new(std::env::current_exe()?);
             command.arg(SERVE).arg(data.with_extension("toml")).args(&gateways);
