@@ -13,8 +13,7 @@ pub(crate) type Caller = Box<dyn FnMut() -> Outcome<bool> + Send>;
 
 /// The running servers of one side.
 pub(crate) trait Cluster {
-    /// Only the peer's protocol lets several callers share a connection.
-    fn callers(&mut self, count: usize, share_connection: bool) -> Outcome<Vec<Caller>>;
+    fn callers(&mut self, count: usize) -> Outcome<Vec<Caller>>;
 
     /// Reads the payee's balance from the leader.
     fn balance(&self) -> Outcome<i128>;

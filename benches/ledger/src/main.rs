@@ -67,7 +67,7 @@ fn main() -> Outcome<()> {
         [program, ..] => Path::new(program).canonicalize().map_err(|error| format!("{program}: {error}"))?,
     };
     let parent = PathBuf::from(arguments.get(1).map_or(".", String::as_str)).canonicalize()?;
-    let rounds: usize = arguments.get(2).map_or(Ok(3), |rounds| rounds.parse())?;
+    let rounds: usize = arguments.get(2).map_or(Ok(5), |rounds| rounds.parse())?;
     let length = Duration::try_from_secs_f64(arguments.get(3).map_or(Ok(1.5), |seconds| seconds.parse())?)?;
     let (mut table, mut failures) = (Table::default(), 0);
     for round in 0..rounds {
@@ -102,13 +102,8 @@ fn measure(
         Some(program) => Box::new(ours::Ours::start(program, directory, nodes)?),
         None => Box::new(peer::Peer::start(directory, nodes, nodes > 1)?),
     };
-    let loads =
-        [("1 caller", 1, false), ("64 connections", 64, false), ("64 callers, 1 connection", 64, true)];
-    for (load, count, share_connection) in loads {
-        if share_connection && !is_peer {
-            continue;
-        }
-        let callers = cluster.callers(count, share_connection)?;
+    for (load, count) in [("1 caller", 1), ("64 callers", 64)] {
+        let callers = cluster.callers(count)?;
         let figures = load::speed(&mut *cluster, callers, length)?;
         for (unit, figure) in ["calls/s", "p50, ms", "p99, ms"].into_iter().zip(figures) {
             table.add(format!("{size}, {load}: {unit}"), is_peer, figure);
@@ -120,7 +115,7 @@ fn measure(
             drop(cluster);
             cluster = Box::new(peer::Peer::start(&directory.join("failover"), nodes, false)?);
         }
-        let callers = cluster.callers(FAILOVER_CALLERS, true)?;
+        let callers = cluster.callers(FAILOVER_CALLERS)?;
         table.add(
             format!("{size}: SIGKILL to the next reply, ms"),
             is_peer,

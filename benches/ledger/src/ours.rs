@@ -1,4 +1,4 @@
-//! `examples/ledger`. Callers reach it over HTTP, and send an `Idempotency-Key` with every call.
+//! `examples/ledger`. Each caller has its own HTTP connection, and sends an `Idempotency-Key` with every call.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -74,7 +74,7 @@ impl Ours {
 }
 
 impl Cluster for Ours {
-    fn callers(&mut self, count: usize, _share_connection: bool) -> Outcome<Vec<Caller>> {
+    fn callers(&mut self, count: usize) -> Outcome<Vec<Caller>> {
         let (leader, first) = (self.leader_index()?, self.callers);
         self.callers += count;
         let caller = |caller| -> Caller {

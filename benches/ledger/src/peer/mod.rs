@@ -1,4 +1,4 @@
-//! The ledger on ultima_cluster. Callers reach it through its TCP gateway, with its own client library.
+//! The ledger on ultima_cluster. All callers share one pipelined connection to its TCP gateway.
 
 mod ledger;
 
@@ -97,13 +97,13 @@ impl Peer {
 }
 
 impl Cluster for Peer {
-    fn callers(&mut self, count: usize, share_connection: bool) -> Outcome<Vec<Caller>> {
+    fn callers(&mut self, count: usize) -> Outcome<Vec<Caller>> {
         let transfer = Transfer { from: "bank".to_owned(), to: PAYEE.to_owned(), amount: 1 };
         let command = encode_to_vec(transfer, standard())?;
-        let shared = share_connection.then(|| self.connect()).transpose()?.map(Arc::new);
+        // The library runs polling threads for each connection, so it is much faster with one connection.
+        let client = Arc::new(self.connect()?);
         let caller = |_| -> Outcome<Caller> {
-            let client = shared.clone().map_or_else(|| self.connect().map(Arc::new), Ok)?;
-            let command = command.clone();
+            let (client, command) = (Arc::clone(&client), command.clone());
             // The client library finds the leader, and resends the command after a failover.
             Ok(Box::new(
                 move || Ok(decode_from_slice(&client.submit(&command)?.wait()?.bytes, standard())?.0),
