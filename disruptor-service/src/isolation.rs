@@ -8,8 +8,7 @@ use disruptor_journal::Sequence;
 
 use crate::abort;
 use crate::failure::FailureKind;
-use crate::ports::Signals;
-use crate::sync::{catch, lock};
+use crate::sync::catch;
 
 /// Remembers across restarts where a service has crashed the process. The server implements this trait for
 /// the services that it hosts. See [`Service::isolate`](crate::Service::isolate).
@@ -54,9 +53,9 @@ fn mix(hash: u64, value: u64) -> u64 {
 }
 
 impl Guard {
-    pub(crate) fn new(signals: &Signals, stage: &str) -> Self {
+    pub(crate) fn new(isolation: Option<Arc<dyn Isolation>>, stage: &str) -> Self {
         let stage = stage.bytes().map(u64::from).fold(0xcbf2_9ce4_8422_2325, mix);
-        Self { isolation: lock(&signals.isolation).clone(), stage }
+        Self { isolation, stage }
     }
 
     /// Runs a handler for an input, a timer or an effect. Returns an error if the handler panics, or if it

@@ -76,7 +76,8 @@ impl<D: Declaration> Machine<D> {
         let effects = effects.map(|(stage, _)| EffectPort::new(stage, None)).collect();
         let (sender, parts) = channel();
         let ports = Arc::new(Ports::new(D::STAGES, effects, Arc::default(), sender));
-        let sequencer = Sequencer::new(cursor, config.version, decisions.skipped_inputs(), &ports.signals);
+        let sequencer =
+            Sequencer::new(cursor, config.version, decisions.skipped_inputs(), ports.signals.guard(""));
         let mut wiring =
             Wiring::new(Arc::clone(&ports), cursor.next, states, config, decisions, max_output_bytes);
         let inline = recipe.inline(&mut wiring)?;

@@ -13,7 +13,7 @@ use disruptor_pipeline::HandlerResult;
 
 use crate::declaration::{StageInfo, StageKind};
 use crate::failure::Failure;
-use crate::isolation::Isolation;
+use crate::isolation::{Guard, Isolation};
 use crate::outputs::Produced;
 use crate::replies::Replies;
 use crate::sequencer::Cursor;
@@ -135,6 +135,11 @@ pub(crate) struct Signals {
 }
 
 impl Signals {
+    /// Returns the guard of a stage. The decoder of the inputs has an empty name.
+    pub(crate) fn guard(&self, stage: &str) -> Guard {
+        Guard::new(lock(&self.isolation).clone(), stage)
+    }
+
     /// Calls a method of the service's isolation, if the service has one.
     pub(crate) fn with_isolation<T>(&self, call: impl FnOnce(&dyn Isolation) -> T) -> Option<T> {
         let isolation = lock(&self.isolation).clone();

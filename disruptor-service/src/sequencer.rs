@@ -6,7 +6,6 @@ use crate::declaration::Declaration;
 use crate::entry::Entry;
 use crate::failure::{Failure, FailureKind};
 use crate::isolation::Guard;
-use crate::ports::Signals;
 use crate::slot::{Header, Slot};
 
 /// A position in the log, with the time and the version that apply there.
@@ -36,8 +35,8 @@ pub(crate) struct Sequencer<D: Declaration> {
 }
 
 impl<D: Declaration> Sequencer<D> {
-    pub(crate) fn new(cursor: Cursor, build: u32, skipped: Vec<Sequence>, signals: &Signals) -> Self {
-        Self { cursor, build, skipped, initial: D::event(), guard: Guard::new(signals, "") }
+    pub(crate) fn new(cursor: Cursor, build: u32, skipped: Vec<Sequence>, guard: Guard) -> Self {
+        Self { cursor, build, skipped, initial: D::event(), guard }
     }
 
     /// Returns the header of a slot that isn't in the log.

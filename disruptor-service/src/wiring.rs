@@ -12,7 +12,6 @@ use crate::context::Context;
 use crate::decisions::Decisions;
 use crate::declaration::Declaration;
 use crate::failure::{Failure, FailureKind};
-use crate::isolation::Guard;
 use crate::places::Places;
 use crate::ports::Ports;
 use crate::slot::Slot;
@@ -100,7 +99,7 @@ impl<D: Declaration> Wiring<D> {
     /// Creates the wrapper of a plain stage. `stage` is an index into [`Declaration::STAGES`].
     pub fn plain(&mut self, stage: usize) -> Plain {
         let name = D::STAGES[stage].name;
-        Plain { name, guard: Guard::new(&self.ports.signals, name), ports: Arc::clone(&self.ports) }
+        Plain { name, guard: self.ports.signals.guard(name), ports: Arc::clone(&self.ports) }
     }
 
     /// Creates a worker of a stage with state, and loads the worker's part of the snapshot.
@@ -111,7 +110,7 @@ impl<D: Declaration> Wiring<D> {
         let first = self.decisions.new_stages.get(name).copied().unwrap_or(if is_new { i64::MAX } else { 0 });
         let mut stateful = Stateful {
             name,
-            guard: Guard::new(&self.ports.signals, name),
+            guard: self.ports.signals.guard(name),
             first,
             initial: Arc::new(Mutex::new(state.clone())),
             state,
@@ -143,7 +142,7 @@ impl<D: Declaration> Wiring<D> {
         let port = self.ports.effects.iter().position(|port| port.stage == stage);
         Effect {
             name,
-            guard: Guard::new(&self.ports.signals, name),
+            guard: self.ports.signals.guard(name),
             ports: Arc::clone(&self.ports),
             port: port.expect("the declaration lists this effect"),
             next: self.first,

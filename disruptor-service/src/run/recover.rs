@@ -112,7 +112,7 @@ pub(super) fn start<D: Declaration>(
     let feeder = Feeder::<D> {
         log: log.clone(),
         consumer,
-        sequencer: Sequencer::new(cursor, config.version, skipped, &shared.signals),
+        sequencer: Sequencer::new(cursor, config.version, skipped, shared.signals.guard("")),
         handle: Arc::clone(&handle),
         snapshot_hashes: Arc::clone(&snapshot_hashes),
         accepted_below,
