@@ -1,5 +1,5 @@
-//! Lets the program that hosts a service trace a crash of the process to a handler, and keep that handler from
-//! crashing the process again.
+//! Lets the program that hosts a service trace a crash of the process to a handler, and keep that handler
+//! from crashing the process again.
 
 use std::fmt;
 use std::sync::Arc;

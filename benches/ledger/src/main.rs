@@ -1,5 +1,5 @@
-//! Compares `examples/ledger` with the same ledger on ultima_cluster, on one node and on three, in interleaved
-//! rounds. Both sides sync before they reply, and apply a retried call only once.
+//! Compares `examples/ledger` with the same ledger on ultima_cluster, on one node and on three, in
+//! interleaved rounds. Both sides sync before they reply, and apply a retried call only once.
 //!
 //! ```text
 //! cargo build --release -p ledger

@@ -1,4 +1,5 @@
-//! `examples/ledger`. Each caller has its own HTTP connection, and sends an `Idempotency-Key` with every call.
+//! `examples/ledger`. Each caller has its own HTTP connection, and sends an `Idempotency-Key` with every
+//! call.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
