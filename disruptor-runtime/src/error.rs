@@ -104,7 +104,7 @@ impl fmt::Display for Closed {
                 )
             }
             Why::Elsewhere(poller) => {
-                write!(f, "another process has the poller `{poller}`: choose it in the `Options` of this one")
+                write!(f, "another process has the poller `{poller}`: select it here with `Options::stages`")
             }
             Why::Released(poller) => write!(
                 f,

@@ -119,7 +119,7 @@ const COUNTERS_OF_STAGES: [Metric<StageSnapshot, u64>; 9] = [
     ("disruptor_stage_waits", "Waits for events", |stage| stage.counters.waits),
     ("disruptor_stage_looks", "Polls that found no events during waits", |stage| stage.counters.looks),
     ("disruptor_stage_parks", "Times that the stage parked", |stage| stage.counters.parks),
-    ("disruptor_stage_rests", "Rests after small batches of a dense stream", |stage| stage.counters.rests),
+    ("disruptor_stage_rests", "Short pauses to let events accumulate", |stage| stage.counters.rests),
     ("disruptor_stage_faults", "Errors that the handler returned", |stage| stage.counters.faults),
     ("disruptor_stage_retries", "Batches that were retried", |stage| stage.counters.retries),
     ("disruptor_stage_skipped", "Events that were skipped after an error", |stage| stage.counters.skipped),

@@ -266,7 +266,7 @@ fn report_wait(memory: &dyn AnyMemory) {
         let _ = writeln!(
             io::stderr(),
             "disruptor-pipeline: `join` has waited {REPORT_AFTER:?} for the producers of the pipeline{name} \
-             to be dropped, and they publish nothing: drop them before you call `join`, or call `drain`"
+             to be dropped, but they are idle: drop them before you call `join`, or call `drain`"
         );
     }
 }
@@ -332,7 +332,7 @@ impl<H> fmt::Display for JoinError<H> {
             Self::Overdue(Overdue { waited, stages, .. }) => {
                 write!(
                     f,
-                    "the pipeline has not ended after {waited:?}: stages that still run: {}",
+                    "the pipeline has not ended after {waited:?}: stages still running: {}",
                     stages.join(", ")
                 )
             }

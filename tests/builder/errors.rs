@@ -81,7 +81,7 @@ fn build_reports_all_errors_at_once() {
         error.to_string().contains("choose a power of two from 1 to 1099511627776, such as 64"),
         "{error}"
     );
-    assert!(error.to_string().contains("the order of `a` refers to `jurnal`"), "{error}");
+    assert!(error.to_string().contains("`a` is ordered relative to `jurnal`"), "{error}");
 
     let empty = problems(Builder::single(16, i64::default));
     assert_eq!(empty[0].code, "empty-topology");

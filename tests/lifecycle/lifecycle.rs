@@ -179,7 +179,7 @@ fn an_overdue_join_returns_the_running_pipeline() {
             back = overdue(back.running.join_within(SOON));
         }
         let told = JoinError::Overdue(back);
-        assert_eq!(told.to_string(), "the pipeline has not ended after 20ms: stages that still run: second");
+        assert_eq!(told.to_string(), "the pipeline has not ended after 20ms: stages still running: second");
         let JoinError::Overdue(back) = told else { unreachable!() };
         let back = overdue(back.running.halt_within(SOON));
         assert_eq!(back.stages, ["second"]);

@@ -409,7 +409,7 @@ fn a_claim_that_does_not_fit_returns_an_error() {
 }
 
 #[test]
-#[should_panic(expected = "event 2 of a claim of 2")]
+#[should_panic(expected = "index 2 is out of bounds for a claim of 2 events")]
 fn indexing_past_the_end_of_a_claim_panics() {
     let count = |_: &i64, _: i64, _: bool| {};
     let _ = disruptor! { event: i64; ring: 4; < count > }.run(|producer| {

@@ -169,7 +169,7 @@ macro_rules! lies {
                 let lies = || WrongLength { said, gives };
                 let told = catch_unwind(AssertUnwindSafe(|| producer.publish_batch_with(fill, lies())));
                 let told = *told.expect_err("the length is wrong").downcast::<String>().expect("a text");
-                assert!(told.contains(&format!("said that it had {said}, and gave ")), "{told}");
+                assert!(told.contains(&format!("reported a length of {said}, but yielded ")), "{told}");
                 let within = AssertUnwindSafe(|| producer.publish_batch_with_within(LONG, fill, lies()));
                 assert!(catch_unwind(within).is_err());
                 let tried = catch_unwind(AssertUnwindSafe(|| producer.try_publish_batch_with(fill, lies())));

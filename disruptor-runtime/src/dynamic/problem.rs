@@ -45,12 +45,12 @@ impl Error for BuildError {}
 pub(super) fn of_stage(new: &NewStage) -> Option<Problem> {
     let name = &new.name;
     if new.workers == 0 {
-        let text = format!("the pool `{name}` has no worker, so no event would ever pass it");
+        let text = format!("the pool `{name}` has no workers, so it could never handle an event");
         let help = "give it at least one handler".to_owned();
         return Some(Problem { code: "no-worker", text, help });
     }
     if new.by_key && new.writes {
-        let text = format!("the workers of `{name}` write to events that they share by key");
+        let text = format!("the workers of `{name}` write to events, so they cannot use `by_key`");
         let help = format!(
             "remove `by_key`, so that the workers of `{name}` take turns, or let them only read \
              (`Stage::pool`): while one worker writes an event, the others read its key"
@@ -69,7 +69,7 @@ pub(super) fn unknown(stage: &str, name: &str, known: &[String]) -> Problem {
     } else {
         format!("the other stages are {}", known.join(", "))
     };
-    let text = format!("the order of `{stage}` refers to `{name}`, but there is no such stage");
+    let text = format!("`{stage}` is ordered relative to `{name}`, but there is no such stage");
     Problem { code: "unknown-stage", text, help }
 }
 
@@ -111,7 +111,7 @@ pub(super) fn of_finding(finding: &Finding, graph: &Graph) -> Problem {
     let help = match finding.code {
         Code::Conflict => conflict(finding, graph),
         Code::EmptyTopology => Some("add a stage: `builder.handle_events_with([Stage::new(…)])`".to_owned()),
-        Code::DuplicateStage => Some("give the second one a name of its own".to_owned()),
+        Code::DuplicateStage => Some("rename one of the two stages".to_owned()),
         _ => None,
     };
     Problem {

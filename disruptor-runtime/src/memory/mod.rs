@@ -235,7 +235,7 @@ unsafe impl<E, P: Publication, const N: usize, const S: usize> Memory for RingMe
 
 impl<E, P: Publication, const N: usize, const S: usize> RingMemory<E, P, N, S> {
     const RING_IS_A_POWER_OF_TWO: () =
-        assert!(N.is_power_of_two(), "the ring must have a power of two of slots: 1024, 4096, 1 << 16 …");
+        assert!(N.is_power_of_two(), "the ring size must be a power of two: 1024, 4096, 1 << 16 …");
     /// Pending claims may span more than one ring, and their count must stay far below the flag bits of a
     /// progress word.
     const RING_IS_COUNTABLE: () = assert!(N <= 1 << 40, "the ring must have at most 1 << 40 slots");

@@ -43,8 +43,9 @@ impl HugePages {
         let asked = self.asked.unwrap_or_default();
         let bytes = if asked.is_empty() { 0 } else { system::huge_bytes(&asked) };
         let refused = self.refused.or_else(|| {
-            (bytes < asked.len())
-                .then(|| format!("the system had enough for {} of {} KiB", bytes >> 10, asked.len() >> 10))
+            (bytes < asked.len()).then(|| {
+                format!("the OS had huge pages for only {} of {} KiB", bytes >> 10, asked.len() >> 10)
+            })
         });
         (Some(bytes), refused.map(|reason| Warning::HugePagesRefused { reason }).into_iter().collect())
     }
@@ -100,7 +101,7 @@ mod system {
         let range = super::whole_pages(start, length, page);
         if range.is_empty() {
             return Err(format!(
-                "the ring has {} KiB, which contain no whole page of {} KiB: enlarge the ring",
+                "the ring ({} KiB) does not cover a whole huge page ({} KiB): enlarge the ring",
                 length >> 10,
                 page >> 10
             ));

@@ -30,8 +30,8 @@ pub enum PollError {
     Closed(#[from] Closed),
     /// The pipeline sends no wake-ups, so a task that waits for events would sleep forever.
     #[error(
-        "the poller `{poller}` cannot be awaited, as it gets no wake-ups: give it a wait that blocks, \
-         `wait: Blocking` (with a builder, `.wait(Blocking::default())`, or call `wake_ups` on the builder)"
+        "the poller `{poller}` cannot be awaited, as it gets no wake-ups: declare it with `wait: Blocking`; \
+         with a builder, call `.wait(Blocking::default())` on the stage or `wake_ups` on the builder"
     )]
     NoWakeUps {
         /// The poller.

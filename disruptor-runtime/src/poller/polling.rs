@@ -41,7 +41,7 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
 }
 
 /// The future of [`Poller::poll_async`].
-#[must_use = "nothing is polled before it is awaited"]
+#[must_use = "the future handles no events unless it is awaited"]
 pub struct Polling<'p, M: Memory, B: Barrier<M>, W, V, R, F> {
     poller: &'p mut Poller<M, B, W, V>,
     handle: F,

@@ -10,7 +10,7 @@ use crate::memory::Memory;
 use crate::wait::Wait;
 
 /// Polls that handle a limited number of events each. Created by [`Poller::take`].
-#[must_use = "it polls nothing by itself"]
+#[must_use = "`take` does nothing until you call `poll` on its result"]
 pub struct Take<'a, M: Memory, B: Barrier<M>, W, V> {
     poller: &'a mut Poller<M, B, W, V>,
     most: usize,

@@ -291,7 +291,7 @@ impl<P: Claims> IndexMut<usize> for Claim<'_, P> {
 #[cold]
 #[inline(never)]
 fn beyond(index: usize, count: usize) -> ! {
-    panic!("event {index} of a claim of {count}")
+    panic!("index {index} is out of bounds for a claim of {count} events")
 }
 
 impl<'c, P: Claims> IntoIterator for &'c mut Claim<'_, P> {

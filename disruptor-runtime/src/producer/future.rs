@@ -77,14 +77,14 @@ impl<Types: ProducerTypes> Producer<Types> {
 
 /// The future of [`Producer::publish_async`].
 // This is a named type because the compiler reports an unmet bound of an `async fn` three times.
-#[must_use = "nothing is published before it is awaited"]
+#[must_use = "the future publishes nothing unless it is awaited"]
 pub struct Publishing<'p, Types: ProducerTypes, X> {
     room: Room<'p, Types>,
     write: Option<X>,
 }
 
 /// The future of [`Producer::publish_batch_async`].
-#[must_use = "nothing is published before it is awaited"]
+#[must_use = "the future publishes nothing unless it is awaited"]
 pub struct PublishingBatch<'p, Types: ProducerTypes, X> {
     room: Room<'p, Types>,
     write: Option<X>,

@@ -254,7 +254,7 @@ fn each<Event, Args>(
 #[inline(never)]
 fn too_few(said: usize, given: usize) -> ! {
     panic!(
-        "the iterator of arguments said that it had {said}, and gave {given}: nothing of the batch is \
+        "the iterator of arguments reported a length of {said}, but yielded {given}: the batch was not \
          published"
     )
 }
@@ -263,6 +263,6 @@ fn too_few(said: usize, given: usize) -> ! {
 #[inline(never)]
 fn too_many(said: usize) -> ! {
     panic!(
-        "the iterator of arguments said that it had {said}, and gave more: nothing of the batch is published"
+        "the iterator of arguments reported a length of {said}, but yielded more: the batch was not published"
     )
 }

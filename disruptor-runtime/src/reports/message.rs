@@ -125,14 +125,10 @@ impl Message {
                 emit!(warn, %stage, sequence, tries, times, ?pause, error = %text, "batch rewound");
             }
             Content::Dropped { dropped } => emit!(warn, dropped, "events dropped, since the ring was full"),
-            Content::Draining => emit!(info, "pipeline takes no more events and drains"),
+            Content::Draining => emit!(info, "pipeline is closed and draining"),
             Content::Halting => emit!(info, "pipeline is halted"),
             Content::Waiting { waited } => {
-                emit!(
-                    warn,
-                    ?waited,
-                    "`join` waits for the producers to be dropped, and they publish nothing"
-                );
+                emit!(warn, ?waited, "`join` is waiting for idle producers to be dropped");
             }
             Content::Ended => emit!(info, "pipeline ended"),
         }

@@ -58,11 +58,11 @@ fn twice(stage: &str, field: Option<&str>, entries: &Entries<'_>) -> Finding {
     let (text, help) = match field {
         Some(field) => (
             format!("the stage `{stage}` takes the field `{field}` more than once: {written}"),
-            format!("take it once, as `&mut {field}`: what can be written can be read as well"),
+            format!("take it once, as `&mut {field}`: a `&mut` also allows reading"),
         ),
         None => (
             format!("the stage `{stage}` takes the whole event, and all or part of it again: {written}"),
-            "take the whole event once, which gives every field, or list only the fields".to_owned(),
+            "take only the whole event, which includes every field, or list only the fields".to_owned(),
         ),
     };
     Finding::error(Code::SelfConflict, text, help, concerns)
@@ -203,7 +203,7 @@ impl<'a> Clash<'a> {
     fn way_out(&self) -> String {
         let Self { writer, other } = self;
         match (writer.whole(), other.whole()) {
-            (Some(_), Some(_)) => "list the fields that each of them really touches".to_owned(),
+            (Some(_), Some(_)) => "list only the fields that each stage accesses".to_owned(),
             (Some(whole), None) => writer.narrowed(whole),
             (None, Some(whole)) => other.narrowed(whole),
             (None, None) if other.writes() => "let each write its own field".to_owned(),
@@ -329,7 +329,7 @@ mod tests {
             "`b` and `a` may run at the same time: `b` writes the whole event, \
              `a` reads the whole events of a batch"
         );
-        assert_eq!(help, "order them with `b -> a`, or list the fields that each of them really touches");
+        assert_eq!(help, "order them with `b -> a`, or list only the fields that each stage accesses");
     }
 
     #[test]
@@ -367,7 +367,7 @@ mod tests {
             found[0].text,
             "the stage `risk` takes the field `score` more than once: `&score` and `&mut score`"
         );
-        assert_eq!(found[0].help, "take it once, as `&mut score`: what can be written can be read as well");
+        assert_eq!(found[0].help, "take it once, as `&mut score`: a `&mut` also allows reading");
         assert_eq!(accesses(&found[0]), [2, 1]);
     }
 
@@ -382,7 +382,7 @@ mod tests {
         );
         assert_eq!(
             found[0].help,
-            "take the whole event once, which gives every field, or list only the fields"
+            "take only the whole event, which includes every field, or list only the fields"
         );
         assert_eq!(accesses(&found[0]), [1, 2, 0]);
     }

@@ -21,7 +21,7 @@ pub(crate) fn self_loops(graph: &Graph) -> Vec<Finding> {
 
 fn self_loop(name: &str, edge: EdgeId) -> Finding {
     let text = format!("the stage `{name}` waits on itself: `{name} -> {name}`");
-    let help = "remove the arrow; if two stages are meant, give one of them another name";
+    let help = "remove the arrow; if you meant two different stages, rename one of them";
     Finding::error(Code::SelfLoop, text, help, vec![Concern::Edge(edge)])
 }
 
@@ -77,7 +77,7 @@ fn cycle(graph: &Graph, stages: &[usize]) -> Finding {
     }
     let (_, from, to) = arrows[wrong];
     let help = format!(
-        "remove one of these arrows, for example `{} -> {}`: every stage would wait for another to go first",
+        "remove one of these arrows, for example `{} -> {}`: in a cycle, no stage can run first",
         graph.name(from),
         graph.name(to)
     );
@@ -177,7 +177,7 @@ mod tests {
         assert_eq!(found[0].text, "these stages wait on each other in a cycle: `a -> b -> c -> a`");
         assert_eq!(
             found[0].help,
-            "remove one of these arrows, for example `c -> a`: every stage would wait for another to go first"
+            "remove one of these arrows, for example `c -> a`: in a cycle, no stage can run first"
         );
         assert_eq!(found[0].concerns, [3, 1, 2].map(|edge| Concern::Edge(EdgeId(edge))));
     }
@@ -221,7 +221,7 @@ mod tests {
         let found = self_loops(&graph);
         assert_eq!(found.len(), 2);
         assert_eq!(found[0].text, "the stage `a` waits on itself: `a -> a`");
-        assert_eq!(found[0].help, "remove the arrow; if two stages are meant, give one of them another name");
+        assert_eq!(found[0].help, "remove the arrow; if you meant two different stages, rename one of them");
         assert_eq!(found[0].concerns, [Concern::Edge(EdgeId(0))]);
         assert_eq!(found[1].text, "the stage `b` waits on itself: `b -> b`");
     }

@@ -73,10 +73,7 @@ fn unwritten(graph: &Graph, reader: StageId, field: &str, writers: &[StageId], p
             let verb = if writers.len() == 1 { "writes" } else { "write" };
             (
                 format!("`{reader}` reads the field `{field}` before {names} {verb} it"),
-                format!(
-                    "replace the arrows that lead back with `{} -> {reader}`, or {listed}",
-                    graph.name(*first)
-                ),
+                format!("reverse their order to `{} -> {reader}`, or {listed}", graph.name(*first)),
             )
         }
     };
@@ -144,7 +141,7 @@ mod tests {
         );
         assert_eq!(
             help,
-            "replace the arrows that lead back with `b -> a`, \
+            "reverse their order to `b -> a`, \
              or list it in `input` if it has a value before the first stage: `input: raw, x;`"
         );
     }

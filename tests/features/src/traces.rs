@@ -154,13 +154,9 @@ fn failures_drains_and_halts_are_traced() {
     within("ends", || {
         record();
         for (name, how, told) in [
-            ("traced-drain", 0, vec!["info: pipeline takes no more events and drains"]),
+            ("traced-drain", 0, vec!["info: pipeline is closed and draining"]),
             ("traced-halt", 1, vec!["info: pipeline is halted"]),
-            (
-                "traced-both",
-                2,
-                vec!["info: pipeline takes no more events and drains", "info: pipeline is halted"],
-            ),
+            ("traced-both", 2, vec!["info: pipeline is closed and draining", "info: pipeline is halted"]),
         ] {
             let gate = Gate::default();
             let held = gate.clone();
