@@ -278,7 +278,7 @@ pub fn decode(text: Bytes, options: Options) -> Result<Events, Error> {
     decoder.finish();
     let events = decoder.next().unwrap_or_else(|| Ok(Events::new(Bytes::new(), Vec::new(), true)))?;
     if decoder.next().transpose()?.is_some() {
-        let text = format!("converted to JSON, the CSV has more than {max_bytes} bytes");
+        let text = format!("the CSV has more than {max_bytes} bytes once it is converted to JSON");
         return Err(Error::new(ErrorKind::TooLarge, text).help("split it, or use `disruptor event batch`"));
     }
     Ok(events)

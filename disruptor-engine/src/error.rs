@@ -23,7 +23,7 @@ pub enum Error {
         error: io::Error,
     },
     /// A file has changed since it was written.
-    #[error("{} is damaged: {reason}; restore a backup, or remove it to start without it", path.display())]
+    #[error("{} is damaged: {reason}; restore it from a backup, or delete the file", path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
@@ -160,8 +160,8 @@ pub enum PublishError {
     /// The stream remembers the [idempotency key](crate::IdempotencyKey), but the key's first events are too
     /// old to compare.
     #[error(
-        "the idempotency key was used up to event {last}, and the first events with that key are too old to \
-         compare"
+        "the idempotency key was last used for event {last}, and its first events are too old to compare \
+         with this request"
     )]
     KeyExpired {
         /// The last event with the key.
@@ -231,7 +231,7 @@ pub enum ControlError {
 
 /// Why an engine hasn't stopped in time.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("still handling a message: {}; wait longer, or exit the process", agents.join(", "))]
+#[error("these agents are still handling a message: {}; wait longer, or exit the process", agents.join(", "))]
 pub struct StopError {
     /// The names of the agents that are still busy.
     pub agents: Vec<String>,

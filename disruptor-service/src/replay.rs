@@ -139,7 +139,7 @@ impl<D: Declaration> Replay<D> {
             let last = journal.next_sequence() - 1;
             let reason = match last {
                 ..0 => "the log is empty".to_owned(),
-                _ => format!("the log has no state at sequence {sequence}, only from {oldest} to {last}"),
+                _ => format!("the log has no state at sequence {sequence}; choose from {oldest} to {last}"),
             };
             return Err(Failure::new(FailureKind::Unreadable, reason));
         }

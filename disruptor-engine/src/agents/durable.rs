@@ -160,7 +160,7 @@ impl<M: MessageType> Task for Durable<M> {
             catch(|| context.trace(&shared.name, |context| agent.handle(&self.message, context)))
         {
             self.agent = None;
-            let hint = format!(" (`AgentOptions::give_up_on({sequence})` leaves it out of the state)");
+            let hint = format!(" (to skip this message, use `AgentOptions::give_up_on({sequence})`)");
             let failure = output.fail(if is_replay { reason + &hint } else { reason });
             if shared.outbox() > 0 {
                 // Flush the outbox now. Nothing drains it during the backoff, and the next attempt needs the

@@ -49,7 +49,10 @@ impl Places {
             for index in 0..count {
                 let core = agent.cores.get(index).copied().or_else(|| shared_left.next());
                 if core.is_none() && !shared.is_empty() {
-                    return Err(wrong(format!("no core is left for it: `cores` has {}", shared.len())));
+                    return Err(wrong(format!(
+                        "no core is left for it: `cores` lists only {}",
+                        shared.len()
+                    )));
                 }
                 let mut place = ThreadPlace::default();
                 if let Some(core) = core {

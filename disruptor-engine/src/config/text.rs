@@ -87,7 +87,7 @@ pub(super) fn look_alike(text: &str, at: usize) -> Option<&'static str> {
             Some("replace the curly quotes with straight ones: \" or '")
         }
         '\u{A0}' | '\u{2007}' | '\u{202F}' | '\u{3000}' => {
-            Some("replace the unusual space, which looks like an ordinary one")
+            Some("replace the special Unicode space with an ordinary space")
         }
         '\u{200B}' | '\u{200C}' | '\u{200D}' | '\u{FEFF}' => Some("remove the invisible character"),
         _ => None,

@@ -282,8 +282,8 @@ impl Cluster {
                 Refusal::Failed(Problem::new(format!("cannot move {} aside: {error}", directory.display())))
             })?;
             log(format_args!(
-                "pipeline `{name}`: NATS lists a different pipeline under this name, or records a deletion \
-                 that may be of a different pipeline; this server's replica was moved to {}",
+                "pipeline `{name}`: moved this server's replica to {}, because NATS either lists a \
+                 different pipeline under this name, or records a deletion without saying of which pipeline",
                 moved.display()
             ));
         }

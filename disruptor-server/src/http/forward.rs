@@ -220,7 +220,7 @@ impl Leader {
         let mut headers = only(request.headers(), &REQUEST_HEADERS);
         let is_downgrade = app.settings().tls.is_some() && address.scheme_str() != Some("https");
         if is_downgrade && headers.contains_key(AUTHORIZATION) {
-            let detail = format!("the leader `{node}` has no HTTPS, so your token isn't sent there");
+            let detail = format!("the leader `{node}` doesn't use HTTPS, so your token can't be forwarded");
             return Err(Failure::later(detail).help("set `server.tls` on all servers of the cluster"));
         }
         headers.insert(FORWARDED_FOR, HeaderValue::try_from(caller.0.to_string()).expect("it is ASCII"));

@@ -208,7 +208,7 @@ pub(super) async fn delete(
     if blocking(move || all.pipelines.delete(&name)).await?? {
         return Ok(StatusCode::NO_CONTENT);
     }
-    Err(find(&app, &pipeline).err().unwrap_or_else(|| Failure::later("the pipeline was created again")))
+    Err(find(&app, &pipeline).err().unwrap_or_else(|| Failure::later("the pipeline has just been recreated")))
 }
 
 /// Start the stages of a pipeline
@@ -232,7 +232,7 @@ pub(super) async fn start(
         hosted
             .pipeline
             .start_and_save()
-            .map_err(|error| Failure::later(format!("cannot save that the stages were started: {error}")))?;
+            .map_err(|error| Failure::later(format!("cannot store the stages' started state: {error}")))?;
         wait_for_notes(&hosted).map(|()| hosted.pipeline.report())
     });
     Ok(json(StatusCode::OK, &status.await??))

@@ -191,7 +191,8 @@ impl From<PublishError> for Failure {
             PublishError::KeyExpired { last, is_complete } => Self::new(
                 StatusCode::UNPROCESSABLE_ENTITY,
                 format!(
-                    "the Idempotency-Key was used up to event {last}, too long ago to compare all its events"
+                    "the Idempotency-Key was last used for event {last}, and its first events are too old to \
+                     compare with this request"
                 ),
             )
             .code(Code::IdempotencyKeyExpired)

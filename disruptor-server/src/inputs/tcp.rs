@@ -86,7 +86,7 @@ fn address(input: &TcpInput, sources: &Sources) -> Result<SocketAddr, Problem> {
         "listen on 127.0.0.1, or let the operator add `{address}` to `allow.listen` in the server's \
          configuration"
     );
-    Err(problem("other machines can reach it").help(help).code(Code::NotAllowed))
+    Err(problem("other machines could connect to this address").help(help).code(Code::NotAllowed))
 }
 
 fn run(input: &TcpInput, address: Result<SocketAddr, Problem>, feed: &Feed, account: &Account) {

@@ -26,7 +26,7 @@ pub(super) fn apply(stream: &Stream, old: &Definition, new: &Definition, flow: &
             // Otherwise retention would keep the events that the removed stage hasn't handled.
             stream.remove_consumer(name)?;
             if lag > 0 {
-                log(format_args!("warning: the stage {pipeline}/{name} is removed with {backlog}"));
+                log(format_args!("warning: removing the stage {pipeline}/{name} discards {backlog}"));
             }
             continue;
         }

@@ -266,7 +266,7 @@ impl View {
                     return match error.kind() {
                         ErrorKind::Stopped => Passage::Interrupted,
                         ErrorKind::NeedsMemory => {
-                            let help = "which is all that this server grants; raise `server.memory`";
+                            let help = "the most that this server allows a filter; raise `server.memory`";
                             Passage::TooLarge(index, format!("{error}, {help}"))
                         }
                         _ => Passage::Failed(index, error.to_string()),

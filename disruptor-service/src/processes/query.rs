@@ -47,7 +47,7 @@ fn name<Q>() -> String {
 
 fn run<Q: Query>(state: &dyn Any, query: &[u8]) -> Result<Vec<u8>, QueryError> {
     let differs = |error: &dyn fmt::Display| QueryError::Invalid(differs::<Q>(error));
-    let state = state.downcast_ref().ok_or_else(|| differs(&"it reads another state"))?;
+    let state = state.downcast_ref().ok_or_else(|| differs(&"it expects a different state type"))?;
     let query: Q = serde_json::from_slice(query).map_err(|error| differs(&error))?;
     let encoded = catch(|| serde_json::to_vec(&query.run(state))).map_err(QueryError::Panicked)?;
     encoded.map_err(|error| QueryError::Invalid(format!("the result can't be encoded as JSON: {error}")))

@@ -96,7 +96,7 @@ impl<D: Declaration> Builder<D> {
                 Ok((Down::Refused { build }, _)) => {
                     let own = &hello.build;
                     return Err(format!(
-                        "the service runs {build}, but this process has {own}: use one build"
+                        "the service runs {build}, but this process has {own}: use the same build for both"
                     ));
                 }
                 _ => return Ok(()),

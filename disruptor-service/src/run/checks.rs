@@ -70,8 +70,9 @@ pub(super) fn states_are_declared<D: Declaration>(states: &[Saved], config: &Con
     let Some(Saved { stage, .. }) = states.iter().find(|saved| !is_known(&saved.stage)) else {
         return Ok(());
     };
-    let reason =
-        format!("the snapshot has a stage `{stage}` that this build lacks; `removed_stage` drops its state");
+    let reason = format!(
+        "the snapshot has a stage `{stage}` that this build lacks; call `removed_stage` to drop its state"
+    );
     Err(Failure::new(FailureKind::Settings, reason))
 }
 
@@ -87,7 +88,7 @@ pub(super) fn remove_old_effects<D: Declaration>(log: &Stream, config: &Config) 
         if !is_removed && any_entry(log, old.position, |entry| matches!(entry, Entry::Call { .. }))? {
             let reason = format!(
                 "this build lacks the effect `{stage}`, which hasn't handled the calls from this sequence on; \
-                 `removed_stage` gives up those effects"
+                 call `removed_stage` to discard the pending effects"
             );
             return Err(Failure::new(FailureKind::Settings, reason).at(old.position));
         }

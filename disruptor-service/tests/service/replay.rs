@@ -63,5 +63,5 @@ fn a_log_that_retention_has_shortened_is_replayed_from_its_oldest_snapshot() {
     drop(running);
     let verified = bank().replay(&scratch).verify().expect("replayed");
     assert!(verified.first > 0 && verified.calls > 0 && verified.difference.is_none(), "{verified}");
-    assert!(bank().replay(&scratch).state_at(0).expect_err("it was removed").reason.contains("only from"));
+    assert!(bank().replay(&scratch).state_at(0).expect_err("it was removed").reason.contains("choose from"));
 }

@@ -372,7 +372,7 @@ fn failure(service: &ServiceHost, route: Route, error: RequestError) -> Failure 
         CallError::Recovering => match service.outage() {
             Some(reason) => Failure::later(reason).code(Code::ServiceRecovering),
             None => Failure::later(format!(
-                "the service hasn't caught up: it has applied the log entries below {}",
+                "the service hasn't caught up: it has only applied the log entries before sequence {}",
                 service.status().processed
             )),
         },

@@ -222,7 +222,7 @@ impl Follower {
             if is_truncated {
                 let window =
                     "lines written just before the truncation are lost unless they were copied first";
-                progress.warn(format!("{name} was truncated: {window}; rotation by renaming is safe"));
+                progress.warn(format!("{name} was truncated: {window}; rotate by renaming instead"));
             }
             if let Some(mut tail) = self.tails.remove(&known.number) {
                 if known.is_gone && tail.offset == known.length() {

@@ -223,7 +223,7 @@ pub(super) fn input(input: &InputStatus, skipped: u64) -> Option<Finding> {
 
 pub(super) fn expired(stage: &str, events: u64) -> Option<Finding> {
     (events > 0).then(|| {
-        let text = format!("Retention removed events before {stage} got them: {events}");
+        let text = format!("Retention removed {events} of {stage}'s pending events");
         let help = "This stage will never get these events. Increase retention, or speed up the stage.";
         Finding::new(Warning, AlertKind::Expired, text, help).in_stage(stage).with_events(events)
     })

@@ -141,7 +141,7 @@ impl Program {
                 break;
             }
             let (name, banner) = (&self.name, quote(&std::mem::take(&mut self.answers)));
-            log(format_args!("the program `{name}` wrote {banner} before it got an event; that is ignored"));
+            log(format_args!("ignoring {banner}, which the program `{name}` wrote before its first event"));
             if Instant::now() >= deadline {
                 break;
             }
