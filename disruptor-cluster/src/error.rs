@@ -71,7 +71,7 @@ pub enum Error {
     /// Too few replicas are responding, so events can't be acknowledged or the replica with the longest
     /// history can't be determined.
     #[error(
-        "too few replicas answer; check that the servers {} are running and can reach NATS. If they are \
+        "too few replicas respond; check that the servers {} are running and can reach NATS. If they are \
          permanently lost, run `disruptor cluster resolve {pipeline}` on the server with the most events",
         missing.join(", ")
     )]

@@ -20,7 +20,7 @@ pub enum Error {
         error: io::Error,
     },
     /// The program failed without being killed.
-    #[error("the program failed by itself ({status}): {output}")]
+    #[error("the program failed without being killed ({status}): {output}")]
     Program {
         /// How it ended.
         status: String,

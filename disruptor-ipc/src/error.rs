@@ -262,7 +262,7 @@ impl fmt::Display for Missing {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.pid {
             0 => write!(f, "no process runs `{}` yet", self.stage),
-            pid => write!(f, "process {pid} of `{}` has gone", self.stage),
+            pid => write!(f, "process {pid}, which ran `{}`, has exited", self.stage),
         }
     }
 }

@@ -139,7 +139,8 @@ impl Segment {
     /// processes that use it.
     pub(crate) fn open_to_use(options: &Options, kind: Kind) -> Result<Option<Self>, Error> {
         let Some(this) = Self::open(&options.folder, &options.name, kind)? else { return Ok(None) };
-        let user = this.file.metadata().map_err(|source| this.refused("look at its file", source))?.uid();
+        let user =
+            this.file.metadata().map_err(|source| this.refused("read its file's metadata", source))?.uid();
         // SAFETY: the call has no preconditions, and only returns a number.
         let is_trusted = [0, unsafe { libc::geteuid() }].contains(&user) || options.users.contains(&user);
         if is_trusted { Ok(Some(this)) } else { Err(Error::OtherUser { file: this.path.clone(), user }) }

@@ -168,7 +168,7 @@ pub enum Error {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error(
     "{} is damaged at offset {offset}: {found}, where {expected} is expected{}; nothing was changed: restore \
-     the file from a backup, or examine the remaining data (`inspect`, `dump`) and cut the journal off there \
+     the file from a backup, or examine the remaining data (`inspect`, `dump`) and remove the damaged tail \
      (`truncate`)",
     path.display(),
     survivor_text(.survivor)

@@ -141,7 +141,7 @@ fn stream(file: &Path, directory: &Path) -> Result<(), BoxError> {
     let (replicated, agrees) = standby.finish(&table)?;
     let copies = format!("journaled={journaled} replicated={replicated} standby_agrees={agrees} ");
     report(file, &parser, &table, &copies, elapsed)?;
-    if agrees { Ok(()) } else { Err("the standby has counted something else".into()) }
+    if agrees { Ok(()) } else { Err("the standby's counts differ".into()) }
 }
 
 /// Counts the flights of a journal.
@@ -164,7 +164,11 @@ fn replay(directory: &Path) -> Result<(), BoxError> {
         table.add(&parser.parse(&row));
     }
     if let Some(torn) = journal.torn() {
-        eprintln!("{} was torn by a crash: what follows offset {} is lost", torn.path.display(), torn.offset);
+        eprintln!(
+            "{} was torn by a crash: the data after offset {} is lost",
+            torn.path.display(),
+            torn.offset
+        );
     }
     report(directory, &parser, &table, "", started.elapsed())
 }

@@ -124,7 +124,7 @@ impl Encode for Row {
 
 impl Decode for Row {
     fn decode(&mut self, bytes: &[u8]) -> Result<(), BoxError> {
-        let (line, text) = bytes.split_first_chunk().ok_or("the event is no row of a table")?;
+        let (line, text) = bytes.split_first_chunk().ok_or("the event is not a CSV row")?;
         self.line = u64::from_le_bytes(*line);
         self.text.clear();
         self.text.extend_from_slice(text);

@@ -68,7 +68,7 @@ fn a_missing_count_is_an_error() {
     let gone = error(|counts| counts.retain(|bench| bench.name != "claim"));
     assert!(gone.contains("`claim` was not counted"), "{gone}");
     let nothing = error(|counts| counts[0].total = 0);
-    assert!(nothing.contains("nothing was counted of `publish`"), "{nothing}");
+    assert!(nothing.contains("no instructions were counted for `publish`"), "{nothing}");
     let batches = error(|counts| {
         let small = counts.iter_mut().find(|bench| bench.name == "stage_batch_of_1").expect("it is a bench");
         small.threads[2].1 = small.threads[1].1 + 1;

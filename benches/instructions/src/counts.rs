@@ -48,7 +48,7 @@ fn figure(name: &str, counts: &[Counts], events: u64) -> Result<f64, String> {
     };
     match instructions {
         None | Some(0) => Err(format!(
-            "nothing was counted of `{name}`: has the thread or the counted function another name now?"
+            "no instructions were counted for `{name}`: was its thread or its function renamed?"
         )),
         Some(instructions) => Ok(instructions as f64 / events as f64),
     }

@@ -71,7 +71,7 @@ impl Contenders {
             .output()
             .map_err(|error| format!("cargo does not start: {error}"))?;
         if !output.status.success() {
-            return Err(format!("{} does not build: cargo says above why", manifest.display()));
+            return Err(format!("{} failed to build: see cargo's output above", manifest.display()));
         }
         let programs = executables(&String::from_utf8_lossy(&output.stdout));
         for needed in ["contender", "growth", "latency"] {

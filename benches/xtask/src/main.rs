@@ -56,7 +56,7 @@ fn main() -> ExitCode {
 fn bench(root: &Path, options: &Options) -> Result<(), String> {
     let contenders = Contenders::build(root)?;
     if let Err(missing) = &contenders.java {
-        eprintln!("LMAX's Disruptor takes no part: {missing}");
+        eprintln!("LMAX's Disruptor is skipped: {missing}");
     }
     let lmax = contenders.java.as_ref().ok().map(|java| java.version.clone());
     let bench = Bench { options, contenders: &contenders, machine: machine::describe(root, lmax) };

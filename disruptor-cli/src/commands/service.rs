@@ -160,7 +160,7 @@ impl Service {
             }
             Self::Status { name } => (client.service(&name).status()?, name),
             Self::Skip(Decision { name, sequence, yes }) => {
-                confirm(&format!("skip input {sequence} of `{name}`, also in every later replay?"), yes)?;
+                confirm(&format!("skip input {sequence} of `{name}`, now and in every later replay?"), yes)?;
                 (client.service(&name).skip(sequence)?, name)
             }
             Self::AcceptDivergence(Decision { name, sequence, yes }) => {

@@ -49,7 +49,7 @@ pub enum Error {
         reason: &'static str,
     },
     /// A process has exited unexpectedly.
-    #[error("step {at}: the process of `{process}` has ended by itself ({status}): {output}")]
+    #[error("step {at}: the process of `{process}` exited unexpectedly ({status}): {output}")]
     Process {
         /// The index of the step.
         at: usize,

@@ -181,7 +181,7 @@ impl Run<'_> {
             self.kill(name)?;
         }
         if self.member(name)?.process.is_some() {
-            return Err(self.impossible("this process runs already"));
+            return Err(self.impossible("this process is already running"));
         }
         let process = self.spawn(name, dies_at)?;
         self.member(name)?.process = Some(process);
@@ -353,7 +353,7 @@ impl Run<'_> {
             let is_refused = events.iter().any(|event| matches!(event, Event::Refused { .. }));
             let end = match end {
                 _ if is_refused => {
-                    Some(End::Badly { status: "it didn't get its part".to_owned(), output: process.output() })
+                    Some(End::Badly { status: "it failed to attach".to_owned(), output: process.output() })
                 }
                 end => end,
             };

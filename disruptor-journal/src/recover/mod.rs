@@ -209,7 +209,7 @@ fn open(directory: &Directory) -> Result<Opened, Error> {
         let opened = opened.and_then(|reader| match readers.first() {
             Some((first, _)) if first.head().journal != reader.head().journal => {
                 let expected = format!("a segment of journal {:016x}", first.head().journal);
-                let found = format!("one of journal {:016x}", reader.head().journal);
+                let found = format!("a segment of journal {:016x}", reader.head().journal);
                 Err(Error::damaged(reader.path(), 16, expected, found))
             }
             _ => Ok(reader),

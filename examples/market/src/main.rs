@@ -134,10 +134,7 @@ fn summarise(exchange: &Exchange, matching: &Matching) -> Result<(), BoxError> {
     println!("trades {}", matching.accounts.trades);
     for agent in exchange.engine.agents() {
         let Some(latency) = agent.latency else { continue };
-        eprintln!(
-            "{:12} got half of its messages within {:.1?}, 99 % within {:.1?}",
-            agent.name, latency.p50, latency.p99
-        );
+        eprintln!("{:12} latency: p50 {:.1?}, p99 {:.1?}", agent.name, latency.p50, latency.p99);
     }
     Ok(())
 }

@@ -87,7 +87,7 @@ fn read(args: &[String]) -> Result<Asked<'_>, String> {
     let kind: Kind = kind.parse()?;
     let wanted = if kind == Kind::Load { 2 } else { 1 };
     if !(wanted..=wanted + 1).contains(&numbers.len()) {
-        return Err(format!("`{}` takes {wanted} numbers, and a wait if you like", kind.name()));
+        return Err(format!("`{}` takes {wanted} numbers, and an optional wait strategy", kind.name()));
     }
     let wait = numbers.get(wanted).map(|wait| wait.parse()).transpose()?;
     let number =

@@ -69,7 +69,8 @@ fn parse(text: &str) -> Result<Vec<Command>, String> {
             places.map(|(_, place)| place.and_then(|place| row.get(place)).unwrap_or_default());
         let message = || -> Result<Command, String> {
             let number = |name: &str, text: &str| {
-                text.parse::<u64>().map_err(|_| format!("`{text}` is no {name}: write a whole number"))
+                text.parse::<u64>()
+                    .map_err(|_| format!("`{text}` is not a valid {name}: write a whole number"))
             };
             let (symbol, quantity) = (symbol.to_uppercase().parse()?, number("quantity", quantity)?);
             let time = if time.is_empty() { 0 } else { number("time", time)? };
@@ -83,13 +84,13 @@ fn parse(text: &str) -> Result<Vec<Command>, String> {
             let side = match side.to_lowercase().as_str() {
                 "buy" | "b" | "1" => Side::Buy,
                 "sell" | "s" | "2" => Side::Sell,
-                _ => return Err(format!("`{side}` is no side: write buy or sell")),
+                _ => return Err(format!("`{side}` is not a side: write buy or sell")),
             };
             let account =
                 u32::try_from(number("account", account)?).map_err(|_| "the account is too large")?;
             let price = match limit.to_lowercase().as_str() {
                 "any" | "market" => 0,
-                "" => return Err("the price is missing: write `any` to take every price".to_owned()),
+                "" => return Err("the price is missing: write `any` for a market order".to_owned()),
                 _ => price(limit)?,
             };
             Ok(Command::New(Order { id: 0, account, symbol, side, price, quantity, time, filled: 0 }))
@@ -131,8 +132,8 @@ mod tests {
         let wrong = |text: &str| parse(text).expect_err("it is wrong");
         assert!(wrong("account,symbol,side,price\n").contains("no column `quantity`"));
         let row = |row: &str| wrong(&format!("account,symbol,side,price,quantity\n1,A,buy,1,1\n{row}\n"));
-        assert!(row("1,A,hold,1,1").contains("line 3: `hold` is no side: write buy or sell"));
+        assert!(row("1,A,hold,1,1").contains("line 3: `hold` is not a side: write buy or sell"));
         assert!(row("1,A,buy,,1").contains("line 3: the price is missing"));
-        assert!(row("1,A,buy,1,many").contains("line 3: `many` is no quantity"));
+        assert!(row("1,A,buy,1,many").contains("line 3: `many` is not a valid quantity"));
     }
 }

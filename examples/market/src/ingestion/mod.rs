@@ -10,7 +10,7 @@ pub mod websocket;
 /// # Errors
 /// Returns what is wrong with the text.
 pub fn price(text: &str) -> Result<u64, String> {
-    let wrong = || format!("`{text}` is no price: write it like 1012.50, without separators or units");
+    let wrong = || format!("`{text}` is not a price: write it like 1012.50, without separators or units");
     let (whole, part) = text.trim().split_once(['.', ',']).unwrap_or((text.trim(), ""));
     let is_number = |digits: &str| digits.bytes().all(|digit| digit.is_ascii_digit());
     if whole.is_empty() || !is_number(whole) || !is_number(part) {
