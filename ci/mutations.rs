@@ -13,9 +13,10 @@
 //! | `equivalent` | for a mutation that no test can notice, and that must therefore survive: the reason |
 //! | `quick` | `yes` for mutations that the gate runs |
 //!
-//! All mutations are compiled into one copy of the sources, and the variable `MUTANT` selects the active one:
-//! `from` becomes `if MUTANT { to } else { from }`. If that isn't valid Rust, `to` itself has the word
-//! `MUTANT` and replaces the text.
+//! All mutations are compiled into one copy of the sources, and the environment variable `MUTANT` selects the
+//! active mutation. To do this, the text of an entry's `from` key is replaced by `if MUTANT { to } else {
+//! from }`. Where that wouldn't be valid Rust, the entry's `to` key contains its own test of `MUTANT`, and
+//! replaces the text as it is.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -64,8 +65,9 @@ fn table(text: &str) -> Result<Vec<Mutation>, String> {
     Ok(all)
 }
 
-/// Returns the source with these numbered mutations, each guarded by a check of whether it is active. Fails
-/// unless each mutation's text occurs exactly once, which catches changes to the code.
+/// Applies these numbered mutations to the source, and returns the result. Each mutation is wrapped in a
+/// check of whether it is active. Fails unless the text that a mutation replaces occurs exactly once, which
+/// means that outdated mutations are detected.
 fn mutate(mut source: String, mutations: &[(usize, &Mutation)]) -> Result<String, String> {
     // Mutations of the same text are combined into a single replacement.
     let mut texts: BTreeMap<&str, Vec<(usize, &Mutation)>> = BTreeMap::new();
@@ -91,7 +93,7 @@ fn mutate(mut source: String, mutations: &[(usize, &Mutation)]) -> Result<String
                     .map(|(number, mutation)| format!("if {} {{ {} }} else ", asks(*number), mutation.to))
                     .collect();
                 let choice = format!("{choice}{{ {from} }}");
-                // The text is a statement or a value.
+                // The replaced text is either a statement or an expression. An expression needs parentheses.
                 if from.ends_with(';') { choice } else { format!("({choice})") }
             }
         };
@@ -100,7 +102,7 @@ fn mutate(mut source: String, mutations: &[(usize, &Mutation)]) -> Result<String
     Ok(source)
 }
 
-/// Added to the copy, to find out which mutation is active.
+/// Code that is appended to the copied sources. The mutated code calls it to check which mutation is active.
 const ASKED: &str = "
 /// Returns whether this mutation is active.
 #[allow(dead_code)]
@@ -133,11 +135,11 @@ fn copy(from: &Path, to: &Path) -> std::io::Result<()> {
 enum Verdict {
     Passed,
     Failed(String),
-    /// The models have neither passed nor failed.
+    /// The run gave no verdict, for example because it timed out. The string holds the reason.
     None(String),
 }
 
-/// The timeout for models that take seconds without a mutation.
+/// The timeout for the models of one mutation. Without a mutation, they finish in seconds.
 const LIMIT: Duration = Duration::from_secs(300);
 
 fn cargo(tree: &Path) -> Command {
@@ -229,7 +231,8 @@ fn reason(text: &str) -> String {
     lines.next().unwrap_or("it ended otherwise").trim().chars().take(90).collect()
 }
 
-/// The numbers of caught, equivalent and wrong mutations.
+/// Three counts: mutations that were caught, mutations that passed because they don't change behaviour, and
+/// mutations with an unexpected result.
 type Tally = Mutex<(usize, usize, usize)>;
 
 /// Runs the models of a mutation, prints their verdict and counts it.

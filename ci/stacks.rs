@@ -20,7 +20,7 @@ const NEXT: *mut c_void = -1_isize as *mut c_void;
 /// The protection and flags with which Linux maps stacks: read and write; private, anonymous, `MAP_STACK`.
 const STACK: (c_int, c_int) = (3, 0x2_0022);
 
-/// The functions of the C library.
+/// The C library's own `mmap`, `munmap` and `mprotect`, which this library wraps.
 struct Behind {
     map: Map,
     unmap: Unmap,
@@ -34,7 +34,7 @@ static BEHIND: LazyLock<Behind> = LazyLock::new(|| {
         assert!(!found.is_null(), "the C library has no {name:?}");
         found
     };
-    // SAFETY: each is a function with the type from its manual page.
+    // SAFETY: each symbol is a function, and is cast to the signature in its manual page.
     unsafe {
         Behind {
             map: transmute::<*mut c_void, Map>(next(c"mmap")),

@@ -66,7 +66,8 @@ pub mod __private {
     pub mod words;
 }
 
-/// Keeps the second of two groups of items. `disruptor-service` has a macro that keeps the first group.
+/// Expands `{ A } else { B }` to `B`, the code for builds without services. `disruptor-service` has a
+/// matching macro that expands to `A`.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __disruptor_without_services {

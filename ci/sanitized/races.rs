@@ -57,7 +57,8 @@ macro_rules! diamond {
 diamond!(a_diamond_in_a_ring_of_one, 1, Yielding::default());
 diamond!(a_diamond_in_a_ring_of_two, 2, Yielding::default());
 diamond!(a_diamond_in_a_ring_of_sixty_four, 64, Yielding::default());
-// In this ring `publish_each` checks for room once for several events.
+// This ring is large enough for the fast path of `publish_each`, which checks for room once for several
+// events.
 diamond!(a_diamond_in_a_large_ring, 2048, Yielding::default());
 diamond!(a_diamond_that_blocks, 4, Blocking::default());
 

@@ -1,4 +1,4 @@
-//! The part that runs in the program under test.
+//! The code that runs in the program under test.
 
 use std::env;
 use std::fmt::Display;

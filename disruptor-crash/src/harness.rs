@@ -1,4 +1,5 @@
-//! The part that runs in the test: it starts the program, kills it, and checks the files that are left.
+//! The code that runs in the test process: it starts the program, kills it, and checks the files that are
+//! left.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;

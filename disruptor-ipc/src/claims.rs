@@ -1,5 +1,5 @@
-//! Cleans up claims that dead producers have left in a closed stream. No new producer will start on that
-//! stream, so no producer would clean them up.
+//! Cleans up the claims that dead producers have left in a closed stream. Normally the next producer does
+//! this when it starts, but no producer ever starts on a closed stream.
 
 use disruptor_runtime::processes::{self, Layout, Publication};
 
@@ -11,8 +11,8 @@ use crate::segment::Segment;
 pub(crate) struct Claims(unsafe fn(*mut u8, &Layout, usize));
 
 impl Claims {
-    /// Returns `None` for a single producer, because no stage waits for that producer's claim once the stream
-    /// is closed.
+    /// Returns `None` for a single-producer pipeline. Its stages don't wait for an open claim once the stream
+    /// is closed, so there is nothing to clean up.
     pub(crate) fn of<P: Publication>() -> Option<Self> {
         P::MULTI_PRODUCER.then_some(Self(processes::end_claims::<P>))
     }

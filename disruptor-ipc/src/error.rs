@@ -88,8 +88,7 @@ pub enum Error {
         known: Vec<String>,
     },
     /// A shard worker has died, and may have left a field half written, with an invalid value. The field
-    /// can't be repaired, because the dead worker's events can't be distinguished from those of the other
-    /// workers.
+    /// can't be repaired, because there is no way to tell which events the dead worker was handling.
     #[error(
         "ring `{ring}`: stage `{stage}` has several workers, and the worker that died may have left \
          `{field}` half written: let such a stage write only numbers, or discard the ring with \
@@ -111,7 +110,7 @@ pub enum Error {
     SkipsWriter {
         /// The stage.
         stage: String,
-        /// The first writing entry in the stage's access list.
+        /// The first entry in the stage's argument list that gives write access.
         access: String,
     },
     /// The process of a tap has died.
@@ -188,11 +187,11 @@ pub struct Owner {
     pub pid: u32,
     /// Whether the process is alive.
     pub status: Status,
-    /// True if the ring's file was removed, so that no process can take over this part.
+    /// True if the ring's file was removed, so that no new process can take over this producer or stage.
     pub is_cut_off: bool,
 }
 
-/// The status of a process that owns a part of a ring.
+/// The status of the process that runs the producer or a stage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(
     feature = "testing",
@@ -201,7 +200,7 @@ pub struct Owner {
 )]
 #[non_exhaustive]
 pub enum Status {
-    /// No process has owned this part yet.
+    /// No process has run this producer or stage yet.
     Absent,
     /// The process is alive.
     Alive,
@@ -216,7 +215,7 @@ pub enum Status {
 }
 
 impl Status {
-    /// True if a live process owns the part.
+    /// True if a live process runs this producer or stage.
     #[must_use]
     pub fn is_alive(self) -> bool {
         matches!(self, Self::Alive | Self::Stopped)

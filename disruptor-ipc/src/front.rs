@@ -20,8 +20,8 @@ use crate::{OnDeath, Shareable as _, Text, point};
 /// The size of the pages that processes can share.
 pub(crate) const PAGE: usize = 4096;
 const MAGIC: [u8; 8] = *b"disrupt\n";
-/// The notes begin with a counter that a producer may update often. This alignment keeps the notes on
-/// different cache lines from the marks.
+/// The alignment of the runtime's `Notes`. They begin with the count of dropped events, which a producer may
+/// update often, so they must not share a cache line with the stages' filter flags (marks).
 const NOTES_ALIGN: usize = 128;
 
 /// The states of a ring. The state value only ever increases.
@@ -83,8 +83,8 @@ pub(crate) struct Seat {
     pub(crate) state: AtomicU32,
     /// An [`OnDeath`].
     pub(crate) on_death: AtomicU32,
-    /// Nonzero if a process is waiting to take this seat, while another process holds it on behalf of the
-    /// dead owner.
+    /// Nonzero if a process is waiting to take this seat. It asks the process that currently holds the seat
+    /// on behalf of a dead owner to release it.
     pub(crate) wanted: AtomicU32,
 }
 
@@ -291,14 +291,14 @@ impl Front {
         }
     }
 
-    /// The marks of all stages.
+    /// The marks of all stages: the flags with which a stage withholds events from downstream stages.
     pub(crate) fn marks(&self) -> *const AtomicU64 {
         let header = self.header();
         // SAFETY: the marks follow the text in the same mapping.
         unsafe { self.0.as_ptr().add(marks_at(header.seats as usize, header.text_bytes)).cast() }
     }
 
-    /// The words of the runtime's notes.
+    /// The memory of the runtime's `Notes`, which all processes share.
     pub(crate) fn notes(&self) -> &[AtomicU64] {
         let (header, seats) = (self.header(), self.seats().len());
         let notes = self.kind().notes(header.version, seats - 1);

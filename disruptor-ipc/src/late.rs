@@ -84,7 +84,8 @@ impl Ring {
     /// producer. If the pipeline has ended, returns nothing.
     #[must_use]
     pub fn waits_for(&self) -> Vec<Owner> {
-        // Read the producer first and then the stages in order, so that no stage falsely appears to lag.
+        // The snapshot reads the producer's position first and then the stages in order, so that no stage
+        // falsely appears to lag.
         let snapshot = self.snapshot();
         let is_closed = snapshot.state != StateSnapshot::Running;
         let words =

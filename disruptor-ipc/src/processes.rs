@@ -15,7 +15,7 @@ use crate::options::Options;
 pub trait Processes: Sized {
     /// The type of the events.
     // The `Shareable` bound is on the methods rather than on this trait. Otherwise rustc wouldn't show the
-    // diagnostic hint of `Shareable`.
+    // custom error message of `Shareable` for an unsuitable event type.
     type Event;
     /// The producer. For a named pipeline `Orders`, this is also called `OrdersProducer`.
     type Producer;

@@ -115,7 +115,8 @@ impl Ring {
     /// running, but new or restarted processes can't attach.
     #[must_use]
     pub fn is_removed(&self) -> bool {
-        // The order of the checks matters, because the last stage first ends and then removes the file.
+        // Check the name first. The last stage ends before it removes the file, so the opposite order could
+        // mistake a normal end for a removal.
         !self.segment.has_name() && !self.has_ended()
     }
 
@@ -183,10 +184,10 @@ impl Ring {
         }
     }
 
-    /// Removes the ring if no process owns a part of it. Unhandled events are lost.
+    /// Removes the ring if no process runs its producer or any of its stages. Unhandled events are lost.
     ///
     /// # Errors
-    /// [`Error::Owned`] if a process still owns a part of the ring.
+    /// [`Error::Owned`] if a process still runs the producer or a stage.
     pub fn remove(self) -> Result<(), Error> {
         self.segment.unlink_if_unused()
     }
@@ -197,8 +198,9 @@ impl Ring {
         stages.into_iter().find(|stage| stage.backlog > 0).map(|stage| (stage.stage, stage.backlog))
     }
 
-    /// True if the stream has ended and the stages that never attached don't matter. They don't matter if
-    /// they have no pending events, and no remaining process could be waiting for them.
+    /// True if the ring is no longer in use: its stream is closed, no stage has unhandled events, and no
+    /// other process owns a part of it. Unlike `has_ended`, this doesn't require stages that never attached
+    /// to have ended.
     pub(crate) fn is_left(&self) -> bool {
         self.snapshot().state != StateSnapshot::Running
             && self.unhandled().is_none()

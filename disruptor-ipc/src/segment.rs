@@ -1,4 +1,4 @@
-//! A ring's file in this process, with the parts of the ring that the process owns.
+//! A ring's file as opened by this process, with the seats (producer and stages) that this process holds.
 
 mod seats;
 
@@ -127,7 +127,8 @@ impl Segment {
             let front = front.map_err(|reason| Error::NotARing { file: path.clone(), reason })?;
             let this = Self::new(name.to_owned(), path.clone(), file, front, false);
             this.join()?;
-            // Another process may have replaced the ring before this process registered as a user.
+            // Check that the name still refers to this file. Another process may have replaced the ring
+            // between our `open` and `join`.
             if this.has_name() {
                 return Ok(Some(this));
             }
@@ -148,8 +149,8 @@ impl Segment {
 
     fn new(name: String, path: PathBuf, file: File, front: Front, is_new: bool) -> Self {
         let (mine, memory) = (Mutex::default(), AtomicPtr::default());
-        // The id combines the inode number and the nonce, because inode numbers repeat after a reboot, and
-        // rings from older builds have no nonce.
+        // Combine the inode number and the nonce, because neither is unique alone: inode numbers repeat after
+        // a reboot, and rings from older builds have no nonce.
         let id =
             u128::from(file.metadata().map_or(0, |file| file.ino())) << 32 | u128::from(front.header().nonce);
         let (turn, removal) = (Mutex::default(), Once::new());
@@ -160,7 +161,8 @@ impl Segment {
     /// allows other processes to join again.
     pub(crate) fn join(&self) -> Result<(), Error> {
         let joined = locks::share(&self.file, MEMBERS).map_err(|source| self.refused("lock it", source))?;
-        // Only a process that replaces or changes the ring locks this byte exclusively.
+        // The shared lock fails only while another process holds the exclusive lock, which it takes to
+        // replace the ring or change its settings.
         if joined { Ok(()) } else { Err(Error::Ended { ring: self.name.clone() }) }
     }
 
@@ -178,7 +180,8 @@ impl Segment {
     /// Warns once if the pipeline is waiting for a process that can't attach because the ring's file was
     /// removed. The pipeline must be using the segment.
     pub(crate) fn report_removal(&self) {
-        // The order of the checks matters, because the last stage first ends and then removes the file.
+        // Check the name first. The last stage ends before it removes the file, so the opposite order could
+        // mistake a normal end for a removal.
         if !self.has_name() && self.running().next().is_some() {
             // Print a warning, because this process may never call a function that could return the error.
             self.removal.call_once(|| {

@@ -50,7 +50,7 @@ struct Watch {
     /// The state of the ring, as last seen by this process.
     state: u32,
     failed: bool,
-    /// `None` once no stage can be waiting for the claim of a dead producer.
+    /// Ends the claims of dead producers. `None` once no stage can be waiting for such a claim.
     claims: Option<Claims>,
 }
 
@@ -59,7 +59,8 @@ impl Watch {
         loop {
             let news = &self.front.header().news;
             let seen = news.count();
-            // Both references are dropped before this thread sleeps, so that the process can leave the ring.
+            // Hold strong references only while working, not while sleeping. Otherwise this thread would keep
+            // the process attached to the ring.
             let (Some(present), Some(segment)) = (self.member.present(), self.segment.upgrade()) else {
                 return;
             };
@@ -70,7 +71,8 @@ impl Watch {
                 segment.report_removal();
             }
             let words = self.front.seats().len() - 1;
-            // A stage may have ended since `hear` checked. Joins in this process must still be notified.
+            // Exit only once `elsewhere` is empty too. A stage may have ended since `hear` last checked, and
+            // the next call of `hear` must still wake the threads that are joining the pipeline.
             if self.elsewhere.is_empty() && (0..words).all(|word| present.stage(word).1) {
                 segment.unlink();
                 return;
@@ -132,8 +134,8 @@ impl Watch {
         if let Some(Ok(())) = segment.while_free(PRODUCER, || unsafe { claims.end(segment) }) {
             self.claims = None;
         }
-        // Wake the stages even if the seat is taken, because `create` in another process may have ended the
-        // claims.
+        // Wake the stages even if the producer's seat was taken. The process that took the seat may have
+        // ended the claims in its call to `create`.
         present.wake_all();
     }
 
@@ -141,7 +143,8 @@ impl Watch {
     /// seat.
     fn bury(&self, seat: usize, present: &Present, segment: &Arc<Segment>) {
         point("death.noticed");
-        // The dead process may have advanced a word without waking its waiters.
+        // The dead process may have updated a progress word and died before waking the threads that wait for
+        // it.
         present.wake_all();
         let word = seat.checked_sub(1);
         let on_death = segment.on_death(seat);
@@ -158,7 +161,8 @@ impl Watch {
                 let (member, weak) = (self.member.clone(), Arc::downgrade(segment));
                 let name = format!("{}/skip {}", segment.name, segment.label(word));
                 if thread::Builder::new().name(name).spawn(move || skip(&member, &weak, word)).is_err() {
-                    // Release the seat, because another process may be able to start the skipping thread.
+                    // The thread couldn't be started. Release the seat, so that another process can skip the
+                    // events instead.
                     segment.give_back(seat, SeatState::Skipped);
                 }
             }
@@ -186,7 +190,8 @@ fn skip(member: &Member, segment: &Weak<Segment>, word: usize) {
             return segment.give_back(word + 1, SeatState::Dead);
         }
         if seat.wanted.load(Ordering::Relaxed) != 0 {
-            // If the process that wants the seat has died meanwhile, a watch thread takes the seat again.
+            // Hand the seat over to the restarted stage. If that process has died in the meantime, a watch
+            // thread takes the seat again and resumes skipping.
             return segment.give_back(word + 1, SeatState::Skipped);
         }
         if present.skip(word) {

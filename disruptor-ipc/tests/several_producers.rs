@@ -72,7 +72,7 @@ fn child() {
     let [first, second] = [publish(0), publish(1)];
     drop(producer);
     first.join().expect("no panic");
-    // The other producer may be writing.
+    // Start the drain while the second producer may still be writing an event.
     running.monitor().drain();
     second.join().expect("no panic");
     running.join().expect("no stage fails");

@@ -334,7 +334,7 @@ fn others_go_on_without_a_stage_that_is_killed_at_any_step() {
     assert!(every_kill("book", OnDeath::Skip).0 > 2 * EVENTS as usize);
 }
 
-/// Every survivor gets a kill point, because any of them may be the one that handles the death.
+/// Both surviving processes get a kill point, because either of them may be the one that handles the death.
 #[test]
 fn death_has_its_effect_also_if_the_process_that_deals_with_it_is_killed() {
     let first = |step: &str| Kill { step: step.to_owned(), pass: 1 };

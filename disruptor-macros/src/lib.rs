@@ -1,4 +1,5 @@
-//! The procedural macro of `disruptor-pipeline`. Use it from there: `use disruptor_pipeline::disruptor;`.
+//! The procedural macro of `disruptor-pipeline`. Import it from that crate: `use
+//! disruptor_pipeline::disruptor;`.
 //!
 //! `disruptor-frontend` parses and checks declarations, and `disruptor-expand` turns them into code. Cargo
 //! builds the two in parallel. Neither needs `syn`: a declaration isn't Rust, and the Rust code in it is kept
@@ -15,16 +16,17 @@ use quote::{quote, quote_spanned};
 /// The `disruptor!` macro inserts the path of its own crate. This lets a program rename the crate, and lets
 /// other macros contain declarations.
 ///
-/// The generated code calls [`expand`] or, in an editor, [`expand_for_editor`]. The choice has to be made in
-/// the user's crate, because rust-analyzer sets `cfg(rust_analyzer)` only for the packages that the user is
-/// editing. This library is always the build that cargo made for rustc, so it can't detect an editor itself.
+/// The generated code calls [`expand`] or, in an editor, [`expand_for_editor`]. This crate can't detect an
+/// editor itself, because rust-analyzer loads the same build of it as rustc does. The generated code
+/// therefore tests `cfg(rust_analyzer)`, which rust-analyzer sets for the packages that the user is editing.
 #[proc_macro]
 pub fn declare(input: proc_macro::TokenStream) -> proc_macro::TokenStream {
     with_crate_path(input, |crate_path, input| {
-        // The `cfg` selects between two macros rather than two calls, because an editor greys out inactive
-        // code. The `allow` doesn't apply to any of the user's code. The macros aren't imported, because
-        // rustc expands imported macros later, and would report the errors of several declarations in reverse
-        // order.
+        // The `cfg` attributes select one of two helper macros, and the user's declaration is passed to that
+        // macro once. If they selected one of two calls instead, an editor would grey out the declaration as
+        // inactive code. The `allow` doesn't apply to any of the user's code. The helper macros are in
+        // textual scope, not imported with `use`. rustc expands imported macros later, and would then report
+        // the errors of several declarations in reverse order.
         let expansion = quote! {
             #[allow(unexpected_cfgs)]
             #[macro_use]

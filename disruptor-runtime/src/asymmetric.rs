@@ -2,14 +2,15 @@
 //! cost of the fences for both.
 //!
 //! If two threads each store one word and then load the other thread's word, both need a fence between the
-//! store and the load (Dekker). That fence costs a publisher about ten nanoseconds per event. On Linux, one
-//! side can skip its fence, because `membarrier` makes every running thread of the process execute a fence.
-//! The caller of `membarrier` therefore also fences on behalf of the other threads, wherever they are in
-//! their program order. See "asymmetric fences" in the C++ paper P1202, and `membarrier(2)`.
+//! store and the load (Dekker's pattern). That fence costs a publisher about ten nanoseconds per event. On
+//! Linux, the publisher can skip its fence if the other thread calls `membarrier`. This system call makes
+//! every running thread of the process execute a fence, at whatever point that thread has reached. See
+//! "asymmetric fences" in the C++ paper P1202, and `membarrier(2)`.
 //!
-//! If the kernel has no `membarrier`, both sides fence. If the call becomes unavailable later, for example
-//! when the process enters a sandbox, publishers start fencing as soon as they notice. Until then they may
-//! miss a parked thread, so threads park with a timeout.
+//! If the kernel has no `membarrier`, both threads execute ordinary fences. The call may also start failing
+//! later, for example when the process enters a sandbox. Publishers then switch to ordinary fences as soon as
+//! they see the failure. Until then a publisher may fail to wake a parked thread, so threads park with a
+//! timeout from that point on.
 
 #[cfg(all(target_os = "linux", not(any(miri, disruptor_loom, disruptor_shuttle))))]
 pub(crate) use self::membarrier::{
@@ -30,13 +31,13 @@ mod symmetric {
         fence(Ordering::SeqCst);
     }
 
-    /// Does nothing, as there is nothing to register with.
+    /// Does nothing. Only the `membarrier` implementation has to register with the kernel.
     pub(crate) fn register() {}
 
-    /// Does nothing, as there is nothing to register with.
+    /// Does nothing. Only the `membarrier` implementation has to register with the kernel.
     pub(crate) fn register_between_processes() {}
 
-    /// The fence for the side that runs rarely. Returns true: no thread is missed.
+    /// The fence for the side that runs rarely. Always returns true, because an ordinary fence can't fail.
     pub(crate) fn heavy_fence() -> bool {
         fence(Ordering::SeqCst);
         true
@@ -68,8 +69,9 @@ mod membarrier {
         can
     });
 
-    /// Registers with the kernel, unless already registered. In a multi-threaded process this takes a few
-    /// milliseconds, so call it early: a thread that is about to park holds a lock that publishers may need.
+    /// Registers the process for `membarrier`, unless it is already registered. In a multi-threaded process
+    /// this takes a few milliseconds, so call it early. Otherwise the first thread that parks would register
+    /// while it holds a lock that publishers may need.
     pub(crate) fn register() {
         LazyLock::force(&REGISTERED);
     }
@@ -85,7 +87,7 @@ mod membarrier {
             // Publishers in this process must execute their own fences. Relaxed: as in `REGISTERED`.
             KERNEL_FENCES.store(false, Ordering::Relaxed);
         }
-        // Relaxed: the threads that wait for other processes start later.
+        // Relaxed: the threads that wait for other processes are started after this store.
         BETWEEN_PROCESSES.store(true, Ordering::Relaxed);
     }
 
@@ -94,15 +96,17 @@ mod membarrier {
     #[inline(always)]
     pub(crate) fn light_fence() {
         if KERNEL_FENCES.load(Ordering::Relaxed) {
-            // `heavy_fence` provides the CPU ordering; the compiler must also preserve the order.
+            // The `membarrier` call in `heavy_fence` orders the CPU's accesses. This fence only keeps the
+            // compiler from reordering them.
             compiler_fence(Ordering::SeqCst);
         } else {
             fence(Ordering::SeqCst);
         }
     }
 
-    /// The fence for the side that runs rarely. Returns false if the kernel rejected the call, in which case
-    /// a thread may be missed. That happens only if the call was forbidden after registration.
+    /// The fence for the side that runs rarely. Returns false if the kernel rejected the `membarrier` call,
+    /// in which case a publisher may fail to wake this thread. That happens only if the call was forbidden
+    /// after registration, for example by a sandbox.
     #[cold]
     pub(crate) fn heavy_fence() -> bool {
         fence(Ordering::SeqCst);

@@ -29,27 +29,30 @@ pub trait Barrier<M>: Clone + Send {
     /// True if this barrier waits directly for the producers, now or after a poller is released.
     const FIRST: bool = false;
 
-    /// Combines all words that this barrier waits for into one progress word, and returns it. The reader has
-    /// handled every event below `next`. `most` limits the search for more events.
+    /// Returns the combined progress of everything that this barrier waits for, as one progress word. The
+    /// reader has handled every event below `next`. With several producers, at most `most` slots are scanned
+    /// for published events.
     fn poll(&mut self, memory: &M, next: Sequence, most: usize) -> i64;
 
-    /// Like `poll`, for a reader whose last poll found no events. If the pipeline is `closing`, this also
-    /// detects that the stream was ended from outside.
+    /// Like `poll`, for a reader whose last poll found no events. If `closing` is true, this also detects
+    /// that another thread has closed the stream, for example by a drain.
     fn poll_slow(&mut self, memory: &M, next: Sequence, most: usize, closing: bool) -> i64;
 
-    /// Calls `visit` for each word. The arguments are the word's signal, and a function that tests whether
-    /// the word has progress for a reader at `next`.
+    /// Calls `visit` for each progress word that this barrier waits for. `visit` gets the signal on which
+    /// threads park for that word, and a function that tests whether the word has progress for a reader at
+    /// `next`.
     fn signals(&self, memory: &M, next: Sequence, visit: &mut Visit<'_>);
 
-    /// Parks until every word that hasn't passed `next` has advanced, or until the timeout expires. Also
-    /// returns if `over` has become true and all waiters were woken.
+    /// Parks until every progress word of this barrier has passed `next`, or until the timeout expires. To
+    /// end the wait early, another thread must make `over` return true and then wake all waiters.
     fn park(&self, memory: &M, next: Sequence, limit: Option<Duration>, over: &dyn Fn() -> bool) {
         if limit == Some(Duration::ZERO) {
             // There is no time left to park, so only yield to other threads.
             return thread::yield_now();
         }
         let begun = limit.map(|_| Instant::now());
-        // Wait for each word in turn, because all must move. Words that have already moved are skipped.
+        // The reader needs every word to advance, so wait for them one after the other. The wait returns at
+        // once for a word that has already advanced.
         self.signals(memory, next, &mut |signal, has_progress| {
             let left = limit.zip(begun).map(|(limit, begun)| limit.saturating_sub(begun.elapsed()));
             if left != Some(Duration::ZERO) {
@@ -102,8 +105,9 @@ impl<M: Memory> Barrier<M> for Head {
         if !M::Head::MULTI_PRODUCER {
             return memory.head().poll(next, most);
         }
-        // The reader's last batch may have ended in the middle of a published batch. A new search would also
-        // find the rest of that batch, but the cached word is faster.
+        // Reuse the cached word while it still has unhandled events. That happens if the reader stopped in
+        // the middle of a published batch. Scanning the stamps again would give the same result, but is
+        // slower.
         if !progress::plainly_beyond(self.seen, next) {
             self.seen = memory.head().poll(next, most);
         }
@@ -132,8 +136,8 @@ impl<M: Memory, const STAGE: usize> Barrier<M> for After<STAGE> {
     #[inline(always)]
     fn poll(&mut self, memory: &M, next: Sequence, _: usize) -> i64 {
         if !progress::plainly_beyond(self.seen, next) {
-            // Acquire: pairs with the Release of the stage's loop: a reader that sees the count sees what the
-            // stage did.
+            // Acquire: pairs with the Release store in the upstream stage's loop. A reader that sees the
+            // count also sees that stage's writes to the events.
             self.seen = memory.stage(STAGE).word.load(Ordering::Acquire);
         }
         self.seen

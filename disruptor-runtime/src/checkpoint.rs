@@ -25,8 +25,9 @@ impl Checkpoint {
     pub fn current() -> Option<Self> {
         let stages = STAGES.take()?;
         let checkpoint = stages.0.upgrade().and_then(|memory| {
-            // Fused stages run one after another, so the running stage is never ahead of the other stages.
-            // Relaxed: only this thread writes these words.
+            // The lowest position belongs to the running stage, because the fused stages before it have
+            // finished the batch and those after it haven't started. Relaxed: only this thread writes these
+            // words.
             let position = |word: &usize| progress::count(memory.words(*word).word.load(Ordering::Relaxed));
             Some(Self { ring: memory.segment()?.id(), sequence: stages.1.iter().map(position).min()? })
         });

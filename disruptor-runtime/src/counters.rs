@@ -48,7 +48,7 @@ impl Counters {
         add(&self.looks, looks.into());
     }
 
-    /// Counts a park, or the sleep that replaces it.
+    /// Counts a park. In a pipeline that sends no wake-ups, the stage sleeps instead, and that also counts.
     pub(crate) fn park(&self) {
         add(&self.parks, 1);
     }
@@ -112,8 +112,9 @@ fn class(size: usize) -> usize {
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct StageCounters {
-    /// The number of events in finished batches, excluding gaps and other workers' events. A batch in which
-    /// the stage failed isn't counted. The cursor shows how much of that batch the stage handled.
+    /// The number of events in finished batches. It excludes aborted claims and withheld events, and each
+    /// worker counts only its own events. A batch in which the stage failed isn't counted, but the stage's
+    /// cursor shows how far it got.
     pub events: u64,
     /// The number of finished batches.
     pub batches: u64,
@@ -123,9 +124,9 @@ pub struct StageCounters {
     pub looks: u64,
     /// The number of times the stage parked.
     pub parks: u64,
-    /// The number of times the stage paused briefly after a small batch. A stage pauses either because pauses
-    /// speed up a dense stream, or to test whether they do. See
-    /// [`Wait::gathers`](crate::wait::Wait::gathers).
+    /// The number of times the stage paused briefly after a small batch. At high event rates, such pauses can
+    /// raise throughput by letting events accumulate. The count includes the pauses with which the stage
+    /// tests whether they help. See [`Wait::gathers`](crate::wait::Wait::gathers).
     pub rests: u64,
     /// How many errors the handler returned. Panics aren't counted.
     pub faults: u64,

@@ -24,9 +24,9 @@ pub(crate) enum Why {
     PollerDropped(&'static str),
     /// The poller with this name runs in another process.
     Elsewhere(&'static str),
-    /// An earlier process has released the poller with this name.
+    /// The poller with this name was dropped with `poll: release` in a process that used this ring earlier.
     Released(&'static str),
-    /// The poller with this name has ended in an earlier process.
+    /// The poller with this name has already ended, in a process that used this ring earlier.
     EndedEarlier(&'static str),
     /// There are no sequences left.
     NoSequence,
@@ -42,8 +42,8 @@ impl Closed {
         Self(Arc::new(why))
     }
 
-    /// Ranks the reason, so that the most important of several reasons is reported. A failure ranks highest,
-    /// followed by an early end.
+    /// Ranks the reason, so that the most important of several reasons is reported. A stage failure ranks
+    /// highest, and a normal drain ranks lowest.
     pub(crate) fn rank(&self) -> u8 {
         match &*self.0 {
             Why::Failed(_) => 2,
@@ -132,8 +132,8 @@ impl fmt::Display for Closed {
 /// Exists only to put a hint into a rustc error message.
 ///
 /// If a closure for [`run`](crate::Pipeline::run) uses `?` and ends in `Ok(())`, rustc can't infer the
-/// closure's error type. The compiler then lists the types into which `?` could convert a [`Closed`]. This
-/// module's type appears in that list, and its name shows the user what to write.
+/// closure's error type. Its error message lists the types into which `?` could convert a [`Closed`]. This
+/// module adds a type to that list whose path reads as a hint: `end_the_closure_with::Ok<(), Closed>`.
 pub mod end_the_closure_with {
     use std::marker::PhantomData;
 

@@ -4,8 +4,8 @@
 /// blocks that require this trait. If such a method is called, the compiler's error names the missing
 /// feature.
 ///
-/// The bound is on the `impl` blocks instead of the methods, so that the compiler still finds a user's method
-/// with the same name.
+/// The bound is on the `impl` blocks, not on the methods. That way, if a user's extension trait has a method
+/// with the same name, the compiler still chooses the user's method.
 #[diagnostic::on_unimplemented(
     message = "this method needs the feature `async`",
     label = "needs the feature `async`",

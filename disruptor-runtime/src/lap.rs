@@ -2,8 +2,8 @@
 
 use crate::Sequence;
 
-/// A base address such that `base + sequence` is the slot, for all sequences of one lap. This saves masking
-/// each sequence.
+/// A base address for one lap of the ring. For every sequence in that lap, the slot is at `base + sequence`,
+/// so the producer doesn't have to compute `sequence % ring_size`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Lap(*mut ());
 
@@ -13,7 +13,7 @@ unsafe impl Send for Lap {}
 unsafe impl Sync for Lap {}
 
 impl Lap {
-    /// Placeholder until the producer joins.
+    /// A placeholder, used until the producer is created and knows its first lap.
     pub(crate) const NONE: Self = Self(std::ptr::null_mut());
 
     /// The lap of `sequence`, whose slot is `slot`.

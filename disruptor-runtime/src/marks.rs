@@ -1,9 +1,10 @@
 //! Which events a stage withholds from downstream stages: one bit per slot.
 //!
-//! Only the stage's thread writes the stage's marks, and it writes them before it stores its progress word
-//! with [`HOLES`](crate::progress::HOLES). Another thread sees the marks once it has loaded that word, either
-//! directly or through the word of a downstream stage. A bit is reused for the next event in the same slot.
-//! That event isn't published until every downstream stage has handled the previous event.
+//! A set bit is called a mark. Only the stage's own thread writes its marks, and it does so before it stores
+//! its progress word with the flag [`HOLES`](crate::progress::HOLES). Another thread sees the marks once it
+//! has loaded that word, or the word of a stage further downstream. A bit is reused for the next event in the
+//! same slot. This is safe because that event isn't published until every downstream stage has handled the
+//! previous one.
 
 use std::ops::Range;
 
@@ -12,7 +13,7 @@ use crate::sync::{AtomicU64, OnceLock, Ordering};
 
 const BITS: usize = u64::BITS as usize;
 
-/// The number of marks of a stage in a small ring.
+/// The minimum number of marks per stage: one 64-bit word, even if the ring has fewer slots.
 pub(crate) const MIN_MARKS: usize = BITS;
 
 /// The marks of a stage; empty until [`make`](Self::make) is called.

@@ -1,4 +1,5 @@
-//! A view of a multi-process pipeline, for the thread that keeps this process in sync with the others.
+//! The interface through which one process applies what happens in the other processes of a pipeline, such as
+//! closes, failures and crashes. A dedicated thread in each process uses it.
 
 use std::fmt;
 
@@ -69,8 +70,8 @@ impl Present {
 
     /// Ends a stage whose process has died, at its current position. Downstream stages end there, too.
     pub fn end_dead_stage(&self, word: usize) {
-        // Downstream stages may not yet have reached the events that the dead stage withheld, or the gaps
-        // that it skipped.
+        // Set `HOLES`, because the dead stage may have withheld events or skipped aborted claims that
+        // downstream stages haven't reached yet.
         self.0.end_stage(word, self.stage(word).0 | HOLES);
     }
 
@@ -86,14 +87,16 @@ impl Present {
             memory.end_stage(word, next | HALT);
             return true;
         }
-        // Only the dead process knew where its last gap was, so downstream stages must keep checking for
-        // gaps. Clear the marks, so that those stages don't find marks from an earlier lap.
+        // Clear the dead stage's marks for the skipped events, so that downstream stages don't mistake marks
+        // from an earlier lap for withheld events. Also set `HOLES`, because only the dead process knew where
+        // its last gap was.
         memory.local(word).withheld.set(next..progress::count(passed), false);
         let passed = passed | HOLES;
         if passed & END != 0 {
             memory.end_stage(word, passed);
         } else {
-            // Release: as in `advancing`. The work of the upstream stages was acquired above.
+            // Release: as in `advancing`. The Acquire loads above have made the upstream stages' writes
+            // visible to this thread, and this store passes them on.
             memory.words(word).word.store(passed, Ordering::Release);
             memory.advanced(word).notify();
         }

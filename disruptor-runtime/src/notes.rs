@@ -1,9 +1,9 @@
 //! Shared metadata that the processes of a pipeline record next to its memory: how many events were dropped,
 //! how the producer and each stage run, and which cores were chosen for them.
 //!
-//! The notes contain the drop count and the producer's role. They also contain a role and a core for each
-//! progress word. Zero means that nothing is recorded. A process records roles and cores only while no other
-//! process has the segment open, so these operations need no memory ordering.
+//! This metadata is called the notes. They hold the number of dropped events and the producer's `Role`, plus
+//! a `Role` and a core for each progress word. Zero means that nothing is recorded. A process records roles
+//! and cores only while no other process has the segment open, so these operations need no memory ordering.
 
 use std::fmt;
 
@@ -11,8 +11,8 @@ use crate::memory::AnyMemory;
 use crate::sync::{Ordering, Tally};
 use crate::wait::Wake;
 
-/// How the producer or a stage runs. All processes must agree on the role, because it determines which
-/// threads send wake-ups.
+/// How the producer or a stage runs. All processes must agree on each role, because a thread decides from the
+/// roles of its waiters whether to send wake-ups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Role {
     /// On its own thread, with a wait strategy that needs this kind of wake-up.
@@ -94,7 +94,8 @@ impl<'a> Notes<'a> {
         self.set(role_at(word), position as u64 + 1);
     }
 
-    /// Returns what `cores: auto` has chosen for the thread with this word: a core, or none.
+    /// Returns the core that `cores: auto` chose for the thread with this word. The result is `Some(None)` if
+    /// the thread was left unpinned, and `None` if no choice is recorded.
     pub(crate) fn core(self, word: usize) -> Option<Option<usize>> {
         let noted = self.get(role_at(Some(word)) + 1)?.checked_sub(1)?;
         Some((noted as usize).checked_sub(1))

@@ -299,8 +299,9 @@ where
             // leaked a clone of the producer.
             let close = CloseOnDrop(&*memory);
             start(&*memory, tasks, plan, &mut |thread, body| thread.spawn_scoped(scope, body).map(drop))?;
-            // Moves the producer into its own variable. If the producer were stored with the pollers, its
-            // address could escape, and the compiler couldn't keep its fields in registers (see `SlowPath`).
+            // Move the producer into its own variable. If it stayed in one struct with the pollers, a pointer
+            // to that struct could escape, and the compiler could no longer keep the producer's fields in
+            // registers (see `SlowPath`).
             let mut producer = producer;
             let fed = feed(&mut producer, pollers);
             drop(producer);
@@ -369,8 +370,9 @@ where
 
 /// Replaces [`single`] if the macro rejected the declaration. It has the same type and never runs.
 ///
-/// The macro also emits a compile error with the reason. That error can be hidden, for example by a user's
-/// crate named `core`. In that case this function causes a compile error itself.
+/// The macro also emits a `compile_error!` with the reason. User code can defeat that, for example with its
+/// own crate named `core`. This function then causes a compile error itself, so a rejected declaration never
+/// compiles.
 ///
 /// # Panics
 /// Always.
@@ -406,8 +408,8 @@ where
     const { refused(N) }
 }
 
-/// The parameter makes this constant depend on the pipeline's type, so that the compiler evaluates it only
-/// for pipelines that it would build.
+/// Fails the compilation when it is evaluated as a constant. The unused parameter makes the caller's constant
+/// generic, so the compiler evaluates it only if the caller is actually used.
 const fn refused(_ring: usize) -> ! {
     panic!("this pipeline's declaration was refused, and something hides the compile error that says why")
 }
@@ -490,7 +492,8 @@ pub(crate) fn start<'a>(
     thread: &mut dyn FnMut(thread::Builder, Body<'a>) -> std::io::Result<()>,
 ) -> Result<(), SpawnError> {
     let start = Arc::new(Start::default());
-    // If starting a thread panics, this stops the threads that are waiting for it.
+    // The threads wait for each other before they start. If spawning one of them panics, this guard tells the
+    // others to exit.
     let cancel = CancelOnDrop(&start);
     let count = tasks.len();
     let placements: Vec<_> = tasks.iter().map(|task| (task.stage, task.placement.clone())).collect();
@@ -508,7 +511,7 @@ pub(crate) fn start<'a>(
         SpawnError::PinRefused { stage, core: core.unwrap_or_default() }
     })?;
     plan.record_placements(placements.iter().map(|(_, placement)| placement).zip(&placed));
-    // Stored before the first event, so that handlers can read the plan.
+    // Store the run plan before the stages start, so that handlers can read it from their first event on.
     memory.control().set_plan(plan);
     memory.control().reports.send(Report::Started(&memory.control().plan()));
     start.go();

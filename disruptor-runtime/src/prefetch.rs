@@ -9,8 +9,8 @@ pub(crate) const LINE: usize = 64;
 pub(crate) fn prefetch(at: *const u8) {
     #[cfg(all(target_arch = "x86_64", not(miri)))]
     // SAFETY: the instruction is a hint. It has no effect that a program could observe, and never faults,
-    // whatever the address. The intrinsic isn't used because it prefetches for reading, unless the compiler
-    // knows that the CPU has this instruction.
+    // whatever the address. This uses inline assembly because the intrinsic compiles to a prefetch for
+    // reading, unless the build enables the CPU feature for `prefetchw`.
     unsafe {
         std::arch::asm!("prefetchw [{}]", in(reg) at, options(nostack, preserves_flags, readonly));
     }

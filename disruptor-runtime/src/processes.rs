@@ -43,8 +43,8 @@ pub unsafe fn stage(shared: *const u8, layout: &Layout, word: usize) -> (Sequenc
     (progress::count(word), word & END != 0)
 }
 
-/// Terminates the claims that dead producers have left in a closed stream. The stages would otherwise wait
-/// for those claims. This function sends no wake-ups.
+/// Aborts the unpublished claims that dead producers have left in a closed stream. The stages would otherwise
+/// wait for those claims forever. This function sends no wake-ups.
 ///
 /// # Safety
 /// `shared` points to the writable shared memory of a pipeline with the producers `P`, this layout and this
@@ -62,7 +62,8 @@ pub unsafe fn end_claims<P: Publication>(shared: *mut u8, layout: &Layout, words
     if head.is_closed()
         && let Some(left) = stages.filter(|stage| !stage.released).map(|stage| stage.cursor).min()
     {
-        // Half-written slots stay as they are: no stage reads a hole, and no producer claims them again.
+        // Half-written slots don't need to be restored. They become holes, which no stage reads, and the
+        // closed stream never reuses them.
         head.take_over(left, &mut |_| {});
     }
 }

@@ -7,20 +7,21 @@
 
 use crate::Sequence;
 
-/// A sequence at or below this one was claimed and never published, so readers must check for holes.
+/// Flag: some of the sequences below the count may be holes, so readers must check each one. A hole is a
+/// sequence that was claimed but never published, or that a stage has withheld.
 pub(crate) const HOLES: i64 = 1 << 60;
-/// Stop without handling the rest.
+/// Flag: the pipeline is halted, and readers must stop without handling the remaining events.
 pub(crate) const HALT: i64 = 1 << 61;
-/// The count is final.
+/// Flag: the stream has ended, and the count won't increase any more.
 pub(crate) const END: i64 = 1 << 62;
 /// The lowest flag bit. A word is below this value if and only if it has no flags.
 pub(crate) const FLAGS: i64 = HOLES;
 
 const COUNT: i64 = FLAGS - 1;
 
-/// No claim may extend beyond this sequence. Refused claims increase the claim counter until they are rolled
-/// back. The gap between this value and the flag bits has room for a thousand claims, each as large as the
-/// largest ring.
+/// No claim may extend beyond this sequence. It lies well below the flag bits, because a refused claim
+/// temporarily increases the claim counter before it is rolled back. The margin is enough for a thousand such
+/// claims, each as large as the largest ring.
 pub(crate) const LAST: i64 = FLAGS - (1 << 50);
 
 /// The count in a word.

@@ -18,8 +18,8 @@ use crate::sync::{Arc, Mutex, PoisonError, thread};
 /// How long a join waits for idle producers before it reports a warning.
 const REPORT_AFTER: Duration = Duration::from_secs(3);
 
-/// How often the destructor of `Running` checks that the stages that it is waiting for still have a live
-/// process.
+/// While the destructor of `Running` waits for stages in other processes, it checks at this interval that
+/// those processes are still alive.
 const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A running pipeline: the handle that [`spawn`](crate::Pipeline::spawn) returns.
@@ -43,8 +43,8 @@ const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 pub struct Running<H> {
     memory: Arc<dyn AnyMemory>,
     threads: Vec<thread::JoinHandle<()>>,
-    /// Collects the handlers; `None` once a join has taken it. The mutex is never locked: it only makes this
-    /// type `Sync` for all handlers.
+    /// The closure that collects the handlers, or `None` once a join has taken it. The mutex is never locked.
+    /// It only makes `Running` `Sync` even if the handlers aren't.
     collect: Mutex<Option<Collect<'static, H>>>,
     /// True after a missed deadline, in which case the drop must not wait.
     overdue: bool,
@@ -91,9 +91,10 @@ impl<H> Running<H> {
     /// forever. If nothing is published for three seconds, the join prints a warning on stderr. With the
     /// `tracing` feature, it logs the warning instead.
     ///
-    /// Handlers live until the join returns them. If a handler owns the sender of a channel, a loop that
-    /// reads from that channel therefore doesn't end before the join. To drop such a handler as soon as its
-    /// stage ends, create it on the stage's thread: `work = move || move |event| …`.
+    /// Handlers aren't dropped when their stage ends, because the join returns them. If a handler owns the
+    /// sender of a channel, the channel stays open until then, and a loop that reads from it before the join
+    /// never ends. To have such a handler dropped as soon as its stage ends, create it on the stage's thread:
+    /// `work = move || move |event| …`.
     ///
     /// The join waits only for stages with threads, not for pollers. If all stages are pollers, it returns at
     /// once, and the pipeline keeps running.
@@ -129,8 +130,8 @@ impl<H> Running<H> {
     pub fn join_within(mut self, limit: Duration) -> Result<H, JoinError<H>> {
         let stages = self.memory.control().wait_for_end(Some(limit));
         if stages.is_empty() {
-            // All stages have ended, so only destructors may still be running on the threads. Destructors may
-            // take longer than the limit, so the threads aren't joined.
+            // All stages have ended, but their threads may still be running destructors. Detach the threads
+            // instead of joining them, because a destructor could take longer than `limit`.
             self.threads.clear();
             drop(self.memory.control().added_threads());
             self.join().map_err(JoinError::Failed)
@@ -247,8 +248,8 @@ impl<H> Running<H> {
         );
         self.wait_for_end();
         for thread in self.threads.drain(..).chain(self.memory.control().added_threads()) {
-            // User code on these threads runs inside `catch_unwind`. Only dropping a panic's payload can
-            // still panic, which doesn't matter here.
+            // Ignore the result. The thread catches all panics of user code, so it can only fail if dropping
+            // a panic's payload panics again.
             drop(thread.join());
         }
         self.memory.control().reports.flush();
@@ -277,8 +278,8 @@ impl<H> Drop for Running<H> {
             // The threads keep running until the pipeline ends.
             return;
         }
-        // A join takes `collect`. If `collect` is still present, no join has run, so this drop ends the
-        // pipeline.
+        // If `collect` is still present, the user never called a join. Record that the pipeline ends because
+        // this handle was dropped.
         if self.collect.get_mut().unwrap_or_else(PoisonError::into_inner).is_some() {
             self.memory.control().leave_without_handle();
         }
@@ -286,8 +287,8 @@ impl<H> Drop for Running<H> {
         if !self.overdue && !self.is_own_thread() {
             while !self.memory.control().wait_for_end(Some(LIVENESS_CHECK_INTERVAL)).is_empty() {
                 if self.memory.segment().is_some_and(|segment| segment.waits_for_nobody()) {
-                    // A join would block until a new process runs the stage, or until the stage's stopped
-                    // process is resumed.
+                    // The process of an unfinished stage is missing, dead or suspended. Don't wait, because
+                    // the stage may never end.
                     return;
                 }
             }
@@ -356,7 +357,8 @@ impl<H> fmt::Debug for JoinError<H> {
 impl<H> std::error::Error for JoinError<H> {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         match self {
-            // This error displays the failure's message, so it also returns the failure's source.
+            // Skip the failure itself in the chain of sources, because this error already displays its
+            // message.
             Self::Failed(failure) => std::error::Error::source(failure),
             Self::Overdue(_) => None,
         }

@@ -11,7 +11,8 @@ use crate::memory::{AnyMemory, Memory, StageWords, fail};
 use crate::progress::{self, END};
 use crate::sync::{Ordering, thread_mark};
 
-/// Guard: while it lives, the stages with these words are marked as running on this thread.
+/// A guard that marks the stages with these progress words as running on the current thread, until it is
+/// dropped.
 pub(crate) struct OwnThread<'a> {
     memory: &'a dyn AnyMemory,
     words: Vec<usize>,
@@ -26,7 +27,7 @@ impl<'a> OwnThread<'a> {
         Self { memory, words }
     }
 
-    /// Ends the stages, and wakes the threads that wait for their end.
+    /// Removes the marks, records that the stages have ended, and wakes the threads that wait for their end.
     pub(crate) fn end(self) {
         let (memory, words) = (self.memory, self.words.clone());
         drop(self);
@@ -45,7 +46,8 @@ impl Drop for OwnThread<'_> {
 /// Records that this stage runs on the thread with this mark.
 #[inline]
 pub(crate) fn mark_stage(stage: &StageWords, mark: usize) {
-    // Relaxed: a mark matters only to the thread that stored it.
+    // Relaxed: each thread only compares this value with its own mark, and a thread always sees its own
+    // stores.
     stage.cold.thread.store(mark, Ordering::Relaxed);
 }
 
@@ -53,7 +55,8 @@ pub(crate) fn mark_stage(stage: &StageWords, mark: usize) {
 /// it.
 #[inline]
 pub(crate) fn mark_driver(stage: &StageWords, mark: usize) {
-    // Marks count from 1, so the complement of a mark is never another thread's mark.
+    // Store the bitwise complement of the mark, to distinguish an idle poller from a running stage. The
+    // highest bit of a mark is 0, so a complement is never mistaken for another thread's mark.
     mark_stage(stage, !mark);
 }
 
@@ -63,20 +66,21 @@ pub(crate) fn is_own_thread<M: Memory>(memory: &M) -> bool {
     memory.stages().iter().any(|stage| stage.cold.thread.load(Ordering::Relaxed) == mark)
 }
 
-/// Fails the pipeline and returns true if the calling thread would wait for itself. That happens if the
-/// thread must wait for all stages to pass `must_pass`, but itself runs a stage that hasn't handled that
-/// event.
+/// Detects a deadlock of a thread that publishes into its own full ring. The thread needs all stages to pass
+/// `must_pass`, which can never happen if the thread itself runs a stage that hasn't handled that event. In
+/// that case this fails the pipeline and returns true.
 ///
-/// This check rules out deadlocks. Consider the stage thread with the lowest pending claim. It waits only for
-/// stages that aren't waiting for room themselves, because the claim of any such stage would have been
-/// refused.
+/// The same check also rules out deadlocks between several publishing stages. Consider the stage thread with
+/// the lowest pending claim. Any stage that blocks this claim would also block its own, higher claim, which
+/// this check would have refused. So that stage isn't waiting for room, and can make progress.
 #[cold]
 pub(crate) fn refuses<M: Memory>(memory: &M, must_pass: i64) -> bool {
     fails(memory, held_back_by(memory, thread_mark(), must_pass))
 }
 
-/// How long a producer waits for a poller that was last polled by the producer's own thread. The producer
-/// can't fail immediately, because the poller may have been moved to another thread that hasn't used it yet.
+/// How long a producer waits before it reports a deadlock, if the ring is full because of a poller that the
+/// producer's own thread polled last. The producer can't report it immediately, because the poller may have
+/// been moved to another thread that hasn't polled it yet.
 const POLLER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Like `POLLER_TIMEOUT`, for a poller that hasn't handled any event yet. The thread that will drive it may
@@ -106,8 +110,9 @@ impl PollerTimeout {
         self.0.map(|(begun, limit)| limit.saturating_sub(begun.elapsed()))
     }
 
-    /// Call this when the timeout has expired. Like [`refuses`], for a poller that no other thread has used
-    /// meanwhile. If this returns false, the wait continues without a timeout.
+    /// Call this when the timeout has expired. If the calling thread is still the last one to have used the
+    /// blocking poller, this fails the pipeline and returns true, as [`refuses`] does. Otherwise it returns
+    /// false, and the wait continues without a timeout.
     #[cold]
     pub(crate) fn refuses<M: Memory>(&mut self, memory: &M, must_pass: i64) -> bool {
         self.0 = None;
@@ -124,7 +129,8 @@ fn held_back_by<M: Memory>(memory: &M, mark: usize, must_pass: i64) -> Option<(u
         .enumerate()
         .filter(|(_, stage)| stage.cold.thread.load(Ordering::Relaxed) == mark);
     marked.find_map(|(word, stage)| {
-        // Relaxed: this thread has written the word, or nobody has yet.
+        // Relaxed: this thread runs the stage, so the word holds either this thread's last store or its
+        // initial value.
         let own = stage.word.load(Ordering::Relaxed);
         (progress::count(own) <= must_pass && own & END == 0).then_some((word, progress::count(own)))
     })

@@ -23,7 +23,8 @@ use wakers::Wakers;
 #[derive(Debug, Default)]
 struct Wakers;
 
-/// How long a dozing thread allows for publications to become visible.
+/// How long a dozing thread sleeps before its last poll, so that a concurrent publication has time to become
+/// visible. See `Signal::doze`.
 const SETTLING_DELAY: Duration = Duration::from_micros(50);
 
 /// Records whether any thread or task is waiting at a signal.
@@ -65,7 +66,8 @@ impl Waiting {
     /// [heavy fence](asymmetric::heavy_fence).
     #[inline]
     pub(crate) fn has_lite_waiters(&self) -> bool {
-        // Pairs with the heavy fence of the threads that park, as above.
+        // Pairs with the heavy fence that a thread executes before it parks. The argument is the same as in
+        // `has_waiters`.
         asymmetric::light_fence();
         self.has_dozing_waiters()
     }
@@ -140,11 +142,12 @@ impl<'a> Signal<'a> {
         if let Some(segment) = &parking.segment {
             return self.wake_processes(&**segment);
         }
-        // Once this thread holds the lock, any waiter whose last check found no progress is already inside
-        // `wait`.
+        // A waiter holds this lock from its last poll until it sleeps on the condition variable. Taking the
+        // lock therefore ensures that no waiter misses the notification.
         #[cfg_attr(not(feature = "async"), allow(unused_mut))]
         let mut wakers = lock(&parking.wakers);
-        // This wakes all waiters. Nobody needs to wake them again until a new waiter arrives.
+        // Reset the count, because all current waiters are about to be woken. Publishers then skip further
+        // wake-ups until a new waiter arrives.
         waiting.waiters.store(0, Ordering::Relaxed);
         parking.wakes.fetch_add(1, Ordering::Relaxed);
         #[cfg(feature = "async")]
@@ -162,12 +165,13 @@ impl<'a> Signal<'a> {
         self.park_after(None, limit, || {}, ready);
     }
 
-    /// Like [`park`](Self::park), for threads that are notified without a fence. The thread increments
-    /// `waiters`, calls `announce`, and checks `ready` only after a short delay. Returns true if the thread
-    /// was woken.
+    /// Like [`park`](Self::park), but the publishers need no fence. This way of parking is called dozing. The
+    /// thread increments `waiters`, calls `announce`, and checks `ready` only after a short delay. Returns
+    /// true if the thread was woken.
     ///
-    /// If a publisher missed this waiter, the delay gives the publisher's store time to leave its CPU's store
-    /// buffer. That takes nanoseconds, but no CPU manual guarantees a bound, so the park must have a timeout.
+    /// Without a fence, a publisher may not see this waiter, and so may not wake it. The delay gives that
+    /// publisher's store time to leave its CPU's store buffer, so that `ready` sees it. That takes
+    /// nanoseconds, but no CPU manual guarantees a bound, so the park must have a timeout.
     #[cold]
     pub(crate) fn doze(
         self,
@@ -212,7 +216,7 @@ impl<'a> Signal<'a> {
         }
         let is_woken = parking.wakes.load(Ordering::Relaxed) != wakes;
         if !is_woken {
-            // This waiter is still counted.
+            // No wake-up has reset the count, so this waiter must remove itself from it.
             waiting.waiters.fetch_sub(1, Ordering::Relaxed);
         }
         drop(guard);

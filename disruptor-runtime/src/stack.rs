@@ -23,8 +23,8 @@ mod large {
     const EVENTS: usize = 16;
     const BASE_STACK_BYTES: usize = 8 << 20;
 
-    /// Runs `work` on a new stack. Untouched memory costs nothing, so the stack is generous. If the
-    /// allocation fails, `work` runs on the caller's stack.
+    /// Runs `work` on a new stack. The stack can be generously sized, because the OS only allocates the pages
+    /// that are used. If the stack can't be allocated, `work` runs on the caller's stack.
     pub(super) fn on_stack_for<R>(event: usize, work: impl FnOnce() -> R) -> R {
         let stack =
             event.checked_mul(EVENTS).and_then(|bytes| DefaultStack::new(bytes + BASE_STACK_BYTES).ok());

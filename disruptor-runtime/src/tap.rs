@@ -1,18 +1,19 @@
 //! The ring through which a tap passes copies of events to observers in other processes.
 //!
-//! A slot consists of atomic words: a stamp, the event's sequence, and the event. The stamp tells an observer
-//! whether a copy was overwritten while the observer was reading it. The tap can therefore safely overtake
-//! any observer, even a stopped one.
+//! A slot consists of atomic words: a stamp, the event's sequence, and the event. The stamp works like a
+//! seqlock: it tells an observer whether a copy was overwritten while the observer was reading it. The tap
+//! can therefore safely overtake any observer, even one whose process is suspended.
 //!
-//! Positions number the copies from 0, without gaps. A copy's position differs from its event's sequence if
-//! the tap is downstream of a filter, or has been restarted.
+//! Each copy has a position, which counts from 0 without gaps. A copy's position differs from its event's
+//! sequence if the tap is downstream of a filter, or has been restarted. An observer that must not miss
+//! events takes a seat: a shared entry with its position, which makes the tap wait for it.
 
 use std::time::Duration;
 
 use crate::Sequence;
 use crate::sync::{AtomicI64, AtomicU32, AtomicU64, Futex, Ordering, fence, hint};
 
-/// The position that a free seat holds. A seat with this position doesn't block the tap.
+/// The position that is stored in an unused seat. It is so high that it never blocks the tap.
 const FREE: i64 = i64::MAX;
 
 /// The state that a tap and its observers share, apart from seats and slots. In a new tap, all fields are
@@ -28,7 +29,8 @@ pub struct TapWords {
     joins: AtomicU32,
     /// Not 0 if observers may sleep on `moved`.
     sleepers: AtomicU32,
-    /// The tap may write every position below this value without checking for newly taken seats.
+    /// The tap may write every position below this value without checking whether a new observer has taken a
+    /// seat.
     reach: AtomicI64,
     moved: Futex,
 }
@@ -45,8 +47,9 @@ impl TapWords {
     /// Wakes the observers that sleep. Call this after a store that they wait for.
     #[inline]
     pub fn wake(&self) {
-        // Pairs with the fence in `TapReader::sleep`: this sees the flag, or the observer sees the store.
-        // Also pairs with the fence in `TapReader::join`: see `TapWriter::renew`.
+        // Pairs with the fence in `TapReader::sleep`. Either this thread sees the `sleepers` flag, or the
+        // observer sees the caller's store. Also pairs with the fence in `TapReader::join`: see
+        // `TapWriter::renew`.
         fence(Ordering::SeqCst);
         if self.sleepers.load(Ordering::Relaxed) != 0 {
             // Relaxed: the following increment of the counter publishes this write.
@@ -77,7 +80,8 @@ impl Held {
 
     /// Frees the seat, so that it no longer blocks the tap.
     pub fn free(&self) {
-        // Relaxed: the stamps protect an observer that still reads.
+        // Relaxed: if the observer is still reading a copy that gets overwritten, it detects that from the
+        // slot's stamp.
         self.next.store(FREE, Ordering::Relaxed);
     }
 }
@@ -123,14 +127,17 @@ pub struct TapWriter {
     batch_end: i64,
     /// The last value that the tap has stored in [`TapWords::reach`].
     reach: i64,
-    /// The value of [`TapWords::joins`] that `free` takes into account.
+    /// The value of [`TapWords::joins`] when the tap last checked for new observers. If it changes, `free`
+    /// must be recomputed.
     joins: u32,
-    /// No observer needs the slots of the positions below this.
+    /// The tap may write every position below this value without overwriting a copy that an observer still
+    /// needs.
     free: i64,
 }
 
 impl TapWriter {
-    /// Announces how many copies follow, so that the tap checks for new observers only once for all of them.
+    /// Records the size of the next batch, so that the tap checks for new observers once per batch instead of
+    /// once per copy.
     #[inline]
     pub fn begin_batch(&mut self, size: usize) {
         self.batch_end = self.next + size as i64;
@@ -146,13 +153,14 @@ impl TapWriter {
         self.next < self.free
     }
 
-    /// Announces the next copies, and checks for new observers.
+    /// Advances `reach` to cover the next copies, and checks for new observers.
     fn renew(&mut self, copies: Copies<'_>) {
         self.reach = self.batch_end.clamp(self.next + 1, self.next + copies.slots);
-        // Release: pairs with `TapReader::join`, which then sees a cursor at most a lap below it.
+        // Release: pairs with `TapReader::join`. An observer that sees this value of `reach` also sees a
+        // cursor that is at most one lap behind it.
         copies.words.reach.store(self.reach, Ordering::Release);
-        // The fence in `wake` ensures that either the tap sees the new seat, or the observer sees the new
-        // reach.
+        // The fence in `wake` ensures that either the tap sees a new observer's seat, or that observer sees
+        // the new value of `reach`.
         copies.words.wake();
         // Acquire: pairs with `TapReader::join`, so the new observer's seat is visible.
         let joins = copies.words.joins.load(Ordering::Acquire);
@@ -161,8 +169,9 @@ impl TapWriter {
         }
     }
 
-    /// Returns true if there is room for the next copy. Calls `is_lost` with the index and limit of each seat
-    /// that blocks the tap. If `is_lost` returns true, the tap stops waiting for that observer.
+    /// Returns true if there is room for the next copy. For each observer that blocks the tap, calls
+    /// `is_lost` with the index of its seat and its time limit. If `is_lost` returns true, the tap stops
+    /// waiting for that observer.
     #[cold]
     pub fn make_room(
         &mut self,
@@ -172,10 +181,12 @@ impl TapWriter {
         let mut slowest = FREE;
         for (index, seat) in copies.seats.iter().enumerate() {
             let Some(next) = seat.next() else { continue };
-            // Relaxed: the limit was written before the position.
+            // Relaxed: the observer wrote its time limit before its position, which `seat.next()` has loaded
+            // with Acquire.
             let limit = Duration::from_millis(seat.limit.load(Ordering::Relaxed).into());
-            // Relaxed: an observer that is overtaken detects it from the newer stamps. If the observer has
-            // just advanced, it keeps its seat.
+            // Relaxed: if the tap overtakes the observer, the observer detects that from the slots' stamps.
+            // The compare-and-exchange fails if the observer has just advanced, in which case it keeps its
+            // seat.
             let is_left = next + copies.slots <= self.next
                 && is_lost(index, limit)
                 && seat.next.compare_exchange(next, FREE, Ordering::Relaxed, Ordering::Relaxed).is_ok();
@@ -224,16 +235,17 @@ pub struct TapReader {
 }
 
 impl TapReader {
-    /// Starts an observer at the next copy. If `from` is given, the observer starts at or before the last
-    /// copy with a lower sequence. Reading that copy first proves that the observer has missed no event from
-    /// `from` on.
+    /// Starts an observer at the next copy that the tap writes. If `from` is given, the observer instead
+    /// starts at or before the last copy whose sequence is below `from`. If the observer can still read that
+    /// copy, it knows that no event from `from` on has been overwritten.
     ///
     /// To make the tap wait for this observer, pass a time limit and the index of an unused seat.
     #[must_use]
     pub fn join(copies: Copies<'_>, from: Option<Sequence>, seat: Option<(usize, Duration)>) -> Self {
         let words = copies.words;
         let now = words.cursor();
-        // Relaxed: the cursor was loaded first, and a newer offset only makes the search longer.
+        // Relaxed: the cursor was loaded first. If the offset is newer than the cursor, the observer merely
+        // starts at an earlier copy than necessary.
         let offset = words.offset.load(Ordering::Relaxed);
         let next = from.map_or(now, |from| ((from - offset).min(now) - 1).max(0));
         let Some((index, limit)) = seat else { return Self { next, seat: None } };
@@ -247,7 +259,8 @@ impl TapReader {
         words.joins.fetch_add(1, Ordering::Release);
         // Pairs with the fence in `TapWords::wake`: see `TapWriter::renew`.
         fence(Ordering::SeqCst);
-        // The tap may still overwrite the copies before this one. Acquire: pairs with `TapWriter::renew`.
+        // The tap may still overwrite the copies before `oldest` without seeing the new seat, so don't start
+        // earlier. Acquire: pairs with `TapWriter::renew`.
         let oldest = words.reach.load(Ordering::Acquire) - copies.slots;
         let mut this = Self { next: next.max(oldest), seat: Some(index) };
         this.hold(copies);
@@ -283,8 +296,8 @@ impl TapReader {
                 self.hold(copies);
                 return Some((sequence, missed));
             }
-            // The copy was overwritten in the meantime, and the next few copies are about to be overwritten
-            // too.
+            // The tap has overwritten this copy, and is about to overwrite the next few. Jump ahead, to at
+            // most half a ring behind the tap.
             hint::spin_loop();
             let cursor = copies.words.cursor();
             position = (position + 1).max(cursor - copies.slots / 2).min(cursor - 1);
@@ -323,7 +336,8 @@ impl TapReader {
 #[inline]
 fn read(copies: Copies<'_>, position: i64, event: &mut [u64]) -> Option<Sequence> {
     let slot = copies.slot(position, event.len());
-    // Relaxed: the cursor has published these words, and the stamp shows if they are newer.
+    // Relaxed: loading the cursor has made these words visible. If the tap has overwritten them since, the
+    // stamp check below detects that.
     let sequence = slot[1].load(Ordering::Relaxed) as Sequence;
     for (to, from) in event.iter_mut().zip(&slot[Copies::HEAD..]) {
         *to = from.load(Ordering::Relaxed);

@@ -2,16 +2,16 @@
 
 use std::marker::PhantomData;
 
-/// A token for a ring of `N` events and `STAGES` stages. The token is passed to each function that binds a
-/// handler, so that an event type inferred from one handler also applies to the other handlers. The token is
-/// invariant, so that lifetimes in `E` can't change between two calls.
+/// A zero-sized token for a ring of `N` events and `STAGES` stages. The macro passes it to each function that
+/// binds a handler, so that an event type inferred from one handler also applies to the other handlers. The
+/// token is invariant in `E`, so that all handlers see the same lifetimes in the event type.
 pub struct Ring<E, const N: usize, const STAGES: usize>(PhantomData<fn(E) -> E>);
 
 /// The type of the events, which is always [`Send`].
 pub struct Events<E>(PhantomData<fn(E) -> E>);
 
-/// Returns the type of the events, which is given or inferred. If the compiler can't infer it, its error
-/// names this function and parameter.
+/// Returns a token for the event type, which is either specified or inferred. If the compiler can't infer the
+/// type, its error shows the names `event` and `YourType`, which were chosen to guide the user.
 #[must_use]
 pub fn event<YourType: Event>() -> Events<YourType> {
     Events(PhantomData)

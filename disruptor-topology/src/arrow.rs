@@ -1,4 +1,4 @@
-//! The tree of an arrow body, which all front ends share.
+//! The syntax tree of a chain such as `a -> (b, c) -> d`. The macro and the builder both use it.
 //!
 //! `N` is the type of a name: either an identifier with a span, or a string with a range. `C` is the type of
 //! a shard's count.

@@ -13,10 +13,10 @@ pub const MAX_STAGES: usize = 64;
 
 /// Checks a graph against every rule, and computes its [`Plan`].
 ///
-/// The same graph always produces the same findings in the same order. One error does not hide another error,
-/// unless the second would only repeat the first. For example, a stage that is in no chain is reported as
-/// such, but its conflicts are not. Cycles and conflicts between stages are checked only for graphs of up to
-/// [`MAX_STAGES`] stages.
+/// The same graph always produces the same findings in the same order. An error is omitted only if it merely
+/// results from another error. For example, if a stage is in no chain, that error is reported, but the
+/// stage's conflicts with other stages are not. Cycles and conflicts between stages are checked only for
+/// graphs of up to [`MAX_STAGES`] stages.
 ///
 /// # Errors
 /// Returns all findings, if there are any.

@@ -24,14 +24,14 @@ pub struct Fusing {
 /// earlier on that thread, or is upstream of the thread's first stage. Two threads must never wait on each
 /// other, directly or indirectly.
 ///
-/// The search first fuses consecutive stages that have no parallel stage, which costs no parallelism. Next it
-/// fuses a stage with one of its upstream stages. Only then does it fuse stages that run in parallel. It
-/// breaks ties by preferring the fusion that gives the shortest thread, and then the earliest stages. At a
-/// dead end it backtracks, up to a limit.
+/// The search first fuses two consecutive stages if no other stage runs in parallel with them, because that
+/// costs no parallelism. Its next choice is to fuse a stage with one of its upstream stages. Only then does
+/// it fuse stages that run in parallel. Among equally good options, it prefers the thread with the fewest
+/// stages, and then the earliest stages. At a dead end it backtracks, up to a limit.
 ///
 /// # Errors
-/// Returns the smallest number of threads that the search found. Fewer are impossible, unless the search
-/// reached its limit.
+/// If the stages don't fit into `most` threads, the error is the smallest number of threads that the search
+/// found. That number is the true minimum, unless the search stopped at its limit.
 ///
 /// # Panics
 /// If a per-stage list is shorter than the plan.
@@ -41,9 +41,9 @@ pub fn fuse(plan: &Plan, fusing: &Fusing, most: usize) -> Result<Vec<Vec<StageId
     search.run(threads).ok_or(search.fewest)
 }
 
-/// The maximum number of states that the search visits. The limit is reached only if `most` threads are
-/// impossible or barely possible. In most graphs, the first attempt can already fuse all stages into one
-/// thread.
+/// The maximum number of states that the search visits. The search reaches this limit only if there are few
+/// or no ways to fit the stages into `most` threads. For most graphs, it needs no backtracking even to fuse
+/// all stages into one thread.
 const MAX_STATES: usize = 1_000;
 
 /// Inserts an item into a short, sorted list. This avoids the standard library's sorts, which would add
@@ -59,7 +59,8 @@ struct Search<'a> {
     fusing: &'a Fusing,
     most: usize,
     fewest: usize,
-    /// The visited states, sorted. A state has the first stage and the set of stages of each thread.
+    /// The states that the search has visited, sorted. A state lists each thread as its first stage and the
+    /// set of its stages.
     seen: Vec<Vec<(usize, Bits)>>,
 }
 
@@ -96,8 +97,8 @@ impl Search<'_> {
         let mut steps = Vec::new();
         for (first, front) in threads.iter().enumerate() {
             for (second, back) in threads.iter().enumerate() {
-                // No other thread needs to run between `front` and `back`. `back` waits only on stages that
-                // are on `front`, or that are upstream of the first stage of `front`.
+                // `front` must not depend on `back`, directly or indirectly. Each stage that `back` waits on
+                // must be on `front`, or be upstream of the first stage of `front`.
                 if first != second && !before.has(second, first) && self.can_follow(front, back) {
                     let loss = loss(self.plan, front, back);
                     insert(&mut steps, (loss, front.len() + back.len(), first, second));
@@ -271,8 +272,8 @@ mod tests {
 
     #[test]
     fn threads_never_wait_on_each_other() {
-        // With the threads `a + b` and `d + c`, `a` would wait on `d`'s thread, and `c` would wait on `a`'s
-        // thread.
+        // Fusing these stages as `a + b` and `d + c` would deadlock: `a` waits on `d`, and `c` waits on `b`,
+        // so each thread would wait on the other.
         for most in 1..=4 {
             plain("< d -> a > < b -> c >", most).unwrap();
         }

@@ -1,4 +1,5 @@
-//! A filter gives the same result on the fast path, in the full evaluator, and under any memory grant.
+//! Checks that an event filter gives the same result on its fast path and in the full evaluator, however much
+//! memory it is granted.
 #![no_main]
 
 #[path = "../../disruptor-filter/tests/filters/check.rs"]

@@ -12,7 +12,7 @@ use disruptor_runtime::__private::{
     Single, StageRow, StageSet, Wait, Waiters,
 };
 
-/// The meaning of a word that has no value of its own.
+/// The type of the constants that stand for keywords. The constants exist only to carry documentation.
 #[derive(Debug)]
 pub struct Word;
 
@@ -173,7 +173,7 @@ pub mod arguments {
 
     /// The event's position in the stream, an `i64`: the first event has 0.
     pub const sequence: Sequence = 0;
-    /// True for the last event that is currently available: the moment to flush or to send buffered output.
+    /// True for the last event that is currently available. This is a good time to flush buffered output.
     pub const end_of_batch: bool = true;
     /// In a state stage of a service: a `&mut Context`, which has the time, ids, random numbers, timers and
     /// outputs. A replay gets the same values.
@@ -184,9 +184,9 @@ pub mod arguments {
 pub mod producers {
     use super::Word;
 
-    /// One producer, which can't be cloned: publishing takes no atomic read-modify-write.
+    /// One producer, which can't be cloned. Publishing needs no atomic read-modify-write instruction.
     pub const single: Word = Word;
-    /// Any number of producers, on any threads: clone the first.
+    /// Any number of producers, on any threads. Clone the first producer to get more.
     pub const multi: Word = Word;
 }
 
@@ -239,14 +239,14 @@ pub mod policies {
     pub const skip: Word = Word;
     /// Withholds the event from downstream stages.
     pub const withhold: Word = Word;
-    /// Retries the handler up to this many times, then stops the pipeline. `retry(Retry::times(3)…)` has more
+    /// Retries the batch up to this many times, then stops the pipeline. `retry(Retry::times(3)…)` has more
     /// options.
     pub fn retry<T>(_: T) -> Word {
         Word
     }
 }
 
-/// Returns the event of an editor's expansion.
+/// Returns a placeholder event, from which an editor infers types.
 ///
 /// # Panics
 /// Always.
@@ -255,7 +255,7 @@ pub fn slot<E>() -> &'static mut E {
     any()
 }
 
-/// Returns a batch of such events.
+/// Returns a placeholder batch of events that have the argument's type.
 ///
 /// # Panics
 /// Always.
@@ -264,7 +264,7 @@ pub fn batch<E>(_: &E) -> &'static mut [E] {
     any()
 }
 
-/// Returns a reference to write through.
+/// Turns a shared reference into a mutable one, for type inference only.
 ///
 /// # Panics
 /// Always.
@@ -273,7 +273,7 @@ pub fn writes<T>(_: &T) -> &mut T {
     any()
 }
 
-/// Returns another value of this type.
+/// Returns a placeholder value of the argument's type.
 ///
 /// # Panics
 /// Always.
@@ -282,13 +282,14 @@ pub fn another<T>(_: &T) -> T {
     any()
 }
 
-/// Takes a function that is called with a `&mut` to such a value.
+/// Lets an editor infer that the closure's parameter is a `&mut T`, where `T` is the type of the first
+/// argument.
 pub fn changes<T, R>(_: &T, _: impl FnMut(&mut T) -> R) {}
 
-/// Takes a function that is called with a `&` to such a value.
+/// Lets an editor infer that the closure's parameter is a `&T`, where `T` is the type of the first argument.
 pub fn reads<T, R>(_: &T, _: impl FnMut(&T) -> R) {}
 
-/// Returns a ring of such events.
+/// Returns a placeholder ring for events that have the argument's type.
 ///
 /// # Panics
 /// Always.
@@ -297,7 +298,7 @@ pub fn ring<E, const N: usize, const COUNT: usize>(_: &E) -> Ring<E, N, COUNT> {
     any()
 }
 
-/// Stages of which only the types are known.
+/// A placeholder `StageSet` for editors. It has the right associated types, but contains no stages.
 #[derive(Debug)]
 pub struct Known<G, F, H, P>(PhantomData<(G, F, H, P)>);
 
@@ -320,7 +321,7 @@ where
     }
 }
 
-/// A pipeline with such stages.
+/// A pipeline whose stages are the placeholder `Known`.
 type KnownPipeline<S, E, U, W, const N: usize, const COUNT: usize> =
     Pipeline<S, fn() -> E, E, U, W, N, COUNT>;
 

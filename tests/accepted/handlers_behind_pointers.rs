@@ -72,8 +72,8 @@ fn generic_code_can_pass_boxed_handlers_as_indirect() {
 
 struct Trade(u64);
 
-/// Users had to write this impl themselves before stages accepted boxes, so it must still compile and be
-/// called.
+/// Before stages accepted boxed handlers, users had to write an impl like this one. Such an impl must still
+/// compile, and must still be the one that is called.
 impl Handler<Trade> for Reader<Trade> {
     fn on_event(&mut self, event: &Trade, sequence: i64, end_of_batch: bool) -> HandlerResult {
         (**self).on_event(&Trade(event.0 * 2), sequence, end_of_batch)

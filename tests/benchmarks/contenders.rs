@@ -20,7 +20,8 @@ const PRODUCERS: [(&str, &str); 4] = [
     ("the queues", include_str!("../../benches/compare/src/queues/shapes.rs")),
 ];
 
-/// In the benchmark `counters` of disruptor-rs, one side publishes in batches and the other event by event.
+/// disruptor-rs's own benchmark `counters` is biased: one contender publishes in batches, and the other event
+/// by event.
 ///
 /// To avoid that bias, all contenders here must use the same batch size, the same number of producers, and
 /// the same loop in `burst`.

@@ -27,7 +27,8 @@ fn start_with_one_stage(
     (producer, running, stages)
 }
 
-/// At build time, only `behind` waits for `slow`. When `behind` is removed, `slow` must gate the producer.
+/// `behind` is downstream of `slow`, so at first the producer waits only for `behind`. Once `behind` is
+/// removed, the producer must wait for `slow` instead.
 #[test]
 fn a_stage_gates_the_producer_after_its_later_stage_was_removed() {
     within("before a removed stage", || {
@@ -208,7 +209,8 @@ fn an_overdue_removal_completes_when_the_stages_batch_ends() {
             "no stage can wait for one that is being removed"
         );
         gate.open();
-        // The producer continues without another call of `remove`.
+        // The removal timed out, but must complete by itself. The producer isn't blocked, although `remove`
+        // isn't called again yet.
         for _ in 0..100 {
             producer.publish(|_| ()).expect("nothing fails");
         }

@@ -277,8 +277,8 @@ fn a_built_pipeline_reports_a_failure_like_a_declared_one() {
         let failure: Failure = ended.expect_err("a stage has failed");
         assert_eq!(failure.to_string(), "stage `check` failed at sequence 3: limit exceeded");
         assert_eq!(failure.thread(), "check");
-        // `check` releases only complete batches, so `book` has handled either no events or all events before
-        // the failing batch.
+        // `check` releases only complete batches. Depending on where the failing batch began, `book` has
+        // summed some prefix of the values 0, 3 and 6.
         assert!([0, 3, 9].contains(&handlers.take::<Sum>("book").expect("it is there").0));
     });
 }

@@ -80,8 +80,8 @@ impl Random {
     }
 }
 
-/// Room for `root`, `last`, six stages and three pollers, and for progress words that other threads may still
-/// read.
+/// The pipeline's capacity: `root`, `last`, six stages and three pollers, plus spare progress words. A
+/// removed stage's word can't be reused while another thread may still read it.
 const ROOM: usize = 24;
 
 /// Adds and removes stages at random while events flow.
@@ -155,7 +155,7 @@ fn add_and_remove_at_random<P: Publication + 'static>(
             assert!(matches!(polled, Ok(_) | Err(PollError::Closed(_))), "{polled:?}");
         }
     }
-    // Each progress word must be free again.
+    // Remove everything, and check that the full capacity is available again.
     drop(pollers);
     for (name, _) in there {
         stages.remove(&name).expect("no other stage waits for it");

@@ -234,7 +234,8 @@ impl OnError for RemovesFirstOnClone {
     }
 }
 
-/// The other stage may still fail to start, and then no stage would be left to handle events.
+/// The removal must be refused. If the other stage then failed to start, no stage would be left to handle
+/// events.
 #[test]
 fn the_last_stage_cannot_be_removed_while_another_is_starting() {
     within("starting", || {

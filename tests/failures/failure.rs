@@ -99,9 +99,9 @@ impl StageScript {
     }
 }
 
-/// A diamond graph on a tiny ring, with one of three batching modes. With `single_events`, the slots that a
-/// slow stage has freed are deterministic. With `whole_batches`, the handlers take the end-of-batch flag, so
-/// no event counts as handled until its batch ends.
+/// A diamond graph on a tiny ring, with one of three batching modes. With `single_events`, each batch has one
+/// event, so the test knows exactly which slots a slow stage has freed. With `whole_batches`, the handlers
+/// take the end-of-batch flag, so no event counts as handled until its batch ends.
 macro_rules! diamond {
     ($script:expr, $wait:expr, $producers:ident, single_events) => {
         disruptor! {
@@ -238,8 +238,8 @@ macro_rules! fail_while_events_flow {
             let publishing = publish_until_closed!(producer, $producers);
             let (published, _producers) = publishing.end(|closed| script.check_closed(closed));
             script.check(&running.join().map(drop).expect_err("a stage has failed"));
-            // A single producer's last event may never be handled if it was written while the pipeline was
-            // closing.
+            // With a single producer, allow one event fewer. An event that was being written while the
+            // pipeline closed may never be handled.
             let late = i64::from(stringify!($producers) == "single");
             let (handled, expected) = (script.handled(), script.expected(published));
             for (handled, expected) in handled.into_iter().zip(expected) {

@@ -33,8 +33,8 @@ impl Wait for GatedWait {
     }
 }
 
-/// The halt arrives while the poller runs its closure. The poller then overwrites the halt flag in its
-/// progress word, so the producer can't rely on that flag alone.
+/// The halt arrives while the poller is running its closure. When the poller then stores its position, it
+/// overwrites the halt flag in its progress word. A waiting producer must notice the halt anyway.
 #[test]
 fn a_halt_during_a_poll_ends_the_wait_of_a_producer() {
     within("halt", || {

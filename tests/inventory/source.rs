@@ -86,7 +86,7 @@ pub(crate) fn crates(root: &Path) -> Vec<PathBuf> {
         entries.filter(|path| path.join("Cargo.toml").is_file()).collect::<Vec<_>>()
     };
     let mut crates = with_manifest(root);
-    // This is a workspace of its own, and nothing in it is published.
+    // `benches` is a separate workspace, and nothing in it is published.
     crates.retain(|folder| !folder.ends_with("benches"));
     crates.extend(crates.clone().iter().flat_map(|folder| with_manifest(folder)));
     crates.push(root.to_owned());

@@ -9,8 +9,8 @@ use crate::common::{Gate, until, within};
 use disruptor_pipeline::dynamic::{OnDrop, Stage};
 use disruptor_pipeline::{Builder, PollError, Sequence, disruptor};
 
-/// A reference count that stands in for a response channel's sender. Such a sender must be dropped, or its
-/// receiver never notices the shutdown.
+/// A reference-counted stand-in for the sender of a response channel. If the pipeline didn't drop such a
+/// sender, its receiver would never notice the shutdown.
 type Answer = Arc<()>;
 
 #[derive(Default)]
@@ -93,8 +93,8 @@ macro_rules! write_after_the_end {
             });
             assert_eq!((published.expect("it was granted"), references(&answer)), (0, 0));
 
-            // A stage counts as stopped before its thread drops the events, so either that thread or the
-            // producer's may drop this event.
+            // The stage is reported as ended before its thread drops the ring's events. This event may
+            // therefore be dropped by either the stage's thread or the producer.
             let (mut producer, running) = start();
             let published = producer.publish(|request| {
                 running.monitor().halt();
@@ -134,7 +134,8 @@ fn a_single_producers_event_that_is_published_after_the_end_is_dropped_at_once()
 
 #[test]
 fn events_of_several_producers_that_are_published_after_the_end_are_dropped_at_once() {
-    // This can't use `drop(running)` inside `write`: a drain waits for claims, so it would wait for itself.
+    // This test must not drop `running` while writing the event. With several producers, the drain waits for
+    // all open claims, so that would deadlock.
     within("several producers", || {
         let (answer, gate) = (Answer::default(), Gate::default());
         let held_at_first = gate.clone();
@@ -269,8 +270,8 @@ fn events_whose_destructors_panic_are_dropped_exactly_once() {
         let (mut producer, running) = pipeline.spawn().expect("starts");
         (0..3).for_each(|_| producer.publish(|_| {}).map(drop).expect("open"));
         running.halt().map(drop).expect("nothing fails");
-        // The events in free slots are dropped only when the producer is dropped, because it could still
-        // write to those slots.
+        // Events in free slots haven't been dropped yet, because the producer could still write to those
+        // slots. They are dropped together with the producer.
         let dropped = drops.load(Ordering::Relaxed);
         assert!((3..8).contains(&dropped), "{dropped}");
         drop(producer);

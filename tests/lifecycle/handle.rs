@@ -163,7 +163,8 @@ fn joins_with_a_live_producer() {
     let pipeline = disruptor! { name: "orders"; < count > };
     let (producer, running) = pipeline.spawn().expect("starts");
     let monitor = running.monitor();
-    // Stops the pipeline. In a user's program, the join would block forever.
+    // Drain the pipeline after a few seconds. Otherwise the join would block forever, because the producer is
+    // still alive.
     thread::spawn(move || {
         thread::sleep(Duration::from_secs(4));
         monitor.drain();

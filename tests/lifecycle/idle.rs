@@ -395,8 +395,8 @@ fn the_timeout_option_tells_closures_of_timeouts() {
     });
 }
 
-/// The producer writes each event so slowly that the stage parks in the meantime. The producer has claimed
-/// many slots at once, so there is no new claim to wake the stage.
+/// The producer writes each event so slowly that the stage parks in the meantime. Publishing each event must
+/// wake the stage, even though the producer has reserved all the slots in advance.
 #[test]
 fn event_is_handled_while_the_next_one_is_written() {
     within("slow writes", || {

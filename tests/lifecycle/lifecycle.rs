@@ -140,7 +140,7 @@ macro_rules! halt_during_a_write {
         writing.reached();
         running.monitor().halt();
         writing.open();
-        // The claim was granted before the halt.
+        // The publication succeeds, because its claim was granted before the halt.
         let mut producer = publishing.join().expect("no panic").expect("claimed before the halt");
         middle.open();
         // The stages must stop without being prompted by a `join` or a rejected call.
@@ -167,7 +167,7 @@ fn an_overdue_join_returns_the_running_pipeline() {
             Err(JoinError::Failed(failure)) => panic!("{failure}"),
             Ok(_) => panic!("it ended, though a handler is held"),
         };
-        // The producer is still alive.
+        // The join times out, because the producer is still alive.
         let back = overdue(running.join_within(SOON));
         assert_eq!((back.stages, back.waited), (vec!["first", "second"], SOON));
         let monitor = back.running.monitor();
@@ -285,7 +285,7 @@ test_functions_with_each_wait!(a_halt_ends_the_waits_of_blocked_producers);
 
 #[test]
 fn a_timed_drain_does_not_wait_for_thread_locals_to_be_destroyed() {
-    /// Keeps its thread alive until the test is over.
+    /// A value whose destructor blocks until the test sets the flag, which keeps its thread alive.
     struct Slow(Arc<AtomicI64>);
     impl Drop for Slow {
         fn drop(&mut self) {

@@ -244,7 +244,7 @@ fn huge_pages_are_used_or_the_plan_reports_their_refusal() {
         let mut total = 0;
         let pipeline = disruptor! {
             event: [u64; 128] = [1; 128];
-            // The ring has 16 MiB.
+            // The ring's size is 16 MiB.
             ring: 1 << 14;
             add(&*, sequence) = |event, _sequence| sum(&mut total, event);
             < add >
@@ -275,7 +275,7 @@ fn huge_pages_are_used_or_the_plan_reports_their_refusal() {
 #[test]
 fn a_built_pipeline_can_have_huge_pages() {
     within("huge pages of a built pipeline", || {
-        // The ring has 16 MiB.
+        // The ring's size is 16 MiB.
         let mut builder = Builder::single(1 << 14, || [1_u64; 128]);
         let add = |event: &[u64; 128], _: i64, _: bool| assert_eq!(event.iter().sum::<u64>(), 128);
         builder.huge_pages(true).handle_events_with([Stage::new("add", add)]);

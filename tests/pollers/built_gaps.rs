@@ -43,7 +43,8 @@ fn a_poller_omits_gaps() {
         let polled = poller.take(6).poll(|event, _, end| seen.push((*event, end))).expect("it is open");
         assert_eq!(polled, Poll::Handled(4));
         assert_eq!(seen, [(0, false), (1, false), (3, false), (4, true)]);
-        // The poller is released between gaps, so the next stage must look for gaps itself.
+        // Drop the poller in the middle of the stream. From then on, its downstream stage must detect gaps
+        // itself.
         drop(poller);
         for sequence in 8..3_000 {
             publish(sequence);

@@ -229,7 +229,7 @@ macro_rules! leak_whole_ring {
                         claim.publish();
                     }
                     6 => {
-                        // The ring can stay full until the stages have passed the gap.
+                        // Retry, because the ring stays full until the stages have skipped the gap.
                         while producer.try_publish(|event| *event = call).is_err() {
                             thread::yield_now();
                         }
@@ -259,7 +259,8 @@ macro_rules! leak_then_publish {
         let (mut producer, running) = held_stage!($producers, 64, gate).spawn().expect("starts");
         let monitor = running.monitor();
         producer.claim(2).map(forget).expect("open");
-        // The producer makes no further call, and the ring has free slots.
+        // A publish call must abort the leaked claim even when the ring has free slots. Its event must be
+        // handled without any further call by the producer.
         producer.publish(|_| {}).expect("open");
         until("what was published is handled", || monitor.stages()[0].cursor == $handled);
         producer.claim(2).map(forget).expect("open");

@@ -67,7 +67,7 @@ macro_rules! too_large {
             assert!(matches!(refused, Err(TryBatchError::TooLarge(told)) if told == error), "{refused:?}");
             let told = "is larger than the ring, which has";
             assert!(refused.expect_err("too large").to_string().contains(told));
-            // The second attempt is made when the ring is full, and gets the same error.
+            // Fill the ring, so that the next attempt checks for the same error on a full ring.
             while producer.try_publish(|_| {}).is_ok() {}
         }
         assert_eq!(running.monitor().published(), $ring);

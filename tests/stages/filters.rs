@@ -229,7 +229,8 @@ fn a_slice_is_withheld_whole_and_later_slices_omit_withheld_events() {
             < first -> second -> third >
         };
         publish!(8, gate, pipeline);
-        // `second` may get its events in several batches, and a slice ends where its batch ends.
+        // Compare only the concatenated events, because the slice boundaries depend on how `second` happens
+        // to batch them.
         let seen: Vec<_> =
             slices.lock().expect("not poisoned").iter().flat_map(|(events, _)| events.clone()).collect();
         assert_eq!(seen, [1, 2, 3, 5, 6, 7]);
@@ -316,8 +317,8 @@ fn shard_workers_withhold_events_and_omit_withheld_ones() {
         let [mut work, after] = seen.map(|seen| seen.all());
         work.sort_unstable();
         assert_eq!([work, after], [expected.clone(), expected]);
-        // The filter withholds every seventh event from the workers. Of the withheld events, 0, 14, 28 … are
-        // even.
+        // `filter` withholds the 50 even events, except for 8 that `first` has already withheld: 0, 14, 28
+        // and so on.
         assert_eq!(withheld(&monitor, "filter"), 50 - 8);
     });
 }

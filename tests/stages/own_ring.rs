@@ -116,8 +116,8 @@ fn a_stage_may_publish_to_its_own_ring_when_only_other_stages_block_it() {
         let fast = move |event: &u64, sequence: Sequence, _: bool| {
             if sequence == 4 {
                 assert_eq!(*event, 0);
-                // Only `slow`, which is still at sequence 0, blocks this claim. This stage has already passed
-                // the slot that the claim needs.
+                // This claim has to wait, but only for `slow`, which is still at sequence 0. The publishing
+                // stage itself has already passed the slot, so there is no deadlock.
                 let sequence = take.recv().expect("it is given")().expect("there will be room");
                 assert_eq!(sequence, 5);
             }

@@ -54,7 +54,8 @@ pub(crate) fn forget(
         Forget::All => None,
         Forget::Some(seed) => Some(Random::new(seed)),
     };
-    // Undo file writes first. Removed files are still reachable through the directory of kept files.
+    // Undo the writes before the directory changes. This includes writes to removed files, which are still
+    // available in the `KEPT` directory.
     let files = files(&[directory, &report.join(KEPT)])?;
     let is_ignored = |node: &u64| {
         let path = files.get(node).map(|path| path.to_string_lossy());
@@ -95,14 +96,14 @@ fn is_of_directory(record: &Record<'_>) -> bool {
 
 /// Returns, for each record, whether a completed sync has made its change durable.
 fn covered(records: &[Record<'_>], is_ignored: impl Fn(&u64) -> bool) -> Vec<bool> {
-    // When each change was made.
+    // For each change, the position of the `Done` record that marks it as complete.
     let mut done = vec![u64::MAX; records.len()];
     for (now, record) in records.iter().enumerate() {
         if let Record::Done { step } = record {
             done[*step as usize] = now as u64;
         }
     }
-    // The start of the last sync of each file and directory.
+    // For each file and directory, the log position at which its last completed sync began.
     let (mut files, mut directories) = (HashMap::new(), HashMap::new());
     for record in records {
         match record {
@@ -155,7 +156,7 @@ fn undo_writes(path: &Path, writes: &[Write<'_>], mut random: Option<&mut Random
         let block = block * BLOCK..(block + 1) * BLOCK;
         let touching: Vec<&Write<'_>> =
             writes.iter().filter(|write| !overlap(&block, write).is_empty()).collect();
-        // The number of these writes that have reached the disk.
+        // Choose how many of the writes to this block have reached the disk. The later ones are undone.
         let reached = random.as_mut().map_or(0, |random| random.below(touching.len() + 1));
         for write in touching[reached..].iter().rev() {
             restore(&file, write, overlap(&block, write))?;

@@ -32,7 +32,8 @@ impl Event {
 }
 
 disruptor! {
-    /// The spin hint matters if both cores are hyper-threads of one physical core.
+    /// Uses `SpinHint`, so that a spinning thread doesn't slow down the other thread if both run on
+    /// hyper-threads of one physical core.
     struct One;
     event: Event;
     ring: 4096;
@@ -90,7 +91,7 @@ impl Contender for Own {
 
     fn read(&self, index: usize, events: u64, ready: &mut dyn FnMut()) {
         let options = Options::new(ring("events")).wait(LIMIT);
-        // The ring's own declaration says whether it has one reader or three.
+        // Count the ring's stages to find out whether it was declared with one reader or with three.
         let is_one = loop {
             match Ring::open(ring("events")) {
                 Ok(ring) => break ring.owners().len() == 2,
@@ -161,7 +162,8 @@ impl Handler<Event> for Ping {
         if event.number + 1 < self.rounds {
             self.send(event.number + 1);
         } else {
-            // Ending this stream also ends the stream of replies.
+            // Dropping the producer ends the stream of requests. The other process then ends the stream of
+            // replies.
             self.producer = None;
         }
         Ok(())

@@ -2,7 +2,8 @@
 
 /// Copies `bytes` bytes, of which some may be padding. In the copy, all bytes count as initialized.
 ///
-/// Padding is uninitialized in Rust, so ordinary code must not read it as a number. The CPU has no such rule.
+/// In Rust, padding is uninitialized, and reading it as a number is undefined behavior. That rule doesn't
+/// apply to inline assembly, so this function uses assembly for the copy.
 ///
 /// # Safety
 /// `from` is valid for reads and `to` for writes of `bytes` bytes, and they don't overlap.

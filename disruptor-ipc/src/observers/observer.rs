@@ -134,7 +134,8 @@ impl<E: Shareable> Observer<E> {
         let (begun, mut polls) = (Instant::now(), 0_u32);
         loop {
             let now = Instant::now();
-            // Check for the end before reading the cursor, so that the last events aren't missed.
+            // Check for the end of the stream before reading the cursor. In the opposite order, events that
+            // are published between the two steps would be missed.
             let end = self.end(now);
             if let Some(seen) = self.take() {
                 return Ok(Some(seen));
@@ -147,7 +148,7 @@ impl<E: Shareable> Observer<E> {
             match polls {
                 ..100 => std::hint::spin_loop(),
                 100..200 => thread::yield_now(),
-                // If the tap's process dies, it sends no wake-up.
+                // Limit the sleep, because nothing wakes this thread if the tap's process dies.
                 _ => self
                     .reader
                     .sleep(self.memory.copies(), left.min(LIVENESS_CHECK_INTERVAL), &|| self.has_ended()),
@@ -187,14 +188,16 @@ impl<E: Shareable> Observer<E> {
         let (mut has_died, mut has_left) = (false, false);
         if now.duration_since(self.last_seen_alive) >= LIVENESS_CHECK_INTERVAL {
             has_died = self.segment.is_dead(PRODUCER);
-            // A tap that is dropped before its pipeline has started also releases its seat.
+            // Check the seat too. If a tap is dropped before its pipeline has started, it releases its seat
+            // without ending the stream.
             has_left = self.segment.seat(PRODUCER).state() == SeatState::Left;
             if !has_died && !has_left {
                 self.last_seen_alive = now;
             }
         }
         let tap = || self.segment.name.clone();
-        // Check this after the liveness check, because a process may end the stream and then exit.
+        // The end of the stream takes precedence, and is checked last. A process that ends the stream and
+        // then exits must not be reported as dead.
         if self.has_ended() || has_left {
             Some(Error::Ended { ring: tap() })
         } else if has_died {

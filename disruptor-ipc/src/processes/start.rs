@@ -138,8 +138,8 @@ fn find(options: &Options) -> Result<Ring, Error> {
     }
 }
 
-/// Waits until the live processes have detected every process death that ends the pipeline. Otherwise a quick
-/// restart could hide the death from those processes.
+/// If a process has died whose policy is `OnDeath::End`, waits until the surviving processes have noticed.
+/// Otherwise a quick restart could take over the seat first, and the pipeline wouldn't end.
 fn wait_for_declared_end(ring: &Ring) {
     let (segment, begun) = (ring.segment(), Instant::now());
     let is_pending = |seat: usize| {
@@ -169,8 +169,8 @@ fn has_running_process(ring: &Ring) -> bool {
 fn resumes<P: Publication>(ring: &Ring, text: &str, options: &Options) -> Result<bool, Error> {
     let segment = ring.segment();
     wait_for_declared_end(ring);
-    // Don't take over a ring that all processes have left. Taking it over could cause another process to
-    // attach to the abandoned ring.
+    // Don't resume a ring that has ended, or that all processes have left. Taking its producer's seat would
+    // make it look alive, and another process might attach to it.
     if ring.has_ended() || ring.is_left() {
         return Ok(false);
     }
@@ -193,8 +193,8 @@ fn resumes<P: Publication>(ring: &Ring, text: &str, options: &Options) -> Result
     }
     let begun = Instant::now();
     let unhandled = loop {
-        // Check this first. If no process is running, the number of unhandled events can't change while it is
-        // counted.
+        // Check for running processes before counting the unhandled events. If none is running, the count
+        // can't change afterwards.
         let runs = has_running_process(ring);
         let unhandled = ring.unhandled();
         if ring.has_ended()
@@ -203,8 +203,8 @@ fn resumes<P: Publication>(ring: &Ring, text: &str, options: &Options) -> Result
         {
             return Ok(false);
         }
-        // Any stages that are still running are about to exit. An inspector may also have the ring open
-        // briefly, and that must not prevent discarding the ring.
+        // Fail at once if waiting can't help. Otherwise wait a little: the running stages are about to
+        // finish, or a tool such as `disruptor ring` may have the ring open for a moment.
         let stays = !options.discard && (unhandled.is_some() && !runs || differs.is_some());
         if stays || begun.elapsed() > HANDOVER_TIMEOUT {
             break unhandled;
@@ -243,8 +243,8 @@ where
     if segment.is_new {
         placed.note_roles();
     } else if let Some((there, here)) = placed.difference() {
-        // Wait strategies and thread settings don't affect the events. A build with different settings can
-        // therefore resume the ring once the old build has exited.
+        // Only the wait strategies or thread settings differ, which doesn't affect the stored events. Accept
+        // the new settings if this process is the producer and no other process uses the ring.
         if !(has_producer && segment.is_alone()) {
             return Err(Error::Differs { ring: ring(), there, here });
         }

@@ -1,8 +1,9 @@
-//! Which process owns which part of a ring, and whether it is alive.
+//! Tracks which process runs the producer and each stage of a ring, and whether that process is alive.
 //!
-//! A process takes a seat by locking the seat's byte exclusively. If the process then runs that part of the
-//! pipeline, it downgrades to a shared lock, which still keeps other processes from taking the seat. The lock
-//! type thus distinguishes the seat's owner from a process that is only cleaning up after a dead owner.
+//! A process takes a seat by locking the seat's byte exclusively. Once it actually runs the producer or
+//! stage, it downgrades to a shared lock, which still keeps other processes from taking the seat. A shared
+//! lock therefore indicates a live owner. An exclusive lock indicates a process that is starting, or is only
+//! cleaning up after a dead owner.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -40,8 +41,8 @@ impl Segment {
         let begun = Instant::now();
         while !self.try_take(seat, SeatState::Taken)? {
             let held = self.seat(seat);
-            // Another process may be leaving, cleaning up after a dead process, or skipping events on that
-            // process's behalf.
+            // Wait longer if the lock is held only temporarily: by a process that is leaving, cleaning up
+            // after a dead owner, or skipping events on a dead owner's behalf.
             let is_kept = held.state() != SeatState::Taken || has_ended(held.pid.load(Ordering::Relaxed));
             if begun.elapsed() > if is_kept { HANDOVER_TIMEOUT } else { DEATH_HANDLING_GRACE } {
                 return Err(Error::Owned { ring: self.name.clone(), owner: self.owner(seat) });
@@ -76,8 +77,8 @@ impl Segment {
 
     /// Signals to other processes that this process is running the seat's part, or is skipping events for it.
     pub(crate) fn occupy(&self, seat: usize) {
-        // No other process can hold a lock on this byte. If the call fails, the seat's owner merely appears
-        // to be dead.
+        // The downgrade can't conflict, because no other process holds a lock on this byte. If it fails
+        // anyway, the only effect is that this process appears dead to the others.
         let _ = locks::share(&self.file, seat);
     }
 
@@ -115,10 +116,12 @@ impl Segment {
     /// True if the process that had this seat has died.
     pub(crate) fn is_dead(&self, seat: usize) -> bool {
         let is_taken = || matches!(self.seat(seat).state(), SeatState::Taken | SeatState::Skipped);
-        // Owners that run an older version of this crate never downgrade their lock.
+        // An exclusive lock normally means that another process is cleaning up after the dead owner. In a
+        // ring of an older format, however, live owners hold exclusive locks too.
         let is_free =
             |lock: Option<Lock>| lock != Some(Lock::Shared) && (lock.is_none() || self.front.is_current());
-        // The state is read again, because the process may have left between the first two checks.
+        // Read the state again after checking the lock, because the owner may have left cleanly between the
+        // two checks.
         is_taken() && !self.has(seat) && locks::held(&self.file, seat).is_ok_and(is_free) && is_taken()
     }
 
@@ -129,8 +132,9 @@ impl Segment {
             .any(|seat| matches!(locks::held(&self.file, seat), Ok(Some(Lock::Alone))))
     }
 
-    /// Returns the policy to apply now that this seat's process has died. If the death has ended the
-    /// pipeline, the pipeline doesn't wait for the process's other stages to restart either.
+    /// Returns the policy to apply now that this seat's process has died. One process may run several stages.
+    /// If one of them has the policy `End` and the pipeline has failed, `Hold` is treated as `End` for the
+    /// others.
     pub(crate) fn on_death(&self, seat: usize) -> OnDeath {
         // Relaxed: the caller has already loaded the seat's state with Acquire ordering.
         let pid = |seat: &Seat| seat.pid.load(Ordering::Relaxed);
@@ -200,8 +204,8 @@ impl Drop for Segment {
                     seat.set(state);
                 }
                 (SeatState::Taken, None) => seat.set(SeatState::Left),
-                // This process was holding the seat on behalf of a dead process. Another process will take
-                // over that task.
+                // This process only held the seat on behalf of a dead owner. Leave the state unchanged, so
+                // that another process takes over that job.
                 _ => {}
             }
         }

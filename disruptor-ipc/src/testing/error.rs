@@ -18,7 +18,7 @@ pub enum Error {
     Broken {
         /// The rule.
         rule: Rule,
-        /// What breaks it.
+        /// How the rule was violated.
         reason: String,
         /// The file with the trace.
         trace: PathBuf,
@@ -45,7 +45,7 @@ pub enum Error {
         at: usize,
         /// The step.
         step: Box<Step>,
-        /// Why.
+        /// Why the step is invalid.
         reason: &'static str,
     },
     /// A process has exited unexpectedly.

@@ -70,8 +70,8 @@ impl FaultTest {
         self
     }
 
-    /// Sets how long a process that has work to do may stall before it counts as hung. The default is one
-    /// minute.
+    /// Sets how long a process with pending work may make no progress before it counts as hung. The default
+    /// is one minute.
     #[must_use]
     pub fn patience(mut self, patience: Duration) -> Self {
         self.patience = patience;

@@ -1,4 +1,4 @@
-//! The part that runs in the processes under test.
+//! The code that runs in the processes under test.
 
 use std::collections::VecDeque;
 use std::env;
@@ -15,9 +15,9 @@ use super::schedule::PRODUCER;
 use super::trace::Event;
 use crate::{Error, Options, Processes, Shareable};
 
-/// The process's part.
+/// The environment variable that names the process's role: the producer or a stage.
 pub(super) const PART: &str = "DISRUPTOR_FAULTS_PART";
-/// The name of the ring.
+/// The environment variable that holds the name of the ring.
 pub(super) const RING: &str = "DISRUPTOR_FAULTS_RING";
 /// The environment variable that is set in a free run.
 pub(super) const FREE: &str = "DISRUPTOR_FAULTS_FREE";
@@ -49,7 +49,7 @@ pub(super) enum Report {
     Did(Event),
 }
 
-/// The part that a process plays in a [`FaultTest`](super::FaultTest).
+/// The role of a process in a [`FaultTest`](super::FaultTest): either the producer or one stage.
 #[derive(Clone, Debug)]
 pub struct Part(Arc<Shared>);
 
@@ -89,8 +89,8 @@ impl Part {
         let name = env::var(PART).ok()?;
         let folder = disruptor_crash::directory().expect("the test has set it");
         let options = Options::new(env::var(RING).expect("the test has set it")).folder(folder);
-        // A stage waits indefinitely for its ring to be created. This can't hang, because the process exits
-        // when the test ends.
+        // Let a stage wait indefinitely for its ring to be created. The process can't outlive the test,
+        // because it exits when its input from the test is closed.
         let options = options.wait(std::time::Duration::MAX);
         let stages: &[&str] = if name == PRODUCER { &[] } else { &[&name] };
         let options = options.stages(stages.iter().copied());
@@ -252,7 +252,8 @@ impl Part {
     }
 }
 
-/// Reports only the name of an error, because the rest may contain a process id.
+/// Reports only the error's variant name. The full message may contain a process id, which would make traces
+/// differ between runs.
 fn refused(error: &Error) {
     eprintln!("{error}");
     let name = format!("{error:?}");

@@ -42,7 +42,7 @@ impl Rule {
     /// Checks the rule.
     ///
     /// # Errors
-    /// What breaks it.
+    /// A description of the violation.
     pub fn check(self, trace: &Trace) -> Result<(), String> {
         for ring in trace.rings() {
             match self {
@@ -77,7 +77,8 @@ fn one_owner(ring: &[Entry]) -> Result<(), String> {
 }
 
 fn same_cursor(ring: &[Entry], mode: Mode) -> Result<(), String> {
-    // In a free run, each process is queried only after the previous process has responded.
+    // In an ordered run, all processes must report the same count within a step. In a free run, they are
+    // queried one after the other while events flow, so the count only must not decrease.
     let (mut before, mut step) = (0, None);
     for entry in ring {
         let Event::Sees { published, .. } = entry.event else { continue };
@@ -156,8 +157,8 @@ fn nothing_lost(ring: &[Entry], slots: usize) -> Result<(), String> {
             _ => {}
         }
     }
-    // Only stages that have ended must have received every event. The producer's last reports may arrive
-    // after the stages' reports.
+    // A stage that has ended must have received every event. Check this in a second pass, because the
+    // producer's last reports may come after the stage's reports in the trace.
     for Entry { process, event, .. } in ring {
         let next = handled.get(process.as_str()).map(|(_, next)| *next);
         if *event == Event::Ended && process != PRODUCER && next.is_some_and(|next| next < published) {

@@ -76,7 +76,7 @@ impl Member {
 #[derive(Clone, Copy, PartialEq)]
 enum Outcome {
     Done,
-    /// Nothing moves any more.
+    /// No process has made progress within the timeout.
     Hung,
 }
 
@@ -177,7 +177,8 @@ impl Run<'_> {
 
     fn start(&mut self, name: &str, dies_at: Option<&str>) -> Result<(), Error> {
         if self.member(name)?.process.as_ref().is_some_and(|process| process.is_doomed) {
-            // The process is still waiting for the ring, so it can't reach its kill point.
+            // The previous process was meant to die at a kill point, but is still waiting for the ring and
+            // can't reach that point. Kill it now.
             self.kill(name)?;
         }
         if self.member(name)?.process.is_some() {
@@ -295,7 +296,7 @@ impl Run<'_> {
                 process.order(Order::Attach);
             }
         }
-        // In an ordered run, every part is attached before anything is handled.
+        // In an ordered run, wait until all processes have attached before letting any stage handle events.
         if !self.is_free() && self.settle()? == Outcome::Hung {
             return Ok(Outcome::Hung);
         }
@@ -395,7 +396,8 @@ impl Run<'_> {
                 return true;
             }
             if process.owes.is_some() {
-                // A stage is waiting for its ring to be created.
+                // A pending command counts as idle in one case only: a stage that is waiting for its ring to
+                // be created.
                 return process.owes == Some(Order::Attach) && name != PRODUCER && ring.is_none();
             }
             if process.waits {
@@ -454,7 +456,8 @@ impl Run<'_> {
     /// Returns how many different events of the current ring a stage has reported.
     fn handled(&self, stage: &str) -> Sequence {
         let ring = self.trace.rings().last().unwrap_or_default();
-        // The last ring in the trace may no longer exist.
+        // If a `Finish` step has run since the trace's last entry, that entry belongs to an earlier ring, and
+        // the current ring has no events yet.
         let steps = ring.last().map_or(0, |entry| entry.step)..self.at;
         if self.trace.schedule.steps[steps].contains(&Step::Finish) {
             return 0;

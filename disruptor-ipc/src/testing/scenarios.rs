@@ -40,7 +40,7 @@ impl Scenario {
     /// Returns the scenario's steps for a test's pipeline. The pipeline must have a reporting stage.
     ///
     /// # Panics
-    /// If no stage reports.
+    /// If the test has no stage that was added with `FaultTest::reporting`.
     #[must_use]
     pub fn schedule(self, test: &FaultTest) -> Schedule {
         let stages = test.stages();

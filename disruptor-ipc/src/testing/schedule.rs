@@ -49,14 +49,14 @@ pub enum Step {
     },
     /// Publishes this number of events together, or none if there is no room for them.
     Publish {
-        /// How many.
+        /// The number of events.
         events: usize,
     },
     /// Publishes events until the ring is full.
     Fill,
     /// Claims and writes events, but doesn't publish them.
     Write {
-        /// How many.
+        /// The number of events.
         events: usize,
     },
     /// Publishes what [`Write`](Self::Write) has written.
@@ -65,14 +65,15 @@ pub enum Step {
     Handle {
         /// The stage.
         process: String,
-        /// How many.
+        /// The number of events.
         events: usize,
     },
     /// Asks each process which events it sees as published.
     Look,
-    /// Starts a second process for a part that already has an owner, lets it try to attach, and kills it.
+    /// Starts a second process for a producer or stage that is already running. Lets that process try to
+    /// attach, and then kills it.
     Rival {
-        /// The part.
+        /// The producer or stage that the second process tries to take over.
         process: String,
     },
     /// Kills a process.
@@ -131,19 +132,19 @@ pub enum Condition {
     },
     /// This number of events is published.
     Published {
-        /// How many.
+        /// The number of events.
         events: i64,
     },
     /// A stage has received this number of distinct events. The last batch may still be unfinished.
     Handled {
         /// The stage.
         process: String,
-        /// How many.
+        /// The number of events.
         events: i64,
     },
     /// Checks whether every stage has a live process.
     Ready {
-        /// Whether all have one.
+        /// True if every stage is expected to have a live process.
         ready: bool,
     },
     /// There is no ring.
@@ -249,7 +250,8 @@ enum Life {
     Stopped,
 }
 
-/// Generates a schedule of ordered steps from a seed. `reporting` are the stages whose handlers report.
+/// Generates a schedule of ordered steps from a seed. `reporting` lists the stages whose handlers call
+/// `Part::handle`.
 pub(super) fn ordered(seed: u64, steps: usize, processes: &[&str], reporting: &[&str]) -> Schedule {
     let mut random = Random::new(seed);
     let mut lives = vec![Life::None; processes.len()];

@@ -14,7 +14,7 @@ use super::schedule::{Mode, Schedule, Step};
 /// again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trace {
-    /// What was asked for.
+    /// The schedule that was run.
     #[serde(flatten)]
     pub schedule: Schedule,
     /// The number of slots in the ring.
@@ -59,14 +59,14 @@ pub enum Event {
     Written {
         /// The sequence of the first event.
         first: Sequence,
-        /// How many.
+        /// The number of events.
         events: usize,
     },
     /// Events are published.
     Published {
         /// The sequence of the first event.
         first: Sequence,
-        /// How many.
+        /// The number of events.
         events: usize,
     },
     /// A handler has taken events.
@@ -104,7 +104,7 @@ pub enum Event {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RingState {
-    /// It takes events.
+    /// The ring accepts events.
     Running,
     /// It accepts no more events.
     Draining,

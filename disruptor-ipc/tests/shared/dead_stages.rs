@@ -97,7 +97,8 @@ fn skipped_filter_withholds_what_it_had_withheld_and_nothing_more() {
         check.kill();
         test.pass(4..6);
         let (running, booked) = test.start_book();
-        // Later laps of the ring reuse the marks of the withheld events.
+        // Publish several laps of the ring. New events must not inherit the "withheld" flags that the dead
+        // stage left in their slots.
         test.pass(6..200);
         drop(test.producer);
         running.join().expect("no stage fails");
@@ -191,7 +192,8 @@ fn refused_restart_leaves_the_stage_skipped() {
     });
 }
 
-/// A released poller no longer gates the producer, so it would read slots that are being written.
+/// A poller that was dropped can't attach again. The producer no longer waits for it, so it could read slots
+/// that are being overwritten.
 #[test]
 fn released_poller_does_not_come_back() {
     within("released poller does not come back", || {
@@ -214,8 +216,8 @@ fn released_poller_does_not_come_back() {
 #[test]
 fn skipped_poller_comes_back_where_the_skipping_ends() {
     within("skipped poller comes back where the skipping ends", || {
-        // The dead stage's events must still be skipped while the poller starts. The two overlap only in some
-        // rounds, so repeat the test.
+        // Another process must keep skipping the dead stage's events until the restarted poller takes over.
+        // This race occurs only in some rounds, so repeat the test.
         for _ in 0..10 {
             let (folder, pass) = (folder(), |_: &u64, _: Sequence, _: bool| {});
             let options = Options::new("numbers").folder(folder.path()).on_death("look", OnDeath::Skip);

@@ -112,7 +112,7 @@ fn dead_process_never_looks_alive_again() {
             while status() != Status::Dead {
                 thread::yield_now();
             }
-            // Longer than the interval between two of the survivor's liveness checks.
+            // Keep checking for longer than the interval between the surviving process's liveness checks.
             let begun = Instant::now();
             while begun.elapsed() < Duration::from_millis(120) {
                 assert_eq!(status(), Status::Dead);

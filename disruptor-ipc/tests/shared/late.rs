@@ -69,7 +69,8 @@ fn producer_learns_which_process_keeps_the_ring_full() {
         let (mut producer, running) = line.create(&place).expect("it is free");
         let ring = Ring::open(&place).expect("it is there");
         let mut late = || loop {
-            // Until the backlog of `first` is a full ring, a slow `second` may also be blocking the producer.
+            // Accept the error only once `first` is a full ring behind. Before that, a slow `second` may also
+            // be blocking the producer.
             let is_full = ring.snapshot().stages[0].backlog == 8;
             if let (Err(error), true) = (producer.publish_within(SHORT, |event| *event = 1), is_full) {
                 return ring.explain(error);
@@ -162,7 +163,8 @@ fn observer_learns_which_process_has_died() {
         tap.kill();
         let _restarted = Tap::<u64>::create(&place, 16).expect("it is free");
         let died = loop {
-            // Short waits notice it, too.
+            // The death must be detected even if each wait is shorter than the interval between liveness
+            // checks.
             if let Err(error) = observer.next(Duration::from_millis(1)) {
                 break error;
             }

@@ -106,7 +106,7 @@ fn observer_begins_where_it_wants() {
     within("observer begins where it wants", || {
         let (_folder, options) = place();
         let tap = Tap::<Event>::create(&options, 64).expect("it is free");
-        // This keeps the tap's file open after the stream has ended.
+        // Open both observers before publishing, because the tap's file is removed when the stream ends.
         let from = |sequence| {
             Observer::<Event>::open(Watch::new(&options).starting_at(sequence)).expect("it is there")
         };

@@ -324,7 +324,7 @@ fn monitor_in_each_process_sees_the_stages_of_all() {
         let folder = folder();
         let options = Options::new("trades").folder(folder.path());
         let trades = || Trades { double: double as Double, book: |_: &Trade, _: i64, _: bool| {} }.pipeline();
-        // Both ends of the ring are in this process, each with a separate mapping.
+        // This process uses the ring twice, with separate mappings, as if it were two processes.
         let (mut producer, one) = trades().create(options.clone().stages(["double"])).expect("it starts");
         let other = trades().attach(options.clone().stages(["book"])).expect("it attaches");
         for _ in 0..10 {
@@ -450,7 +450,7 @@ fn process_that_is_stopped_counts_as_alive() {
             std::thread::yield_now();
         }
         producer.publish(|_| {}).expect("it is open");
-        // Long enough for several liveness checks of the other process.
+        // Sleep long enough for several liveness checks. None of them may report the other process as dead.
         assert!(running.monitor().is_open() && ring.wait_ready(Duration::ZERO).is_ok());
         std::thread::sleep(Duration::from_millis(350));
         book.signal("-CONT");

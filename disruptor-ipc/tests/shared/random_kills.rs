@@ -130,7 +130,8 @@ fn round() {
             flows();
         }
         parts[index] = Other::start(PARTS[index], folder.path());
-        // Otherwise the next kill may hit a process that is still starting.
+        // In half of the rounds, wait until events flow again. In the other rounds, the next kill may hit a
+        // process that is still starting.
         if random(2) == 0 {
             flows();
         }

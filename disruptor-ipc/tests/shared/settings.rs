@@ -1,5 +1,5 @@
-//! A declaration's settings have the same effect across processes as in a single process. Both ends of each
-//! ring run in this process, with separate mappings and locks.
+//! A declaration's settings have the same effect across processes as in a single process. Instead of starting
+//! a second process, each test opens the ring twice, with separate mappings and locks.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
@@ -14,7 +14,7 @@ fn work(_: &u64, _: Sequence, _: bool) {}
 
 disruptor! { struct Pair; event: u64; ring: 8; < first -> second > }
 
-/// Returns the core of each thread that this end of the ring runs.
+/// Returns the core of each thread that this `Running` has started.
 fn cores<H>(running: &Running<H>) -> Vec<Option<usize>> {
     running.plan().threads.iter().map(|thread| thread.core).collect()
 }
@@ -55,7 +55,8 @@ fn chosen_cores_differ_between_processes() {
     assert_eq!(second.plan().warnings.is_empty(), apart[1].is_some(), "{}", second.plan());
 }
 
-/// The other process wouldn't send the wake-ups, so the stage would sleep forever.
+/// If the wait strategies differed, the other process might not send wake-ups, and a parked stage would sleep
+/// forever.
 #[test]
 fn process_whose_waits_or_threads_differ_is_refused() {
     disruptor! { struct Yields; event: u64; ring: 8; wait: Yielding; < first -> second > }

@@ -46,15 +46,16 @@ pub(super) fn handler(body: &Body, clause: &StageClause, planned: &PlannedStage)
     }
 }
 
-/// Binds a value that may be a handler, a pointer to a handler, or a function. The runtime has several
-/// methods with this name, and rustc picks one by the value's type.
+/// Binds a value that may be a handler, a pointer to a handler, or a function. The runtime defines the method
+/// `method` once for each of these cases, and rustc picks the one that fits the value's type.
 fn bind_by_method(ring: TokenStream, handler: &Expr, method: &str) -> TokenStream {
     let (value, method) = (&handler.tokens, Ident::new(method, call_site_at(handler.span)));
     quote_spanned!(call_site_at(handler.span)=> __disruptor::handler(#ring, #value).#method())
 }
 
-/// Returns the ring for the call that binds this stage's handler. If another stage may read the event at the
-/// same time, `shared` checks that the event is `Sync`.
+/// Generates the `ring` argument of the call that binds this stage's handler. If another stage may read the
+/// event at the same time, the argument is wrapped in `shared(…)`, which compiles only if the event is
+/// `Sync`.
 pub(super) fn ring(planned: &PlannedStage) -> TokenStream {
     if planned.event_shared {
         let ring = local_at("ring", planned.name.span());
@@ -90,8 +91,9 @@ fn broken(handler: Option<&Expr>) -> TokenStream {
     quote_mixed!({ #handler __disruptor::unknown() })
 }
 
-/// Generates statements that contain an unused expression, so that rustc checks it. A compile error has
-/// already been reported. A closure's parameters get rustc's error type, which suppresses follow-on errors.
+/// Generates statements that contain an unused expression, so that rustc reports any errors inside it. A
+/// compile error has already been reported. If the expression is a closure, its parameters get the type of
+/// the `compile_error!` variable, for which rustc reports no follow-on errors.
 pub(super) fn unused(expr: &Expr) -> TokenStream {
     let value = &expr.tokens;
     let Some(parameters) = expr.parameters() else { return quote_mixed!(let _ = #value;) };

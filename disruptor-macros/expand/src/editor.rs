@@ -55,8 +55,8 @@ pub(super) fn words(
     let mut context = Context { body, service, chains: vec![], stages: vec![], handlers: vec![] };
     let clauses = context.clauses(written);
     for stage in &mut plan.stages {
-        // The name refers to a function. If a field had the same span, an editor couldn't rename the
-        // function.
+        // If the stage is a plain function, give its struct field a span that isn't in the user's source. An
+        // editor can't rename a function that shares its span with a field.
         let clause = body.stages.iter().find(|clause| clause.name == stage.name);
         stage.name = match clause {
             _ if context.handler_source(&stage.name) == HandlerSource::Function => {
@@ -82,7 +82,7 @@ pub(super) fn words(
     code("{ $0 $1 $2 $3 $4 $5 }", &[&imports, &clauses, &names, &uses, &errors, &value])
 }
 
-/// What the generated code contains so far.
+/// The declaration, and the names and handlers that were found in it so far.
 struct Context<'a> {
     body: &'a Body,
     service: Option<&'a Service>,
@@ -90,8 +90,9 @@ struct Context<'a> {
     chains: Vec<Ident>,
     /// The names in the clauses of stages, as they are written.
     stages: Vec<Ident>,
-    /// The handlers in the generated code, in order. The code nests them in pairs, `(((), first), second)`,
-    /// because an editor would offer separate variables as completions.
+    /// The handlers in the generated code, in order. The generated code stores them in one variable of nested
+    /// pairs, `(((), first), second)`. If each handler had its own variable, an editor would offer those
+    /// variables as completions.
     handlers: Vec<Handler>,
 }
 
@@ -106,8 +107,8 @@ impl Context<'_> {
         for clause in written.iter().filter(|clause| is_chain(clause)) {
             idents(clause, &mut self.chains);
         }
-        // Every clause needs the event type, wherever the `event` setting is written. The type is therefore
-        // emitted right after the first word.
+        // Every clause needs the event type, even clauses that come before the `event` setting. The variable
+        // of that type is therefore generated right after the first word of the declaration.
         let mut slot =
             Some(slot(written.iter().find(|clause| is_event(clause)).map_or(&[], |event| &event[2..])));
         let mut tokens = TokenStream::new();
@@ -191,7 +192,8 @@ enum HandlerSource {
     Function,
 }
 
-/// Generates a variable of the event type. `value` is the value of the setting `event`: `Type = value`.
+/// Generates a variable of the event type. `value` holds the tokens after `event:`, which have the form
+/// `Type` or `Type = expression`.
 fn slot(value: &[TokenTree]) -> TokenStream {
     let equals = position(value, &|token| is_punct(token, '=')).unwrap_or(value.len());
     let kind = completed_type(&value[..equals]);
@@ -248,10 +250,11 @@ fn idents(tokens: &[TokenTree], found: &mut Vec<Ident>) {
     }
 }
 
-/// An entry without a word.
+/// A disabled statement. It takes the place of the word in a list entry that has no word.
 const HIDDEN: &str = "#[cfg(any())] ();";
 
-/// Generates a block in which the words of this kind are in scope.
+/// Generates a block that imports one kind of keyword, such as `settings` or `options`, so that an editor
+/// offers those keywords as completions.
 fn entry(kind: &str, inside: &TokenStream) -> TokenStream {
     code("{ use __words::$0::*; $1 }", &[&Ident::new(kind, Span::call_site()), inside])
 }
@@ -262,7 +265,8 @@ fn visible_if(shown: bool) -> TokenStream {
     code(if shown { "#[cfg(all())]" } else { "#[cfg(any())]" }, &[])
 }
 
-/// Returns the same name without its location, so that an editor doesn't connect it with the source.
+/// Returns the same name with a span outside the user's source, so that an editor doesn't link it to the word
+/// that the user wrote.
 fn without_source(name: &Ident) -> Ident {
     let mut name = name.clone();
     name.set_span(Span::call_site());
@@ -317,7 +321,8 @@ fn completed_type(written: &[TokenTree]) -> TokenStream {
     let kind: TokenStream = written.iter().cloned().collect();
     match written.last() {
         None => code("_", &[]),
-        // `Type` doesn't exist, but editors don't report unknown types.
+        // Complete `path::` with the made-up name `Type`. Editors don't report unknown types, so the user
+        // sees no error.
         Some(last) if is_punct(last, ':') => code("$0 Type", &[&kind]),
         Some(_) => kind,
     }
@@ -328,7 +333,7 @@ fn statement(template: &str, value: &[TokenTree]) -> TokenStream {
     code(template, &[&completed(value)])
 }
 
-/// Completes a half-typed expression with tokens that have no location.
+/// Appends placeholder tokens to a half-typed expression such as `order.`, so that it parses.
 fn completed(value: &[TokenTree]) -> TokenStream {
     let tokens: TokenStream = value.iter().cloned().collect();
     let rest = match value {

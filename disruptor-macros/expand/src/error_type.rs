@@ -6,13 +6,14 @@ use quote::quote_spanned;
 
 use super::call_site_at;
 
-/// Macros of the standard library that never return from the closure.
+/// Macros of the standard library that are known not to expand to a `return`.
 const HARMLESS: &str = " assert assert_eq assert_ne dbg debug_assert debug_assert_eq debug_assert_ne \
                         eprint eprintln format matches panic print println todo \
                         unimplemented unreachable vec write writeln ";
 
-/// Returns the handler. If it is a closure whose error type may be unconstrained, the runtime's `answer` sets
-/// that type to `BoxError`.
+/// Returns the handler's tokens. If the handler is a closure that ends in `Ok(…)`, rustc may be unable to
+/// infer its error type. That `Ok(…)` is then wrapped in the runtime's `answer`, which makes the error type
+/// default to `BoxError`.
 pub(super) fn with_error_type(handler: &Expr) -> TokenStream {
     let unchanged = || handler.tokens.clone();
     let Some(closure) = handler.closure() else { return unchanged() };

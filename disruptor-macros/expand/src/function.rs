@@ -1,8 +1,9 @@
 //! The handler fields of a named pipeline, for stages that have an argument list. Such a field holds either a
 //! function or `Elsewhere`.
 //!
-//! Each of these stages gets a trait that can bind both kinds of handler. `Orders { risk: Elsewhere, … }`
-//! therefore needs no function, and the program gets back the value that it passed in.
+//! For each of these stages, the macro generates a trait that both functions and `Elsewhere` implement. The
+//! user can therefore write `Orders { risk: Elsewhere, … }` without supplying a function. When the pipeline
+//! ends, it returns the same value that the user passed in.
 
 use disruptor_syntax::{Arg, Body, Expr, PlannedStage, StageClause};
 use disruptor_topology::{Mode, Target};
@@ -17,7 +18,8 @@ pub(super) fn binding_trait(body: &Body, clause: &StageClause) -> Option<Ident> 
     let fields = &body.named.as_ref()?.handler_fields;
     let at = fields.iter().position(|field| *field == clause.name)?;
     let args = clause.args.as_deref()?;
-    // A handler type can also modify whole events, so the runtime has a trait for that case.
+    // A stage declared with `(&mut *)` also accepts a `HandlerMut`. The runtime already has a trait for that
+    // case, so none is generated.
     let changes_events = matches!(args, [Arg::Access { access, .. }]
         if access.target == Target::Event && access.mode == Mode::Write);
     let has_trait = !changes_events && !bind::is_broken(body, clause);

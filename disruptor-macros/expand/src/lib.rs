@@ -51,7 +51,8 @@ pub fn expansion(crate_path: &TokenStream, declaration: Declaration) -> TokenStr
     pipeline(crate_path, &body, &plan, messages)
 }
 
-/// Generates the code of a pipeline. The errors or warnings in `messages` go before the value.
+/// Generates the code of a pipeline. The errors or warnings in `messages` are placed before the expression
+/// that creates the pipeline.
 fn pipeline(
     crate_path: &TokenStream,
     body: &Body,
@@ -77,8 +78,9 @@ fn pipeline(
     }
 }
 
-/// Imports the runtime as `__disruptor`. If the declaration has no initial event, also imports the trait
-/// `Known`, whose method reports an event type that rustc can't infer.
+/// Imports the runtime as `__disruptor`. If the declaration has no initial value for the events, also imports
+/// the trait `Known`. The expansion calls its method to get a clear error if rustc can't infer the event
+/// type.
 fn imports(crate_path: &TokenStream, body: &Body) -> TokenStream {
     if body.settings.event.as_ref().is_some_and(|event| event.value.is_some()) {
         quote!(use #crate_path::__private as __disruptor;)
@@ -87,8 +89,9 @@ fn imports(crate_path: &TokenStream, body: &Body) -> TokenStream {
     }
 }
 
-/// Returns the errors as statements, so that rustc reports each error at its own location. The first
-/// statement also defines a variable with rustc's error type, which suppresses follow-on errors.
+/// Returns one `compile_error!` statement per error, so that rustc reports each error at its own location.
+/// The first one is assigned to a variable. rustc reports no type errors for that variable, so the expansion
+/// can use it wherever it lacks a valid value.
 fn errors(report: &Report) -> TokenStream {
     let name = local("error");
     let mut errors = TokenStream::new();
@@ -136,9 +139,9 @@ fn hygienic(name: &str) -> Ident {
     Ident::new(name, Span::mixed_site())
 }
 
-/// Returns the name of a local variable. The prefix `__` avoids clashes with the user's constants and unit
-/// structs. Hygiene doesn't prevent such a clash: a pattern would match the user's item regardless of the
-/// span.
+/// Returns the name of a local variable, with the prefix `__`. Without the prefix, the name could clash with
+/// one of the user's constants or unit structs. Macro hygiene doesn't prevent that, because `let name = …`
+/// would be parsed as a pattern that matches the user's item.
 fn local(name: &str) -> Ident {
     local_at(name, Span::mixed_site())
 }

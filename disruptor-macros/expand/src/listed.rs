@@ -10,9 +10,10 @@ use super::error_type::with_error_type;
 use super::pick::{Field, Picked, numbered, part, projection};
 use super::{call_site_at, hygienic, local};
 
-/// The code that depends on whether the user's expression is the handler or a factory for it.
+/// The pieces of generated code that differ between a handler and a factory, which is a closure that creates
+/// the handler.
 struct HandlerForm {
-    /// For a factory: the type parameter for it.
+    /// The extra type parameter that a factory needs. `None` for a plain handler.
     factory: Option<TokenStream>,
     /// The type parameter for the user's expression.
     given: Ident,
@@ -22,7 +23,7 @@ struct HandlerForm {
     keep: TokenStream,
     /// The type of that expression.
     kept: TokenStream,
-    /// For a shard: the bound that lets each worker have a copy.
+    /// For a shard: the `Clone` bound, because each worker gets a copy of the handler.
     clone: Option<TokenStream>,
 }
 
@@ -44,7 +45,7 @@ impl HandlerForm {
 
 /// Generates two functions, and the calls that bind the handler. `disruptor_check` compares the handler with
 /// the argument list, and lets rustc infer a closure's parameter types. `disruptor_bind` creates the stage.
-/// With a single function, rustc would report each error more than once.
+/// If one function did both, rustc would report each mismatch more than once.
 pub(super) fn listed(
     body: &Body,
     args: &[Arg],
@@ -62,8 +63,8 @@ pub(super) fn listed(
         passes.push(part.pass);
         picked.extend(part.picked);
     }
-    // If the handler doesn't match, rustc shows the unsatisfied bound. This span makes rustc point at the
-    // argument list.
+    // If the handler doesn't match its argument list, rustc points at the unsatisfied trait bound. Give the
+    // bound the span of the argument list, so that the error points there.
     let list = Span::mixed_site().located_at(clause.list.unwrap_or(handler.span));
     let (declared, listed) = (
         Ident::new("disruptor_check", list),
@@ -75,8 +76,8 @@ pub(super) fn listed(
         pointers.push(pointer);
         if let Some(Field { parameter, bounded: with_bounds, written, .. }) = field {
             bounded.push(with_bounds);
-            // The list may contain an unsized type, which no field can have. The check gives a better error
-            // than a bound would here.
+            // The user may have written an unsized type in the argument list. Allow it here, so that the
+            // later comparison with the field's type reports it, with a clearer error.
             let unsized_too = written.as_ref().map(|_| quote_mixed!(: ?__disruptor::Sized));
             parameters.push(quote_mixed!(#parameter #unsized_too));
         }
@@ -97,9 +98,10 @@ pub(super) fn listed(
         (projects, quote_mixed!(__disruptor::project(#ring, #projection)), call)
     };
     let call = with_body(call, &quote_mixed!(__handler(#(#passes),*)));
-    // If the argument list gives a field's type, a check compares it with the field's actual type. If the
-    // types differ, the check's result has an unknown type, which suppresses follow-on errors. The check is
-    // outside the projection, because inside the projection rustc would coerce the field to the listed type.
+    // If the argument list gives a field's type, generate a check that compares it with the field's actual
+    // type. If the types differ, rustc can't infer the check's result, and so reports no follow-on errors.
+    // The check must be outside the closure that selects the fields, because inside that closure rustc would
+    // coerce the field to the listed type.
     let mut picks = hygienic("P");
     let (mut more, mut marker_parameters, mut marker_arguments) =
         (TokenStream::new(), TokenStream::new(), TokenStream::new());

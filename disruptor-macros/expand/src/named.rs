@@ -46,9 +46,11 @@ type Bounds = (Vec<Ident>, TokenStream);
 /// A handler that the program passes when it creates the pipeline.
 pub(super) struct Field<'a> {
     pub(super) name: &'a Ident,
-    /// The type parameter's name in the public struct, where it can't clash with the user's types.
+    /// The name of the handler's type parameter in the public struct, such as `RiskCheckHandler`. In that
+    /// struct, a readable name can't clash with the user's types.
     readable_type: Ident,
-    /// The type parameter's name in all other places, chosen to avoid clashes.
+    /// The name of the same type parameter in all other generated code. It is chosen so that it doesn't clash
+    /// with the user's types.
     pub(super) kind: Ident,
     /// The index of the stage in the plan.
     pub(super) id: usize,
@@ -69,7 +71,8 @@ pub fn named_types(crate_path: &TokenStream, declaration: Declaration) -> TokenS
     quote!(#structure #aliases)
 }
 
-/// Gives each stage the name in its clause, so that an editor finds the definition of a field there.
+/// Replaces each stage's name with the identifier from its clause. Only the span changes, so that "go to
+/// definition" on a field leads to the clause.
 pub(super) fn name_after_clauses(body: &Body, plan: &mut ExpansionPlan) {
     for stage in &mut plan.stages {
         if let Some(clause) = clauses(body).get(&stage.name.to_string()) {
@@ -91,8 +94,9 @@ pub(super) fn pipeline(
     let handlers = stages::handlers(plan);
     let stages = stages::stages(body, plan, Some(returned_in_struct(&named.name, plan, &fields)), false);
     let value = value::pipeline(body, plan);
-    // If there are errors, the value may not have the declared type. The error variable matches any type,
-    // which prevents a second error.
+    // If the declaration has errors, the pipeline expression may not have the declared type. Return the
+    // variable that holds the `compile_error!` instead. It matches any type, so rustc reports no second
+    // error.
     let error = super::local("error");
     let value = if errors.is_empty() { value } else { quote!(let _ = { #value }; #error) };
     let count = progress_words::all(plan);
@@ -114,7 +118,7 @@ pub(super) fn for_editor(
 ) -> TokenStream {
     let fields = fields(named, body, plan);
     let value = quote!(__words::pipeline());
-    // These bounds don't refer to any item that is missing from the editor's expansion.
+    // Use `plain_bounds`, because `bounds` refers to traits that the editor's expansion doesn't contain.
     let bounds = |field: &Field<'_>| plain_bounds(body, plan, field);
     let implementation = implementation(named, body, plan, &fields, &TokenStream::new(), (&value, &bounds));
     quote!(#words #implementation)
@@ -203,7 +207,8 @@ fn readable_type(stage: &Ident, id: usize) -> Ident {
     if camel.is_empty() { format_ident!("Handler{id}") } else { format_ident!("{camel}Handler") }
 }
 
-/// Returns the types in which a finished pipeline returns the handlers.
+/// Returns the type of each handler field after the pipeline has finished: the handler's type, or a `Vec` of
+/// it for a shard.
 fn returned_handlers(
     plan: &ExpansionPlan,
     fields: &[Field<'_>],
@@ -220,9 +225,9 @@ fn returned_handlers(
     types
 }
 
-/// Generates the methods of the struct and the types behind the [`aliases`]. `value` is the
-/// expression that creates the pipeline; it needs the items in `structs`. `bounds` returns the bounds of a
-/// handler's type.
+/// Generates the methods of the named struct, and the types that the [`aliases`] refer to. `value` is the
+/// expression that creates the pipeline, and `structs` holds the items that this expression uses. `bounds`
+/// returns the trait bounds of a handler's type.
 fn implementation(
     named: &NamedPipeline,
     body: &Body,
@@ -323,8 +328,9 @@ fn poller_types(body: &Body, plan: &ExpansionPlan, memory: &TokenStream) -> (Vec
     (views, pollers)
 }
 
-/// Returns the handlers in the named struct itself. The struct has no fields for handlers that are defined in
-/// the declaration, so those handlers aren't returned to the program.
+/// Generates the code with which a finished pipeline returns its handlers in the user's named struct.
+/// Handlers that are defined inside the declaration have no field in that struct, so they are dropped
+/// instead.
 fn returned_in_struct(name: &Ident, plan: &ExpansionPlan, fields: &[Field<'_>]) -> ReturnedHandlers {
     let (mut kinds, mut given, mut closed) = (vec![], vec![], vec![]);
     for id in 0..plan.stages.len() {
@@ -393,7 +399,8 @@ pub(super) fn argument(arg: &Arg, event: &TokenStream) -> TokenStream {
             let part = match access.target {
                 Target::Batch => quote!([#event]),
                 Target::Event => event.clone(),
-                // The frontend has reported a missing type.
+                // If the type is missing, the frontend has already reported that, and `()` serves as a
+                // placeholder.
                 Target::Field(_) => kind.clone().unwrap_or_else(|| quote!(())),
             };
             if access.mode == Mode::Read { quote!(&#part) } else { quote!(&mut #part) }

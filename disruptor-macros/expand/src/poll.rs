@@ -34,8 +34,8 @@ pub(super) fn stage(
         let method = hygienic("wait");
         quote_mixed!(.#method(#wait))
     });
-    // The frontend has reported these expressions as errors. The code contains them so that rustc checks
-    // them, too.
+    // A polled stage can't have a handler or these options, and the frontend has already reported them. Emit
+    // the expressions anyway, so that rustc also reports any errors inside them.
     let mut unused: Vec<_> = clause.handler.iter().map(bind::unused).collect();
     for option in clause.options.written() {
         match option.value {

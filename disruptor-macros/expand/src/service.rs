@@ -1,8 +1,8 @@
 //! Services: named pipelines with a `reply`, which `disruptor-service` runs.
 //!
 //! The expansion contains the implementation of `Declaration`, the ring's `StageSet`, and the method
-//! `service`. That method gives the service a recipe, which is used to build a new pipeline for each
-//! recovery.
+//! `service`. That method passes the service a recipe: the code that builds the pipeline. The service runs
+//! the recipe again for each recovery.
 
 mod declaration;
 mod recipe;
@@ -16,7 +16,8 @@ use quote::{format_ident, quote};
 use super::named::{self, Field, fields};
 use super::{editor, error, errors, progress_words, stages, value};
 
-/// Gives the struct a field for each initial state, and for each handler that isn't in the declaration.
+/// Decides which stages get a field in the service's struct. A state stage gets a field for its initial
+/// state. Any other stage gets a field for its handler, unless the declaration defines the handler.
 fn take_fields(body: &mut Body, service: &Service, plan: &ExpansionPlan) {
     named::take_ring(body);
     let mut names = vec![];
@@ -33,9 +34,9 @@ fn take_fields(body: &mut Body, service: &Service, plan: &ExpansionPlan) {
 
 /// Generates the struct of a service, and the alias for the type of the running service.
 ///
-/// If the service can't be generated, the alias is an array type whose length expression is a compile error.
-/// This suppresses follow-on errors wherever the service is used. rustc shows the error only once, although
-/// the expansion repeats it.
+/// If the service can't be generated, the alias is defined as `[(); compile_error!(…)]`. rustc then reports
+/// no follow-on errors in code that uses the alias. The rest of the expansion repeats the same error, but
+/// rustc shows it only once.
 #[must_use]
 pub fn types(crate_path: &TokenStream, declaration: Declaration, service: &Service) -> TokenStream {
     let Declaration { mut body, mut plan, report } = declaration;

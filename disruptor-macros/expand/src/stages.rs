@@ -6,8 +6,8 @@ use quote::quote;
 
 use super::{hygienic, local, paired, parameter, parameters, progress_words};
 
-/// Generates a struct with a field for each stage. The struct holds the bound stages at first, and the
-/// returned handlers after the pipeline has finished.
+/// Generates a struct with a generic field for each stage. Before the start, each field holds the configured
+/// stage. After the pipeline has finished, the same struct holds the returned handlers.
 pub(super) fn handlers(plan: &ExpansionPlan) -> TokenStream {
     let parameters = parameters(plan);
     let mut fields = vec![];
@@ -39,8 +39,9 @@ pub(super) fn polled(plan: &ExpansionPlan) -> Option<TokenStream> {
     })
 }
 
-/// Generates the implementation of the runtime's `StageSet`. A finished pipeline returns the handlers in
-/// `returned_handlers`, or by default in the handlers' struct. A service has its own type of shards.
+/// Generates the implementation of the runtime's `StageSet`. `returned_handlers` specifies the type in which
+/// a finished pipeline returns its handlers; the default is the generated handler struct. If `is_service` is
+/// true, shards use the service's `ShardConfig` trait.
 pub(super) fn stages(
     body: &Body,
     plan: &ExpansionPlan,
@@ -62,7 +63,7 @@ pub(super) fn stages(
         Some(_) => quote!(collected_beside),
     };
     let given = given.map(|given| quote!(#given,));
-    // Use a name that differs from every field name, because a stage may be called `plan`.
+    // The user may call a stage `plan`, so this variable needs a name that can't clash with a stage's name.
     let runtime_plan = local("plan");
     let mut barriers = vec![hygienic("After"), hygienic("Head")];
     if plan.stages.iter().any(|stage| stage.workers.is_some()) {
@@ -79,8 +80,8 @@ pub(super) fn stages(
         Some(returned_handlers) => returned_handlers,
         None => in_handlers(plan, &parameters),
     };
-    // The generated code avoids method-call syntax on the plan. A user's trait could have a method with the
-    // same name, and that method would get access to the plan.
+    // The generated code never calls `plan.method()`. Such a call could resolve to a method of one of the
+    // user's traits, which would give user code access to the plan.
     //
     // SAFETY of what is emitted: either the plan has passed the topology's checks, or the expansion also
     // contains a compile error. Ids are consecutive. Each barrier consists of the stage's upstream stages
@@ -133,8 +134,8 @@ fn in_handlers(plan: &ExpansionPlan, parameters: &[Ident]) -> ReturnedHandlers {
     }
 }
 
-/// Returns the stages in launch order. A fused stage is listed before its predecessor, because the
-/// predecessor launches both stages.
+/// Returns the stages in the order in which the generated code launches them. The stages of one thread are
+/// listed from last to first, because each fused stage is passed as an argument to the stage before it.
 fn launch_order(plan: &ExpansionPlan) -> Vec<usize> {
     let mut order = vec![];
     for (head, stage) in plan.stages.iter().enumerate() {
@@ -195,9 +196,9 @@ pub(super) fn gates(path: &TokenStream, plan: &ExpansionPlan) -> TokenStream {
 
 /// Returns a barrier that waits for all of these stages.
 ///
-/// After a poller with `poll: release` is dropped, the barrier waits for the poller's upstream stages
-/// instead. If the poller has no upstream stages, the producer needs `PollerGate`, because the producer can't
-/// wait for itself.
+/// A poller with `poll: release` may be dropped while the pipeline runs. From then on, the barrier waits for
+/// the poller's upstream stages instead. If the poller has no upstream stages and gates the producer, the
+/// producer would end up waiting for itself. The barrier `PollerGate` handles that case.
 fn combined_barrier(
     path: &TokenStream,
     plan: &ExpansionPlan,
@@ -245,8 +246,9 @@ fn wait_types(plan: &ExpansionPlan, waiters: &[Option<usize>]) -> Option<TokenSt
     paired(waits)
 }
 
-/// Returns the stages that wait for the producers, including those that do so only after a poller is dropped.
-/// `None` stands for a producer, because multiple producers may wait for each other.
+/// Returns the stages that wait for the producers, including stages that do so only after a poller is
+/// dropped. The list may also contain `None`, which stands for a producer: with `producers: multi`, one
+/// producer may wait for another.
 pub(super) fn waiters_on_producers(body: &Body, plan: &ExpansionPlan) -> Vec<Option<usize>> {
     let mut waiters = vec![];
     for id in &plan.first {

@@ -33,8 +33,8 @@ pub(super) fn pipeline(body: &Body, plan: &ExpansionPlan) -> TokenStream {
             let kind = &event.kind.tokens;
             quote!(__disruptor::event::<#kind>())
         }
-        // This uses the user's span, because rustc adds its explanations only to code that appears to be the
-        // user's.
+        // rustc may be unable to infer the event type. Give the call a span in the user's source, because
+        // rustc adds its hints only to errors in the user's own code.
         None => quote_spanned!(place=> __disruptor::event()),
     };
     let head = format_ident!("{}", if settings.multi { "multi" } else { "single" });
@@ -58,8 +58,8 @@ pub(super) fn pipeline(body: &Body, plan: &ExpansionPlan) -> TokenStream {
     }
     let unused_exprs: Vec<_> = body.unused_exprs.iter().map(unused_value).collect();
     let input = input(body);
-    // clippy would suggest replacing the factory `|| f()` with `f`, but the macro would then treat `f` as the
-    // handler itself.
+    // Silence clippy's suggestion to replace the factory `|| f()` with `f`. The macro would treat a plain `f`
+    // as the handler itself, not as a factory.
     let made = body.stages.iter().any(StageClause::is_factory);
     let lint = made.then(|| quote!(#[allow(clippy::redundant_closure)]));
     // SAFETY of what is emitted: `bind` has created the stages as they are declared. The user's expressions
@@ -162,8 +162,9 @@ pub(super) fn calls(settings: &Settings) -> Vec<TokenStream> {
 pub(super) fn size(body: &Body) -> TokenStream {
     let default = TokenTree::from(Literal::u128_unsuffixed(DEFAULT_RING_SIZE)).into();
     body.settings.ring.as_ref().map_or(default, |ring| {
-        // A literal was already checked by the frontend. A name may be a generic parameter of the enclosing
-        // function, and rustc doesn't allow computing with generic parameters here.
+        // Skip the generated size check for literals and plain names. The frontend has already checked a
+        // literal. A name may be a generic parameter of the enclosing function, and rustc doesn't allow those
+        // in constant expressions here.
         if is_name(ring) || ring.number().is_some() {
             let size = &ring.tokens;
             quote!({ #size })
@@ -199,7 +200,8 @@ fn stage(
     let name = &planned.name;
     let Options { core, name: thread, shard, start, stop, timeout, .. } = &clause.options;
     let bound = bind::handler(body, clause, planned);
-    // The stage can't use these expressions, but the code contains them so that rustc checks them.
+    // Collects expressions that the stage can't use. They are emitted anyway, so that rustc reports any
+    // errors inside them.
     let mut unused: Vec<&Expr> = vec![];
     let is_broken = bind::is_broken(body, clause);
     if is_broken {
@@ -307,7 +309,8 @@ pub(super) fn unused_value(expr: &Expr) -> TokenStream {
     quote!({ let _ = #value; })
 }
 
-/// Generates a pattern with the fields of `input`, so that rustc reports those that don't exist.
+/// Generates a pattern that names every field in the `input` setting, so that rustc reports any field that
+/// the event doesn't have.
 fn input(body: &Body) -> Option<TokenStream> {
     let fields = body.settings.input.as_ref()?;
     body.settings.event.as_ref().filter(|event| event.may_have_fields())?;
@@ -319,7 +322,8 @@ fn default_wait() -> TokenStream {
     default_of(&quote!(__disruptor::PhasedBackoff))
 }
 
-/// Generates the default value of a type. `Type::default()` would need the trait in scope.
+/// Generates the default value of a type. The call is fully qualified, because `Type::default()` compiles
+/// only if `Default` is in scope.
 fn default_of(kind: &TokenStream) -> TokenStream {
     quote!(<#kind as __disruptor::Default>::default())
 }
@@ -338,20 +342,21 @@ fn wait(expr: &Expr) -> TokenStream {
     }
 }
 
-/// If an expression begins with a likely misspelling of one of these names, imports the correctly spelled
-/// name. The macro can't tell whether the written name exists. If it doesn't exist, the import makes rustc
-/// suggest the correct name.
+/// Helps rustc suggest a fix for a misspelt name. If the expression begins with a name that resembles one of
+/// `names`, this imports the correctly spelt name. The macro can't report the typo itself, because the user
+/// may have an item with the written name. If there is no such item, rustc suggests the imported name.
 fn with_suggestion(expr: &Expr, names: &[&str]) -> Option<TokenStream> {
     let tokens: Vec<_> = expr.tokens.clone().into_iter().collect();
     let [TokenTree::Ident(first), rest @ ..] = &tokens[..] else { return None };
-    // A name before a `.` is a local variable.
+    // Don't suggest anything for `name.method()`, where the name is probably a local variable.
     let is_free = rest.first().is_none_or(|next| match next {
         TokenTree::Punct(punct) => punct.as_char() == ':',
         TokenTree::Group(group) => group.delimiter() == Delimiter::Parenthesis,
         _ => false,
     });
     let written = first.to_string();
-    // Prefer names of the same kind. Keywords are lower-case, and type names are capitalized.
+    // Prefer names with the same capitalization, so that a misspelt keyword gets a keyword and a misspelt
+    // type gets a type.
     let is_type = |name: &str| name.starts_with(char::is_uppercase);
     let (mut same_case, mut other_case) = (vec![], vec![]);
     for name in names {
@@ -365,8 +370,8 @@ fn with_suggestion(expr: &Expr, names: &[&str]) -> Option<TokenStream> {
             let item = format_ident!("{item}");
             quote!(use __disruptor::#item as #name;)
         }
-        // These names are types with fields, so they aren't valid expressions on their own. `names` provides
-        // constants that rustc can suggest instead.
+        // These wait strategies are structs with fields, so rustc wouldn't suggest their names as values.
+        // Import a constant with the same name from the runtime's module `names`, which rustc can suggest.
         None if rest.is_empty() && WAITS_WITH_FIELDS.contains(&known) => {
             quote!(use __disruptor::names::#name;)
         }

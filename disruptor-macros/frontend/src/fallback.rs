@@ -6,8 +6,9 @@ use disruptor_syntax::{Body, ExpansionPlan, PlannedStage};
 
 use crate::lower::Lowered;
 
-/// Plans each stage so that it waits only on the producer, and the producer waits on every stage. Shards keep
-/// their workers, because rustc checks a shard's options and handlers differently.
+/// Plans each stage so that it waits only on the producer, and the producer waits on every stage. A shard
+/// stays a shard, because its options and handler have other types than those of a plain stage, and rustc
+/// would report false errors.
 pub(crate) fn plan(body: &Body, lowered: &Lowered) -> ExpansionPlan {
     let (mut stages, mut all) = (vec![], vec![]);
     for name in lowered.names() {

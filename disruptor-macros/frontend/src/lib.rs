@@ -45,7 +45,8 @@ pub fn read_any(input: TokenStream) -> (Declaration, Option<Service>) {
     let lowered = lower::lower(&body);
     let plan = lower::check(&mut body, service.as_mut(), &lowered, &mut report);
     if plan.is_none() {
-        // The report may already have an error about `input`, so the expansion doesn't check it again.
+        // Drop the `input` setting. The frontend may already have reported an error in it, and rustc would
+        // report that error a second time.
         body.settings.input = None;
     }
     let plan = plan.unwrap_or_else(|| fallback::plan(&body, &lowered));

@@ -165,7 +165,8 @@ impl Expr {
         let tokens = self.list();
         let joint =
             |token: &TokenTree| matches!(token, TokenTree::Punct(punct) if punct.spacing() == Spacing::Joint);
-        // Skips `==`, `<=`, `=>` and similar operators. A `=` after a `|` belongs to a closure.
+        // Find a plain `=`, not one that is part of `==`, `<=` or `=>`. An `=` after a `|` is inside a
+        // closure, and doesn't count.
         let is_equals = |at: usize| {
             let before = &tokens[at - 1];
             is_punct(&tokens[at], '=') && !joint(&tokens[at]) && (is_punct(before, '>') || !joint(before))

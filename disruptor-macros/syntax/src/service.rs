@@ -45,8 +45,8 @@ pub struct ServiceStage {
 
 /// A parameter of a handler.
 ///
-/// The argument list of a [`StageClause`] has an entry for each parameter. The state and the context are
-/// represented by [`Arg::Sequence`], because they don't access the event either.
+/// The argument list of a [`StageClause`] has an entry for each parameter. For the state and the context,
+/// that entry is the placeholder [`Arg::Sequence`]. Like a sequence, they access no part of the event.
 #[derive(Clone, Copy)]
 #[doc(hidden)]
 pub enum Parameter<'a> {
@@ -58,16 +58,17 @@ pub enum Parameter<'a> {
     Listed(&'a Arg),
 }
 
-/// The ring of a service. The ring has no `journal` and no `replicate`, because it gets only committed
-/// entries.
+/// The stages that run on a service's ring. `journal` and `replicate` aren't among them, because an entry is
+/// published to the ring only after the log has committed it.
 #[doc(hidden)]
 pub struct ServiceRing {
     /// The stages with handlers, then the collector, then `clear` if the service has that setting.
     pub plan: ExpansionPlan,
-    /// The same stages, planned for several processes. In this plan, the collector and `clear` have their own
-    /// threads, because they stay in the process that owns the log.
+    /// The same stages, planned for a service that runs in several processes. The collector and `clear` must
+    /// stay in the process that owns the log, so this plan gives them their own threads.
     pub shared: ExpansionPlan,
-    /// The index of the collector, which returns the replies. It is also the number of stages with handlers.
+    /// The index of the collector, the stage that returns the replies to the callers. It follows the stages
+    /// with handlers, so this is also their number.
     pub collector: usize,
     /// The stages with handlers, each after its upstream stages.
     pub order: Vec<usize>,

@@ -10,8 +10,8 @@ use crate::report::Location;
 /// Everything in a declaration that could be read.
 #[derive(Default)]
 pub struct Body {
-    /// `pub struct Orders;`, if the pipeline has a name. The declaration is then an item, and the program
-    /// passes the handlers when it creates the struct.
+    /// The line `pub struct Orders;`, if the pipeline has a name. The macro then declares a struct instead of
+    /// evaluating to a pipeline, and the program passes the handlers as the struct's fields.
     pub named: Option<NamedPipeline>,
     /// The settings of the pipeline.
     pub settings: Settings,
@@ -138,7 +138,8 @@ pub struct Options {
 pub enum Subject {
     /// The stage's thread. Only the first stage of a thread can have the option.
     Thread,
-    /// How the thread waits. Pollers also wait; fused stages don't.
+    /// How the thread waits for events. A polled stage can have this option. A stage that is fused to a
+    /// previous stage can't, because it never waits.
     Wait,
     /// The handler, which polled stages don't have.
     Handler,
@@ -268,8 +269,8 @@ impl ShardKey {
 }
 
 impl EventSetting {
-    /// Returns true if the type is a path, like the type of a struct. Only then can a pattern name its
-    /// fields.
+    /// Returns true if the event type is written as a path and may therefore be a struct. Only then can the
+    /// macro generate a pattern with the event's fields.
     pub fn may_have_fields(&self) -> bool {
         const OTHERS: &str =
             " dyn impl fn bool char str u8 u16 u32 u64 u128 usize i8 i16 i32 i64 i128 isize f32 f64 ";
@@ -304,8 +305,8 @@ impl StageClause {
         self.arity() > 0 && self.handler.as_ref().and_then(Expr::parameters) == Some(0)
     }
 
-    /// Returns true if events are assigned to workers by the hash of a field. Hashing doesn't require a
-    /// particular field type, but the workers must not write to events.
+    /// Returns true if events are assigned to workers by the hash of a field. That is the case if the shard
+    /// key is a field and the workers only read. Workers that write use the field's value instead.
     pub fn shares_by_hash(&self) -> bool {
         !self.writes() && matches!(self.options.shard, Some(ShardKey::Field { .. }))
     }

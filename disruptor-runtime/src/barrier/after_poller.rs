@@ -9,22 +9,23 @@ use crate::progress::{self, END};
 use crate::publication::Publication;
 use crate::sync::Ordering;
 
-/// Waits for a poller, and once that is released, for its `upstreams`.
+/// Waits for a poller. Once the poller is released (dropped with `poll: release`), waits for the poller's
+/// `upstreams` instead.
 ///
-/// Downstream stages receive the events that the poller hadn't handled, as soon as the upstreams have handled
-/// them. The upstreams have always handled at least as much as the poller.
+/// After the release, downstream stages also receive the events that the poller never handled. The switch
+/// can't move the barrier backwards, because the upstream stages are never behind the poller.
 #[derive(Clone, Debug, Default)]
 pub struct AfterPoller<const STAGE: usize, U> {
     seen: i64,
-    /// Cached here, because a release is final.
+    /// Whether the poller is released. This can be cached, because a released poller never comes back.
     released: bool,
     upstreams: U,
 }
 
 impl<M: Memory, const STAGE: usize, U: Barrier<M>> Barrier<M> for AfterPoller<STAGE, U> {
-    /// If the poller waits directly for the producers, this stage is the first to see holes. The stage checks
-    /// for holes even before the release, because the poller's word reports holes in the same way as a first
-    /// stage's word.
+    /// If the poller waits directly for the producers, this stage becomes a first stage after the release,
+    /// and must then detect holes (aborted claims) itself. It also does so before the release, which works
+    /// because the poller's word carries the same `HOLES` flag.
     const FIRST: bool = U::FIRST;
 
     #[inline(always)]
@@ -60,8 +61,8 @@ impl<const STAGE: usize, U> AfterPoller<STAGE, U> {
     fn is_there<M: Memory>(&mut self, memory: &M) -> bool {
         if !self.released {
             let words = memory.stage(STAGE);
-            // Acquire: as in `After`: a reader that sees the end of a released poller sees that the poller
-            // reads no more events.
+            // Acquire: as in `After`. Once a reader sees the end flag of a released poller, the poller has
+            // finished all its reads of events.
             self.seen = words.word.load(Ordering::Acquire);
             self.released = self.seen & END != 0 && words.cold.is_released();
         }
@@ -69,12 +70,12 @@ impl<const STAGE: usize, U> AfterPoller<STAGE, U> {
     }
 }
 
-/// Gates the producers on a poller that has no upstream stage. Once the poller is released, the producers are
-/// gated on their own published position.
+/// The producers' barrier for a poller that has no upstream stage. Once the poller is released, the producers
+/// are limited only by what they have published themselves.
 ///
-/// The poller's word keeps advancing after the release. Every event below the word's count is published, and
-/// may be overwritten when the ring wraps. A claim that is still being written blocks the producers that
-/// would lap it.
+/// After the release, the producers reuse the poller's word to record how far events are contiguously
+/// published. Slots below that position may be overwritten when the ring wraps. This keeps a producer from
+/// overwriting a slot that another producer is still writing.
 #[derive(Clone, Debug, Default)]
 pub struct PollerGate<const STAGE: usize> {
     seen: i64,
@@ -93,9 +94,9 @@ impl<const STAGE: usize> PollerGate<STAGE> {
             let closing = memory.cold().control.state() != State::Open;
             let published = memory.head().poll_slow(progress::count(floor), memory.ring(), closing);
             if progress::count(published) > progress::count(floor) {
-                // Release: threads that start from this word also see that every event below it is published.
-                // The word must be updated before any producer claims the freed slots, so that it never
-                // refers to an overwritten slot.
+                // Release: a thread that resumes its scan from this word also sees that every event below it
+                // is published. The word must be updated before any producer claims the freed slots.
+                // Otherwise a later scan could start at a slot that was already overwritten.
                 words.word.fetch_max(progress::count(published) | END, Ordering::Release);
                 return published;
             }

@@ -1,5 +1,5 @@
-//! Tracks whether a pipeline has ended, and which slots were emptied at that point. `memory::end` does the
-//! work.
+//! Tracks whether a pipeline has ended, and which slots have had their events dropped since then. The module
+//! `memory::end` drops the events.
 
 use std::ops::Range;
 
@@ -21,7 +21,7 @@ pub(crate) struct End {
 pub(crate) struct Progress {
     /// The number of stages, workers and pollers that haven't ended. Any of them may still access events.
     pub(crate) users: usize,
-    /// No users are left, and no new user can enter.
+    /// True once `users` has reached zero in a closed pipeline. No stage or poller can be added after that.
     pub(crate) ended: bool,
     /// The number of threads that are currently dropping events.
     pub(crate) dropping: usize,
@@ -52,8 +52,8 @@ impl End {
         progress.ended && progress.dropping == 0
     }
 
-    /// Marks the given slots, out of a group of 64, as emptied. Returns the slots that weren't already
-    /// marked.
+    /// Marks slots as emptied. `slots` is a bit mask for the group of 64 slots with the index `word`. Returns
+    /// the mask of the slots that weren't marked before.
     pub(crate) fn take(&self, ring: usize, word: usize, slots: u64) -> u64 {
         let mut progress = lock(&self.progress);
         if progress.emptied.is_empty() {

@@ -50,8 +50,8 @@ pub struct Control {
     failure: Mutex<Option<Failure>>,
     plan: Mutex<Arc<RunPlan>>,
     running: Mutex<Starts>,
-    /// The number of running stages. Updated before `running`, so that the last stage can report the end
-    /// before waiting threads resume.
+    /// The number of running stages. It is decremented before `running` is updated, so that the last stage
+    /// can send the "ended" report before any join returns.
     alive: Tally,
     ended: Condvar,
     /// The threads of stages that were added while the pipeline runs, each with the id of its stage.
@@ -66,8 +66,8 @@ pub struct Control {
     joined: OnceLock<()>,
 }
 
-/// Records which launch of a stage currently uses each progress word. Words are reused, so a word alone
-/// doesn't identify a stage.
+/// Records which stage currently uses each progress word. Every start of a stage's thread (a launch) gets a
+/// unique number. The word alone doesn't identify a stage, because words are reused after a stage is removed.
 #[derive(Debug)]
 struct Starts {
     /// The number of launches so far.
@@ -108,7 +108,8 @@ impl Control {
 
     #[inline]
     pub(crate) fn state(&self) -> State {
-        // Pairs with `advance`: a thread that sees a state sees what was published before it was set.
+        // Acquire: pairs with `advance`. A thread that sees a state also sees the events that were published
+        // before the state was set.
         match self.state.load(Ordering::Acquire) {
             0 => State::Open,
             1 => State::Closing,
@@ -135,8 +136,8 @@ impl Control {
             Some(failure)
         };
         drop(kept);
-        // Dropped outside of the lock: this is a user's error value, whose destructor may query the first
-        // failure, or panic.
+        // Drop a later failure only after unlocking. It holds the user's error value, whose destructor may
+        // panic, or may query the first failure and so take this lock.
         drop_quietly(surplus);
     }
 
@@ -263,7 +264,7 @@ impl Control {
     pub(crate) fn wait_for_end(&self, limit: Option<Duration>) -> Vec<&'static str> {
         let running = self.wait_while(limit, |running| running.on.iter().any(|start| *start != 0));
         let words: Vec<_> = (0..running.on.len()).filter(|word| running.on[*word] != 0).collect();
-        // Release this lock before the stage list takes its own lock.
+        // Unlock first, because `name_of` may take the lock of the stage list.
         drop(running);
         let mut stages: Vec<_> = words.into_iter().map(|word| self.stage_list.name_of(word)).collect();
         stages.dedup();

@@ -31,9 +31,9 @@ struct Seen {
     value: i64,
 }
 
-/// Announces the producers' gaps to downstream stages, for one lap of the ring after the last gap. Declared
-/// stages use `Place::note_gaps` instead, but that method works only for stages that always wait directly for
-/// the producers.
+/// Tells downstream stages to check for gaps (aborted claims). It keeps the `HOLES` flag set for one lap of
+/// the ring after the last gap. Declared stages use `Place::note_gaps` instead, but that method works only
+/// for stages that always wait directly for the producers.
 #[derive(Clone, Debug, Default)]
 struct GapFlag {
     flag: i64,
@@ -76,9 +76,9 @@ impl Upstreams {
         if forwarded {
             words.sort_unstable();
             words.dedup();
-            // If only the producers are left upstream, this stage must check for gaps itself. Downstream
-            // stages may not yet have reached gaps that only the poller has seen. This stage therefore
-            // announces gaps for one lap of the ring.
+            // If this stage now waits directly for the producers, it must check for gaps itself. The released
+            // poller may have passed gaps that downstream stages haven't reached yet, and this stage doesn't
+            // know where they are. It therefore sets the `HOLES` flag for one full lap of the ring.
             let gaps = GapFlag { flag: HOLES, until: next + memory.ring() as i64 };
             self.source = Source::of(&words, gaps);
         }

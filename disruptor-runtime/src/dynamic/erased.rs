@@ -13,7 +13,8 @@ use crate::wait::{Blocks, Idle, UNDECLARED_PARK, Wait};
 /// A handler that is returned to the user.
 pub(crate) type AnyHandler = Box<dyn Any + Send>;
 
-/// [`Apply`] for handlers of any type. Every such handler is notified of the end of each batch.
+/// An object-safe version of [`Apply`], so that handlers of any type can be boxed. All boxed handlers are
+/// treated as if they used `end_of_batch`.
 trait Erased<E>: Send {
     /// # Safety
     /// See [`HandlerSlot::make`].
@@ -176,8 +177,8 @@ unsafe impl<E> Apply<E> for Boxed<E> {
 
 /// A boxed wait strategy.
 pub struct AnyWait {
-    /// The mutex makes producers `Sync`, and therefore also the errors that contain a producer. Code with
-    /// exclusive access doesn't lock the mutex.
+    /// The mutex exists to make producers `Sync`, and with them the errors that contain a producer. Waiting
+    /// doesn't lock it, because the waiter has `&mut` access.
     inside: Mutex<Box<dyn ErasedWait>>,
     blocks: bool,
     /// Whether this pipeline sends wake-ups. If not, the wait strategy sleeps briefly instead of parking.

@@ -10,7 +10,8 @@
 //!   Limits granted earlier are at most `s` plus the ring size, so they don't let a producer overwrite `s` or
 //!   any later event. Limits granted later take the new stage into account.
 //! - With several producers, an event may be claimed but not yet published. Such an event is at `s` or later,
-//!   and therefore ahead of every gate. No producer laps it, even if the older stages are removed.
+//!   and therefore ahead of every gate. No other producer can overwrite its slot, even if the older stages
+//!   are removed.
 //! - When a stage has ended, its word in the list is replaced by the words of its upstream stages.
 
 use super::memory::Dynamic;
@@ -26,8 +27,8 @@ use crate::sync::{Ordering, lock};
 #[derive(Debug, Default)]
 pub(super) struct GateList {
     gates: Vec<Gate>,
-    /// Limits the producers while the list has no gates. Every event below this sequence is published, and
-    /// may be overwritten in the next lap.
+    /// Takes the place of the slowest gate while the list is empty. Every event below this sequence is
+    /// published, so its slot may be reused.
     floor: Sequence,
 }
 
@@ -39,16 +40,16 @@ struct Gate {
 }
 
 impl Gate {
-    /// The bits of the word that matter. The end flag of a stage that is being removed is masked out, because
-    /// its gate is about to be replaced.
+    /// Returns the mask to apply to this gate's progress word. If the stage is being removed, the mask clears
+    /// the end flag, so that producers don't mistake it for the end of the pipeline.
     fn mask(&self) -> i64 {
         if self.leaving { !END } else { !0 }
     }
 }
 
 impl GateList {
-    /// Combines the words of all gates into one progress word, and returns it. The producer wants to advance
-    /// beyond `next`, and `seen` holds the values that it last loaded.
+    /// Returns the combined progress of all gates, as one progress word. The producer needs them to pass
+    /// `next`. `seen` caches the value that the producer last loaded from each gate.
     fn poll<E: Send + Sync, P: Publication>(
         &mut self,
         memory: &Dynamic<E, P>,
@@ -56,8 +57,8 @@ impl GateList {
         seen: &mut Vec<i64>,
     ) -> i64 {
         if self.gates.is_empty() {
-            // There are no stages, so all contiguously published events may be overwritten. A claim that is
-            // still being written blocks the producers that would lap it.
+            // There are no stages, so a slot may be reused as soon as all events up to it are published. A
+            // producer still can't overwrite a slot that another producer is writing.
             let word = self.published(memory);
             self.floor = progress::count(word);
             return word;
@@ -65,8 +66,8 @@ impl GateList {
         seen.resize(self.gates.len(), 0);
         let words = self.gates.iter().zip(seen).map(|(gate, seen)| {
             if !progress::plainly_beyond(*seen, next) {
-                // Acquire: pairs with the Release of the stage's loop: the stage no longer touches the slots
-                // below this sequence.
+                // Acquire: pairs with the Release store in the stage's loop. The stage has finished accessing
+                // the slots below this sequence.
                 *seen = memory.stage(gate.word).word.load(Ordering::Acquire);
             }
             *seen & gate.mask()
@@ -92,7 +93,8 @@ impl GateList {
 }
 
 impl<E: Send + Sync, P: Publication> Dynamic<E, P> {
-    /// Sets the gates' starting position to the start of the stream. Called before any gate exists.
+    /// Initializes the `floor` of the gate list to the stream's first sequence. Called before any gate is
+    /// added.
     pub(super) fn begin_gates(&self) {
         lock(&self.gates).floor = self.head().claimed();
     }
@@ -119,8 +121,9 @@ impl<E: Send + Sync, P: Publication> Dynamic<E, P> {
         }
     }
 
-    /// Replaces the gate `own` with the words of its upstream stages. Calls `end` first, with the list
-    /// locked. After that call, the stage's word is final, and the stage no longer accesses any event.
+    /// Replaces the gate `own` with the words of its upstream stages. First calls `end`, while holding the
+    /// list's lock. When `end` returns, the stage must have stopped accessing events, and its word must no
+    /// longer change.
     pub(super) fn replace_gate(&self, own: usize, upstreams: &[usize], end: impl FnOnce()) {
         let mut list = lock(&self.gates);
         end();

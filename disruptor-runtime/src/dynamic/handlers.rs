@@ -28,7 +28,8 @@ impl Handlers {
                 break;
             }
             drop(registry);
-            // Another thread is adding a stage. That stage will start and then exit immediately.
+            // Another thread is adding a stage, so wait until that stage has started. It will exit
+            // immediately, because the pipeline has ended.
             thread::sleep(Duration::from_micros(50));
         }
         memory.cold().control.wait_for_end(None);

@@ -26,12 +26,12 @@ impl<'a, E: Send + Sync, P: Publication> Joining<'a, E, P> {
 impl<E: Send + Sync, P: Publication> Drop for Joining<'_, E, P> {
     fn drop(&mut self) {
         let Self { memory, joined } = *self;
-        // The stage's start was cancelled. Join its threads before freeing its words, because each thread
-        // uses its word to report that the stage has ended.
+        // The stage's start was cancelled. Join its threads before freeing its progress words, because each
+        // thread still writes to its word when it exits.
         memory.cold().control.threads_of(joined.id).into_iter().for_each(|thread| drop(thread.join()));
         let mut registry = memory.registry();
-        // The stage has handled no events, and no stage waits for it. The words of its upstream stages become
-        // gates in its place.
+        // The stage has handled no events, and no stage waits for it. In the list of gates, replace it with
+        // its upstream stages.
         let upstreams = registry.upstreams(joined.id);
         for &word in &joined.words {
             memory.replace_gate(word, &upstreams, || ());

@@ -181,7 +181,8 @@ pub(super) fn launch<E: Send + Sync + 'static, P: Publication + 'static>(
             let count = workers.len();
             let start = |(at, handler)| {
                 let (waits, options) = ((wait.clone(), on_error.clone()), options(at, thread(Some(at))));
-                // SAFETY: as above. The registry has rejected workers that write and share events by key.
+                // SAFETY: as above. The registry rejects pools that both write to events and assign them by
+                // key.
                 unsafe {
                     let worker = Worker::new(handler, share.clone(), at, count);
                     plan_thread(plan, worker, joined, at, waits, options)
@@ -203,8 +204,8 @@ struct ThreadOptions {
 /// Plans one thread of a stage.
 ///
 /// # Safety
-/// No other thread may use the word. The upstreams in `joined` must enforce the order in which the stage may
-/// access the events.
+/// No other thread may use this thread's progress word. Once the upstream stages in `joined` have passed an
+/// event, it must be safe for this stage to access that event.
 unsafe fn plan_thread<E, P, A>(
     plan: &mut Launch<'static, Dynamic<E, P>, ()>,
     apply: A,

@@ -107,7 +107,8 @@ unsafe impl<E: Send + Sync, P: Publication> Memory for Dynamic<E, P> {
     }
 
     fn left(&self, word: usize) {
-        // The progress word remains assigned to the stage until its thread has ended.
+        // The word still identifies this stage, because a word isn't reassigned until the stage's thread has
+        // ended.
         let id = self.registry().id_of(word);
         if let Some(id) = id {
             self.detach(id, word);

@@ -49,8 +49,8 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! Producers, monitors, failures and deadlines are the same as in declared pipelines, and so are the stage
-//! loops.
+//! Producers, monitors, failures and deadlines work as they do in declared pipelines, and the stages run the
+//! same loop.
 //!
 //! # Checks
 //!

@@ -53,7 +53,8 @@ impl<E> Bound for Worker<E> {
     }
 
     fn into_handler_slot(self) -> Self::HandlerSlot {
-        // The last worker to end drops the user's key function.
+        // The workers share the user's key function, and the last worker to end drops it. Its destructor may
+        // panic.
         drop_quietly(self.share);
         self.apply.into_handler_slot()
     }

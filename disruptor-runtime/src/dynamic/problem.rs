@@ -102,8 +102,8 @@ pub(super) fn memory(slots: usize, bytes: usize) -> Problem {
     Problem { code: "memory", text, help }
 }
 
-/// The maximum ring size. Pending claims may exceed the ring size, and their count must stay far below the
-/// flag bits of a progress word.
+/// The maximum ring size. Producers may claim sequences beyond the free slots, and even then the claim
+/// counter must not overflow into the flag bits of a progress word.
 pub(super) const MAX_SLOTS: usize = 1 << 40;
 
 /// Converts a topology finding into a `Problem`. Replaces help texts that mention the macro's syntax.

@@ -36,7 +36,8 @@ pub(super) struct Member {
     /// waits for the producers.
     pub(super) after: Vec<u64>,
     pub(super) words: Vec<usize>,
-    /// The words of released pollers that this stage may still read.
+    /// The progress words of released pollers that this stage may still read. These words can't be reused
+    /// yet.
     retired: Vec<usize>,
     pub(super) state: State,
     pub(super) handlers: Vec<Slot<AnyHandler>>,
@@ -122,9 +123,8 @@ impl Registry {
     /// this method returns stays allocated for the life of the process.
     pub(crate) fn topology(&self) -> &'static Topology {
         let graph = self.graph();
-        // The check normally finds no errors, because new stages are checked when they are added, and no
-        // stage is removed while others wait for it. The check fails only after the last stage has been
-        // removed.
+        // `check` is called only to compute the plan. It fails only if no stage is left, because every
+        // addition and removal keeps the graph valid.
         let plan = check(&graph).ok();
         let upstreams = |stage| plan.as_ref().map_or(&[][..], |plan| plan.upstreams(stage));
         let gates = |stage| plan.as_ref().is_some_and(|plan| plan.gates().contains(&stage));

@@ -145,7 +145,8 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Stages<E, P> {
         }
         // Clone the wait strategy before adding the stage, because cloning runs user code.
         let wait = lock(&self.wait).clone();
-        // Keeps the pipeline's events alive until the new threads are counted.
+        // Until the new threads have started, this guard keeps the pipeline from ending and dropping the
+        // events in its ring.
         let _entering = self.enter()?;
         let (joined, from) = self.join(after, &stage)?;
         // The code below runs the user's code, which may panic.
@@ -213,8 +214,8 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Stages<E, P> {
         }
         let joined = registry.join(&[new_stage(stage, &after)], &[]).map_err(AddError::Refused)?;
         let Some(joined) = joined.into_iter().next() else { unreachable!("one stage was added") };
-        // The new stage's upstream stages remain gates, because they may not have reached the sequence at
-        // which the new stage begins.
+        // Keep the new stage's upstream stages as gates too. They may be behind the sequence at which the new
+        // stage starts, so the new gate alone wouldn't protect their events.
         let from = self.memory.add_gates(&joined.words, &joined.words);
         Ok((joined, from))
     }
@@ -260,8 +261,8 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Stages<E, P> {
         labels.iter().for_each(|label| control.leave_plan(label));
         let threads = control.threads_of(id);
         if limit.is_none() {
-            // With a timeout, the threads aren't joined, because their destructors may take longer than the
-            // timeout.
+            // Join the threads only if there is no timeout. The threads may still be running destructors,
+            // which could take longer than the timeout.
             threads.into_iter().for_each(|thread| drop(thread.join()));
         }
         Ok(Handlers::of(&mut member))
@@ -300,16 +301,16 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Stages<E, P> {
         }
         for &word in &words {
             self.memory.mark_leaving(word);
-            // Acquire: pairs with the Release store of the stage's end flag. A stage that has already ended
-            // no longer reads `leaving`, so its gate is replaced here.
+            // Acquire: pairs with the Release store of the stage's end flag. A running stage replaces its own
+            // gate when it sees `leaving`. A stage that has already ended can't, so replace its gate here.
             if self.memory.stage(word).word.load(Ordering::Acquire) & END != 0 {
                 self.memory.replace_gate(word, &upstreams, || ());
             }
             // Relaxed: the stage polls this flag repeatedly. The caller wakes parked stages afterwards.
             self.memory.removal(word).leaving.store(true, Ordering::Relaxed);
         }
-        // Read the launch numbers while the registry is locked, because the words can't be reassigned to
-        // another stage during that time.
+        // Look up which threads currently use these words. Do it while the registry is locked, so that the
+        // words can't be reassigned to another stage in the meantime.
         let starts = self.memory.cold().control.starts(&words);
         Ok(Leaving { id, stage, words, starts })
     }
@@ -326,8 +327,8 @@ struct Leaving {
     id: u64,
     stage: &'static str,
     words: Vec<usize>,
-    /// The launch numbers of the stage's threads. These numbers distinguish the threads from earlier or later
-    /// threads that use the same words.
+    /// The progress word and the launch number of each of the stage's threads. The launch number identifies a
+    /// thread even if its word is later reused by another stage.
     starts: Vec<(usize, u64)>,
 }
 

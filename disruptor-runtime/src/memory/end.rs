@@ -21,7 +21,7 @@ use crate::panics::quietly;
 use crate::publication::Publication;
 use crate::sync::{Ordering, UnsafeCell, fence, lock, seen_in_time, thread};
 
-/// An upper bound on how long a CPU takes to make a store visible to other CPUs. In practice it takes
+/// How long to wait for another CPU's store to become visible. This is very generous: in practice it takes
 /// nanoseconds.
 const STORE_VISIBILITY_DELAY: Duration = Duration::from_micros(100);
 
@@ -47,10 +47,12 @@ pub(crate) fn check<M: Memory>(memory: &M) {
     progress.dropping += 1;
     drop(progress);
     if needs_drop::<M::Event>() {
-        // The closing thread sets the state before it closes the head, so the head may still be open.
+        // Reject further claims now. The thread that closes the pipeline sets the state first, and may not
+        // have closed the producers' side yet.
         memory.head().close();
         if !drop_events(memory) {
-            // An event that is being published right now may not be visible yet; see `published`.
+            // Some slots were skipped, because a producer seemed to be writing them. Its publication may
+            // simply not be visible yet, so wait and try again. See `published`.
             fence(Ordering::SeqCst);
             thread::sleep(STORE_VISIBILITY_DELAY);
             drop_events(memory);
@@ -64,10 +66,10 @@ pub(crate) fn check<M: Memory>(memory: &M) {
 /// Drops these events if they were published after the end. Call this after each publication.
 ///
 /// A claim that was granted before the close may be published after the last stage has ended. Either this
-/// function sees the close, or the thread that ends the pipeline sees the publication. This holds because
-/// that thread waits until all CPUs have made their stores visible. If each side still misses the other's
-/// store, the event merely stays in its slot until the ring is freed. Events that own no resources don't need
-/// this check.
+/// function sees the close and drops the event, or the thread that ends the pipeline sees the publication and
+/// drops it. That thread waits briefly to let the producer's store become visible. If both threads still miss
+/// each other's store, the event is dropped later, when the ring is freed. The check is skipped for event
+/// types without a destructor.
 #[inline(always)]
 pub(crate) fn published<M: Memory>(memory: &M, claim: Sequence, count: usize) {
     if const { needs_drop::<M::Event>() } {

@@ -34,8 +34,8 @@ use crate::stage_list::StageList;
 use crate::sync::{Arc, AtomicBool, AtomicI64, Mark, OnceLock, Ordering, Tally, UnsafeCell, Weak};
 use crate::type_tokens::Ring;
 
-/// The interface through which the loops of stages and producers access a pipeline's memory. The loops keep a
-/// reference to the memory, but no pointer into it.
+/// The interface through which stages and producers access a pipeline's memory. They keep one reference to
+/// the whole memory, and reach each part through these methods.
 ///
 /// # Safety
 /// [`stages`](Self::stages) and [`slots`](Self::slots) must return the same slices on every call. The number
@@ -78,8 +78,8 @@ pub unsafe trait Memory: AnyMemory {
         false
     }
 
-    /// Called when the stage with this word has stored its end flag and no longer touches any event. Its
-    /// handler hasn't been notified yet.
+    /// Called when the stage with this word has stored its end flag and no longer accesses any event. This
+    /// happens before its handler's `on_stop` is called.
     fn left(&self, word: usize) {
         let _ = word;
     }
@@ -91,8 +91,8 @@ pub unsafe trait Memory: AnyMemory {
         // Relaxed: the end flag is stored next, and that store makes this value visible to readers that see
         // the flag.
         words.cold.released.store(true, Ordering::Relaxed);
-        // The end flag is stored without other flags, because downstream stages now check for holes
-        // themselves.
+        // Store only the count and the end flag. `HOLES` isn't needed, because from now on the downstream
+        // stages check for holes themselves.
         self.end_stage(word, progress::count(last));
     }
 
@@ -171,7 +171,8 @@ pub struct RingMemory<E, P, const N: usize, const S: usize> {
     shared: SharedPart<E, P, N, S>,
     local: [LocalWords; S],
     cold: Cold,
-    /// Set if `shared` is stored in a segment: see `segment`.
+    /// Set if `shared` is stored in a segment. If the segment can't be unmapped, this reference is leaked so
+    /// that the allocation is never freed. See the module `segment`.
     this: OnceLock<Weak<Self>>,
 }
 
@@ -236,8 +237,8 @@ unsafe impl<E, P: Publication, const N: usize, const S: usize> Memory for RingMe
 impl<E, P: Publication, const N: usize, const S: usize> RingMemory<E, P, N, S> {
     const RING_IS_A_POWER_OF_TWO: () =
         assert!(N.is_power_of_two(), "the ring size must be a power of two: 1024, 4096, 1 << 16 …");
-    /// Pending claims may span more than one ring, and their count must stay far below the flag bits of a
-    /// progress word.
+    /// Limits the ring size. Producers may claim sequences beyond the free slots, and even then the claim
+    /// counter must not overflow into the flag bits of a progress word.
     const RING_IS_COUNTABLE: () = assert!(N <= 1 << 40, "the ring must have at most 1 << 40 slots");
 
     /// Creates the memory and fills its slots, first to last, by calling `event`. It is built in place,
@@ -470,9 +471,9 @@ impl<M: Memory> AnyMemory for M {
         let news = control.advance(State::Halted);
         self.head().halt();
         for stage in self.stages() {
-            // The stage itself may overwrite this flag. In that case the stage sees the halt in its
-            // upstream's word. Setting the flag here lets downstream stages see the halt sooner. Release: a
-            // producer that is rejected because of the flag also sees the state that holds the reason.
+            // Setting the flag in every stage's word lets downstream stages see the halt sooner. A running
+            // stage may overwrite the flag, but will then see the halt in its upstream's word. Release: a
+            // producer that is rejected because of the flag also sees the pipeline state, which tells it why.
             stage.word.fetch_or(HALT, Ordering::Release);
         }
         wake_all(self);

@@ -46,8 +46,8 @@ impl<E, P: Publication, const N: usize, const S: usize> RingMemory<E, P, N, S> {
             let () = Self::RING_IS_A_POWER_OF_TWO;
             let () = Self::RING_IS_COUNTABLE;
         }
-        // After an error or a panic, it is unknown which pages back the allocation. In that case the
-        // allocation is leaked.
+        // Leak the allocation after an error or a panic. The segment may be partly mapped over it, so it must
+        // not go back to the allocator.
         let mut core = ManuallyDrop::new(Arc::<Self>::new_uninit());
         let place = Arc::get_mut(&mut core).expect("nobody else has it yet").as_mut_ptr();
         // SAFETY: `place` is valid for writes of a whole `RingMemory`. The shared part occupies whole pages,
@@ -80,14 +80,15 @@ impl<E, P, const N: usize, const S: usize> RingMemory<E, P, N, S> {
         let left =
             unsafe { segment.unmap((&raw mut self.shared).cast(), size_of::<SharedPart<E, P, N, S>>()) };
         if !left {
-            // The segment is still mapped, so the allocation must never be reused.
+            // The segment is still mapped over this allocation. Leak a weak reference, so that the allocator
+            // never reuses the memory.
             std::mem::forget(self.this.take());
         }
     }
 }
 
-/// If other processes use the pipeline, returns the first failure in any process. This is needed because this
-/// process may see that a stage has ended before it is notified of the failure.
+/// Returns the first failure in any process of a multi-process pipeline, as recorded in the segment. The
+/// local record isn't enough, because this process may see a stage end before it is notified of the failure.
 pub(crate) fn shared_failure(memory: &dyn AnyMemory) -> Option<Failure> {
     let (text, error) = memory.segment()?.failure()?;
     let FailureText { stage, sequence, thread, panic, cause } = text;
@@ -97,8 +98,8 @@ pub(crate) fn shared_failure(memory: &dyn AnyMemory) -> Option<Failure> {
     Some(Failure::on_thread(stage, sequence, thread, cause))
 }
 
-/// Combines the words that the stage with this word waits for into one progress word, and returns it. The
-/// stage has handled every event below `next`.
+/// Returns the combined progress of the upstream stages of the stage with this word, or the producers'
+/// progress if it has none. The stage has handled every event below `next`.
 pub(crate) fn passed_before(memory: &dyn AnyMemory, word: usize, next: Sequence) -> i64 {
     let before = memory.control().stage_list.directly_before(word);
     let words = before.iter().map(|&stage| {

@@ -53,7 +53,8 @@ fn a_batch_over_the_slot_of_an_old_gap_is_handled_as_a_whole() {
     });
 }
 
-/// The first stage checks for gaps and reports them to the second stage, which doesn't check by itself.
+/// Only the first stage reads the producers' stamps. The second stage learns from the first stage's progress
+/// word that there may be gaps.
 #[test]
 fn stages_omit_a_gap_and_are_woken_by_it() {
     check(1, || {
@@ -87,16 +88,16 @@ fn dropping_a_producer_ends_its_leaked_claim() {
     });
 }
 
-/// Waits until the only stage has handled every event below `next`. This does nothing that could wake the
-/// stage.
+/// Waits until the only stage has handled every event below `next`. It only reads the stage's progress, so it
+/// can't hide a lost wake-up.
 fn until_handled<const STAGES: usize>(model: &Model<crate::publication::Multi<2>, STAGES>, next: i64) {
     while crate::progress::count(model.0.stage(0).word.load(Ordering::Acquire)) < next {
         thread::yield_now();
     }
 }
 
-/// The event that follows the claim is handled as soon as the claim is aborted, even though that event's
-/// producer takes no further action.
+/// A second producer has already published the event after the open claim. Aborting the claim must wake the
+/// stage, because that producer sends no further wake-up.
 #[test]
 fn a_stage_parked_at_a_claim_is_woken_by_its_abort() {
     check(2, || {

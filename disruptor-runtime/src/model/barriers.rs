@@ -34,9 +34,9 @@ fn a_stage_sees_the_writes_of_the_stage_before_it() {
     });
 }
 
-/// Two stages run in parallel, and the producer reuses a slot when both have handled it. This model allows no
-/// preemption, because the search takes minutes with one preemption (`LOOM_MAX_PREEMPTIONS=1`). Loom finds a
-/// missing gate even without preemptions.
+/// Two stages run in parallel, and the producer reuses a slot when both have handled it. The model runs
+/// without preemptions, because even one (`LOOM_MAX_PREEMPTIONS=1`) makes the search take minutes. That is
+/// enough for loom to detect a producer that ignores one of its gates.
 #[test]
 fn the_producer_waits_for_both_of_its_gates() {
     check(0, || {

@@ -10,9 +10,9 @@
 //! these models `LiteBlocking` uses fences on both sides, because loom can't model the kernel's fence.
 //! `asymmetric` has a test of the kernel's fence.
 //!
-//! A dozing stage relies on timing: if it misses a publication, that publication is visible by the time the
-//! stage polls again. Loom can't express this guarantee. The models therefore omit the cases in which only
-//! elapsed time orders the publication before the poll.
+//! A dozing stage parks without requiring a fence from the publishers, and relies on timing instead. If it
+//! misses a publication, it assumes that the publication is visible when it polls again after a short delay.
+//! Loom can't express this assumption, so the models omit the cases that depend on it.
 
 use super::{Model, check, read};
 use crate::barrier::{After, Head};
@@ -104,7 +104,8 @@ impl Wait for Dozing {
     }
 }
 
-/// The producer stays alive, and publishes nothing else that could wake the thread.
+/// The claim itself must wake the thread. The producer stays alive and publishes nothing more, so no later
+/// wake-up can hide a lost one.
 #[test]
 fn claim_wakes_a_thread_that_dozes() {
     check(3, || {
@@ -124,7 +125,8 @@ fn claim_wakes_a_thread_that_dozes() {
     });
 }
 
-/// If the stage has missed the first two events, the ring is full when the third event is published.
+/// If the stage parks without seeing the first two events, the producer finds the ring full at the third
+/// event, and must wake the stage.
 #[test]
 fn stage_that_dozes_handles_every_event() {
     check(1, || {
@@ -140,7 +142,8 @@ fn stage_that_dozes_handles_every_event() {
     });
 }
 
-/// A close must not be undone, either by the stage that parks or by the claim that wakes the stage.
+/// The close, the parking stage and the producer's claim all write to the producer's limit. The last two must
+/// not overwrite the close.
 #[test]
 fn close_outlasts_a_stage_that_dozes() {
     check(2, || {

@@ -2,7 +2,7 @@
 //!
 //! These models use the public interface. Bounds: a ring of two slots, three events, and two stages or
 //! pollers, one of which is removed or added. Loom doesn't explore the start of the pipeline. All wait
-//! strategies park, so a misdirected wake-up leaves a thread waiting forever.
+//! strategies park. If a wake-up goes to the wrong signal, a thread waits forever, and loom reports that.
 
 use std::time::Duration;
 

@@ -4,9 +4,9 @@
 //! Bounds: a ring of two slots, and one poller that handles at most one event before it is dropped. A stage
 //! runs upstream of the poller, downstream of it, or in parallel with it. A single producer publishes up to
 //! four events, and two producers publish up to five. Downstream stages write, so loom reports a race if the
-//! poller is still reading. A poller downstream of another poller would only repeat the edge between a poller
-//! and its upstream stage. The wait strategies yield in models that check the order of accesses, and park in
-//! models that check wake-ups.
+//! poller is still reading. No model has two pollers in a row, because the second would wait for the first
+//! just as it waits for a stage. The wait strategies yield in models that check the order of accesses, and
+//! park in models that check wake-ups.
 
 use std::time::Duration;
 
@@ -155,7 +155,8 @@ fn the_known_published_sequence_never_decreases() {
     });
 }
 
-/// There is always a free slot, although the published sequence changes while `try_publish` reads it.
+/// A slot is always free, so `try_publish` must succeed, even if the other producer advances the published
+/// position at the same time.
 #[test]
 fn try_publish_succeeds_while_a_slot_is_free() {
     check(2, || {
@@ -260,7 +261,8 @@ fn a_producer_waits_for_the_stage_before_a_released_poller() {
     });
 }
 
-/// The gap must be detected either by the poller, or by the downstream stage itself.
+/// The downstream stage must skip the aborted claim, whether the poller is dropped before or after it reaches
+/// that claim.
 #[test]
 fn stages_after_a_released_poller_omit_gaps() {
     check(1, || {

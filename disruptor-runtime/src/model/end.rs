@@ -72,8 +72,9 @@ impl<P: Publication + 'static> Ending<P> {
         })
     }
 
-    /// Starts a thread that drains the pipeline. This model can't use a halt, because loom orders the halt
-    /// flag and the producer's store in a way that no real CPU does (docs/internals/models.md).
+    /// Starts a thread that drains the pipeline. The model doesn't use a halt, because loom lets the halt
+    /// flag and the producer's store be seen in an order that is impossible on real CPUs
+    /// (docs/internals/models.md).
     fn closer(&self) -> thread::JoinHandle<()> {
         let memory = Arc::clone(&self.memory);
         thread::spawn(move || memory.close())

@@ -29,13 +29,13 @@ fn a_failure_ends_later_stages_and_the_producer() {
         assert!(closed.failure().is_some_and(|failure| failure.sequence() == 1), "{closed}");
         drop(producer);
         assert_eq!(read(fails), [1, 2]);
-        // If both events arrived in one batch, neither counts as handled.
+        // If both events were in the batch that failed, the downstream stage sees neither of them.
         assert!([1].starts_with(&read(behind)));
         assert_eq!(model.failure().expect("it failed").stage(), "a");
     });
 }
 
-/// A downstream stage may see only the last progress word that the failed stage stored. Even in that case, it
+/// A downstream stage may miss all of the failed stage's progress updates except the final one. Even then, it
 /// must see the failed stage's writes to the events.
 #[test]
 fn later_stages_see_the_events_before_a_failure() {

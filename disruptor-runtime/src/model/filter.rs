@@ -3,8 +3,8 @@
 //! Bounds: one producer, a filter, one or two downstream stages, a ring of two slots, and two events. A
 //! downstream stage sees the filter's progress either for one event at a time, or for both events at once.
 //! With two downstream stages, the filter runs on the producer's thread, because four yielding threads have
-//! too many interleavings. The wait strategies yield, because the fences used in parking would add an
-//! ordering that must come from the progress words alone.
+//! too many interleavings. The wait strategies yield instead of parking. Parking uses fences, which could
+//! hide a missing ordering on the progress words.
 
 use super::{Event, Model, check, read, run_stage};
 use crate::barrier::{After, Head};

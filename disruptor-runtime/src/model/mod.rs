@@ -6,9 +6,9 @@
 //! start of a pipeline, where threads rendezvous before the first event, isn't explored. Each model states
 //! its bounds; `docs/internals/models.md` lists the bounds that all models share.
 //!
-//! The events are loom cells. A model fails if two threads access a slot without an ordering between the
-//! accesses, or if a thread waits forever. A stage catches panics, including loom's, so the models call
-//! [`Model::ends_well`] to detect those panics.
+//! Each event is a loom `UnsafeCell`. A model fails if two threads access a slot without an ordering between
+//! the accesses, or if a thread waits forever. Loom reports a race by panicking, and a stage catches panics.
+//! The models therefore call [`Model::ends_well`], which fails if any stage has panicked.
 
 mod abort;
 mod barriers;

@@ -48,8 +48,8 @@ fn a_refused_try_publish_leaves_no_gap() {
     });
 }
 
-/// If a stage continued before the batch was fully stamped, a late stamp could be mistaken for the stamp of
-/// another producer's later event in the same slot.
+/// A stage must not handle a batch until the producer has stored all of its stamps. Otherwise a slot could be
+/// reused too early, and the late stamp could be confused with the stamp of the slot's next event.
 #[test]
 fn a_batch_is_visible_when_all_its_slots_are_stamped() {
     check(2, || {
@@ -73,8 +73,8 @@ fn a_batch_is_visible_when_all_its_slots_are_stamped() {
     });
 }
 
-/// The first stage stops in the middle of a batch, at a slot that has no stamp of its own. The next stage
-/// starts at that slot, and must find the rest of the batch and see its contents.
+/// One reader stops in the middle of a batch, at a slot that has no stamp of its own. A second reader starts
+/// at that slot, and must find the rest of the batch and see its contents.
 #[test]
 fn a_stage_that_begins_in_the_middle_of_a_batch_finds_the_rest() {
     check(3, || {

@@ -2,8 +2,8 @@
 //!
 //! Bounds: two threads, a ring of two slots, and four events. Both slots are reused, and the stage may be at
 //! any event when that happens. The producer reuses one slot after reading the gates, and the other slot
-//! based on its cached limit. A fifth event would behave like the third. The wait strategies yield, so that
-//! only the progress words provide ordering.
+//! based on its cached limit. A fifth event would behave like the third. The wait strategies yield instead of
+//! parking, because the fences used in parking could hide a missing ordering on the progress words.
 
 use super::{Model, check, read};
 use crate::Batch;

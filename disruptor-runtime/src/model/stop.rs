@@ -15,7 +15,7 @@ fn parks() -> Blocking {
     Blocking::after(0)
 }
 
-/// The producer is still alive, and the stage doesn't wait for it.
+/// The stage must end after the drain, although the producer hasn't been dropped.
 #[test]
 fn events_published_before_a_drain_are_handled() {
     check(3, || {
@@ -48,8 +48,8 @@ fn a_drain_ends_the_wait_of_a_producer() {
         assert!(model.0.head().is_closed());
         assert!(producer.publish(|event| event.set(4)).is_err());
         let seen = read(stage);
-        // An event that is published during the close may fall after the end of the stream, if the producer's
-        // stores weren't visible yet.
+        // The stage may miss an event that is published concurrently with the close, so it only has to see a
+        // prefix of the published events.
         assert!(published.starts_with(&seen), "{seen:?} {published:?}");
         model.ends_well();
     });

@@ -155,8 +155,9 @@ where
         Member::new(Arc::clone(&self.memory) as _)
     }
 
-    /// Calls `repair` with each event that the stage with this word may have left half written, and with a
-    /// fresh event.
+    /// Repairs events after a crash of the stage with this word. Calls `repair` for each event that the stage
+    /// may have left half written. The second argument is a newly created event, from which to copy initial
+    /// values.
     ///
     /// # Safety
     /// No process runs the stage. `repair` touches only the fields that the stage writes.
@@ -185,8 +186,8 @@ where
         let memory = &*self.memory;
         let left = progress::count(S::Gates::default().poll(memory, 0, N));
         memory.head().take_over(left, &mut |sequence| {
-            // SAFETY: no producer is left that claims the slot, and no stage reads it before it is published.
-            // The events have no destructor.
+            // SAFETY: the producer that claimed the slot is dead, and no stage reads the slot before it is
+            // published. The event type has no destructor, so overwriting the old value is fine.
             unsafe { memory.slot(sequence as usize).write((self.event)()) };
         });
     }
@@ -218,17 +219,18 @@ fn start<M: Memory + 'static, H>(
     plan: RunPlan,
 ) -> Result<Running<H>, SpawnError> {
     memory.control().join();
-    // The previous process may have died undetected after it advanced a word, but before it woke the word's
-    // readers. `take_over` doesn't wake them either.
+    // Wake all waiters, in case a wake-up was lost. The previous process may have died between advancing a
+    // progress word and waking its readers, without any other process noticing. `take_over` sends no
+    // wake-ups.
     memory.signals(&mut |signal| signal.wake_anyway());
-    // A join also waits for the stages of other processes.
+    // Count the stages of other processes as running, so that a join also waits for them.
     elsewhere.iter().for_each(|word| memory.control().started(*word));
     let tasks = tasks.into_iter().map(Task::with_checkpoint).collect();
     let (threads, started) = spawn(&*memory, tasks, plan);
     let running = Running::new(Arc::clone(&memory) as _, threads, collect);
     if let Err(error) = started {
         elsewhere.iter().for_each(|word| stage_ended(&*memory, *word));
-        // The pipeline keeps running in the other processes.
+        // Drop the handle without draining the pipeline, which keeps running in the other processes.
         drop(running.attached());
         return Err(error);
     }

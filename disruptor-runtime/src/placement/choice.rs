@@ -35,7 +35,8 @@ pub(crate) fn choose(
     let free =
         |core: &&Core| usable.contains(&core.id) && !taken.contains(&core.id) && Some(core.id) != producer;
     let mut free: Vec<&Core> = machine.cores.iter().filter(free).collect();
-    // Counts the hardware threads of the same core that come before this one.
+    // Ranks a core by how many of its sibling hardware threads are already taken or would be chosen before
+    // it.
     let before = |core: &Core| {
         let earlier =
             machine.cores.iter().filter(|other| other.physical == core.physical && other.id != core.id);
@@ -64,8 +65,8 @@ pub(crate) fn choose(
 }
 
 /// Limits the `usable` cores to the number that a CPU quota allows. The result consists of the producer's
-/// core, the `taken` cores, and the best of the remaining cores. With more cores, the threads would use up
-/// the quota early, and the kernel would throttle all of them.
+/// core, the `taken` cores, and the best of the remaining cores. Threads on more cores would exhaust the
+/// quota early in each period, and the kernel would then throttle all of them.
 pub(crate) fn within_quota(
     quota: usize,
     machine: &Machine,

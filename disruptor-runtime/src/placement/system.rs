@@ -38,9 +38,9 @@ impl Allowed {
         Self { mask: mask(), reachable, quota }
     }
 
-    /// Returns the cores that can be assigned to threads: the cores in the calling thread's mask, plus the
-    /// isolated cores. A mask contains isolated cores only if they were requested explicitly. If the mask has
-    /// a single core, the calling thread is probably pinned, and its mask is ignored.
+    /// Returns the cores that can be assigned to threads: those in the calling thread's affinity mask, plus
+    /// the isolated cores, which a default mask omits. If the mask has a single core, the calling thread is
+    /// probably pinned. The mask is then ignored, and all reachable cores are usable.
     pub(crate) fn usable(&self, machine: &Machine) -> Vec<usize> {
         let reachable = |core: &usize| self.reachable.as_ref().is_none_or(|cores| cores.contains(core));
         let mask = self.mask.as_ref().filter(|mask| mask.len() > 1);
@@ -69,8 +69,8 @@ fn reachable() -> (Option<Vec<usize>>, Option<usize>) {
             return (None, None);
         }
         let reachable = mask();
-        // The standard library returns the lower of the thread's core count and the process's cgroup quota
-        // (v1 or v2).
+        // `available_parallelism` returns the number of cores in the thread's mask, or the cgroup's CPU quota
+        // (v1 or v2) if that is lower.
         let enough_for = thread::available_parallelism().map(usize::from).ok();
         let quota = enough_for.filter(|quota| reachable.as_ref().is_some_and(|cores| *quota < cores.len()));
         (reachable, quota)

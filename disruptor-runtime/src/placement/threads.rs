@@ -97,8 +97,8 @@ pub(crate) fn choose_cores(threads: &mut [(&str, &mut Placement)], warnings: &mu
     }
 }
 
-/// Like [`choose_cores`], but uses the cores that another process has chosen. That choice has a core, or
-/// `None`, for each thread.
+/// Like [`choose_cores`], but uses the cores that another process has chosen. `chosen` has one entry per
+/// thread, with `None` for a thread that stays unpinned.
 pub(crate) fn adopt_cores(
     threads: &mut [(&str, &mut Placement)],
     chosen: &[Option<usize>],

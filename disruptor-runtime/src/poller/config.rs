@@ -58,8 +58,8 @@ where
     unsafe { polled_field(project, on_drop) }
 }
 
-/// Creates a polled stage that reads the part that `view` selects. The type `V` lets a named pipeline name
-/// the poller's type.
+/// Creates a polled stage that reads the part of the event that `view` selects. Named pipelines use this
+/// function, because the type `V` can be written in a type alias, whereas a closure's type can't.
 ///
 /// # Safety
 /// If another stage may read the part at the same time, the part must be `Sync`.
@@ -95,7 +95,8 @@ impl<V, W> PolledStage<V, W> {
     }
 }
 
-/// A polled stage in a pipeline with the memory `M`: names its types, and creates its poller.
+/// Gives the macro's code access to a polled stage's associated types, and creates its poller. `M` is the
+/// pipeline's memory.
 ///
 /// # Safety
 /// `poller` creates a poller from exactly the arguments that it is given.
@@ -109,8 +110,8 @@ pub unsafe trait PolledConfig<M: Memory>: Sized {
     /// its waiters.
     ///
     /// # Safety
-    /// Only [`StageSet::launch`](crate::pipeline::StageSet::launch) calls this. Its implementations guarantee
-    /// that `word`, `B` and `F` are right.
+    /// Only [`StageSet::launch`](crate::pipeline::StageSet::launch) may call this. `word`, `B` and `F` must
+    /// match the stage's place in the declared topology.
     unsafe fn poller<B: Barrier<M> + Default, F: Waiters>(
         self,
         plan: &Launch<'_, M, impl Sized>,
@@ -133,7 +134,8 @@ unsafe impl<M: Memory, V: View<M::Event>, W: Wait> PolledConfig<M> for PolledSta
         let wakes = (wait, F::WAKE);
         let memory = plan.shared_memory();
         let is_wanted = plan.polls(word, Role::Poller(<W as Waiters>::WAKE, on_drop == OnDrop::Release));
-        // The word is stable only once no other process owns the poller or is skipping events on its behalf.
+        // Take ownership of the poller before reading its progress word. Until then, another process may be
+        // polling or skipping events, and may change the word.
         if !is_wanted || memory.cold().segment.as_ref().is_some_and(|ring| !ring.take_poller(word)) {
             return Poller::unavailable(memory, word, B::default(), wakes, view, (on_drop, Why::Elsewhere));
         }

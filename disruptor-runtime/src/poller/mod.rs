@@ -40,9 +40,8 @@ use crate::wait::{self, Idle, Wait, Wake, next_poll};
 /// A stage that runs when you call [`poll`](Self::poll). Like any stage, it gates the producers or its
 /// downstream stages.
 ///
-/// A poller only reads events. When a call returns, only the events that the closure has handled count as
-/// handled. If the closure stops, fails or panics in the middle of a batch, the rest of the batch is
-/// redelivered.
+/// A poller only reads events. Its position advances only past the events that the closure has handled. If
+/// the closure stops, fails or panics in the middle of a batch, the next poll delivers the rest of the batch.
 ///
 /// The [`OnDrop`] in the poller's declaration determines what happens when the poller is dropped. Until then,
 /// the pipeline waits for the poller, even if no thread polls it. Neither a join nor a drain polls it for
@@ -95,8 +94,8 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
     ) -> Self {
         memory.cold().control.end.enter();
         mark_driver(memory.stage(word), thread_mark());
-        // Relaxed: nobody else writes to the word now, and earlier writes came before the word was handed
-        // over.
+        // Relaxed: no other thread writes to the word now, and all earlier writes happened before this poller
+        // took ownership of it.
         let next = progress::count(memory.stage(word).word.load(Ordering::Relaxed));
         let place = Place::begin(&*memory, next, memory.cold().control.stage_list.before(word));
         Self { memory, word, barrier, place, wait, wake, view, on_drop, ended: None }
@@ -152,8 +151,8 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
 
     /// Returns a handle whose polls handle at most `events` events each.
     pub fn take(&mut self, events: usize) -> Take<'_, M, B, W, V> {
-        // Caps the limit at the ring size. No more events than that are ever available, and a larger number
-        // might overflow a sequence.
+        // Cap the limit at the ring size. A poll never finds more events than that, and adding a larger
+        // number to a sequence could overflow.
         let most = events.min(self.memory.ring());
         Take::new(self, most)
     }
@@ -166,7 +165,8 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
         if most > 0 && self.ended.is_none() {
             let (memory, next) = (&*self.memory, self.place.next);
             let word = self.barrier.poll(memory, next, most);
-            // The barrier may return a value cached by an earlier poll, which doesn't reflect a halt.
+            // Check for a halt separately. The barrier may have returned a word that it cached before the
+            // halt.
             if progress::plainly_beyond(word, next) && memory.cold().control.state() != State::Halted {
                 let end = word.min(next.saturating_add(most as i64));
                 return self.handle(end, false, handle).map(Poll::Handled);
@@ -194,7 +194,8 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
         let begun = Instant::now();
         let mut polls: u32 = 0;
         loop {
-            // Measured before the poll, so that the last poll happens after the deadline.
+            // Read the clock before polling, so that the call times out only if a poll after the deadline
+            // found nothing.
             let left = limit.saturating_sub(begun.elapsed());
             match self.poll_most(most, &mut handle)? {
                 handled @ Poll::Handled(_) => return Ok(handled),
@@ -208,7 +209,8 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
         }
     }
 
-    /// Waits for a moment after a poll that found nothing. Returns true if it has parked and was woken.
+    /// Applies the wait strategy once, after a poll that found nothing. Returns true if the strategy must
+    /// restart from its first phase, because the poller was dozing and has been woken.
     fn idle(&mut self, polls: u32, left: Duration) -> bool {
         let Idle::Park(park) = self.wait.idle(polls) else { return false };
         let limit = park.map_or(left, |park| park.min(left));
@@ -224,7 +226,8 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
             return Ok(None);
         }
         let (memory, next) = (&*self.memory, self.place.next);
-        // Read before the progress words, so that events published before a close are seen.
+        // Read the state before the progress words. If the state shows a close, the poll then sees every
+        // event that was published before that close.
         let state = memory.cold().control.state();
         let word = self.barrier.poll_slow(memory, next, most, state != State::Open);
         if word & HALT != 0 || state == State::Halted {
@@ -268,8 +271,8 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
         };
         let mut handled = 0;
         let mut commit = Commit::begin(self, begun, gaps);
-        // Avoids `..=`, because checking an inclusive range's flag costs more than a handler that only sums
-        // the events.
+        // Don't use `..=` here. An inclusive range needs an extra check per iteration, which costs more than
+        // a trivial handler does.
         for sequence in begun..last + 1 {
             if is_event(commit.poller, sequence) {
                 let slot = commit.poller.memory.slot(sequence as usize);
@@ -356,7 +359,8 @@ impl<M: Memory, B: Barrier<M>, W, V> Drop for Poller<M, B, W, V> {
             return;
         }
         if self.memory.segment().is_some() && !self.memory.cold().control.has_joined() {
-            // This process never got the poller. Another process may have it.
+            // This process never joined the pipeline, and another process may own the poller. Leave the
+            // poller's progress word unchanged.
             return self.memory.leave();
         }
         let (memory, end) = (&*self.memory, self.place.next | self.place.gap_flag_at_end());

@@ -77,14 +77,14 @@ where
                 handled_or_failed => return task::Poll::Ready(handled_or_failed),
             }
             if may_be_missed::<W>() {
-                // The task might miss its wake-up and sleep forever. Waking it now makes it poll again, after
-                // the executor's other tasks.
+                // Publishers can't be relied on to wake this task, so it must not sleep. It wakes itself
+                // instead, and is polled again after the executor's other tasks.
                 context.waker().wake_by_ref();
                 return task::Poll::Pending;
             }
             let waiter = *waiter.get_or_insert_with(WaiterId::new);
             let next = poller.place.next;
-            // If anything has arrived since the last poll, this returns false, and the loop polls again.
+            // If events have arrived since the last poll, `register` returns false, and the loop polls again.
             let over = &must_not_park::<W>;
             if poller.barrier.register(&*poller.memory, next, (waiter, context.waker()), over) {
                 return task::Poll::Pending;

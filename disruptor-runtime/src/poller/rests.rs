@@ -24,15 +24,15 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
     #[must_use]
     pub fn rests(&self) -> Rests {
         let source = Source::of::<M::Event>(B::FIRST && M::Head::MULTI_PRODUCER);
-        // A dedicated polling thread makes one call per event, so it gains less from each pause than a stage
-        // does.
+        // Keep pausing if that raises throughput by 10 %, instead of the 50 % that a stage requires. A
+        // polling thread makes a function call per event, so pauses speed it up less.
         let source = source.with_gain(1.1);
         Rests { pause: AdaptivePause::new(&self.wait, source), source }
     }
 
     /// Waits for at most `limit` until events are available or the stream ends, but handles no events. Call
-    /// [`poll`](Self::poll) afterwards. The compiler can inline the closure of `poll` into the event loop,
-    /// but not the closure of [`poll_within`](Self::poll_within).
+    /// [`poll`](Self::poll) afterwards. This pair of calls is faster than [`poll_within`](Self::poll_within),
+    /// because the compiler can inline the closure into the loop of `poll`.
     #[doc(hidden)]
     pub fn wait_within(&mut self, limit: Duration) {
         let begun = Instant::now();
@@ -49,8 +49,9 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
         }
     }
 
-    /// Pauses briefly if that speeds up a dense stream. Call this after each poll that handled all available
-    /// events, and pass their number as `events`. `at_once` is true if the previous poll also handled events.
+    /// Pauses briefly to let events accumulate, if measurements show that this raises throughput. Call this
+    /// after each poll that handled all available events, and pass their number as `events`. `at_once` is
+    /// true if the previous poll also handled events.
     #[doc(hidden)]
     pub fn rest(&self, rests: &mut Rests, events: usize, at_once: bool) {
         let (next, counters) = (self.place.next, &self.memory.stage(self.word).counters);

@@ -68,7 +68,8 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
         let mut since = None;
         let mut polls: u32 = 0;
         loop {
-            // Measured before the poll, so that the last poll happens after the deadline.
+            // Read the clock before polling, so that the call times out only if a poll after the deadline
+            // found nothing.
             let left = since.map_or(limit, |since: Instant| limit.saturating_sub(since.elapsed()));
             match Self::poll_all(pollers, &mut handle)? {
                 handled @ Poll::Handled(_) => return Ok(handled),

@@ -32,8 +32,9 @@ impl<'a, E> Iterator for Batch<'a, E> {
 
     #[inline]
     fn next(&mut self) -> Option<&'a mut E> {
-        // Always take events from the same slice instead of choosing between the two slices. If the batch
-        // doesn't wrap around, the compiler can then treat a loop over the batch as a loop over a slice.
+        // Always take events from `before_wrap`, and move `after_wrap` into it when it runs out. For a batch
+        // that doesn't wrap around, the compiler can then optimize the caller's loop like a loop over a plain
+        // slice.
         if self.before_wrap.len() == 0 {
             if self.after_wrap.len() == 0 {
                 return None;

@@ -13,8 +13,8 @@ use crate::publication::Publication;
 /// values 8, 16 and 32 were about equally fast (docs/operating/tuning.md).
 const BATCHES_PER_CHECK: usize = 16;
 
-/// The ring must have room for this many groups of `BATCHES_PER_CHECK` batches. In a smaller ring, the
-/// producer checks for room before every batch, for the reason given at `MIN_RING` in `each.rs`.
+/// The fast path is used only if the ring can hold this many groups of `BATCHES_PER_CHECK` batches. In a
+/// smaller ring, the producer checks for room before every batch. `MIN_RING` in `each.rs` explains why.
 const CHECKS_PER_RING: usize = 8;
 
 impl<Types: ProducerTypes> Producer<Types> {
@@ -84,8 +84,8 @@ impl<Types: ProducerTypes> Producer<Types> {
                     break;
                 }
             }
-            // Avoids `size.min(count - first)`, so that the slice has a constant length whenever `size` is a
-            // constant.
+            // Pass `size` unchanged, and publish a shorter last batch separately below. If `size` is a
+            // constant, the compiler then knows the length of the slice.
             self.publish_batch(size, |batch| write(batch, first))?;
             first += size;
         }

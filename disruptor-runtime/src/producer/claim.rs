@@ -75,8 +75,9 @@ pub(super) struct Open {
     pub(super) limit: Sequence,
 }
 
-/// The producer's limit while a claim is open. No sequence is below this limit, so the next claim takes the
-/// slow path, which aborts the open claim. The fast path therefore needn't check for an open claim.
+/// The value to which a producer sets its limit while it holds an open claim. No sequence is below this
+/// limit, so the producer's next claim takes the slow path, which aborts the open claim. This way the fast
+/// path needs no check for an open claim.
 const UNSETTLED: Sequence = Sequence::MIN;
 
 impl<Types: ProducerTypes> Producer<Types> {

@@ -12,22 +12,22 @@ pub(super) struct ColdState<Types: ProducerTypes> {
     pub(super) gates: Types::Gates,
     pub(super) wait: Types::Wait,
     pub(super) overflow: Overflow,
-    /// With several producers: the claim that its guard has neither published nor aborted yet.
+    /// With several producers: the slots of a `Claim` that hasn't been published or aborted yet.
     pub(super) open: Option<Open>,
 }
 
 impl<Types: ProducerTypes> ColdState<Types> {
-    /// Gives the fields their own cache lines. Otherwise producers that are cloned one after the other would
-    /// share cache lines. That would cause false sharing, because a producer writes these fields when it
-    /// holds a claim.
+    /// Allocates the state on its own cache lines, to avoid false sharing. A producer writes these fields
+    /// whenever it holds a `Claim`, and the states of producers that are cloned in a row would otherwise be
+    /// adjacent in memory.
     pub(super) fn new(gates: Types::Gates, wait: Types::Wait) -> Box<CachePadded<Self>> {
         Box::new(CachePadded::new(Self { gates, wait, overflow: Overflow::default(), open: None }))
     }
 }
 
-/// The producer's state on the slow path. It contains a copy of the claimant, so the address of the producer
-/// itself never escapes. A publishing loop can therefore keep the producer's fields in registers. Otherwise
-/// the loop would have to store and reload those fields around each store of the cursor.
+/// The producer's state, as the slow path sees it. The slow path works on a copy of the `Claimant`, and never
+/// gets a pointer to the producer itself. The compiler can therefore keep the producer's fields in registers
+/// in a publishing loop. Otherwise it would have to store and reload them for every event.
 pub(super) struct SlowPath<'a, Types: ProducerTypes> {
     pub(super) memory: &'a Types::Memory,
     pub(super) claimant: &'a mut Claimant,

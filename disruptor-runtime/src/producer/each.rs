@@ -14,10 +14,10 @@ use crate::sync::black_box;
 /// later.
 const STRETCH: usize = 32;
 
-/// In rings smaller than this, the producer checks for room before every event. A producer constantly waits
-/// for room in a small ring, and waiting for `STRETCH` free slots would keep it from using the first free
-/// slot promptly. With spinning wait strategies, waiting for `STRETCH` slots halved the throughput of a
-/// 16-slot ring, and made no difference at 256 slots or more (docs/operating/tuning.md).
+/// In rings smaller than this, the producer checks for room before every event. A small ring is full most of
+/// the time. If the producer waited for `STRETCH` free slots there, it would sit idle while some slots were
+/// already free. With spinning wait strategies, that halved the throughput of a 16-slot ring, and made no
+/// difference at 256 slots or more (docs/operating/tuning.md).
 const MIN_RING: usize = 2048;
 
 impl<Types: ProducerTypes> Producer<Types> {
@@ -93,9 +93,9 @@ impl<Types: ProducerTypes> Producer<Types> {
     ) -> usize {
         debug_assert!(!Types::MULTI_PRODUCER, "each claim of one of several producers is ended as a whole");
         let memory = &**self.memory;
-        // Hides the constant from the compiler. Otherwise the compiler would derive the cursor from another
-        // counter for each event, instead of incrementing the cursor. In a loop that only publishes, hiding
-        // the constant saves 25 % of the time.
+        // Hide the constant 1 from the compiler, so that the loop simply increments the cursor. Otherwise the
+        // compiler recomputes the cursor from another counter for each event. This saves 25 % of the time in
+        // a loop that only publishes.
         let one = black_box(1);
         let mut local = LocalClaimant::new(&mut self.claimant);
         let mut index = indexes.start;

@@ -23,8 +23,8 @@ impl<Types: ProducerTypes> Producer<Types> {
     ///
     /// The future is cancel-safe: if it is dropped before it is ready, it has published nothing and holds no
     /// claim. This is because it claims slots only when there is room, and writes them immediately. With
-    /// several producers, the future therefore doesn't reserve slots while it waits. Producers that wait in
-    /// [`publish`](Self::publish), or that find room first, take precedence.
+    /// several producers, a waiting future therefore has no place in line. Producers that wait in
+    /// [`publish`](Self::publish), or that find room first, get the free slots before it.
     ///
     /// A handler must not block its stage's thread on this future. If the ring is full because of the
     /// handler's own stage, the handler deadlocks until the pipeline is halted, or closed by another thread.
@@ -76,7 +76,8 @@ impl<Types: ProducerTypes> Producer<Types> {
 }
 
 /// The future of [`Producer::publish_async`].
-// This is a named type because the compiler reports an unmet bound of an `async fn` three times.
+// This is a hand-written future, not an `async fn`, to get better compile errors. With an `async fn`, the
+// compiler reports an unmet trait bound three times.
 #[must_use = "the future publishes nothing unless it is awaited"]
 pub struct Publishing<'p, Types: ProducerTypes, X> {
     room: Room<'p, Types>,
@@ -158,8 +159,8 @@ impl<Types: ProducerTypes> Room<'_, Types> {
                 Err(Refused::Full) => {}
             }
             if wait::may_be_missed::<Types::Wait>() {
-                // A wake-up may be missed, so ask to be polled again at once. The executor runs its other
-                // tasks in between.
+                // Stages can't be relied on to wake this task, so it must not sleep. It wakes itself instead,
+                // and is polled again after the executor's other tasks.
                 context.waker().wake_by_ref();
                 return Poll::Pending;
             }

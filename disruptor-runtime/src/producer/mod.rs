@@ -58,7 +58,8 @@ use crate::wait::Wait;
 ///
 /// [`ProducerTypes`] names the types of its pipeline.
 pub struct Producer<Types: ProducerTypes> {
-    /// Moved out when the producer is dropped, like `cold`: see [`SlowPath`].
+    /// The destructor moves this field and `cold` out by value, so that no pointer to the producer escapes:
+    /// see [`SlowPath`].
     memory: ManuallyDrop<Shared<Types::Memory>>,
     claimant: Claimant,
     cold: ManuallyDrop<Box<CachePadded<ColdState<Types>>>>,
@@ -73,7 +74,8 @@ impl<Types: ProducerTypes> Producer<Types> {
     pub(crate) unsafe fn new(memory: Arc<Types::Memory>, gates: Types::Gates, wait: Types::Wait) -> Self {
         let mut claimant = memory.head().join();
         claimant.lap = Lap::new(memory.slot(claimant.next as usize), claimant.next);
-        // SAFETY: the caller promises what `over` needs, and the claimant has just joined.
+        // SAFETY: the caller guarantees the requirements of `over`, and the claimant is new, so no other
+        // producer uses it.
         unsafe { Self::over(Shared::new(memory), claimant, gates, wait) }
     }
 
@@ -108,8 +110,9 @@ impl<Types: ProducerTypes> Producer<Types> {
     #[inline(always)]
     fn on_slow_path<R>(&mut self, act: impl FnOnce(&mut SlowPath<'_, Types>) -> R) -> R {
         let mut claimant = self.claimant;
-        // If `act` panics, for example in a custom wait strategy, the copy is lost. No code that may panic
-        // runs after a grant (`wait_for_space.rs`), so at worst the producer keeps an older, lower limit.
+        // If `act` panics, for example in a custom wait strategy, its changes to the copy are lost. That is
+        // harmless: the producer just keeps its older, lower limit. The limit and the lap can't get out of
+        // step, because nothing can panic after `grant` has set them (`wait_for_space.rs`).
         let result =
             act(&mut SlowPath { memory: &self.memory, claimant: &mut claimant, cold: &mut self.cold });
         self.claimant = claimant;
@@ -123,11 +126,13 @@ impl<Types: ProducerTypes> Producer<Types> {
     ) -> Producer<WithWait<Types, X>> {
         let mut this = ManuallyDrop::new(self);
         this.on_slow_path(|slow| slow.settle());
-        // SAFETY: each field is moved out once, and `this` isn't dropped, so the claimant stays joined.
+        // SAFETY: each field is moved out once. `this` isn't dropped, so the claimant stays registered with
+        // the ring.
         let (memory, cold) =
             unsafe { (ManuallyDrop::take(&mut this.memory), ManuallyDrop::take(&mut this.cold)) };
         let ColdState { gates, wait: old, overflow, open: _ } = CachePadded::into_inner(*cold);
-        // SAFETY: the caller of `new` promised this for the old producer, which is gone.
+        // SAFETY: the caller of `new` guaranteed the same requirements for the old producer, which this one
+        // replaces.
         let mut producer = unsafe { Producer::over(memory, this.claimant, gates, wait(old)) };
         producer.cold.overflow = overflow;
         producer
@@ -256,7 +261,8 @@ impl<Types: ProducerTypes<Memory: Memory<Head: Cloneable>>> ProducersMulti for P
 impl<Types: ProducerTypes<Memory: Memory<Head = Single>>> Producer<Types> {
     /// A call to this method never compiles. The method exists so that the compiler prints [`Cloneable`]'s
     /// error message, which is more helpful than the error for a missing `Clone`.
-    // It takes `&mut self`, so that cloning a `&Producer` still just copies the reference.
+    // It takes `&mut self`, so that `.clone()` on a `&Producer` doesn't resolve to this method, and still
+    // copies the reference.
     #[doc(hidden)]
     #[allow(clippy::should_implement_trait, reason = "the trait is implemented, too")]
     pub fn clone(&mut self) -> Self
@@ -274,7 +280,8 @@ where
     Types::Wait: Clone,
 {
     fn clone(&self) -> Self {
-        // Clone these before `join` counts the new producer: if a clone panics, no producer is created.
+        // Clone the gates and the wait strategy before `join` registers the new producer. If a clone panicked
+        // afterwards, the producer would stay registered forever.
         let mut cold = ColdState::new(self.cold.gates.clone(), self.cold.wait.clone());
         cold.overflow = self.cold.overflow;
         let claimant = self.memory.head().join();

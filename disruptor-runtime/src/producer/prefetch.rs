@@ -1,8 +1,8 @@
 //! Prefetches the cache lines that a producer is about to write.
 //!
 //! Stages have read the slots since they were last written, so the slots' cache lines are in other cores'
-//! caches. Stores become visible in order. Without prefetching, each store would stall on its cache line, and
-//! later stores to other remote lines would queue up behind it.
+//! caches. A store to such a line must wait until this core owns the line again. Stores become visible in
+//! order, so all later stores queue up behind it. Prefetching fetches the lines ahead of time instead.
 
 use crate::Sequence;
 use crate::lap::Lap;
@@ -19,8 +19,8 @@ const MAX_EVENT_BYTES: usize = 4 * LINE;
 /// Prefetching made no difference for batches of 128 and 1,024 events.
 const MAX_COUNT: usize = 128;
 
-/// The number of events per call of [`prefetch_slot`], which is a power of two. This is the number of events
-/// that share a cache line, or 1 if an event needs more than half a line.
+/// Returns how many events fit into a cache line, rounded down to a power of two, and at least 1. The
+/// producer calls [`prefetch_slot`] once per this many events.
 pub(super) const fn events_per_line<E>() -> usize {
     match size_of::<E>() {
         0 => 1 << 10,
@@ -56,8 +56,9 @@ const fn events_ahead<E>() -> usize {
     }
 }
 
-/// Whether prefetching helps. It doesn't help in a small ring, where a stage may still be reading the slot.
-/// It doesn't help for large events either, because the CPU prefetches their following lines by itself.
+/// Whether prefetching helps. In a small ring it doesn't, because a stage may still be reading the slot that
+/// would be prefetched. For large events it doesn't either, because the CPU's own prefetcher detects the
+/// sequential writes.
 #[inline(always)]
 fn is_worth_it<E>(ring: usize) -> bool {
     let size = size_of::<E>();
@@ -82,8 +83,8 @@ pub(super) fn prefetch_batch<M: Memory>(memory: &M, first: usize, count: usize) 
             prefetch_slot(memory, first + event);
         }
     } else if first.wrapping_neg() & (events_per_line - 1) < count {
-        // Short batches share cache lines, so prefetch only if a line begins within this batch. After a
-        // longer batch, one line may not get prefetched.
+        // Several short batches fit into one cache line, so prefetch only for the batch in which a line
+        // begins. If a short batch follows a long one, a line may be skipped.
         prefetch_slot(memory, first + count - 1);
     }
 }

@@ -48,8 +48,8 @@ impl<Types: ProducerTypes> Producer<Types> {
 
     /// Every stage has handled all events before this sequence.
     fn handled(&self) -> Sequence {
-        // No cached progress value exceeds the last claim, so polling at that position forces a reload of the
-        // stages' progress words.
+        // A barrier reloads the stages' progress words only if its cached value isn't beyond the requested
+        // position. Poll at the last claimed sequence to force that reload.
         let all = self.memory.head().claimed();
         progress::count(self.cold.gates.clone().poll(&**self.memory, all, self.memory.ring()))
     }

@@ -5,8 +5,8 @@ use std::ptr::NonNull;
 
 use crate::sync::Arc;
 
-/// An [`Arc`] that points at the value, not at the reference counts that precede it. A publishing loop can
-/// then reach all fields from one address, which stays in a register.
+/// Like an [`Arc`], but the pointer is to the value itself, not to the reference counts in front of it. A
+/// publishing loop then needs only one register to address all fields of the memory.
 pub(super) struct Shared<M>(NonNull<M>);
 
 // SAFETY: it does no more than an `Arc`, which is `Send` under the same bounds.

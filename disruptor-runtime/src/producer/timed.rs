@@ -17,7 +17,7 @@ impl<Types: ProducerTypes> Producer<Types> {
     ///
     /// This method waits using the pipeline's `producer_wait`. A strategy that sleeps may overshoot `limit`
     /// by one sleep interval. With several producers, this call doesn't reserve slots while it waits.
-    /// Producers that wait without a timeout, or that find room first, take precedence.
+    /// Producers that wait without a timeout, or that find room first, get the free slots before it.
     ///
     /// # Errors
     /// [`TimedPublishError::Timeout`] or [`TimedPublishError::Closed`]; `write` isn't called, and no sequence
@@ -63,8 +63,8 @@ impl<Types: ProducerTypes> Producer<Types> {
 }
 
 impl<Types: ProducerTypes> SlowPath<'_, Types> {
-    /// Retries until the timeout expires. It claims slots only when there is room for them, so a timeout
-    /// leaves no hole.
+    /// Retries the claim until the timeout expires. Sequences are claimed only once their slots are free, so
+    /// a timeout leaves no unpublished sequence behind.
     #[cold]
     #[inline(never)]
     pub(super) fn wait_within(
@@ -75,7 +75,8 @@ impl<Types: ProducerTypes> SlowPath<'_, Types> {
         let begun = Instant::now();
         let mut polls: u32 = 0;
         loop {
-            // Read the clock before the attempt, so that the last attempt happens after the deadline.
+            // Read the clock before the attempt, so that the call times out only if an attempt after the
+            // deadline has failed.
             let left = limit.saturating_sub(begun.elapsed());
             match self.try_claim(count) {
                 Ok(claim) => return Ok(claim),
@@ -85,7 +86,7 @@ impl<Types: ProducerTypes> SlowPath<'_, Types> {
                 }
                 Err(Refused::Full) => {}
             }
-            // A refused claim stores in `next` the sequence at which it would have begun.
+            // After a refused claim, `claimant.next` is the sequence at which the claim would have begun.
             let must_pass = self.must_pass(self.claimant.next, count);
             let head = self.memory.head();
             let over = || head.is_closed();

@@ -21,9 +21,9 @@ use crate::wait::{self, Idle, UNDECLARED_PARK, Wait, next_poll};
 /// Claims the next slots. If that fails, `$otherwise` runs on the slow path, and returns either the claim or
 /// an error for the caller.
 ///
-/// This is a macro so that the fast path, where a claim is granted immediately, stays a separate branch until
-/// the event is written. With a function that returns a `Result`, the compiler would merge the fast and slow
-/// paths. It would then test the result again for each event, although the outcome is already known.
+/// This is a macro, not a function that returns a `Result`, to keep the fast path short. With such a
+/// function, the compiler would merge the fast and slow paths at its return, and then test the `Result` again
+/// for every event.
 macro_rules! granted {
     ($producer:ident.$claim:ident($count:expr), |$slow:ident, $refused:ident| $otherwise:expr) => {
         match $crate::publication::Publication::$claim(
@@ -67,7 +67,7 @@ impl<Types: ProducerTypes> SlowPath<'_, Types> {
         self.settle();
         let Some(claim) = pending else { return Err(self.closed()) };
         if self.is_beyond_the_last(claim, count) {
-            // The sequences are exhausted for all later claims, too.
+            // The pipeline has run out of sequences, so close it. No later claim can succeed either.
             give_up(self.memory, claim, count);
             return Err(self.closed());
         }
@@ -78,17 +78,17 @@ impl<Types: ProducerTypes> SlowPath<'_, Types> {
         let mut timeout = None;
         loop {
             let head = self.memory.head();
-            // Read the closed flag before the gates, so that a claim is abandoned only if there was no room
-            // after the close.
+            // Read the closed flag before polling the gates. The claim is then abandoned only if a poll after
+            // the close found no room.
             let closed = head.is_closed();
             let (word, room) = pending.poll();
             if room && grant(self.memory, self.claimant, claim, word) {
                 std::mem::forget(pending);
                 return Ok(claim);
             }
-            // With several producers, other producers may have made later claims. A claim therefore stays
-            // pending during a drain, because the draining stages still free slots for it. The claim is
-            // abandoned once the slowest of the last stages has ended. At that point, later claims can't get
+            // With several producers, a close alone doesn't abandon the claim. Other producers may hold later
+            // claims, and the draining stages still free slots for all of them. The claim is abandoned only
+            // when the pipeline is halted or the slowest gate has ended, because then no later claim can get
             // room either.
             if word & (END | HALT) != 0 || is_halted(self.memory) || (closed && !Types::MULTI_PRODUCER) {
                 pending.give_up();
@@ -134,7 +134,8 @@ impl<Types: ProducerTypes> SlowPath<'_, Types> {
         })
     }
 
-    /// Polls the gates and retries: this producer's limit may be out of date.
+    /// Polls the gates and retries the claim. The first attempt used a cached limit, and the stages may have
+    /// freed slots since then.
     pub(super) fn poll_and_claim(&mut self, refused: Refused, count: usize) -> Result<Sequence, Refused> {
         self.settle();
         if refused == Refused::Closed {
@@ -197,10 +198,10 @@ impl<Types: ProducerTypes> SlowPath<'_, Types> {
 /// Raises the claimant's limit as far as the gates allow. Call this once there is room for the claim. Returns
 /// false once the stream is closed.
 ///
-/// A single producer's limit never extends past the lap of the current claim, because the producer uses that
-/// lap to locate its slots. A batch that wraps around therefore takes this path, and so does the next claim.
-/// The producer must receive the lap and the limit together, so no code that may panic runs between this call
-/// and the return to the producer.
+/// A single producer finds its slots from a base address that is valid for one lap of the ring, so its limit
+/// never extends past the current lap. A batch that wraps around the ring therefore always calls this
+/// function, and so does the claim after it. The new lap and the new limit must take effect together, so the
+/// caller must not run code that may panic before it returns to the producer.
 fn grant<M: Memory>(memory: &M, claimant: &mut Claimant, claim: Sequence, word: i64) -> bool {
     let ring = memory.ring() as i64;
     let mut limit = (progress::count(word) + ring).min(LAST);
@@ -209,13 +210,14 @@ fn grant<M: Memory>(memory: &M, claimant: &mut Claimant, claim: Sequence, word: 
         limit = limit.min((claim | (ring - 1)) + 1);
     }
     let granted = memory.head().grant(claimant, limit);
-    // A parked stage forced this claim onto the slow path, and the grant has cleared that flag.
+    // A stage that parks sets a flag in the limit to force the next claim onto this path. `grant` has just
+    // cleared that flag, so wake the stage now.
     memory.published().notify_dozing();
     granted
 }
 
-/// Wakes any stages that are parked while the ring is full. This happens only if they missed the wake-up for
-/// the latest events.
+/// Wakes stages that are parked although the ring is full. A stage can only be in that state if it missed the
+/// wake-up for the latest events.
 fn wake_if_parked<M: Memory>(memory: &M) {
     if !M::Head::MULTI_PRODUCER && memory.head().refuses_claims() {
         memory.published().notify();
@@ -241,9 +243,9 @@ pub(super) fn idle<M: Memory, G: Barrier<M>, W: Wait>(
     }
 }
 
-/// True once the pipeline is halted. The gates' progress words also carry the halt flag, but that isn't
-/// reliable. A poller whose closure is running during the halt overwrites its word, and may never be polled
-/// again.
+/// True once the pipeline is halted. This reads the pipeline's state, because the halt flag in the gates'
+/// progress words can get lost. A poller that is handling events during the halt overwrites the flag in its
+/// word, and may never be polled again.
 fn is_halted<M: Memory>(memory: &M) -> bool {
     memory.cold().control.state() == State::Halted
 }
@@ -258,9 +260,9 @@ fn give_up<M: Memory>(memory: &M, claim: Sequence, count: usize) {
     memory.published().notify();
 }
 
-/// A claim that waits until the gates have passed `must_pass`. The claim is granted if it gets room, and
-/// abandoned otherwise. If the producer's wait strategy panics, dropping this value turns the claim into a
-/// hole.
+/// A claim that is waiting for free slots, that is, for the gates to pass `must_pass`. It is granted if the
+/// slots become free, and abandoned otherwise. If the producer's wait strategy panics, the destructor marks
+/// the slots as holes, which stages skip.
 struct Pending<'a, M: Memory, G: Barrier<M>> {
     memory: &'a M,
     claim: Sequence,
@@ -276,8 +278,9 @@ impl<M: Memory, G: Barrier<M>> Pending<'_, M, G> {
         (word, progress::count(word) > self.must_pass)
     }
 
-    /// Abandons the claim, because the stages have ended or are about to end. If the claim has room by now,
-    /// it becomes a hole. Otherwise the stream ends before the claim's first sequence.
+    /// Abandons the claim, because the stages have ended or are about to end. If its slots have become free
+    /// by now, they are marked as holes, which stages skip. Otherwise the stream ends before the claim's
+    /// first sequence.
     fn give_up(mut self) {
         let (_, room) = self.poll();
         self.settle(room);
@@ -302,8 +305,9 @@ impl<M: Memory, G: Barrier<M>> Drop for Pending<'_, M, G> {
         if !M::Head::MULTI_PRODUCER {
             return;
         }
-        // Later claims of other producers may get room as soon as the stages advance, and the stages must be
-        // able to reach those events. So keep this claim, and sleep in a loop that runs no user code.
+        // The wait strategy has panicked, but the claim can't just be forgotten. Stages would stop at it, and
+        // never reach the later events of other producers. So wait for room with plain sleeps, and then mark
+        // the slots as holes.
         let mut pause = UNDECLARED_PARK;
         loop {
             let (word, room) = self.poll();

@@ -34,8 +34,8 @@ impl<Types: ProducerTypes> Producer<Types> {
         };
         debug_assert_eq!(slot, self.memory.slot(claim as usize), "sequence {claim} is not of this lap");
         let abort = Abort::<Types::Memory> { memory: &**self.memory, claim, count: 1 };
-        // SAFETY: the slot is claimed, and a single producer's slot is in its lap: until the commit only this
-        // thread touches it.
+        // SAFETY: the slot is claimed, so only this thread accesses it until the commit. A single producer's
+        // claim lies within its current lap, so the address is valid.
         write(unsafe { &mut *slot });
         std::mem::forget(abort);
         self.commit(claim, 1);
@@ -55,10 +55,11 @@ impl<Types: ProducerTypes> Producer<Types> {
         prefetch_batch(&**self.memory, claim as usize, count);
         let abort = Abort::<Types::Memory> { memory: &**self.memory, claim, count };
         let index = claim as usize & (self.memory.ring() - 1);
-        // Zero-sized events are contiguous wherever the batch begins.
+        // Use a single slice if the batch doesn't wrap around the ring. Zero-sized events never need two
+        // slices.
         if size_of::<Types::Event>() == 0 || index + count <= self.memory.ring() {
-            // Use the caller's `count`, so that the slice has a constant length whenever `count` is a
-            // constant.
+            // Build the slice from the caller's `count`. If `count` is a constant, the compiler then knows
+            // the length of the slice.
             let whole = ptr::slice_from_raw_parts_mut(self.memory.slot(index), count);
             // SAFETY: the slots are claimed: until the commit only this thread touches them.
             write(unsafe { Batch::new(&mut *whole, &mut []) });
@@ -104,7 +105,8 @@ impl<Types: ProducerTypes> Producer<Types> {
         Self::make_visible(&self.memory, &mut self.claimant, claim, count);
     }
 
-    /// Like `commit`, for a separate claimant.
+    /// Like `commit`, but takes the claimant as an argument, so that a publishing loop can pass its local
+    /// copy.
     #[inline(always)]
     pub(super) fn make_visible(
         memory: &Types::Memory,
@@ -113,7 +115,8 @@ impl<Types: ProducerTypes> Producer<Types> {
         count: usize,
     ) {
         memory.head().commit(claimant, claim, count);
-        // With a single producer, dozing stages aren't woken here. The producer's next claim wakes them.
+        // A single producer doesn't check for dozing stages here. A dozing stage forces the producer's next
+        // claim onto the slow path, which wakes it.
         if Types::MULTI_PRODUCER || (wait::some_block::<Types::FirstStages>() && memory.wakes()) {
             wait::wake::<Types::FirstStages>(memory.waiting(), memory.wakes(), || memory.published().wake());
         }
@@ -136,8 +139,9 @@ impl<Types: ProducerTypes> Producer<Types> {
     }
 }
 
-/// Marks the branch as cold without moving it into a separate function. A separate function would receive the
-/// captures of `write` by address, so the surrounding loop would have to store them for each batch.
+/// Calling this marks a branch as cold, without moving the branch into a separate function. Such a function
+/// would need the address of the `write` closure, which would force the publishing loop to store the
+/// closure's captures in memory for each batch.
 #[cold]
 #[inline(always)]
 fn unlikely() {}

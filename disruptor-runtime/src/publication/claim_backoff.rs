@@ -6,10 +6,10 @@
 //!
 //! If producers do other work between two events, the cache lines aren't a bottleneck, and a backoff only
 //! wastes time. To tell the two cases apart, a producer counts the sequences that other producers claim
-//! during its backoff. The backoff has paid off if they claimed faster than they could with one cache line
-//! transfer per event. A producer keeps backing off as long as it pays off. Otherwise the producer tries
-//! backing off only during periodic trials. All producers run their trials at the same sequences, because if
-//! only one of three contending producers backs off, the other two still contend.
+//! during its backoff. The backoff has paid off if they claimed more than twice as fast as contended claims
+//! allow. A producer keeps backing off as long as it pays off. Otherwise it backs off only during periodic
+//! trials, to measure again. All producers run their trials at the same sequences. A trial by just one of
+//! three producers would show no gain, because the other two would still contend.
 
 use std::time::Duration;
 
@@ -26,17 +26,21 @@ const BACK_OFF: u32 = 100;
 const TRIAL: Sequence = 1 << 12;
 /// The number of sequences from the start of one trial to the start of the next.
 const TRIAL_DISTANCE: Sequence = 1 << 20;
-/// The distance between trials early in the stream, while producers start one by one.
+/// The distance between trials at the start of the stream. It is shorter, because more producers may still be
+/// starting.
 const EARLY_TRIAL_DISTANCE: Sequence = 1 << 16;
-/// The highest score. A producer stops backing off after at most this many backoffs that didn't pay off.
+/// The maximum of `Contention::score`. It ensures that a producer stops backing off after at most this many
+/// consecutive backoffs that didn't pay off.
 const MAX_SCORE: u8 = 16;
-/// The maximum claim time that is taken into account. If a claim took longer, the thread was preempted.
+/// Measured claim times are capped at this value. A longer time means that the thread was preempted, and says
+/// nothing about contention.
 const MAX_CLAIM: Duration = Duration::from_nanos(400);
 
 /// A thread's measurements of the contention with other producers.
 #[derive(Clone, Copy, Debug)]
 struct Contention {
-    /// The stream's position when this thread last considered a backoff, and the time that has elapsed since.
+    /// The stream's position when this thread last considered a backoff. `watch` measures the time since
+    /// then.
     at: Sequence,
     watch: Stopwatch,
     /// How long a claim takes if its cache line comes from another core; zero if not known yet.
@@ -45,7 +49,8 @@ struct Contention {
     score: u8,
 }
 
-// No time passes in models, where all producers claim at once.
+// In models, all threads share this value. That is harmless, because no time passes in a model, so no
+// producer ever backs off.
 of_thread!(CONTENTION: Contention = Contention::NONE);
 
 /// Makes a claim, and backs off first if that seems worthwhile. `at` is the stream position that this
@@ -82,8 +87,8 @@ impl Contention {
         self.score > 0 || at % distance < TRIAL
     }
 
-    /// Returns how long to back off at this sequence, given that the last check was `time` ago. Returns
-    /// `None` if the stream is too slow to keep the counter's cache line contended.
+    /// Returns how long to back off at this sequence. `time` is the time since the previous call. Returns
+    /// `None` if claims were too infrequent during that time for contention to be the bottleneck.
     fn back_off_time(&mut self, at: Sequence, time: Duration) -> Option<Duration> {
         let events = u32::try_from(at - std::mem::replace(&mut self.at, at)).ok()?;
         (time < self.cost.saturating_mul(events) * 3 / 2).then(|| self.cost * BACK_OFF)

@@ -23,8 +23,8 @@ pub struct Claimant {
     pub(crate) next: Sequence,
     /// The first sequence that may not be claimed yet, as far as this producer knows.
     pub(crate) limit: Sequence,
-    /// With several producers: whether to consider a brief backoff before the next claim. A `try_` call never
-    /// waits, so it postpones the backoff.
+    /// With several producers: whether to consider a brief backoff before the next claim. The `try_` methods
+    /// must not wait, so they leave this flag set for a later claim.
     pub(crate) backs_off: bool,
     /// With a single producer: the current lap of the ring. All unclaimed sequences below the producer's
     /// cached limit are in this lap.
@@ -62,9 +62,9 @@ pub unsafe trait Publication: Send + Sync {
     where
         Self: Sized;
 
-    /// Takes over from producers whose process has died, and terminates their unpublished claims. All stages
-    /// have finished with the slots below `left`. Calls `restore` for each sequence whose slot the dead
-    /// producers may have been writing. Call this before the next producer joins.
+    /// Recovers after the producers' process has died, by aborting their unpublished claims. `left` is the
+    /// position of the slowest stage. Calls `restore` for each sequence whose slot may be half written. Call
+    /// this before the next producer joins.
     fn take_over(&self, left: Sequence, restore: &mut dyn FnMut(Sequence));
 
     /// Makes the stream begin at this sequence. Call this before any producer joins.
@@ -102,8 +102,9 @@ pub unsafe trait Publication: Send + Sync {
         false
     }
 
-    /// Forces the next claim of a single producer onto the slow path, which wakes parked stages. With several
-    /// producers, each producer checks for parked stages after every publication instead.
+    /// Forces the next claim of a single producer onto the slow path, which wakes parked stages. A stage
+    /// calls this when it parks. With several producers this does nothing, because each producer checks for
+    /// parked stages after every publication.
     fn refuse_next_claim(&self) {}
 
     /// Abandons a claim for which there was no room before the stream closed.
@@ -115,12 +116,12 @@ pub unsafe trait Publication: Send + Sync {
     /// Ends a claim whose slots weren't written: no stage handles them.
     fn abort(&self, claim: Sequence, count: usize);
 
-    /// Returns a progress word for the published events, starting at `next`. The search examines `most`
-    /// slots, but the result may extend beyond them.
+    /// Returns a progress word that counts the published events, searching from `next`. The search examines
+    /// at most `most` slots. The count may be higher if the last slot examined is part of a longer batch.
     fn poll(&self, next: Sequence, most: usize) -> i64;
 
-    /// Like `poll`, for a reader whose last poll found no events. This also detects that the stream was ended
-    /// from outside.
+    /// Like `poll`, for a reader whose last poll found no events. This also detects that another thread has
+    /// closed the stream, for example by a drain.
     fn poll_slow(&self, next: Sequence, most: usize, closing: bool) -> i64;
 
     /// True if this published sequence is a hole: claimed, aborted, and never to be handled.
@@ -139,8 +140,8 @@ pub unsafe trait Publication: Send + Sync {
     fn is_closed(&self) -> bool;
 
     /// True if the next claim will be refused even if there is room, because the stream is closed or a stage
-    /// has parked. This reads a word that other producers don't write on the hot path. The result may
-    /// therefore become true slightly later than [`is_closed`](Self::is_closed).
+    /// has parked. This is cheaper than [`is_closed`](Self::is_closed), because it avoids the contended claim
+    /// counter, but it may report a close slightly later.
     #[inline(always)]
     fn refuses_claims(&self) -> bool {
         self.is_closed()
@@ -151,8 +152,8 @@ pub unsafe trait Publication: Send + Sync {
     fn claimable(&self) -> Sequence;
 
     /// True if the claim of this sequence has been finished by [`commit`](Self::commit) or
-    /// [`abort`](Self::abort), or if the sequence precedes the start of the stream. Among the sequences below
-    /// [`claimable`](Self::claimable), `sequence` must be the last one that maps to its slot.
+    /// [`abort`](Self::abort), or if the sequence precedes the start of the stream. The result is valid only
+    /// if no later sequence below [`claimable`](Self::claimable) uses the same slot.
     fn is_settled(&self, sequence: Sequence) -> bool;
 }
 

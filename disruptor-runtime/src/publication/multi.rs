@@ -28,7 +28,8 @@ pub struct Stamped<S> {
 /// Where the stream ends, as far as that is known yet.
 #[repr(C)]
 struct Ends {
-    /// The first sequence that was claimed too late; `i64::MAX` while the stream is open.
+    /// The end of the stream: the value of the claim counter when the stream was closed. It is `i64::MAX`
+    /// while the stream is open.
     last: AtomicI64,
     /// The first claim that was abandoned because it got no room.
     abandoned: AtomicI64,
@@ -50,11 +51,12 @@ impl<S: Stamps> Stamped<S> {
     }
 
     fn end(&self, with: i64) {
-        // AcqRel: `last` includes every claim made before this operation, and every later claim sees the
+        // AcqRel: the count that this returns includes every earlier claim, and every later claim sees the
         // flag.
         let before = self.claimed.fetch_or(END | with, Ordering::AcqRel);
         if before & END == 0 {
-            // Release: pairs with `poll_slow`. A `take_over` in another process may have lowered it already.
+            // Release: pairs with `poll_slow`. This uses `fetch_min`, because a `take_over` in another
+            // process may already have stored a lower value.
             self.ends.last.fetch_min(progress::count(before), Ordering::Release);
         }
     }
@@ -86,11 +88,13 @@ unsafe impl<S: Stamps> Publication for Stamped<S> {
     fn take_over(&self, left: Sequence, restore: &mut dyn FnMut(Sequence)) {
         // Relaxed: nobody claims anything now.
         let claimed = progress::count(self.claimed.load(Ordering::Relaxed));
-        // Claims beyond this were still waiting for room.
+        // Claims more than one ring ahead of the slowest stage were still waiting for room, so they have
+        // written nothing.
         let end = claimed.min(left + self.stamps.stamps().len() as i64);
         let Some(next) = self.published().take_over(left..end, restore) else { return };
         if self.claimed.fetch_sub(claimed - next, Ordering::Relaxed) & END != 0 {
-            // The stream has ended, and stages must not wait for more. Release: pairs with `poll_slow`.
+            // The stream is already closed. Move its end back to `next`, so that stages don't wait for the
+            // discarded claims. Release: pairs with `poll_slow`.
             self.ends.last.fetch_min(next, Ordering::Release);
         }
         self.ends.producers.store(0, Ordering::Relaxed);
@@ -124,7 +128,8 @@ unsafe impl<S: Stamps> Publication for Stamped<S> {
                 claimant.next = claimed;
                 return Err(Refused::Full);
             }
-            // Relaxed: the counter only hands out numbers. The limit and the stamps order the data.
+            // Relaxed: the counter only hands out sequence numbers. Accesses to the slots are ordered by the
+            // stages' progress words and by the stamps.
             match self.claimed.compare_exchange_weak(
                 claimed,
                 claimed + count as i64,
@@ -187,8 +192,8 @@ unsafe impl<S: Stamps> Publication for Stamped<S> {
     }
 
     fn poll_slow(&self, next: Sequence, most: usize, _: bool) -> i64 {
-        // Acquire: pairs with `end` and `abandon`. These words are read before the stamps, so that every
-        // claim below the end is either stamped or still pending.
+        // Acquire: pairs with `end` and `abandon`. Read the end position before the stamps. Every claim below
+        // that position is then either found by the scan, or will still be stamped by its producer.
         let ended = self.claimed.load(Ordering::Acquire) & END != 0;
         let last = self.ends.last.load(Ordering::Acquire).min(self.ends.abandoned.load(Ordering::Acquire));
         let word = self.poll(next, most);
@@ -223,8 +228,9 @@ unsafe impl<S: Stamps> Publication for Stamped<S> {
     }
 
     fn claimable(&self) -> Sequence {
-        // Until `end` has stored the last claim, this count includes refused claims, which are never
-        // committed or aborted. The thread that closes the stream checks again after that store.
+        // During a close, this count may briefly include refused claims, which are never committed or
+        // aborted. That lasts until `end` has stored the final count, and the closing thread checks the slots
+        // again afterwards.
         self.claimed()
     }
 
@@ -307,8 +313,9 @@ mod tests {
         assert_eq!(["publish", "mark", "mark_many"].map(|method| locked(stamps, method)), [0; 3]);
     }
 
-    /// If refused claims weren't rolled back, they would eventually overflow the count and clear the flag
-    /// that refuses them. That takes 2⁶² single claims, and far fewer large claims in a large ring.
+    /// If refused claims weren't rolled back, the counter would eventually overflow into the `END` flag and
+    /// clear it, which would reopen the stream. That would take 2⁶² single-slot claims, but far fewer large
+    /// claims in a large ring.
     #[test]
     fn refused_claims_leave_the_count_unchanged() {
         let words = words();

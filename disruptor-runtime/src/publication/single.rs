@@ -11,8 +11,8 @@ use crate::lap::Lap;
 use crate::progress::{self, END, HALT};
 use crate::sync::{AtomicI64, Ordering};
 
-/// The sign bit of `limit`. No sequence is below a negative limit, so the next claim takes the slow path. The
-/// count bits still record how far earlier claims may extend.
+/// The sign bit of `limit`. Setting it makes the limit negative, so the producer's next claim takes the slow
+/// path. The lower bits keep the old limit, which is an upper bound for the claims that were already granted.
 const REFUSE: i64 = i64::MIN;
 /// The flags of `limit` once the stream is closed. If only `REFUSE` is set, a stage has parked. The slow path
 /// of the next claim then clears the flag and wakes that stage.
@@ -28,9 +28,10 @@ const fn is_closed(limit: i64) -> bool {
 pub struct Single {
     /// Everything below this is published. Written by the producer, and by a halt.
     cursor: CachePadded<AtomicI64>,
-    /// Every sequence below this limit may be claimed, and is within one lap of the ring. Normally only the
-    /// producer accesses this cache line, so a comparison costs no more than with a private copy. If another
-    /// thread closes the stream, the very next claim sees the close.
+    /// Every sequence below this limit may be claimed, and is within one lap of the ring. The limit is shared
+    /// so that another thread can close the stream by changing it, and the very next claim sees the close.
+    /// Reading it is as cheap as reading a private copy, because normally only the producer accesses this
+    /// cache line.
     limit: CachePadded<AtomicI64>,
     /// The end of the range that the producer has claimed in advance, to publish it in parts.
     ahead: CachePadded<AtomicI64>,
@@ -47,8 +48,8 @@ impl Single {
         last < self.limit.load(Ordering::Relaxed)
     }
 
-    /// Returns why there is no room. This reloads the limit, so that a publishing loop doesn't have to keep
-    /// the limit in a register.
+    /// Returns why a claim was refused. This loads the limit again instead of taking it as an argument, which
+    /// saves a register in the publishing loop.
     #[cold]
     #[inline(never)]
     fn refused(&self) -> Refused {
@@ -87,8 +88,8 @@ unsafe impl Publication for Single {
     }
 
     fn leave(&self, claimant: &Claimant) {
-        // Nothing is being written any more. Release: pairs with `claimable`, after which a slot that was
-        // written and not published may be dropped.
+        // The producer is gone, so no slot is being written. Release: pairs with `claimable`. A thread that
+        // sees this value may drop the event in a slot that was written but never published.
         self.limit.swap(claimant.next | CLOSED, Ordering::Release);
         // Release: pairs with `poll`: readers that see the end see everything published before it.
         self.cursor.fetch_or(END, Ordering::Release);
@@ -102,22 +103,23 @@ unsafe impl Publication for Single {
     #[inline(always)]
     fn claim_ahead(&self, claimant: &mut Claimant, count: usize) -> Result<Sequence, Refused> {
         let claim = self.try_claim(claimant, count)?;
-        // Relaxed: a stage that parks polls this word repeatedly.
+        // Relaxed: a stage reads this word each time it parks, so it eventually sees the store.
         self.ahead.store(claim + count as i64, Ordering::Relaxed);
         Ok(claim)
     }
 
     #[inline]
     fn claim(&self, claimant: &mut Claimant, count: usize) -> Result<Sequence, Option<Sequence>> {
-        // A caller that waits for room checks whether the stream is closed.
+        // This doesn't distinguish a full ring from a closed stream. The caller checks for a close while it
+        // waits for room.
         if self.has_room(claimant, count) { Ok(claimant.next) } else { Err(Some(claimant.next)) }
     }
 
     fn grant(&self, _: &mut Claimant, limit: Sequence) -> bool {
         let open = |known| (!is_closed(known)).then_some(limit);
-        // Uses compare-and-exchange, so that a close between the load and the store isn't undone. Acquire:
-        // pairs with `refuse_next_claim`. If this clears the flag that a parked stage has set, the caller
-        // also sees that stage.
+        // A compare-and-exchange is needed, because a plain store could overwrite a concurrent close.
+        // Acquire: pairs with `refuse_next_claim`. If this clears the flag of a parked stage, the caller also
+        // sees that the stage is waiting, and wakes it.
         self.limit.fetch_update(Ordering::Acquire, Ordering::Relaxed, open).is_ok()
     }
 
@@ -151,9 +153,9 @@ unsafe impl Publication for Single {
     #[inline]
     fn poll_slow(&self, next: Sequence, most: usize, closing: bool) -> i64 {
         let word = Self::poll(self, next, most);
-        // The stream was closed from outside, and every event published before the close has been handled.
-        // Don't wait for the producer, which may be idle forever. If the producer is publishing right now,
-        // its event falls after the end of the stream.
+        // End the stream if another thread has closed it and every published event is handled. Don't wait for
+        // the producer to set the end flag, because it may stay idle forever. An event that the producer is
+        // publishing at this moment may never be handled.
         if closing && progress::count(word) == next { word | END } else { word }
     }
 
@@ -162,17 +164,17 @@ unsafe impl Publication for Single {
     }
 
     fn close(&self) {
-        // Release: pairs with the fence of a producer that asks why it was refused. A read-modify-write, so
-        // that neither this nor a concurrent grant is lost.
+        // Release: pairs with the fence that a refused producer executes before it reads the reason. This is
+        // a read-modify-write, so that it and a concurrent `grant` can't overwrite each other.
         self.limit.fetch_or(CLOSED, Ordering::Release);
     }
 
     fn halt(&self) {
         Self::close(self);
-        // A producer that is publishing right now overwrites this flag, either once or once for each part
-        // that it has claimed ahead (`producer/each.rs`). Each overwrite delays the halt by only one batch.
-        // This is because stages also check the pipeline's state, both before they wait and before they
-        // handle the rest of a batch.
+        // A producer that is publishing right now overwrites this flag when it stores the cursor. It may do
+        // so several times if it has claimed slots in advance (`producer/each.rs`). Each overwrite delays the
+        // halt by only one batch, because stages also check the pipeline's state before they wait and between
+        // batches.
         self.cursor.fetch_or(HALT, Ordering::Release);
     }
 

@@ -20,12 +20,13 @@ use crate::prefetch::{LINE, prefetch};
 use crate::progress::{self, HALT, HOLES};
 use crate::sync::{AtomicU32, Ordering, fence};
 
-/// The maximum number of following slots that one stamp can cover. Readers scan again for longer batches.
+/// A stamp records how many slots of its batch follow it, up to this maximum. For a longer batch, the reader
+/// jumps ahead by this many slots and reads another stamp.
 const MAX_LATER: i64 = (1 << 10) - 1;
 /// Distance between two stamps of a batch.
 const STAMP_DISTANCE: i64 = 1 << 4;
-/// The maximum number of earlier slots that a stamp can record. This range is enough for a reader to tell,
-/// from the next stamp, whether it is at the beginning or in the middle of a batch.
+/// A stamp records how many slots of its batch precede it, up to this maximum. A reader at an unstamped slot
+/// uses this number to tell whether it is at the start or in the middle of the batch.
 const MAX_EARLIER: i64 = (1 << 5) - 1;
 const EARLIER_SHIFT: u32 = 10;
 /// Prefetch distance, in stamps. When a producer stores a batch's stamps, it prefetches the cache line this
@@ -36,8 +37,8 @@ const HOLE: u32 = 1 << 15;
 /// Readers must stop here.
 const STOP: u32 = 1 << 16;
 const LAP_SHIFT: u32 = 17;
-/// In every 8,192nd lap, producers stamp every slot. Lap numbers wrap at 2¹⁵, so a stale stamp would
-/// otherwise match again.
+/// Once every 8,192 laps, producers stamp every slot of each batch. This overwrites old stamps before the
+/// 15-bit lap number wraps around and makes them look current again.
 const FULL_LAP_EVERY: u32 = 1 << 13;
 
 /// One stamp for each slot of a ring, in one slice.
@@ -98,15 +99,15 @@ impl<'a> Published<'a> {
         &self.0[sequence as usize & (self.0.len() - 1)]
     }
 
-    /// Returns the stamp that marks this sequence as published, and carries no information about other
-    /// sequences.
+    /// Returns the stamp for a single published event at this sequence. It contains only the lap number, with
+    /// no flags and no batch extent.
     #[inline(always)]
     fn plain_stamp(self, sequence: Sequence) -> u32 {
         let lap = sequence >> self.0.len().trailing_zeros();
         ((lap + 1) as u32) << LAP_SHIFT
     }
 
-    /// Returns the stamp in the sequence's slot, and whether it was made for this sequence.
+    /// Returns the stamp in the sequence's slot, and whether the stamp belongs to this sequence's lap.
     #[inline(always)]
     fn stamp(self, sequence: Sequence) -> (u32, bool) {
         let stamp = self.slot(sequence).load(Ordering::Relaxed);
@@ -139,8 +140,8 @@ impl<'a> Published<'a> {
     /// True if every slot of the batch that ends with `last` must be stamped.
     #[inline(always)]
     fn stamps_all(self, last: Sequence) -> bool {
-        // Every slot is stamped in two consecutive laps, because a batch that ends in the second lap may have
-        // begun in the first.
+        // This is true for two consecutive laps. A batch that wraps around the ring is judged by its last
+        // slot, so one lap alone might not cover every slot.
         !self.plain_stamp(last) & ((FULL_LAP_EVERY - 2) << LAP_SHIFT) == 0
     }
 
@@ -154,7 +155,8 @@ impl<'a> Published<'a> {
         // Release: pairs with the fence in `poll`: readers that see the stamp also see the slots of the
         // batch.
         self.slot(sequence).store(stamp, Ordering::Release);
-        // In a small ring, readers may still be using that cache line.
+        // Don't prefetch in a small ring, where readers may still be using the cache line that would be
+        // prefetched.
         if before > 0 && 4 * PREFETCH_DISTANCE <= self.0.len() {
             prefetch((&raw const *self.slot(sequence + PREFETCH_DISTANCE as i64)).cast());
         }
@@ -184,20 +186,21 @@ impl<'a> Published<'a> {
     /// each slot that the dead producers may have been writing. Stages may be reading concurrently. `claims`
     /// spans at most one lap.
     ///
-    /// Returns `None` if it finds a stop flag, in which case no stage waits for a claim.
+    /// Returns `None` if the pipeline was halted. Stages then wait for no claim, so there is nothing to
+    /// repair.
     pub(super) fn take_over(
         self,
         claims: Range<Sequence>,
         restore: &mut dyn FnMut(Sequence),
     ) -> Option<Sequence> {
-        // The search includes the stamps of an incomplete batch, because they would become valid once the
-        // slot is claimed again.
+        // Find the last stamped slot, even if its batch was only partly stamped. Such slots must become
+        // holes. If they were claimed again, their leftover stamps would make them look published.
         let last = claims.clone().rev().find(|sequence| self.stamp(*sequence).1);
         let settled = last.map_or(claims.start, |last| last + 1);
         let published =
             |from| Some(self.poll(from, settled)).filter(|word| word & HALT == 0).map(progress::count);
-        // A stage may have stopped in the middle of a batch, so the first search can't expect to start at the
-        // beginning of a batch.
+        // Use the full search, which also works from the middle of a batch. The slowest stage may have
+        // stopped there.
         let mut next = published(claims.start)?;
         while next < settled {
             let begins_here = |sequence| {
@@ -205,8 +208,8 @@ impl<'a> Published<'a> {
                 made_for_it && i64::from(stamp >> EARLIER_SHIFT) & MAX_EARLIER == 0
             };
             let end = (next..settled).find(|sequence| begins_here(*sequence)).unwrap_or(settled);
-            // Iterates backwards, because readers wait for the first slot, and must not see the old stamps of
-            // the slots after it.
+            // Mark the holes from last to first. Readers are waiting at the first slot, and must not get past
+            // it while later slots still have the stamps of the unfinished batch.
             for unfinished in (next..end).rev() {
                 // Restore the slot first. If this process dies here, the next producer restores the slot
                 // again.
@@ -222,18 +225,18 @@ impl<'a> Published<'a> {
     /// Makes every reader stop where it is.
     pub(super) fn stop(self) {
         for stamp in self.0 {
-            // Preserves the other bits of the stamp, so that downstream stages still see a hole. A producer
-            // may overwrite the flag with its own stamp. Release: pairs with the fence in `poll`. A thread
-            // that is stopped by this flag, directly or through an upstream stage, also sees the state that
-            // holds the reason.
+            // Set only the stop bit, so that downstream stages can still tell which slots are holes. A
+            // producer may overwrite the bit with its own stamp. Release: pairs with the fence in `poll`. A
+            // thread that stops because of this bit, directly or through an upstream stage, also sees the
+            // pipeline state, which tells it why.
             stamp.fetch_or(STOP, Ordering::Release);
         }
     }
 
     /// True if this published sequence is a hole.
     pub(super) fn is_hole(self, sequence: Sequence) -> bool {
-        // No fence is needed, because the caller read the sequence from a progress word that was stored after
-        // the stamp was seen.
+        // No fence is needed. The caller got the sequence from a progress word, and the thread that stored
+        // that word had already seen this stamp.
         let (stamp, made_for_it) = self.stamp(sequence);
         made_for_it && stamp & HOLE != 0
     }
@@ -269,14 +272,16 @@ impl<'a> Published<'a> {
     fn scan_plain(self, next: Sequence, end: Sequence) -> Sequence {
         let mut seen = next;
         while seen < end {
-            // Up to the end of the ring, all stamps are from one lap.
+            // Scan only up to the end of the ring in each round, so that all stamps are expected to have the
+            // same lap number.
             let (index, plain) = (seen as usize & (self.0.len() - 1), self.plain_stamp(seen));
             let piece = self.0.len().min(index + (end - seen) as usize);
             let mut place = index;
             while let Some(stamp) = self.0[..piece].get(place) {
                 let stamp = stamp.load(Ordering::Relaxed);
                 if stamp == plain {
-                    // A separate branch, so that the next load doesn't depend on the value of this stamp.
+                    // Single events get their own branch with a constant step. The CPU can then load the next
+                    // stamp without waiting for the value of this one.
                     place += 1;
                 } else if stamp ^ plain < HOLE {
                     place += 1 + (i64::from(stamp) & MAX_LATER) as usize;
@@ -289,7 +294,8 @@ impl<'a> Published<'a> {
         seen
     }
 
-    /// Continues the search at a slot that isn't marked as published by a plain stamp.
+    /// Continues the search where `scan_plain` stopped: at a hole, at a stop flag, or at an unstamped slot in
+    /// the middle of a batch.
     #[cold]
     #[inline(never)]
     fn scan_slow(self, mut next: Sequence, end: Sequence) -> i64 {
@@ -317,7 +323,7 @@ impl<'a> Published<'a> {
     fn batch_end_around(self, next: Sequence) -> Option<Sequence> {
         let (before, made_for_it) = self.stamp(next - 1);
         if made_for_it && i64::from(before) & MAX_LATER == 0 {
-            // The previous slot is the last slot of its batch.
+            // The previous slot ends a batch, so `next` can't be in the middle of one.
             return None;
         }
         for ahead in 1..STAMP_DISTANCE {
@@ -325,8 +331,8 @@ impl<'a> Published<'a> {
             if made_for_it {
                 let before = i64::from(stamp >> EARLIER_SHIFT) & MAX_EARLIER;
                 // If `next` is the first slot of the batch, the reader must wait for that slot's own stamp,
-                // which is stored last. If the reader continued without it, the slot could be reused, and the
-                // late stamp could overwrite the next producer's stamp.
+                // which the producer stores last. Otherwise the slot could be handled and reused first, and
+                // the late stamp would overwrite the stamp of the slot's next event.
                 return (before > ahead).then(|| next + ahead + 1 + (i64::from(stamp) & MAX_LATER));
             }
         }

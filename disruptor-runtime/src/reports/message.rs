@@ -85,7 +85,8 @@ impl Message {
         self.with_subscriber(|| self.emit());
     }
 
-    /// Reports that later messages were lost, regardless of which pipeline they came from.
+    /// Tells this message's subscriber how many messages were dropped because the queue was full. The count
+    /// covers all pipelines of the process.
     pub(super) fn deliver_loss(&self, lost: u64) {
         self.with_subscriber(|| {
             tracing::warn!(target: "disruptor_pipeline", lost, "reports lost, since the subscriber was slow");

@@ -1,9 +1,9 @@
 //! What a pipeline reports to `tracing`. Without the feature `tracing`, all of this compiles to nothing.
 //!
-//! Stages and producers never call the subscriber themselves, because the logger may itself be a pipeline. A
-//! publishing thread could then hold the subscriber's lock while it waits for a stage. Instead, stages and
-//! producers only queue a message. A separate thread delivers the message, and they never wait for that
-//! thread.
+//! Stages and producers never call the `tracing` subscriber themselves, because that could deadlock if the
+//! logger is itself a pipeline. A thread that logs could hold the subscriber's lock while it waits for a
+//! stage, and that stage could be waiting for the same lock. Instead, stages and producers only queue a
+//! message. A separate thread delivers it, and they never wait for that thread.
 
 #[cfg(feature = "tracing")]
 mod bursts;
@@ -49,8 +49,9 @@ pub(crate) enum Report<'a> {
 /// True if a count has reached another power of two. If reports are sent only at powers of two, the first
 /// occurrence is always reported, and later occurrences are reported less and less often.
 ///
-/// This also breaks feedback loops. If a log line fails, the report of that failure is another log line,
-/// which may fail too. The loop ends because there are always fewer reports than failures.
+/// This also breaks a feedback loop in pipelines that handle log lines. If such a pipeline fails on a log
+/// line, reporting the failure produces another log line, which may fail too. The loop ends because most
+/// failures aren't reported.
 pub(crate) fn has_doubled(before: u64, after: u64) -> bool {
     before.checked_ilog2() != after.checked_ilog2()
 }
@@ -60,8 +61,8 @@ pub(crate) fn has_doubled(before: u64, after: u64) -> bool {
 #[derive(Debug)]
 pub(crate) struct Reports {
     pipeline: &'static str,
-    /// The subscriber of the thread that started the pipeline. Weak, because the subscriber may own a
-    /// producer of this pipeline.
+    /// The `tracing` subscriber of the thread that started the pipeline. The reference is weak to avoid a
+    /// cycle, because the subscriber may own a producer of this pipeline.
     subscriber: Option<tracing::dispatcher::WeakDispatch>,
     bursts: Bursts,
 }
@@ -109,8 +110,8 @@ impl Reports {
         });
     }
 
-    /// Waits until all queued reports are delivered. Stops waiting if the subscriber makes no progress,
-    /// because the caller may be holding the subscriber's lock.
+    /// Waits until all queued reports are delivered, or until the subscriber stops making progress. Waiting
+    /// longer could deadlock, because the caller may be holding the subscriber's lock.
     pub(crate) fn flush(&self) {
         reporter::flush();
     }

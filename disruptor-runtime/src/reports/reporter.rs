@@ -82,8 +82,8 @@ fn deliver_all() {
             continue;
         };
         let lost = std::mem::take(&mut queue.lost);
-        // The subscriber is called without holding the lock. The subscriber may wait for a publishing thread,
-        // and that thread may be waiting for this lock.
+        // Unlock before calling the subscriber, to avoid a deadlock. The subscriber may wait for a thread
+        // that is itself waiting for this lock to queue a report.
         drop(queue);
         message.deliver();
         if lost > 0 {

@@ -17,9 +17,9 @@ use super::Signal;
 use crate::segment::{News, Segment};
 use crate::sync::{Ordering, fence};
 
-/// Threads may sleep.
+/// Flag: threads may be sleeping at this signal.
 const THREADS: u32 = 1;
-/// Tasks may have registered wakers.
+/// Flag: tasks may have registered wakers at this signal.
 const TASKS: u32 = 1 << 1;
 
 impl Signal<'_> {
@@ -71,15 +71,15 @@ impl Signal<'_> {
         if moved.count() == seen && !ready() {
             moved.sleep(seen, limit);
         }
-        // Without a wake-up the flag stays set, which only costs the next publication a needless wake-up
-        // call.
+        // If no wake-up arrived, the `THREADS` flag stays set, because other threads may rely on it. At
+        // worst, the next publication sends one unnecessary wake-up.
         moved.count() != seen
     }
 
     /// Announces a task that has registered a waker.
     #[cfg(feature = "async")]
     pub(super) fn announce_task(self) {
-        // Relaxed: the fence in `register` follows.
+        // Relaxed: the caller, `register`, executes a fence after this write.
         self.waiting.waiters.fetch_or(TASKS, Ordering::Relaxed);
     }
 }

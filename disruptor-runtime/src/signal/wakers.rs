@@ -161,7 +161,8 @@ mod tests {
         returns.0.get().register(waiter, &Waker::from(Arc::clone(&returns)), || false);
         returns.0.get().notify();
         assert_eq!(returns.1.load(Ordering::Relaxed), 1);
-        // Otherwise the registered waker would form a reference cycle, and the signal would never be freed.
+        // Remove the waker. It holds an `Arc` of the signal that stores it, and that cycle would leak the
+        // signal.
         let left = std::mem::take(&mut *lock(&returns.0.parking.wakers));
         assert_eq!(left.0.len(), 1);
         drop(left);

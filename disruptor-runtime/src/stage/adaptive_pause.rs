@@ -1,5 +1,5 @@
-//! Short pauses that let events accumulate, if that speeds up a dense stream. The code calls such a pause a
-//! `rest`.
+//! Short pauses that let events accumulate, which can raise throughput at high event rates. The code calls
+//! such a pause a `rest`, and a stream with a high event rate `dense`.
 //!
 //! If a stage polls after every few events, each poll takes the cache lines of the polled word and of the
 //! slots away from the writing thread. Both threads then run in lockstep, and each event costs a cache line
@@ -11,10 +11,10 @@
 //! few with pauses, and compares the throughput. The stage keeps pausing as long as the pauses make the
 //! stream at least 1.5 times as fast.
 //!
-//! When threads share a core, events accumulate while the other threads run. The stage then finds a large
-//! batch, followed by smaller and smaller batches. Each poll takes the cache line from the writer, but finds
-//! fewer events. The stage therefore yields as soon as it has finished the first small batch. It would have
-//! yielded soon anyway.
+//! When threads share a core, events accumulate while the stage isn't running. The stage then finds one large
+//! batch, followed by smaller and smaller batches. Those extra polls slow the writer down for few events, and
+//! the stage would soon run out of events and yield anyway. It therefore yields right after the first small
+//! batch.
 
 use std::time::{Duration, Instant};
 
@@ -24,7 +24,7 @@ use crate::prefetch::LINE;
 use crate::sync::{Stopwatch, spin_for, thread};
 use crate::wait::Wait;
 
-/// What a stage polls, and the event rate above which pauses may help.
+/// The thresholds for pausing. They depend on what the stage polls: a progress word or the producers' stamps.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Source {
     /// The smallest batch that is followed by a pause. Smaller batches mean that the events aren't arriving
@@ -40,15 +40,16 @@ pub(crate) struct Source {
 }
 
 impl Source {
-    /// A cursor or progress word. The writer keeps working while the word's cache line is being transferred,
-    /// so several events arrive at a time.
+    /// For a stage that polls a cursor or a progress word. The writer keeps publishing while the word's cache
+    /// line is being transferred, so even in lockstep each poll finds several events.
     const WORD: Self = Self { least: 4, at_once: true, dense: 20e6, gain: 1.5 };
     /// Like `WORD`, for events of half a cache line or more. Nearly every event causes a cache line transfer,
     /// so threads that run in lockstep on distant cores reach only about 10 M events/s.
     const WORD_WITH_LARGE_EVENTS: Self = Self { dense: 5e6, ..Self::WORD };
-    /// The stamps of several producers. Each producer waits until its last event is visible to all cores, so
-    /// for every event it has to fetch cache lines back from the stage. Publishing events one by one then
-    /// reaches only 2 to 10 M events/s, even if only one producer is active.
+    /// For a stage that polls the stamps of several producers. A producer's next claim waits until its
+    /// previous event is visible to all cores, which means fetching cache lines back from the stage for every
+    /// event. Publishing events one by one then reaches only 2 to 10 M events/s, even if only one producer is
+    /// active.
     const STAMPS: Self = Self { least: 1, at_once: false, dense: 1e6, gain: 1.5 };
 
     /// Returns the `Source` for a stage with events of this type. The stage polls either stamps or a progress
@@ -112,8 +113,8 @@ impl AdaptivePause {
 
     /// Call this after a batch that left no events waiting. `at_once` is true if the stage's first poll found
     /// the batch. Pauses after a small batch, if pauses have proved useful.
-    // `source` is a parameter rather than a field, so that the compiler sees a constant and doesn't have to
-    // load it.
+    // `source` is passed as an argument instead of being stored in `self`, so that the compiler can treat its
+    // thresholds as constants.
     #[inline(always)]
     pub(crate) fn after_batch(
         &mut self,
@@ -164,7 +165,7 @@ impl AdaptivePause {
         } else if self.gives_way && after_large_batch && self.trials.turns.is_none() {
             Then::Yield
         } else {
-            // This also applies during a trial, which must measure the stream without yields.
+            // Don't yield during a trial either, because a yield would distort the measurement.
             Then::Poll
         }
     }
@@ -241,8 +242,8 @@ impl Trials {
         }
     }
 
-    /// Records a turn in which the stream was sparse, even if only briefly. The duration of such a turn says
-    /// nothing about cache line transfers, so a trial in progress ends without a result.
+    /// Records a turn in which the event rate was too low for pauses to help. The stage stops pausing, and a
+    /// trial in progress counts as lost.
     fn thin(&mut self, time: Duration) -> bool {
         self.elapsed += time;
         let before = self.worth_it;
@@ -251,8 +252,8 @@ impl Trials {
             self.decide();
         }
         if before {
-            // The thread may have been preempted, so the next trial begins as soon as the stream is dense
-            // again.
+            // Pauses were paying off until now, and the slow turn may only mean that the thread was
+            // preempted. Start the next trial as soon as the rate is high again.
             self.interval = Duration::ZERO;
         }
         false

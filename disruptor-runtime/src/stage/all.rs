@@ -83,8 +83,8 @@ macro_rules! all_of {
     ($($handler:ident $field:tt)*) => {
         all!(HandlerMut &mut: $($handler $field)*;);
         all! { Handler: $($handler $field)*;
-            // Closures release and withhold through their return value, so `releases` and `withholds` aren't
-            // enough.
+            // Combine the return values of the handlers. A closure releases or withholds an event through its
+            // return value, not through the methods `releases` and `withholds`.
             #[inline]
             fn handle(&mut self, event: &Event, sequence: Sequence, end: bool) -> Result<Verdict, BoxError> {
                 let (mut release, mut withhold) = (true, false);

@@ -24,15 +24,15 @@ pub trait Bound {
 /// several workers receive the same events, each event must be picked by at most one worker, unless the
 /// workers only read.
 pub unsafe trait Apply<E>: Bound<HandlerSlot: HandlerSlot<Back: Send>> + Send {
-    /// True if the handler is notified of the end of each batch. Its work at that point, such as a sync or a
-    /// flush, applies to the whole batch. No event therefore counts as handled before the batch ends.
+    /// True if a batch counts as handled only as a whole. This applies to handlers that receive
+    /// `end_of_batch`, because they may defer work such as a sync or a flush until the end of the batch.
     const ATOMIC_BATCHES: bool;
 
     /// True if some events of a batch may be for other workers.
     const FILTERS: bool = false;
 
-    /// Returns false if the handler never withholds an event. The handler must already have been created. If
-    /// the result follows from the handler's type, the compiler removes the code for withheld events.
+    /// Returns false if the handler never withholds an event. Call this only after the handler has been
+    /// created. If the result is a compile-time constant, the compiler removes the code for withheld events.
     #[inline(always)]
     fn may_withhold(&mut self) -> bool {
         true
@@ -68,11 +68,12 @@ pub unsafe trait Apply<E>: Bound<HandlerSlot: HandlerSlot<Back: Send>> + Send {
         let _ = next;
     }
 
-    /// Handles `events`, the first of which has the sequence `first`. `closes` is true if the batch ends with
-    /// them. Keeps the current sequence in `at`, so that the caller can report it if the handler panics.
+    /// Handles `events`, the first of which has the sequence `first`. `closes` is true if the last of these
+    /// events is also the last of the batch. Keeps the current sequence in `at`, so that the caller can
+    /// report it if the handler panics.
     ///
     /// Returns early after the first event that is released or withheld, even if more `events` remain. `at`
-    /// is then the sequence after that event, and no reference to any event below `at` remains.
+    /// is then the sequence after that event, and the handler holds no reference to any event below `at`.
     ///
     /// # Safety
     /// The events are valid. During the call, nobody else reads the parts that the stage writes, or writes

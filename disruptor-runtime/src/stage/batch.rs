@@ -3,8 +3,8 @@
 //!
 //! A gap is a sequence whose event the stage must not see, because a producer has aborted its claim or an
 //! upstream stage has withheld the event. Most batches have no gaps. A flag in the progress word marks the
-//! batches that may have gaps, and those batches take a separate code path. The same path also resumes a
-//! batch after an error, so the handler's code is compiled only twice.
+//! batches that may have gaps, and those batches take a slower code path. Error recovery reuses the slower
+//! path, so that the handler's code is inlined in only two places.
 
 use std::ops::Range;
 
@@ -24,13 +24,14 @@ pub(crate) struct Place {
     pub(crate) next: Sequence,
     /// The event being handled.
     pub(super) at: Sequence,
-    /// The progress words of upstream stages. After the first gap, only the stages that may withhold events
-    /// are kept.
+    /// The progress words of the upstream stages. When the stage sees its first gap, it reduces this list to
+    /// the stages that may withhold events.
     before: Vec<usize>,
     /// True after the first gap.
     gaps: bool,
-    /// Once this stage reaches this sequence, every stage has passed the last gap. Only a stage that creates
-    /// gaps, or is the first to see them, uses this field.
+    /// The stage sets the `HOLES` flag in its progress word until it reaches this sequence. By then, every
+    /// downstream stage has passed the last gap. Only a stage that creates gaps, or is the first to see them,
+    /// uses this field.
     gap_free_from: Sequence,
     /// The number of events that the stage has withheld since it last stored its word.
     withheld: usize,
@@ -45,9 +46,9 @@ impl Place {
 
     /// Like `new`, for the start of a stage's thread.
     ///
-    /// If the stage previously ran in another process, its record of gaps is lost. There may then be gaps
-    /// among the next events. There may also be stale marks, from the previous lap or from a batch that the
-    /// stage never finished.
+    /// If the stage previously ran in another process, it no longer knows where the gaps are, and must assume
+    /// that the next lap has some. Its marks for withheld events may also be stale, left from the previous
+    /// lap or from a batch that it never finished.
     pub(crate) fn begin<M: Memory>(memory: &M, next: Sequence, before: Vec<usize>) -> Self {
         let mut place = Self::new(next, before);
         if memory.cold().segment.as_ref().is_some_and(|segment| !segment.is_new()) {
@@ -57,17 +58,19 @@ impl Place {
         place
     }
 
-    /// Checks the flags of `word`, and records whether the next events may contain gaps.
+    /// Records that the next events may contain gaps. `word` is the progress of the upstream stages or
+    /// producers.
     ///
-    /// A `first` stage sees the producers' gaps itself. It announces them to downstream stages for one lap of
-    /// the ring after the last gap. One lap is enough, because no later event can be published until every
-    /// stage has passed the gap.
+    /// `first` is true for a stage that waits directly for the producers. Such a stage keeps the `HOLES` flag
+    /// set in its own word for one lap of the ring after the last gap, so that downstream stages check for
+    /// gaps too. One lap is enough, because the producers can't get further ahead until every stage has
+    /// passed the gap.
     #[cold]
     pub(crate) fn note_gaps<M: Memory>(&mut self, memory: &M, word: i64, first: bool) {
         if !self.gaps {
             self.gaps = true;
-            // Upstream stages create their marks before the first event reaches this stage, so the list can't
-            // grow.
+            // Keep only the upstream stages that have allocated marks for withheld events. Doing this once is
+            // enough, because a stage allocates its marks before it handles its first event.
             self.before.retain(|word| memory.local(*word).withheld.are_made());
         }
         if first {
@@ -82,9 +85,10 @@ impl Place {
             || self.before.iter().any(|word| memory.local(*word).withheld.has(sequence))
     }
 
-    /// Returns [`HOLES`] if downstream stages must check for gaps below this stage's progress. That is the
-    /// case if this stage had to check for gaps itself (`gaps`), or if it has recently seen or created a gap.
-    /// `may` is true for stages that can create a gap, or can be the first to see one.
+    /// Returns the flag for this stage's progress word: [`HOLES`] if downstream stages must check for gaps,
+    /// and otherwise 0. They must check if this stage's batch may have had gaps (`gaps`), or if the stage has
+    /// recently seen or created a gap. The second condition applies only if `may` is true, which means that
+    /// the stage can create gaps or be the first to see them.
     #[inline(always)]
     pub(crate) fn gap_flag(&self, gaps: bool, may: bool) -> i64 {
         if gaps || may && self.next < self.gap_free_from { HOLES } else { 0 }
@@ -97,8 +101,8 @@ impl Place {
 
     /// Hides these events, which the stage has just handled, from downstream stages.
     fn withhold(&mut self, marks: &Marks, events: Range<Sequence>) {
-        // Until the stage reaches this sequence, the bit of a withheld event may still be set, and could be
-        // mistaken for the bit of a later event in the same slot.
+        // The marks of these events must be cleared before their bits are reused in the next lap. Keep
+        // tracking gaps until then, or later events would appear to be withheld.
         self.gap_free_from = self.gap_free_from.max(events.end + marks.span());
         self.withheld += (events.end - events.start) as usize;
         marks.set(events, true);
@@ -114,7 +118,8 @@ impl Place {
         }
     }
 
-    /// Adds the withheld events to the counters, once their batch is final.
+    /// Adds the withheld events to the counters. Call this only when a retry can no longer rewind past these
+    /// events.
     #[inline(always)]
     pub(super) fn count_withheld(&mut self, words: &StageWords) {
         if self.withheld > 0 {
@@ -150,9 +155,9 @@ impl Extent {
 
 /// Handles the events from `place.next` up to the extent's end as a batch without gaps.
 ///
-/// Doesn't advance the stage at the end of the batch. Calls `released` each time the handler releases part of
-/// the batch. In that call, `place.next` is just after the released part, and the flag is true if the part
-/// may contain gaps.
+/// Doesn't store the stage's progress at the end of the batch; the caller does that. Calls `released` each
+/// time the handler releases part of the batch. During that call, `place.next` is the sequence after the
+/// released part, and the `bool` argument is true if the part may contain gaps.
 ///
 /// # Safety
 /// The stage must be allowed to access these events. Once `released` has been called, the stage may no longer
@@ -184,7 +189,8 @@ where
             span(memory, &mut stage.apply, place, next..extent.end, (true, false), at.word, &mut released)
         };
         if let Err(failed) = handled {
-            // Rebinding the closure here lets the compiler avoid storing it in memory before this point.
+            // Move the closure into a new variable, so that only this error path needs its address. On the
+            // normal path, the compiler can then keep it in registers.
             let mut released = released;
             batch_with_gaps(memory, stage, place, extent, at, Some(failed), &mut released)?;
         }
@@ -218,7 +224,7 @@ where
 {
     let words = memory.stage(at.word);
     let (mut recovery, mut size) = (Recovery::new(), 0);
-    // A batch that is resumed after an error was already counted when it began.
+    // If `batch` called this function to resume after an error, `batch` updates the counters itself.
     let counts = failed.is_none();
     loop {
         let mut from = None;

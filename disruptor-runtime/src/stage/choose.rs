@@ -1,9 +1,10 @@
 //! Chooses how a stage calls the handler that it is given: as a handler, or as a pointer to one.
 //!
-//! A trait can't make this choice. Closures are handlers, and so are `&mut` references to closures. One type
-//! would therefore have two implementations, and the compiler would report an ambiguity. Method resolution,
-//! in contrast, has a fixed order: the compiler tries a type and then its `Deref` target, and picks the first
-//! method whose bounds hold. [`handler`] returns a value with a `Deref` chain of three types.
+//! A trait can't make this choice. Every closure is a handler, and a `&mut` to a closure is both a closure
+//! and a pointer to a handler. Two implementations would apply to it, which the compiler rejects as
+//! ambiguous. This module uses method resolution instead, which has a fixed order: the compiler tries a type
+//! and then its `Deref` target, and picks the first method whose bounds hold. [`handler`] returns a value
+//! with a `Deref` chain of three types.
 
 use crate::sync::Cell;
 use std::ops::{Deref, DerefMut};

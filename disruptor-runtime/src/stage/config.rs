@@ -161,7 +161,8 @@ impl<A, W, X> Stage<A, W, X> {
 /// The handler's type.
 type HandlerOf<A> = <<A as Bound>::HandlerSlot as HandlerSlot>::Handler;
 
-/// A stage in a pipeline with the memory `M`: names its types, and plans its threads.
+/// Gives the macro's code access to a stage's associated types, and adds the stage's threads to the launch
+/// plan. `M` is the pipeline's memory.
 ///
 /// # Safety
 /// `launch`, `launch_with` and `fuse` add exactly the stage that they are given.
@@ -178,8 +179,8 @@ pub unsafe trait StageConfig<M: Memory>: Sized {
     /// strategies of its waiters.
     ///
     /// # Safety
-    /// Only [`StageSet::launch`](crate::pipeline::StageSet::launch) calls this. Its implementations guarantee
-    /// that `word`, `B`, `F` and, if there is one, `tail` are right.
+    /// Only [`StageSet::launch`](crate::pipeline::StageSet::launch) may call this. `word`, `B`, `F` and, if
+    /// there is one, `tail` must match the stage's place in the declared topology.
     unsafe fn launch<'a, B: Barrier<M> + Default + 'a, F: Waiters>(
         self,
         plan: &mut Launch<'a, M, impl Sized>,

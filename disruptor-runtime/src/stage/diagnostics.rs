@@ -1,8 +1,8 @@
 //! Type checks for a declaration. Each failed check produces a single compiler error that explains the fix.
 //!
-//! A check returns its input as the type `Out`. If the check fails, `Out` stays unknown, so the compiler
-//! reports no follow-on errors. This needs a second impl that applies to no type, because the compiler would
-//! infer `Out` from a single impl.
+//! Each check is a trait whose method returns its input as the type `Out`. If the check fails, the compiler
+//! can't infer `Out`, and so reports no follow-on errors. For this to work, each trait has a second impl that
+//! applies to no type. With only one impl, the compiler would infer `Out` from it even when the check fails.
 
 use std::hash::Hash;
 
@@ -59,9 +59,9 @@ check! {
 
 /// A handler that is given to a named pipeline.
 ///
-/// This trait has two impls, so that the compiler checks the handler here and reports this message. A closure
-/// without parameter types accepts events of only one lifetime. Without this check, such a closure would fail
-/// later with a lifetime error.
+/// The second impl applies to no type. It forces the compiler to check the handler when it chooses an impl,
+/// and to report this message on failure. This matters for a closure without parameter types, which accepts
+/// events of only one lifetime. Such a closure would otherwise fail later, with an obscure lifetime error.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be given to a stage that handles events of type `{E}`",
     label = "one of its handlers does not handle `{E}`",
@@ -140,7 +140,7 @@ check! {
 }
 
 check! {
-    /// The return value of a closure or listed function.
+    /// The return value of a handler that is a closure or a function.
     #[diagnostic::on_unimplemented(
         message = "a handler cannot return `{Self}`",
         label = "this handler returns `{Self}`",

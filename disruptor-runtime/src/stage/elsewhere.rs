@@ -33,7 +33,8 @@ impl<E> HandlerMut<E> for Elsewhere {
     }
 }
 
-/// A handler function that returns `Elsewhere` is never called.
+/// Lets `Elsewhere` be a handler function's return type, which marks the stage as running in another process.
+/// Such a function is never called.
 impl Outcome for Elsewhere {
     fn into_result(self) -> Result<Release, BoxError> {
         Ok(Release::AtEnd)

@@ -167,8 +167,7 @@ where
                 Err(payload) => self.finish(memory, Err(payload)),
             }
         }
-        // This stage has ended. The stages fused after it still receive the events that it handled before it
-        // ended.
+        // This stage has ended. Let the stages that are fused after it catch up to its final position.
         self.tail.follow(memory, self.place.next, true);
     }
 

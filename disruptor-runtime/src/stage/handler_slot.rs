@@ -91,7 +91,8 @@ impl<H, F: FnOnce() -> H> HandlerSlot for Lazy<F, H> {
     }
 
     fn give_back(self) {
-        // The drop runs the user's code. A panic in it must not keep the thread from ending its other stages.
+        // Dropping the handler runs its destructor, which may panic. Catch that panic, so that the thread can
+        // still end its other stages.
         drop_quietly(self);
     }
 }

@@ -29,8 +29,8 @@ impl<A: Bound, F, G> Bound for Hooked<A, F, G> {
     }
 
     fn into_handler_slot(self) -> A::HandlerSlot {
-        // If the handler couldn't be created, the hooks were never called. Dropping them runs the user's
-        // code.
+        // The hooks may still be here, for example if creating the handler failed. Their destructors are user
+        // code, and may panic.
         drop_quietly(self.start);
         drop_quietly(self.stop);
         self.apply.into_handler_slot()

@@ -30,7 +30,8 @@ pub struct Launch<'a, M: 'a, S: 'a> {
 /// Collects the handlers once every thread has ended.
 pub type Collect<'a, H> = Box<dyn FnOnce() -> H + Send + 'a>;
 
-/// Runs a thread's stages if the argument is true, and returns their handlers even if the stages didn't run.
+/// The work of one thread. It runs the thread's stages if its argument is true. In either case, it then
+/// stores their handlers for a join to collect.
 type Work<'a> = Box<dyn FnOnce(bool) + Send + 'a>;
 
 /// One thread to start.
@@ -60,8 +61,8 @@ impl Task<'static> {
 }
 
 /// Boxes the function that collects the handlers once every thread has ended.
-// This is a function rather than a method of `Launch`: one of the user's traits could have a method with the
-// same name, which would then get access to the `Launch`.
+// This is deliberately not a method of `Launch`. A method call in generated code could resolve to a method of
+// one of the user's traits, which would give user code access to the `Launch`.
 pub fn collected<'a, H>(collect: impl FnOnce() -> H + Send + 'a) -> (Collect<'a, H>, ()) {
     collected_beside((), collect)
 }
@@ -196,7 +197,8 @@ impl<'a, M: Memory, All> Launch<'a, M, All> {
         places.add(words[0], Role::Thread(wake), options.sees_withheld);
         let runs = places.runs(&self.memory.cold().control.stage_list, words, away);
         if !runs {
-            // The thread doesn't run in this process, but it is still assigned one of the pipeline's cores.
+            // The thread runs in another process. Add a placeholder for it, so that all processes assign the
+            // pipeline's cores to the threads in the same way.
             self.add(words.to_vec(), options.clone(), String::new(), Box::new(drop));
         }
         runs
@@ -281,8 +283,9 @@ fn share_cores(
 ) -> Result<bool, SpawnError> {
     match cores {
         Cores::Auto => {
-            // The choice depends on the calling thread's core, so the process that creates the ring chooses
-            // the cores for all processes.
+            // The automatic choice depends on where the calling thread runs, so it could differ between
+            // processes. The process that creates the ring therefore records its choice, and the others adopt
+            // it.
             let notes = Notes::of(memory);
             let noted: Option<Vec<_>> = tasks.iter().map(|task| notes.core(task.words[0])).collect();
             match noted {
@@ -355,12 +358,14 @@ impl<'a> Task<'a> {
     /// handling events once all threads have applied their affinity and priority.
     pub(crate) fn body(self, number: usize, start: Arc<Start>) -> impl FnOnce() + Send + 'a {
         let Self { memory, stage, words, work, placement, .. } = self;
-        // The stages may have ended in an earlier process, and an ended stage never restarts. Relaxed: this
-        // process holds the stages' locks, which the earlier process released after it stored the end flag.
+        // Don't run stages that have already ended in an earlier process. Relaxed: the earlier process stored
+        // the end flag before it released the stages' locks, and this process now holds those locks.
         let has_ended = memory.segment().is_some()
             && words.iter().all(|word| memory.words(*word).word.load(Ordering::Relaxed) & END != 0);
         move || {
-            // The thread stays marked as long as user code runs on it, including the destructors at the end.
+            // Mark this thread as running these stages, so that it is detected if it publishes into its own
+            // full ring. The mark must stay as long as user code runs here, including the handlers'
+            // destructors.
             let own = OwnThread::mark(&*memory, words);
             work(start.ready(stage, number, &placement) && !has_ended);
             own.end();

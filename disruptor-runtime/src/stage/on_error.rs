@@ -21,8 +21,9 @@ pub enum Decision {
 impl Decision {
     /// Continue with the next event, and count this one as withheld. Downstream stages don't see it.
     ///
-    /// This is a constant rather than a variant, because existing programs match on all variants. In such a
-    /// `match` it appears as a [`Retry`](Self::Retry) with a delay of more than 500 billion years.
+    /// This is a constant rather than a variant, because a new variant would break existing exhaustive
+    /// `match` expressions. In such a `match`, it appears as a [`Retry`](Self::Retry) with a delay of more
+    /// than 500 billion years.
     #[expect(non_upper_case_globals, reason = "it is written where a variant is")]
     pub const Withhold: Self = Self::Retry(Duration::new(u64::MAX, 1));
 }
@@ -39,8 +40,8 @@ pub trait OnError {
     /// Decides what happens after this error.
     fn decide(&mut self, fault: &Fault<'_>) -> Decision;
 
-    /// Returns false if the policy never withholds an event. If the result follows from the policy's type,
-    /// the compiler removes the code for withheld events.
+    /// Returns false if the policy never withholds an event. If the result is a compile-time constant, the
+    /// compiler removes the code for withheld events.
     #[doc(hidden)]
     #[inline(always)]
     fn may_withhold(&self) -> bool {

@@ -5,9 +5,9 @@ use crate::failure::BoxError;
 /// What a handler returns after an event: whether to release the events that it has handled so far in the
 /// batch.
 ///
-/// A closure or listed function can release part of a long batch by returning this type, or a `Result` of it.
-/// Downstream stages and the producer can then use the released events before the batch ends. Releasing is
-/// done through the return value so that the handler no longer holds a reference to the event at that point.
+/// A closure or function handler can release part of a long batch by returning this type, or a `Result` of
+/// it. Downstream stages and the producer can then use the released events before the batch ends. The handler
+/// releases through its return value, which guarantees that it no longer holds a reference to the event.
 ///
 /// ```
 /// use disruptor_runtime::Release;
@@ -42,7 +42,7 @@ pub enum Release {
 /// Whether downstream stages see an event. Downstream stages are those ordered after this stage, directly or
 /// indirectly. Stages that run in parallel with this one see the event either way.
 ///
-/// A closure or listed function filters the stream by returning this type, or a `Result` of it. A
+/// A closure or function handler filters the stream by returning this type, or a `Result` of it. A
 /// [`Handler`](crate::Handler) filters with [`withholds`](crate::Handler::withholds). `on_error: withhold`
 /// filters out the events that a handler fails on.
 ///

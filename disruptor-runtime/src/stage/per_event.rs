@@ -118,7 +118,8 @@ impl<K: HandlerSlot> Bound for ByRef<K> {
     handler_slot_in!(0);
 }
 
-// SAFETY: makes a shared reference to each event, as a stage without an argument list declares.
+// SAFETY: this creates only a shared reference to each event. A stage without an argument list is declared to
+// read the whole event.
 unsafe impl<E, K: HandlerSlot<Handler: Handler<E>, Back: Send> + Send> Apply<E> for ByRef<K> {
     const ATOMIC_BATCHES: bool = true;
 
@@ -173,8 +174,9 @@ pub struct Each<K, P, C, const COMMITS: bool> {
     call: C,
 }
 
-/// Takes the function that selects the handler's arguments. The compiler then knows that function's type
-/// before it checks the handler, so errors can name the arguments that the handler doesn't accept.
+/// Wraps the function that selects the handler's arguments from an event. This separate call makes the
+/// compiler infer that function's type before it checks the handler. If the handler doesn't match, the error
+/// can then name the argument types.
 pub fn project<E, T, P: Fn(*mut E) -> T, const N: usize, const STAGES: usize>(
     ring: Ring<E, N, STAGES>,
     project: P,

@@ -62,8 +62,8 @@ impl Places {
     /// belong to stages whose handlers mark them as running elsewhere.
     pub(crate) fn runs(&mut self, stage_list: &StageList, words: &[usize], away: &[usize]) -> bool {
         let names = |word: usize| self.wanted.names(stage_list.name_of(word));
-        // Every process has the handler of the `clear` stage. That stage therefore runs in the same process
-        // as the other stages of its thread. If it is alone on its thread, it runs in the producer's process.
+        // Ignore the `clear` stage when deciding, because every process has its handler. It runs wherever the
+        // other stages of its thread run. If it is alone on its thread, it runs in the producer's process.
         let others = words.iter().filter(|word| Some(**word) != self.clear);
         let here: Vec<_> = others.map(|word| !away.contains(word) && names(*word) != Some(false)).collect();
         let runs = if here.is_empty() {

@@ -52,11 +52,11 @@ impl Recovery {
         }
         let events = failed.sequence..failed.sequence + failed.count as i64;
         if let Some((_, withheld)) = self.decided.iter().find(|(event, _)| *event == failed.sequence) {
-            // The policy already made a decision about this event, before the batch was rewound.
+            // The policy already skipped or withheld this event before a retry rewound the batch. Repeat that
+            // decision without asking again.
             return Ok(Resume::After { events, withheld: *withheld });
         }
-        // If the handler fails on a later event than in any previous attempt, the count of attempts restarts
-        // at 1.
+        // Restart the attempt count at 1 if the batch got further than in any previous attempt.
         self.tries = if failed.sequence > self.furthest { 1 } else { self.tries.saturating_add(1) };
         self.furthest = self.furthest.max(failed.sequence);
         words.counters.fault();

@@ -53,8 +53,8 @@ pub(crate) unsafe fn run<M, B, F, A, W, X, T>(
     // SAFETY: the fused stages stay on this thread, too.
     unsafe { tail.start(memory) };
     if memory.cold().segment.is_some() {
-        // If these stages previously ran in another process, that process may have died after one stage
-        // handled a batch, but before the next stage did.
+        // Let the fused stages catch up with this stage first. If they previously ran in another process, it
+        // may have died after this stage handled a batch but before they did.
         tail.follow(memory, next, true);
     }
     let outcome = catch_unwind(AssertUnwindSafe(|| {
@@ -68,7 +68,7 @@ pub(crate) unsafe fn run<M, B, F, A, W, X, T>(
     if !halted {
         tail.follow(memory, place.next, true);
     }
-    // Report the end now, because the user's code that follows may take a long time.
+    // Report that the stage has ended before calling `stop`, which runs user code and may take a long time.
     memory.left(at.word);
     stop(memory, &mut stage.apply, &place, at);
     tail.end(memory, halted);
@@ -103,8 +103,8 @@ pub(super) fn end(
     };
     let words = memory.words(at.word);
     if !atomic_batches {
-        // The events that were handled before the failure count as handled. `at` is below `next` only if no
-        // batch has begun since `next` was updated.
+        // Advance the stage to the event on which it stopped. `max` is needed because `at` is out of date if
+        // the stage stopped between two batches.
         place.next = place.next.max(place.at);
         place.count_withheld(words);
     }
@@ -155,7 +155,8 @@ where
     let source = Source::of::<M::Event>(B::FIRST && M::Head::MULTI_PRODUCER);
     let mut pause = AdaptivePause::new(&stage.wait, source);
     let may_withhold = stage.may_withhold(memory, at.word);
-    // Whether this stage may be the first to report a gap to downstream stages.
+    // Whether gaps can originate at this stage: it either sees the producers' aborted claims first, or may
+    // withhold events.
     let may_report_gaps = B::FIRST && M::Head::MULTI_PRODUCER || may_withhold;
     loop {
         let next = place.next;
@@ -216,8 +217,8 @@ where
         place.next = extent.end;
         advancing::<M, F, T>(memory, (words, at.word), tail, may_report_gaps)(place, false);
         if extent.backlog == 0 {
-            // With several producers, a barrier searches the stamps for at most one batch of events. More
-            // events may therefore be available after a full batch.
+            // Don't pause after a batch of the maximum size. With several producers, the barrier stops
+            // scanning at that size, so more events may be waiting even though `backlog` is 0.
             pause.after_batch(
                 source,
                 (next, extent.end),
@@ -225,17 +226,17 @@ where
                 &words.counters,
             );
         } else if memory.cold().control.state() == State::Halted {
-            // The barrier doesn't poll again while it still knows of unhandled events, and there may be a
-            // whole ring of them. The stage must check for a halt before it handles those events.
+            // Check for a halt before handling the backlog. The barrier returns its cached word until the
+            // backlog is done, so the stage could otherwise handle a whole ring of events after the halt.
             return Stopped::Halted;
         }
     }
 }
 
-/// Returns the batch size to use if no handler is notified of batch boundaries. The size is chosen so that
-/// downstream stages don't wait long, and so that caches are used well. The next stage finds the events that
-/// this core has just handled in a nearby cache. With several producers, the stamps are read shortly before
-/// their slots.
+/// Returns the default batch limit for threads on which no handler receives `end_of_batch`. Limiting the
+/// batch keeps downstream stages from waiting long, and lets them read the events while these are still in
+/// cache. With several producers, it also keeps the scan of the stamps close in time to the reads of the
+/// slots.
 fn default_batch<M: Memory>(memory: &M) -> usize {
     // Batch sizes from 256 to a whole ring were measured. This size was the fastest for rings of 8,192 and
     // 65,536 slots, with events of 8 to 32 bytes (docs/operating/tuning.md).
@@ -249,7 +250,8 @@ fn default_batch<M: Memory>(memory: &M) -> usize {
 /// and runs the stages fused to it. Its second argument is true if there may be gaps in the events that the
 /// stage has just handled.
 ///
-/// The closure's type is always the same, so that the functions that take the closure are compiled only once.
+/// All callers get the closure from this function so that it has a single type. The functions that take the
+/// closure are then compiled only once per stage.
 #[inline(always)]
 pub(super) fn advancing<'a, M: Memory, F: Waiters, T: Tail<M>>(
     memory: &'a M,

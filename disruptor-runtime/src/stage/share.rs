@@ -76,8 +76,8 @@ where
     Key::pass(ByHash(project))
 }
 
-// SAFETY: this passes only the key to the key's `Hash` implementation. An inconsistent hash is harmless,
-// because the workers only read `Sync` data and may therefore handle the same event.
+// SAFETY: this passes only the key to the key's `Hash` implementation. If the hash is inconsistent, two
+// workers may get the same event. That is harmless, because the workers only read `Sync` data.
 unsafe impl<E, K: Hash + Sync, P: Fn(*mut E) -> (*const K,) + Clone + Send> Share<E> for ByHash<P> {
     #[inline(always)]
     unsafe fn worker(&self, event: *mut E, _: Sequence, workers: usize) -> usize {
@@ -106,8 +106,9 @@ where
     Event::pass(Key::pass(Function::pass(ByEvent(key))))
 }
 
-// SAFETY: makes a shared reference to the event, all of which is declared as the key. Workers that only read
-// may handle the same event, whatever the function returns.
+// SAFETY: this creates a shared reference to the whole event, which the stage is declared to read. If the key
+// function is inconsistent, two workers may get the same event. That is harmless, because the workers only
+// read.
 unsafe impl<E: Sync, K: Hash, F: Fn(&E) -> K + Clone + Send> Share<E> for ByEvent<F> {
     #[inline(always)]
     unsafe fn worker(&self, event: *mut E, _: Sequence, workers: usize) -> usize {

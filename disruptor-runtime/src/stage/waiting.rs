@@ -13,14 +13,14 @@ use crate::prefetch::prefetch_to_read;
 use crate::progress::{self, FLAGS, HALT};
 use crate::wait::{self, Idle, Wait, next_poll};
 
-/// Every fourth poll of a waiting stage is a full poll. A full poll also detects conditions that the polled
-/// words don't show, such as an external close. The other polls are short, so that the stage sees new events
-/// as soon as possible.
+/// Every fourth poll of a waiting stage is a full poll, which also reads the pipeline's state to detect a
+/// drain or a halt. The other polls read only the progress words, so that the stage sees new events as soon
+/// as possible.
 const FULL_POLL_INTERVAL: u32 = 4;
 
-/// The number of short polls at the start of a wait. In a busy stream, most waits end during these polls. The
-/// number is 0 in models, because after a thread has yielded, loom no longer shows it the stale values that a
-/// real full poll can still see.
+/// The number of short polls at the start of a wait. In a busy stream, most waits end during these polls.
+/// Under loom the number is 0, so that the full poll comes before any yield. After a yield, loom stops
+/// returning stale values, and the models must test that a full poll copes with them.
 const FIRST_SHORT_POLLS: u32 = if cfg!(disruptor_loom) { 0 } else { FULL_POLL_INTERVAL - 1 };
 
 /// Waits until the event at `next` is available, or until no more events will arrive. Returns the progress
@@ -68,16 +68,16 @@ where
         }
         polls = next_poll(polls);
         if B::FIRST {
-            // With this prefetch, the slot's cache line arrives together with the cursor's cache line, not
-            // after it.
+            // Prefetch the next slot, so that its cache line and the cursor's are transferred in parallel,
+            // not one after the other.
             prefetch_to_read(memory.slot(next as usize).cast());
         }
         let word = barrier.poll(memory, next, most);
         if progress::plainly_beyond(word, next) {
-            // The event's cache line is in the writer's cache. It is fetched while the stage prepares the
+            // The event is still in the writer's cache. Start fetching it now, while the stage sets up the
             // batch.
             prefetch_to_read(memory.slot(next as usize).cast());
-            // A halt also ends a wait that has just found events.
+            // If the pipeline was halted during the wait, stop without handling the new events.
             break if memory.cold().control.state() == State::Halted { word | HALT } else { word };
         }
         if word >= FLAGS {
@@ -90,8 +90,8 @@ where
     word
 }
 
-/// Does a full poll, which also detects that the stream was ended from outside. Returns the progress word if
-/// the stage must act on it.
+/// Does a full poll, which also detects that another thread has drained or halted the pipeline. Returns the
+/// progress word if the stage must act on it.
 #[cold]
 #[inline(never)]
 fn poll_slow<M: Memory, B: Barrier<M>>(
@@ -100,7 +100,8 @@ fn poll_slow<M: Memory, B: Barrier<M>>(
     next: Sequence,
     most: usize,
 ) -> Option<i64> {
-    // Read before the progress words, so that events published before a close are seen.
+    // Read the state before the progress words. If the state shows a close, the poll then sees every event
+    // that was published before that close.
     let state = memory.cold().control.state();
     let word = barrier.poll_slow(memory, next, most, state != State::Open);
     if state == State::Halted {

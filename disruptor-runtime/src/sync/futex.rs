@@ -14,7 +14,8 @@ pub struct Futex {
 }
 
 impl Futex {
-    /// Returns the count. The caller sees everything that came before the call of [`raise`](Self::raise).
+    /// Returns the count. If the count reflects a call of [`raise`](Self::raise), the caller also sees all
+    /// writes that preceded that call.
     #[must_use]
     pub fn count(&self) -> u32 {
         // Acquire: pairs with `raise`.

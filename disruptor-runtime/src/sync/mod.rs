@@ -8,8 +8,9 @@
 //! | `--cfg disruptor_loom` | `exhaustive` | loom's: every interleaving of a small model, with weak memory |
 //! | `--cfg disruptor_shuttle` | `random` | shuttle's: random interleavings of whole pipelines |
 //!
-//! All three backends use the standard library for [`Arc`], for time, and for [`UnsafeCell`], [`Tally`],
-//! [`Mark`] and [`process`], whose comments give the reasons. No model checks these items.
+//! Some items come from the standard library even under loom and shuttle, so no model checks them. These are
+//! [`Arc`], time, [`UnsafeCell`], [`Tally`], [`Mark`] and [`process`]. The comments on the last four give the
+//! reasons.
 
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
@@ -36,7 +37,7 @@ pub(crate) use chosen::{
     thread, thread_mark,
 };
 
-/// For values that one thread moves out of a shared reference.
+/// Used to move a value out through a shared reference, within one thread.
 pub(crate) use std::cell::Cell;
 /// The cells of the ring. A model checker's cell can't be used here, because it is larger than its content,
 /// and batches are slices over several cells. In models, the *event* contains the checker's cell instead, so
@@ -52,8 +53,8 @@ pub(crate) use std::sync::{Arc, PoisonError, Weak};
 /// A counter that is read only for monitoring. No logic depends on it, so the models don't track it.
 pub(crate) type Tally = std::sync::atomic::AtomicU64;
 
-/// A value that identifies the thread that stored it. Only that thread recognises the value, and other
-/// threads don't interpret it.
+/// Holds a thread's mark, a number that identifies the thread. Each thread only compares the value with its
+/// own mark, so the models don't need to track it.
 pub(crate) type Mark = std::sync::atomic::AtomicUsize;
 
 /// Measures the time between consecutive calls of `turn`. In models it measures nothing, because models must
@@ -65,8 +66,8 @@ impl Stopwatch {
     /// No turn yet.
     pub(crate) const NONE: Self = Self(None);
 
-    /// Whether the clock can measure an interval this short. Reading a chipset clock, or a clock that needs a
-    /// system call, may take longer than the interval itself.
+    /// Whether the clock is fast enough to measure an interval this short. On some machines, reading the
+    /// clock needs a system call or a slow hardware timer, and takes longer than the interval itself.
     pub(crate) fn can_measure(turn: Duration) -> bool {
         static CLOCK_READ_TIME: LazyLock<Duration> = LazyLock::new(|| {
             let answers = (0..8).map(|_| Instant::now().elapsed());
@@ -100,8 +101,8 @@ thread_local! {
     pub(crate) static PRETENDED_TURN: Cell<Option<Duration>> = const { Cell::new(None) };
 }
 
-/// Declares a thread-local value that persists between calls. In models, the value is shared by all threads
-/// and by successive runs, so it must not affect their behaviour.
+/// Declares a thread-local `Cell`. A model checker runs all threads of a model on one OS thread, so they
+/// share the value, even across runs. The value must therefore not affect the behaviour of a model.
 macro_rules! of_thread {
     ($name:ident: $type:ty = $first:expr) => {
         ::std::thread_local! {
@@ -112,8 +113,9 @@ macro_rules! of_thread {
 
 pub(crate) use of_thread;
 
-/// Call this between a store and a load if the code relies on the store becoming visible in time. Models
-/// guarantee no such timing, so in models this is a fence. In normal builds it costs nothing.
+/// Call this between a store and a load if the code assumes that the store becomes visible to other threads
+/// within a short delay. A model checker has no notion of time, so in models this is a fence. In normal
+/// builds it does nothing.
 #[inline(always)]
 pub(crate) fn seen_in_time() {
     if cfg!(any(disruptor_loom, disruptor_shuttle)) {
@@ -132,8 +134,8 @@ pub(crate) fn spin_for(time: Duration) {
     }
 }
 
-/// Process-wide state, which outlives any pipeline and any run of a model. Nothing in it waits for another
-/// thread.
+/// Synchronization types for process-wide statics. A model checker's types can't be used for these, because
+/// statics outlive a run of a model.
 pub(crate) mod process {
     #[cfg(feature = "tracing")]
     pub(crate) use std::sync::Condvar;

@@ -19,8 +19,8 @@ pub(crate) fn thread_mark() -> usize {
     #[cold]
     fn first() -> usize {
         static MARKS: AtomicUsize = AtomicUsize::new(0);
-        /// A hash map's random keys differ from process to process, so they serve as the source of
-        /// randomness. The highest bit stays 0 (see `mark_driver`).
+        /// A random per-process prefix, taken from `RandomState`. The highest bit stays 0, because
+        /// `mark_driver` uses the complement of a mark.
         static PROCESS: LazyLock<usize> =
             LazyLock::new(|| (RandomState::new().hash_one(0) >> 24 << 23) as usize);
         // Relaxed: only the number matters.

@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use crate::sync::{Stopwatch, of_thread, thread};
 
-/// How long a yield takes if the core is shared with other yielding threads. A shorter yield means that no
-/// other thread was runnable. A longer yield means that another thread kept the core, and yielding to that
-/// thread more often wouldn't help.
+/// The range of durations that a yield takes if the core is shared with other threads that also yield. A
+/// shorter yield means that no other thread was runnable. A longer yield means that another thread used a
+/// whole time slice, and yielding to such a thread more often wouldn't help.
 const SHARED_TURN: RangeInclusive<Duration> = Duration::from_micros(2)..=Duration::from_micros(200);
 
 /// A waiter that shares its core yields this many times as often.
 const TIMES_AS_OFTEN: u32 = 16;
 
-// This flag is thread-local because wait strategies have no field for it, and because sharing a core affects
-// everything that runs on the thread.
+// Whether this thread seems to share its core. The flag is thread-local because the spinning strategies are
+// unit structs, and because it applies to every waiter on the thread.
 of_thread!(SHARES_CORE: bool = false);
 
 /// Yields at every `interval`th consecutive empty poll, and sooner if the last yield showed that other

@@ -11,8 +11,9 @@ use super::{Idle, Wait, adaptive_yield};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BusySpin;
 
-/// A poll without a spin hint takes a few nanoseconds. 1024 such polls take about as long as 256 polls of
-/// `SpinHint`, and far longer than a yield when no other thread is runnable.
+/// The number of empty polls between two yields. A poll without a spin hint takes a few nanoseconds, so 1024
+/// polls take about as long as the 256 polls between the yields of `SpinHint`. That is far longer than a
+/// yield takes on an otherwise idle core.
 const POLLS_PER_YIELD: u32 = 1 << 10;
 
 impl Wait for BusySpin {

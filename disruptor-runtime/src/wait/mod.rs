@@ -11,10 +11,10 @@
 //! | [`TimeoutBlocking`] | no | a wake-up by the kernel | a fence per publication |
 //! | [`PhasedBackoff`] | no, after a while | what its current phase takes | what its last phase costs |
 //!
-//! The default is a [`PhasedBackoff`] whose last phase is [`Sleeping`]. A stage with this strategy wakes up
-//! within one 50 µs sleep plus the kernel's timer slack. The only cost for a single producer is waking a
-//! stage that has had no events for 10 ms. With several producers, each producer also loads one word per
-//! publication.
+//! The default is a [`PhasedBackoff`] whose last phase is [`Sleeping`]. A stage with this strategy reacts to
+//! a new event within one 50 µs sleep plus the kernel's timer slack. After 10 ms without events, the stage
+//! parks. A single producer then has to wake it, but pays nothing at other times. With several producers,
+//! each producer also loads one word per publication, to check for parked stages.
 //!
 //! `docs/library/waits.md` has the measurements and the program that produces them.
 
@@ -73,10 +73,12 @@ pub enum Idle {
 ///
 /// An implementation doesn't have to handle shutdown, but [`idle`](Self::idle) must return. Between
 /// consecutive calls, the caller reads the progress words, which also signal the end of the stream, failures
-/// and halts. A stage also checks for an external close at least once every four calls.
+/// and halts. At least once every four calls, a stage also checks whether another thread has drained the
+/// pipeline.
 ///
-/// If `idle` panics while one of several producers waits, the producer keeps its claim, because later claims
-/// depend on it. The panic propagates once there is room, or once the pipeline has ended.
+/// If `idle` panics in a multi-producer pipeline, the waiting producer can't simply drop its claim, because
+/// the stages must get past it to reach later events. The panic therefore propagates only once the claimed
+/// slots are free, or once the pipeline has ended.
 ///
 /// ```
 /// use std::thread;
@@ -118,12 +120,14 @@ pub trait Wait: Send + 'static {
     /// [`LiteBlocking`].
     const LITE: bool = false;
 
-    /// True if the waiter dozes. A dozing waiter parks only after a long idle time, and periodically wakes up
-    /// by itself to poll again. The only cost to publishers is loading one word.
+    /// True if the waiter dozes, which is a cheap form of parking. A dozing waiter parks only after a long
+    /// idle time, and always with a timeout. Publishers then need no fence, and only load one word to check
+    /// for parked waiters.
     #[doc(hidden)]
     const DOZES: bool = false;
 
-    /// True only for [`Sleeping`]. A backoff whose last phase is `Sleeping` dozes.
+    /// True only for [`Sleeping`]. `PhasedBackoff` uses this to detect that its last phase is `Sleeping`, in
+    /// which case it dozes after a long idle time.
     #[doc(hidden)]
     const ONLY_SLEEPS: bool = false;
 
@@ -178,8 +182,8 @@ pub trait Wait: Send + 'static {
     }
 }
 
-/// Returns the number of the next poll. On overflow the number drops by a power of two, so that a strategy
-/// that acts on every 2ⁿth poll keeps the same interval.
+/// Returns the number of the next poll. After `u32::MAX` it continues at 2³¹ instead of 0, so that a strategy
+/// doesn't restart its first phase. A strategy that acts on every 2ⁿth poll keeps its interval.
 #[inline]
 pub(crate) fn next_poll(polls: u32) -> u32 {
     polls.checked_add(1).unwrap_or(1 << 31)

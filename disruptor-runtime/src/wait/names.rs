@@ -1,5 +1,6 @@
-//! The names of the wait strategies as values. In `wait: Yielding` the name stands for a default value, which
-//! the macro creates. If the name is misspelt, rustc suggests the right one from here.
+//! Constants with the names of the wait strategies, used only for error messages. In `wait: Yielding`, the
+//! macro replaces the name with the strategy's default value. If the name is misspelt, the macro imports the
+//! closest of these constants, so that rustc suggests it.
 #![allow(non_upper_case_globals)]
 
 /// [`Yielding`](super::Yielding)

@@ -14,8 +14,9 @@ use crate::sync::thread;
 /// `limit` has expired, or when `over` returns true. The thread that makes `over` true must also wake all
 /// waiters.
 ///
-/// Returns true if an event is in flight that may not be published yet. The waiter must then restart its
-/// wait, so that it doesn't park again immediately.
+/// Returns true if the waiter was dozing and has been woken. A single producer sends that wake-up when it
+/// claims a slot, so the event may not be published yet. The waiter must then restart its wait strategy from
+/// the first phase, so that it doesn't park again immediately.
 pub(crate) fn park<M: Memory, B: Barrier<M>, W: Wait>(
     wait: &W,
     memory: &M,
@@ -47,16 +48,16 @@ pub(crate) fn park<M: Memory, B: Barrier<M>, W: Wait>(
     is_woken
 }
 
-/// Issues the fence for a waiter whose publishers don't fence. Call it after the waiter is registered as
-/// parked, and before its last poll. Returns true if the kernel rejects the fence: the waiter must then poll
-/// again, and never park without a timeout.
+/// Executes the heavy fence if the strategy is `LITE`, which means that publishers skip their own fence. Call
+/// this after the waiter is registered as parked, and before its last poll. Returns true if the kernel
+/// rejects the fence. The waiter must then poll again, and never park without a timeout.
 #[inline]
 pub(crate) fn must_not_park<W: Wait>() -> bool {
     W::LITE && !asymmetric::heavy_fence()
 }
 
-/// Returns true if publishers may miss a parked waiter with this strategy. Such a waiter must park with a
-/// timeout, or not at all.
+/// Returns true if publishers may fail to wake a waiter with this strategy, because the kernel has rejected
+/// `membarrier`. Such a waiter must park with a timeout, or not at all.
 #[inline]
 pub(crate) fn may_be_missed<W: Wait>() -> bool {
     W::LITE && asymmetric::is_refused()

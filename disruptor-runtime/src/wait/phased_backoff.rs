@@ -24,10 +24,10 @@ pub struct PhasedBackoff<Last = Sleeping> {
 /// The number of sleeps, each followed by a poll, before it parks.
 const PAUSES: u32 = 100;
 
-/// The maximum duration of one park. Publishers normally wake the waiter. But a publisher may miss the waiter
-/// if it claimed its slot before the waiter parked, and then takes a long time to write the event. The waiter
-/// therefore first parks for [`FIRST_DOZE`], and doubles the duration each time. The extra delay for such an
-/// event is therefore no longer than the time that the publisher took to write it.
+/// The maximum duration of one park. Parks need a timeout because a wake-up can be missed: a publisher may
+/// claim its slot just before the waiter parks, and publish much later. The first park lasts [`FIRST_DOZE`],
+/// and each further park lasts twice as long. Such an event is therefore delayed by no more than the time
+/// that the publisher took to write it.
 const MAX_DOZE: Duration = Duration::from_millis(100);
 const FIRST_DOZE: Duration = Duration::from_micros(50);
 
@@ -79,8 +79,8 @@ impl<Last: Wait> Wait for PhasedBackoff<Last> {
         {
             Idle::Park(Some((FIRST_DOZE * (1 << dozes.min(16))).min(MAX_DOZE)))
         } else {
-            // The poll count isn't reset to 0, because the last strategy's own first polls would only repeat
-            // the spinning and yielding.
+            // Pass on the full poll count. If the last strategy counted from 0, it would repeat the spinning
+            // and yielding that this strategy has already done.
             self.last.idle(polls)
         }
     }

@@ -14,12 +14,13 @@ pub struct Sleeping {
 
 const SPINS: u32 = 100;
 const YIELDS: u32 = 100;
-/// The first poll that follows a sleep.
+/// The number of polls before the first sleep.
 pub(super) const FIRST_PAUSE: u32 = SPINS + YIELDS;
 
 impl Sleeping {
     /// Creates a strategy that sleeps for at least `pause` between polls. The kernel's timer slack adds to
-    /// each sleep (50 µs or more on Linux). A stage may take four sleeps to notice an external close.
+    /// each sleep (50 µs or more on Linux). A stage may take four sleeps to notice that another thread has
+    /// drained the pipeline.
     #[must_use]
     pub const fn with_pause(pause: Duration) -> Self {
         Self { pause }

@@ -17,7 +17,7 @@ use crate::sync::hint;
 pub struct TimeoutBlocking {
     limit: Duration,
     spins: u32,
-    /// The number of the last poll. Within one idle period, poll numbers always increase.
+    /// The number of the last poll. If the next number isn't higher, a new idle period has begun.
     last_poll: u32,
     /// The deadline, or `None` if it is too far away for an [`Instant`].
     deadline: Option<Instant>,

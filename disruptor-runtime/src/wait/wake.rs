@@ -3,8 +3,8 @@
 use super::Wait;
 use crate::signal::Waiting;
 
-/// How to wake the waiters at a signal. The variants are ordered by strength, so each also works for waiters
-/// that need only an earlier variant.
+/// What a publisher must do to wake the waiters at a signal. The variants are ordered from cheapest to most
+/// expensive, and each variant also works for waiters that need a cheaper one.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
@@ -71,8 +71,9 @@ pub(crate) const fn some_block<F: Waiters>() -> bool {
     matches!(F::WAKE, Wake::Lite | Wake::Fenced)
 }
 
-/// Calls `wake` if any of the waiters `F` is waiting at the signal that `waiting` belongs to. If `wakes` is
-/// false, no waiter of the pipeline parks, but some may still doze.
+/// Calls `wake` if a waiter is parked at the signal that `waiting` belongs to. `F` lists the wait strategies
+/// of the possible waiters. If `wakes` is false, the pipeline has no blocking waiters, and only the cheap
+/// check for dozing waiters is made.
 #[inline(always)]
 pub(crate) fn wake<F: Waiters>(waiting: &Waiting, wakes: bool, wake: impl FnOnce()) {
     let kind = match F::WAKE {

@@ -6,7 +6,8 @@ use crate::sync::{hint, thread};
 /// Yields to other threads before each poll, optionally after a few polls of spinning.
 ///
 /// Use this strategy when there are more threads than cores, or for throughput. While a stage yields, events
-/// accumulate for its next batch, and the writer of the polled word keeps the word's cache line.
+/// accumulate for its next batch, and the stage doesn't slow the producer down by polling the cursor's cache
+/// line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Yielding {
     spins: u32,

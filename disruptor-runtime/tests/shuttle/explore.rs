@@ -10,7 +10,8 @@ use shuttle::scheduler::{PctScheduler, RandomScheduler};
 /// Seeds that have revealed a defect, each with its test and its scheduler, `random` or `pct`.
 const KNOWN: &str = include_str!("seeds.txt");
 
-/// The number of PCT schedules for each seed. PCT uses the first schedule to measure the length of a run.
+/// The number of schedules per seed for shuttle's PCT (probabilistic concurrency testing) scheduler. PCT uses
+/// the first schedule only to measure the length of a run.
 const OF_ONE_SEED: usize = 20;
 
 /// The number of preemptions in each PCT schedule.

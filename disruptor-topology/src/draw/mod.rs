@@ -92,8 +92,8 @@ impl<'a> Drawing<'a> {
     /// Each stage's line lists its upstream stages, and says whether it gates the producer. The stages are
     /// sorted into layers by their longest path from the producer.
     ///
-    /// The shape is a single line of arrows and groups if that notation can express the order. Otherwise the
-    /// shape is the output of [`chains`](Self::chains).
+    /// The shape shows the order of the stages. It is a single chain such as `a -> (b, c) -> d` if one chain
+    /// can express the order. Otherwise it is the output of [`chains`](Self::chains).
     #[must_use]
     pub fn text(&self) -> String {
         text::write(self)
@@ -229,8 +229,8 @@ mod tests {
         graph.add_access(unmarshal, Access::write(Target::Field("order".into())));
         let plan = check(&graph).unwrap();
         let drawing = Drawing::from_plan(&graph, &plan).of_pipeline("orders", 1 << 16, Producers::Multi);
-        // The two drawings number their stages differently. Flowcharts show these numbers, but the text
-        // drawing does not.
+        // Compare only the text drawings. The two topologies number their stages differently, and Mermaid and
+        // DOT output would show those numbers.
         assert_eq!(drawing.text(), ORDERS.to_text());
     }
 

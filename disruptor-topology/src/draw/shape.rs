@@ -28,7 +28,7 @@ pub(super) fn chains(rows: &[Row<'_>]) -> Vec<String> {
 
 /// Returns the layer of each row: the number of stages on the longest path to it.
 ///
-/// The number of rounds is limited, so that the loop also ends on a topology with a cycle.
+/// The loop runs at most once per row, so it terminates even if the topology has a cycle.
 pub(super) fn layers(rows: &[Row<'_>]) -> Vec<usize> {
     let mut layers = vec![0; rows.len()];
     for _ in rows {
@@ -100,8 +100,8 @@ impl Order {
             return Some(Shape::Group(shapes.collect::<Option<_>>()?));
         }
         let mut in_a_row = self.parts(members, |stage| !self.related(stage));
-        // Every member of a part precedes every member of the next part. The parts can therefore be sorted by
-        // the number of stages that precede their first members.
+        // Every stage of one part is upstream of every stage of the next part. Sorting the parts by the
+        // smallest number of upstream stages therefore puts them in pipeline order.
         in_a_row.sort_by_key(|part| {
             part.iter().map(|stage| (self.before.row(stage) & members).iter().count()).min()
         });
@@ -133,15 +133,15 @@ impl Shape {
     }
 }
 
-/// Writes some of the rows as chains. Rows with the same upstream stages form a group, which is placed after
-/// the group of those upstream stages. A chain continues as long as the next group waits on exactly the
-/// previous group.
+/// Writes the rows that `wanted` selects as chains. Stages with the same upstream stages form a group, which
+/// gives a block such as `(a, b) -> (c, d)`. Two blocks are joined into one chain if the first ends with
+/// exactly the group that the second begins with.
 fn blocks(rows: &[Row<'_>], wanted: impl Fn(usize) -> bool) -> Vec<String> {
     let layers = layers(rows);
     let mut members: Vec<_> = (0..rows.len()).filter(|&stage| wanted(stage)).collect();
     members.sort_by_key(|&stage| layers[stage]);
-    // Each block consists of a group of upstream stages and the stages that wait on that group. The blocks
-    // are sorted into layers, so that each chain starts at its first stage.
+    // Each block is a pair: a group of upstream stages, and the stages that wait on that group. The blocks
+    // are sorted by their distance from the producer, so that each chain is built from its beginning.
     let mut blocks: Vec<(&[usize], Vec<usize>)> = Vec::new();
     for &stage in members.iter().filter(|&&stage| !rows[stage].after.is_empty()) {
         let after = &rows[stage].after[..];

@@ -129,8 +129,8 @@ impl Lexer<'_> {
         raw
     }
 
-    /// Whether white space separates an arrow's `-` from its `>`. The `>` counts as an arrowhead only if a
-    /// later `>` ends the chain.
+    /// Whether the `-` that was just read is an arrow with a space in it, `- >`. That is the case only if a
+    /// later `>` can close the chain.
     fn head_is_apart(&self) -> bool {
         let mut ahead = self.clone();
         if ahead.take_while(&char::is_whitespace) == 0 || ahead.chars.next() != Some('>') {

@@ -23,7 +23,8 @@ pub(super) fn no_chain(body: &Range<usize>) -> Finding {
 pub(super) fn expected_chain(place: &Range<usize>, text: &str) -> Finding {
     let inner = text.trim_end_matches(|c: char| c == '>' || c.is_whitespace());
     let suggestion = format!("< {inner} >");
-    // The help doesn't quote long text, and doesn't suggest a fix that would also be invalid.
+    // Suggest the user's own text between `<` and `>` only if that text is short and the result would be
+    // valid.
     let help = if text.chars().count() <= 60 && parser::parse(&suggestion).1.is_empty() {
         format!("put it between `<` and `>`, as in `{suggestion}`")
     } else {
@@ -192,7 +193,7 @@ pub(super) fn fused_group(plus: &Range<usize>, group: &Range<usize>) -> Finding 
 }
 
 pub(super) fn unexpected(token: &Token<'_>) -> Finding {
-    // The token repeats a single character. Quotes need no escape between backticks.
+    // The token is one character, possibly repeated. Escape it for display, unless it is a quotation mark.
     let shown = match token.text.chars().next() {
         Some('"' | '\'') => token.text.to_owned(),
         _ => token.text.escape_debug().to_string(),

@@ -1,4 +1,5 @@
-//! The parser of a bare arrow body: `< journal -> (replicate, unmarshal) -> business > < b -> e >`.
+//! Parses chains from text, such as `< journal -> (replicate, unmarshal) -> business > < b -> e >`. This
+//! crate calls such a text a *body*.
 //!
 //! ```text
 //! body  = chain { chain } ;
@@ -30,8 +31,9 @@ use crate::{
 /// How deeply groups may be nested.
 pub const MAX_DEPTH: usize = 64;
 
-/// The maximum number of stage names in a body. Any order of [`MAX_STAGES`](crate::MAX_STAGES) stages can be
-/// written with fewer than 1200 names, because it has at most 32 × 32 non-redundant arrows.
+/// The maximum number of stage names in the text, counting repeats. Any topology of
+/// [`MAX_STAGES`](crate::MAX_STAGES) stages can be written with fewer than 1200 names, because it has at most
+/// 32 × 32 non-redundant arrows.
 pub const MAX_NAMES: usize = 2048;
 
 /// The number of findings after which the parser stops reading.

@@ -75,8 +75,8 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// Discards the rest of the text. Nothing more is reported, because any open group would falsely appear
-    /// unclosed.
+    /// Discards the rest of the text, and suppresses further errors. Otherwise every group that is still open
+    /// would be reported as unclosed.
     fn give_up(&mut self) {
         self.gave_up = true;
         self.tokens.truncate(self.at);
@@ -137,8 +137,8 @@ impl<'a> Parser<'a> {
                 }
                 Some(Kind::Semicolon | Kind::Other | Kind::RightBracket) => {
                     self.stray();
-                    // If a stage follows, the stray token is ignored. Otherwise it is treated as the missing
-                    // stage.
+                    // A stage is expected here. If one follows the stray token, parse it. Otherwise assume
+                    // that the stray token was meant as the stage, to avoid a second error.
                     if !matches!(
                         self.peek(),
                         None | Some(
@@ -200,7 +200,8 @@ impl<'a> Parser<'a> {
                 }
                 Kind::Semicolon | Kind::Other | Kind::RightBracket => {
                     self.stray();
-                    // If a stage follows, the stray token takes the place of an arrow.
+                    // If a stage follows, assume that the stray token was meant as an arrow, to avoid a
+                    // second error.
                     if matches!(
                         self.peek(),
                         Some(Kind::Name | Kind::Number | Kind::LeftParen | Kind::LeftBracket)
@@ -280,8 +281,8 @@ impl<'a> Parser<'a> {
                 Some(Kind::LeftParen) => {
                     let group = self.tokens[self.at].range.clone();
                     self.report(messages::fused_group(&plus.range, &group));
-                    // The caller parses the group next, and expects an arrow before it, so treat the `+` as
-                    // an arrow.
+                    // Put the `+` back and turn it into an arrow. The caller parses the group next, and would
+                    // otherwise also report a missing arrow.
                     self.at -= 1;
                     self.tokens[self.at].kind = Kind::Arrow;
                     break;

@@ -51,7 +51,8 @@ fn twice(stage: &str, field: Option<&str>, entries: &Entries<'_>) -> Finding {
         written.push(format!("`{access}`"));
         concerns.push(Concern::Access(*id));
     }
-    // The second entry is the error, so it is underlined first. The others show what it conflicts with.
+    // The first item of `concerns` is the one that gets underlined. That should be the duplicate entry, so
+    // move the original entry to the end.
     let first = concerns.remove(0);
     concerns.push(first);
     let written = words::and(&written);
@@ -71,8 +72,8 @@ fn twice(stage: &str, field: Option<&str>, entries: &Entries<'_>) -> Finding {
 /// Finds conflicts between stages that may run at the same time. Each pair of stages gets one finding per
 /// conflicting field, or a single finding if a stage accesses whole events.
 ///
-/// In a graph with cycles, this finds only the conflicts that would remain no matter which arrow is removed.
-/// Removing an arrow can add conflicts, but never resolves one.
+/// Stages on a cycle count as ordered, so this finds only the conflicts that remain however the user breaks
+/// the cycle. Removing an arrow can reveal more conflicts, but never resolves one.
 pub(crate) fn between(graph: &Graph, concurrent: &Relation) -> Vec<Finding> {
     let mut findings = Vec::new();
     for one in graph.stages() {
@@ -159,7 +160,7 @@ impl<'a> Side<'a> {
         words::and(&objects)
     }
 
-    /// Suggests a list of fields in place of a whole event.
+    /// Returns a hint to list individual fields instead of taking the whole event.
     fn narrowed(&self, whole: &Access) -> String {
         let reference = if whole.writes() { "&mut " } else { "&" };
         format!(
@@ -199,7 +200,8 @@ impl<'a> Clash<'a> {
         Finding::error(Code::Conflict, text, help, concerns)
     }
 
-    /// Returns a fix that changes the accesses, not the order.
+    /// Returns a hint on how to resolve the conflict by changing the argument lists, as an alternative to
+    /// ordering the stages.
     fn way_out(&self) -> String {
         let Self { writer, other } = self;
         match (writer.whole(), other.whole()) {

@@ -189,7 +189,7 @@ mod tests {
 
     #[test]
     fn a_cycle_that_two_edges_close_is_reported_once() {
-        // Both `d -> a` and `g -> d` are back edges, and they have the same shortest cycle.
+        // Both `d -> a` and `g -> d` are back edges, and the shortest cycle through each of them is the same.
         let body = "< a -> b -> c -> d -> e -> f -> g > < a -> g -> d -> a >";
         assert_eq!(spelt(body), ["a -> g -> d -> a"]);
         assert_eq!(spelt("< a -> b -> a -> b -> a >"), ["a -> b -> a"]);

@@ -13,7 +13,7 @@ fn plan(model: &Model) -> (Plan, Vec<StageId>) {
     (check(&graph).expect("an acyclic graph without accesses"), stages)
 }
 
-/// Returns the arrows between the stages that wait on each other.
+/// Returns the plan's dependencies, as pairs of an upstream stage and the stage that waits on it.
 fn barriers(plan: &Plan, stages: &[StageId]) -> Vec<(usize, usize)> {
     let of = |&stage: &StageId| plan.upstreams(stage).iter().map(move |up| (up.index(), stage.index()));
     stages.iter().flat_map(of).collect()
@@ -95,8 +95,8 @@ proptest! {
             let next = cycle.iter().cycle().skip(1);
             prop_assert!(cycle.len() > 1 && cycle.iter().zip(next).all(|(one, next)| one.1 == next.0));
             let mut met: Vec<_> = cycle.iter().map(|arrow| arrow.0).collect();
-            // The first location is the arrow to remove. The message starts with the stage that has the
-            // smallest id.
+            // The finding's first location is the arrow to remove, but its message lists the cycle starting
+            // at the stage with the smallest id. Rotate the cycle to match the message.
             let smallest = (0..met.len()).min_by_key(|&at| met[at]).unwrap_or_default();
             met.rotate_left(smallest);
             let spelt: Vec<_> = met.iter().chain(&met[..1]).map(|stage| format!("s{stage}")).collect();
@@ -111,7 +111,7 @@ proptest! {
             });
             prop_assert!(!again, "{cycle:?} is reported twice");
         }
-        // A component has a reported cycle exactly if one of its stages waits on itself through another
+        // A strongly connected component must have a reported cycle if and only if it has more than one
         // stage.
         let plain: Vec<_> = model.edges.iter().copied().filter(|(from, to)| from != to).collect();
         let reach = oracle::reach(model.n, &plain);

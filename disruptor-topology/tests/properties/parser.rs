@@ -135,7 +135,7 @@ fn typo() -> impl Strategy<Value = Typo> {
     ]
 }
 
-/// Nobody writes such bodies by hand, but a program might.
+/// Nobody writes such chains by hand, but a code generator might.
 #[test]
 fn very_long_and_very_deep_chains_are_reported_as_errors() {
     testkit::within("reading long bodies", read_long_bodies);
@@ -276,7 +276,7 @@ proptest! {
     ) {
         let body = format!("< {tree} >");
         let brackets: Vec<_> = body.match_indices(['(', ')']).map(|(at, _)| at).collect();
-        // This is any parenthesis of a group, or the chain's `>` if there is no group.
+        // Choose a bracket to remove: a random parenthesis, or the chain's `>` if there are no groups.
         let at = if brackets.is_empty() { body.len() - 1 } else { *which.get(&brackets) };
         let mut broken = body.clone();
         broken.remove(at);

@@ -56,10 +56,11 @@ impl Activity {
         if self.waits_for_disk || self.unknown {
             return passed.mul_f64(MIN_SPEED);
         }
-        // The times of a thread that has ended are missing from the sum.
+        // The sums can decrease, because they no longer include threads that have exited.
         let ran = self.ran.saturating_sub(before.ran).as_secs_f64();
         let queued = self.queued.saturating_sub(before.queued).as_secs_f64();
-        // If all threads are asleep, the little CPU time that polling uses must not count as activity.
+        // Divide by at least 10% of the elapsed time. If all threads are asleep, a short wait in the run
+        // queue would otherwise look like an overloaded machine.
         let asleep = 0.1 * passed.as_secs_f64();
         passed.mul_f64((1.0 - queued / (ran + queued).max(asleep)).max(MIN_SPEED))
     }

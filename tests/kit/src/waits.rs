@@ -1,8 +1,8 @@
 //! Timeouts for tests that expire only when nothing makes progress, however busy the machine is.
 //!
-//! A wait has a limit of one minute, but counts only the time in which the test could make progress. The
-//! clock almost stops while threads of the test or of its child processes are waiting for a CPU or for disk
-//! I/O.
+//! Each wait times out after one minute, but only the time in which the test could make progress counts. The
+//! timeout's clock almost stops while threads of the test or of its child processes are waiting for a CPU or
+//! for disk I/O.
 
 use std::panic::resume_unwind;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -53,7 +53,7 @@ impl Patience {
     /// Returns whether the limit has passed.
     pub fn is_over(&mut self) -> bool {
         let passed = self.looked.elapsed();
-        // Reading the activity of all threads takes some 100 µs, so this doesn't happen in each call.
+        // Sample the threads' activity only occasionally, because that takes about 100 µs.
         let step = self.limit / 60;
         if passed >= step {
             let now = Activity::now();

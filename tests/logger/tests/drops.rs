@@ -28,9 +28,9 @@ fn a_log_that_reports_its_own_drops_goes_on() {
         let is_open = Arc::new(OnceLock::new());
         let has_opened = Arc::clone(&is_open);
         log_by(move |line| {
-            // Reports are emitted when the ring is full, and each dropped report doubles the delay before the
-            // next report. Once the stage is running, the test therefore publishes reports with a blocking
-            // call.
+            // Once the stage is running, publish the reports of dropped lines with a blocking call. Reports
+            // are emitted when the ring is full, so `offer` would drop them too, and the delay between
+            // reports doubles each time.
             if has_opened.get().is_some() && line.contains("dropped=") {
                 _ = producer.publish(|event| line.clone_into(event));
             } else {
@@ -44,7 +44,7 @@ fn a_log_that_reports_its_own_drops_goes_on() {
         is_open.set(()).expect("it opens once");
         let reports =
             || written.lock().expect("not poisoned").iter().filter(|line| line.contains("dropped=")).count();
-        // Earlier reports may have been dropped, too.
+        // Keep logging until a report gets through, because the earlier reports may have been dropped too.
         while reports() == 0 {
             (0..1_000).for_each(|number| tracing::info!(number, "a line"));
             thread::sleep(Duration::from_millis(1));

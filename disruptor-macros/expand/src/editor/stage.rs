@@ -27,7 +27,8 @@ impl Context<'_> {
         }
         let (arguments, count) = arguments(list);
         let state = self.service.and_then(|service| service.stage(name).state.as_ref());
-        // The options come before the handler, because the tokens of the handler depend on the state's type.
+        // In a service, generate the options before the handler. The handler's tokens depend on the option
+        // `state`, and no word may be preceded by tokens that depend on it.
         let (early, options) = match options {
             Some(list) if self.service.is_some() => {
                 (Some(self::options(list, "&__words::any::<()>()")), None)
@@ -85,8 +86,9 @@ fn end(tokens: &[TokenTree]) -> usize {
     tokens.len()
 }
 
-/// Generates an argument: `&field`, `&mut field: Type`, `&*`, `&mut [*]` or `sequence`. The type and the kind
-/// of access come after the field, because the tokens before the field must be identical for every argument.
+/// Generates the code for an argument: `&field`, `&mut field: Type`, `&*`, `&mut [*]` or `sequence`. The code
+/// for the type and for `mut` comes after the field's name, because the tokens before a word must not depend
+/// on what the user types after it.
 fn argument(written: &[TokenTree]) -> TokenStream {
     let (word, is_mut, taken) = match written {
         [and, TokenTree::Ident(word), taken @ ..] if is_punct(and, '&') && *word == "mut" => {

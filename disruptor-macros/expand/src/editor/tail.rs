@@ -8,7 +8,8 @@ use super::code::{code, variable};
 use super::{Context, HandlerSource, without_source};
 use crate::{local, parameters, poll, progress_words, stages, value};
 
-/// Generates a reference to a field for each place where a chain names a stage with a clause.
+/// Generates a field access for each stage name in a chain, so that an editor links the name to the stage's
+/// clause.
 pub(super) fn uses(context: &Context<'_>, plan: &ExpansionPlan) -> TokenStream {
     let (mut handlers, mut pollers, mut uses) = (TokenStream::new(), TokenStream::new(), TokenStream::new());
     for stage in &plan.stages {
@@ -30,7 +31,7 @@ pub(super) fn uses(context: &Context<'_>, plan: &ExpansionPlan) -> TokenStream {
     code("let __stages = DisruptorHandlers { $0 }; $1 $2", &[&handlers, &pollers, &uses])
 }
 
-/// Generates the items that define the stages' names.
+/// Generates the structs and other items that an editor treats as the definitions of the stages' names.
 pub(super) fn names(context: &Context<'_>, plan: &ExpansionPlan) -> TokenStream {
     let (mut kinds, mut fields, mut given) = (TokenStream::new(), TokenStream::new(), TokenStream::new());
     for (stage, kind) in plan.stages.iter().zip(parameters(plan)) {
@@ -43,9 +44,9 @@ pub(super) fn names(context: &Context<'_>, plan: &ExpansionPlan) -> TokenStream 
             kinds.extend(code("$0,", &[&kind]));
         }
     }
-    // The names, other than fields, that may appear in a named pipeline's chains. They are read directly from
-    // the clauses, because the frontend would treat a half-typed name as a misspelling of another stage's
-    // name.
+    // Collect the names that a named pipeline's chains may use but that aren't struct fields. Take them
+    // directly from the clauses, because the frontend would mistake a half-typed name for a misspelling of
+    // another stage's name.
     let (mut names, mut others) = (TokenStream::new(), TokenStream::new());
     for (at, stage) in context.stages.iter().enumerate() {
         let is_function = clauses(context.body).get(&stage.to_string()).is_some()
@@ -121,12 +122,13 @@ pub(super) fn value(context: &Context<'_>, plan: &ExpansionPlan) -> TokenStream 
             let mut all = context.handlers.iter();
             all.position(|handler| handler.stage == name_of_stage && handler.is_declared == declared)
         };
-        // The handler in the clause, or else the function that a chain names.
+        // Use the handler from the stage's clause. If there is none, use the function that has the stage's
+        // name.
         let handler = of_stage(true).or_else(|| of_stage(false)).map(|at| variable("handler", at));
         // The setting `clear` adds a stage that has no handler here.
         let handler = handler.map_or_else(|| code("()", &[]), |handler| code("$0", &[&handler]));
         if context.body.settings.event.is_none() {
-            // A handler without an argument list determines the event type.
+            // Without an `event` setting, let the editor infer the event type from this handler.
             let template = "let _ = __disruptor::handler($0, __words::another(&$1)).disruptor_by_ref();";
             seen.extend(code(template, &[&ring, &handler]));
         }

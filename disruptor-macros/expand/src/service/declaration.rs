@@ -100,9 +100,9 @@ fn field(body: &Body, field: &TokenTree) -> TokenStream {
     quote_mixed!(let #path { #field: #name, .. } = __event; #name)
 }
 
-/// Generates the code that resets every field that stages write to its initial value. Otherwise, a stage
-/// could read data that an older call left in the slot. A replay uses different slots, so its results would
-/// differ.
+/// Generates the code that resets every field that stages write to its initial value. Without the reset, a
+/// stage could read data that an earlier call left in the slot. A replay puts the calls in different slots,
+/// so it would then compute different results.
 fn reset(body: &Body, input_and_reply: [&TokenTree; 2]) -> TokenStream {
     let (mut names, mut resets) = (input_and_reply.map(field_name).to_vec(), vec![]);
     let (path, fresh) = (pick::pattern_path(body), quote!(<Self as __service::Declaration>::event()));

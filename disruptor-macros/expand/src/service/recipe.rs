@@ -26,7 +26,8 @@ pub(super) fn items(
         let options = value::options(body, clause, false);
         let thread = value::method("name", clause.options.name.as_ref());
         let core = value::method("core", clause.options.core.as_ref());
-        // SAFETY of what is emitted: the step was generated from the list that the topology has checked.
+        // SAFETY of what is emitted: the step was generated from the stage's argument list, which has passed
+        // the topology's checks.
         let stage = quote_mixed!(|__step| unsafe { __service::stage(__wiring, __step) } #options);
         stages.push(match workers {
             None => quote!(#name: __service::one(#variable, #stage) #thread #core),
@@ -48,8 +49,8 @@ pub(super) fn items(
         (&named.name, fields.iter().map(|field| field.name), fields.iter().map(given));
     let wiring = quote_mixed!(__wiring: &mut __service::Wiring<#marker>);
     let first = quote!(<#marker as __service::Declaration>::event);
-    // With several processes, stages are assigned to threads differently. These items shadow the items of the
-    // single-process ring.
+    // When the service runs in several processes, its stages are assigned to threads differently. Generate a
+    // second handler struct and `StageSet` for that case, which shadow the single-process ones.
     let (handlers, stage_set) =
         (stages::handlers(&ring.shared), stages::stages(body, &ring.shared, None, true));
     let shared_stages = quote!(#handlers #stage_set);
@@ -179,8 +180,8 @@ fn last_stages(body: &Body, reply: &TokenTree, ring: &ServiceRing) -> TokenStrea
         .first()
         .map(|_| quote_spanned!(call_site_at(reply.span())=> __service::read_together(#variable);));
     let wait = quote_mixed!(.wait(__disruptor::Clone::clone(&__wait)));
-    // SAFETY of what is emitted: the plan has the collector as a stage that reads the reply, and `clear` as a
-    // stage that writes the whole event.
+    // SAFETY of what is emitted: the checked plan declares that the collector reads the reply and that
+    // `clear` writes the whole event. The code accesses nothing else.
     let mut stages = quote_mixed! {
         #name: {
             let mut __collector = __service::collector(__wiring);

@@ -38,7 +38,7 @@ pub(super) fn handler_trait(field: &Field<'_>) -> Ident {
     format_ident!("DisruptorFunction{}", field.id)
 }
 
-/// Returns the type parameter for what the handler in a field returns.
+/// Returns the type parameter for the return type of this field's handler.
 pub(super) fn returned(field: &Field<'_>) -> Ident {
     format_ident!("DisruptorR{}", field.id)
 }
@@ -60,7 +60,8 @@ fn parameter_types(body: &Body, service: &Service, clause: &StageClause) -> Vec<
     service.parameters(clause).into_iter().map(|parameter| parameter_type(body, parameter)).collect()
 }
 
-/// Returns the type of a parameter. For a field, the list must contain the type.
+/// Returns the type of a handler's parameter. If the parameter is a field of the event, the argument list
+/// must specify its type.
 fn parameter_type(body: &Body, parameter: Parameter<'_>) -> TokenStream {
     match parameter {
         Parameter::State(Expr { tokens, .. }) => quote!(&mut #tokens),
@@ -110,7 +111,8 @@ impl Step<'_> {
         self.service.stage(&self.clause.name)
     }
 
-    /// Generates the expression that creates the step, or the steps of a shard. It needs `__wiring`.
+    /// Generates the expression that creates the step, or the steps of a shard. The variable `__wiring` must
+    /// be in scope where the expression is used.
     pub(super) fn value(&self) -> TokenStream {
         let (id, event, options) = (self.id, named::event(self.body), self.stage());
         let (handler, call) = self.handler();
@@ -170,7 +172,8 @@ impl Step<'_> {
         }
     }
 
-    /// Generates the handler's value, and the call of `__handler` with the variables of [`Self::arguments`].
+    /// Generates two expressions: the handler itself, and a call of it. The call refers to the handler as
+    /// `__handler`, and passes the variables that [`Self::arguments`] defines.
     fn handler(&self) -> (TokenStream, TokenStream) {
         let (clause, mut passed) = (self.clause, vec![]);
         for (at, parameter) in self.service.parameters(clause).into_iter().enumerate() {
@@ -190,7 +193,8 @@ impl Step<'_> {
             (Some(handler), _) => {
                 let value =
                     if handler.is_closure() { self.inferred(handler) } else { handler.tokens.clone() };
-                // A closure that is called through a shared reference can't mutate its captured variables.
+                // Only an effect may mutate its captured variables. Every other handler is called through a
+                // shared reference, so that rustc rejects such a mutation.
                 let reference = if self.stage().effect.is_some() { quote!(&mut) } else { quote!(&) };
                 let function = Ident::new(ONLY_EFFECTS, place);
                 let call = quote_spanned!(place=> {
@@ -265,8 +269,8 @@ impl Step<'_> {
                     names.push(name.clone());
                 }
             }
-            // A reference that is created from a pointer has an unbounded lifetime, so the handler could
-            // otherwise keep it after the call.
+            // Tie the reference's lifetime to this call. A reference that is created from a raw pointer has
+            // an unbounded lifetime, which would let the handler keep it after the call.
             let lend = if mutable.is_some() { quote!(lend_mut) } else { quote!(lend) };
             typed.push(quote_spanned!(name.span()=> let #name = __service::#lend(&__call, #name);));
             typed.extend(kind.as_ref().map(|kind| quote!(let #name: &#mutable #kind = #name;)));

@@ -111,7 +111,8 @@ fn a_marker_at_the_cursor_does_not_change_the_tokens_before_it() {
         self::places(declaration.parse().expect("tokens"), &mut places);
         for place in places {
             let (before, after) = declaration.split_at(place);
-            // There are no completions in a pipeline's name or next to the `*` of a list.
+            // Skip the positions where an editor offers no completions: inside the pipeline's name, and next
+            // to the `*` in an argument list.
             let is_name = before.starts_with("pub") && !before.contains(';');
             if is_name || before.ends_with('*') && !before.ends_with("| *") || after.starts_with("*]") {
                 continue;
@@ -175,12 +176,12 @@ fn a_stage_is_one_field_that_its_clause_defines_and_chains_use() {
     };
     let pipeline = "event: Trade; risk(&x) = f; < a -> risk > < risk -> b >";
     assert_eq!(uses(pipeline, "risk"), ["pub", ".", "."]);
-    // A function isn't a field: the chain refers to the function itself.
+    // `b` is a plain function, so the chain refers to that function and not to a struct field.
     assert_eq!(uses(pipeline, "b"), ["[cfg (all ())]"]);
     assert_eq!(uses(pipeline, "x"), ["."]);
     let named = "struct Orders; event: Trade; risk(&x: u8); sum(&y) = f; < risk -> sum -> b > < risk >";
     assert_eq!(uses(named, "risk"), ["pub", ".", "."]);
     assert_eq!(uses(named, "sum"), ["pub", "."]);
-    // The first occurrence in a chain defines the stage.
+    // `b` has no clause, so its first occurrence in a chain serves as the definition of its field.
     assert_eq!(uses(named, "b"), [".", "pub"]);
 }

@@ -202,7 +202,8 @@ fn a_half_typed_name_in_a_chain_has_one_error() {
         "the stage `journal` is in no chain",
         "did you mean `jour`",
     );
-    // `rep` may be a function, which would read what the other stages write.
+    // `rep` has no clause, so it counts as a function that reads the whole event. That conflicts with the
+    // stages that write.
     let found = errors(&format!("{stages} < (a, journal, c, rep) >"));
     assert_eq!(found.len(), 2, "{found:#?}");
     assert!(found[1].starts_with("the other access"), "{found:#?}");
@@ -626,7 +627,7 @@ fn a_sum_that_only_a_move_closure_sees_is_a_warning() {
         "move |price, _| { sum += price; println!(\"{sum}\") }",
         "move |price, _| *sum += price",
         "move |price, _| shared.sum += price",
-        // rustc warns about these itself.
+        // The macro doesn't warn about the next two closures, because rustc already does.
         "move |price, _| sum += *price",
         "move |_, sequence| sum += sequence",
     ] {

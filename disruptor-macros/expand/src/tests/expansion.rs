@@ -118,7 +118,7 @@ fn followers_of_a_released_poller_wait_for_its_upstreams() {
     };
     let code = squeezed("p { poll: release }; q { poll: release }; < a -> p -> q -> b > < a -> c >");
     for written in [
-        // `a` wakes `p`, `c`, and the stages that wait for `a` after a release.
+        // `a` wakes `p` and `c`. It also wakes `q` and `b`, which wait for `a` once the pollers are dropped.
         "launch::<Head, (S1::Wait, (S2::Wait, (S3::Wait, S4::Wait)))>(__plan, 0)",
         "poller::<After<0>, (S2::Wait, S3::Wait)>(__plan, 1)",
         "poller::<AfterPoller<1, After<0>>, S3::Wait>(__plan, 2)",
@@ -147,7 +147,7 @@ fn followers_of_a_released_poller_wait_for_its_upstreams() {
 fn a_thread_limit_fuses_stages() {
     let code = pretty("threads: 2; < a -> (b, c) -> d >");
     for written in [
-        // `a + b + c` share a thread, so `a` wakes nobody.
+        // `a`, `b` and `c` share a thread, so `a` has no other thread to wake.
         "let (__h2, __tail) = self.c.fuse::<S3::Wait, _>(__plan, 2, ());",
         "let (__h1, __tail) = self.b.fuse::<S3::Wait, _>(__plan, 1, __tail);",
         "let __h0 = self.a.launch_with::<Head, (), _>(__plan, 0, __tail);",
@@ -175,7 +175,7 @@ fn a_graph_that_is_not_series_parallel() {
 #[test]
 fn only_overlapping_reads_require_sync() {
     let shared = pretty("event: T; a(&x) = f; b(&x) = f; < (a, b) >");
-    // Only the first of the two stages has the check.
+    // Both stages read `x`, but the `Sync` check is generated only for the first of them.
     assert_eq!(shared.matches("__disruptor::ReadTogether").count(), 1, "{shared}");
     let apart = pretty("event: T; a(&x) = f; b(&y) = f; < (a, b) >");
     assert_eq!(apart.matches("__disruptor::ReadTogether").count(), 0, "{apart}");

@@ -17,7 +17,8 @@ const ERRORS: &str = include_str!("../../../../docs/reference/compile-errors.md"
 /// The tables in the documentation of `disruptor!`.
 const TABLES: &str = include_str!("../../../../src/settings.md");
 
-/// The same texts, where editors find them.
+/// The file that documents the settings and options for editors. It must contain the same texts as the
+/// tables.
 const WORDS: &str = include_str!("../../../../src/__private/words.rs");
 
 /// The files with the runtime's messages for wrong types.
@@ -92,11 +93,12 @@ fn every_wait_strategy_is_in_all_lists_and_pages() {
 fn the_page_of_compile_errors_quotes_every_error_once() {
     let quoted = quoted();
     let shown = ui_errors();
-    // A help line follows each of the macro's own errors.
+    // The macro's own errors can be recognized by the `help:` line that follows them.
     let lines: Vec<_> = shown.lines().collect();
     let own = lines.windows(2).filter(|pair| pair[1].trim_start().starts_with("help: "));
     let own = own.filter_map(|pair| pair[0].strip_prefix("error: "));
-    // A warning is the text of a deprecated constant.
+    // The macro emits a warning as the deprecation note of a constant, so strip rustc's text about the
+    // constant.
     let own = own.map(|text| text.split_once("PROBABLY_A_MISTAKE`: ").map_or(text, |(_, text)| text));
     let of_types = RUNTIME.iter().flat_map(|text| text.lines());
     let of_types = of_types.filter_map(|line| line.trim().strip_prefix("message = \"")?.split('"').next());
@@ -177,7 +179,7 @@ fn spans() -> Vec<String> {
             rest = &rest[start..];
             let fence = &rest[..rest.len() - rest.trim_start_matches('`').len()];
             let after = &rest[fence.len()..];
-            // The closing run of backticks is as long as the opening one.
+            // A Markdown code span ends at a run of as many backticks as it began with.
             let runs = after.match_indices('`').map(|(at, _)| at);
             let end = runs.filter(|at| !after[..*at].ends_with('`')).find(|at| {
                 let run = &after[*at..];

@@ -118,7 +118,7 @@ fn stage() -> impl Strategy<Value = String> {
     let braced = some(OPTIONS, 3, ", ").prop_map(|list| format!("{{ {list} }}"));
     let options = prop_oneof![2 => Just(String::new()), 1 => braced];
     (name, list, options, select(HANDLERS)).prop_map(|(name, list, options, handler)| {
-        // A name alone isn't a clause.
+        // A bare name isn't a valid clause, so add a handler if the stage has nothing else.
         let handler =
             if list.is_empty() && options.is_empty() && handler.is_empty() { "= handler" } else { handler };
         format!("{name}{list} {options} {handler};")

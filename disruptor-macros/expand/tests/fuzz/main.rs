@@ -10,8 +10,8 @@ use disruptor_frontend::read_any;
 use proc_macro2::{TokenStream, TokenTree};
 use proptest::test_runner::Config;
 
-/// Returns a configuration with this number of cases, or the number in `PROPTEST_CASES`. Failing inputs
-/// belong in `regressions`.
+/// Returns a proptest configuration with this number of cases, unless `PROPTEST_CASES` overrides it. Failing
+/// inputs aren't saved automatically: add them to the `regressions` directory.
 fn config(cases: u32) -> Config {
     let from_environment = std::env::var("PROPTEST_CASES").ok().and_then(|cases| cases.parse().ok());
     Config {

@@ -20,7 +20,7 @@ pub(crate) fn clear(body: &mut Body, report: &mut Report) {
     let access = Access { target: Target::Event, mode: Mode::Write };
     let all = Arg::Access { access, field: None, kind: None, place: name.span().into() };
     let bare = StageClause::new(name.clone());
-    // A withheld event also occupies a slot, so this stage must see it.
+    // The slot of a withheld event must be cleared too, so this stage also receives withheld events.
     body.stages.push(StageClause {
         args: Some(vec![all]),
         handler: Some(handler),

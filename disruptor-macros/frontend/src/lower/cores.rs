@@ -10,8 +10,8 @@ pub(super) fn check(body: &Body, lowered: &Lowered, report: &mut Report) {
     let id = |name: &Ident| lowered.graph.stage_named(&name.to_string());
     let mut pinned: Vec<(&Ident, &Expr, u128)> = vec![];
     for clause in &body.stages {
-        // Skip fused stages and shards. `fusion` reports a fused stage that has a core, and a shard needs
-        // several cores.
+        // Skip fused stages, pollers and shards. Other checks report a `core` option on a fused stage or a
+        // poller, and a shard has a list of cores.
         let stage = id(&clause.name);
         let fused = lowered.fused.iter().any(|(_, second, _)| Some(*second) == stage);
         if let Some(place) = &clause.options.core

@@ -6,8 +6,9 @@ use disruptor_topology::Plan;
 use super::{Lowered, clauses};
 use crate::parse::not_fused;
 
-/// A fused stage can wait only on its predecessor, because a thread can't wait in two places. Only the first
-/// stage on a thread can have thread options.
+/// A fused stage never waits, because only the first stage of a thread polls for events. Any other stage that
+/// it depends on must therefore be upstream of the stage that it is fused to. Only the first stage on a
+/// thread can have thread options.
 pub(super) fn check(body: &Body, lowered: &Lowered, plan: &Plan, report: &mut Report) {
     let clauses = clauses(body);
     let name = |id| lowered.graph.name(id);
@@ -16,7 +17,8 @@ pub(super) fn check(body: &Body, lowered: &Lowered, plan: &Plan, report: &mut Re
         if before.iter().any(|(a, b, _)| (a, b) == (first, second)) {
             continue;
         }
-        // Another chain may declare that the stage is a shard.
+        // Check for shards again, because a stage that is fused in one chain may be declared as a shard in
+        // another chain.
         let mut shards = [first, second].into_iter().map(|id| &lowered.stages[id.index()]);
         if let Some(shard) = shards.find(|stage| lowered.shards.workers(stage).is_some()) {
             let (text, help) = not_fused(shard);

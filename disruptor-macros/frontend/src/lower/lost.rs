@@ -1,6 +1,6 @@
-//! Finds `move` closures that add to a number that is never read: `move |price| total += price` accumulates
-//! into a copy of `total`. rustc warns about `total += *price`, but not when the right-hand side is a
-//! reference.
+//! Warns about `move` closures that add to a captured number but never read it. For example, `move |price|
+//! total += price` only changes the closure's own copy of `total`. rustc warns about `total += *price`, but
+//! not when the right-hand side is a reference.
 
 use disruptor_syntax::{Body, Closure, Location, Report, StageClause, is_punct, normalize_spacing};
 use proc_macro2::{Ident, Spacing, TokenTree};
@@ -36,7 +36,8 @@ fn lost_total(closure: &Closure, clause: &StageClause) -> Option<Ident> {
         }
     }
     let total = added_to(&closure.body, &references)?;
-    // Compares source text, because a format string may also name the variable.
+    // Count the variable's uses in the source text, not in the tokens, so that a use in a format string
+    // (`"{total}"`) also counts.
     let body: proc_macro2::TokenStream = closure.body.iter().cloned().collect();
     let name = total.to_string();
     let is_static = !name.contains(char::is_lowercase);

@@ -150,8 +150,8 @@ fn indices(stages: &[StageId]) -> Vec<usize> {
     indices
 }
 
-/// Marks a shared event or field only at the first stage that shares it. The expansion checks for `Sync` at
-/// that stage, and one check is enough.
+/// If several stages share the event or a field, keeps the "shared" flag only on the first of these stages.
+/// The expansion generates a `Sync` check for each flag, and one check is enough.
 fn ask_once(stages: &mut [PlannedStage]) {
     let (mut event, mut fields) = (false, Vec::new());
     for stage in stages {
@@ -219,9 +219,9 @@ impl Lowered {
     ) -> PlannedStage {
         let name = &self.stages[id.index()];
         let workers = self.shards.workers(name);
-        // If events are sharded by a field's hash, an inconsistent `Hash` implementation may give two workers
-        // the same event. The data that the workers read must therefore be `Sync`. If events are sharded by a
-        // function, the expansion already requires the whole event to be `Sync`.
+        // With a shard key that is hashed, an inconsistent `Hash` implementation could give two workers the
+        // same event. The fields that the workers read must therefore be `Sync`. A key function needs no such
+        // check here, because the expansion then requires the whole event to be `Sync`.
         let meets_itself =
             workers.is_some() && clauses.get(&name.to_string()).is_some_and(StageClause::shares_by_hash);
         let (mut reads_whole, mut shared_fields) = (false, vec![]);
@@ -267,9 +267,10 @@ impl Lowered {
         }
     }
 
-    /// Returns true if a finding is only a consequence of an earlier error. One case is a stage that has an
-    /// invalid clause and is in no chain. The other is a second conflict for a stage without a clause, which
-    /// may just be a half-typed name. `reported` holds the stages that were already reported.
+    /// Returns true if a finding should be suppressed because it probably results from an earlier error.
+    /// There are two cases. One is a stage that is in no chain and whose clause is already invalid. The other
+    /// is any conflict after the first for a stage without a clause, because its name may just be half typed.
+    /// `reported` lists the stages that already have a reported conflict.
     fn follows(&self, finding: &Finding, clauses: Clauses<'_>, reported: &mut Vec<StageId>) -> bool {
         for concern in &finding.concerns {
             match concern {
@@ -301,7 +302,8 @@ impl Lowered {
         }
         let mut places = finding.concerns.iter().filter_map(|concern| self.place(concern));
         let place = places.next().unwrap_or_else(|| Span::call_site().into());
-        // The input of a service is one field, so the advice to list another field doesn't apply.
+        // A service has exactly one input field, so remove the hint that suggests adding the field to
+        // `input`.
         let advice = finding.help.split_once(", or list it in `input`").filter(|_| is_service);
         report.error(place, &finding.text, advice.map_or(&*finding.help, |(first, _)| first));
         if finding.code == Code::Conflict

@@ -1,5 +1,5 @@
-//! Checks that the types in a named pipeline can be spelled out. This applies to field types, and to the wait
-//! strategies that appear in the type of the producer or a poller.
+//! Checks that the macro can write out the types of a named pipeline. For that, the declaration must give the
+//! types of listed fields, and of the wait strategies that are part of the producer's or a poller's type.
 
 use disruptor_syntax::{Arg, Body, Expr, Report, StageClause};
 use disruptor_topology::{Plan, StageId};
@@ -35,7 +35,9 @@ pub(super) fn event(body: &Body, report: &mut Report) {
     }
 }
 
-/// Returns the polled stages, and the stages that wait on the producer now or after a poller is released.
+/// Returns the stages whose wait strategies are part of the producer's or a poller's type. These are the
+/// polled stages, and the stages that wait on the producer, either from the start or after a poller is
+/// dropped.
 fn waking(lowered: &Lowered, plan: &Plan, clauses: Clauses<'_>) -> Vec<StageId> {
     let clause = |id: StageId| clauses.get(lowered.graph.name(id));
     let (mut found, mut open) = (vec![], plan.first_stages().to_vec());
@@ -55,7 +57,8 @@ fn waking(lowered: &Lowered, plan: &Plan, clauses: Clauses<'_>) -> Vec<StageId> 
     found
 }
 
-/// Checks that the fields of a stage have types, because its handler isn't in the declaration.
+/// Checks that each field in a stage's argument list has a type. This is required if the handler isn't in the
+/// declaration, because the types can't be inferred then.
 pub(super) fn fields(clause: &StageClause, report: &mut Report) {
     for arg in clause.args().iter() {
         if let Arg::Access { access, field: Some(_), kind: None, place } = arg {

@@ -21,7 +21,8 @@ impl Shards {
         shards
     }
 
-    /// Returns the workers of a shard if it has no errors of its own.
+    /// Returns the number of workers if the stage is a shard, its count is a positive literal, and its clause
+    /// uses nothing that shards don't support.
     pub(crate) fn valid_workers(&self, stage: &Ident, clause: Option<&StageClause>) -> Option<&Workers> {
         let workers = self.workers(stage)?;
         let has_some = workers.number().is_some_and(|count| count > 0);
@@ -47,10 +48,12 @@ fn mentions(body: &Body, see: &mut dyn FnMut(&Ident, &TokenStream)) {
     }
 }
 
-/// Returns what a shard's key reads, in addition to the stage's argument list.
+/// Returns the read access that a shard's key implies: a field, or the whole event for a key function. This
+/// is added to the accesses in the stage's argument list.
 pub(super) fn access(shards: &Shards, clause: &StageClause) -> Option<(Access, Span)> {
     shards.workers(&clause.name)?;
-    // `check` reports this key, so the topology shouldn't report the same access again.
+    // If the workers write the key, `check` reports that. Omit the access here, so that the topology doesn't
+    // report the same conflict again.
     if clash(clause).is_some() {
         return None;
     }

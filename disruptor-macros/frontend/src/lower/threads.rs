@@ -19,15 +19,15 @@ pub(super) fn of(body: &Body, lowered: &Lowered, plan: &Plan, report: &mut Repor
     for name in lowered.names() {
         let workers = lowered.shards.workers(name);
         let options = clauses.get(&name.to_string()).map(|clause| &clause.options);
-        // An unknown number of workers is reported below. A polled stage is treated as a shard with one
-        // worker, because no other stage can share its thread. That thread belongs to the caller, so it
-        // doesn't count towards `threads`.
+        // If a shard's worker count isn't a literal, an error is reported below. No other stage can share the
+        // thread of a polled stage, so a polled stage is treated as a shard with one worker. Its thread
+        // belongs to the user, and doesn't count towards the `threads` limit.
         let is_polled = options.is_some_and(|options| options.poll.is_some());
         polled += usize::from(is_polled);
         let alone = usize::from(is_polled);
         fusing.workers.push(workers.map_or(alone, |workers| workers.number().unwrap_or(1)));
-        // `timeout` depends on the wait strategy of the thread's first stage, so a stage with a `timeout`
-        // must come first.
+        // A stage with a `timeout` option must be the first on its thread, because the timeout comes from the
+        // first stage's wait strategy.
         fusing.leads.push(
             options.is_some_and(|options| options.timeout.is_some() || !of_a_thread(options).is_empty()),
         );

@@ -10,7 +10,7 @@ use super::{Lowered, clauses};
 /// first stage.
 pub(super) fn check(body: &Body, lowered: &Lowered, report: &mut Report) {
     for clause in &body.stages {
-        // `poll` reports the `timeout` of a polled stage.
+        // Skip polled stages: the module `poll` already reports a `timeout` option on them.
         let Some(timeout) = clause.options.timeout.as_ref().filter(|_| !clause.is_polled()) else { continue };
         let Some(stage) = lowered.graph.stage_named(&clause.name.to_string()) else { continue };
         let first = lowered.graph.name(lowered.first_on_thread(stage));

@@ -6,9 +6,9 @@ use proc_macro2::Ident;
 use disruptor_syntax::service::Service;
 use disruptor_syntax::settings::{self, SETTINGS};
 
-/// Pairs each stage that is in no chain with a similar name that appears in a chain but has no clause.
-/// Reports each pair once, and renames the stage. The name in the chain may be valid, because it may refer to
-/// a handler in scope. The stage is an error either way, because it is in no chain.
+/// Finds misspelt stage names. If a clause's name is in no chain, and a chain has a similar name without a
+/// clause, this reports one error and renames the clause. The name in the chain could be a real function, but
+/// the clause is an error in any case, because no chain uses it.
 pub(crate) fn correct_typos(body: &mut Body, service: &mut Service, report: &mut Report) {
     let mut placed: Vec<Ident> = vec![];
     for chain in &body.chains {

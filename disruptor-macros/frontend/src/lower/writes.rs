@@ -34,7 +34,8 @@ pub(super) fn check(body: &mut Body, service: &Service, report: &mut Report) {
                     format!("the closure of `{}` takes `{takes}`, but its list is `{listed}`", clause.name);
                 let help = format!("use the order of the list: `|{listed}|`");
                 report.error(clause.handler().parameter_list().unwrap_or(place), text, help);
-                // Any other error in this closure would only be a consequence of the wrong parameter order.
+                // Skip further checks of this closure. Their errors would only result from the wrong
+                // parameter order.
                 clause.has_error = true;
                 break;
             }
@@ -43,7 +44,8 @@ pub(super) fn check(body: &mut Body, service: &Service, report: &mut Report) {
     }
 }
 
-/// Returns the closure's parameters and the list if they have the same names in different orders.
+/// Detects a closure whose parameters have the same names as the argument list, but in a different order.
+/// Returns both orders as text.
 fn other_order(parameters: &[Parameter<'_>], closure: &Closure) -> Option<(String, String)> {
     let (mut taken, mut listed) = (vec![], vec![]);
     for parameter in &closure.parameters {
@@ -103,7 +105,7 @@ fn is_bound_again(body: &[TokenTree], name: &Ident) -> bool {
     false
 }
 
-/// Returns true for a token that comes before a bound name.
+/// Returns true if a name that follows this token may be a new variable, as after `let` or `|`.
 fn binds(before: &TokenTree) -> bool {
     match before {
         TokenTree::Ident(before) => ["let", "mut", "ref", "for"].iter().any(|word| before == word),
@@ -131,8 +133,8 @@ fn written(body: &[TokenTree], name: &Ident) -> Option<Location> {
                 {
                     end += 2;
                 }
-                // A shared event may contain a pointer or a `&mut`, whose target the closure can change:
-                // `*name.pointer = …`.
+                // Don't report `*name.pointer = …`. It writes through a pointer that is stored in the event,
+                // which may be valid even if the event is read-only.
                 let inside = end > at + 1;
                 if !dotted && starred != inside && assigns(&body[end..]) {
                     return Location::of(&body[at..end]);

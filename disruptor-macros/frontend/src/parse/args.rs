@@ -39,7 +39,8 @@ pub(super) fn parse(list: &Group, stage: &mut ServiceStage, report: &mut Report)
     (whole && alone(&args, report) && once(&args, report)).then_some(args)
 }
 
-/// Reports a field that is read twice. The topology's check reports a field that is also written.
+/// Reports a field that the list reads twice. If one of the two entries writes, the topology's check reports
+/// it instead.
 fn once(args: &[Arg], report: &mut Report) -> bool {
     let mut read = vec![];
     for arg in args {
@@ -217,7 +218,8 @@ fn next_argument(next: &TokenTree, report: &mut Report) -> Option<Arg> {
     None
 }
 
-/// Reports any other access to the event in a list that takes the batch.
+/// If the argument list takes the whole batch (`&[*]`), reports any other access to the event in the same
+/// list.
 fn alone(args: &[Arg], report: &mut Report) -> bool {
     let is_batch = |arg: &Arg| matches!(arg, Arg::Access { access, .. } if access.target == Target::Batch);
     let Some(batch) = args.iter().position(is_batch) else { return true };

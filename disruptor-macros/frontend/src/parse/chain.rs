@@ -71,7 +71,8 @@ pub(super) fn outside(tokens: &[TokenTree], report: &mut Report) -> Vec<Ident> {
 /// Returns true for a clause that is a chain without its `<` or `>`: `a -> b`, `(a, b) -> c >`.
 pub(super) fn is_outside(clause: &[TokenTree]) -> bool {
     let arrow = |pair: &[TokenTree]| is_punct(&pair[0], '-') && is_punct(&pair[1], '>');
-    // A name followed by an argument list is a stage clause in which the user wrote an arrow instead of `=`.
+    // In `name(…) -> handler`, the user probably wrote an arrow instead of `=`. Treat that as a stage clause,
+    // not as a chain.
     let listed = matches!(clause, [TokenTree::Ident(_), TokenTree::Group(_), ..]);
     match clause.windows(2).position(arrow).filter(|_| !listed) {
         Some(at) => position(&clause[..at], &ends_first).is_none(),
@@ -109,7 +110,8 @@ struct Piece {
 
 impl Text {
     fn piece(&mut self, written: &str, place: Location, tokens: &[TokenTree]) {
-        // Errors may quote this text, so it has the usual spaces.
+        // Error messages may quote this text, so format it normally: no space before a closing bracket, `,`
+        // or `;`.
         if [")", "]", ",", ";"].contains(&written) && self.written.ends_with(' ') {
             self.written.pop();
         }
@@ -132,7 +134,8 @@ impl Text {
                         self.written.pop();
                     }
                 }
-                // A chain can't contain strings, so only the quote is added.
+                // A string literal is invalid in a chain. Add only a `"`, which is enough for the parser to
+                // report it.
                 TokenTree::Literal(literal) if !literal.to_string().starts_with(char::is_numeric) => {
                     self.piece("\"", literal.span().into(), one);
                 }
@@ -162,9 +165,9 @@ impl Text {
         self.piece(close, group.span_close().into(), &[]);
     }
 
-    /// Adds the number of workers. The macro allows any expression as the count, but the string syntax allows
-    /// only a number, so the text gets a 1 as a placeholder. Tokens after a second `;` are also added, so
-    /// that they cause the same error as in a string.
+    /// Adds a shard's worker count to the text. The macro allows any expression as the count, but the text
+    /// parser accepts only a number, so the text gets the placeholder `1`. Any tokens after a second `;` are
+    /// added unchanged, and the text parser reports them.
     fn count(&mut self, tokens: &[TokenTree]) {
         let end = position(tokens, &|token| is_punct(token, ';')).unwrap_or(tokens.len());
         let (count, behind) = tokens.split_at(end);

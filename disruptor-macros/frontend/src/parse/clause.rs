@@ -31,8 +31,8 @@ pub(super) fn parse(
     service: &mut Service,
     report: &mut Report,
 ) {
-    // If a clause lacks its `;`, its tokens include the following clauses. The last of these clauses is
-    // parsed first. There may be thousands of clauses, so this uses a loop instead of recursion.
+    // If a `;` is missing, these tokens contain several clauses. Split them, and parse them from last to
+    // first. This uses a loop instead of recursion, because there may be thousands of clauses.
     let (mut clauses, mut rest) = (vec![], tokens);
     while let Some((end, next)) = next::clause(rest, report) {
         clauses.push(&rest[..end]);
@@ -204,8 +204,8 @@ pub(super) fn written(name: &Ident, row: &Row, value: &[TokenTree], report: &mut
     value.filter(|value| finished(value, report))
 }
 
-/// Reports an error and returns false if an expression ends with an operator. rustc would report this error
-/// at the end of the expansion instead.
+/// Reports an error and returns false if an expression ends with an operator. Without this check, rustc would
+/// report the error at the end of the expansion, not at the operator.
 fn finished(value: &Expr, report: &mut Report) -> bool {
     let tokens: Vec<_> = value.tokens.clone().into_iter().collect();
     let [before @ .., last] = &tokens[..] else { return true };
@@ -274,7 +274,8 @@ fn overflow(value: &Expr, report: &mut Report) -> Option<&'static str> {
     }
     let all = "write `overflow: block;`, `overflow: error;` or `overflow: drop_newest;`";
     let help = match suggest::closest(&written, &words) {
-        // The closest word, `drop_newest`, means the opposite.
+        // Don't suggest the most similar word, `drop_newest`, as a spelling fix, because it means the
+        // opposite.
         _ if written == "drop_oldest" => {
             format!(
                 "stages may already be reading the older events, so only the newest event can be \
@@ -335,7 +336,8 @@ fn input(value: &Expr, report: &mut Report) -> Vec<TokenTree> {
                 let place = Location::of(written).unwrap_or_else(|| value.span.into());
                 let help = "list the names of fields, separated by commas: `input: raw, account;`";
                 report.error(place, "this is not a field's name", help);
-                // Adds the field that was probably meant, so that no other error reports it as missing.
+                // Add the field that the user probably meant, so that later checks don't report it as missing
+                // from `input`.
                 if let Some(field) = written.iter().rfind(|token| matches!(token, TokenTree::Ident(_))) {
                     fields.push(field.clone());
                 }
@@ -394,7 +396,8 @@ fn stage(name: &Ident, mut rest: &[TokenTree], body: &mut Body, service: &mut Se
         keep(clause.handler, &mut body.unused_exprs);
     } else {
         if let (Some(args), Some(_)) = (&mut clause.args, &stage.state) {
-            // The state is the handler's first parameter.
+            // The state is the handler's first parameter. `Arg::Sequence` serves as its placeholder, because
+            // it accesses no part of the event.
             args.insert(0, Arg::Sequence);
         }
         if stage.word().is_some() {

@@ -37,8 +37,8 @@ pub(super) fn parse(value: &Expr, report: &mut Report) -> Option<EventSetting> {
     Some(EventSetting { kind: kind?, value: Some(value.clone()) })
 }
 
-/// Removes the invisible group in which a macro forwards `$event:ty`. A pattern can't begin with such a
-/// group.
+/// Removes the invisible group that surrounds a type if a `macro_rules!` macro passes it as `$event:ty`. The
+/// type is later used in patterns, which can't begin with such a group.
 fn without_group(mut tokens: Vec<TokenTree>) -> Vec<TokenTree> {
     while let [TokenTree::Group(group)] = &tokens[..]
         && group.delimiter() == Delimiter::None
@@ -51,7 +51,7 @@ fn without_group(mut tokens: Vec<TokenTree>) -> Vec<TokenTree> {
 /// If the tokens can only be a value, returns the value's type, or an empty slice if the type can't be
 /// determined. Returns `None` if the tokens could be a type.
 fn type_of_value(tokens: &[TokenTree]) -> Option<&[TokenTree]> {
-    // The types of functions end with parentheses, too.
+    // A type such as `fn(u8)` or `dyn Fn(u8)` also ends with parentheses. Don't mistake it for a call.
     let names_function = |token: &TokenTree| match token {
         TokenTree::Ident(word) => *word == "fn" || *word == "dyn" || *word == "impl",
         _ => false,
@@ -84,7 +84,7 @@ fn type_of_value(tokens: &[TokenTree]) -> Option<&[TokenTree]> {
         }
         _ => return None,
     };
-    // A macro call can be a type.
+    // `name!(…)` may expand to a type, so it isn't treated as a value.
     match kind.last() {
         Some(last) if is_punct(last, '!') => None,
         Some(TokenTree::Ident(name)) if *name == "Default" => Some(&[]),

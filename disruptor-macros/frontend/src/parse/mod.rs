@@ -51,7 +51,8 @@ pub(crate) fn parse_any(input: TokenStream, service: &mut Service, report: &mut 
             }
         } else {
             let clause = tokens.clause(report);
-            // A single word without a `;` is treated as incomplete input, not as a stage.
+            // Ignore a single word without a `;`. The user is probably still typing, so it isn't treated as a
+            // stage.
             if clause.len() > 1 || is_punct(&tokens.all[tokens.at - 1], ';') {
                 clause::parse(&clause, &written_names, &mut body, service, report);
             }
@@ -99,7 +100,8 @@ pub fn clauses(input: TokenStream) -> Vec<Vec<TokenTree>> {
         let clause = tokens.clause(&mut ignored);
         let mut rest = &clause[..];
         while let Some((end, next)) = next::clause(rest, &mut ignored) {
-            // A single word isn't a clause, but the editor needs it: the user may be typing it.
+            // Keep a single word even though it isn't a valid clause. The user may be typing it, and the
+            // editor needs it for completions.
             clauses.push(rest[..if end == 0 { next } else { end }].to_vec());
             rest = &rest[next..];
         }
@@ -168,7 +170,7 @@ impl Tokens {
         let (before, after) = (&self.all[self.at - 1], &self.all[self.at + 1..]);
         let doubled =
             is_joint(&self.all[self.at], ">") && after.first().is_some_and(|after| is_punct(after, '>'));
-        // `- >` is an arrow if another `>` follows that can end the chain.
+        // `- >`, with a space, counts as an arrow if a later `>` can close the chain.
         let apart = || {
             let angle = position(after, &|token| is_punct(token, '<') || is_punct(token, '>'));
             is_punct(before, '-') && angle.is_some_and(|angle| is_punct(&after[angle], '>'))
@@ -195,8 +197,8 @@ impl Tokens {
             && matches!(after, Some(TokenTree::Punct(stem)) if "-=~".contains(stem.as_char()))
     }
 
-    /// Takes a clause without its `;`. If the `;` is missing, the clause ends before the chains at the end of
-    /// the body.
+    /// Consumes a clause, and returns it without its `;`. If no `;` is left in the declaration, the clause
+    /// ends where the final chains begin.
     fn clause(&mut self, report: &mut Report) -> Vec<TokenTree> {
         let rest = &self.all[self.at..];
         if let Some(end) = position(rest, &|token| is_punct(token, ';')) {

@@ -11,7 +11,8 @@ use super::clause::{is_operator, is_path};
 /// clause ends and where the next clause begins.
 pub(super) fn clause(clause: &[TokenTree], report: &mut Report) -> Option<(usize, usize)> {
     let [TokenTree::Ident(name), sign, ..] = clause else { return None };
-    // A single word before another clause is treated as incomplete input.
+    // If a lone word is followed by another clause, the user is probably still typing it. Report it as
+    // incomplete.
     if settings::find(SETTINGS, &name.to_string()).is_none()
         && !is_keyword(name)
         && (matches!(sign, TokenTree::Ident(_)) && clause.len() > 2 && is_lone(clause, 2, ':')
@@ -26,11 +27,12 @@ pub(super) fn clause(clause: &[TokenTree], report: &mut Report) -> Option<(usize
         report.error(name.span(), format!("`{name}` is incomplete"), help);
         return Some((0, 1));
     }
-    // A value begins after the first `:` or `=`. The search skips the parameters of a closure, which can have
-    // any names.
+    // The clause's value begins after the first `:` or `=`. Search it for the start of another clause, but
+    // skip closure parameters, because a parameter may have the name of a setting.
     let value = find(1..clause.len(), &|at| is_lone(clause, at, ':') || is_lone(clause, at, '='))? + 1;
     let is_event = is_punct(sign, ':') && *name == "event";
-    // In `input: name: String`, the field has the name of a setting.
+    // In `input: name: String`, `name` is a field of the event. Don't mistake it for the start of the setting
+    // `name`.
     let is_field = |at: usize| at == value && is_punct(sign, ':') && (*name == "input" || *name == "reply");
     let is_next = |at: usize| {
         is_setting(clause, at) && !is_field(at)
@@ -39,7 +41,8 @@ pub(super) fn clause(clause: &[TokenTree], report: &mut Report) -> Option<(usize
     };
     let (next, behind_bars) = first(clause, value, &is_next);
     let next = match next {
-        // A closure can contain any `=`.
+        // Search for the `=` of another clause only if the value isn't a closure, because a closure's body
+        // may contain assignments.
         None if behind_bars.is_none() => {
             // A named pipeline can have `wait: Type = value`.
             let is_typed = is_punct(sign, ':')
@@ -48,7 +51,8 @@ pub(super) fn clause(clause: &[TokenTree], report: &mut Report) -> Option<(usize
                     .is_some_and(|at| is_type(&clause[value..at]));
             stage(clause, value, is_event || is_typed)
         }
-        // Valid code doesn't contain `x = y.field = z`, so `field = z` must be the next clause.
+        // Valid code never contains `x = y.field = z`. The user must have stopped typing after `y.`, so
+        // `field = z` is the next clause.
         None => behind_bars.and_then(|from| {
             let first = find(from..clause.len(), &|at| is_lone(clause, at, '='))?;
             find(first + 2..clause.len(), &|at| is_punct(&clause[at - 1], '.') && is_stage(clause, at, false))
@@ -70,8 +74,9 @@ pub(super) fn clause(clause: &[TokenTree], report: &mut Report) -> Option<(usize
     Some((next, next))
 }
 
-/// Returns the first match that isn't among the parameters of a closure, and the end of those parameters if
-/// they precede the match. The search stops at the match, because thousands of clauses may follow.
+/// Finds the first position for which `is` returns true, skipping the parameters of a closure. Returns that
+/// position, and the end of the parameters if any were skipped. Tokens after the match aren't examined,
+/// because thousands of clauses may follow.
 fn first(clause: &[TokenTree], from: usize, is: &dyn Fn(usize) -> bool) -> (Option<usize>, Option<usize>) {
     let is_bar = |at: usize| is_punct(&clause[at], '|');
     let found = find(from..clause.len(), &|at| is_bar(at) || is(at));
@@ -93,7 +98,8 @@ fn is_lone(clause: &[TokenTree], at: usize, character: char) -> bool {
 /// Returns true at a setting, such as `ring:`.
 fn is_setting(clause: &[TokenTree], at: usize) -> bool {
     let [TokenTree::Ident(name), colon, rest @ ..] = &clause[at..] else { return false };
-    // `reply:` can also be a label, or a parameter of a factory's closure. Only the setting has a second `:`.
+    // `reply:` can also be a loop label or a closure parameter. Treat it as the setting only in the form
+    // `reply: field: Type`.
     let has_field = matches!(rest, [_, second, ..] if is_punct(second, ':') && !is_path(second));
     is_punct(colon, ':')
         && !is_path(colon)
@@ -116,8 +122,8 @@ fn is_stage(clause: &[TokenTree], at: usize, needs_list: bool) -> bool {
     behind.is_some_and(|behind| is_lone(clause, at + 1 + behind, '=') && !is_joint(&rest[behind], "="))
 }
 
-/// Returns true if the next token is a name that can't continue the preceding expression or type, or is a
-/// stage name after a comma.
+/// Returns true if the name at `at` must begin a new clause. That is the case if the name can't continue the
+/// preceding expression or type, or if it follows a comma and is itself followed by `=`.
 fn begins(clause: &[TokenTree], at: usize, is_event: bool) -> bool {
     let TokenTree::Ident(name) = &clause[at] else { return false };
     if is_keyword(name) {
@@ -125,7 +131,8 @@ fn begins(clause: &[TokenTree], at: usize, is_event: bool) -> bool {
     }
     match &clause[at - 1] {
         TokenTree::Group(_) | TokenTree::Literal(_) => true,
-        // An expression can follow a label, as in `break 'outer value`.
+        // A name after another name begins a new clause, unless it follows a keyword or a label, as in `break
+        // 'outer value`.
         TokenTree::Ident(before) => !is_keyword(before) && !is_punct(&clause[at - 2], '\''),
         TokenTree::Punct(before) if before.as_char() == '>' => is_event && !is_joint_dash(&clause[at - 2]),
         TokenTree::Punct(before) => {
@@ -135,7 +142,7 @@ fn begins(clause: &[TokenTree], at: usize, is_event: bool) -> bool {
     }
 }
 
-/// Finds the name of a stage before an `=` that can't belong to this clause.
+/// Finds an `=` that must belong to the next clause, and returns the position of the stage name before it.
 fn stage(clause: &[TokenTree], value: usize, is_event: bool) -> Option<usize> {
     let is_equals = |at: usize| is_lone(clause, at, '=');
     let mut equals = find(value..clause.len(), &is_equals)?;

@@ -101,7 +101,7 @@ fn option(
         Key::Stop => &mut options.stop,
         Key::Timeout => &mut options.timeout,
         Key::Poll if row.name == "state" => &mut stage.state,
-        // The name is a misspelling of `effect`, and has been reported.
+        // Only a misspelling of `effect` gets here, and it has already been reported.
         Key::Poll if row.name == "effect" => return stage.effect = Some(name.span()),
         Key::Poll => {
             if options.poll.is_some() {
@@ -120,7 +120,8 @@ fn option(
             }
             return;
         }
-        // These are settings of the pipeline, which the table of options doesn't contain.
+        // These keys are pipeline settings. They never occur here, because they aren't in the table of stage
+        // options.
         Key::Event
         | Key::Ring
         | Key::Producers
@@ -158,8 +159,8 @@ fn kind(name: &Ident, rest: &[TokenTree], stage: &mut ServiceStage, report: &mut
     lacks_type
 }
 
-/// Returns the runtime's name for the poller's drop behavior. After an error, returns the first behavior, so
-/// that the stage still counts as polled.
+/// Parses the value of the option `poll`, and returns the name of the matching `OnDrop` variant. After an
+/// error, returns `Release`, so that later checks still treat the stage as polled.
 fn on_drop(value: &Expr, report: &mut Report) -> &'static str {
     let written = value.tokens.to_string();
     let mut words = vec![];
@@ -193,7 +194,8 @@ fn key(value: Expr, report: &mut Report) -> Option<disruptor_syntax::ShardKey> {
         return Some(disruptor_syntax::ShardKey::Event(value));
     }
     let name = match field {
-        // The key and the list must use the same name for a field, even if its number is written differently.
+        // Normalize a tuple index such as `0x1`, so that the key and the argument list use the same name for
+        // the field.
         TokenTree::Literal(literal) => match integer(&literal.to_string()) {
             Some((number, "")) => number.to_string(),
             Some((number, _)) => {

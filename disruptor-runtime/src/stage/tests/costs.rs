@@ -96,10 +96,10 @@ pub(super) fn handled(memory: &Counted, word: usize, wait: impl Wait, barrier: i
     count
 }
 
-/// Guards against a defect of LMAX and badbatch. With several producers, their downstream stages repeat the
-/// slot-by-slot search for published events.
+/// In LMAX's Disruptor and in the crate badbatch, every stage of a multi-producer pipeline scans the slots
+/// for published events. Here, only the first stages should do that.
 ///
-/// If this crate also repeated the search, downstream stages would read the producers' words.
+/// The test checks that downstream stages never read the producers' shared state.
 #[test]
 fn only_first_stages_read_what_several_producers_have_published() {
     let memory = Counted::new();
@@ -117,11 +117,11 @@ fn only_first_stages_read_what_several_producers_have_published() {
     assert_eq!(memory.counts().0, heads, "and no other stage has");
 }
 
-/// Guards against a defect of badbatch, which loads flags six times per batch while events are flowing.
+/// The crate badbatch loads control flags six times per batch while events are flowing. The stage loop here
+/// should load none.
 ///
-/// If this crate did the same, the loop would read the pipeline's state for each batch. (The loop does read
-/// the state once after a batch that leaves known events unhandled, because it must see a halt before it
-/// handles the rest.)
+/// The test checks that the loop doesn't read the pipeline's state for each batch. There is one exception: if
+/// a batch leaves a backlog, the loop reads the state once, to detect a halt before it handles the backlog.
 #[test]
 fn no_flag_is_read_while_events_flow() {
     let memory = Counted::new();

@@ -134,7 +134,7 @@ macro_rules! cancelled {
             let mut cancelled = pin!(producer.publish_batch_async(3, |_| panic!("written")));
             assert!(cancelled.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
         }
-        // The future has left no waker registered, and hasn't used up a sequence.
+        // The dropped future must not leave its waker registered, or use up a sequence.
         assert_eq!(Arc::strong_count(&woken), 2);
         gate.open();
         assert_eq!(producer.publish(|event| *event = 4).expect("open"), 4);
@@ -207,7 +207,7 @@ macro_rules! ended {
             match end {
                 0 => monitor.drain(),
                 1 => monitor.halt(),
-                // The value differs from the sequence, so the stage panics.
+                // Let the stage continue. It panics, because the event's value differs from its sequence.
                 _ => gate.open(),
             }
             let closed = sleeps.join().expect("no panic");

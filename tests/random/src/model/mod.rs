@@ -134,8 +134,9 @@ macro_rules! against_a_model {
                         Op::Drop => {}
                         _ => {
                             if model.leaks(by) && !op.waits() {
-                                // The stage passes gaps asynchronously, so a single attempt could come too
-                                // early.
+                                // Abort the leaked claim now, and wait until the stage has skipped the
+                                // resulting gap. Otherwise the result of a non-blocking operation would
+                                // depend on timing.
                                 drop(producers[by].try_claim(0).expect("open"));
                                 model.abort(by);
                                 model.settle(&monitor);

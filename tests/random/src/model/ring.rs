@@ -129,8 +129,7 @@ impl Model {
         let (count, how, becomes, panics) = match *op {
             Op::One { how, panics } => (1, how, Fate::Published, panics),
             Op::Many { count, how, panics } => (count, how, Fate::Published, panics),
-            // Translators have no `offer` variant, and are only used with a timeout that the test never
-            // reaches.
+            // `publish_with` has no `offer` variant, and is never called with a timeout that expires.
             Op::With { how, panics } => (1, plain(how), Fate::Published, panics),
             Op::ManyWith { count, how, panics } => (count, plain(how), Fate::Published, panics && count > 0),
             Op::Claim { count, how, fate } => {

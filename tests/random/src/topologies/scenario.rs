@@ -126,7 +126,8 @@ impl Scenario {
 fn first(ring: usize) -> impl Strategy<Value = Sequence> {
     let rounds = (1_i64 << 30) * ring as i64;
     let places = vec![1 << 31, 1 << 32, rounds, 3 * rounds, 1 << 53, 1 << 59];
-    // No scenario uses more than 3 × 24 × 12 sequences, plus gaps.
+    // The last case leaves at least 1,000 sequences, which is enough: no scenario uses more than 3 × 24 × 12
+    // sequences, plus gaps.
     prop_oneof![
         3 => Just(0),
         2 => (select(places), 0..200_i64).prop_map(|(place, before)| place - before),
@@ -171,7 +172,8 @@ impl StageCase {
 
 impl Waiting {
     fn any() -> impl Strategy<Value = Self> {
-        // Strategies that never sleep are rare, because there are more threads than cores.
+        // Rarely choose strategies that never sleep. They are slow when there are more threads than cores, as
+        // in this test.
         select(vec![
             Self::Busy,
             Self::Hint,

@@ -21,7 +21,8 @@ use super::Lowered;
 pub(crate) use settings::prepare;
 pub(super) use stages::check as check_stages;
 
-/// Checks the order of a service's stages, and plans its ring. Returns the plan as it is declared.
+/// Checks the order of a service's stages, and stores the plan of its ring in `service`. Returns a second
+/// plan, with the stages as the user declared them.
 pub(super) fn plan(
     body: &Body,
     service: &mut Service,

@@ -74,7 +74,8 @@ impl Order<'_> {
         self.plan.order().iter().rev().find_map(|stage| Some((*stage, self.write(*stage, field)?)))
     }
 
-    /// Reports the first of `logs` that isn't upstream of the stage. Returns true if there is one.
+    /// Checks that the stage runs after each of the log stages (`journal`, `replicate`) in `logs`. Returns
+    /// true if it reported an error.
     fn misses(
         &self,
         stage: StageId,
@@ -134,8 +135,9 @@ impl Order<'_> {
         false
     }
 
-    /// Reports each replayed stage that directly follows an effect. On a standby, an effect waits for the
-    /// leader, and the effect's `on_error` can withhold events.
+    /// Reports each stage that directly follows an effect and isn't an effect itself. Such a stage would
+    /// behave differently in a replay or on a standby. A replay skips effects, an effect on a standby waits
+    /// for the leader, and an effect's `on_error` can withhold events.
     fn after_effects(&self, reported: &[StageId], report: &mut Report) {
         for stage in self.lowered.graph.stages().filter(|stage| !self.is_effect(*stage)) {
             let mut upstreams = self.plan.upstreams(stage).iter();

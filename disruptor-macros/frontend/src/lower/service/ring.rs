@@ -7,7 +7,8 @@ use proc_macro2::{Ident, Span};
 
 use crate::lower::{Lowered, fusion, indices, threads};
 
-/// Plans the ring for a declaration without errors. `declared` and `plan` include `journal` and `replicate`.
+/// Plans the ring for a declaration without errors. The arguments `declared` and `plan` still include
+/// `journal` and `replicate`, but the result doesn't.
 pub(super) fn plan(
     body: &Body,
     service: &Service,
@@ -101,8 +102,8 @@ fn add(ring: &mut Lowered, name: &Ident, upstreams: &[StageId], access: Access) 
     stage
 }
 
-/// Puts an added stage on the thread of its last upstream stage, directly after that stage, provided that it
-/// then never has to wait for another thread. Otherwise the added stage gets its own thread.
+/// Chooses the thread for the collector or for `clear`. The stage is fused after its last upstream stage,
+/// unless it would then have to wait for a stage on another thread. In that case it gets its own thread.
 fn place(stage: StageId, ring: &Lowered, plan: &Plan, threads: &mut Vec<Vec<StageId>>) {
     let upstreams = plan.upstreams(stage);
     for thread in threads.iter_mut() {

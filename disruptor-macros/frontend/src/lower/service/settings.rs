@@ -18,7 +18,7 @@ pub(crate) fn prepare(body: &mut Body, service: &Service, report: &mut Report) {
         let help = "begin the declaration with `pub struct Bank;`, and start it with `Bank { … }.service()`";
         report.error(place, "a service must have a name", help);
     }
-    // `settings::check` reports a missing event type for any stage that lists a field.
+    // Report a missing event type here, and set the flag so that `settings::check` doesn't report it again.
     if !body.settings.event_has_error && body.settings.event.is_none() && body.named.is_some() {
         named::event(body, report);
         body.settings.event_has_error = true;

@@ -6,7 +6,8 @@ use disruptor_topology::Target;
 
 use crate::lower::{Lowered, named};
 
-/// Reports everything in a stage that a replay couldn't repeat.
+/// Reports any feature of a stage that a service doesn't allow, because a replay couldn't reproduce its
+/// behaviour.
 pub(in crate::lower) fn check(body: &Body, service: &Service, lowered: &Lowered, report: &mut Report) {
     for clause in &body.stages {
         let (name, stage) = (&clause.name, service.stage(&clause.name));
@@ -66,7 +67,8 @@ fn arguments(clause: &StageClause, stage: &ServiceStage, report: &mut Report) {
     }
 }
 
-/// Checks a stage that runs again in a replay, where the batches and the timing differ.
+/// Checks a stage that runs again during a replay. Such a stage must not depend on batch boundaries or on
+/// timing, because both differ in a replay.
 fn replayed(clause: &StageClause, report: &mut Report) {
     let (name, options) = (&clause.name, &clause.options);
     if clause.args().iter().any(|arg| matches!(arg, Arg::EndOfBatch)) {
