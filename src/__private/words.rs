@@ -175,8 +175,8 @@ pub mod arguments {
     pub const sequence: Sequence = 0;
     /// True for the last event that is currently available. This is a good time to flush buffered output.
     pub const end_of_batch: bool = true;
-    /// In a state stage of a service: a `&mut Context`, which has the time, ids, random numbers, timers and
-    /// outputs. A replay gets the same values.
+    /// In a stateful stage of a service: a `&mut Context`, which has the time, ids, random numbers, timers
+    /// and outputs. A replay gets the same values.
     pub const context: super::Word = super::Word;
 }
 

@@ -16,7 +16,7 @@ use quote::{format_ident, quote};
 use super::named::{self, Field, fields};
 use super::{editor, error, errors, progress_words, stages, value};
 
-/// Decides which stages get a field in the service's struct. A state stage gets a field for its initial
+/// Decides which stages get a field in the service's struct. A stateful stage gets a field for its initial
 /// state. Any other stage gets a field for its handler, unless the declaration defines the handler.
 fn take_fields(body: &mut Body, service: &Service, plan: &ExpansionPlan) {
     named::take_ring(body);

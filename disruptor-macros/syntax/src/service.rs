@@ -50,7 +50,7 @@ pub struct ServiceStage {
 #[derive(Clone, Copy)]
 #[doc(hidden)]
 pub enum Parameter<'a> {
-    /// The state, which is the first parameter in a state stage, and its type.
+    /// The state, which is the first parameter in a stateful stage, and its type.
     State(&'a Expr),
     /// `context`, and where it is written.
     Context(Span),

@@ -9,7 +9,7 @@ use crate::stages::{Effect, Plain, Stateful};
 use crate::state::State;
 use crate::wiring::Wiring;
 
-/// What the field of a state stage accepts: the initial state, or [`Elsewhere`].
+/// What the field of a stateful stage accepts: the initial state, or [`Elsewhere`].
 #[diagnostic::on_unimplemented(
     message = "`{Self}` isn't the state of this stage, which is `{S}`",
     note = "pass the initial `{S}`, or `Elsewhere` if another process runs the stage"
@@ -59,7 +59,7 @@ pub fn plain<D: Declaration>(
     Ok(runs_here(wiring, stage, has_handler)?.then(|| wiring.plain(stage)))
 }
 
-/// Creates a worker of a state stage, unless the stage runs in another process.
+/// Creates a worker of a stateful stage, unless the stage runs in another process.
 ///
 /// # Errors
 /// Fails if no process can run the stage, or if its state can't be loaded.

@@ -1,4 +1,4 @@
-//! Shards of plain stages and of state stages.
+//! Shards of plain stages and of stateful stages.
 
 use std::collections::HashMap;
 

@@ -58,7 +58,7 @@ fn missing(args: &[String], handler: &Expr) -> Option<&'static str> {
     (!known && closure.parameters.len() == args.len() + 1).then_some(word)
 }
 
-/// How messages show the first parameter of a state stage.
+/// How messages show the first parameter of a stateful stage.
 const STATE: &str = "the state";
 
 /// Returns a parameter as it is written in the argument list.

@@ -153,7 +153,7 @@ fn kind(name: &Ident, rest: &[TokenTree], stage: &mut ServiceStage, report: &mut
     let lacks_type = *name == "state" && rest.iter().all(|token| is_punct(token, ':'));
     if lacks_type {
         report.error(name.span(), "`state` needs the type of the state", "write `{ state: YourType }`");
-        // The stage still counts as a state stage, which avoids follow-on errors.
+        // The stage still counts as a stateful stage, which avoids follow-on errors.
         stage.state = Expr::of(&[Ident::new("_", name.span()).into()]);
     }
     lacks_type

@@ -27,7 +27,7 @@ pub(super) fn check(body: &Body, service: &Service, lowered: &Lowered, plan: &Pl
             order.misses(stage, &[journal, replicate], &format!("the effect `{name}`"), place, report)
                 || order.effect_writes(stage, reply, report)
         } else {
-            let what = format!("the state stage `{name}`");
+            let what = format!("the stateful stage `{name}`");
             options.state.is_some() && order.misses(stage, &[journal], &what, place, report)
         };
         if is_wrong || order.changes_input(stage, &[journal, replicate], input, report) {

@@ -14,7 +14,7 @@ pub(in crate::lower) fn check(body: &Body, service: &Service, lowered: &Lowered,
         if let (Some(effect), Some(_)) = (stage.effect, &stage.state) {
             let text = format!("`{name}` can't have both `state` and `effect`");
             let help =
-                "split it in two: a state stage that writes a field, then an effect that reads the field";
+                "split it in two: a stateful stage that writes a field, then an effect that reads the field";
             report.error(effect, text, help);
             continue;
         }
@@ -37,9 +37,9 @@ pub(in crate::lower) fn check(body: &Body, service: &Service, lowered: &Lowered,
 fn arguments(clause: &StageClause, stage: &ServiceStage, report: &mut Report) {
     let name = &clause.name;
     if let Some((_, context)) = stage.context.filter(|_| stage.state.is_none()) {
-        let text = format!("`{name}` takes `context`, but only a state stage has a context");
+        let text = format!("`{name}` takes `context`, but only a stateful stage has a context");
         let help = format!(
-            "add `{{ state: YourType }}` to `{name}`, or let a state stage copy the value to a field"
+            "add `{{ state: YourType }}` to `{name}`, or let a stateful stage copy the value to a field"
         );
         report.error(context, text, help);
     }
@@ -78,7 +78,7 @@ fn replayed(clause: &StageClause, report: &mut Report) {
     }
     if let Some(timeout) = &options.timeout {
         let text = format!("`{name}` has a `timeout`, but a replay has no pauses");
-        let help = "set a timer with `context.set_timer` in a state stage, or move `timeout` to an effect";
+        let help = "set a timer with `context.set_timer` in a stateful stage, or move `timeout` to an effect";
         report.error(timeout.place(), text, help);
     }
     if let Some(policy) = &options.on_error {
