@@ -38,8 +38,8 @@ fn main() -> Result<(), BoxError> {
         < parse -> handle >
     };
     let (received, _) = pipeline.run(|producer| -> Result<(), BoxError> {
-        // Wait for a datagram before claiming a slot, because a full ring may have room again by the time the
-        // datagram arrives.
+        // Wait for a datagram before trying to claim a slot. A datagram is then dropped only if the ring is
+        // full when it arrives.
         while socket.peek(&mut [0])? > 0 {
             match producer.try_publish(|order| order.length = socket.recv(&mut order.datagram).unwrap_or(0)) {
                 Err(TryPublishError::Full) => {

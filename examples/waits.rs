@@ -20,7 +20,8 @@ use disruptor_pipeline::{Closed, disruptor};
 /// The default number of events in the sparse stream.
 const EVENTS: usize = 4_000;
 const PAUSE: Duration = Duration::from_micros(200);
-/// The length of a long pause, and the number of sparse events for each event that follows a long pause.
+/// The length of a long pause. One event after a long pause is measured for every `SELDOM` events of the
+/// sparse stream.
 const LONG_PAUSE: Duration = Duration::from_millis(30);
 const SELDOM: usize = 50;
 const IDLE: Duration = Duration::from_secs(1);
@@ -227,7 +228,7 @@ fn share_of_a_core<E>(busy: impl FnOnce() -> Result<(), E>) -> Result<Share, E> 
     busy()?;
     let (wall, after) = (begun.elapsed(), processor_times());
     Ok(before.zip(after).map(|(before, after)| {
-        // Threads that have ended in the meantime are left out.
+        // Threads that have exited in the meantime aren't counted.
         let taken = after.iter().map(|(thread, time)| time - before.get(thread).unwrap_or(&0));
         taken.sum::<u64>() as f64 / wall.as_nanos() as f64
     }))

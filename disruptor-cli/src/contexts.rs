@@ -64,7 +64,8 @@ impl Contexts {
     pub(crate) fn read() -> Result<Self, Failure> {
         match path() {
             Ok(path) => Self::read_from(&path),
-            // A missing path isn't an error here, because only commands that store a context need it.
+            // If there is no configuration directory, there are no contexts. That is only an error for
+            // commands that store a context.
             Err(_) => Ok(Self::default()),
         }
     }

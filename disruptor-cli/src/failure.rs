@@ -115,7 +115,7 @@ impl From<Error> for Failure {
         };
         let mut failure = Self { stored: error.stored(), ..Self::new(code, error.text()) };
         match error {
-            // Each problem has its own hint.
+            // Add no general hint, because each listed problem has its own hint.
             Error::Refused(refusal) if !refusal.problems.is_empty() => failure.problems = refusal.problems,
             error => failure.help = hint(&error).or_else(|| error.help().map(str::to_owned)),
         }
@@ -123,8 +123,8 @@ impl From<Error> for Failure {
     }
 }
 
-/// Returns a hint that names CLI commands and options. It replaces a hint that names API routes or client
-/// methods.
+/// Returns a hint in terms of CLI commands and options, to replace the server's or client's hint about API
+/// routes or client methods.
 fn hint(error: &Error) -> Option<String> {
     use api::Code::*;
     let Error::Refused(refusal) = error else {

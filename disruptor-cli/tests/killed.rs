@@ -204,7 +204,7 @@ fn every_acknowledged_event_survives_kills_once_and_in_order() {
         thread::sleep(Duration::from_millis(100));
         shared.stops.store(true, Ordering::Relaxed);
         let numbers: Vec<u64> = clients.into_iter().map(|client| client.join().expect("no panic")).collect();
-        // The reader waits for events until its connection ends.
+        // Kill the server to end the reader, which would otherwise keep waiting for events.
         server.kill();
         (numbers, reader.join().expect("no panic"))
     });

@@ -190,7 +190,8 @@ impl Error {
     pub(crate) fn is_without_effect(&self) -> bool {
         match self {
             Self::Unreachable { was_sent, .. } => !was_sent,
-            // These gateway statuses come from a proxy, which may have forwarded the request.
+            // A 502 or 504 comes from a proxy or a forwarding server, so the request may have reached the
+            // server behind it.
             Self::Refused(refusal) => !matches!(refusal.status, 502 | 504),
             _ => false,
         }

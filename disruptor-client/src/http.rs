@@ -155,7 +155,8 @@ impl Http {
     /// success.
     pub(crate) fn attempt_unchecked(&self, call: &Call<'_>) -> Result<HttpResponse, Error> {
         let leader = || self.leader.lock().unwrap_or_else(PoisonError::into_inner);
-        // A cluster request must reach this particular server, such as the server that is being promoted.
+        // Cluster commands, such as a promotion, and these service commands act on the server that receives
+        // them. They must therefore never be sent to the cached leader.
         let is_local =
             ["/service/restart", "/service/accept-divergence"].iter().any(|it| call.path.ends_with(it));
         let is_for_leader = call.method != "GET" && !call.path.starts_with("/api/v1/cluster") && !is_local;
@@ -164,7 +165,8 @@ impl Http {
         let mut url = format!("{}{}", known.as_deref().unwrap_or(&self.settings.url), call.path);
         for _ in 0..=MAX_REDIRECTS {
             let response = self.attempt_at(&url, call, None);
-            // The leader may have changed, so ask the configured server again.
+            // The cached leader has failed, and may no longer be the leader. Forget it, so that the next
+            // attempt goes to the configured server.
             if was_known && response.as_ref().map_or(true, |response| response.status().is_server_error()) {
                 *leader() = None;
             }

@@ -193,7 +193,8 @@ impl Message<'_> {
     pub fn publish<T: Serialize + ?Sized>(&self, event: &T) -> Result<Published, Error> {
         let mut line = vec![];
         write_line(event, &mut line).map_err(Error::data)?;
-        // The server would split an array into several events.
+        // The server splits a top-level array into several events. If the event is itself an array, wrap it
+        // in another array.
         if line.first() == Some(&b'[') && self.attributes.is_empty() {
             line.insert(0, b'[');
             line.push(b']');
@@ -312,7 +313,7 @@ impl Message<'_> {
         call.headers.extend(self.compresses.then_some(("content-encoding", "gzip")));
         call.headers.extend(tag.as_deref().map(|tag| ("if-match", tag)));
         call.headers.extend(self.attributes.iter().map(|(name, value)| (name.as_str(), value.as_str())));
-        // A generated key covers a single request, so it has no parts.
+        // Only the caller's own id gets a part number. A generated key is never shared between requests.
         let part =
             self.id.as_ref().zip(self.part).map(|(id, (number, next))| (format!("{id}-{number}"), next));
         match &part {

@@ -202,7 +202,7 @@ impl Lines {
             match gap {
                 Gap::Quiet => {}
                 Gap::End if !self.read.follows => self.has_ended = true,
-                // A server ends its responses when it shuts down.
+                // The server ends a follower's response when it shuts down, so wait and reconnect.
                 Gap::End => retries.sleep(Duration::ZERO, Duration::MAX),
                 Gap::Failed(error) => retries.wait(&self.read.pipeline.client.http.settings, error)?,
             }
@@ -253,7 +253,8 @@ impl Lines {
         let Read { pipeline, start, key, since, .. } = &mut self.read;
         // Only the server can find a start by key or time. Servers that can do so also report the start.
         let is_searched = key.is_some() || since.is_some();
-        // Events that are published during a reconnect must not be missed.
+        // Resolve a relative start to a fixed sequence now. Otherwise a reconnect would resolve it again, and
+        // miss the events that were published in between.
         if !is_searched && let Start::Live | Start::Last(_) = start {
             let now = pipeline.get()?;
             let back =
@@ -287,7 +288,7 @@ impl fmt::Debug for Lines {
 fn sequence_of(line: &[u8]) -> Option<i64> {
     let rest = line.strip_prefix(b"{\"sequence\":")?;
     let end = rest.iter().position(|byte| !byte.is_ascii_digit())?;
-    // A line without a newline was truncated.
+    // Reject a line without a final newline, because it was truncated.
     line.ends_with(b"\n").then_some(())?;
     str::from_utf8(&rest[..end]).ok()?.parse().ok()
 }

@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use crate::error::Error;
 use crate::http::{Call, Http, Settings};
 
-/// Jitter can double a delay, so the maximum is one second.
+/// The backoff between retries. Jitter can double each delay, so the longest actual delay is one second.
 const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
     .with_min_delay(Duration::from_millis(25))
     .with_max_delay(Duration::from_millis(500))

@@ -56,7 +56,8 @@ pub(crate) fn explain(action: &'static str, error: &jetstream::Error) -> Error {
         | ErrorCode::INSUFFICIENT_RESOURCES
         | ErrorCode::MAXIMUM_STREAMS_LIMIT
         | ErrorCode::STREAM_MAX_STREAM_BYTES_EXCEEDED => Error::NoRoom { action, reason },
-        // A NATS cluster returns the same error code whether servers are full or missing.
+        // A NATS cluster returns the same error code for servers that are out of storage and for servers that
+        // are down, so check the message too.
         ErrorCode::CLUSTER_NO_PEERS if reason.contains("insufficient") => Error::NoRoom { action, reason },
         ErrorCode::CLUSTER_NO_PEERS | ErrorCode::STREAM_REPLICAS_NOT_SUPPORTED | ErrorCode::NO_LIMITS => {
             let remedy =

@@ -137,8 +137,8 @@ impl Cluster {
         self.block_on(async || self.connected(action).await)
     }
 
-    /// The client queues requests while it is disconnected, so a request that timed out could still take
-    /// effect later.
+    /// Waits until the client is connected. Call this before sending a request. While disconnected, the
+    /// client would queue the request, which could then take effect long after it has timed out.
     pub(crate) async fn connected(&self, action: &'static str) -> Result<(), Error> {
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         while self.client.connection_state() != State::Connected {
@@ -244,7 +244,8 @@ async fn stay_near(client: Client, login: ConnectOptions, address: ServerAddr, l
                 && jetstream::new(first).query_account().await.is_ok()
                 && client.force_reconnect().await.is_ok()
             {
-                // Back off, or a load-balanced URL would cause constant reconnects.
+                // Back off before the next check. If the first URL is a load balancer, it may lead to a
+                // different server each time, and the node would otherwise reconnect constantly.
                 pause = backoff.next_delay();
             }
         }
@@ -264,7 +265,8 @@ async fn diagnose(client: Client, login: ConnectOptions, servers: Vec<ServerAddr
             });
             faults.extend(futures_util::future::join_all(attempts).await.into_iter().flatten());
         }
-        // A rejection is more informative than a server that is down.
+        // Prefer to report a server that rejected us over a server that is down, because the rejection is
+        // more informative.
         lock(&link).fault = faults.into_iter().min_by_key(|(_, remedy)| remedy.is_none());
     }
 }

@@ -6,8 +6,9 @@
 //! | `NAME` | a delete marker with `{"id": ID}`. Earlier releases write an empty one |
 //! | `deleted/NAME/ID` | an empty delete marker: the tombstone of that pipeline, which stays for good |
 //!
-//! Earlier releases treat every key with a value as a pipeline, and skip delete markers. Reads go to the
-//! bucket's leader, because a stale value from a follower would look like a rollback.
+//! For compatibility, note that earlier releases treat every key that has a value as a pipeline, and ignore
+//! keys with a delete marker. All reads go to the NATS server that leads the bucket. A lagging NATS replica
+//! could return a stale value, which would look as if the list had been rolled back.
 
 use async_nats::jetstream::context::PublishErrorKind;
 use async_nats::jetstream::message::PublishMessage;
@@ -59,7 +60,8 @@ impl Cluster {
             list.slots = slots.buffer_unordered(PARALLEL_REQUESTS).try_collect().await?;
             for (name, slot) in &list.slots {
                 if let Content::Deleted(Some(id)) = slot.content {
-                    // The tombstone may have been written after the keys were read.
+                    // Add the tombstone from the slot too, because the pipeline may have been deleted after
+                    // we listed the keys.
                     list.tombstones.insert((name.clone(), id));
                 }
             }
@@ -101,7 +103,7 @@ impl Cluster {
                     break;
                 }
             }
-            // A failure here only wastes space.
+            // Ignore errors, because a leftover log only wastes space.
             let _ = self.delete_log(name, id).await;
             Ok(())
         })
@@ -166,7 +168,7 @@ impl Cluster {
         let refusal = std::error::Error::source(&error).and_then(|it| it.downcast_ref::<jetstream::Error>());
         match refusal {
             _ if error.kind() == PublishErrorKind::WrongLastSequence => Ok(false),
-            // A cluster returns this code while the other change is still in flight.
+            // A NATS cluster returns this code if a concurrent write to the key is still in flight.
             Some(it) if it.error_code() == ErrorCode::STREAM_WRONG_LAST_SEQUENCE_CONSTANT => Ok(false),
             Some(refusal) => Err(explain(action, refusal)),
             None => Err(self.unanswered(action, error)),

@@ -54,7 +54,7 @@ impl Listing {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Content {
-    /// Nothing.
+    /// The name is unused.
     #[default]
     Vacant,
     /// The name belongs to this pipeline.
@@ -113,8 +113,8 @@ pub struct List {
     pub tombstones: BTreeSet<(String, u64)>,
     /// When NATS created the list, in microseconds since 1970.
     pub created_micros: u64,
-    /// The number of keys, and the revision and time of the last change. A rollback also changes these
-    /// values.
+    /// Used to detect changes of the list, including a rollback: the number of keys, and the revision and
+    /// time of the last write.
     pub(crate) version: (u64, u64, i128),
 }
 

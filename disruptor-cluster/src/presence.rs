@@ -140,8 +140,9 @@ impl Evidence {
             return false;
         }
         let absence = now - *self.absent_since.get_or_insert(now);
-        // Earlier versions never respond to pings, and the node may have restarted with such a version. After
-        // an outage of NATS, nodes reconnect at different times.
+        // Count the node as exited only if it has responded earlier on this same connection. After a NATS
+        // outage, it may just be slower to reconnect than we were. Also stop after one lease period, because
+        // the node may have restarted with an older release that never responds to pings.
         self.seen_on == Some(connection) && (MIN_ABSENCE..lease).contains(&absence)
     }
 }

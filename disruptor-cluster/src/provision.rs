@@ -42,7 +42,7 @@ impl Cluster {
             let config = &mut info["config"];
             if config["max_bytes"].as_i64().is_some_and(|bytes| (0..self.keep_bytes()).contains(&bytes)) {
                 config["max_bytes"] = self.keep_bytes().into();
-                // The smaller log still works, and `check_streams` reports it.
+                // Ignore errors. The log still works with its old limit, and `check_streams` warns about it.
                 let _ = self.update_stream("enlarge the log", &name, config).await;
             }
         } else {
@@ -51,7 +51,8 @@ impl Cluster {
                 return Err(deleted());
             }
             self.add_log(pipeline, id).await?;
-            // If the pipeline was deleted concurrently, the deletion missed this new log.
+            // Check again after creating the log. If another node deleted the pipeline in the meantime, we
+            // must delete the new log ourselves.
             if self.has_tombstone(pipeline, id).await? {
                 self.delete_log(pipeline, id).await?;
                 return Err(deleted());
@@ -169,7 +170,8 @@ impl Cluster {
         };
         let mut response = self.add_stream(ACTION, &config).await?;
         if response.as_ref().is_err_and(|error| error.error_code() == ErrorCode::STREAM_MAX_BYTES_REQUIRED) {
-            // The account must allow streams of size `keep`, or no log would work.
+            // This account requires a size limit for each stream. A limit of at most `keep` is safe, because
+            // the logs need that size anyway.
             config.max_bytes = LIST_BYTES.min(self.keep_bytes());
             response = self.add_stream(ACTION, &config).await?;
         }

@@ -25,7 +25,7 @@ impl Cluster {
                 let Some(reply) = request.reply else { continue };
                 let (client, respond) = (client.clone(), Arc::clone(&respond));
                 tokio::spawn(async move {
-                    // Without a response, the other node times out.
+                    // If `respond` panics, no response is sent, and the requesting node times out.
                     if let Ok(response) = tokio::task::spawn_blocking(move || respond(&request.payload)).await
                     {
                         let _ = client.publish(reply, response.into()).await;
@@ -44,7 +44,8 @@ impl Cluster {
     /// [`max_request_bytes`](Self::max_request_bytes). The node may still have received the request.
     pub fn request(&self, node: &str, request: Vec<u8>, timeout: Duration) -> Result<Option<Vec<u8>>, Error> {
         let request = Request::new().payload(request.into()).timeout(None);
-        // The client's own timeout doesn't cover the wait for room in its queue.
+        // Add our own timeout, because the NATS client's timeout doesn't cover the time spent waiting for
+        // space in its send queue.
         let response = self.block_on(async || {
             let sent = self.client().send_request(self.request_subject(node), request);
             tokio::time::timeout(timeout, sent).await

@@ -182,7 +182,8 @@ fn a_thousand_pipelines_of_each_node_are_known_everywhere() {
                 assert_eq!(members.leader(&format!("pipeline-{number}")).unwrap().name, name);
             }
         }
-        // A takeover in a later epoch counts, even before the former leader has noticed.
+        // The node with the later epoch counts as the leader, even while the former leader still claims the
+        // role.
         nodes[1].register(Pipeline::new("pipeline-300", Role::Leader).epoch(8)).unwrap();
         nodes[0].unregister("pipeline-999");
         for node in &nodes {
@@ -200,7 +201,8 @@ fn a_watch_returns_with_the_first_change_or_at_its_deadline() {
     within("watching", || {
         let (first, second) = (start(settings("first")), start(settings("second")));
         let mut seen = first.members();
-        // A node that has just started may still be filling in its own entry.
+        // Wait until the member list stops changing, because a node that has just started may still be
+        // updating its own entry.
         while let Some(members) = first.watch(&seen, Duration::from_millis(20)) {
             seen = members;
         }
@@ -221,7 +223,8 @@ fn an_address_in_use_and_seeds_that_cannot_work_are_refused_with_the_remedy() {
     let error = first.join("127.0.0.1", LONG).unwrap_err();
     assert!(error.to_string().contains("write it as `host:port`"), "{error}");
 
-    // This isn't a loopback address, but it still reaches this socket.
+    // `0.0.0.0` isn't a loopback address, so the join must be rejected. If a packet were sent anyway, this
+    // socket would receive it.
     let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
     silent.set_nonblocking(true).unwrap();
     let port = silent.local_addr().unwrap().port();

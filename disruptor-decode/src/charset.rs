@@ -48,7 +48,8 @@ impl Charset {
             Self::Utf16(decoder) => from_utf16(decoder, &chunk, is_last),
             Self::Unknown(head) => {
                 let head = if head.is_empty() { chunk } else { [head, &chunk[..]].concat().into() };
-                // Decide after only two ASCII characters, because a client may send a short line and then
+                // Detecting the encoding normally takes four bytes, but two ASCII characters are enough to
+                // choose UTF-8. Don't wait for more, because a client may send a very short line and then
                 // wait for the response.
                 let is_ascii = |byte: &u8| matches!(byte, b'\t' | b'\n' | b'\r' | b' '..=b'~');
                 if !is_last && head.len() < 4 && !head.get(..2).is_some_and(|it| it.iter().all(is_ascii)) {
@@ -84,7 +85,8 @@ fn sniff(head: &[u8]) -> Result<(&'static Encoding, usize), Error> {
         [0xFF, 0xFE, 0, 0, ..] | [0, 0, 0xFE, 0xFF, ..] => {
             Err(Error::new(ErrorKind::Encoding, "the text is in UTF-32").help("save it as UTF-8"))
         }
-        // JSON begins with an ASCII character, which has a zero byte in UTF-16.
+        // In UTF-16, the `{` or `[` after the byte order mark would be paired with a zero byte. Here the zero
+        // bytes have been stripped.
         [0xFF, 0xFE, b'{' | b'[', 1..=255, ..] | [0xFE, 0xFF, b'{' | b'[', 1..=255, ..] => {
             let error = Error::invalid("the text starts like UTF-16, but its zero bytes are missing");
             Err(error.help("`curl --data` removes them: use `curl --data-binary @FILE`"))

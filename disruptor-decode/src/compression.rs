@@ -11,7 +11,7 @@ use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 const CONTAINERS: [(&[u8], &str); 9] = [
     (b"\x1f\x8b", "gzip"),
     (b"\x28\xb5\x2f\xfd", "zstd"),
-    // pzstd begins with a frame that readers skip.
+    // Files written by pzstd begin with a skippable zstd frame.
     (b"\x50\x2a\x4d\x18", "zstd"),
     (b"\xfd7zX", "xz"),
     (b"BZh9", "bzip2"),
@@ -164,11 +164,12 @@ impl<R: BufRead, F: FnMut(usize) -> io::Result<()>> Zstd<R, F> {
         // A reused decoder would keep the buffer of an earlier frame, which the reservation doesn't cover.
         self.decoder = FrameDecoder::new();
         self.decoder.init(&self.staged[..]).map_err(io::Error::other)?;
-        // The content's size is 0 if the header doesn't state it.
+        // `content_size` returns 0 if the frame header doesn't include the size.
         let content = Some(self.decoder.content_size()).filter(|bytes| *bytes > 0);
         let window = window_bytes(&self.staged).into_iter().chain(content).min().unwrap_or(0);
         self.window_bytes = usize::try_from(window).unwrap_or(usize::MAX / 4);
-        // The library's buffer doubles as it grows, and must be larger than the window.
+        // Reserve twice the window, because the library's buffer must be larger than the window and grows by
+        // doubling.
         (self.reserve)(2 * self.window_bytes + STATE_BYTES)?;
         self.staged.clear();
         (self.is_in_frame, self.has_checksum) = (true, descriptor & 4 != 0);

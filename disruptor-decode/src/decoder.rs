@@ -167,7 +167,8 @@ impl Decoder {
         self.end = if error.is_some() { End::Open } else { end };
         self.charset_error = error;
         if self.text.is_empty() {
-            // Most chunks start at a line boundary, so they aren't copied.
+            // Nothing is left over from the previous chunk, so use this chunk without copying it. This is the
+            // common case.
             self.text = chunk;
         } else if !chunk.is_empty() {
             let mut text = BytesMut::from(std::mem::take(&mut self.text));

@@ -52,8 +52,8 @@ impl Events {
         Self::find_at_most(body, takes_text, usize::MAX)
     }
 
-    /// Like [`find`](Self::find), but limits the number of events. The index of a very short event is larger
-    /// than the event itself.
+    /// Like [`find`](Self::find), but limits the number of events. Use this to bound memory: the index entry
+    /// for a very short event is larger than the event itself.
     ///
     /// # Errors
     /// Fails like [`find`](Self::find), or with [`ErrorKind::TooLarge`] if there are more than `max_events`.
@@ -72,7 +72,7 @@ impl Events {
             let begin = part.as_ptr().addr() - json.as_ptr().addr();
             begin..begin + part.len()
         };
-        // Most requests have one event on one line.
+        // Fast path for the most common request, which has one event on one line.
         let event = json.trim_ascii();
         if event.starts_with('{')
             && memchr::memchr2(b'\n', b'\r', event.as_bytes()).is_none()
@@ -81,7 +81,7 @@ impl Events {
             let ranges = iter::once(range_of(event)).collect();
             return Ok(Self::new(text, ranges, true));
         }
-        // Larger requests usually contain an array.
+        // Next, try an array of events, which is the usual format of larger requests.
         if let Some(ranges) = find_elements(json.as_bytes(), max_events) {
             check_count(ranges.len())?;
             return Ok(Self::json(text, ranges));
@@ -100,7 +100,7 @@ impl Events {
             return Err(Error::no_event());
         }
         if ranges.len() == 1 && event.starts_with('[') {
-            // This pass only counts the elements, which takes no memory.
+            // Count the elements first, which allocates nothing, and check the limit before collecting them.
             let count = serde_json::from_str::<Vec<IgnoredAny>>(json).map_or(0, |elements| elements.len());
             check_count(count)?;
             let elements: Vec<&RawValue> =

@@ -102,7 +102,8 @@ impl Lines {
                     ranges.push(begin..begin + line.strip_suffix(b"\r").unwrap_or(line).len());
                 }
             } else {
-                // In concatenated files, each file may begin with a byte order mark.
+                // Skip a byte order mark at the start of any line, because the input may consist of several
+                // concatenated files.
                 let skipped = if line.starts_with(BOM) { BOM.len() } else { 0 };
                 let value = line[skipped..].trim_ascii_end();
                 let is_utf8 = || valid.is_none_or(|valid| at <= valid) || str::from_utf8(value).is_ok();

@@ -80,7 +80,8 @@ impl Values {
                         (begin + length, if state == State::Outside { state } else { State::AfterElement })
                     }
                     Err(invalid) => {
-                        // After an error in an array, there is no way to find its next element.
+                        // An error inside an array is fatal, because there is no reliable way to find the
+                        // next element.
                         error = Some(if state == State::Outside { invalid } else { invalid.fatal() });
                         (begin + 1, State::Discarding)
                     }

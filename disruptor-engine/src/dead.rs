@@ -53,7 +53,8 @@ impl DeadLetter<'_> {
     /// # Errors
     /// Fails like [`Publisher::publish`].
     pub fn send_again(&self, message: Message<'_>, to: &mut Publisher) -> Result<Receipt, PublishError> {
-        // The id doesn't use the dead letter's number, which differs between replicas.
+        // Build the id from the event's sequence rather than the dead letter's number, because the number
+        // differs between replicas.
         let id = format!("dead/{}/event-{}", self.consumer, self.event.sequence);
         to.publish(message.id(&id))
     }
@@ -82,8 +83,9 @@ impl Consumer {
         let outcome = Outcome::Dead(cut_reason(&reason).to_owned());
         self.make_room(named, &outcome)?;
         let letters = DeadLetters::of(&self.core)?;
-        // The dead letter is written without holding the fence's guard. The write blocks on a full disk, and
-        // holding the guard would then prevent the stream from closing. The dead letters have their own lock.
+        // Check that this stream still owns the directory, but release the fence's guard before writing the
+        // dead letter. That write blocks while the disk is full, and the stream can't close while the guard
+        // is held. The dead-letter stream is protected by its own lock.
         self.core.consumers.fence.guard(|| Ok(()))?;
         letters.add(&named.name, sequence, &reason, stored)?;
         files::point("dead.added");
@@ -100,7 +102,7 @@ impl DeadLetters {
         }
         let max_bytes = core.options.max_event.saturating_add(MAX_HEAD_BYTES).max(4 << 20);
         let segment_bytes = (max_bytes as u64).min(1 << 30).next_multiple_of(1 << 20) + (1 << 20);
-        // There are few dead letters, and they are rarely read.
+        // Use a small ring and window, because dead letters are few and rarely read.
         let options = Options::new().ring(64).window(1 << 20).max_event(max_bytes);
         let options = options.memory(core.options.memory.clone());
         let options = options.segment_size(segment_bytes.clamp(16 << 20, 1 << 30));

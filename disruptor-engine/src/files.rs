@@ -180,7 +180,7 @@ pub(crate) fn read_sequence(path: &Path) -> Result<Option<Sequence>, Error> {
     };
     let mut bytes = [0; 8];
     match file.read_exact_at(&mut bytes, 4) {
-        // The damage is reported only when the contents are read.
+        // The file is truncated. Don't fail here: the error is reported later, when the whole file is read.
         Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(Some(0)),
         read => read.map(|()| Some(Sequence::from_le_bytes(bytes))).map_err(Error::io("read", path)),
     }

@@ -218,8 +218,8 @@ impl Tracker {
         }
         if reading.position != before.position {
             if self.stalled_since.is_some_and(|since| now - since >= LONG_STALL) {
-                // The retries have already been reported as a stall. A consumer that has recovered no longer
-                // counts as failing.
+                // The consumer has recovered from a long stall. Its failed retries were already reported as
+                // that stall, so don't count them toward the limit on errors.
                 self.samples.iter_mut().for_each(|sample| sample.reading.errors = reading.errors);
             }
             (self.stalled_since, self.furthest, self.errors_before) = (None, None, reading.errors);
@@ -249,8 +249,8 @@ impl Tracker {
         let is_long = |duration: &Duration| *duration >= limits.busy_for;
         let stalled = self.stalled_since.map(|since| time - since);
         let standing = match reading.busy_for.filter(is_long) {
-            // Consecutive retries that each hang until a timeout count as one stall, which can become
-            // critical.
+            // If every retry hangs until a timeout, each call is short but the consumer stays stuck. Use the
+            // duration of the whole stall, so that the alert can become critical.
             Some(busy) => Some((AlertReason::Stuck, busy.max(stalled.unwrap_or_default()))),
             None => stalled.filter(is_long).map(|stalled| (AlertReason::Stalled, stalled)),
         };
@@ -281,7 +281,7 @@ impl Tracker {
         let speed = reached(&reading).saturating_sub(reached(&first.reading)) as f64 / seconds;
         let least = self.samples.range(start..).fold(reading.waiting, |min, it| min.min(it.reading.waiting));
         let growth = (reading.waiting as f64 - first.reading.waiting as f64) / seconds;
-        // A consumer that makes no progress is stalled, not behind.
+        // A consumer that makes no progress at all is reported as `Stalled` instead of `Behind`.
         let is_behind = speed > 0.0 && least as f64 >= speed * MAX_BACKLOG_TIME.as_secs_f64();
         is_behind.then_some(Trend { speed, growth })
     }

@@ -150,7 +150,8 @@ mod tests {
         assert_eq!(explain(&explained), explained);
         assert!(explain(&Error::Thread(io::Error::from_raw_os_error(EAGAIN))).contains("TasksMax"));
         assert!(explain(&file(ENOMEM)).contains("vm.max_map_count"));
-        // A socket timeout has the same error number as a failure to create a thread.
+        // `EAGAIN` alone must not produce the advice about threads, because a socket timeout has the same
+        // error number.
         assert_eq!(advice_for(&file(EAGAIN).to_string()), None);
     }
 }

@@ -59,7 +59,8 @@ fn work(directory: &Path) -> Result<u64, BoxError> {
         let _ = publisher.publish_as(number, Message::default().id(&number.to_string()))?;
     }
     let mut patience = Patience::default();
-    // An agent that has nothing left to handle still loads its state.
+    // Also wait for the sum. An agent without lag may still be loading its state, and reports the sum only
+    // afterwards.
     while sum.load(Ordering::Relaxed) == 0
         || engine.stream().expect("it is durable").committed() < 2 * MESSAGES as i64
         || engine.agents().iter().any(|agent| agent.lag > 0)

@@ -262,7 +262,8 @@ fn a_consumer_that_is_too_slow_gets_the_new_start_of_the_stream() {
         let stream = small().keep(Retention::Size(0)).open(scratch.path().join("free")).expect("opened");
         fill(&stream);
         let mut consumer = stream.consumer(Start::At(0));
-        // Retention runs in the background, so the first sequence may advance again.
+        // Retention runs in the background, so the consumer may get `Gone` several times before it reaches a
+        // retained event.
         let mut start = 0;
         let read = loop {
             match consumer.next() {
@@ -333,7 +334,8 @@ fn back_pressure_refuses_events_until_the_consumer_catches_up() {
         let mut publisher = stream.publisher();
         let ended = loop {
             match publisher.try_publish("x") {
-                // The ring may also be full briefly while a write is in progress.
+                // The ring may be full just because a write is in progress. Retry until the consumer is what
+                // blocks the journal.
                 Err(PublishError::Full) if stream.committed() <= 10 => {
                     thread::sleep(Duration::from_micros(100))
                 }

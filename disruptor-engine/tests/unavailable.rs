@@ -66,8 +66,8 @@ fn messages_of_agents_are_published_again_if_the_journal_loses_them() {
         let mut consumer = engine.stream().expect("it is durable").consumer(Start::First);
         for number in 0..60 {
             if number % 10 == 5 {
-                // Some writes succeed before the failure, so that any of the messages may be the one that is
-                // lost.
+                // Let a varying number of writes succeed before the failure, so that a different message is
+                // lost each time.
                 fail(scratch.path(), "frame.write.before", number / 10, ENOSPC);
             }
             let id = number.to_string();

@@ -152,7 +152,8 @@ pub(crate) fn compare(left: &str, right: &str) -> Ordering {
     if let (Some(left), Some(right)) = (small_integer(left), small_integer(right)) {
         return left.cmp(&right);
     }
-    // Within the normal range of doubles, distinct decimals of up to 15 digits convert to distinct doubles.
+    // Short literals can be compared as doubles, because distinct decimals of up to 15 digits always convert
+    // to distinct doubles.
     let is_short = |text: &str| text.len() <= 15 && !text.bytes().any(|byte| matches!(byte, b'e' | b'E'));
     if is_short(left) && is_short(right) {
         return to_double(left).partial_cmp(&to_double(right)).unwrap_or(Ordering::Equal);

@@ -164,7 +164,7 @@ pub(crate) fn delete<'a>(mut root: Value<'a>, paths: &[Value<'a>]) -> Outcome<'a
         paths[at].as_array().ok_or_else(wrong)
     };
     let paths = sorted_indices(paths).into_iter().map(path).collect::<Result<Vec<_>, _>>()?;
-    // After a failed charge, the paths aren't sorted.
+    // Stop if the sort exceeded the filter's limit on operations, because the paths are then left unsorted.
     spend(0)?;
     match paths.first() {
         None => {}
@@ -202,7 +202,7 @@ fn delete_members<'a>(members: &mut Map<'a>, keys: &[&Value<'a>]) -> Result<(), 
     if let Some(key) = keys.iter().find(|key| key.as_str().is_none()) {
         return Err(format!("Cannot delete {} field of object", key.type_name()));
     }
-    // Each key may be compared with every member's name.
+    // Charge for the worst case, in which a key is compared with the name of every member.
     let longest = keys.iter().filter_map(|key| key.as_str()).map(|key| key.len()).max().unwrap_or(0);
     spend_scan(members.len().saturating_mul(4 + longest / 8))?;
     match keys {

@@ -218,7 +218,7 @@ impl Program {
             if receive(&result) { Ok(()) } else { Err(Stop::Enough) }
         });
         match flow {
-            // The meter reports an exceeded limit.
+            // An exceeded limit isn't an error here, because `measure` reports it.
             Ok(()) | Err(Stop::Enough | Stop::Exceeded) => Ok(()),
             Err(Stop::Error(Value::String(message))) => Err(Error::new(&message)),
             Err(Stop::Error(value)) => {

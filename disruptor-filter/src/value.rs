@@ -31,7 +31,7 @@ impl Measured for Map<'_> {
 /// An array that is being built.
 pub(crate) type List<'a> = Counted<Vec<Value<'a>>>;
 
-/// A word-sized tag makes the frequent moves of values cheaper.
+/// A JSON value. The enum's tag has the size of a word, which makes moving values cheaper.
 #[derive(Clone, Debug, Default)]
 #[repr(u64)]
 pub(crate) enum Value<'a> {
@@ -198,7 +198,7 @@ impl<T: Container> Deref for Shared<T> {
 impl<T: Container> From<Counted<T>> for Shared<T> {
     #[inline]
     fn from(mut contents: Counted<T>) -> Self {
-        // An empty collection may not have been charged yet.
+        // Charge for the container itself, which hasn't happened yet if no item was ever added.
         let _ = contents.grow(0);
         Self(Rc::new(Contents(contents)))
     }

@@ -147,7 +147,7 @@ mod tests {
                 let length = expected.len() - number as usize % 3000;
                 buffer.truncate(length);
                 expected.truncate(length);
-                // The new bytes are zeroes, not the old contents.
+                // Growing the buffer must append zeroes, and not expose its old contents.
                 buffer.resize(length + 1000);
                 expected.resize(length + 1000, 0);
             }

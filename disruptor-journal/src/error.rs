@@ -115,7 +115,8 @@ pub enum Error {
         sequence: Sequence,
     },
     /// A replay was started in a shared ring that already had events, or a replay into a shared ring was
-    /// interrupted. The stages that outlived the replaying process would get events twice, or miss some.
+    /// interrupted. If the replay went ahead, stages that are still running in other processes would get some
+    /// events twice, or miss some.
     #[error(
         "the shared ring has outlived an earlier process, so a replay would leave its stages with the wrong \
          state: stop all processes of the pipeline, create the ring with `Options::discard`, and replay into \
@@ -182,8 +183,8 @@ pub struct Damage {
     pub expected: String,
     /// What is there.
     pub found: String,
-    /// The file and offset of a later, intact frame. That frame was written after the missing data became
-    /// durable, so the data wasn't simply lost in a crash.
+    /// The file and offset of an intact frame after the damage. This frame was written when the missing data
+    /// was already durable, which proves that a crash didn't cause the loss.
     pub survivor: Option<(PathBuf, u64)>,
 }
 

@@ -259,9 +259,9 @@ impl Journal {
         self.failed.get_or_insert_with(|| error.to_string());
         self.writer.discard();
         if matches!(error, Error::Encode { .. } | Error::TooLarge { .. } | Error::EndMissed { .. }) {
-            // This is not a disk error, so removing the part of the batch that is already written should
-            // succeed. If the removal fails, the journal will contain some of the batch's events at the next
-            // start.
+            // The disk still works after these errors, so try to erase the part of the batch that is already
+            // written. If that fails, the journal will contain some of the batch's events when it is next
+            // opened.
             let _ = self.writer.take_back();
         }
         error
@@ -393,7 +393,8 @@ impl Locked {
             closed: false,
             torn: None,
             history: Vec::new(),
-            // No real sequence has this value, so `resume` fails unless the caller adds a history.
+            // The placeholder -1 makes `resume` fail. A caller that has scanned the segments sets `history`
+            // and `opened` afterwards.
             opened: -1,
             resuming: None,
             turn: stage::Turn::default(),
@@ -419,7 +420,7 @@ fn make_directory(directory: &Path) -> Result<(), Error> {
     let missing: Vec<_> = directory.ancestors().take_while(is_missing).collect();
     for made in missing.into_iter().rev() {
         match fs::create_dir(made) {
-            // Another process has created it meanwhile, or the path is like `made/..`.
+            // Another process has created the directory in the meantime, or the path ends in `..`.
             Err(error) if error.kind() == ErrorKind::AlreadyExists && made.is_dir() => {}
             made_or_not => made_or_not.map_err(Error::io("create", made))?,
         }

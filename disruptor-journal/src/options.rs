@@ -31,9 +31,9 @@ pub enum Check {
     /// Reads the whole journal, so that any damage is found before anything is written.
     #[default]
     All,
-    /// Reads the head of every segment, but reads frames only in the last segments, starting where the data
-    /// may not have been durable. Use this for journals that are too large to read at each start. Damage in
-    /// older segments is found only by `verify` or a replay.
+    /// Reads the head of every segment, but checks frames only in the last segments, which a crash could have
+    /// left incomplete. Use this for journals that are too large to read at each start. Damage in older
+    /// segments is found only by `verify` or a replay.
     Tail,
 }
 
@@ -118,16 +118,16 @@ impl Options {
     }
 
     /// Makes retention keep the events from this sequence on, until
-    /// [`Tail::keep_from`](crate::Tail::keep_from) is called. This option is needed because opening a journal
-    /// may start a new segment, which runs retention before you can get a tail.
+    /// [`Tail::keep_from`](crate::Tail::keep_from) is called. Retention may already run while the journal is
+    /// being opened, so calling that method afterwards could be too late.
     #[must_use]
     pub fn keep_from(mut self, sequence: Sequence) -> Self {
         self.keep_from = sequence;
         self
     }
 
-    /// The maximum number of bytes that are kept for [`Tail::keep_from`](crate::Tail::keep_from), regardless
-    /// of the [`Retention`].
+    /// Limits how many bytes [`Tail::keep_from`](crate::Tail::keep_from) can protect from the [`Retention`]
+    /// policy.
     #[must_use]
     pub fn keep_at_most(mut self, bytes: u64) -> Self {
         self.keep_at_most = bytes;

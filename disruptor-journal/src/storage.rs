@@ -128,8 +128,9 @@ pub(crate) fn largest_group() -> u64 {
 /// After a failed write-back, Linux still serves the pages that it could not write. On ext4, a new write to
 /// such a page may not reach the disk either, although the sync succeeds: the page has to be evicted first.
 pub(crate) fn drop_from_memory(file: &File, path: &Path, range: Range<u64>) {
-    // The kernel writes a dirty page before evicting it, but may evict the page even if that write fails. If
-    // such a failure affects a live writer, the writer's own sync also reports the error.
+    // Sync first. The kernel writes a dirty page before evicting it, but may evict the page even if that
+    // write fails. We can ignore the error here, because a running writer gets the same error from its own
+    // sync.
     let _ = sync(file, path, "doubtful");
     #[cfg(any(target_os = "linux", target_os = "android"))]
     {
@@ -159,8 +160,8 @@ pub(crate) fn is_linked(file: &File, path: &Path) -> Result<(), Error> {
 /// Returns the number of directory entries of a file.
 #[inline]
 fn count_links(file: &File) -> io::Result<u64> {
-    // Don't request any other metadata. After the modification time has been queried, Linux gives the next
-    // write a fresh timestamp, and the following sync takes 50% longer.
+    // Request only the link count. If the modification time is queried too, Linux updates the timestamp on
+    // the next write, which makes the following sync take 50% longer.
     #[cfg(target_os = "linux")]
     if let Ok(found) =
         rustix::fs::statx(file, c"", rustix::fs::AtFlags::EMPTY_PATH, rustix::fs::StatxFlags::NLINK)

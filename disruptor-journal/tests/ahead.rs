@@ -59,7 +59,8 @@ fn segments_are_reused_only_after_their_batch_has_ended() {
         let batch = if round % 5 == 4 { 2000 } else { 150 };
         append(&mut journal, written..written + batch).expect("appended");
         written += batch;
-        // Timing decides which segments get a recycled file, and a segment may be removed while it is listed.
+        // Check in every round, because timing decides which segments get a recycled file. Ignore errors from
+        // `list`, because retention may remove a segment while it is being listed.
         is_reused = is_reused
             || tools::list(scratch.path(), |_| {}).is_ok_and(|it| it.segments.iter().any(|it| it.recycled));
     }
@@ -217,7 +218,7 @@ fn a_retried_batch_can_be_shorter() {
     assert!(read(scratch.path()).expect("whole") == events(0..700));
 }
 
-/// All events of the batch have been written.
+/// Here, the journal has already written the events of the unfinished batch to the file, and must erase them.
 #[test]
 fn a_batch_whose_end_was_missed_is_an_error_and_not_stored() {
     let scratch = scratch_on_disk();

@@ -61,7 +61,7 @@ fn the_command_lists_verifies_and_truncates_journals() {
     assert_eq!(run(directory, &["dump", "--from", "x"], "").status.code(), Some(2));
     assert_eq!(run(&directory.join("none"), &["ls"], "").status.code(), Some(1));
 
-    // This byte is in the second batch.
+    // Damage a byte in the second batch.
     let segment = segments(directory)[0].clone();
     let offset: usize = inspected
         .lines()

@@ -57,7 +57,7 @@ fn every_failing_disk_operation_is_an_error_and_loses_no_durable_event() {
         let all = acknowledged..=acknowledged + 10;
         assert!(all.contains(&(found.len() as i64)), "{step}: {} of {acknowledged}", found.len());
         assert_eq!(found, events(0..found.len() as i64), "{step}");
-        // When the disk works again, a new writer resumes.
+        // Once the disk works again, the journal can be reopened and written.
         let mut journal = small().open(scratch.path()).unwrap_or_else(|error| panic!("{step}: {error}"));
         let next = journal.next_sequence();
         append(&mut journal, next..next + 400).expect("appended");
@@ -105,7 +105,7 @@ fn reopening_to_write_makes_events_of_a_failed_sync_durable() {
     }
 }
 
-/// The machine stops before the new writer appends an event.
+/// Simulates a power failure right after the journal is reopened, before any new event is appended.
 #[test]
 fn a_journal_reopened_after_a_failed_sync_keeps_all_durable_events() {
     for sync in POLICIES {

@@ -64,8 +64,8 @@ fn the_next_writer_fills_an_unfilled_segment() {
 
 #[test]
 fn a_disk_that_fills_up_while_a_segment_is_filled_fails_the_write_that_needs_it() {
-    // The fault occurs after one or two pieces of the 8 MiB segment or the 16 MiB segment. There are 78
-    // events before the 8 MiB segment, and 161 before the 16 MiB segment.
+    // Each fault occurs while the 8 MiB or the 16 MiB segment is being zeroed, after one or two pieces. The 8
+    // MiB segment starts at event 78, and the 16 MiB segment at event 161.
     for (step, passes) in
         [("zeroes.write.before", 188), ("zeroes.write.half", 188), ("zeroes.sync.before", 1)]
     {
@@ -96,7 +96,8 @@ fn a_disk_that_fills_up_while_a_segment_is_filled_fails_the_write_that_needs_it(
     }
 }
 
-/// The journal's own thread failed to prepare a segment that wasn't needed yet.
+/// The disk is full while the background thread prepares a segment, but has space again before the writer
+/// needs that segment.
 #[test]
 fn a_disk_that_has_room_again_in_time_causes_no_error() {
     let scratch = common::scratch();

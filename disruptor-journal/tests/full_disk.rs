@@ -62,7 +62,7 @@ fn a_full_file_system_loses_no_durable_event() {
     journal.close().expect("closed");
     assert_eq!(read(&directory), 400);
 
-    // Repeats this with a smaller file system.
+    // Run out of space again, this time on a smaller file system.
     let tight = SmallFileSystem::mount(&scratch.path().join("tight"), 10 << 20).expect("as before");
     let directory = tight.0.join("day");
     let mut journal = options().open(&directory).expect("it has room");

@@ -193,8 +193,8 @@ fn a_process_killed_at_any_step_keeps_its_durable_events() {
             // The number of times that the background thread reaches a step depends on timing, so this run
             // may not reach the last occurrences.
             if ran.signal.is_none() && pass > 1 {
-                // This sync happens each time the waiting child polls the journal, so the number of
-                // occurrences varies.
+                // Steps named `doubtful.*` don't count as missed. They occur each time the child polls the
+                // journal, so their number always varies.
                 missed += u64::from(!step.starts_with("doubtful."));
                 continue;
             }
@@ -232,7 +232,7 @@ fn check(directory: &Path, ran: &ChildRun, what: &str) {
         let latest = reader.snapshots().latest().expect("whole").expect("what is gone was in a snapshot");
         assert!(latest.sequence >= first, "{what}");
     }
-    // The journal can continue.
+    // The recovered journal must accept new events.
     let mut journal = small().open(directory).expect("opened");
     append(&mut journal, next..next + 200).expect("appended");
     drop(journal);

@@ -168,7 +168,8 @@ impl Disk {
         run(Command::new("losetup").args(["--detach", &device]));
     }
 
-    /// Limits the room on the disk to `left` bytes. Zeroes need room, too.
+    /// Limits the free space on the disk to `left` bytes. Zeroed blocks are turned into holes first, so
+    /// overwriting them needs free space too.
     fn limit(&self, left: u64) {
         let image = self.below.0.join("disk");
         run(Command::new("fallocate").arg("--dig-holes").arg(&image));
@@ -195,10 +196,11 @@ fn check(
     let mut disk = Disk::new(scratch.path(), make, options);
     let directory = disk.directory();
     let mut journal = open(&directory, sync).expect("opened");
-    // The first event fills a segment. The failing write is therefore in the next segment, which also has the
-    // maximum size.
+    // The first event fills a whole segment, so the second event starts a new segment of the maximum size.
+    // The write that fails later goes to this second segment.
     (0..2).for_each(|sequence| journal.append(&event(sequence), true).expect("there is room"));
-    // New segments are filled with zeroes, and the disk won't have space for that.
+    // Wait until the next segment has been preallocated. Once the disk is limited, there would be no space to
+    // zero it.
     let begun = Instant::now();
     while tools::list(&directory, |_| {}).expect("whole").ahead == 0 {
         assert!(begun.elapsed() < Duration::from_secs(300), "hung: {what}: the next segment is not made");
@@ -229,7 +231,8 @@ fn check(
     match after {
         Ok(after) => {
             println!("{what}: {durable} durable before, {after} after, {found} on the disk");
-            // A reader doesn't count events that may not be on the disk.
+            // A reader may have reported fewer events than the disk has, because it leaves out events that it
+            // can't prove to be on the disk.
             assert!(after >= durable && (found == after || next == Opener::Reader && found > after));
         }
         Err(Error::Io { source, .. }) => {

@@ -160,7 +160,7 @@ impl App {
     }
 
     pub(crate) fn is_stopping(&self) -> bool {
-        // Relaxed: every task that must see the change is also woken.
+        // Relaxed: `stop` also wakes every task that needs to see the new value.
         self.is_stopping.load(Ordering::Relaxed)
     }
 

@@ -218,7 +218,7 @@ impl Known {
                 continue;
             }
             let stored = stream.note(&note_name(index)).map_err(io::Error::other)?.unwrap_or_default();
-            // Usually, the only change to a note is that lines are appended.
+            // A note usually changes only by having lines appended. In that case, parse only the new lines.
             let new = stored.strip_prefix(&self.notes[index].stored[..]).unwrap_or(&stored);
             for line in String::from_utf8_lossy(new).lines() {
                 if let [scope, event, settlement] = line.split(' ').collect::<Vec<_>>()[..]
@@ -290,7 +290,7 @@ impl Settled {
             known.add(scope, event, settlement);
             write_line(&mut lines, scope, event, settlement);
         }
-        // If saving fails, only the stored settlements remain valid.
+        // If saving fails, drop the cached settlements, so that the next call reloads them from the stream.
         known.notes[index].save(&self.stream, index, &lines).inspect_err(|_| *guard = None)
     }
 

@@ -11,7 +11,7 @@
 //! }
 //! ```
 
-// Only `memory::allocator` is exempt.
+// Modules that need `unsafe`, such as `memory::allocator`, opt out of this lint explicitly.
 #![deny(unsafe_code)]
 
 mod app;

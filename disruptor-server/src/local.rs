@@ -86,7 +86,8 @@ impl Local {
             is_quiet &= status.stages.iter().all(|stage| stage.lag == 0);
             events += status.events;
         }
-        // One pipeline may have published to another between the two checks.
+        // Require two consecutive idle checks with the same number of events. During a single check, one
+        // pipeline may publish to another pipeline that was already found idle.
         let was_quiet = self.quiet_at == Some(events);
         self.quiet_at = is_quiet.then_some(events);
         is_quiet && was_quiet

@@ -79,11 +79,12 @@ macro_rules! views {
 
 /// Implements traits for a view through its full type.
 macro_rules! delegate {
-    // Like any response, a status may have fields that the reader doesn't know.
+    // For response types: fields that the view lacks are ignored when deserializing.
     (Response for $name:ident) => {
         delegate!(Serde for $name, |full: api::$name| Some(full.into()));
     };
-    // A definition must not lose a key silently.
+    // For request types: deserializing fails if the view lacks a key that is set, so that no part of a
+    // definition is dropped silently.
     (Request for $name:ident) => {
         delegate!(Serde for $name, |full: api::$name| {
             (api::$name::from($name::from(full.clone())) == full).then(|| full.into())

@@ -120,7 +120,8 @@ impl Server {
     }
 
     fn start(mut builder: Builder) -> Result<Self, Error> {
-        // Another server may have been started with a clone of these settings.
+        // Another server may have been started from a clone of this builder. Make sure that the two servers
+        // share no pipelines, services or crash records.
         builder.kinds = builder.kinds.apart();
         builder.kinds.set_memory(Budget::new(usize::MAX));
         builder.kinds.services = Services::new(&builder.services)?;
@@ -180,7 +181,8 @@ impl Server {
         let delay =
             MAX_START_DELAY + if builder.services.is_empty() { Duration::ZERO } else { RECOVERY_WAIT };
         let connections = runtime.spawn(async move {
-            // The channel is closed without a message if the start fails.
+            // Serve requests once the start has finished or the delay has passed. If the start fails, the
+            // channel is closed without a message, and nothing is served.
             if !matches!(tokio::time::timeout(delay, has_started).await, Ok(Err(_))) {
                 serve.await;
             }
@@ -324,7 +326,8 @@ impl Running {
         drop(watch);
         app.observer.save_history();
         let ended = runtime.block_on(async { tokio::time::timeout(limit, connections).await.is_ok() });
-        // Until here, requests may have been waiting for all pipelines to open.
+        // Stop the background opening only now, because requests in flight may have been waiting for all
+        // pipelines to open.
         drop(opener);
         let left = || deadline.saturating_duration_since(Instant::now());
         // Other servers take over the pipelines that this server leads.
@@ -401,7 +404,7 @@ fn create_pipelines(app: &App, config: Config) -> Result<(), Error> {
             cluster.want(definition);
             continue;
         }
-        // A definition that consists only of a name matches any existing definition.
+        // If the configuration gives only a name, accept an existing pipeline with any definition.
         let is_bare = definition
             == build!(Definition { service: definition.service.clone(), ..Definition::new(&name) });
         if is_bare && app.pipelines.get(&name).is_some() {
@@ -428,7 +431,7 @@ fn create_pipelines(app: &App, config: Config) -> Result<(), Error> {
 fn log_failures(app: &App) {
     for (name, problems) in app.pipelines.failures() {
         if app.cluster.as_ref().is_some_and(|cluster| cluster.status(&name).is_some()) {
-            // The pipeline is still being opened.
+            // The cluster is still opening this replica, so this isn't a failure.
             continue;
         }
         for problem in problems {
@@ -439,7 +442,7 @@ fn log_failures(app: &App) {
 
 /// Reports the server's state to systemd, if systemd started it. Errors are ignored.
 fn notify(state: NotifyState<'_>) {
-    // `sd-notify` mistakes an abstract socket's name for a path.
+    // Handle abstract sockets here, because the `sd-notify` crate would treat their names as paths.
     #[cfg(target_os = "linux")]
     if let Some(name) = std::env::var("NOTIFY_SOCKET").unwrap_or_default().strip_prefix('@') {
         use std::os::linux::net::SocketAddrExt;

@@ -63,8 +63,8 @@ impl Traces {
         if let Some(protocol) = exporter_variable("PROTOCOL").filter(|protocol| protocol != "http/protobuf") {
             log(format_args!("warning: traces are sent as http/protobuf; `{protocol}` isn't supported"));
         }
-        // The trace-specific variable is a complete URL. It is overridden only if a different collector is
-        // set explicitly.
+        // `OTEL_EXPORTER_OTLP_TRACES_ENDPOINT` is a complete URL, so no path is appended to it. It is ignored
+        // only if a flag or the program has chosen a different collector.
         let endpoint = variable("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
             .filter(|url| url == collector || is("OTEL_EXPORTER_OTLP_ENDPOINT", collector))
             .unwrap_or_else(|| format!("{}/v1/traces", collector.trim_end_matches('/')));
@@ -84,7 +84,8 @@ impl Traces {
             .build()
             .map_err(|error| failed(&error))?;
         let name = |name| KeyValue::new("service.name", name);
-        // The SDK doesn't decode the values of OTEL_RESOURCE_ATTRIBUTES. The last value for a key wins.
+        // The SDK doesn't percent-decode the values of `OTEL_RESOURCE_ATTRIBUTES`. Add decoded copies, which
+        // override the SDK's values.
         let decode = |(key, value): (&Key, &Value)| {
             KeyValue::new(key.clone(), percent_decode_str(&value.as_str()).decode_utf8_lossy().into_owned())
         };

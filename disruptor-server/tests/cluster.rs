@@ -410,7 +410,7 @@ fn a_leader_with_https_is_trusted_through_its_private_authority() {
             config["server"]["tls"] = tls;
             config["pipelines"] = json!([{"name": "orders", "consistency": "quorum"}]);
         });
-        // Only `a` can lead before `b` starts.
+        // Start `b` only after `a` has created the pipeline, so that `a` becomes the leader.
         until("`a` has a replica", || directory.join("a/orders/stream/replica.json").exists());
         let ca_file = write("ca.pem", authority().pem());
         pair.start(B, |config| config["server"]["cluster"]["ca_file"] = json!(ca_file));

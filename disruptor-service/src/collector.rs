@@ -164,7 +164,8 @@ impl<D: Declaration> Collector<D> {
         if header.has(Header::HASHES) {
             let record = lock(&self.ports.hash_records).pop_front().unwrap_or_default();
             let verified = self.hashes.verify(&record);
-            // The leader's hashes take precedence over the outputs in this replica's own stream.
+            // These entries have now been checked against the leader's hashes. Those hashes are
+            // authoritative, so ignore any mismatch with this replica's own stored outputs.
             self.setup.writer.forget_mismatches_before(self.hashes.first());
             if header.sequence >= self.setup.accepted_below {
                 verified?;
@@ -214,7 +215,8 @@ impl<D: Declaration> Collector<D> {
     /// requested one. If the log has no room, this is retried after the next batch.
     fn record_hashes(&mut self) {
         let (gate, is_wanted) = (&self.setup.gate, self.ports.wants_hashes.get());
-        // Each entry takes two bytes. Use only half of the maximum size, to leave room for the envelope.
+        // A record needs two bytes per entry. Fill only half of the maximum entry size, to leave room for the
+        // envelope.
         let entries = (self.setup.max_entry_bytes / 4).clamp(1, MAX_RECORD_ENTRIES);
         while self.hashes.unrecorded() >= if is_wanted { 1 } else { entries } {
             if !self.hashes.record(entries, |it| gate.append(Entry::Hashes(it), SystemTime::now()).is_ok()) {

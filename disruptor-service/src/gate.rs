@@ -89,7 +89,8 @@ impl<R> Callers<R> {
     }
 
     fn push(&mut self, caller: Caller<R>) {
-        // A sequence is reused only if the first call with that sequence was lost in a disk failure.
+        // The log reuses a sequence only if the call that first had it was lost in a disk failure. So fail
+        // any waiting caller with this sequence or a later one.
         while self.new.back().is_some_and(|last| last.receipt.sequence() >= caller.next) {
             self.new.pop_back().expect("the queue isn't empty").fail(CallError::lost());
         }

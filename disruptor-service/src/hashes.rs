@@ -81,7 +81,8 @@ impl Hashes {
         let (Some(from), Some(combined)) = (fields.i64(), fields.u64()) else { return Ok(()) };
         let (expected, _) = fields.0.as_chunks::<2>();
         let to = from.saturating_add(expected.len() as Sequence);
-        // A replica that started from a snapshot lacks the hashes before the snapshot.
+        // Compare only the entries for which this replica has hashes. If it started from a snapshot, it has
+        // none for the entries before the snapshot.
         let (start, end) = (from.max(self.first), to.min(self.end()));
         let own = |sequence: Sequence| self.values[(sequence - self.first) as usize];
         let differs = |at: &Sequence| (own(*at) as u16).to_le_bytes() != expected[(at - from) as usize];

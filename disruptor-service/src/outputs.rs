@@ -116,7 +116,8 @@ impl Written {
 
 /// Returns the sequence and the index of an output, or `None` for any other event.
 pub(crate) fn parse_causation(event: &Event<'_>) -> Option<(Sequence, u32)> {
-    // A dead letter that was sent again is a copy of an old output, and has an id.
+    // Ignore events that have an id. They are resent dead letters, which carry the `causation` of an old
+    // output.
     let causation = event.causation().filter(|_| event.id().is_none())?;
     let (sequence, index) = causation.strip_prefix(CAUSATION_PREFIX)?.split_once('/')?;
     Some((sequence.parse().ok()?, index.parse().ok()?))
@@ -253,7 +254,8 @@ impl OutputWriter {
                 .time(sync::time(*time));
             key.clone().map_or(message, |key| message.key(&self.texts[key]))
         });
-        // There must be no gap, because a replay would assume that the missing outputs had been written.
+        // Publish only if the previous batch wasn't lost. After a gap, a replay would assume that every
+        // output before the last stored one had been written.
         let published = self.publisher.publish_batch_after(self.receipt.as_ref(), messages);
         self.receipt = Some(published.map_err(unavailable)?);
         self.texts.clear();

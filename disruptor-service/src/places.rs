@@ -12,7 +12,7 @@ pub struct Places {
 }
 
 impl Places {
-    /// Takes the values of the fields.
+    /// Creates the value from its two fields.
     #[must_use]
     pub fn new(stages: Vec<(bool, usize)>, is_shareable: Option<bool>) -> Self {
         Self { stages, is_shareable }

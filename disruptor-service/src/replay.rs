@@ -157,7 +157,7 @@ impl<D: Declaration> Replay<D> {
             Some(sequence) => self.state_at(sequence).map(|state| (state.to_string(), 0)),
             None => self.verify().map(|it| (it.to_string(), it.difference.is_some().into())),
         };
-        // The exit code is still right if the output is closed.
+        // Ignore errors while printing, so that the exit code is correct even if the output is closed.
         ExitCode::from(match result {
             Ok((text, code)) => {
                 drop(writeln!(io::stdout(), "{text}"));

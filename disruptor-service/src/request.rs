@@ -296,7 +296,7 @@ impl<'a, D: Declaration> Request<'a, D> {
                 _ => {}
             }
             Delay::new(delay).await;
-            // Thousands of tasks may wait for a long recovery.
+            // Back off, because thousands of tasks may be polling during a long recovery.
             delay = (delay + RETRY_INTERVAL).min(10 * RETRY_INTERVAL);
         }
     }
@@ -311,7 +311,8 @@ fn encode<'b, D: Declaration>(buffer: &'b mut EncodeBuffer, input: &D::Input) ->
     let invalid = |error| CallError::Invalid { reason: format!("the input can't be encoded: {error}") };
     let encoded = buffer.encode(input).map_err(invalid)?;
     if json::may_be_lossy(encoded) {
-        // Once it is in the log, an input that can't be decoded would stop the service for all callers.
+        // Check that the input can be decoded again. Once it is in the log, an undecodable input would stop
+        // the service for all callers.
         D::input(&mut D::event()).decode(encoded).map_err(invalid)?;
     }
     Ok(encoded)

@@ -38,7 +38,7 @@ struct Owner<D: Declaration> {
 
 impl<D: Declaration> Owner<D> {
     fn stop(&self, stop: Stop) -> Option<Failure> {
-        // Held throughout, so that a concurrent `attach` or `stop` waits.
+        // Hold this lock until the service has stopped, so that a concurrent `attach` or `stop` waits.
         let mut supervisor = lock(&self.supervisor);
         let (shared, thread) = (&self.shared, supervisor.take()?);
         shared.command(|commands| commands.stop = Some(stop));
@@ -51,7 +51,7 @@ impl<D: Declaration> Owner<D> {
             current.status.phase = Phase::Detached;
         });
         lock(&shared.commands).stop = None;
-        // Closing a stream waits for its disk, so it happens outside the lock of the status.
+        // Drop the streams outside the status lock, because closing a stream blocks on disk I/O.
         drop(streams);
         failure
     }

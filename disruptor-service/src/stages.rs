@@ -272,8 +272,8 @@ impl Effect {
                 // A replay or a simulated standby has no leader to wait for.
                 self.next = sequence + 1;
             }
-            // A newly added effect starts at the first call after a replica that has the effect becomes the
-            // leader.
+            // The leader's build lacks this effect, so skip the call. A newly added effect starts running
+            // only once a replica that has the effect becomes the leader.
             if !self.leads && port.is_unknown_to_leader.get() {
                 port.advance(sequence + 1);
             }

@@ -196,7 +196,8 @@ impl<D: Declaration> Launched<D> {
         let (producer, running) = spawned.map_err(Failure::storage)?;
         let monitor = running.monitor();
         let join = Box::new(move |timeout| {
-            // The monitor reports failures. A handler that doesn't return is left behind on its thread.
+            // Ignore stage failures here, because the monitor reports them. If a handler never returns, its
+            // thread is abandoned.
             if let Err(JoinError::Overdue(overdue)) = running.may_be_idle().drain_within(timeout) {
                 drop(overdue.running.halt_within(timeout));
             }

@@ -28,7 +28,8 @@ fn command(number: u64) -> Command {
     }
 }
 
-/// Retries a call until it is answered. Long ids fill several segments.
+/// Retries a call until it is answered. The id is padded to 900 characters, so that the test's calls fill
+/// several segments.
 fn call(bank: &BankService, number: u64) -> Answer<Reply> {
     let (id, mut answer) = (format!("{number:0>900}"), None);
     until("the call is answered", || {
@@ -79,7 +80,7 @@ fn check_against_the_model(bank: &BankService, mut before_call: impl FnMut(u64))
 #[test]
 fn child() {
     let Some(directory) = directory() else { return };
-    // The second half starts with a recovery.
+    // Restart the service halfway through, so that the test also covers kills during a recovery.
     for numbers in [0..CALLS / 2, CALLS / 2..CALLS] {
         let bank = start(&directory, |sequence| tell(format!("effect {sequence}")));
         numbers.for_each(|number| tell(format!("answer {number} {}", call(&bank, number).sequence)));

@@ -17,7 +17,7 @@ pub(crate) struct Table {
 struct Counts {
     flights: u64,
     cancelled: u64,
-    /// The sum of the other flights' delays, in minutes.
+    /// The total delay of the flights that weren't cancelled, in minutes.
     delay: i64,
 }
 

@@ -62,7 +62,8 @@ fn timed<P: Send>(
     Ok((all * load.agents) as f64 / elapsed.as_secs_f64() / 1e6)
 }
 
-/// Adds up prices. The sum is published on drop, so that counting costs every contender the same.
+/// Adds up prices locally, and adds the sum to the shared total only on drop. This keeps the cost of counting
+/// the same for every contender.
 struct Sum(u64, Arc<AtomicU64>);
 
 impl Drop for Sum {
@@ -169,7 +170,7 @@ impl Actor for Adder {
 
 /// Each actor has an unbounded queue, and there is no batch send.
 pub(crate) fn ractor(load: &Load, messages: u64) -> Result<f64, Box<dyn Error>> {
-    // ractor is much slower, and its rate doesn't depend on the message count.
+    // Send fewer messages, because ractor is much slower. Its rate doesn't depend on the message count.
     let messages = messages / 10;
     let runtime = tokio::runtime::Builder::new_multi_thread().build()?;
     let total = Arc::new(AtomicU64::new(0));
@@ -200,7 +201,8 @@ pub(crate) fn ractor(load: &Load, messages: u64) -> Result<f64, Box<dyn Error>> 
     })
 }
 
-/// The channel overwrites what slow receivers haven't read, so publishers wait for room.
+/// Tokio's broadcast channel overwrites messages that slow receivers haven't read. To avoid losing messages,
+/// the publishers here wait until there is room.
 pub(crate) fn broadcast(load: &Load, messages: u64) -> Result<f64, Box<dyn Error>> {
     let messages = messages / 10;
     let runtime = tokio::runtime::Builder::new_multi_thread().build()?;

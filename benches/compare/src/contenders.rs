@@ -22,8 +22,8 @@ pub struct Contender {
     /// The wait strategies that it supports. The first is the default.
     pub waits: &'static [Waiting],
     pub(crate) run: fn(Shape, i64, Waiting) -> Outcome,
-    /// Measures the contender's latencies. `None` if another contender from the same project already covers
-    /// them.
+    /// Measures the contender's latencies. `None` for a variant whose latencies are already measured under
+    /// another contender's name.
     pub(crate) measure: Option<Measure>,
 }
 

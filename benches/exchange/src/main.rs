@@ -1,8 +1,8 @@
 //! Measures the example exchange with a flow of new orders, cancels and moves.
 //!
-//! Every round runs each contender once, and the table shows the medians. Except in the bare book, every
-//! command is synced to the disk and answered. A gate packs up to 64 commands into one call of the service,
-//! and the table also has the order path without that packing. `TMPDIR` chooses the disk.
+//! Every round runs each contender once, and the table shows the medians. Except for the contender that is
+//! only an order book, every command is synced to disk and gets a reply. The exchange packs up to 64 commands
+//! into one service call, and the table also shows it without that packing. `TMPDIR` chooses the disk.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -146,10 +146,10 @@ fn whole(commands: &[Command], trades: u64, directory: &Path) -> Result<Duration
     Ok(elapsed)
 }
 
-/// Runs the released exchange, and returns the time that it reports. That exchange can't cancel or move
-/// orders, so it runs two substitute workloads, and the better result is the baseline. The first workload is
-/// its own feed, in which most orders trade. The second is a CSV file with the flow's new orders, in which
-/// every other kind of command is replaced by an order that never trades.
+/// Runs the released version of the exchange, and returns the time that it reports. That version can't cancel
+/// or move orders, so it runs two substitute workloads, and the better result is the baseline. The first
+/// workload is its built-in feed, in which most orders trade. The second is a CSV file with this benchmark's
+/// new orders, in which every cancel or move is replaced by an order that never trades.
 fn old(program: &Path, commands: &[Command], is_csv: bool, directory: &Path) -> Result<Duration> {
     let mut program = process::Command::new(program);
     program.arg("--data").arg(directory.join("data")).args(["--orders", &commands.len().to_string()]);

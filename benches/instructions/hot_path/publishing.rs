@@ -24,7 +24,8 @@ macro_rules! published {
             event: $event;
             ring: RING;
             producers: $producers;
-            // The stage sleeps in a system call outside its wait strategy, so producers have nobody to wake.
+            // The stage blocks on a pipe instead of parking through its wait strategy. Producers therefore
+            // never have to wake it, and the count excludes wake-ups.
             sum {
                 wait: $wait::default(),
                 start: move |_| while held.read(&mut [0]).expect("it is open") > 0 {}

@@ -147,7 +147,8 @@ struct Count {
     count: u64,
 }
 
-/// The value of this run. gungraun can compare it with an earlier run, which it calls `Right`.
+/// The value from the current run, which gungraun calls `Left`. The value from an earlier run, `Right`, is
+/// ignored.
 #[derive(Deserialize)]
 struct New<T> {
     #[serde(rename = "Left")]

@@ -30,7 +30,8 @@ fn figure(name: &str, counts: &[Counts], events: u64) -> Result<f64, String> {
         return Err(format!("`{name}` is not a measure: add it to src/measures.rs"));
     };
     if let Counted::Batches([(small, fewer), (large, more)]) = counted {
-        // For n events, the first measurement has `n / fewer` batches, and the second has `n / more` batches.
+        // Both measurements have the same cost per event, and differ only in batches per event: `1 / fewer`
+        // and `1 / more`. Their difference therefore gives the cost of one batch.
         let beside = figure(small, counts, events)? - figure(large, counts, events)?;
         let batch = beside / (1.0 / f64::from(*fewer) - 1.0 / f64::from(*more));
         return if batch > 0.0 {
@@ -47,9 +48,9 @@ fn figure(name: &str, counts: &[Counts], events: u64) -> Result<f64, String> {
         _ => Some(bench.total),
     };
     match instructions {
-        None | Some(0) => Err(format!(
-            "no instructions were counted for `{name}`: was its thread or its function renamed?"
-        )),
+        None | Some(0) => {
+            Err(format!("no instructions were counted for `{name}`: was its thread or its function renamed?"))
+        }
         Some(instructions) => Ok(instructions as f64 / events as f64),
     }
 }

@@ -117,7 +117,7 @@ fn main() -> Outcome<()> {
             if variants_of(peer).next().is_none() {
                 continue;
             }
-            // The best variant of this peer in each round.
+            // In each round, compare with the peer's fastest variant.
             let rates = sorted((0..rounds).map(|round| {
                 let best = variants_of(peer).map(|(_, figures)| figures[round].0.value).fold(0.0, f64::max);
                 figures[round].0.value / best

@@ -14,7 +14,8 @@ use crate::{BATCH, EVENT, Outcome, SLICE};
 fn open(place: &Path) -> Outcome<Stream> {
     let directory = place.join("stream");
     let stream = Options::new().ring(1 << 16).open(&directory)?;
-    // As for the journal, measure the steady state.
+    // Wait until the second segment has been preallocated, so that creating it doesn't disturb the
+    // measurement.
     while !directory.join("journal").join(format!("{:020}.segment", 2)).exists() {
         thread::sleep(Duration::from_millis(1));
     }

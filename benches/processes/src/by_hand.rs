@@ -124,7 +124,8 @@ impl Contender for ByHand {
     }
 
     fn read(&self, reader: usize, events: u64, ready: &mut dyn FnMut()) {
-        // A run has one reader or three, and the writer knows how many.
+        // Only the writer knows whether the run has one reader or three. Find out by checking which ring it
+        // creates.
         let (one, three) = (ring("events-1"), ring("events-3"));
         let readers = loop {
             let exists = |name: &str| std::fs::exists(format!("/dev/shm/{name}")).unwrap_or(false);

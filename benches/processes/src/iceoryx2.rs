@@ -67,7 +67,8 @@ impl Contender for Iceoryx2 {
         let publisher = publisher(&service, readers);
         ready();
         (0..events).for_each(|number| write(&publisher, number));
-        // When the publisher disconnects, subscribers lose the events they haven't received yet.
+        // Wait until the subscribers are done. If the publisher disconnected earlier, they would lose the
+        // events that they haven't received yet.
         while service.dynamic_config().number_of_subscribers() > 0 {
             std::thread::sleep(Duration::from_millis(1));
         }
@@ -76,7 +77,8 @@ impl Contender for Iceoryx2 {
     fn read(&self, _: usize, events: u64, ready: &mut dyn FnMut()) {
         let service = service("events");
         let subscriber = subscriber(&service);
-        // Until both sides are connected, the publisher drops events that don't fit in its buffer.
+        // Wait for the publisher. Until both sides are connected, it drops events that don't fit in its
+        // buffer.
         while service.dynamic_config().number_of_publishers() == 0 {
             std::thread::sleep(Duration::from_millis(1));
         }

@@ -135,7 +135,7 @@ fn live(target: &Target) -> Outcome<Vec<Span>> {
             bytes += reader.read(&mut buffer[bytes..])?;
             let arrived = now();
             if kind == Kind::Redis && buffer[..bytes].ends_with(b"\r\n") {
-                // The next request resumes at the id of the last event.
+                // With Redis, each response needs a new request, which resumes at the id of the last event.
                 let text = String::from_utf8_lossy(&buffer[..bytes]).into_owned();
                 if let Some(id) = last_id(&text) {
                     let request = format!("XREAD BLOCK 0 STREAMS bench {id}\r\n");

@@ -167,7 +167,7 @@ pub(crate) fn is_answered(kind: Kind, answer: &[u8], events: usize) -> Outcome<b
         if answer.first().is_some_and(|first| *first != b'$') {
             return Err(String::from_utf8_lossy(answer).into());
         }
-        // Each id takes two lines: its length, and its value.
+        // Redis responds with one id per event. Each id takes two lines: its length, and its value.
         return Ok(memchr::memchr_iter(b'\n', answer).count() == 2 * events);
     }
     let Some(head) = memmem::find(answer, b"\r\n\r\n") else { return Ok(false) };

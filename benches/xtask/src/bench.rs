@@ -22,12 +22,12 @@ use crate::usage::Usage;
 /// A JVM runs warm-up rounds first, so its timeout is multiplied by this factor.
 const WARM_UP: u32 = 4;
 
-/// A JVM reports the best of this many internal rounds, so every other contender is run this many times per
-/// round. The growth section needs only one run, because it omits LMAX.
+/// The number of runs per round, of which the best counts. LMAX's JVM does this many runs internally, so the
+/// other contenders get the same number. The growth section omits LMAX, and uses a single run.
 const RUNS: usize = 4;
 
-/// The number of ping-pong runs per round and contender. The OS interrupts about 1 % of round trips at
-/// random, and a run takes only a second.
+/// The number of ping-pong runs per round and contender. Several runs are needed because the OS interrupts
+/// about 1 % of round trips at random. Each takes only a second.
 const TRIPS: usize = 3;
 
 /// Everything that all sections need.
@@ -54,7 +54,8 @@ impl Bench<'_> {
                 Part::Throughput => self.put(&mut figures.throughput, self.throughput()?),
                 Part::Threads => self.put(&mut figures.threads, self.threads()?),
                 Part::Growth => self.put(&mut figures.growth, self.growth()?),
-                // These sections are always replaced as a whole.
+                // These sections can only be replaced as a whole, so skip them when `--only` selects a
+                // subset.
                 Part::Latency | Part::Memory if self.options.write && !self.options.only.is_empty() => {}
                 Part::Latency => figures.latency = self.latency(figures.throughput.as_ref())?,
                 Part::Memory => figures.memory = self.memory()?,
@@ -155,7 +156,8 @@ impl Bench<'_> {
         Ok(cases)
     }
 
-    /// `program` is one of `benches/compare`. LMAX's programs take the same arguments.
+    /// Creates a benchmark case. `program` names a binary of `benches/compare`. LMAX's Java programs take the
+    /// same arguments.
     fn case(&self, contender: &str, program: &'static str, group: &str, value: u64, events: u64) -> Case {
         let mut arguments = vec![group.to_owned()];
         if program == "growth" {
@@ -198,7 +200,8 @@ impl Bench<'_> {
         let (before, usage) = (machine::load(), Usage::now());
         let mut series = Vec::new();
         for shape in plan::ends(&plan::MEMORY, self.options.quick) {
-            // Memory use doesn't depend on the wait strategy.
+            // Skip the spinning variant of disruptor-rs, because memory use doesn't depend on the wait
+            // strategy.
             let wanted =
                 list.iter().filter(|(contender, can)| can == shape && contender != DISRUPTOR_RS_SPIN);
             for (contender, _) in wanted.filter(|_| self.options.wants(shape)) {
@@ -237,7 +240,7 @@ impl Bench<'_> {
             return Ok(None);
         }
         let list = self.contenders.list("latency", self.options.limit)?;
-        // Round-trip measurements don't need a base throughput.
+        // Only the load measurements need a base throughput. Round trips don't.
         let (base_of, base) =
             if self.options.wants("load") { self.base(throughput, &list)? } else { (String::new(), 0.0) };
         let mut tasks: Vec<(LatencySeries, String)> = Vec::new();

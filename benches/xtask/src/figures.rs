@@ -250,7 +250,7 @@ mod tests {
         let expected = section(7, &[("unicast", 5.0), ("diamond", 6.0), ("raw", 3.0)]);
         assert_eq!(all.series, expected.series);
         assert_eq!(all.rounds(), 3);
-        // All results of the first rerun have been replaced.
+        // The first rerun is no longer listed, because the second rerun has replaced all its results.
         assert_eq!(
             all.anew.iter().map(|anew| &anew.groups[..]).collect::<Vec<_>>(),
             [["unicast", "diamond"]]

@@ -54,7 +54,7 @@ fn between(here: CoreId, there: CoreId) -> f64 {
                 break;
             }
         }
-        // Once it has written this number, the other thread only waits, so it can't overwrite the end marker.
+        // Wait for the other thread's last write before storing `END`, so that `END` isn't overwritten.
         while line.0.load(Ordering::Acquire) != number {
             thread::yield_now();
         }

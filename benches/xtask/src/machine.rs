@@ -9,7 +9,8 @@ use crate::page::{CHARTS, PAGE};
 
 /// Describes this machine, and the commit of the tree at `root`.
 pub(crate) fn describe(root: &Path, lmax: Option<String>) -> Machine {
-    // Ignore changes to the page and its results, because they don't affect the measurements.
+    // When checking for uncommitted changes, ignore the generated page and its charts, which don't affect the
+    // measurements.
     let but_the_page = [format!(":!{PAGE}"), format!(":!{CHARTS}")];
     let status = ["status", "--porcelain", "--", "."];
     let dirty = said(Command::new("git").arg("-C").arg(root).args(status).args(but_the_page));

@@ -1,8 +1,8 @@
 //! Peak memory of a process.
 //!
-//! On Linux, a process inherits its parent's peak memory figure. This process is large, because it has read
-//! all results. Contenders are therefore started by a fresh process, `xtask peak`, which is smaller than any
-//! contender.
+//! On Linux, a new process starts with its parent's peak memory as its own. This process is large, because it
+//! has read all results, and would inflate the measurement. Contenders are therefore started through an
+//! intermediate process, `xtask peak`, which is smaller than any contender.
 
 use std::process::Command;
 use std::time::Duration;

@@ -14,9 +14,9 @@ use crate::statistics::median;
 
 /// Latencies that differ by less than this factor belong to the same placement.
 const SAME_PLACEMENT_FACTOR: f64 = 1.5;
-/// The number of samples used to find the usual placement. The samples span half a minute, because cores may
-/// stay put for ten seconds. A placement counts only if it appears in a tenth of the samples, because some
-/// faster placements are too rare to wait for.
+/// The number of samples used to find the usual placement. The samples span half a minute, because the cores
+/// may keep one placement for ten seconds. A placement counts only if it appears in a tenth of the samples,
+/// because some faster placements are too rare to wait for.
 const MANY: usize = 60;
 const OFTEN: usize = MANY / 10;
 /// The pause between two of these measurements, as a multiple of `IDLE`.
@@ -79,7 +79,7 @@ impl Placement {
             thread::sleep(self.idle * APART);
         }
         lines.sort_by(f64::total_cmp);
-        // Take the median of the lowest latencies that occur frequently.
+        // Find the lowest group of similar latencies that occurs often enough, and take its median.
         self.usual = lines.iter().find_map(|least| {
             let alike: Vec<f64> = lines
                 .iter()
@@ -173,7 +173,8 @@ mod tests {
         assert_eq!(usual(&[22.0]), Some(22.0));
         // The cores are far apart for a dozen measurements, and then close together.
         assert_eq!(usual(&[[220.0; 12], [35.0; 12]].concat()), Some(35.0));
-        // The threads share a core twice, are close together seven times, and are otherwise far apart.
+        // Two samples come from threads on the same core (15 ns), seven from nearby cores (about 36 ns), and
+        // the rest from distant cores.
         let mut lines = vec![15.0, 210.0, 36.0, 215.0, 15.0, 34.0, 36.0, 36.0, 38.0, 36.0, 33.0];
         lines.resize(MANY, 220.0);
         assert_eq!(usual(&lines), Some(36.0));

@@ -72,7 +72,7 @@ fn turn(case: &Case, limit: Duration, placement: &mut Placement) -> Reading {
             spent += begun.elapsed();
             reading
         };
-        // A run that fails or times out would do so with any placement.
+        // Don't repeat a run that failed or timed out, because the placement of the cores wasn't the cause.
         let reading = placement.run(timed, |reading| reading.rate().is_none());
         match reading {
             Reading::Wrong(_) => return reading,

@@ -52,8 +52,9 @@ pub(crate) struct Ratio {
 /// `None` if either side has no reading, or if this project timed out in every round.
 pub(crate) fn ratio(own: &[Reading], peer: &[Reading]) -> Option<Ratio> {
     let (own_best, peer_best) = (best(own)?.rate()?, best(peer)?);
-    // Each round's ratio, and whether the peer's reading is only a bound. If this project timed out, its
-    // bound is used, which overstates its rate. The ratio of the best rounds is shown beside the median.
+    // Compute each round's ratio, and note whether the peer timed out, in which case its rate is only an
+    // upper bound. If this project timed out, its upper bound is used too, which overstates its rate in the
+    // median.
     let rounds = own.iter().zip(peer).filter_map(|(own, peer)| {
         let ratio = own.rate().or(own.bound())? / peer.rate().or(peer.bound())?;
         Some((ratio, peer.rate().is_none()))

@@ -74,7 +74,7 @@ fn process(stat: &str) -> Option<(String, u64, u64)> {
     let (before, after) = stat.rsplit_once(')')?;
     let name = before.split_once('(')?.1.to_owned();
     let fields: Vec<&str> = after.split_whitespace().collect();
-    // The first field here, the state, is the third of the line. `utime` is the fourteenth.
+    // `fields` starts at field 3 of the line, the state. `utime` is field 14.
     let ticks = |field: usize| fields.get(field - 3)?.parse::<u64>().ok();
     Some((name, ticks(14)? + ticks(15)?, ticks(16)? + ticks(17)?))
 }

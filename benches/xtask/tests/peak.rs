@@ -18,8 +18,8 @@ fn bytes(arguments: &[&str]) -> u64 {
 
 #[test]
 fn peak_is_that_of_the_program_and_not_of_those_that_started_it() {
-    // `dd` fills a buffer of its block size. This test's own buffer is larger than the entire memory use of
-    // `true`.
+    // `dd` fills a 32 MiB buffer. This process allocates an even larger buffer, to check that its own memory
+    // isn't counted for the child.
     let here = vec![1_u8; 64 * MEBIBYTE as usize];
     let large = bytes(&["60", "dd", "if=/dev/zero", "of=/dev/null", "bs=32M", "count=1"]);
     let small = bytes(&["60", "true"]);

@@ -27,8 +27,8 @@ impl Alerts {
         if let Some(name) = &self.pipeline {
             alerts.retain(|alert| alert.pipeline.as_ref().is_none_or(|it| it == name));
             if alerts.iter().all(|alert| alert.pipeline.is_none()) {
-                // Check that the pipeline exists, so that a misspelt name doesn't look like a healthy
-                // pipeline.
+                // Check that the pipeline exists. Otherwise a misspelt name would show no alerts, and look
+                // like a healthy pipeline.
                 client.pipeline(name).health()?;
             }
         }

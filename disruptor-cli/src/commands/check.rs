@@ -57,7 +57,8 @@ impl Check {
         for name in
             self.pipelines.iter().filter(|name| !overview.pipelines.iter().any(|it| it.name == **name))
         {
-            // A replica has no status while it is being reopened.
+            // A replica that is being reopened is missing from the overview. Ask for the pipeline directly
+            // before reporting that it doesn't exist.
             match client.pipeline(name).health() {
                 Ok(_) => {}
                 Err(error) if error.status() == Some(404) => missing.push(name.as_str()),
@@ -114,7 +115,7 @@ mod tests {
         assert_eq!(check(&[]).summarize(&overview, &[]), slow);
         assert_eq!(check(&["archive"]).summarize(&overview, &[]), (Level::Ok, "1 pipeline works".to_owned()));
         assert_eq!(check(&["ticks"]).summarize(&overview, &["ticks"]).0, Level::Critical);
-        // An alert of a kind that this version doesn't know.
+        // An alert of an unknown kind must be reported too.
         overview
             .alerts
             .insert(0, build!(Alert { level: AlertLevel::Critical, text: "no memory".to_owned() }));

@@ -63,7 +63,8 @@ pub(crate) struct ShownAlert {
 }
 
 impl ShownAlert {
-    /// Hints suggest commands that show events. Those commands only work on a served pipeline.
+    /// Formats an alert. If `is_served` is true, adds a CLI command that shows the affected events. Those
+    /// commands don't work for other pipelines.
     fn new(alert: &Alert, is_served: bool) -> Self {
         let name = alert.pipeline.as_deref().unwrap_or_default();
         let command = match (alert.kind, alert.event) {
@@ -72,7 +73,7 @@ impl ShownAlert {
             (_, Some(event)) => format!("`disruptor event read {name} --from {event} -n 1` shows the event."),
             _ => String::new(),
         };
-        // Scripts match these words in the output of `monitor watch`.
+        // Keep these names stable, because scripts match them in the output of `monitor watch`.
         let kind = match alert.kind {
             AlertKind::NoProgress => "waiting".to_owned(),
             AlertKind::Backlog => "slow".to_owned(),
@@ -113,8 +114,8 @@ impl Pipeline {
     fn new(status: &PipelineStatus, last: Option<&PipelineStatus>, seconds: f64) -> Self {
         let rate =
             |now: u64, then: Option<u64>| then.map_or(0.0, |then| now.saturating_sub(then) as f64 / seconds);
-        // A pipeline that can't be opened reports zero events. Ignore that sample, or all events would count
-        // as new once the pipeline opens.
+        // A pipeline that can't be opened reports zero events. Don't use that sample as the baseline, or all
+        // stored events would count towards the rate once the pipeline opens.
         let last = last.filter(|last| last.state != PipelineState::Unavailable);
         let mut stages = vec![];
         for stage in &status.stages {

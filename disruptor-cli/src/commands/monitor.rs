@@ -89,7 +89,7 @@ impl Monitor {
         if let What::Pipeline { name } = &self.what
             && !first.pipelines.iter().any(|it| it.line.name == *name)
         {
-            // If the name is wrong, the server's error suggests similar names.
+            // Request the pipeline just to get the server's error, which suggests similar names.
             client.pipeline(name).get()?;
         }
         if let What::System = self.what {
@@ -102,7 +102,7 @@ impl Monitor {
             match &self.what {
                 What::System => {
                     let now = count_requests(&client.metrics()?);
-                    // The monitor's own requests don't count.
+                    // Subtract the monitor's own requests from the request rate.
                     let rates = [(0, f64::from(self.limits.requests() + 1)), (1, 0.0)]
                         .map(|(index, own)| (now[index] - requests[index] - own).max(0.0) / self.interval);
                     requests = now;

@@ -173,7 +173,8 @@ fn report_dead(pipelines: &[Pipeline], is_temporary: bool) -> Result<u64, Failur
         }
         found += count_of_run;
         let letters = pipeline.stream().dead_letters().map_err(|error| failed(&error))?;
-        // With `--data`, there may be dead letters from earlier runs.
+        // Show only this run's dead letters. With `--data`, the directory may also hold dead letters from
+        // earlier runs.
         let first = letters.len() as i64 - count_of_run as i64;
         let (name, mut shown) = (&pipeline.spec().name, 0);
         let read = letters.read(first.max(0), |letter| {

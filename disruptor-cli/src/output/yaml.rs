@@ -49,7 +49,8 @@ impl Serialize for Node<'_, '_> {
             b'-' | b'0'..=b'9' => number(text),
             _ => match serde_json::from_str::<serde_json::Value>(text) {
                 Ok(value) => return value.serialize(serializer),
-                // An unpaired surrogate, which can only be written as an escape.
+                // The string contains an unpaired surrogate, which a Rust string can't hold. Keep its
+                // original JSON escapes.
                 Err(_) => text.into(),
             },
         };

@@ -90,7 +90,8 @@ fn a_credentials_file_logs_in_to_an_account_with_limits() {
         let node = node(&nats, "", json!({"nats_credentials_file": save(&scratch, "creds", &text)}));
         node.create("first", "1");
 
-        // The cluster's pipeline list and the first pipeline's log have reserved 2 of the 2.5 MiB.
+        // There is no room for a second log. The cluster's pipeline list and the first pipeline's log have
+        // already reserved 2 of the 2.5 MiB.
         let error = node.fail(CREATE, 1);
         assert!(error.contains("out of storage") && error.contains("`server.cluster.keep`"), "{error}");
         assert!(!node.path("trades").exists());

@@ -47,7 +47,7 @@ fn a_blank_server_waits_for_the_events_that_the_list_tells_of() {
         let nats = Nats::start();
         let mut a = Node::start("a", &nats);
         a.create("trades", "1");
-        // A request makes the server update the pipeline list.
+        // Create another pipeline, to force the server to sync its pipeline list with NATS.
         a.run(&["pipeline", "create", "trades", "--consistency", "quorum"]);
         let [log] = log_of(a.saved_id("trades"));
         a.kill();
@@ -127,7 +127,7 @@ fn of_two_pipelines_with_events_one_is_moved_aside_and_outlives_the_other() {
         let b = Node::start("b", &nats);
         b.create("trades", "2");
         b.saved_id("trades");
-        // A request makes the server update the pipeline list.
+        // Create another pipeline, to force the server to sync its pipeline list with NATS.
         b.run(&["pipeline", "create", "trades", "--consistency", "quorum"]);
 
         a.resume();
@@ -183,7 +183,8 @@ fn a_list_with_too_few_replicas_is_repaired_or_reported() {
         let second = Node::start("b", &nats[0]);
         wait_for_replicas(3);
 
-        // The pipeline list depends on its first NATS replica until the new replicas have caught up.
+        // Wait until the pipeline list's new NATS replicas have caught up. Until then, only the first NATS
+        // server has the list.
         eventually(|| {
             let info = nats[0].request("$JS.API.STREAM.INFO.KV_disruptor-disruptor", "", "");
             let others = &info["cluster"]["replicas"];

@@ -28,7 +28,8 @@ fn a_local_pipeline_becomes_replicated_and_others_of_its_name_stay() {
         b.wait_for_events("orders", &["1", "2"]);
         assert!(c.fail(&["cluster", "replicate", "orders"], 2).contains("already has"));
         c.wait_for_alert("a local pipeline with the same name");
-        // The server's command line still names `orders` as a local pipeline.
+        // Restart the server. Its command line still names `orders` as a local pipeline, but the pipeline
+        // must stay replicated.
         a.kill();
         a.resume();
         b.retry(&["cluster", "promote", "orders"]);

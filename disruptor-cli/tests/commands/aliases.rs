@@ -98,7 +98,8 @@ fn errors_find_a_renamed_key_under_either_name_and_suggest_the_new_one() {
 
 #[test]
 fn renamed_flags_and_commands_keep_their_old_names() {
-    // The help is printed only if everything before `--help` is valid.
+    // Appending `--help` checks the arguments without running the command, because help is printed only if
+    // everything before it is valid.
     for (new, old) in [
         ("cluster demo", "cluster trial"),
         ("top --interval 2", "top --every 2"),

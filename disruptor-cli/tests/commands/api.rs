@@ -1,4 +1,4 @@
-//! Alerts, history, and the CLI's replacements for the server's hints.
+//! Tests `alerts` and `history`, and that the CLI replaces the server's API hints with CLI commands.
 
 use serde_json::Value;
 

@@ -22,7 +22,8 @@ fn an_id_names_one_input_and_never_another() {
     let server = Server::start();
     let publish =
         |id, input: &str| server.feed(&["event", "publish", "orders", "--id", id], input.as_bytes());
-    // The input has an error right after the events that fill the first request. The input is then corrected.
+    // The first attempt publishes one full request and then fails on invalid JSON. The second attempt uses
+    // the same id with the corrected input.
     assert!(!publish("day", &(numbers(10_000) + "{]\n")).status.success());
     assert!(publish("day", &numbers(20_000)).status.success());
     for other in

@@ -121,7 +121,8 @@ fn test_shows_what_is_different_and_sends_nothing() {
         let name = "orders: orders without a quantity are refused\n";
         assert_eq!((code, out, &error[..]), (0, format!("ok      {name}"), "1 example as expected\n"));
 
-        // Nothing listens at the webhook's URL, and the URL isn't an allowed target either.
+        // Add a webhook that can't work: nothing listens at its URL, and the URL isn't an allowed target.
+        // `disruptor test` must not call it.
         let wrong = ORDERS
             .replace("check -> hide >", "check -> hide -> notify >")
             .replace("examples:", "  notify: {http: {url: 'http://127.0.0.1:9/'}}\nexamples:")

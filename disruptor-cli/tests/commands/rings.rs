@@ -37,7 +37,7 @@ fn ring_is_listed_while_it_is_used_and_removed_afterwards() {
     assert!(inspected.contains("producer") && inspected.contains("no process yet"), "{inspected}");
     assert!(inspected.contains("1 event dropped"), "{inspected}");
     assert_eq!(run(folder.path(), &["clean"]), "orders: in use\n");
-    // No process runs the stage, so the drop doesn't wait for the stage.
+    // This drop doesn't block, because no process is running the stage.
     drop((producer, running));
     assert!(run(folder.path(), &["ls"]).contains("abandoned"));
     assert_eq!(run(folder.path(), &["clean", "--yes"]), "orders: removed\n");

@@ -34,7 +34,8 @@ struct Log {
     /// Additional logrotate directives.
     options: Vec<&'static str>,
     is_pattern: bool,
-    /// Without `O_APPEND`, truncation leaves a hole.
+    /// Whether the writer uses `O_APPEND`. Without it, the next write after a truncation leaves a hole at the
+    /// start of the file.
     appends: bool,
     writer: Option<File>,
     /// The highest line number written so far.
@@ -272,8 +273,8 @@ fn run_model(uses_logrotate: bool) {
     let config = json!({"allow": {"read": read}, "pipelines": pipelines});
     fs::write(root.join("server.json"), config.to_string()).expect("written");
     let mut server = Some(Running::start(&root));
-    // Wait for each input's first scan. Files that are rotated before that scan count as older than the
-    // input.
+    // Wait until each input has scanned its directory once. An input would treat files that were rotated
+    // before its first scan as old files.
     logs.iter_mut().for_each(|log| log.verify(server.as_ref().expect("it runs")));
     for _ in 0..ROUNDS {
         for log in &mut logs {

@@ -31,7 +31,8 @@ fn the_server_raises_its_limit_of_files_and_explains_the_limit_that_it_cannot_ra
     let text = errors(&refusal);
     assert!(created > 32, "only {created} pipelines: {text}");
     assert!(text.contains("the limit of 72 open files") && text.contains("LimitNOFILE"), "{text}");
-    // The remaining files suffice for only two active pipelines, so the pipelines take turns.
+    // There are only enough file descriptors left for two active pipelines, so the pipelines have to take
+    // turns.
     for name in (0..8).map(|number| format!("p{number}")) {
         // On a slow machine, the server may refuse the event before another pipeline has gone idle.
         let publish = || server.command(&["event", "publish", &name, "1"]).output().expect("the program");
@@ -67,7 +68,8 @@ fn pipelines_with_dead_letters_and_file_stages_can_wake_at_the_limit_and_reopen(
         format!(r#"{{"name":"p{number}","flow":"{flow}","stages":{stages}}}"#)
     };
     let create = |number| send(connect(&server), "POST", "", &definition(number, ""));
-    // The pipeline `orders` reserves one file, each new pipeline reserves two, and 32 files stay free.
+    // The limit leaves room for 31 new pipelines: `orders` reserves one file descriptor, each new pipeline
+    // reserves two, and the server keeps 32 free.
     for number in 0..31 {
         let response = create(number);
         assert!(response.starts_with("HTTP/1.1 201"), "{response}");
@@ -93,7 +95,8 @@ fn pipelines_with_dead_letters_and_file_stages_can_wake_at_the_limit_and_reopen(
     testkit::until("room for a pipeline", || create(0).starts_with("HTTP/1.1 201"));
     server.process.kill().expect("killed");
     server.process.wait().expect("ended");
-    // Opening needs a few files for a moment, in addition to those of the active pipelines.
+    // Allow a few more file descriptors than the active pipelines need, because opening a pipeline briefly
+    // uses extra ones.
     (server.process, server.url) = serve_with(limited(116, 116), server.directory.path(), "127.0.0.1:0", &[]);
     publish_to_all(&server);
 }

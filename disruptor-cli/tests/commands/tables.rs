@@ -29,7 +29,8 @@ fn post(server: &Server, target: &str, body: &str) -> String {
     exchange(address, request.as_bytes(), false)
 }
 
-/// Returns the name, events and errors of each kind of input. `option` is a key and its value.
+/// Ingests the CSV text in every supported way, and returns the name, the events and the errors for each way.
+/// `option` is a decoding option to apply.
 fn by_every_way(
     table: &str,
     option: Option<(&str, &str, Value)>,

@@ -86,7 +86,7 @@ fn events_of_any_type_are_published_and_read_again() {
     assert_eq!((all.sequence, all.events), (25_000, 25_000));
     let published = orders.message().key("acc-7").kind("order").until("check", Duration::from_secs(30));
     assert_eq!(published.publish(&order(0)).expect("published").outcome, Some(Outcome::Rejected));
-    // An array is one event.
+    // `publish` treats an array as a single event.
     assert_eq!(orders.publish(&[1, 2]).expect("published").events, 1);
 
     let read: Vec<_> = orders.read().from(24_999).limit(2).events::<Order>().map(Result::unwrap).collect();

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 /// The maximum step between two readings. The thread reads the clock more often than this.
 const MAX_STEP: Duration = Duration::from_millis(500);
 
-/// A clock that counts only the time during which the node could receive packets. Otherwise a node that was
-/// suspended would declare other nodes dead before reading their responses.
+/// A clock that counts only the time during which the node could receive packets. With a normal clock, a node
+/// that resumes from a suspension would find all its probes timed out, and declare healthy nodes dead.
 pub(super) struct Clock {
     read: Instant,
     now: Duration,

@@ -78,7 +78,8 @@ fn take_header(packet: &mut &[u8]) -> Result<Header<Identity>, Refused> {
     Ok(Header { src, src_incarnation, dst, message })
 }
 
-/// Writes a record if it fits. The library tries records of different sizes until the packet is full.
+/// Writes a record if it fits, and otherwise writes nothing. The library keeps trying smaller records until
+/// the packet is full.
 fn put_whole(mut packet: impl BufMut, record: &[u8]) -> Result<(), Refused> {
     if packet.remaining_mut() < record.len() {
         return Err(Refused::Malformed);

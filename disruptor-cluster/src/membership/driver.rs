@@ -40,7 +40,8 @@ pub(super) struct Inner {
     /// When this node started, or when it left.
     since: SystemTime,
     had_left: bool,
-    /// The revisions of this node's own services, and of its copies of other nodes' services.
+    /// The revision of this node's own pipeline list, and the revision of its copies of the other nodes'
+    /// lists.
     services: (u64, u64),
     pub(super) revision: u64,
     pub(super) stopped: bool,
@@ -108,7 +109,8 @@ impl Inner {
     fn take_datagrams(&mut self) -> Vec<(SocketAddr, Vec<u8>)> {
         let mut datagrams = Vec::new();
         for (address, packet) in self.node.take_outgoing() {
-            // If no secret is configured, never send to another machine, whatever address a packet contains.
+            // Without a secret, send only to loopback addresses. The destination may have come from an
+            // unauthenticated packet.
             let allowed = self.seal.encrypts() || address.ip().is_loopback();
             match self.seal.close(&packet).filter(|_| allowed) {
                 Some(datagram) => datagrams.push((address, datagram)),

@@ -1,8 +1,8 @@
 //! The pipelines of a node, and how other nodes copy them.
 //!
-//! A node numbers the changes to its service list. Other nodes receive the latest change number by gossip,
-//! and request the changes they are missing. A change therefore costs each node two small packets. A joining
-//! node fetches the list in chunks.
+//! Each node numbers the changes to its pipeline list. Other nodes receive the latest change number by
+//! gossip, and request the changes that they are missing. A change therefore costs each node two small
+//! packets. A joining node fetches the list in chunks.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -48,7 +48,7 @@ pub(super) struct Services {
 pub(super) struct Ask {
     /// The last change that the copy has.
     pub(super) have: u64,
-    /// The last removal before the copy began.
+    /// The change number of the list's last removal, as of the time when the requester began its copy.
     pub(super) removed: u64,
 }
 

@@ -175,13 +175,15 @@ impl Settings {
             probe_period: self.probe_interval,
             probe_rtt: self.response_timeout(),
             num_indirect_probes: three,
-            // Enough for some 10,000 nodes, even when a tenth of the packets is lost.
+            // Retransmitting each update 15 times is enough for about 10,000 nodes, even with 10% packet
+            // loss.
             max_transmissions: NonZeroU8::new(15).expect("not zero"),
             suspect_to_down_after: self.suspicion,
             remove_down_after: Some(self.forget_after),
             max_packet_size: NonZeroUsize::new(self.packet_size - OVERHEAD).expect("checked"),
             notify_down_members: true,
-            // Our own exchange of member lists replaces these.
+            // Disable the library's periodic announcements, because nodes exchange their member lists
+            // themselves (see `node::join`).
             periodic_announce: None,
             periodic_announce_to_down_members: None,
             periodic_gossip: Some(PeriodicParams { frequency: self.gossip_interval, num_members: three }),

@@ -398,7 +398,7 @@ fn recorded_packets_neither_revive_a_dead_node_nor_reach_one_that_restarted() {
     let mut network = Network::new(1);
     network.complete(2);
     network.recorded = Some(Vec::new());
-    // Probe numbers go up to 255. Run long enough to record a response to each number.
+    // Probe numbers wrap around after 255. Run long enough to record a response for every possible number.
     network.run(Duration::from_secs(300));
     let mut recorded = network.recorded.take().unwrap();
     recorded.retain(|(from, ..)| *from == 1);
@@ -409,7 +409,8 @@ fn recorded_packets_neither_revive_a_dead_node_nor_reach_one_that_restarted() {
     }
     assert_eq!(network.state(0, 1), Some(State::Down));
 
-    // A freshly started node would otherwise accept the replayed packets.
+    // Also replay the packets to a restarted node. It has forgotten which packets it has seen, but must still
+    // reject them.
     network.dead[0] = true;
     network.restart(0, settings(0));
     network.replay(&recorded);

@@ -21,7 +21,7 @@ pub(super) struct Backlog {
     after_letters: Option<VecDeque<Record>>,
     /// The consumers whose last state was too large for the log, with that state's size.
     too_large: BTreeMap<String, u64>,
-    /// The number of the next dead letter.
+    /// The number of the next dead letter to add to the queue.
     dead_letters: Sequence,
 }
 
@@ -35,12 +35,15 @@ impl Backlog {
     pub(super) fn gather(&mut self, source: &mut Source, size: usize, keep: u64) -> Result<(), Error> {
         let removed = source.removed_consumers().into_iter();
         self.queue().extend(removed.map(|consumer| Record::Extension(Extension::Removed(consumer))));
-        // Values that are read later cover more events, so they must be queued first. A consumer's state must
-        // not be ahead of its position in the log. A position must not pass a dead letter that isn't in the
-        // log yet, because a later leader won't handle that event again.
+        // Read the states, then the positions, then the dead letters, and queue them in the opposite order.
+        // Each later read covers at least as many events as the earlier ones, which gives two guarantees.
+        // First, a consumer's state in the log is never ahead of its position. Second, a position never
+        // passes an event whose dead letter isn't in the log yet. That matters because a later leader won't
+        // handle the event again.
         let states = source.new_states()?;
-        // The counts are valid only for the exact position. The record therefore waits until its events are
-        // in the log, instead of being clamped to an earlier sequence.
+        // Don't clamp the positions to the events that are already in the log, because a consumer's outcome
+        // counts are valid only for its exact position. Instead, the record waits in the queue until the log
+        // has caught up.
         let progress = source.progress(Sequence::MAX, usize::MAX);
         if self.after_letters.is_none() && self.add_letters(source, size)? {
             self.after_letters = Some(VecDeque::new());

@@ -43,11 +43,13 @@ impl<'a> StreamCopy<'a> {
         is_quorum: bool,
     ) -> Result<Self, Error> {
         let replica = Replica::new(stream)?;
-        // An interrupted truncation has removed too many events.
+        // The replica has fewer events than its checkpoint says, which happens if a truncation was
+        // interrupted. It must catch up from the leader.
         if replica.next_sequence() < place.next {
             (place.next, place.needs_snapshot) = (replica.next_sequence(), true);
         }
-        // The stream wasn't replicated before, so its events aren't in any log.
+        // A stream that has events but has never had a leader was local until now. Its events aren't in the
+        // log, so it also needs a snapshot.
         place.needs_snapshot |= place.leader.is_none() && replica.next_sequence() > 0;
         let (parts, batch) = Default::default();
         Ok(Self { stream, source, replica, place, is_quorum, snapshot: None, parts, batch })
@@ -68,8 +70,8 @@ impl<'a> StreamCopy<'a> {
             Record::Leader(leader) => leader.instance == self.place.instance,
             _ => self.place.is_leader(),
         };
-        // Events bypass the log if they are too large for it, or if retention removed them before they were
-        // sent.
+        // The log can have gaps. The leader skips events that are too large for the log, and events that
+        // retention removed before they were sent.
         let has_gap = record.needs() > if is_own { self.replica.next_sequence() } else { self.place.next };
         if has_gap || !self.place.is_continued_by(stamp) {
             return Ok(Taken::Foreign);
@@ -98,8 +100,8 @@ impl<'a> StreamCopy<'a> {
             }
             None => leader.next,
         };
-        // If this replica is rereading old records, the acknowledged events that it must keep appear later in
-        // the log.
+        // Never truncate acknowledged events. This replica may be rereading an old leader record, and have
+        // acknowledged events from later in the log.
         let end = end.max(self.promised());
         if self.replica.next_sequence() > end { Taken::After(Next::Cut(end)) } else { Taken::Yes }
     }
@@ -147,7 +149,8 @@ impl<'a> StreamCopy<'a> {
         match record {
             Record::Progress(consumers) => {
                 for progress in consumers {
-                    // A leader that rereads its own records may already have a newer state.
+                    // A leader rereads its own records after a crash. Skip this position if the consumer has
+                    // since saved a state beyond it.
                     let is_outdated = self.place.is_leader()
                         && self.replica.saved_up_to(&progress.consumer) > Some(progress.position);
                     if !is_outdated {
@@ -178,8 +181,8 @@ impl<'a> StreamCopy<'a> {
     }
 
     pub(super) fn add_dead_letter(&mut self, stored: &[u8]) -> Result<(), Error> {
-        // If this replica has a dead letter that is missing from the log, it resends that dead letter and all
-        // later ones when it becomes the leader.
+        // Advance the count only while the log's dead letters match this replica's, without a gap. If this
+        // replica becomes the leader, it resends all dead letters beyond the count.
         if self.replica.add_dead_letter(stored)? == self.place.dead_letters {
             self.place.dead_letters += 1;
         }
@@ -191,8 +194,8 @@ impl<'a> StreamCopy<'a> {
         if part.offset == 0 {
             self.parts = SavedState { consumer: part.consumer.clone(), next: part.next, bytes: Vec::new() };
         }
-        // A replica that missed the first chunks of a state keeps its previous state, and all events since
-        // that state.
+        // Ignore a chunk that doesn't continue the chunks received so far. The replica then keeps the
+        // consumer's previous state, and all events since that state.
         let SavedState { consumer, next, bytes } = &mut self.parts;
         if (&*consumer, *next, bytes.len()) != (&part.consumer, part.next, part.offset) {
             return None;

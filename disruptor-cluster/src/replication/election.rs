@@ -42,8 +42,8 @@ pub(super) struct Candidate {
     /// A node whose process has exited. The poll doesn't wait for that node's response.
     pub(super) exited: Option<String>,
     pub(super) is_quorum: bool,
-    /// Whether this node still defers to a replica with more events. That replica may never succeed in taking
-    /// over.
+    /// Whether this node still lets a replica with more events take over first. It stops doing so after a
+    /// while, because that replica may never succeed.
     pub(super) is_patient: bool,
 }
 
@@ -86,7 +86,8 @@ impl Candidate {
                 || self.exited.as_ref() == Some(node)
                 || responses.iter().any(|it| it.node == *node)
         };
-        // A replica that is detached from the log may not even know the current voters.
+        // A replica that is empty or detached from the log may have an outdated list of voters, so it can't
+        // end the poll early.
         let is_informed = self.own.is_attached && !self.own.is_blank();
         is_informed
             && (self.voters.iter().all(is_settled)
@@ -122,8 +123,8 @@ impl Candidate {
         }
     }
 
-    /// Returns the voters of the new term. If no quorum is required, the term doesn't wait for absent
-    /// replicas.
+    /// Returns the voters of the new term. With fewer than three voters, no quorum is required, and voters
+    /// that didn't respond to the poll are dropped.
     pub(super) fn next_voters(&self, responses: &[Standing]) -> Vec<String> {
         if self.voters.len() >= MIN_QUORUM_VOTERS {
             return self.voters.clone();

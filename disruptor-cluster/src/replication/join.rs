@@ -84,15 +84,17 @@ impl StreamCopy<'_> {
             return Ok(Step::After(Next::Reset(0)));
         }
         if common < self.promised() {
-            // A resolve by an operator doesn't override a term that may have begun after the resolve.
+            // The histories have diverged. Give up this replica's events only if an operator resolved the
+            // conflict after this replica's last term began. Otherwise the operator didn't know about these
+            // events, so report the divergence.
             let own = self.place.ballot();
             let is_resolved = term.is_some_and(|it| it.ballot.generation > own.generation.max(own.epoch));
             let leader = snapshot.leader.map(|leader| leader.node).unwrap_or_default();
             let diverged = Step::Diverged { term: term.map_or(0, |term| term.id), leader, from: common };
             return Ok(if is_resolved { Step::After(Next::Reset(0)) } else { diverged });
         }
-        // After a crash, a former leader doesn't know which events it last acknowledged, and no majority has
-        // confirmed them.
+        // With fewer than three voters, a former leader may have acknowledged events that no other replica
+        // has. After a crash, it doesn't know which ones. Move its stream aside instead of truncating it.
         let may_be_acknowledged =
             self.is_quorum && self.place.is_leader() && self.place.voters().len() < MIN_QUORUM_VOTERS;
         if common < end && may_be_acknowledged {

@@ -4,10 +4,11 @@
 //! the record if another node has written in between. This fences off a former leader, however long it was
 //! disconnected.
 //!
-//! But a former leader may have several records in flight. The new leader's first record displaces only one
-//! of them, so JetStream would accept the next one. Each record therefore also carries its leader's epoch,
-//! and [`Place::counts`](super::place::Place::counts) tells readers which records to skip. For the same
-//! reason, a leader never sends two records with the same number in one epoch.
+//! This check alone isn't enough, because a former leader may have several records in flight. The new
+//! leader's first record takes the number of the first of them, which is rejected. The former leader's second
+//! record then has the expected number, and JetStream accepts it. Each record therefore also carries its
+//! leader's epoch, and [`Place::counts`](super::place::Place::counts) tells readers which records to skip.
+//! For the same reason, a leader never sends two records with the same number in one epoch.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -126,7 +127,8 @@ impl Log {
         for _ in 0..MAX_MISSES {
             match self.ask("read the log", ATTEMPT_TIMEOUT, self.stream.direct_get(number)).await {
                 Ok(Ok(message)) => return Ok(read(message)),
-                // The server that responded may be lagging.
+                // The record exists, so the NATS server that responded must be lagging. Retry after a short
+                // delay.
                 Ok(Err(error)) if matches!(error.kind(), DirectGetErrorKind::NotFound) => {
                     tokio::time::sleep(REFETCH_DELAY).await;
                 }
@@ -160,7 +162,8 @@ impl Log {
     /// has read.
     pub(crate) async fn check(&self, place: &Place) -> Result<(u64, bool), Error> {
         let last = self.last().await?;
-        // In all other cases, the next valid record will reveal a mismatch.
+        // The checksums can be compared only if the replica has read exactly up to the log's last record. In
+        // all other cases, a mismatch is detected when the replica reads the next valid record.
         if last == place.log && place.checksum.is_some() && !place.is_interrupted {
             let entry = self.get_surely(last).await?;
             return Ok((last, matches!(entry, Entry::Record(it) if it.stamp.checksum() == place.checksum)));
@@ -201,7 +204,8 @@ impl Log {
     /// log's leader keeps responding for about ten seconds after it has lost its peers.
     pub(crate) async fn probe(&self) -> Result<u64, Error> {
         let info = self.info().await?;
-        // While the log has no leader, any NATS server may respond.
+        // While the log has no leader, any NATS server may respond. Trust the list of replicas only if the
+        // response names a leader.
         let led = info.cluster.filter(|cluster| cluster.leader.is_some());
         let others = led.map(|cluster| cluster.replicas).unwrap_or_default();
         let heard = others.iter().filter(|other| !other.offline && other.active < MAX_SILENCE).count();

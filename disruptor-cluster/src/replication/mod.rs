@@ -312,8 +312,8 @@ impl Replication {
 
     /// Begins a [promotion](Self::promote), and returns at once. The [status](Self::status) shows the result.
     pub fn ask_to_lead(&self, limit: Duration) {
-        // Don't queue the command on a leader. It might read the command only after a later handover, and
-        // would then take back the leadership.
+        // Do nothing if this node already leads. A queued command might be read only after a later handover,
+        // and would then make the node take back the leadership.
         if self.status.borrow().role == Role::Leader {
             return;
         }

@@ -285,7 +285,7 @@ impl Node {
             Next::Reset(from) => self.reset(from)?,
             Next::Open | Next::Lead | Next::Stop => {}
         }
-        // A later error must not truncate the stream again.
+        // Mark the truncation or reset as done, so that a retry after a later error doesn't repeat it.
         *first = Next::Open;
         let mut place = Place::read(&self.directory, self.id)?;
         let stream = self.open()?;
@@ -355,7 +355,8 @@ impl Node {
         let is_cut = |entry: std::fs::DirEntry| entry.path().extension().is_some_and(|it| it == "cut");
         let has_cut_events = std::fs::read_dir(&journal).into_iter().flatten().flatten().any(is_cut);
         if !has_cut_events && self.open().is_ok_and(is_empty) {
-            // A journal's first sequence can't be changed.
+            // The replica is empty, so there is nothing to move aside. Delete its journal, because an
+            // existing journal's first sequence can't be changed.
             std::fs::remove_dir_all(journal).map_err(|error| self.failed(&error))?;
         } else {
             self.set_aside("the leader's events don't follow on from this replica's events")?;

@@ -16,8 +16,8 @@ use crate::Error;
 /// The file, in the stream's directory.
 const FILE: &str = "replica.json";
 
-/// States of at least this size are identified by their sequence alone. This doesn't work for small notes,
-/// which often change while the sequence stays the same.
+/// A saved state of at least this size is assumed to be unchanged as long as its sequence is the same.
+/// Smaller states are always resent, because notes often change without a new sequence.
 const LARGE_STATE_BYTES: usize = 256 << 10;
 
 /// The checkpoint: the replication state that survives a restart.
@@ -109,8 +109,9 @@ impl Place {
         }
     }
 
-    /// Whether the log's next record is valid. A late record from an earlier epoch is invalid. So are the
-    /// records after it, because the late record may have displaced a record that they depend on.
+    /// Whether the log's next record is valid. A record from an earlier epoch that arrived late is invalid.
+    /// The records after it are invalid too, until a new epoch begins, because the late record may have taken
+    /// the place of a record that they depend on.
     pub(crate) fn counts(&self, record: &Record, stamp: &Stamp) -> bool {
         matches!(record, Record::Leader(_))
             || stamp.epoch.is_none_or(|epoch| epoch == self.epoch() && !self.is_interrupted)
@@ -221,7 +222,7 @@ mod tests {
             Record::Leader(Leader { epoch, node: "a".into(), instance: 1, url: String::new(), next })
         };
         let event = |first| Record::Events { first, lengths: vec![0], bytes: Default::default() };
-        // A file from a version that didn't track late records.
+        // A checkpoint file from an earlier version, which has no `is_interrupted` field.
         let stored = r#"{"instance": 1, "log_id": 1, "log": 0, "next": 0, "leader": null}"#;
         let mut place: Place = serde_json::from_str(stored).expect("it opens");
         let log = [

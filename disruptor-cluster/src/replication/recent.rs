@@ -46,7 +46,8 @@ impl Recent {
         let cache =
             Arc::new(Mutex::new(Cache { records: VecDeque::new(), memory: account.empty(Use::Replication) }));
         let shared = Arc::clone(&cache);
-        // A separate task keeps memory bounded while the standby waits for its disk.
+        // Receive on a separate task that drops the oldest records. Otherwise messages would pile up without
+        // limit while the standby waits for its disk.
         let listener = tokio::spawn(async move {
             while let Some(message) = sent.next().await {
                 let mut cache = shared.lock().unwrap_or_else(PoisonError::into_inner);

@@ -260,7 +260,7 @@ mod tests {
                 encoder.encode(&Record::Events { first, lengths: vec![1], bytes: Bytes::new() }, b"x");
             assert!(Record::decode(&message).is_err(), "{first}");
         }
-        // The data is a valid record, but it isn't 4 GiB long.
+        // The compressed data is valid, but the size prefix claims 4 GiB.
         assert!(Record::decode(&[FORMAT, LZ4, 255, 255, 255, 255, 0x20, 3, 0]).is_err());
         assert!(Record::decode(&[FORMAT, LZ4, 2, 0, 0, 0, 0x20, 3, 0]).is_ok());
         let zeros = Record::Events { first: 0, lengths: vec![1 << 20], bytes: Bytes::new() };

@@ -82,7 +82,8 @@ impl Snapshot {
     /// Takes a snapshot of the leader's stream, and encodes it. If `is_paged`, the snapshot has only the first
     /// page of dead letters.
     pub(super) fn take(source: &Source, place: &Place, is_paged: bool) -> Result<Vec<u8>, Error> {
-        // States that are saved later are replicated through the log.
+        // Omit states that are ahead of the snapshot's last event. They reach the replica later, through the
+        // log.
         let states = source.all_states()?.into_iter().filter(|state| state.next <= place.next);
         let snapshot = Self {
             log: place.log,
@@ -137,8 +138,8 @@ pub(super) async fn download(talk: &Talk, ask: &(impl Serialize + Sync)) -> Opti
 pub(super) struct Downloads(HashMap<u64, (Vec<u8>, Instant)>);
 
 impl Downloads {
-    /// Caches a response, and returns its first chunk. The response's id is random, because a former leader
-    /// may also still be responding.
+    /// Caches a response, and returns its first chunk. The id is random so that it can't collide with a
+    /// download that a former leader is still serving.
     pub(super) fn begin(&mut self, bytes: Vec<u8>, size: usize) -> Option<Vec<u8>> {
         let id = fastrand::u64(..);
         self.0.insert(id, (bytes, Instant::now()));

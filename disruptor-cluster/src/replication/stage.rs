@@ -52,7 +52,8 @@ impl Replicate {
     /// Returns a stage that replicates only the field passed as its argument, so that other stages can write
     /// other fields concurrently: `replicate(&raw, end_of_batch) = replicate.into_stage();`.
     pub fn into_stage<T: Encode + ?Sized>(mut self) -> impl FnMut(&T, bool) -> Result<(), Fatal> + Send {
-        // Every error is fatal, so the closure never sees a batch twice.
+        // Unlike the handler, this closure needn't detect redelivered events. Every error is fatal, so a
+        // batch is never retried.
         move |event: &T, end_of_batch| {
             self.take(event)?;
             self.commit_if_due(end_of_batch)

@@ -7,8 +7,8 @@
 use disruptor_engine::Sequence;
 use serde::{Deserialize, Serialize};
 
-/// The minimum number of voters for which a majority is required. With fewer voters, a surviving node must be
-/// able to continue alone, relying only on the log.
+/// A majority is required only with at least this many voters. With one or two voters, a surviving node must
+/// be able to continue alone, so the log alone decides who leads.
 pub(super) const MIN_QUORUM_VOTERS: usize = 3;
 
 /// Orders terms.

@@ -27,7 +27,7 @@ pub(super) struct Voters {
     own: String,
     term: u64,
     peers: BTreeMap<String, Peer>,
-    /// Silence is measured from this instant at the earliest.
+    /// The earliest time from which a replica's timeout is measured.
     since: Instant,
 }
 

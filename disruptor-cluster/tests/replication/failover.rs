@@ -12,7 +12,7 @@ fn standbys_take_over_from_an_exited_leader_before_the_lease_expires() {
     within("standbys take over from an exited leader before the lease expires", || {
         let scratch = tempfile::tempdir().expect("a directory");
         let mut server = Server::start(scratch.path());
-        // The test gives up long before this lease expires.
+        // The lease is so long that the test can only pass if the standby takes over without waiting for it.
         server.lease = LONG;
         let start = |name| Node::start(&server, &scratch, name, Consistency::Quorum);
         let mut first = start("a");
@@ -79,7 +79,7 @@ fn a_new_leader_does_not_send_a_large_note_again() {
 
         first.kill();
         second.wait_to_lead();
-        // This note is sent after all older notes.
+        // Notes are replicated in order. Once this note is in the log, all earlier notes are too.
         second.stream().save_note("small", b"1").expect("saved");
         assert!(second.stream().wait_for_notes(LONG));
         assert!(server.log_info().state.bytes < 3 << 19);

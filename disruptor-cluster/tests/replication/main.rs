@@ -114,9 +114,9 @@ fn a_record_that_a_former_leader_sent_comes_too_late() {
         second.wait_to_have(1);
         first.kill();
         second.wait_to_lead();
-        // The first leader had two records in flight. The new leader's record displaced the first, but
-        // JetStream accepts the second. These bytes are the second record: format 1, uncompressed, one 4-byte
-        // event at sequence 1.
+        // Simulate a former leader that had two records in flight. The new leader's record took the place of
+        // the first, but JetStream still accepts the second. These bytes are the second record: format 1,
+        // uncompressed, one 4-byte event at sequence 1.
         server.write_late(1, b"\x01\x00\x01\x02\x01\x04late");
         second.publish(&["2", "3"]);
         first.resume(&server);
@@ -156,8 +156,8 @@ fn a_late_record_leaves_no_gap_among_committed_events() {
         let texts: Vec<_> = (0..40).map(|_| nodes::random(16 << 10)).collect();
         let texts: Vec<_> = texts.iter().map(String::as_str).collect();
         for _ in 0..3 {
-            // This record displaces the leader's next record, and JetStream accepts the leader's later
-            // records after it.
+            // This late record takes the place of the leader's next record. JetStream rejects that one, but
+            // accepts the leader's following records.
             server.write_late(0, b"\x01\x00\x01\x02\x01\x04late");
             server.while_stopped(|| {
                 let mut publisher = first.stream().publisher();

@@ -63,7 +63,8 @@ fn a_rolled_back_log_is_rebuilt_by_a_majority_without_the_leader() {
         b.kill();
         copy(&path("backup"), &path("nats"));
         server.resume();
-        // The log continues this replica's history, but an acknowledged event is missing from it.
+        // To `c`, the restored log looks intact, although it lacks an acknowledged event. `c` must therefore
+        // not take over alone.
         c.resume(&server);
         wait_for_problem(&c, "too few replicas");
         b.resume(&server);
@@ -161,7 +162,8 @@ fn a_clone_of_the_leader_with_its_name_is_no_second_leader() {
         a.wait_to_lead();
         let stale = a.stream();
         let clone = Node::start(&server, &other, "a", Consistency::Quorum);
-        // The clone reads the first node's new term, and therefore waits for that node.
+        // The clone sees in the log that the original node has begun a new term, so the clone stays a
+        // standby.
         clone.wait_to_have(1);
         assert_eq!(clone.stream().publisher().publish("no").err(), Some(PublishError::Standby));
         stale.publisher().publish("2").expect("published").wait().expect("committed");
@@ -250,7 +252,8 @@ fn notes_dead_letters_and_changed_consumers_survive_a_failover() {
         let [mut a, b, _c] = three(&server, &scratch);
         a.publish(&["1", "2", "3"]);
         let stream = a.stream();
-        // A note is replicated after all earlier consumer progress.
+        // Saves a note and waits for it. Notes are replicated after all earlier consumer progress, so this
+        // also waits for that progress.
         let note = |value: &[u8]| {
             stream.save_note("mode", value).expect("saved");
             assert!(stream.wait_for_notes(LONG));
@@ -303,7 +306,8 @@ fn servers_that_return_do_not_undo_a_resolve() {
         c.resolve();
         c.publish(&["2"]);
         c.kill();
-        // These two nodes form a majority of the voters that they know about.
+        // `a` and `b` don't know about the resolve, and form a majority of the old voters. They must still
+        // not elect a leader.
         for node in [&mut a, &mut b] {
             node.resume(&server);
         }
@@ -334,7 +338,8 @@ fn a_crashed_leader_knows_its_last_acknowledged_event_when_the_others_have_lost_
         }
         a.lead();
         a.publish(&["acknowledged"]);
-        // A node stores its position when it stops, but not when it crashes.
+        // Save the position file now and restore it afterwards, to simulate a real crash. `kill` still lets
+        // the node store its position.
         let position = std::fs::read(path("a/consumers/replicate/position")).expect("it is there");
         server.kill();
         [&mut a, &mut b, &mut c].into_iter().for_each(Node::kill);

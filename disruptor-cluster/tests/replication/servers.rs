@@ -58,7 +58,8 @@ impl Server {
                 inboxes.insert(pings.next().await.expect("connected").reply.map(|to| to.to_string()));
             }
             pings.unsubscribe().await.expect("unsubscribed");
-            // The node responds to pings in order.
+            // The node responds to pings in order. Once it has responded to this ping, it has responded to
+            // the earlier ones too.
             client.request(subject, "".into()).await.expect("a response");
         });
     }

@@ -140,7 +140,8 @@ fn saved_states_reach_a_standby_through_the_log() {
         let scratch = tempfile::tempdir().expect("a directory");
         let mut server = Server::start(scratch.path());
         server.keep = 64 << 20;
-        // Only a handover transfers the last state, so a busy leader must not be replaced.
+        // Use a long lease, so that a busy leader isn't mistaken for a dead one. The last state reaches the
+        // standby only in a graceful handover.
         server.lease = Duration::from_secs(10);
         let first = Node::start(&server, &scratch, "a", Consistency::Quorum);
         first.wait_to_lead();
@@ -173,7 +174,8 @@ fn a_state_that_is_too_large_for_the_log_is_a_problem() {
         save(&node, "small");
         assert_eq!(node.replication().wait(LONG, |status| status.problem.is_none()).problem, None);
 
-        // The suggested fix works on an existing log.
+        // The error message suggests raising `keep`. Check that this also works for a log that already
+        // exists.
         save(&node, &state);
         node.kill();
         server.keep = 1 << 20;
@@ -196,8 +198,8 @@ fn a_new_copy_gets_the_states_and_timers_of_removed_events() {
         let tomorrow = SystemTime::now() + Duration::from_secs(86_400);
         publisher.publish_at(tomorrow, "wake me").expect("published").wait().expect("committed");
         while first.stream().first_sequence().expect("readable") == 0 {
-            // When a timer fires, the stream saves the other consumers' states, and no longer has to retain
-            // events for them.
+            // Fire a timer. That makes the stream's internal consumers save their states, which lets
+            // retention remove old events.
             publisher.publish_at(SystemTime::now(), "now").expect("published").wait().expect("committed");
             first.publish_random(100);
         }

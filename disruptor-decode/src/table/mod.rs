@@ -57,7 +57,8 @@ impl Table {
                 Ok(None) => break,
                 Err((invalid, length)) => {
                     json.truncate(begin);
-                    // No row can be read without the header.
+                    // An error in the header is fatal, because no row can be decoded without the column
+                    // names.
                     error = Some(if self.columns.is_none() { invalid.fatal() } else { invalid });
                     length
                 }
@@ -108,7 +109,9 @@ impl Table {
         let reader = match &mut self.reader {
             Some(reader) => reader,
             none => {
-                // A row with decimal commas may contain more commas than separators.
+                // Prefer the previous table's separator if this line contains it, unless that separator is a
+                // comma. Detection could wrongly choose the comma, because a row with decimal commas may have
+                // more commas than separators.
                 let line_has = |separator: &u8| line.contains(separator);
                 let before = self.options.predecessor.as_ref().and_then(|it| it.separator).filter(line_has);
                 let known = self.options.separator.or(before.filter(|it| *it != b','));
@@ -125,8 +128,8 @@ impl Table {
         let (cells, length) = match reader.read(text, end, max_bytes) {
             Ok(Some(row)) => row,
             Ok(None) => {
-                // A quoted column name may contain a line break, so the header's separators may come after
-                // the first line.
+                // If the header is still incomplete, detect the separator again on the next call. A quoted
+                // column name may contain a line break, so the separators may come after the first line.
                 self.reader.take_if(|_| self.columns.is_none());
                 return Ok(None);
             }
@@ -194,7 +197,7 @@ pub(crate) fn looks_like_header(line: &[u8]) -> bool {
 /// Returns the names of the columns.
 fn header(cells: &[Cell<'_>], options: &CsvOptions) -> Result<Vec<String>, Error> {
     let mut names: Vec<&str> = cells.iter().map(|cell| cell.text.trim()).collect();
-    // Some programs end each row with a separator.
+    // Drop empty names at the end, because some programs end each row with a separator.
     while names.pop_if(|name| name.is_empty()).is_some() {}
     let help = "start the CSV with a header that names each column once";
     let is_number = |cell: &&Cell<'_>| {
@@ -202,8 +205,9 @@ fn header(cells: &[Cell<'_>], options: &CsvOptions) -> Result<Vec<String>, Error
         let parse = |mark| Number::parse(cell.text, mark).is_some();
         !cell.is_quoted && !is_year && (parse(DecimalMark::Point) || parse(DecimalMark::Comma))
     };
-    // A numeric cell can be a real column name. pandas uses numbers as the names of unnamed columns. And if
-    // the user has set a type for a number, that number must be a column name.
+    // A number in the first row usually means that the header is missing, with two exceptions. pandas names
+    // unnamed columns with numbers, and leaves the first cell empty. And if the user has set a type for a
+    // column with that name, the number must be a column name.
     let is_meant =
         names[0].is_empty() || cells.iter().filter(is_number).any(|it| options.types.contains_key(it.text));
     if let Some(number) = cells.iter().find(is_number).filter(|_| !is_meant) {
@@ -213,7 +217,7 @@ fn header(cells: &[Cell<'_>], options: &CsvOptions) -> Result<Vec<String>, Error
             Error::invalid(text).help(format!("{help}, or add {option} if the number is a column name"))
         );
     }
-    // pandas and R export their row labels without a name.
+    // pandas and R export their row labels as a first column without a name. Call that column `index`.
     if names[0].is_empty() && !names.contains(&"index") {
         names[0] = "index";
     }

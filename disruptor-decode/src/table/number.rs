@@ -5,14 +5,15 @@ use crate::options::DecimalMark;
 /// An integer with more digits is treated as an identifier, because most JSON parsers would round it.
 const MAX_INTEGER_DIGITS: usize = 15;
 
-/// The possible thousands separators. The point or the comma is also one, whichever isn't the decimal mark.
+/// The possible thousands separators, besides the point and the comma. Whichever of those two isn't the
+/// decimal mark can also separate thousands.
 const GROUPING: [char; 5] = [' ', '\u{A0}', '\u{202F}', '\'', '’'];
 
 /// The parts of a number. No digit is changed, so nothing is rounded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Number<'a> {
     sign: &'a str,
-    /// Including thousands separators.
+    /// The integer part, including any thousands separators.
     whole: &'a str,
     fraction: &'a str,
     /// Including the `e`.

@@ -109,7 +109,7 @@ impl Columns {
     /// Appends a row as an object. A row with an error doesn't affect type inference.
     pub(super) fn write(&mut self, cells: &[Cell<'_>], json: &mut Vec<u8>) -> Result<(), Error> {
         self.check_width(cells)?;
-        // Concatenated files repeat their header.
+        // Skip a repeated header, which appears when several CSV files are concatenated.
         if self.columns.len() > 1
             && self.columns.iter().all(|it| cells.iter().any(|cell| it.name == cell.text))
         {
@@ -182,7 +182,8 @@ impl Columns {
             let text = format!("the header has {}, but this row has {}", count(width), cells.len());
             return Err(Error::invalid(text).help(help));
         }
-        // A title above the header looks like the header of a single column.
+        // If the header has one column but a row has separators, the supposed header is probably a title line
+        // above the real header.
         let has_separator = |cell: &Cell<'_>| cell.text.bytes().any(|byte| SEPARATORS.contains(&byte));
         if self.separator.is_none() && !cells[0].is_quoted && has_separator(&cells[0]) {
             return Err(Error::invalid("the header has 1 column, but this row has separators").help(help));

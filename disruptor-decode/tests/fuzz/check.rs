@@ -55,7 +55,8 @@ pub(crate) fn check(input: &[u8]) {
     if format != Format::Text {
         whole.iter().flatten().for_each(|event| assert_is_line_of_json(event));
     }
-    // Our own validator differs from serde_json only in its depth limit.
+    // Our validator must agree with serde_json, except that their depth limits differ. Compare them only on
+    // input that can't reach our limit.
     if str::from_utf8(input).is_ok() && input.iter().filter(|byte| b"[{".contains(byte)).count() <= 128 {
         assert_eq!(is_value(input), is_json(input));
     }

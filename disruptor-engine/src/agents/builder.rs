@@ -207,7 +207,8 @@ impl<M: MessageType> EngineBuilder<M> {
             let first = consumers.iter().map(|consumer| consumer.next_sequence()).min().unwrap_or(0);
             let taken = Arc::new(Taken::from(first));
             if options.share.is_by_load() {
-                // After a restart, a message may go to a different worker than before.
+                // After a restart, a message may go to a different worker than before. All workers therefore
+                // resume at the slowest worker's position, so that no message is skipped.
                 consumers.iter_mut().try_for_each(|consumer| consumer.seek(Start::At(first)))?;
             }
             for (index, (name, consumer)) in names.iter().zip(consumers).enumerate() {
@@ -365,7 +366,7 @@ impl<M: MessageType> Engine<M> {
         self.agents.push(Arc::clone(&shared));
         let (placed, result) = channel();
         let run = move || {
-            // The engine is waiting for this result.
+            // The send can't fail, because `spawn` is waiting for this result.
             let _ = placed.send(place.apply());
             shared.thread.begin();
             run();

@@ -162,7 +162,8 @@ mod tests {
     #[test]
     fn example_shows_the_defaults() {
         let mut example = example();
-        // These settings have no default, as the example states.
+        // The example shows values for these settings, but they have no default. Remove them before comparing
+        // the example with the defaults.
         for none in [example.cores.take().is_some(), example.priority.take().is_some()] {
             assert!(none);
         }

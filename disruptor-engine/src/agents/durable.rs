@@ -163,8 +163,8 @@ impl<M: MessageType> Task for Durable<M> {
             let hint = format!(" (to skip this message, use `AgentOptions::give_up_on({sequence})`)");
             let failure = output.fail(if is_replay { reason + &hint } else { reason });
             if shared.outbox() > 0 {
-                // Flush the outbox now. Nothing drains it during the backoff, and the next attempt needs the
-                // space.
+                // Flush the outbox before reporting the failure. Nothing flushes it during the backoff, and
+                // the retry needs room in the outbox for its own outputs.
                 output.sync(&self.stream)?;
             }
             return Err(failure);
@@ -175,8 +175,8 @@ impl<M: MessageType> Task for Durable<M> {
         Ok(Taken::Passed)
     }
 
-    /// A single message may take a long time, so don't make downstream agents wait for a batch of several
-    /// messages.
+    /// Ends the batch after every message. Downstream agents see a message only when its batch has ended, and
+    /// a single message may take a long time.
     fn is_full(&self) -> bool {
         true
     }

@@ -90,7 +90,8 @@ pub(super) struct Output<M: MessageType> {
     cause: Sequence,
     /// The number of messages that the agent has published for `cause` in this attempt.
     index: usize,
-    /// A message that failed, and the number of messages that were published for it.
+    /// The sequence of the last message that failed, and the number of outputs that the agent published for
+    /// that message before it failed.
     failed: (Sequence, usize),
     /// Whether the current message is part of a replay.
     is_replay: bool,
@@ -145,8 +146,8 @@ impl<M: MessageType> Output<M> {
         (self.is_replay, self.is_excused) = (is_replay, false);
     }
 
-    /// Records what was published for a failed message that will be retried. The returned failure says
-    /// whether the message caused the error.
+    /// Records how many outputs the agent published for a failed message, so that the retry doesn't publish
+    /// them again. The returned `Failure` says whether the message itself is at fault.
     pub(super) fn fail(&mut self, reason: String) -> Failure {
         if self.cause >= 0 {
             let (failed, published) = self.failed;
@@ -284,8 +285,9 @@ impl<M: MessageType> Output<M> {
     /// Scans the log for existing outputs of the messages from `position` on. Does nothing if these outputs
     /// are already known.
     pub(super) fn restart(&mut self, stream: &StreamCore, position: Sequence) -> Result<(), Failure> {
-        // If the outbox is empty and no receipt is pending, `sync` has already reported the loss, and the
-        // position was rewound.
+        // The journal has lost outputs. Once the outbox is empty and no receipt is pending, `sync` has
+        // reported the loss and the supervisor has rewound. Forget the known outputs at that point, so that
+        // the log is scanned again.
         if self.has_lost && self.outbox.is_empty() && self.last_receipt.is_none() {
             (self.has_lost, self.in_log, self.cause, self.failed) = (false, None, -1, (-1, 0));
         }
@@ -332,8 +334,10 @@ impl<M: MessageType> Output<M> {
         }
     }
 
-    /// The message didn't cause these errors. An unavailable stream will accept messages again later. In an
-    /// in-memory engine, the ring may be full because of the agent itself.
+    /// Records whether a publish error is unrelated to the current message, in which case it doesn't count as
+    /// a failed attempt. That applies if the stream is unavailable or closed, or if a durable engine's ring
+    /// is full. In an in-memory engine a full ring does count, because the agent itself may be what keeps the
+    /// ring full.
     fn excuse(&mut self, error: PublishError) -> PublishError {
         self.is_excused |= match error {
             PublishError::Unavailable { .. } | PublishError::Closed => true,

@@ -21,7 +21,8 @@ pub(super) fn apply(stream: &Stream, agent: &str, workers: &Workers) -> Result<(
     else {
         return Ok(());
     };
-    // Workers that have handled nothing are left over from an interrupted first start.
+    // The number of stateful workers can't change. The exception is if no worker has handled a message yet,
+    // as after a first start that was interrupted while it created the workers.
     let has_state = old.iter().any(|worker| worker.snapshot().is_some());
     if has_state && old.iter().filter_map(|worker| worker.counts()).any(|(_, it)| it.total() > it.expired) {
         let problem = format!(
@@ -31,8 +32,8 @@ pub(super) fn apply(stream: &Stream, agent: &str, workers: &Workers) -> Result<(
         );
         return Err(Error::Agent { agent: agent.to_owned(), problem });
     }
-    // The old workers' positions are moved first, and the old workers are removed last. If the change is
-    // interrupted, the next start then detects it again.
+    // Move the positions first, and remove the surplus workers last. If the process crashes in between, the
+    // number of workers still differs at the next start, and the change is applied again.
     for name in names {
         stream.named(name, Start::At(first))?.seek(Start::At(first))?;
     }

@@ -12,7 +12,7 @@ use crate::lock::lock;
 use crate::stream::StreamCore;
 use crate::supervise::{AgentState, Latency, LatencyHistogram, Progress, Status, ThreadFiles};
 
-/// The minimum time for which a latency counts as recent.
+/// How often the baseline for an agent's recent latencies is renewed.
 const RECENT: Duration = Duration::from_secs(10);
 
 /// Computes the lag of agents.
@@ -58,7 +58,8 @@ pub(super) struct Shared {
     /// The message that the agent was handling at the last status check, and the time at which that message
     /// was first seen.
     last_look: Mutex<(Sequence, Instant)>,
-    /// An older snapshot of the latencies, and when it was taken.
+    /// The baseline for the recent latencies: an earlier copy of the histogram, and the time at which it was
+    /// copied.
     earlier: Mutex<(LatencyHistogram, Instant)>,
 }
 
@@ -93,7 +94,7 @@ impl Shared {
         self.progress.wake();
     }
 
-    /// Returns the latencies of at most the last 20 seconds.
+    /// Returns the percentiles of the latencies that were measured since the baseline was last renewed.
     pub(super) fn recent_latency(&self, all: &LatencyHistogram) -> Option<Latency> {
         let mut earlier = lock(&self.earlier);
         let latency = all.since(&earlier.0).summary();
@@ -125,8 +126,9 @@ impl Shared {
         self.progress.count_dead();
     }
 
-    /// Whether an in-memory agent dead-lettered this message. Call this only after the agent has moved past
-    /// the message, because only the agent's progress word makes the dead-letter count visible.
+    /// Whether an in-memory agent dead-lettered this message. Call this only after the agent's progress word
+    /// shows that the agent is past the message. The dead-letter count is read with Relaxed, so only reading
+    /// the progress word guarantees that the count is up to date.
     #[inline]
     pub(super) fn gave_up_on(&self, message: Sequence) -> bool {
         self.progress.dead() > 0 && lock(&self.last_dead).contains(&message)
@@ -164,9 +166,10 @@ impl Shared {
         }
     }
 
-    /// Estimates how long the agent has been handling the current message. The estimate is the time since a
-    /// check first saw the message, or the time since the last check if the message is new. Reading the clock
-    /// for each message would cost more than handling the message.
+    /// Estimates how long the agent has been handling the current message. If an earlier status check saw the
+    /// same message, returns the time since the first such check. Otherwise returns the time since a check
+    /// last saw a different message. The agent doesn't record a start time, because reading the clock can
+    /// take longer than handling a message.
     fn time_of_message(&self, message: Option<Sequence>) -> Duration {
         let mut last_look = lock(&self.last_look);
         let (before, at) = *last_look;

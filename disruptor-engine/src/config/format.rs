@@ -62,7 +62,7 @@ impl Format {
             return Self::Json;
         }
         if line.starts_with('[') {
-            // Either a JSON array or a TOML table header.
+            // A line that begins with `[` is either a JSON array or a TOML table header.
             let head = line.split('#').next().unwrap_or_default().trim_end();
             let is_head = head.ends_with(']') && is_key(head) && !head.contains([',', '{']);
             return if is_head { Self::Toml } else { Self::Json };
@@ -186,7 +186,7 @@ fn number(text: &str) -> Value {
 }
 
 fn parse_yaml(text: &str) -> Result<Node, Vec<Problem>> {
-    // Deeper levels could overflow the stack.
+    // Limit the nesting depth, because deeper nesting could overflow the stack.
     let options = serde_saphyr::options! { budget: serde_saphyr::budget! { max_depth: 32 } };
     let parsed: Spanned<Yaml> = serde_saphyr::from_str_with_options(text, options).map_err(|error| {
         let error = error.without_snippet();
@@ -204,7 +204,7 @@ fn parse_yaml(text: &str) -> Result<Node, Vec<Problem>> {
     })?;
     let mut node = yaml_node(text, parsed);
     if matches!(node.value, Value::Null) {
-        // A file with comments only.
+        // A file that has only comments parses as null. Treat it as an empty table.
         node.value = Value::Table(Vec::new());
     }
     Ok(node)

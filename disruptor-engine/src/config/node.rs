@@ -40,7 +40,8 @@ impl Node {
             let next = match &found.node.value {
                 Value::Table(entries) => {
                     let named = |key: &str| entries.iter().find(|entry| entry.key == key);
-                    // The pointer and the document may use different names for a renamed key.
+                    // If the key was renamed, the pointer may use its old name and the document its new name,
+                    // or the other way round.
                     let alias = || named(renamed::new_name(&segment).or(renamed::old_name(&segment))?);
                     named(&segment).or_else(alias).map(|entry| (&entry.value, Some(&entry.key_range)))
                 }

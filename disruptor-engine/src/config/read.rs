@@ -34,7 +34,8 @@ pub(super) fn read<T: DeserializeOwned>(root: &Node, source: Source<'_>) -> Resu
     let (mut faults, mut left) = (Vec::new(), root.clone());
     loop {
         let pointer = fault.0.pointer.clone();
-        // Removing a value can cause a "missing key" error, which must not be reported.
+        // An earlier round may have removed an invalid value from this table. Serde then reports that key as
+        // missing, which isn't an error in the user's file.
         if !left.find(&pointer).node.has_removed_parts() {
             faults.push(fault);
         }
@@ -177,8 +178,8 @@ impl Error for Fault {
     }
 
     fn duplicate_field(field: &'static str) -> Self {
-        // The parsers already reject literal duplicates of a key, so here the document has both a key and its
-        // alias.
+        // The parsers already reject a key that appears twice with the same spelling. So if serde reports a
+        // duplicate, the document has the key under both its old and its new name.
         let (text, help) = match renamed::new_name(field) {
             Some(new) => {
                 (format!("both `{new}` and its old name `{field}` are set"), format!("remove `{field}`"))
@@ -295,7 +296,7 @@ impl<'de> Deserializer<'de> for Reader<'_> {
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
         match self.node.value {
-            // `targets:` with nothing below it.
+            // In YAML, a key with nothing below it, such as `targets:`, is null. Treat it as an empty list.
             Value::Null => visitor.visit_seq(Items { rest: [].iter().enumerate(), reader: self }),
             _ => self.deserialize_any(visitor),
         }

@@ -61,7 +61,8 @@ pub(super) fn find_byte(source: &str, value: &str, byte: usize) -> usize {
     if let Some(at) = source.find(value) {
         return at + start;
     }
-    // Parsers fold lines and strip indentation, but preserve all other characters.
+    // The parser may have folded lines and stripped indentation, but it has kept all other characters. So
+    // search again, ignoring whitespace.
     let (dense, places) = without_spaces(source);
     let before = without_spaces(&value[..boundary(value, start)]).0.len();
     let found = dense.find(&without_spaces(value).0).and_then(|at| places.get(at + before));
@@ -80,7 +81,7 @@ fn without_spaces(text: &str) -> (String, Vec<usize>) {
 
 /// Returns a hint if the character that a parser rejected resembles a valid character.
 pub(super) fn look_alike(text: &str, at: usize) -> Option<&'static str> {
-    // A parser may report the position of the previous or the next character.
+    // Check the neighbouring characters too, because a parser's error position may be off by one character.
     let near = text[boundary(text, at.saturating_sub(3))..].chars().take(4);
     near.filter_map(|found| match found {
         '\u{201C}' | '\u{201D}' | '\u{201E}' | '\u{2018}' | '\u{2019}' => {

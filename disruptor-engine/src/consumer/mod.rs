@@ -483,8 +483,8 @@ impl Consumer {
         if self.batch.get(sequence).is_some() {
             return Ok(());
         }
-        // Once this stream is closed, another handle may change the files. Real corruption is reported when
-        // the files are reopened.
+        // After the stream is closed, a new writer may change its files, so a read error doesn't prove
+        // corruption. Report `Closed` instead. Any real corruption is reported when the stream is reopened.
         if !self.core.signal.has_ended() {
             read?;
         }
@@ -532,7 +532,8 @@ impl Consumer {
     /// Reads the next events from the journal's files.
     fn read(&mut self) -> Result<(), ConsumeError> {
         if self.is_live && self.readable() - self.next > self.core.options.ring as Sequence {
-            // This consumer is far behind, so it doesn't need the in-memory cache of recent events.
+            // This consumer has fallen far behind and reads from the files, so stop asking the stream to
+            // cache new batches for it.
             self.is_live = false;
             self.core.live_consumers.fetch_sub(1, Ordering::Relaxed);
         }

@@ -65,7 +65,7 @@ impl Queue {
             state = match state.wakers.first_entry() {
                 Some(first) if first.key().0 <= now => {
                     let waker = first.remove();
-                    // The waker may set another alarm.
+                    // Release the lock before waking, because the waker may set another alarm.
                     drop(state);
                     waker.wake();
                     lock(&self.state)

@@ -167,7 +167,8 @@ impl Ledger {
     /// single pipeline can therefore use at most about half of a share, and the rest stays free for others.
     pub(super) fn has_room(&self, Resize { owners, purpose, from, to }: Resize) -> bool {
         let (share, used) = (self.share(purpose), self.used(purpose));
-        // A burst of requests or readers must not lock out new connections, such as health checks.
+        // New connections compete only with long-lived reservations. Otherwise a burst of requests or readers
+        // could use up the budget and lock out new connections, such as health checks.
         let taken = match purpose {
             Use::Connections => self.used(Use::Pipelines) + self.used(Use::Ids),
             _ => self.total - used,
@@ -178,7 +179,8 @@ impl Ledger {
         // Some work can't be split, so one large reservation may exceed the share. Such a reservation is
         // granted only if half of the share is free, so two of them can't exist at the same time.
         let needed = match purpose {
-            // A stream must always be able to write, and its publisher has already allocated these bytes.
+            // Always grant a ring's first reservation. Otherwise the stream could be unable to write at all,
+            // and the publisher has already allocated these bytes anyway.
             Use::Rings if held == 0 => return true,
             Use::Inputs | Use::Readers | Use::Stages | Use::Filters if others == 0 => return true,
             Use::Requests | Use::Inputs | Use::Readers | Use::Stages | Use::Filters => to.min(share / 2 + 1),

@@ -36,7 +36,8 @@ impl Counts {
         self.numbers().iter().sum()
     }
 
-    /// Adjusts the counts to a position that may have moved while no counts were kept.
+    /// Makes the counts add up to `position`, which may have moved without the counts being updated. Missing
+    /// events are added to `uncounted`. If the counts exceed the position, all events become `uncounted`.
     pub(crate) fn fit(self, position: Sequence) -> Self {
         let position = position.unsigned_abs();
         match position.checked_sub(self.total()) {

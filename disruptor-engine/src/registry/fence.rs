@@ -38,7 +38,8 @@ impl Locked {
 
 impl Drop for Locked {
     fn drop(&mut self) {
-        // Closing the file isn't enough while a forked child has a copy of the descriptor.
+        // Unlock explicitly. Closing the file wouldn't release the lock while a forked child has a copy of
+        // the descriptor.
         let _ = self.0.unlock();
     }
 }

@@ -213,13 +213,14 @@ impl Named {
 
     /// Whether a [`Consumer`](crate::Consumer) with this name exists now.
     pub(crate) fn is_read(&self) -> bool {
-        // Relaxed: the caller is woken when this changes.
+        // Relaxed: a caller that waits for this flag is woken after each change, and then reads it again.
         self.is_reading.load(Ordering::Relaxed)
     }
 
     /// Returns the first event that isn't part of the saved state, if there is a state.
     pub(crate) fn snapshot(&self) -> Option<Sequence> {
-        // Relaxed: the state is in a file, together with its own sequence.
+        // Relaxed: this value guards no other data. The state is read from a file, which also stores the
+        // state's sequence.
         Some(self.snapshot.load(Ordering::Relaxed)).filter(|next| *next < Sequence::MAX)
     }
 
@@ -242,7 +243,7 @@ impl Named {
 
     /// Returns the number of times that the state was saved since the stream was opened.
     pub(crate) fn saves(&self) -> u64 {
-        // Relaxed: the state is in a file.
+        // Relaxed: the counter guards no other data, because the state is read from a file.
         self.saves.load(Ordering::Relaxed)
     }
 
@@ -292,7 +293,7 @@ impl Named {
         if is_ahead && !self.is_group() {
             files::remove(&self.snapshot_path())?;
             self.snapshot.store(Sequence::MAX, Ordering::Relaxed);
-            // A note has no position.
+            // Notes are stored as consumers without a position, and must not be given one here.
             if self.position().is_some() {
                 self.move_to(first);
             }

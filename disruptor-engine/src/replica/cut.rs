@@ -29,7 +29,8 @@ pub fn cut(directory: &Path, options: &Options, to: Sequence) -> Result<(), Cons
     Timers::open(&directory)?.cut(to)?;
     files::point("cut.positions");
     let plan = Truncation::plan(&path, Some(to))?;
-    // The journal can only be cut between batches, so the surviving part of a split batch must be rewritten.
+    // The journal can be truncated only at a batch boundary. If `to` lies inside a batch, copy that batch's
+    // events before `to`, and append them again after the truncation.
     let mut kept = Vec::new();
     if plan.end() < to {
         let mut replay = disruptor_journal::Reader::open(&path)?.replay(plan.end())?;

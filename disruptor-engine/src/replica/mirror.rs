@@ -31,7 +31,8 @@ impl Mirror {
     #[must_use]
     pub fn progress(&self) -> Vec<Progress> {
         let mut all = self.0.consumers.all();
-        // Each machine decides for itself which events it retains.
+        // Don't export the positions that only hold back retention, because each machine manages its own
+        // retention.
         all.retain(|named| !named.name.starts_with(HOLD_PREFIX) && !named.is_group());
         let slowest = all.iter().filter_map(|named| named.position()).min().unwrap_or(0);
         let export = |named: &Arc<Named>| {

@@ -155,8 +155,8 @@ impl Source {
         let named = self.consumer.named.as_ref().expect("a source has a name");
         if named.position() != Some(next) {
             if self.consumer.core.is_confirmer(named) {
-                // After a crash, this position separates the acknowledged events from the events that may be
-                // truncated.
+                // Write the position before any event is acknowledged. After a crash, it shows which events
+                // were acknowledged, and which later events may be truncated.
                 named.write_unsynced(next)?;
             }
             named.move_to(next);

@@ -159,7 +159,8 @@ impl StreamCore {
 
     /// Keeps the current ring open until the result is dropped.
     pub(super) fn hold_active(&self) -> Arc<()> {
-        // This lock ensures that either the stream sees the hold, or it has already drained its ring.
+        // Take the state lock so that this can't race with going idle. Either the stream sees the hold and
+        // stays active, or it has already drained its ring.
         let _state = self.state();
         Arc::clone(&self.idleness.holds)
     }
@@ -204,7 +205,8 @@ impl StreamCore {
         running.join().map_err(|failure| failure.to_string())?;
         let claimed = suspension.base + suspension.monitor.published();
         let journal = lock(&suspension.journal).journal.take().filter(|it| it.next_sequence() == claimed);
-        // This can't happen after a drain. If it did, reopening the journal would report the events as lost.
+        // A drained ring has written all its events, so this check should never fail. If it does, the journal
+        // is reopened and the unwritten events are reported as lost.
         let journal = journal.ok_or("the ring stopped before all its events were written")?;
         let journal = journal.suspend().map_err(|error| error.to_string())?;
         *lock(&self.tail) = journal.tail();
@@ -288,7 +290,8 @@ impl StreamCore {
 
     /// Returns the time until the next timer or retention is due.
     fn time_to_work(&self, idle: &Idle) -> Option<Duration> {
-        // Retention may fail to remove a segment that is due, so it runs at most once per period.
+        // Wait at least one retention period after going idle. Otherwise, a segment that is due but can't be
+        // removed would wake the stream over and over.
         let earliest = self.retention_period().unwrap_or_default().saturating_sub(idle.since.elapsed());
         let retention = idle.journal.retention_due().map(|due| time_until(due).max(earliest));
         self.timers.next_due().map(time_until).into_iter().chain(retention).min()

@@ -136,7 +136,7 @@ impl Ids {
             return Ok(());
         }
         self.evict(next());
-        // A full window doesn't grow, because each new id replaces an old one.
+        // Accept the new id if old ids have just expired, because it then reuses their memory.
         if self.held_bytes() < before { Ok(()) } else { Err(PublishError::TooManyIds) }
     }
 
@@ -158,7 +158,8 @@ impl Ids {
         digests: &[u64],
     ) -> Result<(usize, Option<Sequence>), PublishError> {
         let entry = self.keys.get(key.key).filter(|entry| entry.origin != Origin::PlainInBatch);
-        // Earlier releases stored each part under a key of its own.
+        // Earlier releases stored each part of a request as a separate key, `KEY-PART`. Look for that format
+        // too.
         let is_marked = entry.is_some_and(|it| it.origin == Origin::Key && it.first().position == (0, 0));
         let find_part = |part: u32| {
             self.keys.get(format!("{}-{part}", key.key).as_str()).filter(|it| it.origin == Origin::Plain)
@@ -172,8 +173,8 @@ impl Ids {
             let event = key.of_event(index, digests.len());
             let known = plain_part.and_then(|part| part.at((0, event.first)));
             let Some(known) = known.or_else(|| entry?.at(event.position())) else {
-                // If a part in the old format has a successor, that part is complete. If so, this request was
-                // split differently from the original request.
+                // This event isn't stored. But if the next part exists in the old format, the stored part was
+                // complete without this event. The request therefore differs from the original request.
                 if let Some(next) = plain_part.and(key.part).and_then(|part| find_part(part.checked_add(1)?))
                 {
                     return Err(PublishError::KeyReused { sequence: next.first().sequence });
@@ -241,8 +242,9 @@ impl Ids {
         let known = Known { position: (0, 0), sequence, digest, next: Next::Unknown };
         let is_same_call = self.last_plain.replace((sequence, time)) == Some((sequence - 1, time));
         let mut origin = Origin::Plain;
-        // Without a mark, `KEY/N` may be a key of its own or belong to `KEY`, so it is recorded as both. The
-        // only clue is the timestamp, which is the same for all events of one call.
+        // This event has no `Mark`, so its id `KEY/N` is ambiguous: it may be an independent id, or event `N`
+        // of the request `KEY`. Record it as both. The only hint is the timestamp, which all events of one
+        // publish call share.
         if let Some((key, index @ 1..)) = split_number(id, '/')
             && let Some(entry) = self.keys.get_mut(key).filter(|entry| entry.origin == Origin::Plain)
             && let Some(last) = entry.events.back_mut().filter(|last| last.position == (0, index - 1))
@@ -295,8 +297,8 @@ impl Ids {
                 self.events -= self.keys.remove(&key).map_or(0, |entry| entry.events.len());
             }
         }
-        // Large batches, restarts and standbys add ids without calling `make_room` each time the reservation
-        // must grow.
+        // Correct the reservation if it is far off. That happens after a large batch, after a restart and on
+        // a standby, where ids are added without a matching call of `make_room`.
         let (held, reserved) = (self.held_bytes(), self.reservation.bytes());
         if held.abs_diff(reserved) > RESERVATION_STEP_BYTES {
             self.reservation.resize(held);

@@ -225,7 +225,8 @@ impl StreamCore {
 
     /// Whether any consumer reads new batches from memory.
     pub(crate) fn has_live_consumers(&self) -> bool {
-        // Relaxed: a consumer that goes live concurrently reads the batch from the files.
+        // Relaxed: if this misses a consumer that has just gone live, that consumer reads the batch from the
+        // files instead.
         self.live_consumers.load(Ordering::Relaxed) > 0
     }
 }

@@ -332,8 +332,9 @@ impl Publisher {
 }
 
 impl StreamCore {
-    /// Returns the sequence at which the id window ends. The window also advances past events that retention
-    /// has removed, because their ids would be lost in a restart anyway.
+    /// Returns the sequence up to which the id window has advanced. This is normally the next sequence. It is
+    /// higher if retention has removed events within the window, so that their ids expire too. A restart
+    /// couldn't restore those ids anyway.
     fn end_of_id_window(&self) -> Sequence {
         let first = self.tail().first_sequence().unwrap_or(0);
         self.next_sequence().max(first - 1 + self.options.id_window)

@@ -64,8 +64,8 @@ impl Signal {
     /// Records that the journal of this epoch failed and lost the events from `next` on.
     pub(crate) fn record_loss(&self, epoch: usize, next: Sequence) {
         let mut losses = lock(&self.losses);
-        // This method is called again for the same epoch if the journal was reopened but its ring failed to
-        // start.
+        // Replace any earlier entry for this epoch. There is one if the journal was reopened but its ring
+        // then failed to start.
         losses.truncate(epoch);
         losses.push(next);
     }
@@ -107,8 +107,8 @@ impl Signal {
     }
 
     /// Waits in a task until `check` returns a value. The task is woken only when the event with this
-    /// sequence is committed, or when [`wake`](Self::wake) is called. The result of `check` must not depend
-    /// on anything else.
+    /// sequence is committed, or when [`wake`](Self::wake) is called. So `check` must not wait for any other
+    /// kind of change.
     pub(crate) async fn committed_async<T>(
         &self,
         sequence: Sequence,
@@ -128,7 +128,8 @@ impl Signal {
                 entered = Some((commits.round, context.waker().clone()));
             }
             drop(commits);
-            // This check sees every commit that came before the registration.
+            // Check again after registering, so that a commit that happened just before the registration
+            // isn't missed.
             check().map_or(Poll::Pending, Poll::Ready)
         })
         .await
@@ -171,7 +172,8 @@ pub(crate) fn wait<T>(
             return Some(found);
         }
         let listener = event.listen();
-        // This check sees every change that came before the listener was registered.
+        // Check again after registering the listener, so that a change that happened just before isn't
+        // missed.
         if let Some(found) = check() {
             return Some(found);
         }

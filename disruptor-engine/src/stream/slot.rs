@@ -75,8 +75,8 @@ impl Chunk {
     pub(super) fn fill<'s>(self, slots: impl Iterator<Item = &'s mut Slot>, begin: usize, ends: &[usize]) {
         let mut chunk = Some(Box::new(self));
         for (slot, length) in slots.zip(lengths(begin, ends)) {
-            // Clamping the length to 4 GiB is safe: such an event still doesn't fit into a segment, so the
-            // journal fails either way.
+            // Clamping the length to 4 GiB is safe. An event of that size doesn't fit into a segment, so the
+            // journal rejects it whether or not its length was clamped.
             let length = u32::try_from(length).unwrap_or(u32::MAX);
             slot.large = match chunk.take() {
                 None => Large::Next(length),

@@ -25,11 +25,11 @@ use crate::{Error, Message, Publisher, files};
 /// opening the stream only has to scan about this many events for timers.
 const SAVE_INTERVAL: Sequence = 100_000;
 
-/// Each write of the timer file needs two syncs, which slow down the journal's syncs.
+/// The minimum time between two writes of the timer file. Each write needs two syncs, which slow down the
+/// journal's own syncs.
 const MIN_SAVE_DELAY: Duration = Duration::from_secs(1);
 
-/// The timer file is rewritten once the number of fired timers, multiplied by this factor, reaches the number
-/// of pending timers.
+/// The timer file is rewritten once at least one timer has fired for every this many pending timers.
 const TIMERS_PER_FIRING: usize = 4;
 
 /// The delay before a retry when the stream was unavailable.
@@ -113,8 +113,8 @@ impl Timers {
         lock(&self.pending).saved
     }
 
-    /// Returns the first sequence that the journal must keep for timers. Later events may set a timer, or
-    /// show that one has fired.
+    /// Returns the first sequence that retention must keep because of timers. The timer file doesn't cover
+    /// the events from there on, and they may set a timer or show that a timer has fired.
     pub(crate) fn needed(&self) -> Sequence {
         let pending = lock(&self.pending);
         if pending.file_has_timers || !pending.set.is_empty() { pending.saved } else { Sequence::MAX }
@@ -267,7 +267,7 @@ pub(crate) fn run(core: &Arc<StreamCore>, generation: u64) {
     let is_retired = || core.timers.generation() != generation;
     let mut publisher = Publisher::new(Arc::clone(core));
     let mut saved_at = Instant::now();
-    // A standby's timers are fired by the leader.
+    // A standby ignores due times, because only the leader fires timers.
     let check = || {
         let pending = lock(&core.timers.pending);
         (pending.next().filter(|_| !core.is_standby()), pending.has_many())

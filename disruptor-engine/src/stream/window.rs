@@ -78,7 +78,8 @@ impl Batch {
     #[inline]
     #[must_use]
     pub fn get(&self, sequence: Sequence) -> Option<&[u8]> {
-        // A sequence before `first` wraps around to an index that is out of range.
+        // If `sequence` is below `first`, the cast wraps around to a huge index, and the lookup returns
+        // `None`.
         let index = (sequence - self.first) as usize;
         let [start, end] = *self.ends.get(index..)?.first_chunk()?;
         Some(&self.bytes[start..end])
@@ -127,8 +128,8 @@ impl Batches {
             if self.reservation.try_resize(bytes) {
                 return;
             }
-            // Shrink the reservation. Otherwise the window could stay large while the memory is needed
-            // elsewhere.
+            // The budget is exhausted, so return some of the reservation along with the evicted batch.
+            // Otherwise the window would keep its current size while others wait for memory.
             self.reservation.resize(self.reservation.bytes().saturating_sub(RESERVATION_STEP_BYTES));
             self.evict_oldest();
         }
@@ -161,7 +162,8 @@ impl Window {
     pub(crate) fn push(&self, batch: Batch) {
         let mut batches = self.batches.write().unwrap_or_else(PoisonError::into_inner);
         if batches.list.back().is_some_and(|last| last.end() != batch.first) {
-            // There is a gap, because batches aren't copied while no consumer is live.
+            // The new batch doesn't follow the last one, because batches aren't copied while no consumer is
+            // live. The window must have no gaps, so discard the old batches.
             batches.clear();
         }
         batches.bytes += batch.size();

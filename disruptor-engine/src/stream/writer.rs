@@ -57,7 +57,8 @@ pub(super) struct Parked {
 
 impl Parked {
     fn apply_retention(&mut self) {
-        // If this fails, the next event stops the ring, and the journal is reopened.
+        // An error can be ignored here. The next write then fails too, which stops the ring and reopens the
+        // journal.
         self.is_due = self.journal.as_mut().map(|journal| journal.apply_retention()).is_none();
     }
 }
@@ -167,7 +168,8 @@ fn journal_options(options: &Options) -> disruptor_journal::Options {
         .first_sequence(options.first_sequence)
         .retention(options.retention)
         .keep_at_most(options.keep_at_most)
-        // The positions of the consumers are only read once the journal is open.
+        // Keep all events for now. The consumers' positions, which limit retention, are loaded only after the
+        // journal is open.
         .keep_from(0)
         .check(disruptor_journal::Check::Tail)
 }
@@ -257,7 +259,8 @@ impl StreamCore {
                 Ok(Stopped::Closed) => break,
                 Err(reason) => reason,
             };
-            // A stream that keeps failing must not prevent other streams from waking.
+            // Stop counting this stream as waking. Only a limited number of streams may be waking at a time,
+            // so a stream that keeps failing would otherwise block the others.
             activity.iter_mut().for_each(Activity::settle);
             match self.recover(epoch, reason) {
                 Some(again) => started = Ok(again),
@@ -282,7 +285,7 @@ impl StreamCore {
     ) -> Result<Stopped, String> {
         let parked = if let State::Open(ring) = &*self.state() { ring.journal.clone() } else { Weak::new() };
         let period = self.retention_period();
-        // The stream may have been woken only to apply retention.
+        // A stream that was idle applies retention immediately, because that may be why it was woken.
         let mut retention_at = period.map(|period| Instant::now() + period * u32::from(activity.is_none()));
         loop {
             let check_at = activity.as_deref().map(Activity::next_check);
@@ -332,7 +335,8 @@ impl StreamCore {
     }
 
     fn reopen(self: &Arc<Self>, epoch: usize) -> Result<Running<Handlers>, Error> {
-        // A new journal, or one restored from a backup, would reuse the sequences of acknowledged events.
+        // Refuse to continue if the journal was removed or replaced with an older backup. New events would
+        // otherwise reuse the sequences of acknowledged events.
         let path = self.directory.join("journal");
         let exists = path.try_exists().unwrap_or(true);
         let journal = exists.then(|| open_journal(&self.options, &self.directory)).transpose()?;

@@ -48,7 +48,8 @@ impl<T: Task> Supervisor<T> {
         let Mark { position, mut counts } = self.handled;
         let (begin, has_state) = (self.batch.begin, self.has_state == Some(true));
         let max_events = if self.isolated.contains(&begin) { 1 } else { max_events };
-        // A batch must not extend past the end of a replay, or into the range of isolated events.
+        // End the batch where the replay ends, and where the events begin that are retried one at a time
+        // (`isolated`).
         let borders = [position, self.isolated.start].into_iter().filter(|border| *border > begin);
         let end = borders.fold(begin + MAX_READ_EVENTS, Sequence::min);
         let (mut last_taken, mut withheld, mut is_deferred) = (begin, 0, false);
@@ -57,7 +58,8 @@ impl<T: Task> Supervisor<T> {
             let found = match self.consumer.read_next(&self.named) {
                 Ok(Some(found)) => found,
                 Ok(None) => break,
-                // End the batch here. The next batch will hit the same error.
+                // Finish the events that were already read. The next batch starts at this event, and handles
+                // the error.
                 Err(_) if sequence > begin => break,
                 Err(ConsumeError::Gone { first, .. }) => return self.expire(first).map(|()| true),
                 Err(error) => return Err(wait(error)),
@@ -69,8 +71,8 @@ impl<T: Task> Supervisor<T> {
                 Found::Withheld => counts.filtered += 1,
                 Found::Dead => counts.dead += 1,
                 Found::Rejected => {
-                    // The earlier verdict stands, but the event is replayed because it may have changed the
-                    // state.
+                    // The task has already rejected this event, and it stays rejected. A stateful task still
+                    // replays it, because handling it may have changed the state.
                     match if has_state { self.take(sequence, true)? } else { Taken::Skipped } {
                         Taken::Skipped => {}
                         Taken::Deferred => {
@@ -90,8 +92,8 @@ impl<T: Task> Supervisor<T> {
                         Taken::Passed => counts.passed += 1,
                         Taken::Skipped => counts.filtered += 1,
                         Taken::Filtered => (counts.filtered, withheld) = (counts.filtered + 1, withheld + 1),
-                        // The replay rejects this event, but downstream consumers may already have received
-                        // it.
+                        // Ignore a rejection during a replay. The event passed the first time, so downstream
+                        // consumers may already have received it.
                         Taken::Rejected(_) if sequence < position => {}
                         Taken::Rejected(reason) => {
                             self.consumer.reject(reason).map_err(wait)?;
@@ -101,8 +103,9 @@ impl<T: Task> Supervisor<T> {
                     }
                 }
             }
-            // Without this, when many consecutive events fail, each batch would reread all earlier dead
-            // letters, and the position wouldn't advance.
+            // If the batch has taken nothing yet, end it after a dead letter, so that the position moves past
+            // the dead letter. Otherwise, when many consecutive events fail, each batch would reread all
+            // earlier dead letters.
             let has_passed_dead_letter = found == Found::Dead && self.batch.taken == 0;
             if is_deferred || has_passed_dead_letter || self.batch.taken >= max_events || self.task.is_full()
             {

@@ -15,8 +15,8 @@ use super::{Failure, Supervisor, Task, catch};
 use crate::error::Error;
 use crate::registry::Counts;
 
-/// A task that skips most events still takes a snapshot after this many intervals. Otherwise its old snapshot
-/// would block retention.
+/// A task takes a snapshot once its position has advanced by this many snapshot intervals, even if it has
+/// skipped most of those events. Otherwise its old snapshot would keep retention from removing events.
 const MAX_SKIPPED_INTERVALS: u64 = 100;
 
 /// A position with its counts.
@@ -93,7 +93,8 @@ impl<T: Task> Supervisor<T> {
             if first > next {
                 return Err(self.gap_error(next, first));
             }
-            // This snapshot prevents retention from removing the events that a replay needs.
+            // There is no snapshot yet, so save the empty state. That snapshot keeps retention from removing
+            // the events that a replay needs.
             return self.save_snapshot(next).map(|()| Some(next));
         };
         let is_unsupported = |error: &BoxError| {
@@ -108,7 +109,8 @@ impl<T: Task> Supervisor<T> {
             return Ok(None);
         }
         if next > position {
-            // The run that saved the snapshot stopped before it stored the position.
+            // The snapshot is ahead of the position, because the previous run stopped between saving the
+            // snapshot and storing the position.
             self.advance(Mark { position: next, counts: counts.fit(next) });
         }
         Ok(Some(next))

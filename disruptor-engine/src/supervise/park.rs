@@ -63,7 +63,8 @@ impl<T: Task> Supervisor<T> {
             core.signal
                 .wait(Some(deadline.map_or(parks_at, |it| it.min(parks_at))), || is_over().then_some(()));
             let mut listener = core.signal.listen();
-            // This check sees every change that came before the listener was registered.
+            // Check again after registering the listener, so that a change that happened just before isn't
+            // missed.
             if is_over() || is_due() {
                 continue;
             }

@@ -18,7 +18,7 @@ pub struct Progress {
     started: Instant,
     /// When the last batch began, in nanoseconds after `started`; 0 before the first.
     batch_began: AtomicU64,
-    /// When the last finished batch began.
+    /// The start time of the last batch that has finished. It equals `batch_began` while no batch is running.
     batch_ended: AtomicU64,
     /// The event that is being handled, or -1.
     message: AtomicI64,
@@ -118,8 +118,7 @@ impl Progress {
 
     #[inline]
     pub(crate) fn end_batch(&self) {
-        // This avoids reading the clock. In a busy stream, the next batch begins immediately and reads the
-        // clock anyway.
+        // Use the batch's start time instead of reading the clock again, which would slow down a busy stream.
         self.batch_ended.store(self.batch_began.load(Ordering::Relaxed), Ordering::Relaxed);
         self.message.store(-1, Ordering::Relaxed);
     }

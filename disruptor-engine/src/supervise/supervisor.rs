@@ -237,8 +237,8 @@ impl<T: Task> Supervisor<T> {
             }
             Suspect::Event(sequence) if self.retry.gives_up(failure, sequence) => {
                 if sequence < self.handled.position {
-                    // Downstream consumers have already received this event, so it can't become a dead
-                    // letter.
+                    // The event has failed in a replay. It can't become a dead letter, because it passed the
+                    // first time and downstream consumers have already received it. Halt instead.
                     (halts, reason) = (true, self.replay_error(sequence, &reason));
                 } else if let Err(error) = self.refuse(sequence, Outcome::Dead(reason.clone())) {
                     reason = format!("{reason}; it can't become a dead letter: {}", error.reason());

@@ -172,7 +172,8 @@ fn timers_of_a_standby_fire_once_it_leads() {
         publisher.publish_at(soon, "fired by the leader").expect("published").wait().expect("committed");
         assert_eq!(take(&mut leader.consumer(Start::First), 1), ["fired by the leader"]);
         publisher.publish_at(soon, "fired by the standby").expect("published").wait().expect("committed");
-        // The second timer also fires here, but its event isn't replicated.
+        // The leader fires the second timer too. Copy only the first three events, so that the standby still
+        // has that timer pending.
         let mut batch = Batch::default();
         source.read(&mut batch, usize::MAX).expect("read");
         let mut some = Batch::default();

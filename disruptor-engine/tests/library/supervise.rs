@@ -157,7 +157,7 @@ fn events_that_come_again_after_a_rewind_or_a_crash_are_counted_once() {
     script.borrow_mut().sync_failure = Some(Failure::Rewind("fsync failed".to_owned()));
     drain(&mut supervisor);
     assert_eq!((counts(&stream), script.borrow().sent.concat()), (expected, vec![0, 4, 0, 4]));
-    // The position was never stored, so this simulates a crash.
+    // Reopening the stream simulates a crash, because the position was never stored.
     drop((supervisor, stream));
     let stream = open(Options::new(), scratch.path());
     assert_eq!(counts(&stream), (0, [0; 6]));

@@ -69,7 +69,8 @@ impl Time {
     /// Returns `None` for a year that is out of range in C.
     pub(super) fn at(seconds: i64) -> Option<Self> {
         let (days, second) = (seconds.div_euclid(DAY_SECONDS), seconds.rem_euclid(DAY_SECONDS));
-        // 400 years have 146,097 days, so this is off by at most one.
+        // Estimate the year from the fact that 400 years have 146,097 days. The estimate is off by at most
+        // one year.
         let estimate = 1970 + (days * 400).div_euclid(146_097);
         let year = (estimate - 1..=estimate + 1).rfind(|year| days_to(*year, 0) <= days)?;
         let month = (0..12).rfind(|month| days_to(year, *month) <= days)?;

@@ -51,7 +51,7 @@ pub(super) const TABLE: Table = &[
     }),
     ("_min_by", 1, |input, keys| extreme(&input, &keys[0], false)),
     ("_max_by", 1, |input, keys| extreme(&input, &keys[0], true)),
-    // Like `.[0]`, but it doesn't extend a path.
+    // Returns the first element like `.[0]`, but isn't a path expression.
     ("_only", 0, |input, _| index(&input, &Value::Double(0.0))),
     ("setpath", 2, |mut input, arguments| {
         paths::set(&mut input, paths::as_path(&arguments[0])?, arguments[1].clone())?;
@@ -119,7 +119,8 @@ fn indices<'a>(input: &Value<'a>, part: &Value<'a>) -> Outcome<'a> {
     match (input, part) {
         (Value::String(text), Value::String(part)) => {
             spend_scan(text.len())?;
-            // The full comparison is needed only at positions where the first bytes match.
+            // Compare only the first 16 bytes at each position. The full comparison runs, and is charged,
+            // only where those bytes match.
             let start = prefix(part, 16);
             let is_at = |at: usize| {
                 let may_match = !part.is_empty() && text[at..].starts_with(start);

@@ -62,7 +62,7 @@ fn joined<'a>(parts: impl Iterator<Item = Result<String, String>>, separator: &s
     Ok(text.into())
 }
 
-/// The ampersand comes last, so that `&amp;lt;` is decoded only once.
+/// The HTML entities. `&amp;` is decoded last, so that `&amp;lt;` becomes `&lt;` rather than `<`.
 const ENTITIES: [(char, &str); 5] =
     [('<', "&lt;"), ('>', "&gt;"), ('\'', "&apos;"), ('"', "&quot;"), ('&', "&amp;")];
 
@@ -123,7 +123,7 @@ fn decode_uri(text: &str) -> Option<String> {
     String::from_utf8(decoded).ok()
 }
 
-/// Padding is optional, and ends the data.
+/// Decodes base64. Padding is optional, and anything after the first `=` is ignored.
 fn decode_base64<'a>(input: &Value<'a>) -> Outcome<'a> {
     const LENIENT: GeneralPurpose =
         GeneralPurpose::new(&base64::alphabet::STANDARD, NO_PAD.with_decode_allow_trailing_bits(true));

@@ -62,7 +62,8 @@ fn pair<'a>((first, second): (f64, impl Into<f64>)) -> Value<'a> {
     [first, second.into()].into_iter().collect()
 }
 
-/// The cost of these functions is proportional to the order.
+/// Calls a Bessel function, and charges one operation per order, because the running time is proportional to
+/// the order.
 fn bessel(function: fn(i32, f64) -> f64, order: f64, x: f64) -> f64 {
     spend(order.abs() as usize).map_or(f64::NAN, |()| function(order as i32, x))
 }

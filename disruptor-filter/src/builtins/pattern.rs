@@ -32,7 +32,8 @@ const SHORT_TEXT_BYTES: usize = 1 << 10;
 /// the text's length.
 const FIRST_RETRIES: usize = 128;
 
-/// A search often uses only a small fraction of the retries that it was charged for.
+/// The number of regex retries that are charged as one operation. Retries are discounted because they are
+/// charged in advance, and a search often uses only a few of them.
 const RETRIES_PER_OPERATION: usize = 4;
 
 /// The size of an entry of Oniguruma's backtracking stack.
@@ -107,13 +108,15 @@ impl Compiled {
             let plain = Regex::with_options(pattern, options, Syntax::perl_ng())?;
             let is_extended = options.contains(RegexOptions::REGEX_OPTION_EXTEND);
             let counted = is_for_long_text.then(|| with_counted_repeats(pattern, is_extended));
-            // A lookbehind can't contain the inserted lookaheads.
+            // If the rewritten pattern doesn't compile, use the original. That happens if a lookahead was
+            // inserted into a lookbehind, which Oniguruma rejects.
             let counted = counted.and_then(|it| Regex::with_options(&it, options, Syntax::perl_ng()).ok());
             Ok::<_, onig::Error>(counted.unwrap_or(plain))
         };
         // An extension: Python's syntax for named groups, which jq rejects.
         let build = || new(pattern).or_else(|error| new(&pattern.replace("(?P<", "(?<")).map_err(|_| error));
-        // Oniguruma's parser recurses, up to a depth of 4,096.
+        // Oniguruma's parser recurses up to a depth of 4,096, so make sure that the stack is large enough for
+        // this pattern.
         let stack_bytes = (64 << 10) + pattern.len().min(8 << 10) * (2 << 10);
         let regex = stacker::maybe_grow(stack_bytes, stack_bytes, build).map_err(|error| failure(&error))?;
         let mut names = vec![None; regex.captures_len() + 1];
@@ -127,7 +130,8 @@ impl Compiled {
 
     /// Finds the first match that begins at or after `from`, and returns whether there is one.
     pub(super) fn search(&self, text: &str, from: usize, region: &mut Region) -> Result<bool, String> {
-        // Later searches of the same text continue where the previous search ended.
+        // Only the first search of a text gets extra retries for the text's length. Later searches resume
+        // after the previous match, and usually scan much less.
         let mut retries = FIRST_RETRIES + if from == 0 { 2 * text.len() } else { 0 };
         loop {
             spend(retries / RETRIES_PER_OPERATION)?;
@@ -165,7 +169,7 @@ fn estimate_bytes(pattern: &str) -> Result<usize, String> {
     if count(&["\\g", "(?P>"]) + pattern.split("(?").skip(1).filter(is_call).count() > MAX_GROUP_CALLS {
         return Err(format!("Regex failure: the pattern has more than {MAX_GROUP_CALLS} calls of groups"));
     }
-    // A character class can hold hundreds of Unicode ranges.
+    // Add 8 KiB for each character class, because a class can hold hundreds of Unicode ranges.
     Ok((1 << 10) + 128 * pattern.len() + (8 << 10) * count(&["[", "\\p", "\\P"]))
 }
 
@@ -193,7 +197,8 @@ fn with_counted_repeats(pattern: &str, is_extended: bool) -> Cow<'_, str> {
         let (token, after) = rest.split_at(length);
         let is_repeat = matches!(token, "*" | "+") || token == "}" && is_open_interval(&rewritten);
         rewritten.push_str(token);
-        // A following quantifier would apply to the lookahead instead.
+        // Insert no lookahead before another quantifier, because that quantifier would then apply to the
+        // lookahead.
         if is_repeat && !after.trim_start().starts_with(['?', '+', '*', '{']) {
             rewritten.push_str("(?=)");
         }

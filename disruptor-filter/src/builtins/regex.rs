@@ -82,11 +82,12 @@ impl<'v, 'a> Search<'v, 'a> {
             let is_found = compiled.search(text, from, &mut region)?;
             let range = |group| region.pos(group).map(|(start, end)| boundary(start.min(end))..boundary(end));
             let Some(whole) = range(0).filter(|_| is_found) else { break };
-            // The search must advance, also after an empty match.
+            // After an empty match, skip one character, so that the search always advances.
             let letter = text[whole.end..].chars().next().map_or(1, char::len_utf8);
             from =
                 if whole.is_empty() || whole.end <= from { whole.end.max(from) + letter } else { whole.end };
-            // jq returns no text for the groups of an empty match, even if a lookahead has captured some.
+            // As in jq, the groups of an empty match are empty too, even if a lookahead has captured some
+            // text.
             let group =
                 |group| range(group).map(|range| if whole.is_empty() { whole.clone() } else { range });
             held.add(2 * size_of::<Match>() + compiled.names.len() * size_of::<Option<Range<usize>>>())?;

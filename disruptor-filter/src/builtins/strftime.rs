@@ -10,7 +10,7 @@ const MAX_WIDTH: usize = 1_024;
 const FIELD_OPERATIONS: usize = 16;
 
 enum Field {
-    /// With its width and padding.
+    /// A number, with its field width and its padding character.
     Number(i64, usize, char),
     Text(String),
 }

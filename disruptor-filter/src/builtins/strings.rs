@@ -109,7 +109,8 @@ fn from_json<'a>(input: &Value<'a>) -> Outcome<'a> {
         Str::Borrowed(text) => json::read(text),
         Str::Owned(text) => json::read(text).map(|value| value.detached()),
     };
-    // An unpaired surrogate is accepted in events, but here it is an error, as in jq.
+    // As in jq, `fromjson` rejects an unpaired surrogate. `json::read` accepts one, because events may
+    // contain them, so check separately.
     let may_have_half = text.contains("\\ud") || text.contains("\\uD");
     let value = value.filter(|_| !may_have_half || json::diagnose(text).is_none());
     value.ok_or_else(|| format!("{} (while parsing '{}')", json::diagnose(text).unwrap_or_default(), &**text))

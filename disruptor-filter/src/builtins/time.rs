@@ -48,7 +48,8 @@ fn at(seconds: f64) -> Result<Time, String> {
     Ok(time.ok_or("error converting number of seconds since epoch to datetime")?)
 }
 
-/// C reports failure as -1, so jq can't distinguish the last seconds of 1969 from a failure.
+/// Converts a time to seconds since 1970. Like jq, this fails for the last two seconds of 1969, because jq
+/// uses -1 and -2 as error codes.
 fn seconds<'a>(time: &Time) -> Outcome<'a> {
     match time.seconds() {
         -2 => Err("mktime not supported on this platform".to_owned()),

@@ -14,8 +14,8 @@ use crate::value::Value;
 enum Task<'a, T> {
     Visit(Value<'a>, T),
     Yield(Value<'a>, T),
-    /// An error is raised only after the preceding results have been yielded, because the receiver may stop
-    /// before it reaches the error.
+    /// An error that is raised only after the preceding results have been yielded. The receiver may stop
+    /// before then, as `first(…)` does, and must not see the error in that case.
     Fail(Stop<'a>),
 }
 

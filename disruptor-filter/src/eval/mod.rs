@@ -52,7 +52,7 @@ type Out<'o, 'a, T> = &'o mut dyn FnMut(Value<'a>, T) -> Flow<'a>;
 pub(crate) struct Machine<'m, 'a> {
     pub(crate) tree: &'a Tree,
     pub(crate) metadata: &'m dyn Fn(usize) -> Value<'a>,
-    /// The values of [`Node::Field`], on the fast path.
+    /// On the fast path, the event's fields that the [`Node::Field`] nodes read.
     pub(crate) fields: Option<&'m [Value<'a>]>,
     /// The number of labels so far.
     pub(crate) labels: Cell<usize>,
@@ -83,8 +83,9 @@ impl<'a> Machine<'_, 'a> {
         nested(|| self.dispatch(id, scope, input, trail, out))?
     }
 
-    /// A result passes through the callbacks of all enclosing nodes, and each callback adds a stack frame. In
-    /// a deep recursion, each callback must therefore extend the stack too.
+    /// Evaluates a node in a deep recursion, and wraps its callback so that the callback also grows the stack
+    /// when needed. This is necessary because a result passes through the callbacks of all enclosing nodes,
+    /// and each of them adds a stack frame.
     #[cold]
     fn eval_deep<T: Trail<'a>>(
         &self,
@@ -94,7 +95,8 @@ impl<'a> Machine<'_, 'a> {
         trail: T,
         out: Out<'_, 'a, T>,
     ) -> Flow<'a> {
-        // A tail call passes its callback on. Wrapping that callback again would only lengthen the chain.
+        // A tail call reuses its caller's callback, which is already wrapped. Wrapping it again would only
+        // add stack frames.
         if ptr::from_mut(out).addr() == self.wrapped_callback.get() {
             return nested(|| self.dispatch(id, scope, input, trail, out))?;
         }
@@ -266,8 +268,8 @@ impl<'a> Machine<'_, 'a> {
 
     /// Returns a node's only result without tracking a trail, and consumes the input.
     fn value(&self, id: Id, scope: Scope<'_, 'a>, input: Value<'a>) -> Flow<'a, Value<'a>> {
-        // Null can't be changed in place, so borrowing it is enough. This matters for the fast path, whose
-        // input is null.
+        // Owning the input only helps to modify a container in place, so a null input can use the faster
+        // borrowing version. On the fast path, the input is always null.
         if input.is_null() {
             return self.value_of(id, scope, &input);
         }

@@ -32,7 +32,8 @@ impl<'a> Trail<'a> for () {
 #[derive(Clone)]
 pub(super) struct Tracked<'a> {
     path: List<'a>,
-    /// The input's value at `path`. As in jq, a value has that path only if it is identical to `found`.
+    /// The input's value at `path`. As in jq, the current value counts as being at `path` only if it is
+    /// identical to this value.
     found: Value<'a>,
 }
 

@@ -56,7 +56,8 @@ impl Checker {
                 check_word(&text[at..at + word])?;
                 self.value(false)?;
                 at += word;
-                // jq emits a top-level word only after reading the punctuation that follows it.
+                // jq emits a top-level number or literal only after reading the next character. If that
+                // character is misplaced punctuation, jq reports the error first, so don't count the value.
                 if self.open.is_empty() && bytes.get(at).is_some_and(|byte| b",:]}".contains(byte)) {
                     self.values -= 1;
                 }

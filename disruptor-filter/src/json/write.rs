@@ -54,7 +54,8 @@ fn write_object(members: &Map<'_>, out: &mut String, max_bytes: usize) -> Option
 }
 
 fn write_string(mut text: &str, out: &mut String, max_bytes: usize) -> Option<()> {
-    // The truncated text still exceeds `max_bytes`, so the caller detects the truncation.
+    // Cut an overlong string before escaping it. Keep a few bytes more than `max_bytes`, so that the caller
+    // still sees that the limit was exceeded.
     text = prefix(text, max_bytes.saturating_add(4));
     spend_scan(text.len()).ok()?;
     out.push('"');

@@ -115,7 +115,8 @@ impl Parser<'_> {
         self.query(true)
     }
 
-    /// Inside an object value, a comma starts the next member instead of acting as an operator.
+    /// Parses a pipeline of expressions. `has_commas` is false inside an object value, where a comma starts
+    /// the next member instead of acting as an operator.
     fn query(&mut self, has_commas: bool) -> Parsed<Id> {
         let mut parts = Vec::new();
         loop {

@@ -114,8 +114,8 @@ impl<'t> Parser<'t> {
         let has_alternatives = drafts.len() > 1;
         let finish = |Draft { steps, variables }| {
             let part = |name: &&str| {
-                // If two parts bind the same name, jq keeps the binding that it evaluates first. With `?//`,
-                // it keeps the last binding instead.
+                // If a pattern binds the same variable twice, jq keeps the binding that it evaluates first.
+                // If the pattern has `?//` alternatives, jq keeps the last binding instead.
                 let is_named = |part: &usize| variables.contains(&(*name, *part));
                 let mut parts = [0].into_iter().chain(steps.iter().map(|step| step.to));
                 if has_alternatives { parts.rfind(is_named) } else { parts.find(is_named) }
@@ -125,7 +125,7 @@ impl<'t> Parser<'t> {
         Ok((drafts.into_iter().map(finish).collect(), names.into_iter().map(Name::Variable).collect()))
     }
 
-    /// Reads a pattern for the newest part.
+    /// Parses the pattern that destructures the part most recently added to `draft`.
     fn pattern(&mut self, draft: &mut Draft<'t>) -> Parsed<()> {
         let whole = draft.steps.len();
         let close = match self
@@ -159,7 +159,8 @@ impl<'t> Parser<'t> {
                 deeper(|| self.pattern(draft))?;
             }
             if close == "]" {
-                // jq evaluates the last element first. That order is visible in its error messages.
+                // Reorder the steps so that the last element is evaluated first, as in jq. The order decides
+                // which error is reported.
                 draft.steps[whole..].rotate_left(known - whole);
             }
             if !self.text.eat(",") {

@@ -36,7 +36,8 @@ pub(crate) fn check(input: &[u8]) {
             "{json}"
         );
     }
-    // A filter that begins with `.` needs the whole event, so it never takes the fast path.
+    // Compare with the full evaluator. The prefix `. |` makes the filter need the whole event, which disables
+    // the fast path.
     if let Ok(full) = Program::compile(&format!(". | {filter}")) {
         let full = run(&full, data, 4 << 20);
         assert!(full.as_ref().is_none_or(|full| *full == result), "{result:?}, but in full {full:?}");

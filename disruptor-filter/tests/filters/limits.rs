@@ -107,7 +107,8 @@ fn no_filter_allocates_much_more_than_its_grant() {
         ALLOCATED.set((0, 0));
         let kind = map(&program, "0", &mut allowance).map(|it| it.len()).map_err(|error| error.kind());
         assert_eq!(kind, Err(ErrorKind::NeedsMemory), "{filter}");
-        // A growing buffer has spare capacity, which the OS doesn't back with memory.
+        // Allow more than the grant, because a growing buffer has spare capacity. The OS doesn't back that
+        // capacity with physical memory.
         let peak = ALLOCATED.get().1.cast_unsigned();
         assert!(peak <= GRANT * 5 / 2, "{filter}: {peak} bytes");
     }
@@ -150,7 +151,8 @@ fn every_slow_filter_can_be_stopped() {
         "\"a\" * 90000 + \" @\" | test(\"[a-z]+@\")",
     ] {
         let program = Program::compile(&format!("{HELPERS} try ({filter}) catch 0")).expect(filter);
-        // The first stop check may happen while the operands are still being prepared.
+        // Stop only at the second check. The first check may happen before the slow operation has started,
+        // while its operands are being built.
         let (mut allowance, checks) = (Allowance::new(1), AtomicUsize::new(0));
         allowance.stop = Some(Arc::new(move || checks.fetch_add(1, Ordering::Relaxed) >= 1));
         let kind = map(&program, "0", &mut allowance).map_err(|error| error.kind());

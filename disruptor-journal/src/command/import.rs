@@ -75,7 +75,8 @@ pub(super) fn import(directory: &Path, file: impl Read) -> io::Result<(u64, u64)
     }
     if let Some(mut journal) = journal {
         if let Some(last) = last {
-            // Only complete batches become durable.
+            // Mark the last event as the end of its batch, because closing the journal discards an unfinished
+            // batch.
             journal.append(&last[..], true).map_err(io_error)?;
         }
         journal.close().map_err(io_error)?;

@@ -47,8 +47,8 @@ pub fn restart(directory: &Path) {
     }
 }
 
-/// Called before bytes are written. As on ext4, a write to a lost page stays in the page cache, until the
-/// page is evicted or overwritten with direct I/O.
+/// Called before bytes are written. If a failed sync has lost a page, later buffered writes to that page
+/// don't reach the disk either, as on ext4. The page must first be evicted or overwritten with direct I/O.
 pub(crate) fn writes(file: &File, path: &Path, offset: u64, length: usize, is_direct: bool) {
     for disk in disks().iter_mut().filter(|disk| path.starts_with(&disk.directory)) {
         let inode = file.metadata().expect("it is open").ino();

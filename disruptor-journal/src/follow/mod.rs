@@ -72,8 +72,8 @@ impl Follow {
     /// Follows the journal in this directory, starting at the given sequence. Its writer may be in another
     /// process.
     ///
-    /// Retention doesn't wait for a follower that was opened this way. If the follower falls far behind, it
-    /// gets [`Error::Gone`].
+    /// Retention may remove events that this follower hasn't read yet. If the follower falls that far behind,
+    /// it gets [`Error::Gone`].
     ///
     /// # Errors
     /// [`Error::Gone`] or [`Error::Beyond`] if there is no such event; [`Error::Io`] if the journal was last

@@ -142,7 +142,7 @@ impl Head {
         if self.checksum.get() != self.checksum(journal, body) {
             return Err("a frame whose checksum is wrong");
         }
-        // The checksum has matched, so these values really came from a writer.
+        // The checksum has matched, so an unknown version or kind isn't caused by corruption.
         let kind = match self.kind.get() {
             _ if u32::from(self.version.get()) != VERSION => return Err("a frame of another version"),
             1 => Kind::Events,

@@ -35,7 +35,7 @@ pub(crate) struct SegmentReader {
     path: Entry,
     head: SegmentHead,
     buffer: Vec<u8>,
-    /// The offset in the buffer at which an aligned block begins, which direct reads require.
+    /// The first block-aligned offset in the buffer. Direct reads need aligned memory.
     base: usize,
     /// The offset in the file of the buffered bytes, and their number.
     begins: u64,
@@ -57,8 +57,9 @@ impl SegmentReader {
         let mut bytes = vec![0; length.min(segment::HEAD) as usize];
         file.read_exact_at(&mut bytes, 0).map_err(Error::io("read", path))?;
         let head = SegmentHead::from_bytes(&bytes, id, length, path).or_else(|error| {
-            // Retention may have removed the segment after it was opened. In that case the file has been
-            // renamed, and may already have been recycled as another segment.
+            // The head may be invalid only because retention has removed the segment since we opened it, and
+            // recycled its file. Open the path again, so that this case is reported as a missing file and not
+            // as damage.
             storage::open_to_read(path)?;
             Err(error)
         })?;

@@ -26,9 +26,10 @@ pub(crate) struct RingBatch {
     pub(crate) checkpoint: Sequence,
     /// The journal's sequence of its first event.
     pub(crate) first: Sequence,
-    /// The journal's sequence after the batch, or `None` if the batch ends at the end of the journal.
+    /// The journal sequence after the batch's last event, or `None` if the batch extends to the end of the
+    /// journal.
     pub(crate) end: Option<Sequence>,
-    /// Whether a replay of `resume` was in progress.
+    /// Whether the batch belongs to an unfinished replay that `Journal::resume` started.
     pub(crate) is_replay: bool,
 }
 

@@ -1,9 +1,10 @@
-//! Stores each event of a shared ring exactly once, although the last batch is redelivered to a restarted
-//! stage.
+//! Ensures that each event of a shared ring is stored exactly once, even though the ring redelivers the last
+//! batch when the stage restarts.
 //!
-//! Before a batch is written, the stage records where the batch begins in the ring and in the journal. If the
-//! ring is still at the same checkpoint when the stage restarts, the ring will redeliver every event that was
-//! journaled after the recorded position.
+//! Before it writes a batch, the stage records two positions: where the batch begins in the ring (the ring's
+//! checkpoint), and where it begins in the journal. After a restart, an unchanged checkpoint means that the
+//! ring will redeliver the batch. The events from the recorded journal position on are then skipped instead
+//! of being written again.
 
 use disruptor_runtime::processes::Checkpoint;
 
@@ -40,8 +41,8 @@ impl Journal {
         Ok(())
     }
 
-    /// Records where a batch ends if it contained events that were already stored. Such a batch may end
-    /// before the end of the journal.
+    /// Records the end of a batch that contained events which were already stored. The journal may hold more
+    /// events after such a batch, so its end can't be inferred later.
     pub(super) fn end_shared_batch(&mut self) -> Result<(), Error> {
         let Some(SharedRing { file, batch }) = &mut self.shared_ring else { return Ok(()) };
         batch.end = self.resuming.as_ref().map(Resuming::next_sequence);

@@ -1,9 +1,9 @@
 //! The journal as a stage of a pipeline.
 //!
-//! Because this stage is notified of batch boundaries, it releases only complete batches to downstream
-//! stages. If a batch fails in the middle, downstream stages see none of its events. Every journal error is a
-//! [`Fatal`], which `on_error` can't skip. As a result, the stage's cursor passes an event only when the
-//! event is as durable as the [`SyncPolicy`](crate::SyncPolicy) promises.
+//! This stage releases only complete batches to downstream stages. If a batch fails in the middle, downstream
+//! stages see none of its events. Every journal error is a [`Fatal`], which `on_error` can't skip. Downstream
+//! stages therefore see an event only once it is as durable as the [`SyncPolicy`](crate::SyncPolicy)
+//! promises.
 
 use disruptor_runtime::{BoxError, Fatal, Handler, HandlerResult, Sequence};
 
@@ -108,8 +108,9 @@ impl Journal {
         Ok(())
     }
 
-    /// Checks the first event of a batch. If events of the previous batch are still pending, either that
-    /// batch was rewound or the journal missed its end.
+    /// Called for the first event of a batch. Normally the previous batch has ended by now. If it hasn't,
+    /// either the ring is redelivering that batch, or this stage never received the batch's last event, which
+    /// is an error.
     #[cold]
     #[inline(never)]
     fn begin(&mut self, sequence: Sequence) -> HandlerResult {

@@ -74,7 +74,8 @@ impl Journal {
         }
         let (start, segments) = self.writer.suspend()?;
         let mut expiry = self.expiry.take();
-        // `Suspended::retention_due` must take the most recent events into account.
+        // Called for its side effect: it records the time of the latest events, which
+        // `Suspended::retention_due` needs.
         if let Some(expiry) = &mut expiry {
             expiry.is_due(start.first..start.next, SystemTime::now());
         }
@@ -118,8 +119,8 @@ impl Suspended {
         Tail { location, shared: Arc::clone(&self.locked.shared) }
     }
 
-    /// Returns when to reopen the journal for [`Journal::apply_retention`], or `None` if no event will
-    /// expire. The result changes with [`Tail::keep_from`].
+    /// Returns the time at which you should reopen the journal and call [`Journal::apply_retention`], or
+    /// `None` if no event will expire. Calling [`Tail::keep_from`] can change the result.
     #[must_use]
     pub fn retention_due(&self) -> Option<SystemTime> {
         let kept_from = self.locked.shared.kept_from();

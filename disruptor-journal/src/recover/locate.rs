@@ -40,7 +40,7 @@ pub(crate) fn segment_of(directory: &Directory, sequence: Sequence) -> Result<Su
     }
 }
 
-/// Returns the segment after this one, which must have a frame.
+/// Returns the segment that follows the segment with this head. Fails if the following segment has no frame.
 pub(crate) fn behind(directory: &Directory, head: &SegmentHead) -> Result<Surveyed, Error> {
     let id = head.id + 1;
     let path = Name::Segment(id).within(directory);

@@ -153,8 +153,8 @@ impl Survey {
         Ok(Self { journal: head.journal, segments, beyond, chain, torn: None, damage: None })
     }
 
-    /// Sets the first sequence of a journal without frames, whose writer was killed right after it was
-    /// created.
+    /// Sets the first sequence if the journal has no frames. That happens if the writer was killed right
+    /// after it created the journal.
     pub(crate) fn begin_with(&mut self, first: Sequence) {
         if self.chain.next.is_none() {
             self.chain.next = Some(first);

@@ -20,26 +20,29 @@ pub(super) enum Settle {
 }
 
 impl Settle {
-    /// Rereads the part of the chain that may not be durable, using only the frames that are on the disk.
+    /// Rereads the part of the chain that may not be durable, and ends the chain at the last frame that is
+    /// really on the disk.
     ///
     /// # Errors
     /// [`Error::Io`]
     pub(super) fn settle(self, walk: &mut Walk, readers: &mut [(SegmentReader, Stand)]) -> Result<(), Error> {
         match self {
             Self::Write => {
-                // Nothing was written after the end of a closed journal, so there are no pages to evict.
+                // If the journal was closed cleanly, no write after its last frame can have failed, so the
+                // page cache needs no eviction.
                 let is_closed = walk.chain.is_closed;
                 for (place, range) in walk.doubtful() {
                     let reader = &readers[place].0;
-                    // The first sync may report a write that failed before this file was opened. The second
-                    // attempt rewrites the data that the failed write lost.
+                    // Try twice. The first attempt's sync may report an old write error from before this file
+                    // was opened. The second attempt then writes the affected data again.
                     let again = || write_again(reader.path(), range.clone());
                     again().or_else(|_| again())?;
                     if !is_closed {
                         drop_from_memory(reader, range.start..reader.head().size);
                     }
                 }
-                // Segments after the chain will be written next, or will be recycled.
+                // Also evict the segments after the end of the chain, because the writer will soon write to
+                // those files.
                 for (reader, _) in readers[walk.segments.len()..].iter().filter(|_| !is_closed) {
                     drop_from_memory(reader, 0..reader.head().size);
                 }
@@ -47,8 +50,8 @@ impl Settle {
             }
             Self::Read if walk.has_doubtful_events() => {
                 let (shown, doubtful) = (walk.end(), walk.doubtful().collect::<Vec<_>>());
-                // The first sync may report an earlier write failure. This doesn't hide the failure from a
-                // live writer, whose own sync also reports it.
+                // Try twice, because the first sync may report an old write error. A running writer still
+                // sees that error, because the kernel reports it once for each open file.
                 let sync = |reader: &SegmentReader| storage::sync(reader.file(), reader.path(), "doubtful");
                 let is_synced = |(place, _): &(usize, _)| {
                     sync(&readers[*place].0).or_else(|_| sync(&readers[*place].0)).is_ok()
@@ -60,12 +63,12 @@ impl Settle {
                 let read = walk.follow_again(readers, true);
                 readers.iter_mut().for_each(|(reader, _)| reader.read_again(false));
                 if read.is_ok() && walk.end() < shown {
-                    // The remaining data stays in the page cache, so the next writer may still be able to
-                    // write it to disk.
+                    // Some frames exist only in the page cache. Don't evict them, because the next writer may
+                    // still be able to write them to disk.
                     return Ok(());
                 }
-                // Some file systems serve a direct read from the page cache, as btrfs does for compressed
-                // files.
+                // The direct reads may have been served from the page cache, as btrfs does for compressed
+                // files. To be sure, evict the pages and read them again.
                 for (place, range) in doubtful {
                     drop_from_memory(&readers[place].0, range);
                 }
@@ -88,7 +91,8 @@ fn write_again(path: &Entry, range: Range<u64>) -> Result<(), Error> {
     let direct = Direct::open(path);
     let block = BLOCK as u64;
     let (mut at, end) = (range.start / block * block, range.end.next_multiple_of(block));
-    // A direct write evicts every page group (folio) that it touches, so read the whole group first.
+    // A direct write evicts every page group (folio) that it touches, including bytes that may exist only in
+    // the cache. Read and rewrite one whole group at a time, so that no such bytes are lost.
     let group = storage::largest_group();
     let mut bytes = Buffer::zeroes(group.min(end - at) as usize);
     while at < end {

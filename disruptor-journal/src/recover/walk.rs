@@ -85,7 +85,8 @@ impl Walk {
         }
     }
 
-    /// Records the position of a frame that was written when everything below `durable` was on disk.
+    /// Adds the current position to `doubtful`, and drops the positions that are now known to be durable.
+    /// `durable` is the durable sequence from the head of the frame at this position.
     fn doubt(&mut self, durable: Sequence) {
         while self.doubtful.get(1).is_some_and(|next| next.chain.next() <= durable) {
             self.doubtful.pop_front();

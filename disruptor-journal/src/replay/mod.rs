@@ -74,8 +74,8 @@ impl Replay {
         if from > end {
             return Err(Error::Beyond { wanted: from, next: end });
         }
-        // Find the last segment that begins at or before `from`. An empty segment may begin at the same
-        // sequence.
+        // Find the last segment that begins at or before `from`. It must be the last one, because an empty
+        // segment has the same first sequence as its successor.
         let place = segments.partition_point(|segment| segment.first <= from).saturating_sub(1);
         let mut segments: Vec<_> = segments[place..].to_vec();
         let pin = writer.map(|shared| {
@@ -197,8 +197,8 @@ impl Replay {
         let known = segment.index.at_or_before(from);
         let known = known.or_else(|| index_file::read(&path, journal, segment.head.id)?.at_or_before(from));
         let id = segment.head.id;
-        // The newest segment has no index file, so the writer's followers share the frame offsets that they
-        // have found by scanning.
+        // The newest segment has no index file yet. Followers in the writer's process share an in-memory
+        // index of that segment instead, which they fill as they scan it.
         let shared = self.pin.as_ref().filter(|_| known.is_none()).map(|(shared, _)| Arc::clone(shared));
         let known = known.or_else(|| shared.as_ref()?.find_scanned(id, from));
         self.next_segment()?;
@@ -256,7 +256,7 @@ impl Replay {
             }
             if self.segments.is_empty() {
                 match &self.follows {
-                    // The event is durable, so its segment exists.
+                    // The next event is durable but isn't in this segment, so the next segment must exist.
                     Some(directory) => self.segments.push(locate::behind(directory, open.reader.head())?),
                     None => return Err(open.is_broken(self.next, &stand)),
                 }

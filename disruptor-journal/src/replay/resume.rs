@@ -46,7 +46,8 @@ impl Handed {
 /// The stored events that the journal's stage expects next.
 #[derive(Debug)]
 pub(crate) struct Resuming {
-    /// Reads the stored events a second time, to compare them with the arriving events.
+    /// A second reader of the stored events. Each event that reaches the stage is compared with the event
+    /// from this reader.
     held: Replay,
     next: Sequence,
     /// `None` if the events come from a shared ring that has outlived the stage's process.
@@ -57,14 +58,14 @@ pub(crate) struct Resuming {
 }
 
 impl Resuming {
-    /// Expects the events of `held`, which are still in a shared ring.
+    /// Expects a shared ring to redeliver the stored events that `held` reads.
     pub(crate) fn redelivered(held: Replay) -> Self {
         let next = held.next_sequence();
         Self { held, next, handed: None, placed: next, encoded: Buffer::new() }
     }
 
-    /// Links two replays of the same events. One replay is for the journal's stage, and the other is for the
-    /// caller.
+    /// Links two replays of the same events. The caller publishes the events of `replay`, and the journal's
+    /// stage compares them with the events of `held`.
     pub(crate) fn replayed(held: Replay, mut replay: Replay) -> (Self, Replay) {
         let from = held.next_sequence();
         let handed = Arc::new(Handed { from, read: from.into(), placed: from.into() });
@@ -89,8 +90,8 @@ impl Resuming {
     /// Checks that an event matches the next stored event. `slot` is the event's sequence in the ring, if the
     /// stage knows it. Returns true after the last stored event.
     ///
-    /// An event that the replay itself has decoded into its slot isn't compared. This allows a newer build to
-    /// encode the event differently.
+    /// The comparison is skipped if the replay itself has decoded the event into its slot. A newer build may
+    /// therefore encode the event differently from the stored bytes.
     pub(crate) fn pass(
         &mut self,
         slot: Option<Sequence>,

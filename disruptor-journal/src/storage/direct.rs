@@ -47,8 +47,8 @@ impl Direct {
 
     /// Returns how many of these bytes can be written directly at this offset.
     fn takes(&self, bytes: &[u8], offset: u64) -> usize {
-        // Relaxed: a writer that reads a stale value is rejected once more, and then falls back to a buffered
-        // write.
+        // Relaxed: a thread that reads a stale value only attempts one more direct write, which fails and
+        // falls back to a buffered write.
         let is_at_block = to_block(bytes) == 0 && offset.is_multiple_of(BLOCK as u64);
         if !is_at_block || self.refused.load(Ordering::Relaxed) { 0 } else { bytes.len() / BLOCK * BLOCK }
     }

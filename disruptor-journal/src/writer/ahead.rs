@@ -50,8 +50,8 @@ impl Writer {
     #[inline(never)]
     pub(super) fn write_ahead(&mut self) -> Result<(), Error> {
         self.take_back()?;
-        // Start with a small write, so that an idle disk gets work early. Once the disk is busy, large writes
-        // are more efficient.
+        // Lower the threshold for early writes, so that an idle disk gets work sooner. While the disk is
+        // busy, wait for a full piece, because large writes are more efficient.
         self.batch.piece_from(self.piece / 4);
         if self.batch.fit(u64::MAX).1 < self.piece as u64 && self.early_writer.is_busy()? {
             return Ok(());
@@ -62,7 +62,8 @@ impl Writer {
         let rest = self.batch.fit(u64::MAX).1 - length;
         if fitting < count {
             let is_first = self.ahead.as_ref().is_none_or(|ahead| ahead.left.is_empty());
-            // Every segment has space for `most` bytes and a frame's head.
+            // Give up for now if the batch has already changed segments once, or if the remaining frames
+            // might not fit into the next segment. Any segment has room for a frame of `most` bytes.
             if !is_first || rest > self.batch.most() as u64 {
                 return Ok(());
             }

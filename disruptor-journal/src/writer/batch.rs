@@ -12,8 +12,8 @@ use crate::format::{ALIGN, aligned};
 
 use crate::storage::BLOCK;
 
-/// The position of a frame in the buffer. Its head stays zero until the frame's segment is known, so a
-/// written frame is always followed by zeroes.
+/// The position of a frame in the buffer. A frame's head stays zeroed until the frame is assigned to a
+/// segment. The bytes that follow the last assigned frame are therefore always zeroes.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Extent {
     start: usize,
@@ -46,17 +46,17 @@ pub(super) struct Seal {
 /// Events that are not written yet.
 #[derive(Debug)]
 pub(crate) struct Batch {
-    /// The buffer has three parts: first the blocks that are already written, then the existing bytes of the
-    /// first frame's block, and then the frames.
+    /// The buffer has three parts: the blocks that are already written, the file's existing bytes between the
+    /// last block boundary and the first frame, and the frames themselves.
     bytes: Buffer,
     /// The offset of the first frame.
     begin: usize,
     /// How many bytes of its block precede the first frame.
     lead: usize,
     frames: Vec<Extent>,
-    /// The open frame: its offset, its first sequence, and the number of its events. These are separate
-    /// fields, so that appending an event stores one number and never loads a value that was just stored with
-    /// a different width, which would stall the CPU.
+    /// The frame that is being filled: its offset, its first sequence, and the number of its events. They are
+    /// separate fields for speed: appending an event then updates only one number. In a combined struct, the
+    /// CPU would stall when it loads the whole struct right after storing one of its fields.
     start: usize,
     first: Sequence,
     count: u32,
@@ -248,8 +248,9 @@ impl Batch {
     pub(super) fn write_blocks<R>(&mut self, count: usize, write: impl FnOnce(&[u8]) -> R) -> R {
         let (from, end) = (self.begin - self.lead, self.end_of(count) + HEAD as usize);
         let to = from + (end - from).next_multiple_of(BLOCK);
-        // The last frame is already followed by zeroes. If another frame follows instead, move it out of the
-        // way during the write.
+        // The written data must end with zeroes. After the batch's last frame, they are already there.
+        // Otherwise, temporarily overwrite the start of the next frame with zeroes, and restore it after the
+        // write.
         let length = self.bytes.len();
         self.bytes.resize(length.max(to));
         let events = self.bytes[end..to].to_vec();
@@ -313,8 +314,8 @@ impl Batch {
         self.written(self.frames.len());
         let to = self.begin - self.lead;
         other.clear();
-        // Give the other buffer the same capacity, so that it isn't reallocated as it fills. If it got a
-        // larger capacity, the two buffers would keep enlarging each other.
+        // Give `other` the same capacity as this buffer, so that it isn't reallocated as it fills. The
+        // capacity must not be larger: the buffers take turns, and would then grow at every swap.
         if other.capacity() < self.bytes.capacity() {
             other = Buffer::with_capacity(self.bytes.capacity());
         }
@@ -323,7 +324,8 @@ impl Batch {
         (std::mem::replace(&mut self.bytes, other), from..to)
     }
 
-    /// Like `replace`, for a write directly from this buffer.
+    /// Returns the same whole blocks as `replace`, but without swapping buffers, so that the calling thread
+    /// can write them.
     pub(super) fn whole_blocks(&self) -> &[u8] {
         let from = self.begin - self.lead;
         &self.bytes[from..][..(self.end_of(self.frames.len()) - from) / BLOCK * BLOCK]

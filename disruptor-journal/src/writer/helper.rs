@@ -72,7 +72,8 @@ impl HelperHandle {
         answered.recv().map_err(|_| gone())?
     }
 
-    /// Applies retention. `begun` is the current segment, if that is known to have a durable frame.
+    /// Applies retention. `begun` is the number of the current segment, and is given only if that segment is
+    /// known to have a durable frame.
     pub(crate) fn retain(&self, begun: Option<u64>) {
         // If the helper has exited, nothing is removed.
         let _ = self.0.send(Task::Retain(begun));
@@ -264,8 +265,8 @@ impl Work {
                 self.retain(None);
             }
             Task::Sync(answer) => {
-                // With `SyncPolicy::Batch`, only the stage syncs, because the stage must see every sync
-                // failure.
+                // With `SyncPolicy::Batch`, leave all syncs to the stage. A sync on this thread could consume
+                // a write error that the stage must see.
                 if self.options.sync != SyncPolicy::Batch {
                     self.sync_and_tell(tasks);
                 }
@@ -330,8 +331,8 @@ impl Work {
         }
         let oldest =
             listing.snapshots[kept..].first().and_then(|(sequence, _)| Sequence::try_from(*sequence).ok());
-        // While the current segment has no durable frame, only the newest full segment records the next
-        // sequence.
+        // Keep the newest full segment until the current segment has a durable frame. Otherwise a crash could
+        // leave no frame from which to recover the next sequence.
         let stays = usize::from(begun != Some(self.current.id));
         let (candidates, newest) = self.full.split_at(self.full.len().saturating_sub(stays));
         let rest = self.current.size + newest.first().map_or(0, |segment| segment.size);

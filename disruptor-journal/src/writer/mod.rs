@@ -39,7 +39,7 @@ pub(crate) struct Writer {
     batch: Batch,
     /// The sequence of the next event.
     next: Sequence,
-    /// Everything below is written.
+    /// All events below this sequence are written.
     written: Sequence,
     segment: Segment,
     /// The sequence of the segment's first event.
@@ -295,11 +295,12 @@ impl Writer {
     /// Rolls to the next segment, which has at least `room` bytes for frames.
     fn change(&mut self, room: u64) -> Result<(), Error> {
         if self.ahead.is_some() {
-            // The next segment's frames don't claim that the current segment is durable. Both segments are
-            // synced when the batch ends.
+            // No sync is needed yet. In the middle of a batch, frames declare only the events before the
+            // batch as durable. Both segments are synced when the batch ends.
             self.leave_ahead();
         } else if self.sync == SyncPolicy::Batch {
-            // The next segment's frames will claim that the current segment is durable, so sync it first.
+            // The frames in the next segment will declare all earlier events as durable, so sync the current
+            // segment first.
             self.sync()?;
         }
         let next = self.helper.take((HEAD + room).next_multiple_of(BLOCK as u64))?;
@@ -333,7 +334,8 @@ impl Writer {
         {
             self.enter(next, ended, self.at)?;
             self.helper.handle()?.sync()?;
-            // The mark preserves the next sequence even if retention removes all earlier segments.
+            // Write a mark into the new segment. It records the next sequence, which would otherwise be lost
+            // when retention removes all earlier segments.
             self.mark(Kind::Opened)?;
         }
         let is_marked = self.at > HEAD && self.shared.durable() == self.written;

@@ -64,8 +64,8 @@ impl Supply {
         Ok(supply)
     }
 
-    /// Called when the writer has moved on to another segment. If the writer left the previous segment early,
-    /// after `used` bytes, later segments don't need to be much larger than `used`.
+    /// Called when the writer has rolled to another segment. `used` is given if the previous segment was
+    /// sealed before it was full. The next segment is then limited to about twice that many bytes.
     pub(super) fn advance(&mut self, current: &Segment, used: Option<u64>) {
         self.filling = self.filling.take().filter(|filling| filling.id == current.id);
         let enough = used.map_or(u64::MAX, |used| (2 * used).next_power_of_two().max(FIRST_SEGMENT_BYTES));

@@ -1,5 +1,5 @@
-//! Helpers for writing large events. The segments are zeroed in up to four pieces, so the writer overtakes
-//! the zeroing thread.
+//! Helpers for tests with large events. A segment is large enough to be zeroed in up to four steps, so the
+//! writer catches up with the thread that zeroes it.
 #![allow(dead_code, reason = "each test file uses its own part")]
 
 use std::path::Path;
@@ -8,7 +8,7 @@ use disruptor_journal::{Error, Journal, Options, Reader};
 
 pub(crate) const ENOSPC: i32 = 28;
 
-/// The size of the largest segments, which have four pieces.
+/// The maximum segment size, which takes four steps to zero.
 pub(crate) const SIZE: u64 = 16 << 20;
 
 /// The size of an event.

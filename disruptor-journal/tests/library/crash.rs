@@ -64,7 +64,7 @@ fn a_journal_cut_at_any_byte_of_its_last_frames_keeps_durable_events() {
         } else {
             3
         };
-        // The last bytes of a frame may already be zeroes.
+        // The last bytes of a frame may be zeroes anyway. Losing only those bytes leaves the frame intact.
         assert!(
             found == events(0..whole)
                 || (found == events(0..8) || found == events(0..12)) && cut + 8 > ends[1],
@@ -151,8 +151,8 @@ fn every_flipped_byte_of_a_closed_journal_is_detected() {
                 assert_eq!(damage.path, segment);
                 assert!(at < closed);
             }
-            // All events are durable here. Damage in or after the last mark therefore looks like an
-            // incomplete write.
+            // No later frame proves that the closing mark was durable. Damage in or after that mark is
+            // therefore reported as a torn tail, and no event is lost.
             Ok(reader) => {
                 assert!(at >= closed, "byte {at}");
                 let torn = reader.torn().expect("it is told of");
@@ -293,8 +293,9 @@ fn events_that_were_cut_off_do_not_come_back() {
     }
 }
 
-/// The zeroes after the last write are lost too. The write is therefore followed by an intact frame from an
-/// earlier, incomplete batch. The frame's older epoch shows that it is stale.
+/// A crash loses the zeroes that normally follow the last write. The last frame is then directly followed by
+/// an intact frame from an earlier, incomplete batch. Recovery recognises that frame as stale by its older
+/// epoch.
 #[test]
 fn a_frame_of_an_older_epoch_is_ignored() {
     let scratch = common::scratch();

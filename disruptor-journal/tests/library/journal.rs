@@ -140,7 +140,7 @@ fn segments_grow_up_to_the_limit_and_keep_their_length() {
     assert!(read(scratch.path()).expect("readable") == events(0..3 * 25 * 2500));
 }
 
-/// The prepared next segment would be too small for these events.
+/// These events don't fit into the preallocated next segment, so the journal has to create a larger one.
 #[test]
 fn a_small_journal_accepts_large_events_and_batches() {
     let scratch = common::scratch();
@@ -239,8 +239,8 @@ fn retention_by_size_and_age_removes_segments() {
     }
 }
 
-/// Triggers retention, and waits until it has finished. A run that was already in progress may remove the
-/// first snapshot, so only the removal of the second snapshot proves that a new run has happened.
+/// Triggers retention, and waits until it has finished. It replaces the snapshot twice, because a retention
+/// run that was already in progress could remove the first snapshot. Only a new run can remove the second.
 fn run_retention(snapshots: &Snapshots, from: i64) {
     snapshots.save(from, b"").expect("saved");
     for sequence in [from + 1, from + 2] {

@@ -21,8 +21,8 @@ const MIN_STABLE_TIME: Duration = Duration::from_secs(10);
 /// The interval between plans. The interval gives gossip time to spread the result of the previous plan.
 const ROUND_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The timeout of a leadership request. It is deliberately too short for a retry, because a retry could reach
-/// a leader that was just promoted.
+/// The timeout of a request for the leadership. It is deliberately too short for the request to be retried. A
+/// retry could take the leadership from a server that an operator has just promoted.
 const HANDOVER_REQUEST_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// The maximum number of pipelines that a server takes over in one round.
@@ -99,7 +99,8 @@ impl Balancer {
         self.next_round = now + ROUND_INTERVAL;
         let mut moves = plan(&seats(&members));
         moves.retain(|(_, to)| *to == cluster.node());
-        // Apply only half of the moves, because handovers from the last round may still be in progress.
+        // Make only half of the planned moves. Handovers from the last round may still be in progress, so the
+        // full plan could overshoot.
         moves.truncate(moves.len().div_ceil(2).min(MAX_MOVES));
         for (seat, _) in moves {
             let mut replicas = lock(&cluster.replicas);
@@ -108,7 +109,8 @@ impl Balancer {
             else {
                 continue;
             };
-            // The gossiped state may predate a promotion.
+            // The gossip may be out of date. Skip the move if the pipeline's epoch has changed since, for
+            // example because an operator has promoted another server.
             if replication.status().epoch == seat.epoch {
                 steadiness.note_request(now);
                 replication.ask_to_lead(HANDOVER_REQUEST_TIMEOUT);
@@ -129,7 +131,8 @@ impl Cluster {
         for (name, Replica { replication, record, steadiness, .. }) in lock(&self.replicas).iter_mut() {
             let Some(replication) = replication else { continue };
             let status = replication.status();
-            // A promotion stays in effect until another server becomes the leader.
+            // Once another server leads the pipeline, forget that an operator promoted this server, unless
+            // that promotion is still in progress.
             if status.leader.as_deref().is_some_and(|leader| leader != self.node()) {
                 record.is_promoted &= steadiness.promotions > 0;
             }
@@ -144,7 +147,8 @@ impl Cluster {
                 Role::Standby => membership::Role::Standby,
             };
             let pipeline = membership::Pipeline::new(name, role).epoch(status.epoch).lag(status.lag);
-            // Ignore the error: a pipeline whose name is too long for gossip can't have been declared.
+            // This fails only if the name is too long for gossip, and such a pipeline can't be declared in
+            // the first place.
             let _ = self.membership.register(pipeline.movable(is_movable));
         }
     }

@@ -62,7 +62,8 @@ impl Record {
     fn read(directory: &Path) -> Option<Self> {
         let stored = fs::read(directory.join(RECORD)).ok();
         let stored: Option<Self> = stored.and_then(|text| serde_json::from_slice(&text).ok());
-        // Earlier releases neither write nor update a record.
+        // Earlier releases don't write the record, so it may be missing or stale. In that case, rebuild it
+        // from the replica's other files.
         let definition = read_definition(directory).ok().filter(|definition| definition.is_replicated());
         match definition.zip(copy_id(&directory.join(STREAM))) {
             Some((definition, id)) if stored.as_ref().is_none_or(|stored| stored.listing.id != id) => {
@@ -80,8 +81,8 @@ impl Record {
     }
 }
 
-/// Whether a replica has never seen a leader. A replica that has seen a leader may have events, because its
-/// position is stored only periodically.
+/// Whether a replica has never seen a leader, and so certainly has no events. The stored position can't prove
+/// this, because it is written only periodically.
 fn was_never_led(directory: &Path) -> bool {
     let place = fs::read(directory.join(STREAM).join(POSITION_FILE)).unwrap_or_default();
     serde_json::from_slice::<serde_json::Value>(&place).is_ok_and(|place| place["leader"].is_null())

@@ -52,7 +52,8 @@ impl Host for Program {
         {
             outputs.pipeline.stop(Duration::ZERO);
         }
-        // Keep the earlier problem, so that clients still see why the pipeline is unavailable.
+        // If a problem is already recorded, don't overwrite it, so that clients still see the real reason why
+        // the pipeline is unavailable.
         if self.problem.is_none() {
             self.pipelines.release(&self.definition.name);
         }

@@ -147,7 +147,8 @@ impl Cluster {
         }
         for (name, record) in records {
             if lock(&cluster.tombstones).has(&name, record.listing.id) {
-                // The first reconciliation round removes this replica.
+                // The pipeline was deleted. Register the replica without starting it, so that the first
+                // reconciliation round removes it.
                 lock(&cluster.replicas).insert(name, Replica::new(record));
             } else {
                 cluster.follow(&name, record).map_err(|refusal| failed(&describe(&refusal.problems())))?;
@@ -317,7 +318,7 @@ impl Cluster {
         let service = self.pipelines.kinds().services.get(name).cloned();
         let (start, mut asked) = (Instant::now(), None::<Instant>);
         let result = loop {
-            // Repeat the request, because the node discards it when it reopens its replica.
+            // Ask repeatedly, because the replication thread forgets the request if it reopens its replica.
             if asked.is_none_or(|asked| asked.elapsed() >= INTERVAL) {
                 asked = Some(Instant::now());
                 self.with_replication(name, |replication| replication.ask_to_lead(INTERVAL));

@@ -60,7 +60,8 @@ impl StageProgress {
     /// Stores the progress of this server's stages in the log, if it has changed.
     pub(super) fn export(&mut self, log: &Stream, outputs: &Stream) -> Result<(), BoxError> {
         let mirror = Mirror::new(outputs);
-        // Read the states first, so that no state is ahead of its position.
+        // Read the saved states before the positions, so that no exported state is ahead of its stage's
+        // exported position.
         let saves = mirror.saves();
         let states = if saves == self.saves { None } else { Some(mirror.states()?) };
         let progress =

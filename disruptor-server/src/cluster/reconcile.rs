@@ -139,8 +139,8 @@ impl Cluster {
     fn save_record(&self, name: &str) {
         let Some(record) = self.record(name) else { return };
         let is_saved = lock(&self.replicas).get(name).is_some_and(|it| it.saved.as_ref() == Some(&record));
-        // A failure can be ignored here. The stream itself reports a full disk, and the next round retries
-        // the write.
+        // Ignore a failed write. The next round retries it, and if the disk is full, the pipeline's stream
+        // reports that.
         if !is_saved
             && record.write(&self.pipelines.directory().join(name)).is_ok()
             && let Some(replica) = lock(&self.replicas).get_mut(name)
@@ -167,14 +167,16 @@ impl Cluster {
     /// replica with another id.
     pub(super) fn follow(&self, name: &str, record: Record) -> Result<(), Refusal> {
         if self.record(name).is_some_and(|known| known.listing.definition != record.listing.definition) {
-            // The other servers take over in the meantime.
+            // The definition has changed, so restart replication. If this server is the leader, another
+            // server takes over.
             self.halt(name, HANDOVER_TIMEOUT)?;
         }
         let listing = record.listing.clone();
         let is_running = {
             let mut replicas = lock(&self.replicas);
             let replica = replicas.entry(name.to_owned()).or_insert_with(|| Replica::new(record.clone()));
-            // A promotion doesn't wait for the change lock.
+            // Keep the current `is_promoted`. A promotion doesn't take the change lock, so the flag may have
+            // changed since the caller read `record`.
             replica.record = Record { is_promoted: replica.record.is_promoted, ..record };
             replica.replication.is_some()
         };
@@ -188,14 +190,15 @@ impl Cluster {
         match self.start_replication(name, &listing, alive) {
             Ok(replication) => {
                 let mut replicas = lock(&self.replicas);
-                // Check this under the lock, so that either the server's shutdown sees this replication, or
-                // the replication is stopped here.
+                // Check for a shutdown while holding the lock. Either the shutdown runs later and stops this
+                // replication, or it has already begun and the replication is dropped here.
                 self.ensure_running()?;
                 if let Some(replica) = replicas.get_mut(name) {
                     (replica.replication, replica.thread) = (Some(replication), thread);
                 }
             }
-            // Other servers may be able to run the pipeline, and this server will retry.
+            // Record the failure, but don't return an error. Other servers may be able to run the pipeline,
+            // and this server retries in the next round.
             Err(problems) => self.pipelines.fail(name, problems),
         }
         Ok(())
@@ -269,7 +272,8 @@ impl Cluster {
             self.forget(name);
             log(format_args!("pipeline `{name}`: it was deleted, so its replica here is removed"));
         }
-        // A server of an earlier release keeps recreating the log until it learns of the deletion.
+        // Queue the pipeline's log in NATS for removal, even if it was removed before. A server that runs an
+        // earlier release keeps recreating the log until it sees the deletion.
         lock(&self.state).unused_logs.insert((name.to_owned(), id));
         Ok(())
     }
@@ -295,7 +299,8 @@ impl Cluster {
     pub(super) fn forget(&self, name: &str) {
         let mut replicas = lock(&self.replicas);
         replicas.remove(name);
-        // Unregister under the lock, because every registration also happens under the lock.
+        // Unregister while holding the lock. `register` holds the same lock, so it can't announce this
+        // pipeline again afterwards.
         self.membership.unregister(name);
     }
 
@@ -305,7 +310,8 @@ impl Cluster {
         let unused = lock(&self.state).unused_logs.clone();
         for (name, id) in unused {
             let _one_at_a_time = self.pipelines.lock_changes();
-            // A declaration may have been stored even though its response was lost.
+            // Check the list before removing the log. A declaration that seemed to fail may have been stored,
+            // if only the response from NATS was lost.
             let list = self.nats.list(Some(&name))?;
             if list.slots.get(&name).and_then(Slot::listing).is_none_or(|listed| listed.id != id) {
                 self.nats.remove_log(&name, id)?;
@@ -324,8 +330,8 @@ impl Cluster {
             let declared = if !self.has_local(name) {
                 self.declare(&definition).map(drop)
             } else if let Some(local) = self.pipelines.get(name).filter(|_| definition.service.is_some()) {
-                // If the log stayed local, the other servers would start a second instance of the service
-                // with an empty state.
+                // Convert the service's local log to a replicated log. If it stayed local, the other servers
+                // would start a second instance of the service with an empty state.
                 drop(one_at_a_time);
                 let mut replicated = local.pipeline.spec().clone();
                 replicated.consistency = definition.consistency;

@@ -22,7 +22,8 @@ const FORMAT: u8 = 1;
 /// The sequence of the last event, or an error and whether it is permanent.
 type Response = Result<Sequence, (String, bool)>;
 
-/// Starts the relay, which lets stages publish in both directions between this server and other servers.
+/// Starts the relay. This server's stages can then publish to pipelines that other servers lead, and other
+/// servers' stages can publish to pipelines that this server leads.
 pub(super) fn start(cluster: &Arc<Cluster>) -> Result<(), disruptor_cluster::Error> {
     cluster.pipelines.kinds().relay_through(Box::new(Arc::downgrade(cluster)));
     let pipelines = Arc::downgrade(&cluster.pipelines);

@@ -21,8 +21,8 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 impl From<Error> for Refusal {
     fn from(error: Error) -> Self {
         let problem = Problem::new(error.to_string());
-        // Even if NATS rejects the login, the request is valid. It will succeed once the operator has fixed
-        // the login.
+        // Every error except `NoRoom` counts as temporary, including a rejected NATS login. The request
+        // itself is valid, and will succeed once the operator has fixed the login.
         if matches!(error, Error::NoRoom { .. }) { Self::NoRoom(problem) } else { Self::Later(problem) }
     }
 }
@@ -59,7 +59,8 @@ impl Cluster {
     pub(super) fn declare(&self, definition: &Definition) -> Result<(Listing, bool), Refusal> {
         let (name, new) = (&definition.name, Listing::new(&stored(definition)?));
         loop {
-            // This restores the pipeline if this server has it and NATS has lost it.
+            // Reconcile the name first. If this server has a replica whose entry is missing from NATS, that
+            // restores the entry.
             let slot = self.settle(name)?;
             if let Some(known) = slot.listing() {
                 return Ok((known.clone(), known.id == new.id));
@@ -150,7 +151,8 @@ impl Cluster {
         let directory = self.pipelines.directory().join(name);
         unmark(&directory).map_err(|error| failed(&directory, &error))?;
         self.forget(name);
-        // If reopening fails, the reason is reported to clients.
+        // An error needs no handling here: `reopen_local` records it, and clients see it when they use the
+        // pipeline.
         if let Ok(local) = self.pipelines.reopen_local(&old) {
             // Remove this consumer, or retention would wait for it. The consumer doesn't exist if replication
             // never started.
@@ -164,8 +166,8 @@ impl Cluster {
     fn lead_alone(&self, name: &str, listing: &Listing) -> Result<(), Refusal> {
         let directory = self.pipelines.directory().join(name);
         let record = Record { is_converting: true, ..Record::new(listing.clone()) };
-        // Earlier releases could leave another pipeline's id in a local directory. Once the record is on
-        // disk, a server that crashes resumes the conversion after its restart.
+        // First remove any replica markers, because an earlier release may have left another pipeline's id in
+        // this directory. Then write the record, so that the conversion resumes if the server crashes.
         unmark(&directory).and_then(|()| record.write(&directory)).map_err(|it| failed(&directory, &it))?;
         self.follow(name, record)?;
         let led = self.wait_for(name, |status| status.role == Role::Leader);
@@ -176,18 +178,19 @@ impl Cluster {
     pub(crate) fn delete(&self, name: &str) -> Result<bool, Refusal> {
         self.nats.wait_for_connection("delete the pipeline")?;
         let _one_at_a_time = self.pipelines.lock_changes();
-        // Delete only the pipeline that the caller could have seen on this server. A new pipeline may take
-        // the same name in the meantime.
+        // Delete by the id of this server's replica rather than by name, because another server may have
+        // created a new pipeline with the same name in the meantime.
         let Some(own) = self.record(name) else { return Ok(false) };
-        // A write to an unresponsive NATS could take effect after the request has failed.
+        // Check with a read that NATS responds. A deletion that is sent to an unresponsive NATS could take
+        // effect later, after the client was told that it failed.
         self.ensure_running()?;
         self.nats.list(Some(name))?;
         self.erase(name, own.listing.id).map(|()| true)
     }
 
     fn wait_for_leader(&self, name: &str) -> Result<Arc<Hosted>, Refusal> {
-        // Wait for the replicas, so that even the first events get the full guarantee. The wait is bounded,
-        // because a server may be slow.
+        // Also wait until enough replicas are voters, so that even the first events are replicated to a
+        // majority. Stop waiting for them after `VOTERS_TIMEOUT`, because a server may be slow.
         let alive = self.membership.members().iter().filter(|it| it.state == State::Alive).count();
         let deadline = Instant::now() + VOTERS_TIMEOUT;
         let is_ready = |status: &Status| {

@@ -33,8 +33,9 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// outputs.
 const DIVERGED: &str = "diverged";
 
-/// A file in the outputs stream's directory. It stores the id of the log from which the outputs were
-/// computed. It also stores the name of the log's newest moved-aside replica at that time.
+/// A file in the outputs stream's directory that identifies the log from which the outputs were computed. It
+/// stores the log's id, and the name of the last directory to which a replica of the log had been moved
+/// aside.
 const ORIGIN: &str = "origin";
 
 pub(super) struct Keeper {
@@ -145,7 +146,8 @@ impl Keeper {
         let (open, marker) = (&mut self.open, outputs.directory().join(DIVERGED));
         match self.host.backend.phase() {
             (_, Some(FailureKind::OutputsBehind)) => return Ok(Some("it ends before the oldest snapshot")),
-            // The outputs stay until an operator has dealt with the alert.
+            // Don't replace the outputs of a diverged replica until an operator has resolved the divergence.
+            // Only record that they may be wrong.
             (_, Some(FailureKind::Diverged)) => {
                 if !open.has_wrong_outputs && outputs.next_sequence() > open.outputs_at_start {
                     files::replace(&marker, b"")?;
@@ -170,7 +172,8 @@ impl Keeper {
     fn replace(&mut self, cluster: &Cluster, outputs: Arc<Hosted>, reason: &str) -> Result<(), BoxError> {
         let one_at_a_time = cluster.pipelines.lock_changes();
         let (definition, users) = (outputs.pipeline.spec().clone(), Arc::downgrade(&outputs));
-        // The definition may have changed, or the server may have stopped.
+        // Do nothing if the pipeline was reopened with a new definition in the meantime, or if the server has
+        // stopped.
         if cluster.pipelines.get(&definition.name).is_none_or(|current| !Arc::ptr_eq(&current, &outputs)) {
             return Ok(());
         }
@@ -236,8 +239,8 @@ fn has_origin(journal: &Stream, outputs: &Stream) -> Result<bool, BoxError> {
         files::replace(&path, format!("{id} {aside}").as_bytes())?;
     }
     let origin = fs::read_to_string(path)?;
-    // An operator may have deleted moved-aside directories. So the origin has changed only if there is a
-    // moved-aside directory newer than the recorded one.
+    // The log was replaced if its id has changed, or if a replica was moved aside after the origin was
+    // recorded. An older or missing moved-aside directory only means that an operator has cleaned up.
     Ok(origin.split_once(' ').is_some_and(|(known_id, known)| known_id == id && aside.as_str() <= known))
 }
 

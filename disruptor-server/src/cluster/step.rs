@@ -54,14 +54,15 @@ impl Facts<'_> {
                 if merged == *listed { Step::Follow(merged) } else { Step::Restore(merged) }
             }
             Content::Declared(listed) if (self.is_deleted)(listed.id) => restore(),
-            // Earlier releases don't report whether they have events, and they erase a replica when its id is
-            // removed from the list.
+            // Two pipelines have this name. This server's pipeline wins if only it has events. The exception
+            // is an entry from an earlier release: such releases don't report whether they have events, and
+            // they erase their replica when its id is removed from the list.
             Content::Declared(listed) if own.listing.has_events && !listed.has_events && !self.is_legacy => {
                 restore()
             }
             Content::Declared(_) => Step::MoveAside,
-            // An earlier release deleted a pipeline with this name, but didn't record its id. Only the
-            // timestamps show which pipeline was deleted.
+            // An earlier release deleted a pipeline with this name, but didn't record its id. Use the
+            // timestamps to decide whether the deleted pipeline was this server's.
             Content::Deleted(None) => match own.seen_micros {
                 0 if self.written_micros < own.listing.changed_micros => restore(),
                 seen if self.written_micros < seen => restore(),

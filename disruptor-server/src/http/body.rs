@@ -219,7 +219,8 @@ impl<'a> BodyMemory<'a> {
     /// Reads a whole body of at most `max_bytes`. Returns `None` if the body is larger.
     pub(super) async fn read(&mut self, mut body: Body, max_bytes: u64) -> Result<Option<Bytes>, Failure> {
         let (declared, pause) = (body.size_hint().exact(), self.app.settings().limits.pause.0);
-        // Discarding a body that is far over the limit would take too long.
+        // A body that is slightly too large is read and discarded, so that the client sees the error. If it
+        // is more than twice the limit, that would take too long.
         if declared.is_some_and(|bytes| bytes / 2 > max_bytes) {
             return Ok(None);
         }
@@ -259,8 +260,8 @@ impl<'a> BodyMemory<'a> {
                     Some(declared) if received > MAX_PIECEMEAL_BYTES => declared,
                     _ => received.next_power_of_two().min(declared.unwrap_or(max_bytes)),
                 };
-                // If the body's length is unknown, the rest of the body may fit into the budget even if a
-                // buffer of twice the size doesn't.
+                // If the body's length is unknown, cap the buffer at the most memory that a request can get.
+                // The whole body may still fit, even if doubling the buffer would exceed the budget.
                 let fitting = if declared.is_none() { self.max_bytes() / COPIES } else { capacity };
                 let capacity = capacity.min(fitting).max(received);
                 self.reserve(COPIES * capacity).await?;

@@ -96,8 +96,8 @@ pub(super) struct Input<R>(Arc<Mutex<Metered<R>>>);
 
 /// Keeps hyper's read buffer within the memory budget.
 struct Metered<R> {
-    /// Reads are capped so that they never fill hyper's buffer, unless the reservation `buffer` is large
-    /// enough for hyper to double its buffer.
+    /// Hyper doubles its read buffer whenever a read fills it. This reader therefore caps each read just
+    /// below the buffer's size, unless `buffer` has reserved enough memory for the doubled buffer.
     reader: BufReader<Take<R>>,
     buffer: Reservation,
     /// The number of bytes of an incomplete request head, or `None` while a request is being served.
@@ -120,7 +120,8 @@ impl<R: AsyncRead> Metered<R> {
         let max_bytes = self.max_read_bytes();
         self.reader.get_mut().set_limit(max_bytes as u64);
         let Some(head_bytes) = &mut self.head_bytes else { return Ok(()) };
-        // The previous reads didn't complete the head, so their bytes are still in hyper's buffer.
+        // The request head is still incomplete, so hyper's buffer holds the bytes of all earlier reads.
+        // Reserve memory for them.
         let kept = std::mem::replace(head_bytes, *head_bytes + bytes);
         if kept >= 2 * FIRST_BUFFER_BYTES && !self.head.try_resize(2 * kept) {
             return Err(io::ErrorKind::OutOfMemory.into());

@@ -135,7 +135,7 @@ fn write_all(letters: &DeadLetters, settled: &Known, query: &DeadQuery) -> Resul
         }
         count < most && lines.len() < MAX_RESPONSE_BYTES
     };
-    // Settled dead letters at either end of the range don't have to be read.
+    // Unless `done` is set, read only from the first to the last unsettled dead letter in the range.
     let (from, open) = (query.from.map(|from| from.0 as Sequence), settled.open_numbers());
     if !query.newest {
         let from = from.unwrap_or(0);
@@ -173,7 +173,8 @@ struct Named {
     scope: String,
     event: Sequence,
     settlement: Option<Settlement>,
-    /// The settlement of this dead letter alone, ignoring the settlements of other stages for the same event.
+    /// Whether this particular dead letter was resent or dismissed. This ignores the dead letters that other
+    /// stages created for the same event.
     own_settlement: Option<Settlement>,
 }
 
@@ -246,7 +247,8 @@ pub(super) async fn resend(
         let stream = hosted.pipeline.stream();
         let receipt = named.letters.get(number, |letter| {
             if body.is_empty() {
-                // All dead letters of one event use the same id, because they may be resent concurrently.
+                // Several stages may have dead-lettered the same event. Derive the id from the event, so that
+                // it is published only once even if those dead letters are resent concurrently.
                 let id = format!("dead/event-{}", named.event);
                 return Ok(stream.publisher().publish(letter.event.message().id(&id))?);
             }

@@ -94,9 +94,11 @@ pub(super) enum Detour {
 
 /// Decides where a request goes. Returns `None` if this server serves it.
 pub(super) async fn detour(app: &App, method: &Method, uri: &Uri, headers: &HeaderMap) -> Option<Detour> {
-    // Creating, changing and deleting a pipeline works on every server.
+    // Only routes below a pipeline are forwarded. Any server can create, change or delete the pipeline
+    // itself.
     let (name, rest) = uri.path().strip_prefix("/api/v1/disruptor/")?.split_once('/')?;
-    // Servers may number dead letters differently, so clients always get the leader's numbers.
+    // Dead letters may have different numbers on different servers, so even requests that only read them go
+    // to the leader.
     let is_letter = rest == "dead" || rest.starts_with("dead/");
     let reads = matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS);
     // A standby doesn't know about all pending events of a group.
@@ -109,7 +111,8 @@ pub(super) async fn detour(app: &App, method: &Method, uri: &Uri, headers: &Head
         "query" | "service/restart" => return None,
         // Every server issues tickets.
         "tickets" => return None,
-        // If every replica has diverged, there is no leader until an operator chooses one.
+        // If every replica has diverged, there is no leader to forward to. The operator chooses the new
+        // leader by sending this request to it.
         "service/accept-divergence" if !app.cluster.as_ref()?.is_available(name) => return None,
         // The stages and groups of a service's outputs run on the service's leader.
         _ if is_group || is_letter || matches!(rest, "start" | "stop") => {
@@ -173,7 +176,7 @@ impl Leader {
             let reason = status.problem.map(|problem| format!(": {problem}")).unwrap_or_default();
             return Err(Failure::later(format!("no server leads the pipeline `{pipeline}` now{reason}")));
         };
-        // While servers disagree about the leader, a request could be forwarded in a loop.
+        // Never forward a request twice. It could loop between servers that disagree about the leader.
         if headers.contains_key(FORWARDED_FOR) {
             let here = cluster.node();
             let detail = format!("the request was forwarded to `{here}`, but `{node}` leads `{pipeline}`");
@@ -250,7 +253,8 @@ impl Leader {
             reason = &mut abandoned => return Err(unanswered(&node, reason)),
         };
         if response.status() == StatusCode::TEMPORARY_REDIRECT {
-            // The other server runs an older version, and has just handed over the leadership.
+            // A redirect means that the other server has just handed over the leadership, and runs an older
+            // version that redirects instead of forwarding.
             return Err(Failure::later(format!("`{node}` no longer leads the pipeline")));
         }
         let (status, headers) = (response.status(), only(response.headers(), &RESPONSE_HEADERS));
@@ -337,7 +341,8 @@ fn cause(error: &(dyn Error + 'static)) -> String {
     std::iter::successors(Some(error), |error| (*error).source()).last().unwrap_or(error).to_string()
 }
 
-/// Nothing was sent, so the client can retry any request.
+/// Returns the error for a leader that this server can't connect to. The request wasn't sent, so the client
+/// can safely retry it.
 fn unreachable(node: &str, error: &(dyn Error + 'static)) -> Failure {
     let reason = cause(error);
     let help = if reason.contains("certificate") {
@@ -349,7 +354,8 @@ fn unreachable(node: &str, error: &(dyn Error + 'static)) -> Failure {
     Failure::later(format!("cannot connect to the leader `{node}`: {reason}")).help(help)
 }
 
-/// The request may have taken effect. Clients retry a 503 unconditionally, so respond with 502 instead.
+/// Returns the error for a forwarded request that got no response, and so may have taken effect. The status
+/// is 502, because clients retry a 503 even without an idempotency key.
 fn unanswered(node: &str, reason: &str) -> Failure {
     Failure::new(StatusCode::BAD_GATEWAY, format!("the leader `{node}` hasn't answered: {reason}"))
         .help("the request may have taken effect; retry it with the same Idempotency-Key")

@@ -38,8 +38,8 @@ pub(super) fn check<B>(
             .retry(Duration::from_secs(1)));
     }
     let (method, path, headers) = (request.method(), request.uri().path(), request.headers());
-    // The dashboard's files contain no data. Once loaded, the dashboard can show why its requests are
-    // rejected.
+    // Skip the origin check for the dashboard's static files, which contain no data. The dashboard can then
+    // load, and show the user why its API requests are rejected.
     if !page::has(path) {
         check_origin(&settings, headers)?;
     }
@@ -169,9 +169,9 @@ pub(super) fn has_allowed_origin(app: &App, headers: &HeaderMap) -> bool {
 
 fn is_allowed(settings: &Settings, origin: &str, headers: &HeaderMap) -> bool {
     let is_own = site(origin).is_some_and(|site| {
-        // A proxy replaces `Host`, so rely on the browser to report that a request is same-origin. Without
-        // tokens, the browser's report isn't enough, because a foreign page whose DNS name was rebound to the
-        // proxy is also same-origin.
+        // Behind a proxy, `Host` doesn't match the page's origin, so trust the browser's `Sec-Fetch-Site:
+        // same-origin` instead. If the server has no tokens, trust that header only for a local origin,
+        // because DNS rebinding can make a foreign page same-origin with the proxy.
         let is_proxied = text(headers, "sec-fetch-site").is_some_and(|site| site == "same-origin")
             && (!settings.tokens.is_empty() || is_local(site));
         is_proxied || text(headers, HOST).is_some_and(|host| host == site)

@@ -74,11 +74,13 @@ pub(super) async fn pipeline_health(
         (Some(outage), ..) => (PipelineState::Unavailable, Some(outage.reason)),
         (_, _, Ok(hosted)) => (hosted.pipeline.report().state, None),
         (_, Some(status), _) => (status.state, status.problem),
-        // The pipeline's replica is closed during a handover.
+        // A replica is briefly closed during a handover. That isn't an outage, so report the pipeline as
+        // running.
         _ if is_replicated(&app, &pipeline) => (PipelineState::Running, None),
         (_, _, Err(failure)) => return Err(failure),
     };
-    // The alerts may lag slightly behind the state.
+    // The alerts are evaluated only periodically, so raise the status if the current state is worse than they
+    // show.
     let status = match (state, app.observer.status(Some(&pipeline))) {
         (PipelineState::Unavailable, _) => HealthStatus::Critical,
         (PipelineState::Stopped, HealthStatus::Ok) => HealthStatus::Warning,

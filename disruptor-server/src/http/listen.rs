@@ -126,8 +126,8 @@ pub(crate) async fn serve(listener: TcpListener, app: Shared, router: Router) {
 /// open until the client has read the response. Without `lingering`, the connection is closed immediately.
 fn refuse(mut stream: TcpStream, failure: &Failure, lingering: Option<&mut JoinSet<()>>) {
     let body = failure.to_line();
-    // The request isn't read, so its origin is unknown. This response is harmless, so pages of any origin may
-    // read it.
+    // Allow any origin with CORS. The request isn't read, so its origin is unknown, and this error response
+    // contains nothing sensitive.
     let response = format!(
         "HTTP/1.1 503 Service Unavailable\r\nRetry-After: 1\r\nConnection: close\r\n\
          Access-Control-Allow-Origin: *\r\nContent-Type: application/problem+json\r\n\
@@ -135,7 +135,8 @@ fn refuse(mut stream: TcpStream, failure: &Failure, lingering: Option<&mut JoinS
         body.len()
     );
     let Some(lingering) = lingering else {
-        // The socket doesn't block, and the response fits into its empty buffer.
+        // Write the response directly. The write can't block, and the response fits into the new socket's
+        // empty send buffer.
         if let Ok(mut stream) = stream.into_std() {
             let _ = std::io::Write::write_all(&mut stream, response.as_bytes());
             let _ = std::io::Read::read(&mut stream, &mut [0; 4096]);
@@ -184,8 +185,9 @@ where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let client = app.clients.get(peer.ip());
-    // From here on, a shutdown wakes this task, which then checks `is_stopping`. Polling the receiver on
-    // every wake-up would be slower, because all connections share the channel.
+    // Poll the shutdown receiver once, only to register this task's waker. A shutdown then wakes the task,
+    // which checks `is_stopping`. Polling the receiver on every wake-up would be slower, because all
+    // connections contend for the same channel.
     let mut stops = app.stops();
     let mut stopped = pin!(stops.wait_for(|stops| *stops));
     poll_fn(|context| Poll::Ready(_ = stopped.as_mut().poll(context))).await;
@@ -238,7 +240,8 @@ async fn serve_with_hyper<S>(
             respond(request).right_future()
         };
         response.map(|response: Response| {
-            // While a response is streamed, the client may still be sending its body or WebSocket messages.
+            // After a complete response, the next bytes from the client are a request head. During a streamed
+            // response or a WebSocket, they may instead be the rest of the request body or messages.
             let is_complete = response.body().size_hint().exact().is_some();
             input.expect_head(is_complete && response.status() != StatusCode::SWITCHING_PROTOCOLS);
             if let Some(unsent) = response.extensions().get::<body::Unsent>() {

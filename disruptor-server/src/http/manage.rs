@@ -34,7 +34,8 @@ pub(super) fn details(hosted: &Hosted) -> Result<PipelineDetails, Failure> {
 }
 
 fn shown_definition(hosted: &Hosted) -> serde_json::Value {
-    // Users never set the key `service`, so including it would make the definition differ from their files.
+    // Omit the key `service`, which only the server sets. With that key, the returned definition would differ
+    // from the user's file.
     serde_json::json!(build!(Definition { service: None, ..hosted.pipeline.spec().clone() }))
 }
 

@@ -64,7 +64,8 @@ impl Failure {
         if status.is_client_error() && status != StatusCode::FORBIDDEN {
             failure.0.code = Code::InvalidDefinition;
         } else {
-            // The definition didn't cause this failure, so the error codes for definitions don't apply.
+            // The server failed for a reason other than the definition, so replace the problems' codes with
+            // the failure's own code.
             problems.iter_mut().for_each(|problem| problem.code = failure.0.code);
         }
         (failure.0.problems, failure.0.help) = (problems, help);

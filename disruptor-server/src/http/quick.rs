@@ -53,14 +53,16 @@ where
     loop {
         let request = match take_request(&mut read) {
             Ok(Some(request)) => request,
-            // The copy is usually much smaller than the buffer, and hyper's connection keeps it.
+            // Copy the bytes instead of passing on the buffer. Hyper's connection keeps what it is given, and
+            // the bytes are usually much smaller than the buffer.
             Err(Unusual) => return Some(Bytes::copy_from_slice(&read)),
             Ok(None) => {
                 if read.len() >= READ_BYTES && enlarged.is_none() {
                     enlarged =
                         app.memory.client(client.address).try_reserve(Use::Buffers, 2 * MAX_REQUEST_BYTES);
                     if enlarged.is_none() {
-                        // If the buffer can't grow, the request must wait for memory like any large request.
+                        // The budget has no room for a larger buffer. Hand the request to hyper, where it
+                        // waits for memory like any large request.
                         return Some(Bytes::copy_from_slice(&read));
                     }
                 }

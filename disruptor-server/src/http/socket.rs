@@ -44,14 +44,14 @@ impl Socket {
         let is_writable =
             || match poll(&mut [PollFd::new(&*stream, PollFlags::OUT)], Some(&Timespec::default())) {
                 Ok(0) => Err(ErrorKind::WouldBlock.into()),
-                // The next write reports any error.
+                // If `poll` fails, treat the socket as writable. The next write then reports any error.
                 _ => Ok(()),
             };
         while ready!(stream.poll_write_ready(context)).is_ok()
             && stream.try_io(Interest::WRITABLE, is_writable).is_err()
         {}
-        // At least a third of a writable socket's buffer is free, but the kernel's overhead uses part of that
-        // space.
+        // Linux reports a socket as writable when at least a third of its send buffer is free. Assume only a
+        // quarter, because the kernel's own bookkeeping uses part of that space.
         let room = options.send_buffer_size().map_or(0, |bytes| bytes / 4);
         Poll::Ready(room.min(max_bytes).max(MIN_ROOM_BYTES))
     }

@@ -97,7 +97,8 @@ impl Reading {
 
     /// Publishes the events that are complete.
     pub(super) fn publish(&mut self, feed: &mut Feed) -> Result<(), Stop> {
-        // The text is copied once for the journal, and its buffer may be half empty.
+        // Reserve three times the buffered size: the decoder's buffer may be half empty, and the text is
+        // copied once more for the journal.
         self.buffers.resize(3 * self.decoder.buffered_bytes());
         let published = self.publish_complete(feed);
         self.buffers.resize(2 * self.decoder.buffered_bytes());
@@ -109,7 +110,8 @@ impl Reading {
             let mut events = match found {
                 Ok(events) => events,
                 Err(error) if !error.is_fatal && self.events < self.published => {
-                    // An earlier pass skipped this event, or published it with different options.
+                    // An earlier pass already got past this invalid line. Either that pass skipped it, or it
+                    // published it under different options, in which case the line counts as an event.
                     self.events += u64::from(!self.skips_errors);
                     continue;
                 }

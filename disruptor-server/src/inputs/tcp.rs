@@ -74,7 +74,8 @@ fn address(input: &TcpInput, sources: &Sources) -> Result<SocketAddr, Problem> {
     let problem = |reason: &str| {
         Problem::new(format!("cannot listen on `{}`: {reason}", input.bind.escape_debug())).at("/bind")
     };
-    // Other names would need a DNS lookup, whose result can change.
+    // `localhost` is the only host name that is accepted. Any other name would need a DNS lookup, whose
+    // result can change after it was checked.
     let bind = input.bind.replace("localhost:", "127.0.0.1:");
     let address = bind
         .parse()
@@ -110,7 +111,7 @@ fn run(input: &TcpInput, address: Result<SocketAddr, Problem>, feed: &Feed, acco
     if let Ok(address) = listener.local_addr() {
         progress.listens(address.to_string());
     }
-    // Each connection has a clone of this.
+    // Each connection holds a clone of this `Arc`, so its reference count gives the number of connections.
     let connections = Arc::new(());
     while !progress.is_stopped() {
         if !is_ready(&listener) {
@@ -119,7 +120,7 @@ fn run(input: &TcpInput, address: Result<SocketAddr, Problem>, feed: &Feed, acco
         let (stream, peer) = match listener.accept() {
             Ok(connected) => connected,
             Err(error) => {
-                // Perhaps there are too many open files.
+                // The error may be temporary, such as too many open files, so wait and try again.
                 progress.warn(format!("cannot accept a connection: {error}"));
                 progress.sleep(POLL_INTERVAL);
                 continue;

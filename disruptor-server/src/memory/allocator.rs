@@ -22,7 +22,7 @@ mod platform {
 
     /// Adapts the allocator to a budget. It affects the whole process.
     pub(in crate::memory) fn configure(limit_bytes: usize) {
-        // This is the allocator's own default.
+        // Never exceed glibc's default limit of eight arenas per CPU.
         let max_arenas = 8 * std::thread::available_parallelism().map_or(1, usize::from);
         let arenas = c_int::try_from((limit_bytes / ARENA_BYTES).clamp(1, max_arenas)).unwrap_or(c_int::MAX);
         let settings = [

@@ -152,8 +152,8 @@ impl Source for Monitor {
         let events = snapshot.published.unsigned_abs();
         let mut sample = Sample::new(status(name, SourceKind::Monitor, events, problem, has_ended));
         for StageSnapshot { stage, cursor, backlog, ended, counters, .. } in &snapshot.stages {
-            // Match by name, because a pipeline that was built at run time may have changed between the two
-            // calls.
+            // Find the stage in the topology by name rather than by index. A pipeline that was built at run
+            // time may have changed between reading its topology and reading its snapshot.
             let after = rows.iter().filter(|row| row.name == stage).flat_map(|row| row.after);
             let after: Vec<_> = after.map(|index| rows[*index].name.to_owned()).collect();
             let upstream = snapshot.stages.iter().filter(|other| after.contains(&other.stage));

@@ -203,7 +203,8 @@ impl Scrape {
         let kinds = pipelines().map(|it| (labels(&it.name, [("source", &it.source.to_string())]), 1_u64));
         family(out, "pipeline_info", "Always 1; the label `source` says what runs the pipeline", kinds)?;
         for (name, help, read) in PIPELINES {
-            // A counter of 0 for a pipeline that isn't open would look like a reset.
+            // Omit the counters of a pipeline that isn't open. Prometheus would interpret their value of 0 as
+            // a counter reset.
             let known = self.samples.iter().filter(|it| !it.is_closed || !name.ends_with("_total"));
             family(out, name, help, known.map(|it| (labels(&it.status.name, []), read(&it.status))))?;
         }
@@ -303,9 +304,9 @@ fn labels<const N: usize>(pipeline: &str, more: [(&'static str, &str); N]) -> La
 
 /// Writes a counter, if the name ends with `_total`, or else a gauge.
 ///
-/// The library's counters follow OpenMetrics, in which the `TYPE` line omits the `_total` suffix. A parser of
-/// format 0.0.4 would therefore treat the samples as untyped. Encoding a sample as a gauge gives it the same
-/// name as its family.
+/// Counter values are also encoded as gauges, so that each sample has exactly the name in its `TYPE` line.
+/// The library's counter encoding follows OpenMetrics, where the `TYPE` line omits the `_total` suffix. A
+/// parser of format 0.0.4 would treat such samples as untyped.
 fn family<V: EncodeGaugeValue>(
     encoder: &mut DescriptorEncoder<'_>,
     name: &str,
@@ -315,7 +316,7 @@ fn family<V: EncodeGaugeValue>(
     let kind = if name.ends_with("_total") { MetricType::Counter } else { MetricType::Gauge };
     let mut metric = encoder.encode_descriptor(name, help, None, kind)?;
     for (labels, value) in values {
-        // An empty set of labels would be written as `{}`.
+        // Handle this case separately, because the library would write an empty set of labels as `{}`.
         if labels.is_empty() {
             metric.encode_gauge(&value)?;
         } else {

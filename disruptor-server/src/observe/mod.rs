@@ -72,7 +72,7 @@ impl Observer {
             pipelines,
             cluster,
             embedded: Mutex::new(embedded),
-            // The server also works without its history.
+            // If the history file can't be read, start with an empty history.
             history: LazyLock::new(Box::new(move || Mutex::new(History::open(&path).unwrap_or_default()))),
             detector: Detector::default(),
             alerts: Mutex::default(),
@@ -132,7 +132,8 @@ impl Observer {
         let mut samples: Vec<_> = sources.map(|(name, source)| source.sample(&name)).collect();
         for name in self.pipelines.failures().into_keys().filter(|name| is_wanted(name)) {
             if !samples.iter().any(|sample| sample.status.name == name) {
-                // If there is no outage, the pipeline is a replica that is closed for a handover.
+                // Start with the state `Running`. It is replaced if the pipeline has an outage; otherwise the
+                // pipeline is just a replica that is closed for a handover.
                 let status = build!(PipelineStatus { name, state: PipelineState::Running });
                 samples.push(Sample { is_closed: true, ..Sample::new(status) });
             }
@@ -164,7 +165,7 @@ impl Observer {
         if *overrides != AlertOverrides::default() {
             alerts = rules.judge(&observed, overrides, now);
         }
-        // A replica that is closed for a handover has nothing to show.
+        // Omit replicas that are closed only for a handover, because they have no status to show.
         observed.samples.retain(|it| !it.is_closed || it.status.state == PipelineState::Unavailable);
         let pipelines = observed.samples.into_iter().map(|sample| sample.status).collect();
         let mut overview = build!(Overview { status: HealthStatus::of(&alerts), alerts, pipelines });

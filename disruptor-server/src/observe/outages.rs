@@ -110,7 +110,8 @@ impl Detector {
         let before = deadlines.take().unwrap_or_default();
         let (deadlines, mut outages) = (deadlines.insert(BTreeMap::new()), BTreeMap::new());
         for (name, reason) in unopened {
-            // A replica is closed for a moment whenever its leader or its definition changes.
+            // An unopened replica gets the grace period too, because a replica is briefly closed whenever its
+            // leader or its definition changes.
             if replicated.contains_key(&name) || before.contains_key(&name) {
                 replicated.entry(name).or_default().get_or_insert(reason);
             } else {

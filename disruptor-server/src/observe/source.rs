@@ -63,7 +63,7 @@ impl Sample {
 impl Source for Hosted {
     fn sample(&self, _: &str) -> Sample {
         let (status, definition) = (self.pipeline.report(), self.pipeline.spec());
-        // A service's declared stages come last, and have no supervisor.
+        // A service's declared stages come last in the list. They have no supervisor, so pad with `None`.
         let supervised = self.pipeline.supervised().into_iter().map(Some).chain(std::iter::repeat(None));
         let stages = status.stages.iter().zip(supervised).map(|(stage, supervised)| {
             let target = match definition.stages.get(&stage.name) {
@@ -75,14 +75,15 @@ impl Source for Hosted {
                 lag: stage.lag,
                 waiting: stage.waiting,
                 latency: stage.latency.map(Duration::from_secs_f64),
-                // A stage whose thread has exited is still expected to work, unless all stages were stopped.
+                // Never report a single stage as paused. If its thread has exited while the pipeline is
+                // running, that must raise an alert.
                 is_paused: false,
                 ..supervised.as_ref().map(Reading::from).unwrap_or_default()
             };
             StageSample { reading, supervised, target }
         });
-        // A stage retries several times during a short outage of its target, and these retries shouldn't
-        // raise an alert.
+        // Disable the alert for restarts. Each retry counts as a restart, so even a short outage of a stage's
+        // target would trigger it.
         let limits = AlertLimits::default().restarts(usize::MAX);
         Sample {
             stages: stages.collect(),

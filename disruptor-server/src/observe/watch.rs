@@ -96,7 +96,8 @@ impl Observer {
 
     /// Adds a point to the history of each source.
     fn record(&self, elapsed: Duration) {
-        // Otherwise, the history would drop the pipelines that aren't open yet.
+        // Record nothing while the server is starting. The history would drop the pipelines that aren't open
+        // yet, as if they had been deleted.
         if self.pipelines.is_opening() {
             return;
         }

@@ -10,7 +10,7 @@ use crate::util::log;
 
 /// Removes the consumers of stages that are gone, and logs each backlog that the change affects.
 pub(super) fn apply(stream: &Stream, old: &Definition, new: &Definition, flow: &Flow) -> Result<(), Error> {
-    // A flow can name custom stages that have no definition.
+    // Take the old stage names from the flow as well, because custom stages appear only there.
     let graph = old.flow.as_deref().and_then(|flow| disruptor_topology::parse(flow).ok()).unwrap_or_default();
     let in_flow = graph.stages().map(|stage| graph.name(stage));
     let had: BTreeSet<&str> = in_flow.chain(old.stages.keys().map(String::as_str)).collect();
@@ -23,7 +23,7 @@ pub(super) fn apply(stream: &Stream, old: &Definition, new: &Definition, flow: &
         }
         let backlog = format!("its backlog of {lag} events from sequence {position} on");
         if flow.graph.stage_named(name).is_none() {
-            // Otherwise retention would keep the events that the removed stage hasn't handled.
+            // Remove the stage's consumer. Otherwise retention would keep its unhandled events forever.
             stream.remove_consumer(name)?;
             if lag > 0 {
                 log(format_args!("warning: removing the stage {pipeline}/{name} discards {backlog}"));

@@ -241,7 +241,8 @@ fn from_finding(finding: &Finding, graph: &Graph, text: &str) -> Problem {
     });
     let names: Vec<_> = finding.concerns.iter().filter_map(stage_of).map(|stage| graph.name(stage)).collect();
     let help = match (finding.code, &names[..]) {
-        // For the macro, the hint also suggests listing the fields, but that fix isn't available here.
+        // Replace the standard hint. It also suggests listing each stage's fields, which is possible only in
+        // `disruptor!`.
         (disruptor_topology::Code::Conflict, [first, second, ..]) => {
             format!("order them with `{first} -> {second}`")
         }

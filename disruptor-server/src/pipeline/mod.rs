@@ -184,7 +184,7 @@ impl Pipeline {
         let plan = Plan::new(&definition, kinds)?;
         let has_this_size = stored.as_ref().is_some_and(|stored| stored.size == definition.size);
         let options = plan.stream_options(&definition, kinds, has_this_size)?;
-        // A service keeps its publishers and its threads, so its streams stay active.
+        // A service's streams never go idle, because the service keeps its publishers and its threads anyway.
         let policy = kinds.idle.clone().filter(|_| definition.service.is_none());
         let options = policy.into_iter().fold(options, Options::idle);
         let stream = options.open(directory.join(STREAM)).map_err(|error| failed(&error))?;
@@ -228,14 +228,15 @@ impl Pipeline {
         let inlet = Inlet::new(stream.publisher(), turns.clone());
         let membership =
             kinds.stages.neighbours.add(&definition, inlet.clone()).map_err(|problem| vec![problem])?;
-        // Do this last. A failed change is rolled back, and the old stages must then resume from their
-        // previous positions.
+        // Remove the consumers of old stages only after everything else has succeeded. If the change fails,
+        // the old definition is restored, and its stages still need their positions.
         if let Some(before) = before.filter(|before| *before != definition) {
             change::apply(&stream, &before, &definition, &plan.flow).map_err(|error| failed(&error))?;
         }
         // A dry run needs no inputs, because examples supply their own events.
         let inputs = if kinds.stages.is_dry_run { BTreeMap::new() } else { definition.inputs.clone() };
-        // A copy of the directory, such as a backup inside the data directory, doesn't belong to the service.
+        // Attach the service only if the directory has the pipeline's name. A copy under another name, such
+        // as a backup inside the data directory, must not become the service's log.
         let is_original = directory.file_name().is_some_and(|name| *name == *definition.name);
         let host = definition.service.as_ref().filter(|_| is_original).and_then(|it| kinds.services.get(it));
         Ok(Self {
@@ -346,7 +347,8 @@ impl Pipeline {
         if outcome != Outcome::Handled || view.is_empty() {
             return Ok(outcome);
         }
-        // Filters don't store an outcome for the events that they drop.
+        // A filter stores no outcome when it drops an event, so run the filters again to find out whether
+        // this event passed.
         let mut consumer = self.stream.consumer(Start::At(receipt.sequence()));
         let Ok(Some(_)) = consumer.try_next() else { return Ok(outcome) };
         view.charge_to(self.stream.memory());
@@ -374,8 +376,8 @@ impl Pipeline {
         let unavailable = self.stream.unavailable();
         let state = match &unavailable {
             Some(_) => api::PipelineState::Unavailable,
-            // If the stages never ran on this server, either the server is a standby or the stages were
-            // stopped earlier.
+            // If the stages don't run on this server, as on a standby, the stored note says whether an
+            // operator has stopped them.
             None if self
                 .stages
                 .is_stopped()
@@ -495,7 +497,7 @@ pub(crate) fn remove_directory(directory: &Path) -> Result<(), api::Problem> {
         result => result,
     };
     let removed = directory.with_extension("deleted");
-    // A deletion may have been interrupted.
+    // Remove anything that an interrupted earlier deletion has left behind.
     let _ = fs::remove_dir_all(&removed);
     // Once the definition file is removed, the directory is no longer a pipeline. The directory is then
     // renamed, so that threads that are still exiting can't write to a new pipeline with the same name.
@@ -549,7 +551,8 @@ fn stream_options(definition: &api::Definition, flow: &Flow) -> Options {
 pub(crate) fn read_definition(directory: &Path) -> Result<api::Definition, Vec<api::Problem>> {
     let document = disruptor_engine::config::Document::open(directory.join(DEFINITION));
     document.and_then(|document| document.get()).map_err(|error| {
-        // The server generated this file, so include the error's location in the message text.
+        // The error is in the server's stored file rather than in the user's definition, so put the file and
+        // line into the message text.
         let named = |problem| {
             let text = Problem { help: None, ..problem }.to_string();
             let help = "correct or restore this file, or make the server's user its owner; the pipeline's \

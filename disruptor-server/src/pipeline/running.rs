@@ -90,7 +90,8 @@ impl Stage {
             while let Some(own) = &mut supervisor {
                 std::task::ready!(own.run_until_idle(&mut parking, waker));
                 let mut running = lock(&shared);
-                // The stage may have been restarted after this thread saw the stop request.
+                // Check the stop request again under the lock. The stage may have been started again since
+                // the supervisor returned, in which case this thread continues.
                 if running.stopper.as_ref().is_none_or(Stopper::is_stopped) || own.has_ended() {
                     // Dropping the supervisor frees the stage's name for the next run, even if a custom stage
                     // panics when it is dropped.
@@ -130,7 +131,7 @@ impl Stages {
             crashes: kinds.stages.crashes.of(&definition.name),
             running: Arc::new(Mutex::new(Running::stopped(name, None))),
         };
-        // The replication stage is run by the cluster, not here.
+        // Skip the stage `replicate`, which the cluster runs itself.
         let is_own = |name: &&str| !definition.is_replicated() || *name != REPLICATE;
         Self { stages: plan.flow.names().filter(is_own).map(stage).collect() }
     }

@@ -135,7 +135,7 @@ impl Stage {
             self.batch_bytes = needed;
             return true;
         }
-        // The handler's buffer doubles when it grows.
+        // Reserve the next power of two, because the handler's buffer doubles when it grows.
         let wanted = needed.next_power_of_two();
         if self.memory.try_resize(wanted) {
             self.batch_bytes = needed;
@@ -163,13 +163,14 @@ impl Stage {
         // A span's end time is the last time it was exited. Most of the work for an event happens in
         // `finish`, so enter and exit each span once more.
         self.spans.drain(..).for_each(|span| span.in_scope(|| ()));
-        // If the batch has no events, keep the reservation for the event that has just waited for it.
+        // Release the memory after a failure, or if other stages are waiting for memory. But keep it if the
+        // batch was empty, because it was then reserved for the next event.
         let has_memory = self.memory.bytes() > 0 && self.batch_bytes > 0;
         if has_memory && (finished.is_err() || self.memory.account().is_contended(Use::Stages)) {
             self.release();
         }
         if let Some((published, events)) = self.batch.filter(|_| finished.is_ok()) {
-            // The clock may have been set back.
+            // If the clock was set back, record a latency of zero.
             self.progress.measure(published.elapsed().unwrap_or_default(), events);
         }
         finished
@@ -212,7 +213,8 @@ impl Task for Worker {
 
     fn save(&self) -> Option<Vec<u8>> {
         let handler = self.stage.handler.as_ref()?;
-        // The supervisor asks a stateless stage before every batch.
+        // The supervisor calls `save` before every batch of a stateless stage, to see whether the stage now
+        // has state. That is too often to write a crash marker each time.
         if !self.has_state {
             return self.guard.attribute(Activity::Save, || handler.save());
         }
@@ -281,7 +283,8 @@ impl Task for Worker {
 
     fn stored(&mut self, _: Sequence) {
         self.stage.handler.iter_mut().for_each(|handler| handler.stored());
-        // The position is stored soon after the last event, so an idle stage holds no large buffers.
+        // Free large buffers here. This method runs soon after a stage's last event, so an idle stage doesn't
+        // keep them.
         self.stage.release();
     }
 }

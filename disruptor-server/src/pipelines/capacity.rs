@@ -19,7 +19,8 @@ const MIN_CONNECTIONS: usize = 8;
 const FILES_PER_ACTIVE: usize = 10;
 const THREADS_PER_ACTIVE: usize = 6;
 
-/// Each thread has a stack and a signal stack, both with a guard page. The ring and the buffers add a few.
+/// The memory mappings of an active pipeline. Each thread needs four: a stack, a signal stack, and a guard
+/// page for each. The ring and the buffers need a few more.
 const MAPPINGS_PER_ACTIVE: usize = 4 * THREADS_PER_ACTIVE + 4;
 
 /// The OS limits, and the number of files reserved for the open pipelines.
@@ -35,7 +36,7 @@ impl Capacity {
     /// Raises the process's soft limit of open files to its hard limit, and reads the other limits.
     pub(super) fn claim() -> Self {
         let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-        // macOS reports no hard limit, but rejects large values.
+        // Fall back to smaller values, because macOS reports no hard limit but still rejects large values.
         let wanted = [maximum, Some(1 << 20), Some(10_240)].into_iter().flatten();
         let mut higher = wanted.filter(|wanted| current.is_some_and(|current| current < *wanted));
         // If every attempt fails, the server works within the current limit.
@@ -103,7 +104,8 @@ impl Capacity {
     /// Returns how many connections can be opened with the file descriptors that pipelines don't need.
     pub(super) fn max_connections(&self) -> usize {
         let (Some(files), Some((active, ..))) = (max_files(), self.max_active()) else { return usize::MAX };
-        // Each pipeline reserves at least one file, and has two streams: its events and its dead letters.
+        // No more than `2 * reserved` streams can be active, because each pipeline reserves at least one file
+        // and has two streams: its events and its dead letters.
         let reserved = self.reserved();
         let used = SERVER_FILES + reserved + active.min(2 * reserved) * FILES_PER_ACTIVE;
         files.saturating_sub(used).max(MIN_CONNECTIONS)

@@ -32,7 +32,8 @@ impl DirectoryLock {
                 io::ErrorKind::ResourceBusy,
                 "another server is using it; stop that server, or choose another data directory",
             )),
-            // NFS can't lock a directory. Each journal still has a lock of its own.
+            // Continue without the lock if the file system can't lock a directory, as with NFS. Each journal
+            // is still protected by its own lock.
             Ok(()) | Err(TryLockError::Error(_)) => {
                 // The directory usually doesn't exist. If it can't be removed, it only takes up space.
                 let _ = fs::remove_dir_all(directory.join(UNFINISHED_RESTORES));
@@ -42,7 +43,8 @@ impl DirectoryLock {
     }
 
     pub(super) fn release(&self) {
-        // Closing the file isn't enough while a forked child has a copy of the descriptor.
+        // Unlock explicitly. Closing the file wouldn't release the lock while a forked child has a copy of
+        // the descriptor.
         let _ = self.0.unlock();
     }
 }

@@ -50,7 +50,8 @@ pub(crate) struct Hosted {
 impl Hosted {
     pub(super) fn new(pipeline: Pipeline, instance: Option<Instance>) -> Self {
         let publishers = Arc::<Mutex<Vec<Publisher>>>::default();
-        // A strong reference would form a cycle, because each publisher refers to the stream.
+        // The stream's idle hook gets only a weak reference. A strong one would form a cycle, because each
+        // publisher refers to the stream.
         let kept = Arc::downgrade(&publishers);
         pipeline.stream().on_idle(move || kept.upgrade().iter().for_each(|kept| *lock(kept) = Vec::new()));
         Self {
@@ -160,7 +161,8 @@ impl Hosted {
         if let Some((_, time)) = lock(&self.last_time).filter(|(last, _)| *last == sequence) {
             return Some(time);
         }
-        // The newest segment has no index, so this lookup may read the whole segment.
+        // This may block for a while: the newest segment has no index, so the lookup may read the whole
+        // segment.
         let time = tokio::task::block_in_place(|| {
             let mut consumer = stream.consumer(Start::At(sequence));
             let event = consumer.try_next().ok()??;

@@ -243,7 +243,7 @@ impl Pipelines {
             self.prepare_cycle_check(&definition);
             return self.create_new(definition).map(Created::New);
         }
-        // The pipeline exists with its own definition, but failed to open earlier.
+        // The pipeline exists on disk, but failed to open earlier. Try again with its stored definition.
         let known = self.open_stored(&name)?;
         let is_same = *known.pipeline.spec() == definition;
         Ok(if is_same { Created::Known(known) } else { Created::Other(known) })
@@ -438,7 +438,7 @@ impl Pipelines {
         if let Some(hosted) = removed {
             hosted.drop_publishers();
             hosted.pipeline.stop_inputs();
-            // A stage that is stuck doesn't hold up the others.
+            // Wait only for a limited time, so that a stuck stage can't block the handover.
             hosted.pipeline.stop(RELEASE_TIMEOUT);
         }
     }

@@ -120,7 +120,8 @@ impl Pipelines {
         self.unopened.change(|state| {
             state.waiting.retain(|name, _| {
                 let directory = self.directory.join(name);
-                // The cluster may still create a replica in a directory that has no definition yet.
+                // Record no failure for a directory without a definition, because the cluster may still
+                // create a replica in it.
                 if !Pipeline::exists(&directory) {
                     return false;
                 }
@@ -159,7 +160,8 @@ impl Pipelines {
             Some(claim) => self.open_claimed(claim),
             None => self.unopened.wait_while(|claimed| claimed.contains(name)),
         };
-        // A request must not block the other requests on the same thread.
+        // Opening blocks. On a tokio worker, use `block_in_place` so that the worker's other requests can
+        // continue.
         let is_request =
             Handle::try_current().is_ok_and(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread);
         if is_request { tokio::task::block_in_place(open) } else { open() }
@@ -196,7 +198,8 @@ impl Pipelines {
     /// retries and reports the error.
     fn create_configured(&self, definition: Definition) -> Option<Arc<Hosted>> {
         let definition = self.kinds().services.adopt(definition, None).ok()?;
-        // A service's log determines the first sequence of its outputs.
+        // If this pipeline holds a service's outputs, open the service's log first, because the log
+        // determines the first sequence of the outputs.
         definition
             .service
             .iter()

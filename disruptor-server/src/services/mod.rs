@@ -149,7 +149,8 @@ impl Services {
         }
         definition.service = owner;
         if definition.service.is_some() && !is_log(&definition) {
-            // Each replica of a service computes the same outputs, and stores them locally.
+            // The outputs pipeline is never replicated, because each replica of the service computes the same
+            // outputs itself.
             definition.consistency = None;
         }
         Ok(definition)

@@ -61,10 +61,12 @@ impl ServiceHost {
         let failure = || self.backend.status().failure.map(|it| it.to_string()).unwrap_or_default();
         match self.backend.phase() {
             (_, Some(FailureKind::Diverged)) if !self.backend.may_lead() => Readiness::Barred(failure()),
-            // The effect would also fail on the next leader, so leadership would keep moving between nodes.
+            // A leader whose effect has failed keeps the leadership. The effect would fail on the next leader
+            // too, so the leadership would move endlessly.
             (_, Some(FailureKind::Effect)) if leads => Readiness::Ready,
             (_, Some(_)) => Readiness::NotReady(failure()),
-            // A new leader always has to apply the last entries first.
+            // Recovering disqualifies only a standby. Every new leader is briefly recovering while it applies
+            // the last entries of the log.
             (Phase::Detached | Phase::Recovering, _) if !leads => {
                 Readiness::NotReady("its replica of the service is still recovering".to_owned())
             }

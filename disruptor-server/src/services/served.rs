@@ -173,7 +173,7 @@ impl<D: Declaration> fmt::Debug for Served<D> {
 
 fn parse_query<Q: DeserializeOwned>(body: &[u8]) -> Result<Q, RequestError> {
     let parsed = match body.trim_ascii() {
-        // A query without parameters needs no body.
+        // Parse an empty body as `null`, so that a query without parameters needs no body.
         [] => serde_json::from_slice(b"null").map_err(|_| "the request has no body".to_owned()),
         _ => serde_json::from_slice(body).map_err(|error| error.to_string()),
     };
@@ -304,7 +304,8 @@ impl<D: Declaration> Backend for Served<D> {
     }
 
     fn stop(&self) {
-        // The server has already logged a failure of the service.
+        // `stop` returns an error only if the service had already failed, and that failure was logged at the
+        // time.
         let _ = self.service.stop();
     }
 
@@ -344,7 +345,7 @@ impl<D: Declaration> Backend for Served<D> {
     fn query(&self, body: &[u8], limits: QueryLimits) -> Result<Responding<'_>, RequestError> {
         let query = self.query.as_ref().ok_or(RequestError::NoQueries)?;
         let responding = query(self.service.clone(), body, limits)?;
-        // Otherwise, the query would block until its timeout.
+        // Fail immediately during a recovery, instead of letting the query block until its timeout.
         if self.service.phase().0 == Phase::Recovering {
             Err(CallError::Recovering.into())
         } else {

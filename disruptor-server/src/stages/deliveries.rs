@@ -134,8 +134,9 @@ impl Deliveries {
         target.newest = Some(event.sequence);
     }
 
-    /// Whether this event was already delivered to the target. A batch is retried for as long as any other
-    /// target fails, and meanwhile the ids may leave this target's deduplication window.
+    /// Whether this event was already delivered to the target. The target's own deduplication isn't enough: a
+    /// batch is retried for as long as any other target fails, and this target may forget the ids in the
+    /// meantime.
     pub(super) fn has_delivered(&self, target: &str, sequence: Sequence) -> bool {
         self.targets.get(target).is_some_and(|target| target.delivered >= Some(sequence))
     }
@@ -183,7 +184,8 @@ impl Deliveries {
                 }
                 Err(error) => {
                     if error == InletError::Refused(PublishError::Closed) {
-                        // The pipeline may have been recreated under the same name.
+                        // The target was closed. Look it up again on the next attempt, because it may have
+                        // been recreated under the same name.
                         (target.inlet, target.first_unstored) = (None, None);
                     }
                     let reason = format!("cannot publish to the pipeline `{name}`: {error}");

@@ -93,7 +93,7 @@ impl Reader {
     pub async fn wait_async(&mut self) -> Result<bool, ConsumeError> {
         self.slice = None;
         if self.is_busy {
-            // The caller's loop would otherwise never return to the runtime.
+            // Yield, because the caller's loop would otherwise monopolize the runtime's thread.
             tokio::task::yield_now().await;
             self.view.reserve_async().await;
             return Ok(true);
@@ -165,8 +165,8 @@ impl Reader {
             }
             let is_passed = match self.view.try_pass(&self.consumer.current()?) {
                 None | Some(Passage::Interrupted) => return Ok(None),
-                // The stage passed this event when the memory budget was larger, so the reader must not skip
-                // the event.
+                // The stage itself passed this event, but the filter no longer fits into the memory budget.
+                // Return an error rather than silently skip the event.
                 Some(Passage::TooLarge(stage, reason)) => {
                     let error = io::Error::new(io::ErrorKind::OutOfMemory, reason);
                     let path = PathBuf::from(self.view.name(stage));

@@ -17,7 +17,8 @@ const MAX_BATCH_EVENTS: usize = 1_024;
 /// Chooses the pipeline for each event.
 #[derive(Clone, Debug)]
 struct Router {
-    /// `when`, and `by`, which returns the value that is looked up in `cases`. A missing filter is empty.
+    /// The filters `when` and `by`, in that order. The result of `by` is looked up in `cases`. If the
+    /// definition omits a filter, its view is empty.
     views: [View; 2],
     cases: BTreeMap<String, String>,
     otherwise: Option<String>,

@@ -81,7 +81,8 @@ impl Target {
     fn allows_address(&self, address: IpAddr) -> bool {
         match &self.host {
             Host::Network(network) => network.contains(&address),
-            // This name always resolves to loopback.
+            // Allowing `localhost` also allows the loopback addresses, because that name always resolves to
+            // them.
             Host::Name(name) => name == "localhost" && address.is_loopback(),
             Host::Below(_) => false,
         }
@@ -192,7 +193,7 @@ static PRIVATE: LazyLock<Vec<IpNet>> = LazyLock::new(|| {
 fn is_public(address: IpAddr) -> bool {
     let address = match address.to_canonical() {
         IpAddr::V6(address) => match address.segments() {
-            // NAT64 and 6to4 carry an IPv4 address.
+            // NAT64 and 6to4 addresses embed an IPv4 address, so check that address instead.
             [0x64, 0xff9b, 0, 0, 0, 0, high, low] | [0x2002, high, low, ..] => {
                 Ipv4Addr::from_bits(u32::from(high) << 16 | u32::from(low)).into()
             }

@@ -165,7 +165,8 @@ impl View {
     /// the memory, and tries the same event again.
     pub(crate) fn try_pass(&mut self, event: &Event<'_>) -> Option<Passage> {
         self.allowance.event_bytes = self.published_bytes.unwrap_or(event.payload().len());
-        // A large event would usually exceed the smallest grant.
+        // Start with a grant proportional to the event's size, because a large event would usually exceed the
+        // smallest grant.
         let mut grant = self.wanted_bytes.take().unwrap_or(event.payload().len() * GRANT_FACTOR);
         loop {
             if grant > UNRESERVED_BYTES {
@@ -223,7 +224,8 @@ impl View {
             }
         }
 
-        // A quick filter finishes before its first stop check.
+        // First try the filters on this thread, and abort at the first stop check. Most filters finish before
+        // that check; slower ones are rerun on a blocking thread below.
         self.stop_when(Arc::new(|| true));
         let mut passage = self.try_pass(&consumer.current().ok()?).filter(|it| *it != Passage::Interrupted);
         let stop = StopOnDrop(Arc::default());
@@ -233,7 +235,8 @@ impl View {
             if let Some(passage) = passage {
                 return Some((self, passage));
             }
-            // Because each thread needs a reservation, the budget also limits the number of threads.
+            // Reserve memory before starting a blocking thread, so that the budget also limits the number of
+            // these threads.
             self.wanted_bytes.get_or_insert(UNRESERVED_BYTES * GRANT_FACTOR);
             self.reserve_async().await;
             (passage, self, consumer) = unblock(move || {
@@ -245,7 +248,8 @@ impl View {
     }
 
     fn apply(&mut self, event: &Event<'_>) -> Passage {
-        // Each stage reads the JSON that the last map wrote, exactly as the stage's own thread did.
+        // Each filter or map parses the JSON text that the previous map produced. The stages' own threads do
+        // the same, so the results are identical.
         let mut is_mapped = false;
         for (index, stage) in self.stages.iter().enumerate() {
             let data = if is_mapped { self.data.as_bytes() } else { event.payload() };

@@ -128,7 +128,7 @@ fn a_pipeline_that_is_filled_again_with_routed_events_is_another_one() {
 fn a_browser_that_reconnects_before_its_first_event_misses_none() {
     let scratch = tempfile::tempdir().expect("a directory");
     let server = start(scratch.path());
-    // The pipeline is empty at first.
+    // Run the test twice: on an empty pipeline, and on a pipeline with one event.
     for sequence in 0..2 {
         let id = last_event_id(&follow(server.address(), "&from=live", &[SERVER_SENT]).lines());
         curl(server.address(), EVENTS, "7").expect(200);

@@ -24,8 +24,8 @@ fn an_event_that_exceeds_a_limit_becomes_a_dead_letter_and_a_large_result_reache
             "save": {"file": {}},
         });
         change(server.address(), "< pad -> size -> save >", &stages);
-        // For the third event, the second map would succeed only if the size of the first map's result raised
-        // the second map's limit.
+        // The third event must fail in `size`. It would pass only if the memory limit of `size` were wrongly
+        // based on the large result of `pad`, instead of on the original event.
         for width in [1_000_000_000, 500_000, 600_000, 1] {
             curl(server.address(), "/api/v1/disruptor/orders/events?until=save", width.to_string());
         }
@@ -56,7 +56,8 @@ fn a_change_a_delete_and_a_shutdown_stop_a_slow_filter() {
         until("the stage is busy", || !stage(server.address())["busy_for"].is_null());
         server.stop(LONG).expect("nobody is busy");
 
-        // If the filter had run until it hit its limit, the event would have become a dead letter.
+        // There must be no dead letter. One would show that the shutdown didn't interrupt the filter, and
+        // that the filter ran until it hit its limit.
         server =
             disruptor_server::Server::builder().bind("127.0.0.1:0").data(scratch.path()).start().expect("up");
         assert!(get(server.address(), "/api/v1/disruptor/orders/dead").lines().is_empty());

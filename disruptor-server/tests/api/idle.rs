@@ -89,7 +89,8 @@ fn monitoring_shows_an_idle_pipeline_as_running_and_does_not_wake_it() {
     curl(address, &format!("{EVENTS}/batch"), r#"[{"n": 1}, {"n": 0}, {"n": "text"}]"#);
     until("the stage to finish", || first_stage(address, "orders")["position"] == 3);
     await_idle(address, "idle_watch");
-    // Waking appends a mark to the journal.
+    // Waking the pipeline would append a record to the journal. So if this file is unchanged afterwards, the
+    // requests didn't wake the pipeline.
     let segment = scratch.path().join("data/orders/stream/journal/00000000000000000001.segment");
     let before = fs::read(&segment).expect("readable");
     let own = ["", "/health", "/metrics", "/history", "/topology", "/dead", "/events"]

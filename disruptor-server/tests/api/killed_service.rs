@@ -86,7 +86,7 @@ impl Book {
         } else if *balance >= order.amount {
             (*balance, ok) = (*balance - order.amount, true);
             self.holds.insert(order.id, (order.account, order.amount));
-            // The id breaks ties between timers.
+            // Add the id in nanoseconds, so that no two timers are due at the same time.
             let delay = Duration::from_millis(order.hold_millis) + Duration::from_nanos(order.id);
             context.set_timer_after(order.id, delay);
             context.emit(&Output::Held(order.id));
@@ -161,7 +161,8 @@ fn call(address: &RwLock<Option<SocketAddr>>, order: &Order) -> Response {
         body.len()
     );
     let attempt = || {
-        // Connect under the lock, because another test may get the port once the server is dead.
+        // Hold the lock while connecting, so that the server can't be killed meanwhile. Another test could
+        // then take over its port, and receive this request.
         let mut stream = address.read().expect("no panic").and_then(|it| TcpStream::connect(it).ok())?;
         stream.write_all(request.as_bytes()).ok()?;
         let mut lines = BufReader::new(stream).lines().map_while(Result::ok);

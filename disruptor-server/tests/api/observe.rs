@@ -21,7 +21,8 @@ fn agent(name: &str) -> AgentOptions<u64> {
     AgentOptions::stateless(name, |_: &u64, _: &mut Context<'_, u64>| Ok(()))
 }
 
-/// Returns the alerts as `LEVEL KIND PIPELINE/STAGE`. The disk of this machine may be nearly full.
+/// Returns the alerts as `LEVEL KIND PIPELINE/STAGE`. Disk alerts are omitted, because the test machine's
+/// disk may be nearly full.
 fn alerts(server: SocketAddr, query: &str) -> Vec<String> {
     let overview = get(server, &format!("/api/v1/overview?{query}")).expect(200).json();
     let all = overview["alerts"].as_array().expect("a list").iter().filter(|alert| alert["kind"] != "disk");
@@ -117,7 +118,7 @@ fn health_and_metrics_report_a_critical_alert_and_the_server_stays_in_the_load_b
     let server = builder(&scratch).agents_as("trades", Arc::clone(&engine)).start().expect("started");
     let address = server.address();
     let _ = engine.publisher().publish(1).expect("published");
-    // The test deliberately doesn't request the alerts.
+    // Poll only `/health`. It must turn critical even if no client ever requests the alerts.
     let health = || get(address, "/health").expect(200).json();
     until("it is critical", || health() == json!({"healthy": true, "problems": {}, "status": "critical"}));
     let alert = r#"alert{pipeline="trades",stage="risk",kind="stuck",level="critical"}"#;

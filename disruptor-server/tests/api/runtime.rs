@@ -27,7 +27,7 @@ fn a_server_starts_reloads_stops_and_is_dropped_inside_a_runtime() {
         let server = start(scratch.path());
         curl(server.address(), EVENTS, "1").expect(200);
         server.reload().expect("reloaded");
-        // A server that fails to start also drops its runtime.
+        // A server that fails to start also drops its own runtime, which must not panic inside this one.
         let taken = Server::builder().bind(server.address().to_string()).data(scratch.path()).start();
         assert!(matches!(taken, Err(Error::Bind { .. })), "{taken:?}");
         server.stop(TIMEOUT).expect("stopped");
@@ -56,7 +56,8 @@ fn an_awaited_stop_lets_a_stage_finish_that_waits_for_a_task() {
         curl(server.address(), "/api/v1/disruptor", definition).expect(201);
         curl(server.address(), EVENTS, "1").expect(200);
         let reply = questions.recv().await.expect("the stage asks");
-        // The reply is sent only after the shutdown has begun and has yielded the thread.
+        // `stop_async` is polled first, so the stage gets its reply only if the shutdown doesn't block this
+        // thread.
         let (stopped, replied) =
             tokio::join!(biased; server.stop_async(TIMEOUT), async { reply.send(Verdict::Pass) });
         assert!(stopped.is_ok() && replied.is_ok(), "{stopped:?}");

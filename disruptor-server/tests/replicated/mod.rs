@@ -20,7 +20,8 @@ fn a_standby_takes_over_without_a_replay_and_continues_everything_once() {
         assert_eq!(first["reply"], 5, "a standby forwards a call");
         assert_eq!([0, 1, 2].map(|node| trio.total(node, &first)), [5, 5, 5]);
         trio.wait_for_positions(1, 1, &first);
-        // A replay would now give another total on this replica.
+        // From now on, this replica would compute a different total if it replayed the log. The test would
+        // therefore notice a replay.
         trio.set_error(1, 100);
         trio.promote(1);
         trio.set_error(1, 0);
@@ -40,7 +41,7 @@ fn a_standby_takes_over_without_a_replay_and_continues_everything_once() {
             assert_eq!(trio.outputs(node, 4), [(0, 5), (1, 7), (2, BONUS + 7), (3, BONUS + 8)]);
         }
 
-        // A reader continues on another server.
+        // A reader can resume on a different server.
         let read = |node, query, headers: &[&str]| {
             trio.request(node, &format!("GET {OUTPUTS}/events{query}"), headers, "")
         };
@@ -147,7 +148,8 @@ fn the_outputs_of_a_log_that_is_moved_aside_are_moved_aside_too() {
 fn a_single_server_becomes_a_cluster_although_retention_has_removed_the_start_of_its_log() {
     within("a single server becomes a cluster, although retention has removed the start of its log", || {
         let mut trio = Trio::new();
-        // The server's own segments are too large for a test, so the library writes the log.
+        // Write the log with the library instead of a server, because a server's segments are too large for a
+        // test to trigger retention.
         let options =
             Options::new().segment_size(64 << 10).max_event(8 << 10).id_window(4).keep(Retention::Size(1));
         let parse = |_: &String, amount: &mut i64| *amount = 1;

@@ -89,8 +89,8 @@ pub(super) struct Trio {
 
 impl Drop for Trio {
     fn drop(&mut self) {
-        // Otherwise, the servers would keep running without their directories. After a failure, they may be
-        // stuck.
+        // Stop the servers before their directories are deleted. Use a short timeout, because they may be
+        // stuck if the test has failed.
         for server in self.servers.iter_mut().filter_map(Option::take) {
             drop(server.stop(Duration::from_secs(2)));
         }

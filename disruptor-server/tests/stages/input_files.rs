@@ -61,8 +61,8 @@ impl Rig {
         }
     }
 
-    /// Choose a last expected event that is published after any possible duplicate, so that duplicates are
-    /// detected.
+    /// Waits for as many events as `expected` has, and compares them. To detect duplicates, end `expected`
+    /// with an event that is published after any possible duplicate.
     #[track_caller]
     fn expect(&self, expected: &[&str]) {
         assert_eq!(events(self.pipeline.as_ref().expect("it runs"), expected.len()), expected);

@@ -116,8 +116,8 @@ fn target_gets_a_batch_once_while_another_target_fails() {
         orders.start();
         crate::await_error(&orders, "single producer");
         assert_eq!(events(&a), ["1"]);
-        // The new pipeline has no ids to deduplicate against. This simulates a pipeline that has accepted
-        // 100,000 other events in the meantime.
+        // Recreate the target, so that it no longer knows the ids that it has received. The same happens once
+        // a pipeline has accepted 100,000 other events.
         a.delete().expect("deleted");
         drop(a);
         let a = create("a", "");

@@ -68,7 +68,8 @@ fn retry_after_outlasts_the_backoff_and_does_not_delay_a_stop() {
             let waiting = notify(&scratch.path().join("waiting"), &asking, "");
             publish(&waiting, numbers(1));
             await_error(&waiting, status);
-            // In the meantime, another stage with the same backoff makes five attempts.
+            // To let time pass, wait until a second stage with the same backoff, whose target sends no
+            // `Retry-After`, has made five attempts.
             let silent = Target::start(|_| "503 Unavailable".to_owned());
             let trying = notify(&scratch.path().join("trying"), &silent, "");
             publish(&trying, numbers(1));

@@ -20,7 +20,8 @@ pub fn default_event<E: DefaultEvent>() -> E {
     E::default()
 }
 
-/// Limits a reference to the lifetime of a local variable.
+/// Shortens a reference's lifetime to that of a local variable, so that a handler can't keep the reference
+/// after the call.
 #[inline(always)]
 pub fn lend<'call, T>(_: &'call (), part: &'call T) -> &'call T {
     part
@@ -42,7 +43,7 @@ pub fn kind_of<T>(_: &T) -> Kind<T> {
 #[inline(always)]
 pub fn read_together<T: ReadTogether>(_: &T) {}
 
-/// A field that still has the value of an older call.
+/// Wraps a field of a reused slot, which still holds the value from an earlier call.
 #[doc(hidden)]
 pub struct Stale<'a, T>(pub &'a mut T);
 

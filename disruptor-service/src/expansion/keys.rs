@@ -30,7 +30,8 @@ macro_rules! numbers {
 
         #[diagnostic::do_not_recommend]
         impl ShardKey for $number {
-            /// A key keeps its worker if its type gets wider.
+            /// The number depends only on the value, so a key stays with its worker if you widen its type,
+            /// for example from `u32` to `u64`.
             #[inline(always)]
             fn number(&self) -> u64 {
                 let wide = *self as i128;

@@ -27,7 +27,8 @@ pub use steps::{
 };
 pub use wrappers::{InitialState, collector, effect, plain, state};
 
-/// Keeps the first of two groups of items. `disruptor-pipeline` has a macro that keeps the second group.
+/// Takes two groups of items, and expands to the first. The macro's counterpart in `disruptor-pipeline`
+/// expands to the second.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __disruptor_with_services {

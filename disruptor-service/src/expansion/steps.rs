@@ -56,7 +56,7 @@ pub fn workers<const WORKERS: usize, T>(
     (0..WORKERS).map(make).collect::<Result<_, _>>().map(Shard)
 }
 
-/// Names the error type of the closure that creates the steps.
+/// Returns `Ok(steps)`. This lets rustc infer the error type of the generated closure that creates the steps.
 ///
 /// # Errors
 /// Never fails.
@@ -86,7 +86,8 @@ where
     let (Step { handler, mut call, .. }, ports) = (step, Arc::clone(&wiring.ports));
     let call = move |handler: &mut H, slot, _, end_of_batch: bool| {
         let handled = call(handler, slot, end_of_batch);
-        // In both cases, later stages are about to get the slots that this stage has handled.
+        // At the end of a batch or after a failure, this stage releases its slots to downstream stages. Send
+        // its outputs to the main process first.
         if (end_of_batch || handled.is_err())
             && let Some(peers) = ports.peers.get()
         {

@@ -130,7 +130,7 @@ impl Link {
             open.insert(*id, asked);
             *id
         });
-        // After an error, the link's thread ends the run.
+        // Ignore a send error. It closes the connection, and the link's thread then ends the run.
         if let Some(id) = id {
             drop(self.send(&Down::Ask { id, worker, name: name.to_owned() }, query));
         }
@@ -140,7 +140,8 @@ impl Link {
     pub(crate) fn run(&self, ports: &Ports) {
         let mut sent = Status::default();
         loop {
-            // The status of a live replica only changes when the run ends.
+            // Stop sending updates once the replica is live, because its status then stays the same until the
+            // run ends.
             if !sent.is_live
                 && let now = status(ports)
                 && now != sent
@@ -150,8 +151,8 @@ impl Link {
             }
             is_readable(&self.stream, (!sent.is_live).then_some(STATUS_INTERVAL));
             let mut inbox = lock(&self.inbox);
-            // Another thread may already have read the bytes. If the socket is readable but has no bytes, it
-            // is closed.
+            // Poll again under the lock, because another thread may have read the bytes in the meantime. A
+            // socket that is still readable but returns no bytes has been closed.
             let is_readable = is_readable(&self.stream, Some(Duration::ZERO));
             match self.read(&mut inbox, ports) {
                 Ok(0) if is_readable => return self.fail(ports, &"its connection was closed"),
@@ -211,7 +212,7 @@ impl Link {
             Up::Timers { worker, due, count } => ports.set_timers(worker, due, count),
             Up::Position { effect, next } => {
                 let port = &ports.effects[effect];
-                // A standby gets the position from the leader, and must not write it.
+                // Only the leader writes the position to disk. A standby receives it through replication.
                 if next > port.next() {
                     port.advance(next);
                     if let Some(position) = port.position.as_ref().filter(|_| ports.signals.leads.get()) {

@@ -17,7 +17,8 @@ fn address(directory: &File) -> PathBuf {
     format!("/proc/self/fd/{}/{FILE_NAME}", directory.as_raw_fd()).into()
 }
 
-/// Returns the name of the service's ring. Every run replaces the ring, so crashes leave one file at most.
+/// Returns the name of the service's ring in shared memory. Every run uses the same name and replaces the
+/// previous ring, so repeated crashes leave at most one stale file.
 pub(crate) fn ring_name(directory: &Path) -> io::Result<String> {
     fs::metadata(directory).map(|metadata| format!("service-{:x}-{:x}", metadata.dev(), metadata.ino()))
 }

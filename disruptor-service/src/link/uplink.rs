@@ -45,8 +45,8 @@ impl Peers for Uplink {
         true
     }
 
-    /// If this fails, the stage must stop. Otherwise its slots would reach the collector without their
-    /// outputs.
+    /// Sends the stages' outputs and other changes to the main process. If this fails, the stage must stop,
+    /// or its slots would reach the collector without their outputs.
     fn send(&self, ports: &Ports) -> HandlerResult {
         let mut writer = lock(&self.0);
         writer.put_changes(ports);
@@ -82,7 +82,8 @@ impl Writer {
         }
     }
 
-    /// Keeps the frames after an error, so that every later call fails too.
+    /// Writes the buffered frames. After an error they stay in the buffer, so that every later call fails
+    /// too.
     fn flush(&mut self) -> io::Result<()> {
         self.stream.write_all(&self.frames).map(|()| self.frames.clear())
     }

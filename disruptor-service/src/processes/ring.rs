@@ -99,7 +99,8 @@ impl<E: Shareable> Starter<E> {
 
 /// Selects the stages of this process, and makes the run end if any process dies.
 fn options<D: Declaration>(ring: &str, wiring: &Wiring<D>, topology: &Topology) -> Options {
-    // The declared stages come first in the ring. The remaining stages run in the collector's process.
+    // The user's stages have the lowest indices. The service's internal stages follow, and always run in the
+    // main process.
     let is_here = |stage: usize| match stage < D::STAGES.len() {
         true => !wiring.elsewhere.contains(&stage),
         false => !wiring.ports.is_stage_process(),
@@ -162,7 +163,8 @@ fn connect<D: Declaration>(
         threads.into_iter().for_each(|thread| drop(thread.join()));
     });
     let Some(failure) = failure else { return Ok(Launched { feed, monitor, join }) };
-    // Don't wait: no slot has been published, and a stage without a process would never finish.
+    // Halt the stages without waiting. No slot has been published yet, and a stage whose process is missing
+    // would never finish.
     join(Duration::ZERO);
     Err(failure)
 }

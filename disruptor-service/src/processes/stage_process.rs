@@ -87,7 +87,7 @@ impl<D: Declaration> Builder<D> {
     /// closes.
     fn join(&self, stream: &UnixStream, hello: &Hello) -> Result<(), String> {
         let (mut reader, mut states) = (BufReader::new(stream), Vec::new());
-        // After an error, the next read fails too.
+        // Ignore a write error, because the read below then fails too.
         drop(message::write(stream, hello, &[]));
         loop {
             match message::read(&mut reader) {

@@ -40,14 +40,16 @@ impl<D: Declaration> Feeder<D> {
     fn feed(&mut self, feed: &mut dyn Feed<D::Event>) -> Result<(), Failure> {
         let max_batch = (self.handle.monitor.ring_size() / 2).clamp(1, MAX_BATCH_ENTRIES);
         loop {
-            // A request that arrives after `take` interrupts the wait below.
+            // Reset the stopper before taking the requests. A request that arrives later sets it again, and
+            // so interrupts the wait below.
             self.handle.stopper.resume();
             let requests = std::mem::take(&mut *lock(&self.handle.requests));
             if requests.stop {
                 return Ok(());
             }
             if requests.marker || requests.snapshot {
-                // The consumer skips any delayed events that someone published to the log.
+                // Catch up with the consumer, which may have skipped sequences. It skips timer events that
+                // someone has published directly to the log.
                 self.sequencer.cursor.next = self.sequencer.cursor.next.max(self.consumer.next_sequence());
                 let mut header = self.sequencer.marker();
                 if requests.snapshot {
@@ -79,8 +81,8 @@ impl<D: Declaration> Feeder<D> {
         for slot in slots.by_ref() {
             match self.fill_slot(slot, std::mem::take(&mut is_first)) {
                 Ok(true) if slot.header.is_call() => last_call = Some(&mut slot.header),
-                // An effect must finish its batch first, because the calls before a snapshot are never
-                // replayed.
+                // End the batch before a snapshot, so that effects complete their work. A recovery from the
+                // snapshot won't replay the earlier calls.
                 Ok(true) if slot.header.has(Header::SNAPSHOT) => end_batch(last_call.take()),
                 Ok(true) => {}
                 nothing => {
@@ -111,7 +113,8 @@ impl<D: Declaration> Feeder<D> {
                 lock(&ports.hash_records).push_back(record.to_vec());
                 slot.header.flags |= Header::HASHES;
             }
-            // A leader that is still replaying ignores old snapshot entries.
+            // Standbys and the live leader take the snapshot. A leader that is still replaying ignores the
+            // entry, because it is an old request.
             Entry::Snapshot if ports.is_live.get() || !ports.signals.leads.get() => {
                 slot.header.flags |= self.begin_snapshot(true);
             }

@@ -116,12 +116,14 @@ impl<D: Declaration> Run<D> {
             ports.fail(outputs::unavailable("its disk failed"));
         }
         let stopped = self.handle.monitor.failure();
-        // A stage in another process reports its failure before it stops the ring.
+        // Receive messages after checking the ring. A stage in another process sends its failure before it
+        // stops the ring, so that failure is then available.
         ports.receive();
         if let Some(stopped) = stopped.filter(|_| ports.failure().is_none()) {
             let is_death = ports.peers.get().is_some_and(|peers| peers.is_death(&stopped));
             let kind = if is_death { FailureKind::Process } else { FailureKind::Effect };
-            // The wrappers record all failures except an effect's error and a panic in a hook.
+            // No failure was recorded, although a stage has stopped the ring. The wrappers record every other
+            // kind of failure, so the cause is an effect's error, a panic in a hook, or a dead process.
             let effect = ports.effects.iter().find(|effect| D::STAGES[effect.stage].name == stopped.stage());
             let error = effect.and_then(|effect| lock(&effect.error).take()).filter(|_| !stopped.is_panic());
             let other = || Failure::new(kind, stopped.cause()).in_stage(stopped.stage());
@@ -188,8 +190,8 @@ impl<D: Declaration> Run<D> {
         effects::announce::<D>(&self.log)?;
         gate.connect(&self.log);
         ports.is_live.set(true);
-        // A new log has no history to stay compatible with, so it starts at the build's version. If this
-        // entry is lost, `upgrade` writes it again.
+        // A new log starts at the build's version, because it has no old entries to stay compatible with. If
+        // this entry is lost, the operator can call `upgrade` to write it again.
         if version > 1 && self.log.next_sequence() == 0 {
             drop(gate.append(Entry::Version(version), SystemTime::now()));
         }
@@ -271,7 +273,8 @@ impl<D: Declaration> Run<D> {
     /// next start has nothing to replay.
     fn finish_calls(&self, stop: Stop) {
         let (shared, ports) = (&self.shared, &self.handle.ports);
-        // A leader that was replaced can never commit its last calls.
+        // When detaching, wait only for the calls that are already committed. If this leader was replaced,
+        // its other calls will never be committed.
         let (end, timeout) = match stop {
             Stop::Detach => (self.log.committed(), DRAIN_TIMEOUT),
             Stop::Graceful => (self.log.next_sequence(), shared.config.timeout),

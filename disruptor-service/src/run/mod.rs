@@ -66,11 +66,12 @@ fn run_until_stopped<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Streams)
             if lock(&shared.commands).stop.is_some() {
                 return;
             }
-            // The next run waits for a new process, and meanwhile calls wait for that run.
+            // Don't mark the service as failed. The next run starts as soon as the dead process is replaced,
+            // and calls wait until then.
             shared.update(|current| current.status.lost_process = Some(failure));
             continue;
         }
-        // A standby may still receive a usable snapshot from the leader.
+        // A standby retries if it has no usable snapshot, because the leader may still replicate one.
         let awaits_snapshot = failure.kind == FailureKind::Snapshot && failure.stage.is_none();
         let retries = failure.kind == FailureKind::Storage || awaits_snapshot && !shared.signals.leads.get();
         let retry_at = retries.then(|| Instant::now() + backoff.next_delay());

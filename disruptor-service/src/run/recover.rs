@@ -59,7 +59,8 @@ pub(super) fn start<D: Declaration>(
             && !states.iter().flatten().any(|saved| saved.stage == **name)
     };
     let preconditions = Preconditions {
-        // The snapshots need to be read again only if recovery has skipped one of them.
+        // The last output normally shows how far the log was handled. Read the snapshots for this purpose
+        // only if recovery has skipped a newer snapshot.
         handled_below: match written {
             _ if has_newer_snapshot => checks::handled_below(log, written)?,
             Written::UpTo(sequence, _) => sequence + 1,
@@ -86,8 +87,8 @@ pub(super) fn start<D: Declaration>(
         gate: Arc::clone(&shared.gate),
         first: cursor.next,
         replies,
-        // The log detects a retry before the collector answers it. The calls in flight are processed in the
-        // meantime, so the reply window must be larger than the id window.
+        // Keep replies longer than the log keeps ids. After the log has recognized a retry, the calls in
+        // flight may still be processed before the collector looks up the reply.
         reply_window: log.id_window() + 2 * log.ring_size() as i64,
         writer: OutputWriter::new(outputs.publisher(), written, tail, produced),
         skipped: skipped.clone(),

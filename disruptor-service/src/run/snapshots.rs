@@ -102,14 +102,16 @@ impl<D: Declaration> SnapshotWriter<D> {
             lock(&self.snapshot_hashes).verify(hash).unwrap_or_else(|failure| self.ports.fail(failure));
             return Ok(None);
         }
-        // A replay from an older snapshot must not repeat the effects either.
+        // Store the effects' positions first, so that the effects aren't repeated even if a recovery falls
+        // back to an older snapshot.
         for position in self.ports.effects.iter().filter_map(|effect| effect.position.as_ref()) {
             position.store().map_err(Failure::storage)?;
         }
         let bytes = snapshot.encode();
         self.store.save(next, &bytes)?;
         if is_logged {
-            // If the log has no room, the standbys compare the next snapshot instead.
+            // Ignore the error if the log is full. The standbys then can't verify this snapshot, but they
+            // verify the next one.
             drop(self.shared.gate.append(Entry::SnapshotHash(hash), SystemTime::now()));
         }
         Ok(Some(SnapshotStatus { next, time: time(snapshot.cursor.time), bytes: bytes.len(), pause }))

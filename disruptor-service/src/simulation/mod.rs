@@ -168,7 +168,8 @@ impl<D: Declaration> Simulation<D> {
     pub fn run(mut self) -> Result<Report, Counterexample> {
         let mut report = Report::default();
         for seed in self.seeds.clone() {
-            // Run the slow clock check last, because cases without it are easier to shrink.
+            // Only the last case includes the slow clock check. Other faults are then found in earlier cases,
+            // which are faster to shrink.
             let pauses = self.checks_clock && seed + 1 == self.seeds.end;
             let generated =
                 Case::generate::<D>(&mut Random::new(seed), self.steps, pauses, &mut self.generate);

@@ -20,7 +20,7 @@ pub(super) fn shrink<D: Declaration>(checks: &Checks<D>, mut found: Counterexamp
     let (mut length, mut cost) = (found.case.steps().div_ceil(2), 0);
     while length > 0 {
         let (before, mut end) = (found.case.steps(), found.case.steps());
-        // A pause is the last step, and the fault needs it.
+        // If the case ends with a real-time pause, never remove that step, because the fault depends on it.
         end = end.saturating_sub(usize::from(found.case.pauses()));
         while end > 0 && cost < MAX_RUNS {
             let start = end.saturating_sub(length);

@@ -156,7 +156,7 @@ impl<D: Declaration> Replica<D> {
                 "Probably `save` or `load` leaves out a field, or a stage without `{ state: … }` keeps state.",
             ),
         };
-        // Long values are shown from shortly before their first difference.
+        // Show long values starting shortly before their first difference.
         let same = expected.chars().zip(found.chars()).take_while(|(one, other)| one == other).count();
         let skipped = same.saturating_sub(MAX_SHOWN_CHARS / 2);
         let [expected, found] = [expected, found].map(|text| {
@@ -287,8 +287,8 @@ impl<'a, D: Declaration> World<'a, D> {
         Ok(replica)
     }
 
-    /// Lets the new leader catch up. It repeats the effects from the sequence `from` on, unless they are known
-    /// to be done.
+    /// Applies the rest of the log on the new leader. The leader runs the effects again from the sequence
+    /// `from` on, except for effects that are known to be done.
     fn take_over(&mut self, from: Sequence) -> Result<(), Found> {
         self.effects_done = self.effects_done.max(from);
         self.leader.follow(&self.log, self.effects_done)?;

@@ -141,7 +141,8 @@ impl Store {
     pub(crate) fn save(&mut self, next: Sequence, bytes: &[u8]) -> Result<(), Failure> {
         let previous = match self.newest {
             Some(newest) => Some(newest),
-            // A snapshot in an unknown format is only replaced after `ignore_snapshots`.
+            // Ignore snapshots in an unknown format. The service can only be running with such a snapshot if
+            // the operator has set `ignore_snapshots`, so it may be overwritten.
             None => candidates(&self.log, &mut None).unwrap_or_default().first().map(|it| (it.note, it.next)),
         };
         let note = previous.map_or(0, |(note, _)| 1 - note);

@@ -16,7 +16,7 @@ fn double(raw: &u64, amount: &mut u64) {
 }
 
 disruptor! {
-    /// The line of the LMAX architecture.
+    /// The pipeline of the LMAX architecture.
     pub struct Lmax;
     event: Job;
     input: raw: u64;

@@ -35,7 +35,8 @@ fn main_process() {
     let Some((directory, stages)) = role() else { return };
     let service = bank(&directory).stages(stages).snapshot_every(50).start(directory.join("bank")).unwrap();
     let mut progress = File::options().create(true).append(true).open(directory.join("checked")).unwrap();
-    // The last window may have been sent before a kill, so it is always sent once more.
+    // After the test asks this process to finish, send one more window of calls. That completes any window
+    // that a kill has interrupted.
     let mut is_last = false;
     while !is_last {
         is_last = directory.join("finish").exists();
@@ -118,7 +119,7 @@ fn survives_kills(layout: &[&str], mut seed: u64) {
     });
     assert!(processes[0].0.wait().unwrap().success());
 
-    // After a kill, the effect goes back a little, and it never skips a call.
+    // After a kill, the effect may repeat a few calls, but it must never skip one.
     let notified = notified(directory);
     assert!(notified[0] == 1 && notified.windows(2).all(|pair| pair[1] <= pair[0] + 1), "{notified:?}");
     let furthest_back = notified.windows(2).map(|pair| pair[0].saturating_sub(pair[1])).max();

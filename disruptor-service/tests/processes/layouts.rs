@@ -28,7 +28,7 @@ fn until_phase(service: &BankService, phase: Phase) {
 #[test]
 fn the_service_waits_for_its_processes_and_names_the_missing_stages() {
     let directory = tempfile::tempdir().unwrap();
-    // The address of a socket is much shorter than this path.
+    // This path is much longer than the maximum length of a Unix socket address.
     let directory = &directory.path().join("long".repeat(40));
     std::fs::create_dir(directory).unwrap();
     let (_first, service) = (Process::stages(directory, "book count"), spawn(directory));
@@ -186,7 +186,7 @@ fused!(Unshareable, Boxed);
 fn fused_stages_move_together_and_the_replies_stay() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().to_owned();
-    // A thread has its own mapping of the ring, so it can stand in for a process.
+    // A thread can stand in for a stage process, because `run_stages` maps the ring separately.
     std::thread::spawn(move || Fused { add: Count(10) }.service().run_stages(path));
     let service = Fused { add: Elsewhere }.service().start(&directory).unwrap();
     assert_eq!(service.call_batch(&[1, 2]).unwrap().value, [11, 13]);

@@ -99,7 +99,8 @@ impl Counts {
     fn count(&mut self, input: &u64, reply: &mut u64) {
         *self.sorted.entry(*input).or_default() += 1;
         self.total += input;
-        // The map is created anew, so that nothing is lost in a restart.
+        // Rebuild the map from the saved field on every call. A restart then loses nothing, and only the
+        // map's iteration order can differ.
         self.hashed = self.sorted.clone().into_iter().collect();
         *reply = self.reply.map_or(*input, |reply| reply(self));
     }

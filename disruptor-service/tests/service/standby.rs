@@ -108,7 +108,7 @@ fn an_effect_that_the_leader_lacks_does_not_hold_up_a_standby_and_starts_at_the_
     let old = leader.call(&Add(1, 1)).expect("a reply");
     let effects = || leader.log().expect("attached").note("effects").expect("readable");
     until("the leader has listed its effects", || effects().as_deref() == Some(b"notify\n"));
-    // A leader without effects replicates an empty list, and no position.
+    // Simulate a leader whose build has no effects: it replicates an empty list of effects, and no position.
     standby.log.save_note("effects", b"").expect("saved");
     standby.copy_entries();
     let Standby { bank, log, source, replica } = standby;

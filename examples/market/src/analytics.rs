@@ -51,7 +51,8 @@ impl Figures {
             *squares += distance * (log - *mean);
         }
         self.trades += 1;
-        // The trades of other venues have no limits on price and quantity.
+        // Use saturating arithmetic, because trades from other venues aren't checked against our limits on
+        // price and quantity.
         self.volume = self.volume.saturating_add(trade.quantity);
         self.value = self.value.saturating_add(u128::from(trade.price) * u128::from(trade.quantity));
         let time = trade.time - trade.time % MINUTE;

@@ -141,7 +141,8 @@ impl Books {
     /// Returns the resting orders. The orders of each side of a book are in the order of their priority.
     pub fn orders(&self) -> impl Iterator<Item = &Order> {
         let mut sides: Vec<_> = self.sides.iter().filter(|pages| !pages.is_empty()).collect();
-        // The result must not depend on when a symbol was first traded, which a snapshot doesn't record.
+        // Sort by symbol, so that the order is the same after restoring a snapshot. `sides` is in order of
+        // each symbol's first use, which a snapshot doesn't record.
         sides.sort_by_key(|pages| {
             let best = &self.nodes[self.best_of(pages[0].1) as usize].order;
             (best.symbol, best.side == Side::Sell)
@@ -248,8 +249,8 @@ impl Books {
             }
         };
         let page = &mut self.pages[index as usize];
-        // The CPU can't predict whether the price has other orders, so avoid a branch: the same instructions
-        // link a lone node to itself.
+        // Avoid a branch on whether this price already has orders, because the CPU can't predict it. If the
+        // price has none, the same code links the node to itself.
         let oldest = select_unpredictable(page.occupied >> at & 1 == 0, node, page.oldest[at]);
         (page.oldest[at], page.occupied) = (oldest, page.occupied | 1 << at);
         self.nodes[node as usize].previous = node;

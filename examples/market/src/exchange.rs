@@ -1,4 +1,4 @@
-//! Starts and stops the order path and the agents.
+//! Starts and stops the order path (the service that journals, checks and matches orders) and the agents.
 
 use std::collections::BTreeMap;
 use std::path::Path;

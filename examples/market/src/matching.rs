@@ -191,7 +191,8 @@ impl Matching {
         if let Some((_, twap)) = self.twaps.remove(&id)
             && let Some(refusal) = self.spread(id, &twap, venue).refusal
         {
-            // No caller waits for this reply.
+            // Report the refusal as an alert, because a timer placed this part and no caller is waiting for a
+            // reply.
             let reason = format!("a part of order {id} was refused: {refusal}");
             venue.emit(&Market::Alert(twap.part.account, reason));
         }
@@ -199,7 +200,8 @@ impl Matching {
 
     fn spread(&mut self, id: u64, twap: &Twap, venue: &mut impl Venue) -> Reply {
         if twap.parts > 1 {
-            // Without a pause, a large order with very many parts would block all other commands.
+            // Wait at least 1 ms. Otherwise a large order with very many parts would block all other
+            // commands.
             let due = venue.time().saturating_add(twap.pause.max(1));
             self.twaps.insert(id, (due, Twap { parts: twap.parts - 1, ..*twap }));
             venue.set_timer(id, due);

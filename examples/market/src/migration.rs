@@ -138,7 +138,8 @@ impl Replay {
                 }
                 self.unchecked.push_back(order);
             }
-            // The timers of a large order republished the order with fewer parts, and the same id.
+            // Skip the copies of a large order that the old release's timers republished, with the same id
+            // and fewer remaining parts.
             Released::Twap(_) if event.id().is_some() => {}
             Released::Twap(twap) => {
                 matching.next_id = matching.next_id.max(twap.part.id + 1);
@@ -169,7 +170,8 @@ impl Replay {
     }
 
     fn trade(&mut self, mut order: Order) {
-        // The parts of a large order shared one id. The unused ids are known only at the end of the stream.
+        // In the old release, all parts of a large order shared one id. Give duplicates a temporary id,
+        // because the next unused id is known only at the end of the stream.
         if self.opening.matching.books.find(order.id).is_some() {
             order.id = u64::MAX - self.renumbered;
             self.renumbered += 1;
@@ -193,7 +195,8 @@ impl Replay {
         }
         let matching = &mut self.opening.matching;
         matching.twaps.retain(|_, (due, twap)| {
-            // The old stream's times may be ahead of this machine's clock.
+            // Schedule the next part at most one pause from now, because the old stream's times may be ahead
+            // of this machine's clock.
             *due = millis(SystemTime::now()).saturating_add(twap.pause).min(*due);
             twap.parts > 0
         });
@@ -215,7 +218,8 @@ fn millis(time: SystemTime) -> u64 {
 }
 
 fn migrate(directory: &Path, stream: &Path) -> Result<Opening, BoxError> {
-    // A standby fires no timers. Opening the stream fails while the old release is running.
+    // Open the stream as a standby, so that its timers don't fire. This fails if the old release is still
+    // running.
     let stream = Options::new().standby().open(stream)?;
     let stored_to = {
         let mut storage = stream.named("storage", Start::First)?;

@@ -50,8 +50,8 @@ fn check_limit_price(price: u64) -> Result<(), Refusal> {
 
 /// The position that each account would have if all its resting orders were filled.
 ///
-/// A cancel releases the order's unfilled quantity, which is stored only in the book. This state therefore
-/// belongs to the matching stage rather than the risk stage.
+/// Exposures belong to the matching stage rather than the risk stage. A cancel reduces the exposure by the
+/// order's unfilled quantity, which only the book knows.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Exposures(pub Totals<u32>);
 

@@ -45,7 +45,8 @@ disruptor! {
     < journal -> unmarshal + risk + matching >
 }
 
-// The service empties a slot's vectors before each call, and keeps their capacity.
+// Records the risk check's verdict on each command. `refusals` starts empty, because the service clears a
+// slot's vectors before each call.
 fn check(commands: &[Command], refusals: &mut Vec<Option<Refusal>>) {
     refusals.extend(commands.iter().map(|command| risk::check(command).err()));
 }

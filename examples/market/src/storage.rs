@@ -18,7 +18,7 @@ pub struct Storage {
     history: PathBuf,
     /// Added to each sequence, so that new rows follow the rows of a migrated exchange.
     first_row: i64,
-    // The engine saves an agent through a shared reference.
+    // A `RefCell`, because the engine calls `save` with `&self`.
     waiting: RefCell<Waiting>,
 }
 
@@ -117,7 +117,7 @@ impl Storage {
         let Some((first, _)) = trades.first() else { return Ok(()) };
         let path = self.history.join(format!("trades-{first:012}.ndjson.gz"));
         let unfinished = path.with_extension("unfinished");
-        // Without a buffer, the encoder would restart for each fragment of a line.
+        // Buffer the writes, because calling the gzip encoder for each fragment of a line is slow.
         let mut file = BufWriter::new(GzEncoder::new(File::create(&unfinished)?, Compression::fast()));
         for (_, trade) in trades {
             serde_json::to_writer(&mut file, trade)?;
@@ -125,7 +125,8 @@ impl Storage {
         }
         file.into_inner()?.finish()?.sync_all()?;
         std::fs::rename(unfinished, path)?;
-        // The engine stores the agent's position next, so the new name must survive a power failure.
+        // Sync the directory. The engine stores the agent's position next, and won't redeliver these trades
+        // after a power failure.
         Ok(File::open(&self.history)?.sync_all()?)
     }
 }

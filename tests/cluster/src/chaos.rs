@@ -37,7 +37,8 @@ pub(crate) fn run(servers: &mut Servers, seed: u64, length: Duration) -> io::Res
     let mut plan = plan(seed, length);
     let access = servers.access();
     let workload: Box<dyn Workload> = if is_ledger {
-        // Deleting a second pipeline doesn't affect the service, but losing a node's disk does.
+        // Deleting a second pipeline wouldn't test the service, so replace that fault with the loss of a
+        // node's disk.
         for one in &mut plan {
             if let Fault::Recreate(node) = one.fault {
                 one.fault = Fault::Wipe(Hosts::new([node]));

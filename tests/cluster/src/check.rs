@@ -263,7 +263,7 @@ mod tests {
 
     #[test]
     fn event_of_a_fenced_leader_that_a_reader_saw_is_found() {
-        // The event was never acknowledged, so only the reader's history shows that it existed.
+        // This event was never acknowledged, so its loss can only be detected because a reader saw it.
         let taken_back = broken(|history| history.seen[0].1.push((5, event(1, 1))));
         assert_eq!(taken_back, [Rule::NothingTakenBack]);
     }

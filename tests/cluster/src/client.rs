@@ -167,7 +167,8 @@ impl Client {
         mut wrong: impl FnMut(String),
     ) -> Option<u64> {
         let (key, body) = (format!("{}-{}", request.first.client, request.first.number), body(request));
-        // Limit redirects, which form a cycle while nodes disagree about the leader.
+        // Limit the number of redirects. While nodes disagree about the leader, they redirect to each other
+        // in a loop.
         let mut redirects = 0;
         loop {
             let answer = self.try_publish(self.node, &key, &body);

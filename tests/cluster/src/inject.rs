@@ -11,7 +11,8 @@ use crate::network::{Condition, Effect, Host, Hosts};
 use crate::plan::Fault;
 use crate::servers::Servers;
 
-/// How long a machine stalls after another one has lost its power. NATS elects its leaders in that time.
+/// How long a machine stays stalled after another machine has lost power. This is long enough for NATS to
+/// elect new leaders.
 const STALL: Duration = Duration::from_secs(12);
 
 impl Fault {
@@ -20,7 +21,8 @@ impl Fault {
             Self::Kill(hosts) => servers.kill(*hosts)?,
             Self::Pause(hosts) => servers.signal(*hosts, Signal::SIGSTOP)?,
             Self::PowerOff(hosts) => {
-                // Cut the network first, or peers would see the kernel close the connections.
+                // Cut the network before killing the processes. Otherwise the kernel would close their
+                // connections, which doesn't happen in a real power failure.
                 servers.network().begin(unplugged(*hosts));
                 servers.kill(*hosts)?;
             }

@@ -116,7 +116,8 @@ fn run(Arguments { command, mut programs }: Arguments) -> io::Result<bool> {
                 _ => Fault::Kill(Hosts::new([Host::NODES[leader]])),
             };
             if programs.ledger {
-                // Only a power failure needs the simulated network, whose packets would use CPU time.
+                // Use the simulated network only for power failures, which need it. Forwarding its packets
+                // costs CPU time and would distort the results.
                 let network = if machine {
                     Some(Network::new(0)?)
                 } else {
@@ -129,8 +130,8 @@ fn run(Arguments { command, mut programs }: Arguments) -> io::Result<bool> {
                     fault,
                 );
             }
-            // With redirects, a request sent to a standby is acknowledged only once that standby is the
-            // leader.
+            // Make standbys redirect requests instead of forwarding them. An ack from a former standby then
+            // proves that it has become the leader.
             programs.redirects = true;
             failover::run(&mut Servers::start(programs, Some(Network::new(0)?))?, times, fault)
         }
@@ -139,7 +140,8 @@ fn run(Arguments { command, mut programs }: Arguments) -> io::Result<bool> {
             programs.ledger = true;
             ledger::measure::calls(&Servers::start(programs, None)?, clients, Duration::from_secs(seconds))
         }
-        // Skip the simulated network, whose packets would use CPU time.
+        // Don't use the simulated network, because forwarding its packets costs CPU time and would distort
+        // the results.
         Task::Speed(options) => {
             network::enable_loopback()?;
             speed::run(&programs, &options).map(|()| true)

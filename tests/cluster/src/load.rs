@@ -20,8 +20,8 @@ const SINGLE: u16 = 6;
 const BATCHES: u16 = 2;
 const BATCH: u32 = 200;
 
-/// The clients' timeout. The delays below keep the load under 100,000 events per minute. The server remembers
-/// idempotency keys for that many events.
+/// The clients' timeout. The delays below keep the load under 100,000 events per minute, because the server
+/// remembers idempotency keys for only that many events.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// After this long without an ack, the state of all nodes is logged.
@@ -148,7 +148,7 @@ fn final_events(client: &Client, history: &History) -> io::Result<Vec<(String, E
         let (least, most) = (ends.clone().min(), ends.max());
         if least == most { Ok(()) } else { Err(format!("one has {least:?} events, another {most:?}")) }
     });
-    // The comparison will report which events are missing.
+    // Continue despite the error, because the comparison will report which events are missing.
     if let Err(error) = complete {
         println!("{error}");
     }

@@ -20,8 +20,8 @@ pub(crate) enum Fault {
     /// When the fault ends, all machines lose power, and their nats-servers lose everything written since the
     /// fault began.
     Blackout,
-    /// One machine has a blackout while a second machine stalls. The third machine's nats-server is down
-    /// throughout.
+    /// The machine `forgets` loses power and its unsynced NATS writes, while the machine `stalls` is paused.
+    /// The third machine's nats-server is down throughout.
     Rollback {
         forgets: usize,
         stalls: usize,

@@ -52,7 +52,8 @@ pub(super) fn three_to_three<W: WaitStrategy + 'static, P: Pause>(events: i64, w
                             left -= 1;
                         }
                     }
-                    // The producer of this ring may have finished.
+                    // Treat a shutdown like an empty ring, because the other rings' producers may still be
+                    // publishing.
                     Err(Polling::NoEvents | Polling::Shutdown) => {}
                 }
             }

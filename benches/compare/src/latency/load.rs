@@ -39,7 +39,8 @@ pub(super) fn measured(link: &impl Link, rate: i64, seconds: i64) -> Result<Late
     let mut now = begun;
     for event in 0..all {
         let due = begun + (event as f64 * interval) as i64;
-        // Read the clock only if no event is due, so that a late sender doesn't fall further behind.
+        // Read the clock only while waiting for the next event. A sender that is behind schedule then sends
+        // without that overhead.
         while now < due {
             hint::spin_loop();
             now = clock::now(&clock);

@@ -2,9 +2,9 @@
 //! second stage sends it back through another ring. The first stage records how long that took, yields for a
 //! microsecond, and sends the next number.
 //!
-//! Each number is sent with a jitter of up to 255 ns, because a waiting thread polls in a loop. If numbers
-//! always arrived at the same point in that loop, the benchmark would measure only that point, and results
-//! would vary by a third from day to day.
+//! Each number is sent after a random-looking delay of up to 255 ns, because the receiving thread polls in a
+//! loop. If numbers always arrived at the same point in that loop, the benchmark would measure only that
+//! point, and results would vary by a third from day to day.
 //!
 //! The pause is the expected interval between two pings. A longer round trip delays later pings, and
 //! HdrHistogram's correction for coordinated omission adds samples for those pings.

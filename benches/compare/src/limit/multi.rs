@@ -19,8 +19,8 @@ const N: i64 = LARGE as i64;
 /// This was faster than batches of the whole ring.
 const MAX_BATCH: usize = 4096;
 
-/// Returns the stamp that marks a slot as published. Stamps are kept in a separate array, because storing
-/// them in the slots doubled the ring's size and was slower.
+/// Returns the value that marks a slot as published for this sequence (its stamp). Stamps are kept in a
+/// separate array, because storing them in the slots doubled the ring's size and was slower.
 const fn round(sequence: i64) -> u32 {
     ((sequence >> LARGE.trailing_zeros()) + 1) as u32
 }

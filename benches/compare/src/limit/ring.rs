@@ -111,8 +111,8 @@ impl<E: Copy, const N: usize> Slots<E, N> {
         gate: &'a Cursor,
         pause: P,
     ) -> Writer<'a, E, N, P> {
-        // `black_box` hides the initial sequence from the compiler. Otherwise the compiler would merge the
-        // sequence and the caller's values into one counter.
+        // `black_box` hides the initial sequence from the compiler. Otherwise it would merge the sequence and
+        // the caller's values into one counter, which it can't do for the other contenders.
         Writer { slots: self, first: self.at(0), cursor, gate, next: black_box(0), limit: N as i64, pause }
     }
 

@@ -95,8 +95,8 @@ pub(super) fn pinned<const BATCH: i64, P: Pause>(events: i64, pause: P) -> Outco
     apart(|cores| added::<BATCH, P>(events, pause, Some(cores)))
 }
 
-/// Chooses the faster variant. With batches, the producer checks for room before every batch. With single
-/// events, one check covers many events.
+/// Uses whichever variant is faster for this batch size. With batches, the producer checks for free slots
+/// before every batch. With single events, it checks once and then fills all free slots.
 fn added<const BATCH: i64, P: Pause>(events: i64, pause: P, cores: Option<Cores>) -> Outcome {
     if BATCH == 1 {
         added_by::<BATCH, false, P>(events, pause, cores)

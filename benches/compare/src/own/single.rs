@@ -94,8 +94,8 @@ pub(super) fn translator<W: Wait + Clone>(events: i64, wait: W) -> Outcome {
     }))
 }
 
-/// The events are empty, so the stage only counts them. LMAX's test measures its sequencer without a ring,
-/// which has no equivalent here.
+/// The events are empty, so the stage only counts them. This is the closest equivalent of LMAX's test, which
+/// measures a sequencer without a ring.
 pub(super) fn raw<const BATCH: i64, W: Wait + Clone>(events: i64, wait: W) -> Outcome {
     let (total, mut ended) = (AtomicI64::new(0), None);
     let mut count = Own::new(&total);

@@ -44,7 +44,7 @@ impl Scale {
 fn steps(from: f64) -> impl Iterator<Item = f64> {
     let power = from.log10().floor() as i32 - 1;
     (power..).flat_map(|power| [1.0, 2.0, 5.0].map(|digit| digit * 10_f64.powi(power))).skip_while(
-        // Powers of floats are not exact.
+        // Allow for rounding errors in the powers of ten.
         move |step| *step < from * 0.999_999,
     )
 }

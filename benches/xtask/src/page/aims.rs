@@ -69,8 +69,8 @@ fn is_met(ratio: Ratio, wanted: f64) -> bool {
     ratio.best >= wanted && ratio.median >= wanted / 2.0
 }
 
-/// The targets that are met against disruptor-rs with a yielding wait strategy, but missed if it spins. Its
-/// users may choose either strategy.
+/// Lists the targets that are met against disruptor-rs with a yielding wait strategy, but missed when it
+/// spins. They are shown because disruptor-rs users may choose either strategy.
 fn missed_by_spinning(section: &Section) -> String {
     let missed = THROUGHPUT.iter().filter_map(|aim| {
         let own = readings(section, aim.shape, 0, OWN);
@@ -93,8 +93,8 @@ fn verdict(met: bool) -> &'static str {
     if met { MET } else { "**missed**" }
 }
 
-/// Lower is better, so the lowest round counts. The wait strategy dominates latency, so both sides yield
-/// here, too.
+/// Compares round-trip latencies, using each side's best (lowest) round. Both sides use a yielding wait
+/// strategy, because the strategy dominates latency.
 fn ping_pong(series: &[LatencySeries], peer: &str, pick: fn(&Latency) -> f64, wanted: f64) -> String {
     let of = |contender: &str| {
         let found = series.iter().find(|series| series.rate.is_none() && series.contender == contender);

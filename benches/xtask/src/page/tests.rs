@@ -209,8 +209,8 @@ fn charts_are_complete_and_within_their_borders() {
 fn aims_need_the_best_round_and_the_median() {
     let table = aims::table(&figures());
     let line = |shape: &str| table.lines().find(|line| line.contains(shape)).expect("it is there").to_owned();
-    // This project has 650, the yielding disruptor-rs has 270, and the hand-written limit has 750. LMAX has
-    // no result.
+    // The rates are 650 for this project, 270 for disruptor-rs with yielding, and 750 for the hand-written
+    // loop. LMAX has no result.
     assert!(line("`unicast`").contains("2.41, median 3 (≥ 1.2) ✓"), "{table}");
     assert!(line("`unicast`").contains("0.87, median 0.87 (≥ 0.9) **missed**"), "{table}");
     assert!(line("`unicast`").contains("no figure (≥ 2.5)"), "{table}");
@@ -230,7 +230,7 @@ fn busy_machine_is_marked_and_explained() {
     let (page, _) = render(&figures);
     let note = "2. Busy: other processes took 0.80 of a core (`rustc` 0.70); the hypervisor withheld 0.20 of";
     assert!(page.contains("([run](#runs) D (busy))") && page.contains(note), "{page}");
-    // Memory use doesn't depend on other load.
+    // The run isn't marked as busy here, because memory use doesn't depend on other load.
     assert!(page.contains("([run](#runs) E)"), "{page}");
 }
 

@@ -110,7 +110,7 @@ impl Demo {
     /// Writes the configurations, and returns the nats-servers followed by the servers.
     fn configure(&self, ports: &[[u16; 4]]) -> io::Result<Vec<Process>> {
         let (mut nats, mut servers) = (Vec::new(), Vec::new());
-        // A relative path must still resolve from the processes' working directory.
+        // Make a relative path absolute, because the child processes have a different working directory.
         let is_path = self.nats_server.components().count() > 1;
         let program =
             if is_path { std::path::absolute(&self.nats_server)? } else { self.nats_server.clone() };
@@ -159,7 +159,8 @@ fn wait_until_ready(processes: &mut [Process]) -> Result<(), Failure> {
         (Instant::now() + START_TIMEOUT, Definition::new("orders").consistency("quorum"));
     for index in NODES.len()..processes.len() {
         let client = Client::builder(&processes[index].url).retry_for(Duration::ZERO).build()?;
-        // An earlier run may have created the pipeline with a different definition.
+        // Accept status 409 (conflict), because an earlier run may have created the pipeline with a different
+        // definition.
         while let Some(error) = client.create(&orders).err().filter(|error| error.status() != Some(409)) {
             if let Some(ended) = processes.iter_mut().find_map(|it| it.has_ended().then_some(it)) {
                 let help = format!("{} says why", ended.log.display());
@@ -174,8 +175,9 @@ fn wait_until_ready(processes: &mut [Process]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A process group that exits when this program exits. A signal handler can't catch SIGKILL, so a shell acts
-/// as the group's leader. The shell waits until its pipe from this program closes.
+/// A process group whose processes are killed when this program exits. A signal handler wouldn't work,
+/// because it can't catch SIGKILL. Instead, a shell leads the group, and kills the group as soon as its pipe
+/// from this program closes.
 struct Group(Child);
 
 impl Group {

@@ -239,7 +239,8 @@ impl Publish {
         let mut is_duplicate = true;
         let (mut shown, mut is_shown) = (Instant::now(), false);
         loop {
-            // With an id, the same input must always be split into the same requests.
+            // With an idempotency key, always fill each request. A repeated command then splits the input
+            // into the same requests, which lets the server detect duplicates.
             let lines = if self.envelope.condition().is_some() {
                 take_whole(&mut source)
             } else if id.is_some() {

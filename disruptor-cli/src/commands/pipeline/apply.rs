@@ -48,7 +48,7 @@ pub(crate) struct Diff {
     file: PathBuf,
 }
 
-/// A server's configuration. The server checks its other keys.
+/// The parts of a server's configuration file that this command needs. Other keys are ignored here.
 #[derive(Deserialize)]
 struct Config {
     #[serde(default)]

@@ -55,8 +55,8 @@ impl Create {
     pub(super) fn send(self, client: &Client) -> Result<PipelineDetails, Failure> {
         if let Some(file) = &self.file {
             let (document, text) = read_document(file)?;
-            // The text is sent unchanged, so that errors have exact columns. An older server may not know the
-            // new name of a key. If so, the definition is sent again, serialized with the old names.
+            // Send the file's text unchanged, so that the server's errors have the right line and column. If
+            // an older server rejects a renamed key, send the definition again with the old key names.
             let created =
                 client.create_from(&text).or_else(|error| match document.get::<api::Definition>() {
                     Ok(definition) if is_about_new_name(&error) => client.create(&definition.into()),

@@ -234,7 +234,7 @@ mod tests {
 
     fn metrics() -> Metrics {
         let mut metrics = slow_metrics();
-        // Rates depend on the clock.
+        // Use fixed rates, because measured rates depend on timing.
         for pipeline in &mut metrics.pipelines {
             pipeline.line.rate = 10_000.0;
             pipeline.stages.iter_mut().for_each(|stage| stage.rate = 100.0);

@@ -21,10 +21,10 @@ const MAX_PARTS_PER_ROUND: usize = 64;
 /// count.
 const MAX_ATTEMPTS: u8 = 10;
 
-/// The type of broadcast that announces the latest change number of a node's services.
+/// The broadcast type that announces the latest change number of a node's pipeline list.
 const CHANGED: u8 = 1;
 
-/// The latest change number of each node's services, according to gossip.
+/// The latest change number of each node's pipeline list, according to gossip.
 #[derive(Default)]
 struct Latest {
     changes: HashMap<u64, u64>,
@@ -89,7 +89,7 @@ struct Open {
     tries: u8,
 }
 
-/// The copies of other nodes' services, by session.
+/// This node's copies of the other nodes' pipeline lists, keyed by the other node's session id.
 pub(in crate::membership) struct Copies {
     news: News,
     copies: HashMap<u64, Copied>,
@@ -116,7 +116,7 @@ impl Copies {
         self.revision
     }
 
-    /// Starts copying the services of a node that has joined or rejoined.
+    /// Starts copying the pipeline list of a node that has joined or rejoined.
     pub(super) fn begin(&mut self, session: u64) {
         self.copies.entry(session).or_default();
         self.news.with(|latest| *latest.changes.entry(session).or_insert(0));

@@ -2,9 +2,9 @@
 //!
 //! 1. The joining node sends a hello to an address. The receiver responds with its own identity, and with any
 //!    node it knows that has the joining node's name.
-//! 2. If a node with the same name has a different address, the joining node sends it a hello too. A response
-//!    means that the name is taken. No response means that the entry belongs to the joining node itself, from
-//!    before a restart.
+//! 2. If the receiver knows such a node at a different address, the joining node sends a hello to that
+//!    address too. A response means that the name is taken. Without a response, the joining node assumes that
+//!    the entry is its own, from before a restart.
 //! 3. The joining node announces itself, and copies the member list.
 
 use std::collections::HashSet;
@@ -229,7 +229,8 @@ impl Node {
             return Ok(());
         }
         let has_name = hello.node.key == own.key;
-        // A node doesn't claim its name until it has verified that no other node is using the name.
+        // Don't respond if this node has left, or hasn't established its right to its name. A response would
+        // tell the sender that the name is taken.
         if matches!(self.standing, Standing::Refused | Standing::Left)
             || (self.standing == Standing::Dropped && has_name)
         {
@@ -238,7 +239,7 @@ impl Node {
         let namesake = self.known().find(|member| member.id().key == hello.node.key);
         let namesake = namesake.map(|member| (member.id().clone(), member.state() != foca::State::Down));
         let welcome = self.greeting(hello.token, namesake);
-        // The response goes to the address inside the sealed packet, which can't be spoofed.
+        // Respond to the address in the authenticated payload. The UDP source address could be spoofed.
         self.send(Kind::Welcome, hello.node.session, hello.node.address, &welcome);
         Ok(())
     }

@@ -222,7 +222,8 @@ impl Node {
         use bytes::Buf;
         let last = content.try_get_u64()?;
         match self.swim.handle_data(content, &mut self.effects) {
-            // The sender has this node's name, and will detect the conflict itself.
+            // `DataFromOurselves` means that another node uses this node's name. Ignore it here, because that
+            // node detects the conflict itself.
             Ok(()) | Err(foca::Error::DataFromOurselves) => {}
             Err(_) => return Err(Refused::Malformed),
         }
@@ -263,7 +264,8 @@ impl Node {
         }
     }
 
-    /// Makes the node a member of a complete cluster. `copy` is what each node advertises.
+    /// For tests: makes the node a member of an existing cluster without joining. `copy` is the pipeline list
+    /// that each other node advertises.
     #[cfg(test)]
     pub(super) fn preset<'a>(
         &mut self,

@@ -95,8 +95,8 @@ impl Leading<'_> {
         if not_ready.is_none() {
             self.was_ready = Instant::now();
         }
-        // The standbys' hosts may be about to fail for the same reason, so give the standbys time to report
-        // their own failures.
+        // Wait a little before handing over. The application may be about to fail on the standbys for the
+        // same reason, and they need time to report that.
         let not_ready = not_ready.filter(|_| self.was_ready.elapsed() >= self.node.lease() * 2 / 3);
         if self.end.is_none()
             && let Some(reason) = self.stream.unavailable().or_else(|| self.node.host.problem()).or(not_ready)
@@ -111,11 +111,12 @@ impl Leading<'_> {
     /// Schedules adding or removing a voter, once a majority has stored the previous voter change.
     pub(super) fn check_voters(&mut self) {
         let (voters, now) = (&self.term.voters, Instant::now());
-        // With two voters, the leader must be able to remove the other voter without that voter's ack.
+        // With two voters, don't wait for a majority. That would need the ack of the other voter, which could
+        // then never be removed after it fails.
         let is_settled = voters.len() == 2 || self.voters.has_record(voters, self.voters_record);
-        // With two voters, the other voter may respond to the poll and then stop before it accepts the term.
-        // This node could have won without that voter, so this node may remove the voter before the term is
-        // established.
+        // Normally the voters change only after a majority has accepted the term. With two voters, however,
+        // the other voter may fail between the poll and accepting the term. This node could have won the
+        // election alone, so it may also remove that voter and continue alone.
         let may_continue_alone = |next: &[String]| next.len() == 1 && !self.term.is_rebuild;
         if is_settled && self.end.is_none() && !self.is_lost {
             let next = self.voters.change(voters, self.recent.1, self.node.lease(), now);
@@ -132,7 +133,8 @@ impl Leading<'_> {
 
     /// Sends a heartbeat that announces this record.
     pub(super) async fn beat_at(&mut self, log: u64, checksum: Option<u32>) {
-        // A leader that can't write must not keep the others from taking over.
+        // Send no heartbeats while cut off from JetStream. They would keep the standbys from taking over,
+        // although this leader can't write.
         if !self.is_isolated() {
             let term = TermBeat {
                 ballot: self.term.ballot,

@@ -32,7 +32,8 @@ impl Leading<'_> {
             return Instant::now() >= *until || self.obstacle().is_some();
         }
         let message = self.encoder.record(&Record::Handover { to: to.clone() });
-        // The next leader may begin before this node has closed its files.
+        // Stop reporting this node as the leader before sending the handover, because the next leader may
+        // start before this node has closed its files.
         self.has_handed_over = true;
         self.tell();
         self.send(message, Content::Handover, None).await;

@@ -110,8 +110,8 @@ struct Leading<'a> {
     /// The number of the record that names the current voters, and the voters planned for the next epoch.
     voters_record: u64,
     next_voters: Option<Vec<String>>,
-    /// A recent end sequence of the log's events. A replica that has reached this sequence counts as caught
-    /// up.
+    /// A periodic sample of the sequence after the log's last event, with the time of the sample. A replica
+    /// that has reached this sequence counts as caught up.
     recent: (Instant, Sequence),
     /// Whether the host was told to lead, and whether events are being accepted.
     has_begun: bool,
@@ -123,14 +123,14 @@ struct Leading<'a> {
     /// How many saved notes have been added to the backlog, and how many have been sent from it.
     gathered_notes: u64,
     sent_notes: u64,
-    /// `None` until the notes counted by `sent_notes` have been written to the log. Then holds their count,
-    /// and the number of a later record.
+    /// `None` until the first `sent_notes` notes are in the log. After that, it holds that count and the
+    /// number of a log record that follows those notes.
     logged_notes: Option<(u64, u64)>,
     /// When JetStream last responded, and any error since then.
     contact: Instant,
     last_error: Option<String>,
-    /// A probe that is sent while the leader is idle, and that requests the log's last record number. The
-    /// lowest valid result is stored with it.
+    /// A pending request for the number of the log's last record, which an idle leader sends to check the
+    /// log. The second value is the lowest number that an intact log can return.
     probe: Option<(LocalBoxFuture<'a, Result<u64, Error>>, u64)>,
     backlog: Backlog,
     downloads: Downloads,
@@ -170,7 +170,8 @@ impl Node {
         let (term, now) = (place.term.clone().expect("the log names this node"), Instant::now());
         source.seek(place.next);
         source.resume_progress(place.positions.clone());
-        // After a rebuild, the standbys get all states with the snapshot from which they resume.
+        // Don't resend the large states that were already replicated. This is also safe after the log was
+        // rebuilt, because the standbys then get all states in a snapshot.
         place.large_states.iter().for_each(|(consumer, next)| source.skip_state(consumer, *next));
         if self.is_quorum() {
             source.hold(MAX_PENDING_EVENTS);
@@ -207,7 +208,8 @@ impl Node {
             must_store: false,
             storing: None,
             ticked: (now, 0, 0),
-            // Right after a failover, the servers may not yet know which of them are lost.
+            // Delay the first check after a failover, because the NATS servers may not have detected yet
+            // which of their peers are down.
             next_leader_check: now
                 + if term.ballot.epoch == 1 { Duration::ZERO } else { LEADER_CHECK_INTERVAL / 2 },
             batch: Batch::default(),
@@ -220,7 +222,8 @@ impl Node {
         };
         let result = leading.run().await;
         let stored = leading.store().await;
-        // A full disk must not prevent a node from stopping.
+        // When stopping, ignore a failure to store the checkpoint. Otherwise a full disk would prevent the
+        // node from stopping.
         match leading.end {
             Some(End { then: Next::Stop, .. }) => Ok(Next::Stop),
             _ => result.and_then(|next| if next == Next::Stop { Ok(next) } else { stored.map(|()| next) }),
@@ -236,7 +239,8 @@ impl Leading<'_> {
         let interval = self.node.lease() / 5;
         self.beat().await;
         loop {
-            // An event must fit into a message, and NATS may restart with a different limit.
+            // Each event must fit into one NATS message. Set the limit in every iteration, because NATS may
+            // restart with a different maximum message size.
             self.source.limit_event_size(self.max_message_bytes().saturating_sub(OVERHEAD_BYTES));
             if self.is_lost && !self.recover().await? {
                 return Ok(self.after_end());
@@ -245,7 +249,8 @@ impl Leading<'_> {
             if self.hand_over().await {
                 return Ok(self.after_end());
             }
-            // No record may be in flight while the log's leader or the epoch changes.
+            // Let the records in flight drain before moving the log's leadership to another NATS server, or
+            // starting a new epoch.
             let drains = Instant::now() >= self.next_leader_check || self.next_voters.is_some();
             if drains && self.flights.is_empty() && !self.is_lost {
                 self.use_quiet_moment(interval).await;
@@ -264,7 +269,8 @@ impl Leading<'_> {
             tokio::select! {
                 response = first_response(&mut self.flights), if !self.is_lost => {
                     if self.arrive(response) {
-                        // The next leader reads the log at once.
+                        // Announce the handover record with a last heartbeat, so that the next leader reads
+                        // it immediately.
                         self.beat_at(self.sent.0, self.sent.1).await;
                         return Ok(self.after_end());
                     }
@@ -454,8 +460,8 @@ impl Leading<'_> {
         self.place.pass(record, stamp);
         if let Some(term) = stamp.term().filter(|term| term.voters != self.term.voters) {
             (self.term, self.voters_record, self.next_voters) = (term, self.place.log, None);
-            // After a restart, the stored voters must be at least as recent as the voters that acknowledged
-            // events.
+            // Store the new voters before committing anything more. After a restart, the node must know which
+            // voters acknowledged its events.
             self.must_store = true;
         }
     }
@@ -470,7 +476,8 @@ impl Leading<'_> {
     /// Sends a heartbeat, gathers the consumers' progress, and checks the other replicas.
     async fn tick(&mut self) -> Result<(), Error> {
         self.ticked = (Instant::now(), self.place.log, self.stream.committed());
-        // While records are queued, a newer state or position replaces the older one. This bounds memory use.
+        // Gather only when the backlog is empty. Until then, the source keeps just the latest state and
+        // position of each consumer, which bounds memory use.
         if self.backlog.is_empty() && !self.has_all {
             self.gather()?;
         }
@@ -497,7 +504,8 @@ impl Leading<'_> {
 
     /// Stores the checkpoint on another thread, because syncing it to a busy disk would delay all commits.
     async fn store_if_due(&mut self) -> Result<(), Error> {
-        // After a crash, the log must still have all records since the stored checkpoint.
+        // Also store the checkpoint once a quarter of the log's retention has been written. After a crash,
+        // the log must still hold all records since the stored checkpoint.
         let (time, bytes) = self.stored;
         let is_due = time.elapsed() >= CHECKPOINT_INTERVAL && bytes > 0
             || bytes > self.node.cluster.settings().keep / 4;

@@ -44,7 +44,8 @@ impl Leading<'_> {
             let stored = match self.log.get_surely(self.place.log + 1).await? {
                 Entry::Record(stored) => stored,
                 Entry::Next => break,
-                // The log has advanced so far that another node must have taken over.
+                // Retention has already removed the record. The log can only have grown that much if another
+                // node has taken over.
                 Entry::Removed => return Ok(false),
             };
             let (record, stamp) = (stored.decode()?, &stored.stamp);

@@ -18,7 +18,8 @@ impl Leading<'_> {
         let (size, mut batch) = (self.record_size(), Batch::default());
         let response = match ask {
             Ask::Events { from } => {
-                // Serve only events that are in the log, because another node may already have taken over.
+                // Serve only events that are already in the log. Later events may be discarded, because
+                // another node may have taken over without this node knowing.
                 self.source.read_stored(from..self.place.next, &mut batch, size)?;
                 Some(self.encoder.events(&batch))
             }

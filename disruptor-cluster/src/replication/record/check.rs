@@ -20,7 +20,7 @@ pub fn check_record(message: &[u8]) {
             assert_eq!(batch.end() - batch.first(), lengths.len() as i64);
             for sequence in batch.first()..batch.end() {
                 let event = Event::decode(sequence, batch.get(sequence).expect("it is in the batch"));
-                // These accessors parse the envelope.
+                // Call the accessors that parse the event's envelope, to check that they don't panic.
                 let _ = event.map(|it| (it.time(), it.message(), it.version()));
             }
             encoder.events(&batch)

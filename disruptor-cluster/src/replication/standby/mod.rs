@@ -43,7 +43,8 @@ struct Standby<'a> {
     /// Records received directly from the leader. The standby subscribes only while it is caught up, because
     /// on a slow link these records would delay the older records that it needs.
     recent: Option<Recent>,
-    /// Whether to ask JetStream where the log ends, because no leader may have announced it.
+    /// Whether to ask JetStream for the log's last record. This is needed when there may be records that no
+    /// heartbeat has announced.
     must_check_log: bool,
     /// Whether the log doesn't continue this replica's history. If so, the replica can only catch up directly
     /// from a leader.
@@ -123,7 +124,8 @@ impl Node {
         };
         let result = standby.run().await;
         let stored = standby.store();
-        // A full disk must not prevent a node from stopping.
+        // When stopping, ignore a failure to store the checkpoint. Otherwise a full disk would prevent the
+        // node from stopping.
         result.and_then(|next| if next == Next::Stop { Ok(next) } else { stored.map(|()| next) })
     }
 }
@@ -155,8 +157,9 @@ impl Standby<'_> {
             }
             let (due, check) = (self.due(), Instant::now() + self.node.lease() / 5);
             tokio::select! {
-                // Commands take priority, because a busy leader always has another heartbeat pending.
-                // Heartbeats take priority over the election timeout, even if they are read late.
+                // Check commands first, because heartbeats from a busy leader arrive constantly and would
+                // starve them. Check heartbeats before the election timeout, so that a heartbeat that was
+                // read late doesn't trigger an election.
                 biased;
                 command = self.node.commands.recv() => {
                     if self.node.obey(command) {
@@ -168,7 +171,7 @@ impl Standby<'_> {
                     Some(beat) => self.hear(&beat).await,
                     None => beats = self.node.talk.hear_beats().await?,
                 },
-                // The leader may have written records that it never announced.
+                // The leader's process may have exited before announcing its last records, so check the log.
                 () = exit_changed(&mut self.leader_exit) => self.must_check_log = true,
                 () = std::future::ready(()), if self.is_behind() => {}
                 () = tokio::time::sleep_until(due) => match self.take_over().await {
@@ -186,8 +189,9 @@ impl Standby<'_> {
         }
     }
 
-    /// Watches the current leader's process. Under `async`, a needless failover would lose acknowledged
-    /// events, so a standby always waits for the lease.
+    /// Watches the current leader's process, for a fast failover when it exits. This is done only with
+    /// `quorum` consistency. With `async`, a false alarm would lose acknowledged events, so the standby
+    /// always waits for the lease to expire.
     fn watch_leader(&mut self) {
         let leader = self.copy.place.leader.as_ref().map(|leader| leader.node.as_str());
         let leader = leader.filter(|node| self.copy.is_quorum && *node != self.node.own_name());
@@ -201,8 +205,8 @@ impl Standby<'_> {
         self.leader_exit.as_ref().filter(|watch| watch.has_exited()).map(|watch| watch.node.as_str())
     }
 
-    /// Returns the next step if this node has left the voters, or if the stream should be offered to the host
-    /// again.
+    /// Returns `Next::Stop` once a leaving node is no longer needed as a voter. Returns an error if the host
+    /// still reports a problem, so that the stream is reopened and offered to the host again.
     fn is_done(&self) -> Result<Option<Next>, Error> {
         if let Some(until) = self.node.leaves_until {
             let voters = self.copy.place.voters();
@@ -215,7 +219,8 @@ impl Standby<'_> {
         }
     }
 
-    /// Handles all pending heartbeats, or this replica would fall behind while it reads.
+    /// Handles all pending heartbeats at once, so that they don't pile up while this replica is reading the
+    /// log.
     async fn hear_all(&mut self, beats: &mut Subscriber) {
         while let Some(Some(beat)) = beats.next().now_or_never() {
             self.hear(&beat).await;
@@ -224,7 +229,8 @@ impl Standby<'_> {
 
     async fn hear(&mut self, message: &async_nats::Message) {
         let Some((beat, term)) = self.node.talk.read_beat(message) else { return };
-        // A former leader learns from the acknowledgement that there is a later term.
+        // Acknowledge every heartbeat, even one from a former leader. The ack tells that node that a later
+        // term has begun.
         self.owes_ack = true;
         let place = &self.copy.place;
         let is_current = |it: TermBeat| it.term == place.term_id() || it.ballot > place.ballot();
@@ -236,14 +242,16 @@ impl Standby<'_> {
             self.diverged = None;
             self.joins |= self.join_failed.is_none_or(|time| time.elapsed() >= RETRY_DELAY);
         }
-        // Heartbeats from a leader that this replica may have to reject don't reset the election timeout.
+        // A detached replica may still have to reject a new leader. That leader's heartbeats reset the
+        // election timeout only once a majority, or this replica, has accepted its term.
         if !self.is_detached || term.is_none_or(|it| it.is_established || it.term == place.term_id()) {
             self.takeover.wait_for_leader();
         }
         if beat.log >= self.announced.0 {
             self.announced = (beat.log, term.and_then(|it| it.checksum));
         }
-        // A later term has at least as many records, unless the log was rebuilt.
+        // If the heartbeat has a later epoch but a lower record number than this replica, the log may have
+        // been rebuilt.
         self.must_check_log |= !self.is_detached && beat.log < place.log && beat.epoch > place.epoch();
         (self.beat, self.end) = (Some((Instant::now(), term)), beat.next);
         if !self.is_detached {
@@ -317,7 +325,8 @@ impl Standby<'_> {
                     Taken::After(next) => return Ok(Some(next)),
                 },
                 Ok(Entry::Removed) => return Err(Error::Log),
-                // The heartbeat may have been sent before the log was rolled back.
+                // A heartbeat announced this record, but the log doesn't have it. The log may have been
+                // rolled back since, so check it.
                 Ok(Entry::Next) | Err(Error::Log) => {
                     self.must_check_log = true;
                     break;
@@ -332,8 +341,8 @@ impl Standby<'_> {
         let record = stored.decode()?;
         self.is_unsaved = true;
         if !self.copy.place.counts(&record, &stored.stamp) {
-            // A late record has an earlier epoch. A later epoch must have begun in records that this replica
-            // lacks.
+            // An invalid record from an earlier epoch just arrived late, and is skipped. A record from a
+            // later epoch means that this replica has missed the start of that epoch.
             if stored.stamp.epoch > Some(self.copy.place.epoch()) {
                 return Ok(Taken::Foreign);
             }
@@ -427,8 +436,8 @@ impl Standby<'_> {
             Some(term) if self.copy.is_quorum => {
                 let votes = |node: &str| term.voters.iter().any(|voter| voter == node);
                 let leader_votes = place.leader.as_ref().is_some_and(|leader| votes(&leader.node));
-                // If this replica and the leader form a majority, there is no need to wait for the leader's
-                // commit.
+                // If this replica and the leader together form a majority, the events on this replica are
+                // already committed. There is no need to wait for the leader to announce that.
                 let is_majority =
                     majority(term.voters.len()) <= 2 && leader_votes && votes(self.node.own_name());
                 if is_majority && place.is_ranked() && !place.is_leader() {
@@ -457,7 +466,7 @@ impl Standby<'_> {
     }
 
     fn store(&mut self) -> Result<(), Error> {
-        // Otherwise, a crash could lose events that the checkpoint covers.
+        // Sync the events first. Otherwise, a crash could lose events that the stored checkpoint covers.
         self.copy.sync()?;
         self.copy.replica.store()?;
         self.copy.place.write(self.node.directory())?;
@@ -475,7 +484,8 @@ impl Standby<'_> {
             time.elapsed() <= self.node.lease()
                 && term.is_none_or(|it| it.is_serving && it.term == place.term_id())
         });
-        // After a restart, the log still names this node.
+        // After a former leader restarts, the log still names it as the leader. Don't report that while this
+        // node is a standby.
         let leader = place.leader.as_ref().filter(|leader| leader.node != self.node.own_name());
         let has_leader = leader.is_some() && self.exited_leader().is_none();
         self.node.tell(is_served && has_leader && problem.is_none(), |status| {

@@ -55,7 +55,8 @@ pub(super) struct Takeover {
 
 impl Takeover {
     pub(super) fn new(place: &Place, own_name: &str) -> Self {
-        // A node started from a clone of the leader's disk has a different node name.
+        // Compare the node name too. A node that was started from a clone of the leader's disk has the same
+        // instance id, but a different name.
         let is_due = place.is_leader() && place.leader.as_ref().is_some_and(|it| it.node == own_name);
         Self { is_due, ..Self::waiting(None) }
     }
@@ -102,7 +103,8 @@ impl Standby<'_> {
     pub(super) fn due(&mut self) -> Instant {
         let Takeover { is_due, heard, not_before, .. } = self.takeover;
         let is_first = self.copy.place.leader.is_none();
-        // Before rebuilding the log, give the other replicas one lease period to start.
+        // If the leader is known to be gone, stand immediately. The exception is a node that would have to
+        // rebuild the log: it waits one lease period, so that the other replicas have time to start.
         let is_vacant = is_due || self.exited_leader().is_some();
         let is_at_once = is_first || is_vacant && !self.is_detached || self.node.resolves();
         not_before.max(if is_at_once { heard } else { heard + self.node.lease() })
@@ -117,7 +119,8 @@ impl Standby<'_> {
             return Ok(false);
         }
         let is_forced = self.node.resolves();
-        // The replica that has the events may not be open yet, in which case it doesn't respond to the poll.
+        // An empty replica must not start a new history if another node is known to have events. That node
+        // may still be opening its replica, and would then miss the poll.
         let is_blank = self.copy.place.leader.is_none() && self.copy.replica.next_sequence() == 0;
         if is_blank && !is_forced && self.node.host.expects_events() {
             (self.takeover.not_before, self.must_check_log) = (Instant::now() + RETRY_DELAY, true);
@@ -127,7 +130,8 @@ impl Standby<'_> {
         if !is_forced && (self.waits_for_ready_node() || self.rechecks() || self.gives_way().await) {
             return Ok(false);
         }
-        // A disk that can't store the checkpoint can't store events either.
+        // Store the checkpoint as a test of the disk. If that fails, this node couldn't store events either,
+        // and must not lead.
         self.store()?;
         // Read the end of the log before polling, so that this bid fails if another node takes over after the
         // poll.
@@ -144,7 +148,7 @@ impl Standby<'_> {
         };
         let timeout = if candidate.has_quorum() || is_rebuild { lease / 3 } else { lease / 15 };
         let responses = candidate.poll(&self.node.talk, timeout).await;
-        // Whatever the outcome, the log will show who leads.
+        // Whether or not this node wins, read the log afterwards to find out who leads.
         (self.must_check_log, self.takeover.has_rechecked) = (true, false);
         if !is_forced && !self.may_stand(&candidate, &responses, after, last.as_ref()) {
             self.takeover.not_before = Instant::now() + REJECTED_BID_DELAY.mul_f64(1.0 + fastrand::f64());
@@ -187,8 +191,9 @@ impl Standby<'_> {
         waits
     }
 
-    /// Whether this node lets another node stand for election first. It does so if the log's leader is on
-    /// this machine, because losing a machine with both leaders would stop writes for seconds.
+    /// Whether this node lets another node stand for election first. It does so if the NATS server that leads
+    /// the log runs on this machine. If one machine led both the pipeline and the log, its failure would stop
+    /// writes for several seconds.
     async fn gives_way(&mut self) -> bool {
         if self.takeover.is_due || self.takeover.has_given_way || self.copy.place.leader.is_none() {
             return false;
@@ -224,10 +229,11 @@ impl Standby<'_> {
             let is_further = after > place.log && !place.is_leader();
             let is_ahead = !is_own_bid && (last.epoch, is_further) > (Some(place.epoch()), false);
             match last.generation.cmp(&place.ballot().generation) {
-                // An operator has chosen another history, so this replica's list of voters is obsolete.
+                // An operator has resolved the stream in favor of another replica, so this replica's list of
+                // voters is obsolete.
                 Ordering::Greater => true,
-                // With fewer than three voters, only the log can show that other nodes have continued without
-                // this replica.
+                // With fewer than three voters, the others may have continued without this replica and
+                // without a majority. The poll can't reveal that, so rely on the log.
                 Ordering::Equal => is_ahead && candidate.voters.len() < MIN_QUORUM_VOTERS,
                 Ordering::Less => false,
             }
@@ -247,7 +253,8 @@ impl Standby<'_> {
     /// `after`.
     async fn bid(&mut self, term: Term, after: u64) -> Result<bool, Error> {
         let (settings, place) = (self.node.cluster.settings(), &mut *self.copy.place);
-        // Retention may have removed events that were never in the log.
+        // Start at the oldest retained event or later, because retention may have removed events before they
+        // reached the log.
         let logged = place.next.max(self.copy.stream.first_sequence()?);
         let record = Record::Leader(Leader {
             epoch: term.ballot.epoch,
@@ -277,7 +284,8 @@ impl Standby<'_> {
             }
             Err(error) if !is_overtaken(&error) => Err(Error::nats("take over", error)),
             _ => {
-                // The unread records may be from the former leader or from a new one.
+                // Another record reached the log first, or the bid got no response. Wait and read the log, to
+                // see whether the former leader or a new one has written to it.
                 self.takeover.not_before =
                     Instant::now() + if term.is_rebuild { RETRY_DELAY } else { REJECTED_BID_DELAY };
                 Ok(false)

@@ -94,7 +94,8 @@ impl<M: MessageType> Ring<M> {
             matches!(agent.progress.state(), AgentState::Paused | AgentState::Stopped)
                 || progress.is_none_or(|it| it.backlog == 0) && agent.outbox() == 0
         };
-        // An agent that was idle may have received a message from another agent in the meantime.
+        // While the agents are being checked, one agent may publish a message for an agent that was already
+        // found idle. To detect that, check that the number of published messages hasn't changed.
         agents.iter().all(|agent| is_done(agent)) && self.monitor.published() == published
     }
 }

@@ -23,8 +23,9 @@ pub(crate) struct Notes {
     /// The control messages. Their slots in the ring hold no user message.
     controls: Mutex<BTreeMap<Sequence, (String, Control)>>,
     last_control: AtomicI64,
-    /// Two sequences for each slot. The first is the slot's most recent message that was caused by another
-    /// message. The second is the root of that message.
+    /// One pair for each slot of the ring: the sequence of the last message in that slot that an agent
+    /// published, and the sequence of that message's root. The root is the first message in a chain of
+    /// causes.
     roots: Box<[(AtomicI64, AtomicI64)]>,
     /// The number of messages that were caused by another message.
     followers: AtomicU64,
@@ -47,7 +48,7 @@ impl Notes {
     /// Records that a message is published at this time after `started`.
     pub(crate) fn add_sample(&self, sequence: Sequence, time: Duration) {
         let mut samples = lock(&self.samples);
-        // Another publisher may have recorded a later message.
+        // Insert the sample in sequence order, because another publisher may already have added a later one.
         let place = samples.partition_point(|(noted, _)| *noted < sequence);
         samples.insert(place, (sequence, time.as_nanos() as u64));
         while samples.front().is_some_and(|(noted, _)| noted + self.roots.len() as Sequence <= sequence) {
@@ -68,7 +69,7 @@ impl Notes {
         self.followers.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Returns the first sequence, starting at `sequence`, that has a note for agents.
+    /// Returns the first sequence at or after `sequence` that is a latency sample or a control message.
     #[inline]
     pub(crate) fn next(&self, sequence: Sequence) -> Sequence {
         let mut next = Sequence::MAX;

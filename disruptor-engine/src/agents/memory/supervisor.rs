@@ -116,7 +116,8 @@ pub(crate) fn handle_messages<M: MessageType, A: Agent<M>>(
         let control = batch.control;
         drop(batch);
         if !has_state && polled.is_ok() {
-            // An agent may return no snapshot while its state is empty.
+            // An agent may return no snapshot while its state is empty, so check again whether the agent has
+            // state.
             place.state = agent.save();
             has_state = place.state.is_some();
         }
@@ -203,7 +204,8 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
             self.begun = self.handled.progress.begin_batch(Instant::now());
         }
         let Place { options, route, before, notes, dead, .. } = &mut *self.place;
-        // The notes on all messages of the batch are visible by now.
+        // Publishers write a message's note before they publish the message, so this lookup sees the notes of
+        // the whole batch.
         self.next_note = notes.next(sequence + 1);
         if let Some((agent, control)) = notes.control(sequence) {
             if agent != options.name {
@@ -215,7 +217,8 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
         if let Some(age) = notes.age(sequence, self.begun) {
             self.handled.progress.measure(age, 1);
         }
-        // The filter and the key function are also user code.
+        // Mark the message as in progress before routing it, because the filter and the key function are user
+        // code too, and may hang or panic.
         self.handled.progress.begin_message(sequence);
         if is_dead(dead, sequence, message, options)
             || before.iter().any(|before| before.gave_up_on(sequence))

@@ -80,16 +80,17 @@ fn refused(message: impl Display) -> Refused {
 
 /// True if a struct's first field is the variant's name, as written by `#[serde(tag = "…")]`.
 ///
-/// A derived `Serialize` passes a bare `str` only for a tag. Both that call and the call that began the
-/// struct (`begun`) have the source location of the `derive`. A hand-written `Serialize` may also pass a
-/// `str`, but each of its calls has a different location.
+/// A derived `Serialize` passes a bare `str` only for a tag. A hand-written `Serialize` may pass a `str` for
+/// any field. Source locations tell the two apart: in derived code, the call that began the struct (`begun`)
+/// and the call that writes the field (`caller`) are both located at the `derive`.
 #[inline]
 fn is_tag<T: ?Sized>(begun: Option<&Location<'_>>, caller: &Location<'_>) -> bool {
     type_name::<T>().ends_with("::AdjacentlyTaggedEnumVariant")
         || (type_name::<T>() == "str" && begun.is_some_and(|begun| begun == caller || is_tagging(caller)))
 }
 
-/// True inside the serde code that adds a tag to a value that is not itself a variant.
+/// True if the caller is serde's internal code that inserts the tag of a newtype variant into the struct that
+/// the variant wraps.
 fn is_tagging(caller: &Location<'_>) -> bool {
     Path::new(caller.file()).ends_with("src/private/ser.rs")
 }
@@ -131,7 +132,7 @@ struct Elements<'a, F: Flavor> {
     due: usize,
 }
 
-/// Methods for values without parts.
+/// Generates the methods for primitive values, which are passed on to postcard unchanged.
 macro_rules! forward {
     ($($method:ident($($name:ident: $type:ty),*))*) => {$(
         #[inline]
@@ -185,7 +186,7 @@ impl<'a, F: Flavor> ser::Serializer for &'a mut Strict<F> {
         Ok(ser::Serializer::collect_str(&mut self.0, value)?)
     }
 
-    // `()` has no bytes, so serializing it writes only the prefix that precedes the value.
+    // Write postcard's `Some` prefix by serializing `Some(())`, because `()` itself encodes to no bytes.
     #[inline]
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<(), Refused> {
         ser::Serializer::serialize_some(&mut self.0, &())?;

@@ -116,7 +116,7 @@ fn pieces_are_the_same_bytes_as_one_write() {
         assert!(push(batch, 1000, &event).is_ok());
     }
     assert!(expected.lead > 0 && whole(&mut expected) == whole(&mut pieces));
-    // The batch moves to another offset, with its contents.
+    // Moving the batch to another file offset must keep its events.
     assert!(push(&mut expected, 1001, &event).is_ok());
     expected.go_to(&[]);
     let moved = whole(&mut expected);

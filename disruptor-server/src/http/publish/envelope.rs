@@ -58,7 +58,8 @@ pub(in crate::http) fn idempotency_key(headers: &HeaderMap) -> Result<Option<&st
     if keys.any(|other| other != key) {
         return Err(invalid("the request has several Idempotency-Keys").help("send one"));
     }
-    // The draft standard puts the key in quotes, but most clients omit them.
+    // The IETF draft for `Idempotency-Key` puts the key in quotes, but most clients omit them. Accept both
+    // forms.
     let quoted = key.strip_prefix('"').and_then(|key| key.strip_suffix('"'));
     let key = quoted.filter(|key| !key.is_empty()).unwrap_or(key);
     if !(1..=MAX_FIELD_CHARS).contains(&key.len()) || !key.bytes().all(|byte| byte.is_ascii_graphic()) {

@@ -168,7 +168,8 @@ impl Progress {
 
     /// Records in a failure how many events were stored despite the failure.
     fn fail(self, failure: Failure) -> Failure {
-        // If the key was rejected, any events that matched up to that point were stored by the other request.
+        // If the idempotency key was rejected and this request stored nothing new, report no stored events.
+        // The events that matched were stored by the earlier request with that key.
         let is_refused = failure.has_code(Code::IdempotencyKeyReused) && !self.has_new;
         if is_refused { failure } else { failure.stored_before(self.events) }
     }
@@ -214,7 +215,8 @@ impl Media {
             | "application/jsonl"
             | "application/x-jsonlines"
             | "application/jsonlines" => Self::Lines,
-            // A body without a length is treated as a stream.
+            // If a body has neither a specific content type nor a `Content-Length`, treat it as a stream of
+            // NDJSON lines.
             "" | "application/x-www-form-urlencoded" if headers.get(CONTENT_LENGTH).is_none() => Self::Lines,
             "" | "application/x-www-form-urlencoded" => Self::Unknown,
             media if media.ends_with("+json") => Self::Json,

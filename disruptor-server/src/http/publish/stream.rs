@@ -62,8 +62,9 @@ pub(super) async fn publish_lines(
         return result(&state.borrow()).map(|progress| super::acknowledge(&progress.to_published()));
     }
     tokio::spawn(work);
-    // The response status reports whether the first events were published. A request whose idempotency key is
-    // rejected may begin with duplicates, and those duplicates are acknowledged first.
+    // Delay the response until the first events are acknowledged or the request fails, so that an early
+    // failure gets an error status. If only duplicates were acknowledged before the failure, as can happen
+    // when the idempotency key is rejected, that also counts as an early failure.
     let _ = state.wait_for(|(progress, end)| progress.events > 0 || end.is_some()).await;
     let first = state.borrow().clone();
     if !first.0.has_new {
@@ -148,7 +149,8 @@ impl Intake<'_> {
         }
         self.flush(None).await?;
         let Some(events) = self.unclosed.take() else { return Ok(()) };
-        // The events are stored, but this request may be shorter than an earlier request with the same key.
+        // The last events were published before the request's end was known. Check them again, because an
+        // earlier request with the same key may have had more events.
         self.envelope.check(self.hosted, &events, self.published - events.len() as u64)
     }
 
@@ -180,8 +182,8 @@ impl Intake<'_> {
                 continue;
             };
             let has_ended = part.is_none();
-            // The extra copy in this estimate accounts for unused capacity when the buffer grows to hold a
-            // long line.
+            // Reserve memory for one more copy than usual, because the buffer has spare capacity after it
+            // grows to hold a long line.
             let length = part.as_ref().map_or(0, Bytes::len);
             self.reserve((COPIES + 1) * (decoder.buffered_bytes() + length)).await?;
             match part {

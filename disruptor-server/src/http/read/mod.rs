@@ -180,15 +180,16 @@ pub(super) async fn read(
         resume.time = resume.time.or_else(|| hosted.time_of(before));
     }
     let (media, body) = if frame == Frame::ServerSent {
-        // Don't send the id of an event that doesn't exist yet, because when the client resumes, that id
-        // would appear to belong to another pipeline.
+        // Send the id of the event before the first requested event, so that a browser resumes there. Skip
+        // this if that event doesn't exist yet, because the server would reject the id as belonging to
+        // another pipeline.
         let greeting = (last.is_none() && before < stream.committed()).then(|| id_block(resume));
         ("text/event-stream", body(reading, frame, greeting, Some(":\n\n")))
     } else if frame == Frame::Array {
         ("application/json", page::body(reading, (wanted, end)).await?)
     } else {
-        // A space is safe to send, because JSON may begin with whitespace. An empty line wouldn't be valid
-        // JSON.
+        // The NDJSON heartbeat is a space, which parsers skip as whitespace before the next event. A newline
+        // would create an empty line, which isn't valid JSON.
         ("application/x-ndjson", body(reading, frame, None, takes_heartbeats(&headers).then_some(" ")))
     };
     let headers = [
@@ -201,8 +202,9 @@ pub(super) async fn read(
     Ok((headers, instance, (!follows).then(|| [entity_tag(end - 1)]), body).into_response())
 }
 
-/// Releases of the Rust client that don't request NDJSON explicitly can't handle a heartbeat before an event.
-/// Those releases reconnect when a connection is idle.
+/// Whether the client can handle NDJSON heartbeats. Older releases of the Rust client can't parse a line that
+/// begins with a space; they reconnect when a connection is idle instead. Only newer releases ask for NDJSON
+/// in `Accept`.
 fn takes_heartbeats(headers: &HeaderMap) -> bool {
     let agent = headers.get(USER_AGENT).map_or(&[][..], HeaderValue::as_bytes);
     !agent.starts_with(b"disruptor-client/") || accepts(headers, "ndjson")
@@ -218,7 +220,8 @@ fn body(reading: Reading, frame: Frame, greeting: Option<String>, heartbeat: Opt
                 (Step::Events { bytes, .. }, _) => return Some((Ok(bytes), Some(reading))),
                 (Step::Heartbeat, Some(heartbeat)) => return Some((Ok(heartbeat.into()), Some(reading))),
                 (Step::Heartbeat, None) => {}
-                // Breaking the connection tells the client that its last line is incomplete.
+                // Reading has ended in the middle of an event. Abort the connection, so that the client
+                // doesn't mistake the partial line for a complete response.
                 (Step::End(_), _) if reading.is_within_event() => {
                     return Some((Err(io::Error::from(io::ErrorKind::UnexpectedEof)), None));
                 }

@@ -84,7 +84,8 @@ impl Outlet {
         if self.reservation.bytes() == 0 {
             self.reserved_at = Instant::now();
         }
-        // Readers take turns while memory is short.
+        // If other readers are waiting for memory, release the reservation after `KEEP_TIMEOUT`, so that
+        // every reader gets a turn.
         let must_yield = self.reserved_at.elapsed() >= KEEP_TIMEOUT && self.is_contended();
         let is_kept = !must_yield && self.reservation.try_resize(bytes);
         if !is_kept {

@@ -174,8 +174,8 @@ impl Reading {
     }
 
     async fn wait_for_socket(&mut self) {
-        // Yield so that hyper writes the previous chunks. Otherwise, the socket would report too much free
-        // space.
+        // Yield first, so that hyper writes the earlier chunks to the socket. Otherwise the socket's free
+        // space wouldn't account for those chunks.
         tokio::task::yield_now().await;
         let room = self.wait(self.outlet.wait_for_socket()).await;
         self.outlet.set_room(room);
@@ -237,7 +237,7 @@ impl Reading {
     /// Returns the next step, or `None` if there are no events. The permit allows running filters.
     fn step(&mut self, max_bytes: usize, permit: Option<OwnedSemaphorePermit>) -> Option<Step> {
         let max_bytes = max_bytes.min(self.outlet.room());
-        // Filters take CPU time, during which this thread can't serve other requests.
+        // Filters may run for a while, so let tokio move this worker's other requests to another thread.
         let bytes = match permit {
             Some(_permit) => tokio::task::block_in_place(|| self.take_chunk(max_bytes)),
             None => self.take_chunk(max_bytes),
@@ -258,7 +258,7 @@ impl Reading {
     fn take_chunk(&mut self, max_bytes: usize) -> Bytes {
         let Some(mut partial) = self.partial.take() else {
             let mut buffer = BytesMut::with_capacity(self.capacity);
-            // A WebSocket message has one event.
+            // Each WebSocket message carries exactly one event, so stop after the first event.
             let enough = if self.writer.frame() == Frame::Nothing { 1 } else { max_bytes };
             let last = self.fill(&mut buffer, enough);
             self.capacity = if buffer.is_empty() { 0 } else { buffer.len().min(max_bytes) + SLACK_BYTES / 4 };
@@ -278,7 +278,7 @@ impl Reading {
                 return Bytes::new();
             }
             if filled != Some((partial.sequence, 0)) || buffer.len() <= partial.sent_bytes {
-                // Retention has removed the event.
+                // The partly sent event can't be serialized again, because retention has removed it.
                 (self.end, self.partial) = (Some(End::Closed), Some(partial));
                 return Bytes::new();
             }
@@ -310,7 +310,8 @@ impl Reading {
                     break;
                 }
                 Ok(Polled::Empty) => {
-                    // Without `follow`, reading ends at the position of the `after` stage.
+                    // No event is available. Without `follow`, reading is complete, even if the stage in
+                    // `after` hasn't reached the end of the stream yet.
                     self.end = self.until.map(|_| End::Complete);
                     break;
                 }
@@ -341,8 +342,8 @@ impl Reading {
         }
         match error {
             None => End::Closed,
-            // If the stream closes, only a follower's response may end without an error. Any other reader
-            // would wrongly assume that it had received all events.
+            // If the stream closes, end the response without an error only for a reader with `follow`, which
+            // reconnects. Any other reader would assume that it had received all events.
             Some(ConsumeError::Closed { .. }) if self.until.is_none() => End::Closed,
             Some(error @ ConsumeError::Gone { .. }) => End::Gone(error.into()),
             Some(error) => End::Failed(error.into()),

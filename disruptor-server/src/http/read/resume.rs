@@ -76,7 +76,8 @@ impl LastEvent {
         headers: &HeaderMap,
     ) -> Result<(), Failure> {
         let stream = hosted.pipeline.stream();
-        // Each replica of a service has its own instance of the outputs pipeline, with the same events.
+        // Don't compare instance ids for the outputs of a replicated service. Each replica has its own
+        // outputs pipeline with a different id, although the events are the same.
         let cluster = app.cluster.as_ref();
         let service = hosted.pipeline.spec().service.as_deref();
         let service = service.filter(|it| *it != name && cluster.is_some_and(|cluster| cluster.has(it)));
@@ -86,7 +87,8 @@ impl LastEvent {
         } else if self.sequence < stream.committed() {
             self.time.is_some_and(|time| hosted.time_of(self.sequence).is_some_and(|own| own != time))
         } else if let Some(leader) = Leader::find(app, service.unwrap_or(name), headers).await? {
-            // This replica may simply lag behind the replica that the reader used before.
+            // The event isn't committed here, but this replica may just be behind the server that the reader
+            // used before. Ask the leader whether the event exists.
             let request =
                 Request::get(format!("/api/v1/disruptor/{name}/events?limit=0")).body(Body::empty());
             let mut request = request.expect("the name is that of a pipeline");

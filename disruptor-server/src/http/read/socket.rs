@@ -82,7 +82,7 @@ async fn serve(socket: WebSocket, mut reading: Reading) {
         receive.await;
         Ok::<_, Error>(())
     };
-    // The connection ends either way.
+    // Ignore errors and timeouts, because the connection is dropped next anyway.
     let _ = tokio::time::timeout(CLOSE_TIMEOUT, close).await;
 }
 

@@ -221,7 +221,8 @@ pub(super) async fn respond(
         retry_interval = (2 * retry_interval).min(MAX_RETRY_INTERVAL);
     };
     let fail = |error| failure(&service, route, error);
-    // A query applies its timeout itself, and its error says what it was waiting for.
+    // Only a call needs a timeout here. A query applies its own timeout, and its error says what it was
+    // waiting for.
     let text = match (responding.map_err(fail)?, route) {
         (responding, Route::Query) => responding.await,
         (responding, Route::Call) => {
@@ -238,7 +239,7 @@ pub(super) async fn respond(
 fn decode(body: Bytes, headers: &HeaderMap) -> Result<Bytes, Failure> {
     let media = headers.get(CONTENT_TYPE).and_then(|media| media.to_str().ok()).unwrap_or_default();
     let media = media.split(';').next().unwrap_or_default().trim();
-    // Without `-H`, curl sends the content type of an HTML form.
+    // Treat the content type of HTML forms as text, because `curl -d` sends it by default.
     let is_text = matches!(media, "application/json" | "" | "application/x-www-form-urlencoded") || {
         let media = media.to_ascii_lowercase();
         media.starts_with("text/") || media.contains("json")
@@ -384,7 +385,7 @@ fn failure(service: &ServiceHost, route: Route, error: RequestError) -> Failure 
         CallError::Failed(failure) => {
             let described = service.describe_failure(&failure);
             let failed = Failure::new(StatusCode::SERVICE_UNAVAILABLE, described.reason).help(described.help);
-            // The service recovers from a storage failure without an operator.
+            // The service recovers from a storage failure automatically, so tell the client to retry.
             if failure.kind == FailureKind::Storage {
                 failed.retry(Duration::from_secs(1))
             } else {

@@ -27,8 +27,8 @@ impl Fingerprint {
         self.head
     }
 
-    /// Whether both files are long and start with the same bytes. This is the only way to tell from
-    /// fingerprints that one file may be a prefix of the other.
+    /// Whether both files have at least `SAMPLE_BYTES`, and those first bytes are equal. If so, one file may
+    /// be a prefix of the other. Fingerprints alone can't prove more than that.
     pub(super) fn begins_like(&self, other: &Self) -> bool {
         self.length.min(other.length) >= SAMPLE_BYTES && self.head == other.head
     }
@@ -50,7 +50,8 @@ impl Content {
         let is_compressed = decompress(from(0))?.is_compressed;
         let mut hole = 0;
         if has_hole(&mut BufReader::with_capacity(2, from(0)))? {
-            // The hole may span gigabytes. Most file systems know where it ends.
+            // The leading zeros may be a sparse hole of several gigabytes. Skip it with `SEEK_DATA`, which
+            // most file systems support.
             hole = rustix::fs::seek(&*file, rustix::fs::SeekFrom::Data(0)).unwrap_or(0);
             hole += skip_zeros(&mut BufReader::new(from(hole)))?;
         }
@@ -109,7 +110,8 @@ impl Content {
     }
 }
 
-/// A single zero may be half of a character in UTF-16.
+/// Whether the file begins with two zero bytes. One isn't enough, because a UTF-16 file may begin with a zero
+/// byte.
 fn has_hole(reader: &mut impl BufRead) -> io::Result<bool> {
     Ok(reader.fill_buf()?.starts_with(&[0, 0]))
 }

@@ -126,7 +126,8 @@ impl Entry {
         if let Role::Held { file, .. } = &self.role {
             return Content::new(Arc::clone(file));
         }
-        // The file may have been replaced by a FIFO, and opening a FIFO would block.
+        // Use `O_NONBLOCK`, because the file may have been replaced by a FIFO, and opening a FIFO would
+        // otherwise block.
         let file =
             File::options().read(true).custom_flags(OFlags::NONBLOCK.bits() as i32).open(&self.path)?;
         if FileId::of(&file.metadata()?) != self.id {

@@ -183,8 +183,9 @@ impl Follower {
             return Ok(false);
         };
         if scan.matches.has_changed || self.is_first {
-            // After a restart or a failover, the input must recognize every byte that may have been
-            // published.
+            // Store and replicate the new fingerprints before reading the files. After a restart or a
+            // failover, the input must be able to recognize every file from which it may have published
+            // events.
             scan.known.sequence = scan.known.sequence.max(self.feed.next_sequence());
             self.positions.store(&scan.known)?;
             self.positions.wait_for_replicas(&self.feed.progress)?;
@@ -282,7 +283,8 @@ impl Follower {
             Err(Failure::Content(Stop::Error(reason))) => (reason, true),
             Err(Failure::Io(Stop::Asked) | Failure::Content(Stop::Asked)) => return Err(Stop::Asked),
         };
-        // A CSV file is decoded from its start on each attempt, which may take long.
+        // Wait at least ten times as long as this attempt took. Each attempt decodes a CSV file from its
+        // start, which can be slow.
         let retry = Instant::now() + RETRY_INTERVAL.max(10 * started.elapsed());
         self.blocked.insert(number, Blocked { reason, version: is_invalid.then_some(entry.version), retry });
         self.known(number).is_invalid |= is_invalid;
@@ -323,7 +325,8 @@ impl Follower {
         let mut reader =
             content.reader(tail.offset).map_err(io)?.take(fingerprint.length.saturating_sub(tail.offset));
         while tail.offset < fingerprint.length {
-            // If the file was truncated, these offsets now hold different lines.
+            // After each read, check that the file still matches its fingerprint. If it was truncated and
+            // rewritten, the chunk holds different lines, and must be discarded.
             let chunk = read_chunk(&mut reader).map_err(io)?;
             let is_intact = content.is_compressed || content.starts_with(&fingerprint).map_err(io)?;
             let Some(chunk) = chunk.filter(|_| is_intact) else {
@@ -342,12 +345,14 @@ impl Follower {
             }
         }
         let is_named = matches!(entry.role, Role::Named);
-        // The file's modification time may come from another clock, so it isn't trusted on its own.
+        // Also require that this input has seen no change for a while. The file's modification time isn't
+        // reliable on its own, because it may come from another machine's clock.
         let idle = tail.changed.elapsed();
         let is_idle = idle >= IDLE_TIME || idle >= STORE_INTERVAL && entry.version.age() >= IDLE_TIME;
         let has_ended = content.is_compressed || self.is_local;
         if has_ended || !tail.reading.decoder.is_settled() {
-            // An unclosed quote stays open no matter how many rows are appended.
+            // A row with an unclosed quote would never end, even while more rows are appended. After
+            // `IDLE_TIME`, flush the decoder so that it reports the error.
             let is_stuck = tail.ends_with_line && tail.unclosed().is_some_and(|(_, time)| time >= IDLE_TIME);
             match (has_ended, is_idle || is_stuck) {
                 (true, _) => tail.reading.decoder.finish(),

@@ -39,8 +39,8 @@ pub(super) struct Known {
     /// Reading resumes at this byte, after this many lines.
     pub(super) offset: u64,
     pub(super) lines: u64,
-    /// If there is no offset to resume from, the decoder must reread this many bytes. The events in these
-    /// bytes aren't published again.
+    /// The number of bytes that were already read, in a format that can't resume at an offset, such as CSV.
+    /// After a restart, the decoder rereads these bytes without publishing their events again.
     #[serde(default)]
     pub(super) replay: u64,
     /// The count and checksum of the events before the offset, or in the replayed bytes.
@@ -110,8 +110,9 @@ impl Known {
         let head = &start[..start.len().min(fingerprint.length as usize)];
         self.head = (head.len(), digest(head));
         if self.fingerprint.is_none() && entry.version.size == self.size && !self.is_invalid {
-            // The first release read this file to the end. For an archive, the stored size is the only
-            // evidence that it was read completely.
+            // The position comes from the first release, which stored no fingerprint. The file's size hasn't
+            // changed since, so that release read all of it. For an archive, the size is the only evidence of
+            // that.
             self.replay = fingerprint.length;
         }
         (self.fingerprint, self.version) = (Some(fingerprint), entry.version);
@@ -136,7 +137,8 @@ impl Known {
 /// All files that an input has seen, in the order of their numbers.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct AllKnown {
-    /// Events that this input published at or after this sequence may be missing from `published`.
+    /// The `published` counts are complete up to this stream sequence. After a restart, the input scans the
+    /// stream from here to find the events that it published later.
     pub(super) sequence: Sequence,
     next: u64,
     pub(super) files: Vec<Known>,

@@ -179,7 +179,8 @@ impl Selector {
             if !is_new || foreign.contains(&directory) {
                 continue;
             }
-            // The directory stays marked as foreign even if its live file is briefly missing.
+            // Remember that this directory belongs to another program. The directory then stays excluded even
+            // while that program's current log file is briefly missing.
             if self.is_foreign(&directory) {
                 foreign.insert(directory);
                 continue;
@@ -257,7 +258,7 @@ pub(super) fn naming(name: &str, is_original: &dyn Fn(&str) -> bool) -> Option<N
         return Some(Naming::Suffix);
     }
     let name = without_compression(name);
-    // logrotate's `addextension`
+    // logrotate's option `addextension` puts the rotation suffix before an extension.
     let stem = name.rsplit_once('.').map_or(name, |(stem, _)| stem);
     if without_suffix(stem) != stem && is_original(without_suffix(stem)) {
         return Some(Naming::Other);

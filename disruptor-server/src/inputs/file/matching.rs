@@ -49,8 +49,8 @@ pub(super) struct Matches {
     pub(super) errors: Vec<(usize, io::Error)>,
     /// The numbers of the files that are read from their start again.
     pub(super) rewritten: Vec<u64>,
-    /// The fingerprints by which entries were matched. They must still match after the new fingerprints are
-    /// taken.
+    /// The fingerprints that were used to match the entries. They are checked again after the new
+    /// fingerprints are taken, in case a file has changed in between.
     pub(super) evidence: Vec<(usize, Fingerprint)>,
     /// What is skipped or lost.
     pub(super) skipped: Vec<String>,
@@ -240,7 +240,8 @@ impl Matcher<'_> {
                     let result = known
                         .is_continued_by(entry)
                         .and_then(|is_it| if is_it { matcher.assign(at, index) } else { Ok(()) });
-                    // A temporarily unreadable file doesn't count as missing.
+                    // After a read error, keep the file matched, so that a temporarily unreadable file isn't
+                    // reported as missing.
                     return result.inspect_err(|_| matcher.entry_of[at] = Some(index));
                 }
                 Ok(())
@@ -257,9 +258,9 @@ impl Matcher<'_> {
                 continue;
             }
             self.attempt(index, |matcher, index| {
-                // A copy that is still being written may lack the last lines of its original. Check the
-                // copy's size after the original's. The copy is then either complete, or will still receive
-                // all of those lines.
+                // Read this file's size again, so that it is newer than the size of any file that it may be a
+                // copy of. A copy that is still being written may lack the original's last lines. With this
+                // order, the copy is either complete or will still receive all of those lines.
                 matcher.entries[index].refresh();
                 let entry = &matcher.entries[index];
                 if matcher.rules.is_first && !matches!(entry.role, Role::Named) {
@@ -290,7 +291,8 @@ impl Matcher<'_> {
                 Ok(checksum_of(entry, options(self.rules.input, known), events.0)? == Some(events.1))
             }
             Some(_) => Ok(false),
-            // The first release stored no checksum with which to verify a correction.
+            // Positions from the first release have no checksum, so the earlier events can't be compared.
+            // Assume that the file was corrected if reading it had stopped at an error.
             None => Ok(known.is_invalid && known.fingerprint.is_none()),
         }
     }
@@ -309,8 +311,8 @@ impl Matcher<'_> {
         Ok(())
     }
 
-    /// If the file of some known content has disappeared, continues reading from the longest copy that an
-    /// earlier scan found.
+    /// If a known file has disappeared, continues reading from the longest copy of that file that an earlier
+    /// scan found.
     fn hand_over_to_copies(&mut self, unmatched: &HashSet<usize>) -> io::Result<()> {
         let mut copies_of = HashMap::<_, Vec<_>>::new();
         for (at, copy) in self.all.files.iter().enumerate() {
@@ -325,7 +327,7 @@ impl Matcher<'_> {
             let copies = copies.map(|copy| (&self.all.files[*copy], self.entry_of[*copy]));
             let copies = copies.filter_map(|(copy, index)| Some((copy.length(), copy.number, index?)));
             let Some((length, number, index)) = copies.max() else { continue };
-            // A newer file may contain more of the content.
+            // Don't switch to the copy if a newly found file has more of the missing file's content.
             let has_more = |it: &usize| {
                 let entry = &self.entries[*it];
                 known.is_continued_by(entry).unwrap_or(false)
@@ -371,8 +373,8 @@ impl Matcher<'_> {
             (Reverse(self.all.files[*at].length()), self.all.files[*at].is_gone, Reverse(*at))
         });
         if is_live {
-            // This file can only be a new version of the previous file with the same name, and only if the
-            // previous file wasn't rotated.
+            // A program is writing to this file. So it can only continue a known file with the same name or
+            // inode, and only if no other file, such as a rotated one, continues that known file.
             missing.retain(|at| {
                 let known = &self.all.files[*at];
                 let has_it = |it: &usize| {
@@ -387,11 +389,14 @@ impl Matcher<'_> {
                     && !self.continuations(known).iter().any(has_it)
             });
         }
-        // A file is new if it has a different name and appeared after the known file was gone.
+        // A known file that was already recorded as gone can be continued only by a file with the same name,
+        // or a rotated version of that name. Any other file is new.
         missing.retain(|at| !self.all.files[*at].is_gone || is_related(&entry, &self.all.files[*at]));
         let continued = find(&missing, |at| {
             let known = &self.all.files[at];
-            // Even if known content is skipped, data appended to it must still be read.
+            // If the known file was skipped, a longer file normally doesn't match it, so that the additional
+            // data is still read. The exception is a large archive, of which only the beginning was
+            // fingerprinted.
             let may_grow =
                 !known.is_left_out || known.copy_of.is_none() && known.length() >= MAX_LEFT_OUT_BYTES;
             let is_unmeasured = known.fingerprint.is_none() && known.length() == entry.start()?.len() as u64;
@@ -429,7 +434,8 @@ impl Matcher<'_> {
                     return Ok(());
                 }
             } else if is_alike && !matches!(entry.role, Role::Named) && known.is_read() {
-                // The last lines were written after the file was compressed.
+                // This is a compressed copy of a file that was already read. It is shorter only because the
+                // last lines were written after the compression.
                 return self.leave_out(index, Some(known.number));
             }
         }
@@ -481,7 +487,8 @@ impl Matcher<'_> {
         find(&others, |other| {
             let other = &self.entries[other];
             match entry.is_prefix_of(other) {
-                // A copy is never older than the live file that it was copied from.
+                // A file that was created before the currently written log file can't be a copy of that log
+                // file.
                 Ok(true) => Ok(entry.id.created.is_none()
                     || entry.id.created >= other.id.created
                     || !self.is_live(other)),
@@ -512,7 +519,8 @@ impl Matcher<'_> {
         (self.all.files[at].is_left_out, self.all.files[at].copy_of) = (true, copy_of);
         self.link(at, index);
         match self.assign(at, index) {
-            // The file's content isn't needed, because the inode is enough to recognize the file.
+            // Ignore a read error. This file is skipped anyway, and its inode is enough to recognize it
+            // later.
             Err(error) if error.kind() != ErrorKind::NotFound => Ok(()),
             result => result,
         }

@@ -55,7 +55,7 @@ pub(super) struct Positions {
 impl Positions {
     /// `directory` is the pipeline's directory.
     pub(super) fn new(directory: &Path, input: &str, replicated: Option<&Stream>) -> Self {
-        // Input names can be longer than note names.
+        // Use a hash of the input's name, because the name itself may be too long for a note.
         let name = || format!("{POSITIONS_NOTE_PREFIX}{}", &digest(input.as_bytes())[..32]);
         Self {
             file: directory.join("inputs").join(format!("{input}.json")),
@@ -112,7 +112,8 @@ impl Positions {
                 return Err(Stop::Asked);
             }
         }
-        // The note takes precedence, so a leftover file is harmless.
+        // The positions are now replicated in the note, so remove any old file. A failure is harmless,
+        // because the note takes precedence over the file.
         let _ = fs::remove_file(&self.file);
         Ok(())
     }

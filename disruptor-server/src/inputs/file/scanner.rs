@@ -144,7 +144,8 @@ impl Scanner {
     fn find_archives(&mut self, before: &mut AllKnown, scan: &Scan, selector: &Selector) -> bool {
         let listed = scan.entries.iter().zip(&scan.matches.numbers).filter(|(entry, _)| !entry.is_held());
         let listed: HashMap<_, _> = listed.filter_map(|(entry, number)| Some(((*number)?, entry))).collect();
-        // A new file under the old name may resemble the rotated file without being the same file.
+        // A known file also counts as missing if it was matched to a file with the same name but a different
+        // inode. That file may be a new one that merely begins with the same bytes.
         let has_left = |it: &&Known| {
             listed.get(&it.number).is_none_or(|entry| entry.name == it.name && !entry.id.is_same(&it.id))
         };
@@ -164,8 +165,8 @@ impl Scanner {
             archive.since = archive.since.max(before.since);
             let mut is_proven = is_obvious && entry.version.modified > before.since;
             for (known, found) in &mut missing {
-                // Another program's file may start with the same bytes, but that file wouldn't have been
-                // created after the last write to this input's file.
+                // Another program's file may start with the same bytes. So if the inode differs, also require
+                // a rotated name, and that the file was created after the last write to the missing file.
                 let created = entry.id.created.unwrap_or(entry.version.modified);
                 let is_later = created >= known.version.modified
                     && created > before.since

@@ -89,7 +89,8 @@ impl Alerts {
             };
             status.inputs.iter().for_each(|input| count(AlertKind::Input, &input.name, input.skipped, 0));
             for stage in &status.stages {
-                // This counter survives restarts, so its initial value doesn't count as newly skipped events.
+                // The count of expired events survives restarts. Use its first observed value as the
+                // baseline, so that old losses don't raise a new alert.
                 count(AlertKind::Expired, &stage.name, stage.counts.expired, stage.counts.expired);
                 if !status.source.is_served() {
                     count(AlertKind::DeadLetters, &stage.name, stage.failed, 0);

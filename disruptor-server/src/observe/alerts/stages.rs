@@ -29,7 +29,8 @@ impl Stage<'_> {
 
     fn describe(&self, violation: &Violation, now: SystemTime) -> Finding {
         let StageStatus { name, position, waiting, .. } = self.status;
-        // A served stage may retry a whole batch, and an agent may be at any position within its batch.
+        // Name the event at which the work is stuck. For an agent, that is its current event. For a server's
+        // stage, it is the position, because the stage may be retrying a whole batch.
         let event = self.details.reading.current.filter(|_| !self.source.is_served()).unwrap_or(*position);
         let (kind, text, help) = match violation.reason {
             AlertReason::Halted => (
@@ -55,7 +56,7 @@ impl Stage<'_> {
                 let latency = self.details.reading.latency.unwrap_or_default();
                 (AlertKind::Slow, format!("{name} gets events {latency:.1?} late"), self.slow_help())
             }
-            // Restarts and errors.
+            // The remaining reasons are too many restarts and too many errors.
             _ => (
                 AlertKind::Failing,
                 format!("{name} keeps failing{}", self.error()),

@@ -77,7 +77,7 @@ impl Track {
         self.last = Some((events, failures));
         let point = last.map(|(before, failed)| Point {
             rate: rounded(events.saturating_sub(before) as f64 / seconds),
-            // The counters restart from 0 when the stages restart.
+            // If the counter has decreased, the stage was restarted and has counted from 0 again.
             failed: failures.checked_sub(failed).unwrap_or(failures) as f32,
             ..point
         });
@@ -108,8 +108,8 @@ impl History {
         let names: BTreeSet<_> = samples.iter().map(|sample| &sample.status.name).collect();
         self.pipelines.retain(|name, _| names.contains(name));
         for sample @ Sample { status, .. } in samples.iter().filter(|sample| !sample.is_closed) {
-            // A new served pipeline starts counting from zero, but an embedded source may have been running
-            // for a long time.
+            // A new served pipeline counts from zero, so all its events belong to this step. An embedded
+            // source may have run for a long time already, so its first sample only sets the baseline.
             let is_first = is_first || !status.source.is_served();
             let tracks = self.pipelines.entry(status.name.clone()).or_default();
             tracks.published.look(step, seconds, status.events, 0, Point::default(), is_first);

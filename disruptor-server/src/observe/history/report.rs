@@ -34,7 +34,7 @@ impl Frame {
     }
 
     fn start(&self) -> String {
-        // A step's number corresponds to its end time.
+        // Steps are numbered by their end time, so the first step begins where the previous one ends.
         let start = self.first.saturating_sub(1) * self.step() / self.merged;
         humantime::format_rfc3339_seconds(time_of(start)).to_string()
     }

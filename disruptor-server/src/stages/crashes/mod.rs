@@ -34,11 +34,12 @@ const RECORDS: &str = ".crashes";
 /// markers for its whole backlog.
 const MAX_MARKED_EVENTS: u32 = 10_000;
 
-/// After a second crash, a stage writes markers for at least this many events. A replica's backlog may be
-/// committed only after its stages have started.
+/// After a second crash, a stage writes markers for at least this many events, even if its backlog seems
+/// shorter. On a replica, the backlog may not be committed yet when the stages start.
 const MIN_MARKED_EVENTS: u32 = 1_000;
 
-/// How long a suspect waits for the other stages to finish, and how long they wait for the suspect.
+/// A suspect event is retried while no other stage runs. This is the longest that the suspect waits for the
+/// other stages to finish, and the longest that they wait for the suspect.
 const ISOLATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a [paused](Verdict::Paused) stage waits after the server has started.
@@ -126,7 +127,7 @@ impl Crashes {
         let log = match log::create(directory, now, crashes) {
             Ok(log) => log,
             Err(error) => {
-                // A full disk must not prevent the server from starting.
+                // Only log a warning, because a full disk must not prevent the server from starting.
                 let path = directory.display();
                 util::log(format_args!("warning: crashes can't be recorded in {path}: {error}"));
                 return CrashWatch(None);
@@ -237,7 +238,7 @@ impl Open {
         let mut state = self.wait(stopper, |state| state.turn.is_some_and(|(_, began)| is_recent(began)));
         if is_suspect {
             let began = Instant::now();
-            // The turn lasts for one timeout after the wait below has ended.
+            // Claim the turn now. Postdate its start, so that the turn can't expire during the wait below.
             state.turn = Some((place.id, began + ISOLATION_TIMEOUT));
             drop(state);
             state = self.wait(stopper, |state| state.slots.contains(&true) && is_recent(began));
@@ -275,8 +276,8 @@ impl Open {
     }
 }
 
-/// A guard that clears a marker when it is dropped. A panic doesn't crash the process, so a suspect is also
-/// cleared after a panic.
+/// A guard that clears a marker when it is dropped. This also happens after a panic, because a caught panic
+/// doesn't crash the process.
 struct Marker<'a> {
     open: &'a Open,
     place: Place,
@@ -352,7 +353,8 @@ impl CrashGuard {
         stopper: &Stopper,
     ) -> Result<Option<Marker<'a>>, Failure> {
         let suspect = self.suspect.get();
-        // If a stage crashed between events, apply the verdict before the stage even starts.
+        // If the last crash happened outside an event, such as while saving a snapshot, apply the verdict
+        // when the stage starts.
         let is_due = suspect.is_some_and(|at| at < 0) && place.sequence == Activity::Start as Sequence;
         if is_due || suspect == Some(place.sequence) {
             let record = lock(&open.state).pending(self.id).cloned();

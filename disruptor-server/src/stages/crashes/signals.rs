@@ -91,7 +91,8 @@ extern "C" fn record() {
 extern "C" fn on_signal(signal: c_int, info: *mut libc::siginfo_t, context: *mut c_void) {
     // SAFETY: the kernel passes a valid `siginfo_t` to a handler that was installed with `SA_SIGINFO`.
     let is_from_kill = cfg!(target_os = "linux") && unsafe { (*info).si_code } == 0;
-    // A signal from `kill`, such as that of systemd's watchdog, interrupts an arbitrary thread.
+    // Don't blame this thread's event for a signal that was sent with `kill`, as systemd's watchdog does.
+    // Such a signal is delivered to an arbitrary thread.
     if !is_from_kill {
         record();
     }

@@ -65,7 +65,8 @@ pub(super) fn expire(records: &mut Vec<Record>, now: u64) {
         match record.verdict {
             Verdict::Halted => true,
             Verdict::Cleared => age < RELATED_SECONDS && record.stage_signals > 0,
-            // The stage may be stopped, or the server may have been down.
+            // Keep unresolved records longer. The stage may not have retried yet, because it is stopped or
+            // the server was down.
             Verdict::Suspect | Verdict::Paused | Verdict::DeadLetter => age < 24 * RELATED_SECONDS,
         }
     });

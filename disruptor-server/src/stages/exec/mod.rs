@@ -170,7 +170,7 @@ impl Handler for Exec {
         self.writer.write(event, &mut self.lines);
         self.events.push(event.sequence);
         if let Some(to) = &self.stage.to {
-            // The response will become the data.
+            // Add the event with empty data for now. The program's response replaces the data later.
             self.deliveries.add(to, event, Some((&[], false)));
         }
         Ok(Taken::Passed)
@@ -188,7 +188,8 @@ impl Handler for Exec {
         let lines = self.lines[..].split(|byte| *byte == b'\n');
         for ((sequence, answer), line) in self.events.iter().zip(answers).zip(lines) {
             let answer = answer.trim_ascii();
-            // A program such as `tee` echoes the event.
+            // If the program echoes the event, as `tee` does, treat the response as data even if it has a key
+            // such as `error`.
             let refusal = refusal(answer, self.stage.to.is_some() || answer == line.trim_ascii());
             let is_published = refusal.is_none() && !answer.is_empty() && answer != b"null";
             published.push(is_published.then(|| (answer.to_vec(), is_value(answer))));
@@ -205,7 +206,8 @@ impl Handler for Exec {
         std::mem::take(&mut self.refused)
     }
 
-    /// Detects an extra output line after the last event, because there may be no later batch to detect it.
+    /// Fails if the program has written an extra line since the last batch. The next batch would detect that
+    /// too, but there may be no next batch.
     fn sync(&mut self) -> Result<(), Failure> {
         self.program
             .as_mut()

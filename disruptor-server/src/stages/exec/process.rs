@@ -166,8 +166,8 @@ impl Program {
         );
         if may_be_old {
             let reason = format!("{reason}. Earlier responses may have been matched to the wrong events");
-            // Log the error, because no dead letter records it and the stage's next error will replace it in
-            // the status.
+            // Log the error, because it would otherwise be lost: no dead letter records it, and the stage's
+            // next error overwrites it in the status.
             log(format_args!("{reason}"));
             Trouble::Broken(reason)
         } else if self.may_be_starting {
@@ -193,7 +193,7 @@ impl Program {
                 break;
             }
             if self.reader.is_some() && round < 100 {
-                // The wait usually lasts only microseconds.
+                // Yield instead of sleeping at first, because the wait usually lasts only microseconds.
                 thread::yield_now();
                 continue;
             }
@@ -251,7 +251,8 @@ impl Program {
                 return Err(self.failed(&format!("its response exceeds {} MiB", MAX_ANSWER_BYTES >> 20)));
             }
         }
-        // A program that parses a stream of JSON may respond before it has read the last newline.
+        // The input counts as read once the program has started on the last line. A streaming JSON parser may
+        // respond without reading the final newline.
         let last_line =
             lines.len() - memchr::memrchr(b'\n', &lines[..lines.len() - 1]).map_or(0, |end| end + 1);
         let has_read_all = sent == lines.len() && self.unread() < last_line as u64;
@@ -293,8 +294,8 @@ impl Program {
                 Ok(written)
             }
             Err(error) if [ErrorKind::WouldBlock, ErrorKind::Interrupted].contains(&error.kind()) => Ok(0),
-            // The program's responses may still be in the pipe. If they aren't, `read` detects the end of the
-            // output.
+            // The program has closed its input, but its responses may still be in the output pipe. Don't fail
+            // here: `read` reports the error if the output ends too early.
             Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(0),
             Err(error) => Err(self.failed(&error.to_string())),
         }
@@ -379,7 +380,7 @@ impl Program {
     fn reap(&mut self) -> Option<ExitStatus> {
         let deadline = Instant::now() + EXIT_TIMEOUT;
         while Instant::now() < deadline {
-            // The program may be blocked until its output is read.
+            // Keep draining the output, because the program can't exit while it is blocked on a full pipe.
             let _ = self.read();
             self.answers.clear();
             match self.child.try_wait() {
@@ -411,7 +412,7 @@ impl Drop for Program {
     fn drop(&mut self) {
         self.input = None;
         self.reap();
-        // The program's child processes may still be running.
+        // Kill the whole process group, because the program's child processes may still be running.
         let _ = kill_process_group(Pid::from_child(&self.child), Signal::KILL);
         let _ = self.child.wait();
     }

@@ -94,9 +94,10 @@ impl Ledger {
             Err(error) if error.kind() == ErrorKind::NotFound => (ledger.unlisted()?, false),
             Err(error) => return Err(error),
         };
-        // Ignore files written by an earlier pipeline of the same name, and files with events that were lost
-        // in a failover. If retention prevents checking an entry, the entry is accepted if a newer entry was
-        // accepted.
+        // Keep only the entries whose first event is in this stream. That excludes files from an earlier
+        // pipeline of the same name, and files whose events were lost in a failover. If retention has removed
+        // an entry's event, keep the entry if it comes from the ledger, lies in the stage's own directory, or
+        // precedes an entry that was kept.
         for entry in candidates.into_iter().rev() {
             let has_newer = !ledger.entries.is_empty();
             let is_likely = has_newer || is_listed || ledger.location.is_private;

@@ -73,7 +73,8 @@ fn locate(stage: &FileStage, context: &Context<'_>) -> Location {
     let owner = format!("{}.{name}", context.definition.name);
     let directory = stage.directory.as_ref().map_or_else(|| own.join(name), PathBuf::from);
     let ledger = if stage.directory.is_some() && context.definition.is_replicated() {
-        // The next leader may share this directory, in which case it appends to the same files.
+        // Keep the ledger next to the files. The next leader may share this directory, and then needs the
+        // ledger to append to the same files.
         directory.join(format!(".{owner}.ledger"))
     } else {
         own.join(format!("{name}.ledger"))
@@ -97,7 +98,8 @@ struct Files {
     ledger: Ledger,
     rotate: u64,
     keep: Option<u32>,
-    /// Whether `keep` has to be applied.
+    /// Whether a file was created since old files were last removed, so that the limit `keep` must be applied
+    /// again.
     has_new_file: bool,
     current: Option<Current>,
     /// Events up to this sequence may already have been written.
@@ -145,7 +147,7 @@ impl Current {
     /// Truncates the file to this length. It never extends a file that was truncated externally.
     fn cut(&self, length: u64) {
         if self.file.metadata().is_ok_and(|it| it.len() > length) {
-            // If this fails, the length is wrong, and the next batch starts a new file.
+            // If this fails, the next batch finds that the file's length is wrong, and starts a new file.
             let _ = self.file.set_len(length);
         }
     }
@@ -154,7 +156,8 @@ impl Current {
 impl Files {
     fn open(location: Location, stage: &FileStage, events: &mut Consumer) -> io::Result<Self> {
         let ledger = Ledger::open(location, |stamp| is_in_stream(events, stamp))?;
-        // This closes the segment that was read, so that retention can free it.
+        // Seek away from the old events, so that the consumer closes their segment and retention can remove
+        // it.
         events.seek(Start::Live).map_err(io::Error::other)?;
         let current = ledger.newest()?.map(Current::resume).transpose()?.flatten();
         Ok(Self {
@@ -207,10 +210,11 @@ impl Files {
                 none.insert(Current { file, path, length: 0, synced: 0, last: -1 })
             }
         };
-        // A full disk may cause a partial write.
+        // If the write fails, as on a full disk, remove any part of it that reached the file.
         current.file.write_all(&self.buffer).inspect_err(|_| current.cut(current.length))?;
         current.length += self.buffer.len() as u64;
-        // If the file was only renamed in the meantime, it still contains the lines.
+        // Check that the file wasn't deleted or truncated during the write. A rename is harmless, because the
+        // renamed file still contains the lines.
         if !current.file.metadata().is_ok_and(|it| it.nlink() > 0 && it.len() == current.length) {
             let name = current.path.file_name().unwrap_or_default().display();
             return Err(io::Error::other(format!("{name} was removed or changed during a write")));
@@ -274,8 +278,9 @@ impl Handler for Files {
     fn sync(&mut self) -> Result<(), Failure> {
         let Some(current) = &mut self.current else { return Ok(()) };
         if let Err(error) = current.file.sync_data() {
-            // The kernel reports a failed write only once, and the page cache may still contain the lost
-            // lines.
+            // Truncate the file to its last synced length. A second sync would falsely succeed, because the
+            // kernel reports a failed write only once, and the lost lines may still be readable from the page
+            // cache.
             current.cut(current.synced);
             return Err(Failure::Rewind(format!("cannot sync {}: {error}", current.path.display())));
         }

@@ -41,7 +41,8 @@ pub(super) enum Error {
     /// The connection closed during the request. The next request uses a verified connection.
     Broken {
         reason: String,
-        /// Whether the connection was new, and stayed open until the request was sent.
+        /// Whether the connection was new, and the client had checked that it stayed open before sending the
+        /// request.
         is_verified: bool,
     },
 }
@@ -55,7 +56,8 @@ pub(super) struct Client {
 /// The state that the client shares with its connector.
 #[derive(Clone, Copy, Debug, Default)]
 struct State {
-    /// Set when a connection breaks, and cleared by the next response.
+    /// Whether to check that a new connection stays open before using it. Set when a connection breaks, and
+    /// cleared by the next response.
     verifies: bool,
     /// Stays set if connecting fails. ureq's errors don't say in which phase they happened.
     is_connecting: bool,
@@ -161,7 +163,8 @@ impl Connector for AllowedOnly {
             ..*details
         };
         let mut transport = self.inner.connect(&resolved, None)?.ok_or(ureq::Error::ConnectionFailed)?;
-        // With TLS, the handshake has shown that the target is up.
+        // A TLS connection needs no such check, because its handshake has already proved that the target is
+        // up.
         if lock(&self.state).verifies && !transport.is_tls() {
             thread::sleep(self.verify_time);
             if !transport.is_open() {

@@ -79,7 +79,8 @@ impl Client {
         socket.set_nodelay(true)?;
         socket.set_read_timeout(Some(timeout))?;
         socket.set_write_timeout(Some(timeout))?;
-        // The server sends nothing after this line until the client does.
+        // A temporary `BufReader` can't swallow any bytes here, because the server sends nothing after `INFO`
+        // until the client has written.
         let line = read_line(&mut BufReader::new(&socket))?;
         let info = line.strip_prefix("INFO").and_then(|info| serde_json::from_str::<Info>(info).ok());
         let info = info.ok_or_else(|| io::Error::other("it doesn't speak the NATS protocol"))?;

@@ -239,7 +239,7 @@ impl Nats {
                     (result, refused) = (result.and(Err(failure)), refused + 1);
                 }
                 Ok(Ack::Stored { .. }) => _ = waiting.remove(&number),
-                // Another subscriber to the subject has replied.
+                // Ignore a reply that isn't from JetStream. It comes from another subscriber to the subject.
                 Err(_) => {}
             }
         }
@@ -292,7 +292,8 @@ impl Handler for Nats {
         };
         self.publish(&mut client)?;
         self.stored = self.stored.split_off(&self.messages[0].sequence);
-        // After a failure the next attempt connects again, and resolves the name again.
+        // Keep the connection only after a success. After a failure, the next attempt resolves the host name
+        // again and reconnects.
         self.client = Some(client);
         Ok(())
     }

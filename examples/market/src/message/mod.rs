@@ -1,4 +1,5 @@
-//! The commands that the order path journals, its replies, and its outputs.
+//! The commands, replies and outputs of the order path (the service that journals, checks and matches
+//! orders).
 //!
 //! Commands and outputs are stored with postcard, which numbers variants and fields by their position. So add
 //! new variants at the end, and never change an existing variant.
@@ -49,7 +50,8 @@ pub enum Command {
     Trade(Trade),
     /// A request from a FIX client.
     Client(Box<client::Request>),
-    /// Sets the timers for large orders that were still unfinished at the migration.
+    /// Restarts the timers of large orders that were still unfinished when the data of release 0.1 was
+    /// migrated.
     Resume,
 }
 

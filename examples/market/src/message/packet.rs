@@ -91,7 +91,8 @@ fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Replies(pub Vec<Reply>);
 
-/// The service encodes every reply, to compare its hash in a replay. So replies have a fixed layout, too.
+/// Replies also have a fixed layout, for speed. The service encodes every reply to compute a hash, which
+/// replays are checked against.
 impl Encode for Replies {
     fn encode(&self, into: &mut Encoder<'_>) -> Result<(), BoxError> {
         for Reply { id, filled, resting, refusal } in &self.0 {

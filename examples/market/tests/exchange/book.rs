@@ -1,4 +1,5 @@
-//! Compares the order book with a naive one, which scans all orders each time, and counts its allocations.
+//! Compares the order book with a naive implementation that scans all orders each time. Also counts the order
+//! book's allocations.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
@@ -118,7 +119,7 @@ fn a_book_of_steady_size_does_not_allocate_for_each_order() {
         ALLOCATIONS.get() - before
     };
     assert!(run(&commands[..20_000]) > 0, "the empty book must grow");
-    // A hash table may still double in size once.
+    // Allow a few allocations, because a hash table may still double in size once.
     assert!(run(&commands[20_000..]) <= 4);
     assert!((900..1_100).contains(&books.len()), "{} orders rest", books.len());
     assert!((800..3_200).contains(&trading), "{trading} of 40,000 commands have traded");

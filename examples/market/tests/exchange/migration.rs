@@ -81,7 +81,8 @@ fn the_work_that_the_old_agents_had_left_is_done_once() {
             .extend([order(3, Side::Buy, 3), order(4, Side::Buy, 0)].map(|it| (Released::Order(it), None)));
         append(scratch.path(), &messages);
 
-        // Removing the two results imitates a crash just before the migration's last step.
+        // Simulate a crash just before the migration's last step, by removing the file `opening` and the
+        // directory `orders`.
         summary(&mut market(scratch.path(), 0));
         std::fs::remove_file(scratch.path().join("opening")).expect("removed");
         let refusal = Exchange::start(scratch.path()).expect_err("the order path has its own state");

@@ -94,10 +94,11 @@ fn a_gap_is_requested_once_and_its_messages_are_executed_once() {
     peer.say(&resent(2), &["submit 2"]);
     peer.say("35=4|34=3|43=Y|123=Y|36=4", &[]);
     peer.say(&resent(4), &["submit 4"]);
-    // Overlapping resends repeat messages and gap fills.
+    // Messages and gap fills that arrive twice, as with overlapping resends, are ignored.
     peer.say(&resent(2), &[]);
     peer.say("35=4|34=3|43=Y|123=Y|36=4", &[]);
-    // The resend itself has a gap, and the client then ignores the first request.
+    // The resent messages have a gap too, so the exchange requests another resend. The client ignores that
+    // request at first.
     peer.say(&resent(6), &["35=2|7=5|16=0"]);
     peer.1 = at(10);
     peer.say("35=0|34=7", &["35=2|7=5|16=0"]);

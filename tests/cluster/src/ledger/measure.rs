@@ -29,7 +29,7 @@ pub(crate) fn failover(
         let start = Instant::now();
         fault.begin(servers)?;
         faults.push((fault, start, Instant::now()));
-        // Each client can still have received one reply from the former leader.
+        // Wait for two more replies per client, because the first may still come from the former leader.
         let enough = load.shared.acknowledged() + 2 * u64::from(clients);
         let has_replies = || load.shared.acknowledged() > enough;
         wait("the next leader", || if has_replies() { Ok(()) } else { Err("no reply".to_owned()) })?;

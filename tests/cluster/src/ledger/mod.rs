@@ -98,7 +98,8 @@ impl Transfers {
             all.queries.extend(seen.queries);
         }
         let mut problems = self.shared.take_wrong();
-        // The model then shows whether all replicas have the same state.
+        // Query every balance on every node after the last call. Checking these queries against the model
+        // shows whether all replicas have the same state.
         let last = all.calls.iter().map(|call| call.sequence).max().unwrap_or(0);
         for (node, host) in Host::NODES.into_iter().enumerate() {
             let has_all = wait(&format!("{host} to apply the last call"), || {
@@ -181,7 +182,8 @@ fn transfer(access: &Access, shared: &Shared, mix: Mix, seed: u64) -> Seen {
             }
             node = random.usize(..3);
             if random.u32(..SNAPSHOT_CALLS) == 0 {
-                // A fault may make this request fail, and then a later request takes the snapshot.
+                // Ignore errors. A fault may make this request fail, and a later request will take a snapshot
+                // instead.
                 drop(client.post(node, &format!("{}/service/snapshot", client.path()), None, ""));
             }
         }

@@ -143,8 +143,8 @@ fn joined(stages: u64, events: i64) -> Option<Outcome> {
     })
 }
 
-/// Runs with a spinning wait strategy. If a ring is always full or always empty, the wait strategy determines
-/// the throughput.
+/// Runs the `ring` dimension with a spinning wait strategy. The wait strategy matters there, because it
+/// determines the throughput of a ring that is always full or always empty.
 pub(super) fn run_spinning(dimension: &str, value: u64, events: i64) -> Option<Outcome> {
     if dimension == "ring" { ring(value, events, SpinHint) } else { None }
 }

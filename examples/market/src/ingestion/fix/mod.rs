@@ -1,8 +1,8 @@
 //! A FIX 4.4 acceptor. This file has the connection's threads; the protocol is in [`session`].
 //!
-//! Three rules make a session survive a crash. A message is stored before it is sent. A position is stored
-//! only after the requests below that position are durable. The order path recognizes a resent request that
-//! it has already executed.
+//! Three rules let a session survive a crash. First, each outbound message is stored before it is sent.
+//! Second, the session's inbound sequence number is stored only after all earlier requests are durable.
+//! Third, the exchange recognizes a resent request that it has already executed.
 
 mod orders;
 pub mod session;
@@ -121,7 +121,7 @@ impl Connection<'_> {
             }
         };
         let mut session = Session::open(logon, store.position, outputs.committed(), self.now());
-        // The session's epoch must be durable before a request carries that epoch.
+        // Store the session now. Its epoch must be durable before any request with that epoch is submitted.
         self.perform(&mut session, &mut store)?;
         let reports = outputs.consumer(Start::At(session.position().next_output));
         let stopper = reports.stopper();
@@ -155,7 +155,8 @@ impl Connection<'_> {
                     }
                     Input::Output(sequence, report) => session.pass(sequence, report.as_deref(), now),
                     Input::Unavailable(reason) => session.log_out(reason),
-                    // A script may close its side of the connection, and then read the responses.
+                    // A simple script may half-close its connection and then read the responses, so send all
+                    // pending reports first.
                     Input::Disconnected if session.is_minimal() => {
                         self.catch_up(session, store, outputs, now)?
                     }

@@ -123,7 +123,7 @@ fn order(message: &Message, action: Action) -> Result<Order, String> {
     order.quantity = whole.ok_or("OrderQty (38) must be a whole number")?;
     order.price = match field(40, "OrdType")? {
         "1" => 0,
-        // The order path would treat a price of 0 as a market order.
+        // Reject a limit order with a price of 0, because the exchange would treat it as a market order.
         "2" => {
             Some(price(field(44, "Price")?)?).filter(|price| *price > 0).ok_or(Refusal::Price.to_string())?
         }

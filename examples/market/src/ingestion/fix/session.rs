@@ -65,7 +65,8 @@ impl Record {
             .with(34, self.position.last_outbound)
             .with(52, timestamp(resent.unwrap_or(self.time)));
         match resent {
-            // Clients log out if OrigSendingTime is after SendingTime, and the clock may have been set back.
+            // Cap OrigSendingTime at the current time, in case the clock was set back. Clients log out if it
+            // is later than SendingTime.
             Some(now) => header.with(43, 'Y').with(122, timestamp(self.time.min(now))).frame(&self.body),
             None => header.frame(&self.body),
         }
@@ -240,9 +241,10 @@ impl Session {
                 (self.last_received, self.tested) = (now.steady, None);
                 self.sequence(message);
             }
-            // A resend would be too long again.
+            // Log out instead of requesting a resend, because the resent message would be too long again.
             Err(garbled @ Garbled::TooLong) => self.log_out(garbled.to_string()),
-            // The client's next message reveals the gap, and the client then resends the garbled message.
+            // Ignore other garbled messages. The client's next message will reveal a gap in the sequence
+            // numbers, which triggers a resend.
             Err(_) => {}
         }
     }
@@ -352,7 +354,8 @@ impl Session {
             _ if number < expected => return self.log_out_too_low(number),
             "5" if number > expected => return self.confirm_logout(),
             _ if number > expected => {
-                // If both sides have a gap and wait for the other side to resend first, neither recovers.
+                // Serve a ResendRequest even if it arrives after a gap. Otherwise, if both sides have a gap,
+                // each would wait for the other to resend first.
                 if kind == "2" {
                     _ = self.resend(message);
                 }
@@ -371,7 +374,8 @@ impl Session {
     fn check_header(&self, message: &Message) -> Result<(), Rejection> {
         if !self.logon.is_minimal {
             check_header(message, &self.logon.client, self.now)?;
-            // Many engines leave OrigSendingTime out of gap fills, which were never sent before.
+            // Don't check gap fills. They have no original send time, so many FIX engines omit
+            // OrigSendingTime.
             if message.flag(43) && message.get(35) != Some("4") && message.time(122)? > message.time(52)? {
                 return Err(Reason::SendingTimeAccuracy.at(122, "is later than SendingTime (52)"));
             }

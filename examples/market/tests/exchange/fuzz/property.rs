@@ -81,7 +81,8 @@ pub(crate) fn check(input: &[u8]) -> Matching {
                         sent = if is_reset { 1 } else { sent + 1 };
                         let decoded = decode([&record.encode("ME", None)[..]]);
                         let [Ok(message)] = &decoded[..] else { panic!("{record:?} is {decoded:?}") };
-                        // An error text may quote a value of the maximum length.
+                        // Ignore fields that are too long, which happens when an error text quotes a value of
+                        // the maximum length.
                         let defect = message.defect.as_ref().filter(|it| !it.text.contains("is longer"));
                         assert_eq!((message.number(34), defect), (Ok(sent), None), "{record:?}");
                     }

@@ -32,8 +32,8 @@ impl Queue for Rtrb {
     #[inline(always)]
     fn next(receiver: &mut Self::Receiver) -> Option<i64> {
         loop {
-            // Check this before calling `pop`, so that `pop` finds everything that was sent before the sender
-            // was dropped.
+            // Check for a dropped sender before calling `pop`. In the opposite order, values sent between the
+            // two calls would be lost.
             let ended = receiver.is_abandoned();
             match receiver.pop() {
                 Ok(value) => return Some(value),
