@@ -98,13 +98,13 @@ pub struct HttpStage {
     #[serde(alias = "max_backoff", default = "one_minute")]
     #[cfg_attr(feature = "utoipa", schema(value_type = String, example = "1 min"))]
     pub longest_pause: TimeSpan,
-    /// The maximum number of requests in flight. Events with the same key are sent one at a time and in order.
-    /// A value above 1 requires `batch` to be 1. The default is 1, which keeps all events in order.
+    /// The maximum number of requests in flight. Events with the same key are sent one at a time and in
+    /// order. A value above 1 requires `batch` to be 1. The default is 1, which keeps all events in order.
     #[serde(default = "one", skip_serializing_if = "is_one")]
     #[cfg_attr(feature = "utoipa", schema(minimum = 1, maximum = 256, default = 1))]
     pub concurrency: u32,
-    /// The secret that signs requests as the Standard Webhooks specification describes: `whsec_` followed by 24
-    /// to 64 random bytes in Base64. It is never shown.
+    /// The secret that signs requests as the Standard Webhooks specification describes: `whsec_` followed by
+    /// 24 to 64 random bytes in Base64. It is never shown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(value_type = Option<String>))]
     pub secret: Option<Secret>,

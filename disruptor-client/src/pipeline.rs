@@ -87,8 +87,8 @@ impl Pipeline {
         self.client.http.fetch(&call.query(&[("format", Some("svg".to_owned()))]))
     }
 
-    /// Creates a ticket with which a browser can read this pipeline's events. The ticket opens connections for
-    /// `ttl`, which is rounded up to whole seconds and can be at most one day.
+    /// Creates a ticket with which a browser can read this pipeline's events. The ticket opens connections
+    /// for `ttl`, which is rounded up to whole seconds and can be at most one day.
     pub fn ticket(&self, ttl: Duration) -> Result<Ticket, Error> {
         let call = self.call("POST /api/v1/disruptor/{pipeline}/tickets").idempotent();
         self.client.http.json(&call.query(&[("ttl", Some(ttl.as_secs_f64().ceil().to_string()))]))

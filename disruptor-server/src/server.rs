@@ -223,7 +223,7 @@ impl Server {
     }
 
     /// Reloads the configuration, and applies new pipelines, tokens, origins, limits and the certificate.
-    /// Open connections continue, except event streams whose token was removed or no longer covers their pipeline.
+    /// Open connections continue, unless the token of their current request has lost its permission.
     ///
     /// # Errors
     /// Returns an [`Error`], and changes nothing, if the configuration is invalid.

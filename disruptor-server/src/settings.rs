@@ -50,8 +50,9 @@ pub(crate) struct ServerOptions {
     /// How long a pipeline keeps its threads and its ring after its last event. The default is 5 seconds. A
     /// change takes effect at the next start.
     idle_timeout: Option<TimeSpan>,
-    /// The secret that signs tickets, at least 16 bytes. Servers with the same secret and the same tokens accept
-    /// each other's tickets. By default, a cluster uses `cluster.secrets`, and a single server generates a secret.
+    /// The secret that signs tickets, at least 16 bytes. Servers with the same secret and the same tokens
+    /// accept each other's tickets. By default, a cluster uses `cluster.secrets`, and a single server
+    /// generates a secret.
     #[schemars(with = "Option<String>")]
     pub(crate) ticket_secret: Option<Secret>,
     /// The tokens with their scopes.

@@ -1,8 +1,8 @@
 //! Tickets: short-lived credentials with which a browser reads the events of one pipeline.
 //!
-//! A ticket is `EXPIRY.TOKEN.SIGNATURE`: its expiry in Unix seconds, a short id of its token, and an HMAC of the
-//! expiry, the token's hash and the pipeline's name. Servers store no tickets. The key is a secret of the server,
-//! because the hashes of tokens aren't secret.
+//! A ticket is `EXPIRY.TOKEN.SIGNATURE`: its expiry in Unix seconds, a short id of its token, and an HMAC of
+//! the expiry, the token's hash and the pipeline's name. Servers store no tickets. The key is a secret of the
+//! server, because the hashes of tokens aren't secret.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};

@@ -32,8 +32,9 @@ pub enum Taken {
 pub enum Plan {
     /// Take a batch of at most this many events.
     Batch(usize),
-    /// Take events without waiting for earlier events to finish, up to this many beyond the position. The task
-    /// must be stateless, and must always return this plan. It [reports](Task::poll) when each event is finished.
+    /// Take events without waiting for earlier events to finish, up to this many beyond the position. The
+    /// task must be stateless, and must always return this plan. It [reports](Task::poll) when each event is
+    /// finished.
     Window(usize),
     /// Take no events. Ask again when the event with this sequence is committed.
     Pause(Sequence),
@@ -103,8 +104,8 @@ pub trait Task {
         false
     }
 
-    /// Empties the [window](Plan::Window) before the supervisor stops, and returns the last reports. The first
-    /// unfinished event and all later events are redelivered when the task resumes.
+    /// Empties the [window](Plan::Window) before the supervisor stops, and returns the last reports. The
+    /// first unfinished event and all later events are redelivered when the task resumes.
     fn drain(&mut self) -> Vec<Report> {
         Vec::new()
     }

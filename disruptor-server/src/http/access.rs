@@ -62,8 +62,8 @@ impl Rules {
         Self(router)
     }
 
-    /// Returns a request's rule and the decoded name of the pipeline in its path. If no route matches, the error
-    /// has the methods that the path accepts.
+    /// Returns a request's rule and the decoded name of the pipeline in its path. If no route matches, the
+    /// error has the methods that the path accepts.
     pub(super) fn find<'a>(
         &self,
         method: &Method,

@@ -60,7 +60,12 @@ impl Connection {
         self.0.ends_when_closed.store(true, Ordering::Relaxed);
     }
 
-    /// Closes the socket when `event` completes, unless another request has begun by then.
+    /// Cancels [`close_after`](Self::close_after). A proxy may reuse the connection for other tokens.
+    pub(super) fn keep_open(&self) {
+        *lock(&self.0.closer) = None;
+    }
+
+    /// Closes the socket when `event` completes, unless the current request has ended by then.
     pub(super) fn close_after(&self, event: impl Future<Output = ()> + Send + 'static) {
         let socket = self.0.socket.clone();
         lock(&self.0.closer).insert(JoinSet::new()).spawn(async move {
@@ -70,7 +75,7 @@ impl Connection {
     }
 
     pub(super) fn begin_request(&self) {
-        *lock(&self.0.closer) = None;
+        self.keep_open();
         // Relaxed: as above.
         self.0.ends_when_closed.store(false, Ordering::Relaxed);
     }

@@ -4,9 +4,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use axum::http::header::{
-    AUTHORIZATION, AsHeaderName, HOST, IF_MATCH, IF_NONE_MATCH, ORIGIN, TRANSFER_ENCODING,
-};
+use axum::http::header::{AUTHORIZATION, AsHeaderName, HOST, IF_MATCH, IF_NONE_MATCH, ORIGIN};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode};
 
 use super::access::{Access, Reach};
@@ -18,9 +16,9 @@ use crate::clients::Client;
 use crate::settings::Settings;
 use crate::tickets::Rejection;
 
-/// Checks a request's token, origin and rate. `client` is `None` if another server forwarded the request and has
-/// already counted it against the real client's limit. The token is stored in `access` even if the request is
-/// rejected, so that the log can name the token's holder.
+/// Checks a request's token, origin and rate. `client` is `None` if another server forwarded the request and
+/// has already counted it against the real client's limit. The token is stored in `access` even if the
+/// request is rejected, so that the log can name the token's holder.
 pub(super) fn check<B>(
     app: &App,
     client: Option<&Client>,
@@ -112,8 +110,8 @@ fn identify(policy: &Policy, headers: &HeaderMap, ticket_for: Option<&str>) -> R
             verified.map_err(|rejection| match rejection {
                 Rejection::Expired => ("the ticket has expired", RENEW),
                 Rejection::Invalid => (
-                    "the ticket is invalid: it is for another pipeline, its token was removed, or a server with \
-                     another `ticket_secret` issued it",
+                    "the ticket is invalid: it is for another pipeline, its token was removed, or a \
+                     server with another `ticket_secret` issued it",
                     RENEW,
                 ),
             })
@@ -128,17 +126,16 @@ fn identify(policy: &Policy, headers: &HeaderMap, ticket_for: Option<&str>) -> R
     found.cloned().map_err(|(detail, help)| Failure::new(StatusCode::UNAUTHORIZED, detail).help(help))
 }
 
-/// If a request with a token reads or publishes a stream, which may never end, returns a future that completes
-/// when a reload takes that permission away.
+/// Returns a future that completes when a reload takes away a request's permission for its pipeline. Requests
+/// that follow, stream or wait for events can outlast a reload.
 pub(super) fn revocation<B>(
     app: &Shared,
     access: &Access,
     request: &Request<B>,
 ) -> Option<impl Future<Output = ()> + use<B>> {
-    let is_chunked = request.headers().contains_key(TRANSFER_ENCODING);
-    let grant = access.0.clone().filter(|_| is_chunked || request.method() == Method::GET)?;
+    let grant = access.0.clone()?;
     let (rule, pipeline) = RULES.find(request.method(), request.uri().path()).ok()?;
-    let pipeline = pipeline.filter(|_| is_chunked || rule.reach == Reach::PipelineOrTicket)?.into_owned();
+    let pipeline = pipeline?.into_owned();
     let (app, mut reloads) = (Arc::clone(app), app.reloads());
     Some(async move {
         let is_allowed = || {

@@ -243,7 +243,11 @@ async fn serve_with_hyper<S>(
             // After a complete response, the next bytes from the client are a request head. During a streamed
             // response or a WebSocket, they may instead be the rest of the request body or messages.
             let is_complete = response.body().size_hint().exact().is_some();
-            input.expect_head(is_complete && response.status() != StatusCode::SWITCHING_PROTOCOLS);
+            let has_ended = is_complete && response.status() != StatusCode::SWITCHING_PROTOCOLS;
+            input.expect_head(has_ended);
+            if has_ended {
+                connection.keep_open();
+            }
             if let Some(unsent) = response.extensions().get::<body::Unsent>() {
                 *lock(&stalled) = Some(Box::pin(unsent.clone().stalled(app.settings().limits.pause.0)));
             }

@@ -145,8 +145,8 @@ impl utoipa::Modify for AcceptJson {
 /// Declares the router and the OpenAPI description from one table. The server serves the description from a
 /// generated file, so the code that builds the description isn't linked into the binary.
 ///
-/// A line ends with its rule: the role that the route needs, and its [`Reach`]. Without a rule, a route is denied
-/// to scoped tokens, and needs the role `read` for GET and `admin` for other methods.
+/// A line ends with its rule: the role that the route needs, and its [`Reach`]. Without a rule, a route is
+/// denied to scoped tokens, and needs the role `read` for GET and `admin` for other methods.
 macro_rules! routes {
     ($($method:ident $path:literal => $module:ident::$function:ident $([$role:ident, $reach:ident])?,)*) => {
         #[derive(OpenApi)]

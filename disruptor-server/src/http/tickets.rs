@@ -13,7 +13,7 @@ use utoipa::IntoParams;
 use super::access::Access;
 use super::manage::blocking;
 use super::problem::{Failure, OtherResponses, json};
-use super::{Count, Path, Query, Shared, find, is_replicated};
+use super::{Count, Path, Payload, Query, Shared, find, is_replicated};
 
 const DEFAULT_TTL_SECONDS: u64 = 300;
 const MAX_TTL_SECONDS: u64 = 24 * 3_600;
@@ -50,7 +50,13 @@ pub(super) async fn create_ticket(
     Path(pipeline): Path<String>,
     Query(query): Query<TicketQuery>,
     access: Access,
+    Payload(body): Payload,
 ) -> Result<Response, Failure> {
+    if !matches!(body.trim_ascii(), b"" | b"{}" | b"null") {
+        return Err(
+            Failure::bad_request("this route takes no body").help("set the lifetime with `?ttl=SECONDS`")
+        );
+    }
     let ttl = query.ttl.map_or(DEFAULT_TTL_SECONDS, |ttl| ttl.0);
     if !(1..=MAX_TTL_SECONDS).contains(&ttl) {
         let detail = format!("`ttl` must be from 1 to {MAX_TTL_SECONDS} seconds");
@@ -76,8 +82,9 @@ pub(super) async fn create_ticket(
     Ok(([(CACHE_CONTROL, "no-store")], response).into_response())
 }
 
-/// Moves the query parameter `ticket` to the `Authorization` header, unless the request has a token. Handlers,
-/// errors and redirects then never see the ticket, and a request to the leader carries it like a token.
+/// Moves the query parameter `ticket` to the `Authorization` header, unless the request has a token.
+/// Handlers, errors and redirects then never see the ticket, and a request to the leader carries it like a
+/// token.
 pub(super) fn move_to_header<B>(request: &mut Request<B>) {
     let Some(query) = request.uri().query().filter(|query| query.contains("ticket=")) else { return };
     let (tickets, others): (Vec<_>, Vec<_>) = query.split('&').partition(|pair| pair.starts_with("ticket="));

@@ -18,8 +18,9 @@ pub(crate) trait Handler: Send {
         1
     }
 
-    /// Returns the maximum number of events beyond the position, if the handler works on several events at a time
-    /// instead of on batches. Only such a handler implements the next four methods, which are those of `Task`.
+    /// Returns the maximum number of events beyond the position, if the handler works on several events at a
+    /// time instead of on batches. Only such a handler implements the next four methods, which are those of
+    /// `Task`.
     fn window(&self) -> Option<usize> {
         None
     }

@@ -63,8 +63,8 @@ trait Kind<'a> {
     /// Returns every pipeline that the stage publishes to, with its pointer, so that cycles can be rejected.
     fn targets(&self) -> Vec<(String, &'a str)>;
 
-    /// Whether the stage uses something that all pipelines of the server share, such as a program or a directory.
-    /// A scoped token can't add such a stage.
+    /// Whether the stage uses something that all pipelines of the server share, such as a program or a
+    /// directory. A scoped token can't add such a stage.
     fn uses_host(&self) -> bool {
         true
     }
@@ -174,8 +174,8 @@ pub(crate) fn targets(definition: &Definition) -> BTreeMap<String, String> {
     targets
 }
 
-/// Returns the parts of a definition that a scoped token may not add. `covers` is the token's scope. A stage or
-/// input that is the same in `existing` is allowed, because the operator has put it there.
+/// Returns the parts of a definition that a scoped token may not add. `covers` is the token's scope. A stage
+/// or input that is the same in `existing` is allowed, because the operator has put it there.
 pub(crate) fn check_scope(
     definition: &Definition,
     existing: Option<&Definition>,
@@ -194,7 +194,7 @@ pub(crate) fn check_scope(
         let place = format!("{}/{}", pointer("stages", name), kind.name());
         if kind.uses_host() {
             let text = format!(
-                "a scoped token can't add or change this `{}` stage, which uses a resource that pipelines share",
+                "a scoped token can't add or change this `{}` stage, because it uses shared resources",
                 kind.name()
             );
             forbid(place.clone(), text);
@@ -206,7 +206,7 @@ pub(crate) fn check_scope(
     }
     for (name, input) in &definition.inputs {
         if existing.is_none_or(|it| it.inputs.get(name) != Some(input)) {
-            let text = "a scoped token can't add or change an input, because inputs use the server's files and ports";
+            let text = "a scoped token can't add or change an input, because it uses shared resources";
             forbid(pointer("inputs", name), text.to_owned());
         }
     }
@@ -231,7 +231,11 @@ pub(crate) fn unmask(edited: &Definition, original: &Definition) -> serde_json::
         }
         for (secret, _) in kind.secrets().iter().filter(|(_, secret)| secret.reveal() == Secret::HIDDEN) {
             let secret = format!("{place}{secret}");
-            if let Some((masked, stored)) = new.pointer_mut(&secret).zip(old.pointer(&secret)) {
+            // A rotation moves a webhook's masked secret to `previous_secret`.
+            let rotated = || old.pointer(&format!("{}/secret", secret.strip_suffix("/previous_secret")?));
+            if let Some((masked, stored)) =
+                new.pointer_mut(&secret).zip(old.pointer(&secret).or_else(rotated))
+            {
                 masked.clone_from(stored);
             }
         }

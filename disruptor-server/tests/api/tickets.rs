@@ -68,6 +68,7 @@ fn a_ticket_only_reads_the_events_of_its_pipeline() {
         call(address, &format!("{request}?ticket={ticket}"), &[], b"").expect(401);
     }
     call(address, &format!("GET {EVENTS}"), &[&format!("Authorization: Bearer {ticket}")], b"").expect(401);
+    call(address, "POST /api/v1/disruptor/orders/tickets", &[&header], br#"{"ttl": 5}"#).expect(400);
     for ttl in ["0", "86401", "soon"] {
         call(address, &format!("POST /api/v1/disruptor/orders/tickets?ttl={ttl}"), &[&header], b"")
             .expect(400);
@@ -123,11 +124,18 @@ fn removing_or_narrowing_a_token_ends_its_tickets_and_its_streams() {
         write!(publisher, "POST {EVENTS} HTTP/1.1\r\n{head}\r\n{chunked}").expect("sent");
         until("the streamed event arrives", || socket.read().expect("a message").is_text());
 
+        let (group, mut worker) = ("/api/v1/disruptor/orders/groups/billing", connect());
+        call(address, &format!("PUT {group}"), &[&header], br#"{"start": "new"}"#).expect(201);
+        write!(worker, "POST {group}/pull?wait=60 HTTP/1.1\r\nHost: a\r\n{header}\r\n\r\n").expect("sent");
+        let waiting =
+            || call(address, &format!("GET {group}"), &[&header], b"").json()["waiting_workers"] == 1;
+        until("the worker waits", waiting);
+
         configure(scratch.path(), json!({"tokens": tokens}));
         server.reload().expect("reloaded");
         assert_eq!(status(&server, &ticket), expected);
         until("the WebSocket ends", || socket.read().is_err());
-        for mut stream in [follower, publisher] {
+        for mut stream in [follower, publisher, worker] {
             let ended = stream.read_to_end(&mut Vec::new()).map_err(|error| error.kind());
             assert!(matches!(ended, Ok(_) | Err(ErrorKind::ConnectionReset)), "{ended:?}");
         }

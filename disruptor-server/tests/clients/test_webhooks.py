@@ -84,11 +84,12 @@ class Webhooks(unittest.TestCase):
         server.call("POST", "/api/v1/disruptor", {"name": "orders"})
         steps: list[tuple[dict[str, object], list[bool]]] = [
             ({"secret": old}, [True, False]),
-            ({"secret": new, "previous_secret": old, "concurrency": 4}, [True, True]),
+            ({"secret": new, "previous_secret": "***", "concurrency": 4}, [True, True]),
             ({"secret": new, "batch": 10}, [False, True]),
         ]
         for step, (options, expected) in enumerate(steps):
-            shown = server.call("PUT", ORDERS, receiver.definition(**options))
+            revision = server.call("GET", ORDERS)["revision"]
+            shown = server.call("PUT", f"{ORDERS}?revision={revision}", receiver.definition(**options))
             self.assertNotIn("whsec", json.dumps(shown))
             server.call("POST", f"{ORDERS}/events?key={quote(key)}", {"step": f"step-{step}"})
             request = receiver.wait_for(f"step-{step}".encode())

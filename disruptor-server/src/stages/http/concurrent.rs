@@ -1,4 +1,5 @@
-//! The `http` stage with several requests in flight. It retries each event by itself, so that other keys continue.
+//! The `http` stage with several requests in flight. It retries each event by itself, so that other keys
+//! continue.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

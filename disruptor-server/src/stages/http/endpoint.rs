@@ -17,6 +17,9 @@ use crate::stages::handler::Failure;
 /// How much of a response an error quotes.
 const MAX_QUOTED_CHARS: usize = 200;
 
+/// Shorter header values aren't masked, because they would match ordinary text.
+const MIN_MASKED_BYTES: usize = 4;
+
 /// The longest `Retry-After` that is honoured, so that one wrong header can't stop a stage for years.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(3_600);
 
@@ -25,6 +28,8 @@ pub(super) struct Endpoint {
     url: Uri,
     headers: HeaderMap,
     signer: Signer,
+    /// The texts that are masked when an error quotes a response, longest first.
+    secrets: Vec<String>,
     timeout: Duration,
     permissions: Arc<Permissions>,
     /// The pipeline and the stage.
@@ -55,6 +60,7 @@ impl Endpoint {
             url: stage.url.parse().expect("the URL was checked"),
             headers: headers.into_iter().collect(),
             signer: Signer::new(stage.secret.iter().chain(&stage.previous_secret)),
+            secrets: secrets(stage),
             timeout: stage.timeout.0,
             permissions,
             source,
@@ -92,7 +98,7 @@ impl Endpoint {
         }
         Err(match sent {
             Ok(response) if response.status().is_success() => return Ok(()),
-            Ok(response) => refusal(&response).into(),
+            Ok(response) => refusal(&response, &self.secrets).into(),
             Err(Error::Unreachable(reason)) => {
                 Failure::Wait(format!("cannot reach the target: {reason}")).into()
             }
@@ -107,15 +113,28 @@ impl Endpoint {
     }
 }
 
+/// Returns the values of a stage's headers, with and without a scheme such as `Bearer`. Some targets repeat a
+/// credential in their error, which the status and the dead letter would then show to every reader.
+fn secrets(stage: &HttpStage) -> Vec<String> {
+    let values = stage.headers.iter().filter(|(name, _)| !name.eq_ignore_ascii_case("content-type"));
+    let values = values.map(|(_, value)| value.reveal().trim());
+    let texts = values.flat_map(|value| [value, value.rsplit(' ').next().unwrap_or(value)]);
+    let mut texts: Vec<_> = texts.filter(|text| text.len() >= MIN_MASKED_BYTES).map(str::to_owned).collect();
+    texts.sort_by_key(|text| std::cmp::Reverse(text.len()));
+    texts
+}
+
 /// Returns the failure that an unsuccessful response maps to.
-fn refusal(response: &Response<Vec<u8>>) -> Failure {
+fn refusal(response: &Response<Vec<u8>>, secrets: &[String]) -> Failure {
+    let mask = |text: &str| secrets.iter().fold(text.to_owned(), |text, it| text.replace(it, Secret::HIDDEN));
     let (status, delay) = (response.status(), retry_after(response.headers()));
     let body: String =
-        String::from_utf8_lossy(response.body()).trim().chars().take(MAX_QUOTED_CHARS).collect();
+        mask(&String::from_utf8_lossy(response.body())).trim().chars().take(MAX_QUOTED_CHARS).collect();
     let reason = format!("the target answered {status}{}{body}", if body.is_empty() { "" } else { ": " });
     let failure = match status.as_u16() {
         300..400 => {
             let to = response.headers().get(LOCATION).and_then(|to| to.to_str().ok()).unwrap_or("elsewhere");
+            let to = mask(to);
             Failure::Wait(format!(
                 "the target redirects to {to}, which this stage doesn't follow: change its `url`"
             ))
@@ -151,6 +170,16 @@ fn retry_after(headers: &HeaderMap) -> Option<Duration> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_error_masks_the_header_values_that_the_target_repeats() {
+        let mut stage = HttpStage::new("http://localhost/");
+        stage.headers =
+            [("authorization".into(), "Bearer hunter2".into()), ("x-v".into(), "4".into())].into();
+        let response = Response::builder().status(400).body(b"Bearer hunter2: hunter2 is wrong".to_vec());
+        let failure = refusal(&response.expect("valid"), &secrets(&stage));
+        assert_eq!(failure.reason(), "the target answered 400 Bad Request: ***: *** is wrong");
+    }
 
     #[test]
     fn retry_after_is_seconds_or_a_date_by_the_targets_clock() {

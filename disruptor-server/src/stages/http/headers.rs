@@ -83,7 +83,8 @@ impl EventHeaders {
     }
 }
 
-/// Hashes what identifies a delivery. It uses only what the journal stores, so every replica gets the same hash.
+/// Hashes what identifies a delivery. It uses only what the journal stores, so every replica gets the same
+/// hash.
 fn identity(source: &str, event: &Event<'_>) -> Sha256 {
     let parts = [&delivery_id(source, event), "\n", event.id().unwrap_or_default()];
     parts.into_iter().fold(Sha256::new(), Sha256::chain_update)

@@ -1,5 +1,5 @@
-//! The threads that send the requests of a concurrent `http` stage. Each thread has its own connection, starts
-//! when a request needs it, and ends when it has been unused for a moment.
+//! The threads that send the requests of a concurrent `http` stage. Each thread has its own connection,
+//! starts when a request needs it, and ends when it has been unused for a moment.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};

@@ -89,6 +89,8 @@ impl Schedule {
         self.paused_until.take_if(|until| *until <= now);
         while self.paused_until.is_none() && self.has_free_slot() {
             let retry = self.retries.first().filter(|(due, _)| *due <= now).map(|(_, sequence)| *sequence);
+            // A new event is the better probe, because a failed event may fail for its own reasons.
+            let retry = retry.filter(|_| !self.is_probing || self.next_new().is_none());
             if !retry.or_else(|| self.next_new()).is_some_and(&mut start) {
                 return;
             }
@@ -119,9 +121,11 @@ impl Schedule {
         if failure.blames_event() {
             self.is_probing = false;
         } else {
-            // If only the same event fails again, other keys may still work.
-            let is_new = !self.failing.contains_key(&sequence);
-            if is_new && self.paused_until.is_none() {
+            // If only the same event fails again, or other events have succeeded since, other keys may still
+            // work.
+            let is_outage =
+                !self.failing.contains_key(&sequence) || self.is_probing && self.failing.len() > 1;
+            if is_outage && self.paused_until.is_none() {
                 (self.paused_until, self.is_probing) = (Some(now + self.backoff.next_delay()), true);
             }
             if !failure.min_delay().is_zero() {
@@ -188,6 +192,20 @@ mod tests {
         assert_eq!(schedule.next_due(later), None);
         schedule.record(probe, Ok(()), later);
         assert_eq!(started(&mut schedule, later).len(), 3);
+    }
+
+    #[test]
+    fn each_failed_probe_starts_another_pause() {
+        let (mut schedule, mut now) = (schedule(2, 4), Instant::now());
+        for round in 0..10 {
+            let sent = started(&mut schedule, now);
+            assert_eq!(sent.len(), if round == 0 { 2 } else { 1 });
+            for sequence in sent {
+                schedule.record(sequence, Err(Failure::Wait("busy".into()).into()), now);
+            }
+            assert_eq!(started(&mut schedule, now), [0; 0]);
+            now += SECOND;
+        }
     }
 
     #[test]

@@ -32,8 +32,8 @@ impl Signer {
         Self(secrets.map(key).collect())
     }
 
-    /// Adds the timestamp and one signature for each key. Each attempt is signed again, because receivers reject
-    /// old timestamps.
+    /// Adds the timestamp and one signature for each key. Each attempt is signed again, because receivers
+    /// reject old timestamps.
     pub(super) fn sign(&self, headers: &mut HeaderMap, body: &[u8], now: SystemTime) {
         if self.0.is_empty() {
             return;
