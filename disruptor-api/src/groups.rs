@@ -22,7 +22,7 @@ pub struct GroupSettings {
     pub ack_wait: Option<TimeSpan>,
     /// How often an event may fail before it becomes a dead letter. The default is 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "utoipa", schema(minimum = 1))]
+    #[cfg_attr(feature = "utoipa", schema(minimum = 1, maximum = 1_000_000_000))]
     pub attempts: Option<u32>,
     /// Where a new group begins. The default is the first event. An existing group ignores this setting.
     #[serde(default, skip_serializing_if = "Option::is_none")]

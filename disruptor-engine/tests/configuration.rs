@@ -102,7 +102,7 @@ help: choose a multiple of 4 KiB, up to 1 GiB";
     for (key, reason) in [
         ("buffer_pools: 3", "allocated once"),
         ("prefetchDistance: 3", "the CPU prefetches it"),
-        ("time-slice: 5 ms", "which the OS schedules"),
+        ("time-slice: 5 ms", "the OS schedules"),
         ("processors: {}", "write `agents`"),
         ("rign: 8", "write `ring`"),
     ] {

@@ -1,4 +1,4 @@
-//! Tests operator tasks: replicating a local pipeline, choosing leaders, and running the demo.
+//! Tests what an administrator does: replicating a local pipeline, choosing leaders, and running the demo.
 
 use std::fs;
 use std::io::{BufRead, BufReader};

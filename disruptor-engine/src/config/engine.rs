@@ -18,9 +18,9 @@ const ABSENT: &[(&str, &str)] = &[
     ("pool_size", "there is no pool: the ring's slots are allocated once, and reused"),
     ("prefetch_distance", "the ring is read in order, so the CPU prefetches it automatically"),
     ("prefetch", "the ring is read in order, so the CPU prefetches it automatically"),
-    ("time_slice", "each agent has a thread, which the OS schedules; set `cores`"),
-    ("time_slices", "each agent has a thread, which the OS schedules; set `cores`"),
-    ("quantum", "each agent has a thread, which the OS schedules; set `cores`"),
+    ("time_slice", "the OS schedules each agent's thread; to pin the threads, set `cores`"),
+    ("time_slices", "the OS schedules each agent's thread; to pin the threads, set `cores`"),
+    ("quantum", "the OS schedules each agent's thread; to pin the threads, set `cores`"),
     ("batch_size", "an agent takes all available messages, so there is nothing to tune"),
 ];
 

@@ -9,6 +9,7 @@ use crate::{ConsumeError, Error};
 /// The longest `ack_wait`, and the longest delay of a returned event.
 const MAX_WAIT: Duration = Duration::from_secs(7 * 24 * 3600);
 
+const MAX_ATTEMPTS: u32 = 1_000_000_000;
 const MAX_PENDING_EVENTS: u32 = 100_000;
 
 /// The settings of a [`Group`](crate::Group).
@@ -59,8 +60,8 @@ impl GroupOptions {
 
     pub(super) fn check(&self) -> Result<(), GroupError> {
         check_ack_wait(self.ack_wait)?;
-        if self.attempts == 0 {
-            return Err(GroupError::invalid("`attempts` is 0: set it to at least 1"));
+        if !(1..=MAX_ATTEMPTS).contains(&self.attempts) {
+            return Err(GroupError::invalid("`attempts` is out of range: choose from 1 to 1000000000"));
         }
         if !(1..=MAX_PENDING_EVENTS).contains(&self.max_pending) {
             return Err(GroupError::invalid("`max_pending` is out of range: choose from 1 to 100000"));

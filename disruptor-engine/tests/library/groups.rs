@@ -269,7 +269,7 @@ fn workers_that_fail_at_random_finish_every_event_once_and_in_the_order_of_its_k
         let mut random = fastrand::Rng::with_seed(7);
         let keys: String =
             (0..EVENTS).map(|_| char::from(*random.choice(b"aaaabcdefgh---").expect("a key"))).collect();
-        let (_stream, group) = open(scratch.path(), &keys, &patient().attempts(u32::MAX).max_pending(700));
+        let (_stream, group) = open(scratch.path(), &keys, &patient().attempts(1_000_000).max_pending(700));
         let seen = Mutex::new(Seen::default());
         let work = |mut random: fastrand::Rng| {
             while group.info().lag > 0 {

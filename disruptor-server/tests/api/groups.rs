@@ -149,7 +149,7 @@ fn large_events_come_in_several_responses_and_wrong_requests_name_their_cause() 
         ("PUT", "/groups/a.b", "", 400, "can't name a group"),
         ("PUT", "/groups/b", r#"{"ack_wait": 30}"#, 400, "no unit"),
         ("PUT", "/groups/b", r#"{"ack_wait": "0 s"}"#, 400, "1 ms to 7 days"),
-        ("PUT", "/groups/b", r#"{"attempts": 0}"#, 400, "at least 1"),
+        ("PUT", "/groups/b", r#"{"attempts": 0}"#, 400, "from 1 to"),
         ("PUT", "/groups/b", r#"{"max_deliver": 3}"#, 400, "attempts"),
         ("PUT", "/groups/b", r#"{"start": 7}"#, 400, "no event 7"),
         ("PUT", "/groups/b", r#"{"after": "check"}"#, 404, "stage_not_found"),
