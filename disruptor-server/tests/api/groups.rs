@@ -156,6 +156,7 @@ fn large_events_come_in_several_responses_and_wrong_requests_name_their_cause() 
         ("POST", "/groups/b/pull", "", 404, r#""known":["work"]"#),
         ("POST", "/groups/work/pull?max=0", "", 400, "`max`"),
         ("POST", "/groups/work/pull?wait=301", "", 400, "300 seconds"),
+        ("POST", "/groups/work/ack", "[1, 2]", 400, "is an array"),
         ("POST", "/groups/work/ack", "", 400, "`sequences`"),
         ("POST", "/groups/work/nack", r#"{"sequences": [], "delay": "8 days"}"#, 400, "7 days"),
     ] {

@@ -142,9 +142,9 @@ fn handler_errors_are_traced_with_the_policys_decision() {
             "info: pipeline ended",
         ];
         let recorded: Vec<_> = recorded("traced-faults");
-        // Ignore the "drains" event, which depends on timing. `run` closes the pipeline after the producer
+        // Ignore the "draining" event, which depends on timing. `run` closes the pipeline after the producer
         // has already ended it, and a stage may or may not still be running by then.
-        let recorded: Vec<_> = recorded.iter().filter(|line| !line.contains("drains")).collect();
+        let recorded: Vec<_> = recorded.iter().filter(|line| !line.contains("draining")).collect();
         assert_eq!(recorded, told.iter().collect::<Vec<_>>());
     });
 }

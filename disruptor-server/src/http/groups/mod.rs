@@ -60,6 +60,10 @@ impl From<GroupError> for Failure {
 
 fn parse<T: DeserializeOwned>(body: &[u8], example: &str) -> Result<T, Failure> {
     let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
+    // Serde would accept an array as the list of a struct's fields.
+    if body.trim_ascii_start().starts_with(b"[") {
+        return Err(Failure::bad_request("the body is an array").help(format!("send {example}")));
+    }
     serde_json::from_slice(if body.trim_ascii().is_empty() { b"{}" } else { body }).map_err(|error| {
         let code = if error.is_data() { Code::BadRequest } else { Code::NotJson };
         Failure::bad_request(format!("the body is invalid: {error}"))
