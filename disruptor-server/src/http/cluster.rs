@@ -205,9 +205,7 @@ pub(super) async fn join(
     Payload(body): Payload,
 ) -> Result<Response, Failure> {
     let cluster = cluster(&app)?;
-    let seed: Seed = serde_json::from_slice(&body).map_err(|error| {
-        Failure::bad_request(error.to_string()).help("send {\"seed\": \"10.0.0.2:7946\"}")
-    })?;
+    let seed: Seed = super::object::parse(&body, r#"{"seed": "10.0.0.2:7946"}"#)?;
     let it = Arc::clone(&cluster);
     blocking(move || it.membership.join(&seed.seed, JOIN_TIMEOUT))
         .await?

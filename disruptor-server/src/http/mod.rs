@@ -18,6 +18,7 @@ mod headers;
 mod health;
 mod listen;
 mod manage;
+mod object;
 mod page;
 mod problem;
 mod publish;

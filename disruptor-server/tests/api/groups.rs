@@ -144,6 +144,8 @@ fn large_events_come_in_several_responses_and_wrong_requests_name_their_cause() 
     let scratch = tempfile::tempdir().expect("a directory");
     let server = start(scratch.path());
     let at = server.address();
+    assert_eq!(request(at, "PUT", "/groups/plain", "null").expect(201).json()["attempts"], 5);
+    request(at, "DELETE", "/groups/plain", "").expect(204);
     request(at, "PUT", "/groups/work", "\u{feff}{\"ack_wait\": \"1 h\"}\r\n").expect(201);
     for (method, path, body, status, cause) in [
         ("PUT", "/groups/a.b", "", 400, "can't name a group"),

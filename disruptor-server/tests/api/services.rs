@@ -332,6 +332,7 @@ fn a_poison_input_raises_an_alert_until_it_is_skipped_or_fixed() {
     wait_for(address, "failed");
     post(address, "service/skip", json!({"sequence": 999})).expect(409);
     post(address, "service/skip", "7").expect(400);
+    post(address, "service/skip", json!([sequence])).expect(400);
     post(address, "service/skip", json!({"sequence": sequence})).expect(200);
     assert_eq!(wait_for(address, "live")["skips"], json!([sequence]));
     assert_eq!((total(address), alert(address)), (json!(5), Value::Null));

@@ -11,13 +11,13 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use disruptor_api::{Code, GroupList, GroupSettings, GroupStart, GroupStatus, Rewind, build};
 use disruptor_engine::{Group, GroupError, GroupOptions, PublishError, Start, Stream};
-use serde::de::DeserializeOwned;
 use utoipa::IntoParams;
 
 pub(super) use pull::*;
 pub(super) use report::*;
 
 use super::manage::blocking;
+use super::object::parse;
 use super::problem::{Failure, OtherResponses, json};
 use super::publish::check_stage;
 use super::{Access, MAX_LISTED_NAMES, NOTES_TIMEOUT, Path, Payload, Shared, find, find_led};
@@ -56,20 +56,6 @@ impl From<GroupError> for Failure {
             _ => Self::later(detail),
         }
     }
-}
-
-fn parse<T: DeserializeOwned>(body: &[u8], example: &str) -> Result<T, Failure> {
-    let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
-    // Serde would accept an array as the list of a struct's fields.
-    if body.trim_ascii_start().starts_with(b"[") {
-        return Err(Failure::bad_request("the body is an array").help(format!("send {example}")));
-    }
-    serde_json::from_slice(if body.trim_ascii().is_empty() { b"{}" } else { body }).map_err(|error| {
-        let code = if error.is_data() { Code::BadRequest } else { Code::NotJson };
-        Failure::bad_request(format!("the body is invalid: {error}"))
-            .code(code)
-            .help(format!("send {example}"))
-    })
 }
 
 fn find_group(stream: &Stream, name: &str) -> Result<Group, Failure> {

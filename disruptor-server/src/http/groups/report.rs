@@ -6,7 +6,8 @@ use axum::response::Response;
 use disruptor_api::{Accepted, Ack, Extension, Nack, Rejection, build};
 use disruptor_engine::{Group, GroupError, Sequence};
 
-use super::{Names, change, find_group, find_writable, parse};
+use super::{Names, change, find_group, find_writable};
+use crate::http::object::parse;
 use crate::http::problem::{Failure, OtherResponses, json};
 use crate::http::{Path, Payload, Shared};
 

@@ -8,15 +8,17 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use disruptor_api::{AtSequence, ServicePhase, ServiceStatus, Upgrade};
 use disruptor_service::{CallError, Error};
-use serde::de::DeserializeOwned;
 
 use super::{MAX_RETRY_INTERVAL, RECOVERY_TIMEOUT, Route, failure, service_of};
 use crate::app::App;
 use crate::http::manage::blocking;
+use crate::http::object::parse;
 use crate::http::problem::{Failure, OtherResponses, json};
 use crate::http::{Path, Payload, Shared, find};
 use crate::services::Action;
 use crate::util::log;
+
+const AT_SEQUENCE: &str = r#"{"sequence": NUMBER}"#;
 
 /// Show the state of a service on this server
 #[utoipa::path(
@@ -56,7 +58,7 @@ pub(in crate::http) async fn skip_input(
     Path(pipeline): Path<String>,
     Payload(body): Payload,
 ) -> Result<Response, Failure> {
-    operate(&app, &pipeline, Action::Skip(parse::<AtSequence>(&body, "sequence")?.sequence)).await
+    operate(&app, &pipeline, Action::Skip(parse::<AtSequence>(&body, AT_SEQUENCE)?.sequence)).await
 }
 
 /// Accept that a service has diverged
@@ -79,7 +81,8 @@ pub(in crate::http) async fn accept_divergence(
     Path(pipeline): Path<String>,
     Payload(body): Payload,
 ) -> Result<Response, Failure> {
-    operate(&app, &pipeline, Action::AcceptDivergence(parse::<AtSequence>(&body, "sequence")?.sequence)).await
+    operate(&app, &pipeline, Action::AcceptDivergence(parse::<AtSequence>(&body, AT_SEQUENCE)?.sequence))
+        .await
 }
 
 /// Restart a failed service on this server
@@ -141,14 +144,8 @@ pub(in crate::http) async fn upgrade_service(
     Path(pipeline): Path<String>,
     Payload(body): Payload,
 ) -> Result<Response, Failure> {
-    operate(&app, &pipeline, Action::Upgrade(parse::<Upgrade>(&body, "version")?.version)).await
-}
-
-fn parse<T: DeserializeOwned>(body: &[u8], field: &str) -> Result<T, Failure> {
-    serde_json::from_slice(body).map_err(|error| {
-        Failure::bad_request(format!("the body is invalid: {error}"))
-            .help(format!("send {{\"{field}\": NUMBER}}"))
-    })
+    operate(&app, &pipeline, Action::Upgrade(parse::<Upgrade>(&body, r#"{"version": NUMBER}"#)?.version))
+        .await
 }
 
 async fn operate(app: &App, pipeline: &str, action: Action) -> Result<Response, Failure> {

@@ -1,0 +1,23 @@
+//! Parses the body of a request that is one JSON object.
+
+use disruptor_api::Code;
+use serde::de::DeserializeOwned;
+
+use super::problem::Failure;
+
+/// Parses an object, or an empty body or `null` as `{}`. The error tells the client to send `example`.
+pub(super) fn parse<T: DeserializeOwned>(body: &[u8], example: &str) -> Result<T, Failure> {
+    let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
+    // Serde would accept an array as the list of a struct's fields.
+    if body.trim_ascii_start().starts_with(b"[") {
+        return Err(Failure::bad_request("the body is an array").help(format!("send {example}")));
+    }
+    serde_json::from_slice(if matches!(body.trim_ascii(), b"" | b"null") { b"{}" } else { body }).map_err(
+        |error| {
+            let code = if error.is_data() { Code::BadRequest } else { Code::NotJson };
+            Failure::bad_request(format!("the body is invalid: {error}"))
+                .code(code)
+                .help(format!("send {example}"))
+        },
+    )
+}
