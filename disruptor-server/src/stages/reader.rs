@@ -1,6 +1,7 @@
 //! Reads a pipeline's events through its filters and maps.
 
 use std::io;
+use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -29,6 +30,10 @@ pub struct Reader {
     /// When the time slice began, and how many events have been processed in it.
     slice: Option<(Instant, u32)>,
 }
+
+// Released programs may rely on these. The `StopCheck` lacks them, but only reads whether to stop.
+impl UnwindSafe for Reader {}
+impl RefUnwindSafe for Reader {}
 
 /// The result of [`Reader::poll`].
 pub(crate) enum Polled<'a> {
