@@ -5,6 +5,9 @@
 //! upstream stage has withheld the event. Most batches have no gaps. A flag in the progress word marks the
 //! batches that may have gaps, and those batches take a slower code path. Error recovery reuses the slower
 //! path, so that the handler's code is inlined in only two places.
+//!
+//! Debug builds don't inline the large functions of a stage's loop. Each copy would be compiled for every
+//! stage of a user's pipeline, and nothing would optimise it.
 
 use std::ops::Range;
 
@@ -89,7 +92,7 @@ impl Place {
     /// and otherwise 0. They must check if this stage's batch may have had gaps (`gaps`), or if the stage has
     /// recently seen or created a gap. The second condition applies only if `may` is true, which means that
     /// the stage can create gaps or be the first to see them.
-    #[inline(always)]
+    #[cfg_attr(not(debug_assertions), inline(always))]
     pub(crate) fn gap_flag(&self, gaps: bool, may: bool) -> i64 {
         if gaps || may && self.next < self.gap_free_from { HOLES } else { 0 }
     }
@@ -110,7 +113,7 @@ impl Place {
 
     /// Clears the marks of the stage with this word, from `next` up to `end`. These marks are either left
     /// over from the previous lap, or belong to events that a retry will handle again.
-    #[inline(always)]
+    #[cfg_attr(not(debug_assertions), inline(always))]
     pub(super) fn unmark<M: Memory>(&mut self, memory: &M, word: usize, end: Sequence) {
         if self.next < self.gap_free_from {
             memory.local(word).withheld.set(self.next..end, false);
@@ -120,7 +123,7 @@ impl Place {
 
     /// Adds the withheld events to the counters. Call this only when a retry can no longer rewind past these
     /// events.
-    #[inline(always)]
+    #[cfg_attr(not(debug_assertions), inline(always))]
     pub(super) fn count_withheld(&mut self, words: &StageWords) {
         if self.withheld > 0 {
             words.counters.withheld(std::mem::take(&mut self.withheld));
@@ -146,7 +149,7 @@ pub(super) struct Extent {
 
 impl Extent {
     /// Returns the events from `next` up to the `known` end, at most `most` of them.
-    #[inline(always)]
+    #[cfg_attr(not(debug_assertions), inline(always))]
     pub(super) fn of(known: Sequence, next: Sequence, most: usize) -> Self {
         let end = known.min(next + most as i64);
         Self { end, backlog: (known - end) as usize }
@@ -162,7 +165,7 @@ impl Extent {
 /// # Safety
 /// The stage must be allowed to access these events. Once `released` has been called, the stage may no longer
 /// access the events below `place.next`.
-#[inline(always)]
+#[cfg_attr(not(debug_assertions), inline(always))]
 pub(super) unsafe fn batch<M, A, W, X>(
     memory: &M,
     stage: &mut Stage<A, W, X>,
@@ -265,7 +268,7 @@ where
 ///
 /// # Safety
 /// The stage may touch its events.
-#[inline(always)]
+#[cfg_attr(not(debug_assertions), inline(always))]
 unsafe fn begin<M, A>(memory: &M, apply: &mut A, place: &Place, extent: Extent, gaps: bool) -> usize
 where
     M: Memory,
@@ -288,7 +291,7 @@ where
 ///
 /// # Safety
 /// The stage may touch these events.
-#[inline(always)]
+#[cfg_attr(not(debug_assertions), inline(always))]
 unsafe fn span<M: Memory, A: Apply<M::Event>>(
     memory: &M,
     apply: &mut A,
@@ -330,7 +333,7 @@ unsafe fn span<M: Memory, A: Apply<M::Event>>(
 ///
 /// # Safety
 /// The stage may touch these events.
-#[inline(always)]
+#[cfg_attr(not(debug_assertions), inline(always))]
 unsafe fn in_spans<M: Memory, A: Apply<M::Event>>(
     memory: &M,
     apply: &mut A,
@@ -387,7 +390,7 @@ unsafe fn count<M: Memory, A: Apply<M::Event>>(
 ///
 /// # Safety
 /// The stage may touch the event.
-#[inline(always)]
+#[cfg_attr(not(debug_assertions), inline(always))]
 unsafe fn has<M: Memory, A: Apply<M::Event>>(
     memory: &M,
     apply: &A,

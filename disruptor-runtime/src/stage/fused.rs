@@ -55,7 +55,7 @@ unsafe impl<M> Tail<M> for () {
 
     unsafe fn start(&mut self, _: &M) {}
 
-    #[inline(always)]
+    #[cfg_attr(not(debug_assertions), inline(always))]
     fn follow(&mut self, _: &M, _: Sequence, _: bool) {}
 
     fn timeout(&mut self, _: &M) {}

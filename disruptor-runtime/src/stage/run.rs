@@ -130,7 +130,7 @@ pub(super) fn stop<E, A: Apply<E>>(memory: &dyn AnyMemory, apply: &mut A, place:
 ///
 /// # Safety
 /// The same as for [`run`].
-#[inline(always)]
+#[cfg_attr(not(debug_assertions), inline(always))]
 unsafe fn events<M, B, F, A, W, X, T>(
     memory: &M,
     at: At,
@@ -252,14 +252,14 @@ fn default_batch<M: Memory>(memory: &M) -> usize {
 ///
 /// All callers get the closure from this function so that it has a single type. The functions that take the
 /// closure are then compiled only once per stage.
-#[inline(always)]
+#[cfg_attr(not(debug_assertions), inline(always))]
 pub(super) fn advancing<'a, M: Memory, F: Waiters, T: Tail<M>>(
     memory: &'a M,
     (words, word): (&'a StageWords, usize),
     tail: &'a mut T,
     may_report_gaps: bool,
 ) -> impl FnMut(&mut Place, bool) + use<'a, M, F, T> {
-    #[inline(always)]
+    #[cfg_attr(not(debug_assertions), inline(always))]
     move |place, gaps| {
         let gaps = place.gap_flag(gaps, may_report_gaps);
         if may_report_gaps {

@@ -25,7 +25,7 @@ const FIRST_SHORT_POLLS: u32 = if cfg!(disruptor_loom) { 0 } else { FULL_POLL_IN
 
 /// Waits until the event at `next` is available, or until no more events will arrive. Returns the progress
 /// word that ended the wait.
-#[inline(always)]
+#[cfg_attr(not(debug_assertions), inline(always))]
 pub(super) fn wait_for_more<M, B, W>(
     memory: &M,
     words: &StageWords,
