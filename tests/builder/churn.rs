@@ -239,10 +239,10 @@ macro_rules! feeders {
 
 #[test]
 fn adding_and_removing_stages_loses_no_event_of_a_single_producer() {
-    within("single", || check_under_churn!(single, 1, 100_000));
+    within("single", || check_under_churn!(single, 1, testkit::scaled(100_000)));
 }
 
 #[test]
 fn adding_and_removing_stages_loses_no_event_of_several_producers() {
-    within("multi", || check_under_churn!(multi, 3, 30_000));
+    within("multi", || check_under_churn!(multi, 3, testkit::scaled(30_000)));
 }

@@ -69,12 +69,20 @@ impl Gate {
     }
 }
 
-/// Runs a scenario with a single producer and with several, in rings of each given size.
+/// Whether the tests were built with `STRESS` set, as they are in the gate. Each pipeline of a matrix is a
+/// type of its own, and takes longer to compile than to run. A branch that a constant rules out isn't compiled.
+pub(crate) const STRESS: bool = option_env!("STRESS").is_some();
+
+/// Runs a scenario with a single producer and with several, in rings of each given size. Without [`STRESS`],
+/// only the last size is used.
 macro_rules! with_ring_sizes {
-    ($scenario:ident: $($ring:tt)*) => {$(
-        within(concat!(stringify!($scenario), ", single, ", $ring), || $scenario!(single, $ring));
-        within(concat!(stringify!($scenario), ", multi, ", $ring), || $scenario!(multi, $ring));
-    )*};
+    ($scenario:ident: $($ring:tt)*) => {{
+        const LAST: usize = *[$($ring),*].last().unwrap();
+        $(if const { crate::common::STRESS || $ring == LAST } {
+            within(concat!(stringify!($scenario), ", single, ", $ring), || $scenario!(single, $ring));
+            within(concat!(stringify!($scenario), ", multi, ", $ring), || $scenario!(multi, $ring));
+        })*
+    }};
 }
 
 /// Generates one test per wait strategy from macros that take a wait strategy.

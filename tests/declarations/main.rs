@@ -6,6 +6,8 @@
 #[path = "../common/mod.rs"]
 mod common;
 
+mod accepted;
+mod editor;
 mod named;
 mod names;
 mod pipeline;

@@ -47,7 +47,11 @@ fn new_public_types_can_grow() {
         }
         let package = manifest.split("\nname = \"").nth(1).and_then(|rest| rest.split('"').next());
         for path in sources(&folder.join("src")) {
-            let file = syn::parse_file(&fs::read_to_string(&path).expect("a source")).expect("Rust");
+            let text = fs::read_to_string(&path).expect("a source");
+            if !text.contains("pub struct") && !text.contains("pub enum") {
+                continue;
+            }
+            let file = syn::parse_file(&text).expect("Rust");
             for name in closed_types(&file.items) {
                 let line = format!("{} {name}", package.expect("a name"));
                 match released.iter().position(|known| *known == line) {

@@ -46,7 +46,11 @@ pub(crate) fn find_in_project(root: &Path, kind: Kind) -> Inventory {
         if LEFT_OUT.iter().any(|(left_out, _)| is_at(left_out, &name)) {
             continue;
         }
-        found.extend(of(&text, &name, kind));
+        // Parsing takes most of the time, and most files have neither kind.
+        let words = if kind == Kind::Unsafe { &["unsafe"][..] } else { &ORDERINGS };
+        if words.iter().any(|word| text.contains(word)) {
+            found.extend(of(&text, &name, kind));
+        }
     }
     found
 }

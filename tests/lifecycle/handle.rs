@@ -93,6 +93,7 @@ fn a_producer_reports_that_its_running_was_dropped() {
 /// A game loop publishes during a frame and polls at the end of the frame. In one frame, it publishes one
 /// event more than the ring holds.
 #[test]
+#[ignore = "waits 5 s for the error"]
 fn a_thread_that_publishes_and_polls_gets_an_error_when_the_ring_is_full() {
     within("one thread", || {
         let pipeline = disruptor! { event: u64; ring: 8; frame { poll: release }; < frame > };
@@ -175,6 +176,7 @@ fn joins_with_a_live_producer() {
 
 #[test]
 #[cfg(not(feature = "tracing"))]
+#[ignore = "waits 4 s for the message"]
 fn a_join_with_a_live_producer_logs_what_it_waits_for() {
     let program = std::env::current_exe().expect("it runs");
     let arguments = ["--ignored", "--exact", "--nocapture", "handle::joins_with_a_live_producer"];

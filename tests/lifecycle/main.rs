@@ -1,4 +1,5 @@
-//! Tests the lifecycle of a pipeline: idling, draining, halting and dropping. Also tests wait strategies.
+//! Tests the lifecycle of a pipeline: idling, draining, halting and dropping. Also tests wait strategies,
+//! and what a pipeline reports about itself.
 #![forbid(unsafe_code)]
 
 #[macro_use]
@@ -10,4 +11,5 @@ mod ends;
 mod handle;
 mod idle;
 mod lifecycle;
+mod observing;
 mod waits;

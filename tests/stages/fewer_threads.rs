@@ -94,71 +94,80 @@ fn cursors(monitor: &Monitor) -> Vec<(&'static str, Sequence)> {
     monitor.stages().iter().map(|stage| (stage.stage, stage.cursor)).collect()
 }
 
+/// Runs a scenario with one to seven threads. Without `STRESS`, only two of these pipelines are compiled.
 macro_rules! with_each_number_of_threads {
-    ($($name:ident: $threads:literal)*) => {$(
-        mod $name {
-            use super::*;
-
-            #[test]
-            fn every_stage_handles_each_event_after_the_stages_before_it() {
-                within("order", || {
-                    macro_rules! under {
-                        ($wait:ident) => {
-                            let script = StageScript::default();
-                            let (monitor, plan, ended) = run!($threads, $wait, single, script, publish_all);
-                            ended.expect("no stage fails");
-                            assert_eq!(plan.threads.len(), $threads, "{plan}");
-                            let stages: usize = plan.threads.iter().map(|thread| thread.stages.len()).sum();
-                            assert_eq!(stages, 7, "{plan}");
-                            assert!(cursors(&monitor).iter().all(|(_, cursor)| *cursor == 20_000));
-                        };
-                    }
-                    under!(Yielding);
-                    under!(Blocking);
-                });
-            }
-
-            #[test]
-            fn no_stage_handles_an_event_whose_write_panicked() {
-                within("gaps", || {
-                    let script = StageScript::default();
-                    let (monitor, _, ended) = run!($threads, Blocking, multi, script, publish_with_gaps);
-                    ended.expect("no stage fails");
-                    for row in monitor.snapshot().stages {
-                        assert_eq!(row.cursor, 4_000, "{}", row.stage);
-                        let gaps = (0..4_000).filter(|event| event % 13 == 5).count() as u64;
-                        assert_eq!(row.counters.events, 4_000 - gaps);
-                    }
-                });
-            }
-
-            #[test]
-            fn a_failure_of_any_stage_ends_the_pipeline_and_no_later_stage_passes_it() {
-                within("failure", || {
-                    for fails in 0..7 {
-                        let script = StageScript { fails: Some((fails, 101)), ..StageScript::default() };
-                        let (monitor, _, ended) = run!($threads, Blocking, single, script, publish_all);
-                        let failure = ended.expect_err("a failure");
-                        assert_eq!((failure.stage(), failure.sequence()), (STAGES[fails].0, 101));
-                        let stages = cursors(&monitor);
-                        assert!(monitor.stages().iter().all(|stage| stage.ended));
-                        let cursor = |stage: usize| {
-                            stages.iter().find(|(name, _)| *name == STAGES[stage].0).expect("a stage").1
-                        };
-                        assert_eq!(cursor(fails), 101);
-                        for (stage, (name, upstreams)) in STAGES.iter().enumerate() {
-                            for upstream in *upstreams {
-                                assert!(cursor(stage) <= cursor(*upstream), "{name} in {stages:?}");
-                            }
-                        }
-                    }
-                });
-            }
+    ($scenario:ident) => {
+        with_each_number_of_threads!($scenario: 1 2 3 4 5 6 7)
+    };
+    ($scenario:ident: $($threads:literal)*) => {$(
+        if const { crate::common::STRESS || matches!($threads, 1 | 3) } {
+            within(concat!(stringify!($scenario), ", threads: ", $threads), || $scenario!($threads));
         }
     )*};
 }
 
-with_each_number_of_threads! { one: 1 two: 2 three: 3 four: 4 five: 5 six: 6 seven: 7 }
+#[test]
+fn every_stage_handles_each_event_after_the_stages_before_it() {
+    macro_rules! in_order {
+        ($threads:literal) => {{
+            in_order!($threads, Yielding);
+            in_order!($threads, Blocking);
+        }};
+        ($threads:literal, $wait:ident) => {
+            let script = StageScript::default();
+            let (monitor, plan, ended) = run!($threads, $wait, single, script, publish_all);
+            ended.expect("no stage fails");
+            assert_eq!(plan.threads.len(), $threads, "{plan}");
+            let stages: usize = plan.threads.iter().map(|thread| thread.stages.len()).sum();
+            assert_eq!(stages, 7, "{plan}");
+            assert!(cursors(&monitor).iter().all(|(_, cursor)| *cursor == 20_000), "{plan}");
+        };
+    }
+    with_each_number_of_threads!(in_order);
+}
+
+#[test]
+fn no_stage_handles_an_event_whose_write_panicked() {
+    macro_rules! gaps {
+        ($threads:literal) => {{
+            let script = StageScript::default();
+            let (monitor, plan, ended) = run!($threads, Blocking, multi, script, publish_with_gaps);
+            ended.expect("no stage fails");
+            for row in monitor.snapshot().stages {
+                assert_eq!(row.cursor, 4_000, "{} in {plan}", row.stage);
+                let gaps = (0..4_000).filter(|event| event % 13 == 5).count() as u64;
+                assert_eq!(row.counters.events, 4_000 - gaps, "{plan}");
+            }
+        }};
+    }
+    with_each_number_of_threads!(gaps);
+}
+
+#[test]
+fn a_failure_of_any_stage_ends_the_pipeline_and_no_later_stage_passes_it() {
+    macro_rules! each_fails {
+        ($threads:literal) => {
+            for fails in 0..7 {
+                let script = StageScript { fails: Some((fails, 101)), ..StageScript::default() };
+                let (monitor, plan, ended) = run!($threads, Blocking, single, script, publish_all);
+                let failure = ended.expect_err("a failure");
+                assert_eq!((failure.stage(), failure.sequence()), (STAGES[fails].0, 101), "{plan}");
+                let stages = cursors(&monitor);
+                assert!(monitor.stages().iter().all(|stage| stage.ended), "{plan}");
+                let cursor = |stage: usize| {
+                    stages.iter().find(|(name, _)| *name == STAGES[stage].0).expect("a stage").1
+                };
+                assert_eq!(cursor(fails), 101, "{plan}");
+                for (stage, (name, upstreams)) in STAGES.iter().enumerate() {
+                    for upstream in *upstreams {
+                        assert!(cursor(stage) <= cursor(*upstream), "{name} in {stages:?} of {plan}");
+                    }
+                }
+            }
+        };
+    }
+    with_each_number_of_threads!(each_fails);
+}
 
 #[test]
 fn the_run_plan_lists_the_stages_that_share_a_thread() {

@@ -89,21 +89,22 @@ macro_rules! pipeline {
 /// Each stage sees every event in order, in rings of several sizes.
 fn every_stage_sees_all_events_in_order(wait: impl Wait + Clone, events: i64) {
     macro_rules! rings {
-        ($producers:ident, $($ring:tt)*) => {$(
-            let own = wait.clone();
-            within(concat!("in order, ", stringify!($producers), ", ", $ring), move || {
-                let script = StageScript::new(usize::MAX, false);
-                let (mut producer, running) =
-                    pipeline!(script, own, $producers, $ring, $ring).spawn().expect("starts");
-                (0..events).for_each(|n| assert_eq!(producer.publish(|_| {}).expect("open"), n));
-                drop(producer);
-                running.join().map(drop).expect("no stage fails");
-                assert_eq!(script.handled(), [events; 6]);
-            });
+        ($($producers:ident $ring:tt)*) => {$(
+            if const { crate::common::STRESS || $ring == 64 } {
+                let own = wait.clone();
+                within(concat!("in order, ", stringify!($producers), ", ", $ring), move || {
+                    let script = StageScript::new(usize::MAX, false);
+                    let (mut producer, running) =
+                        pipeline!(script, own, $producers, $ring, $ring).spawn().expect("starts");
+                    (0..events).for_each(|n| assert_eq!(producer.publish(|_| {}).expect("open"), n));
+                    drop(producer);
+                    running.join().map(drop).expect("no stage fails");
+                    assert_eq!(script.handled(), [events; 6]);
+                });
+            }
         )*};
     }
-    rings!(single, 1 2 64);
-    rings!(multi, 1 2 64);
+    rings!(single 1 single 2 single 64 multi 1 multi 2 multi 64);
 }
 
 /// Each stage fails once with an error and once with a panic, while a producer waits on a full ring. Upstream
@@ -151,7 +152,7 @@ macro_rules! in_order {
         every_stage_sees_all_events_in_order(BusySpin.into_few_types(), 24)
     };
     ($wait:expr) => {
-        every_stage_sees_all_events_in_order(($wait).into_few_types(), 8_000)
+        every_stage_sees_all_events_in_order(($wait).into_few_types(), testkit::scaled(8_000))
     };
 }
 test_macros_with_each_wait!(in_order);

@@ -269,7 +269,8 @@ fn run(seed: u64) -> Vec<String> {
 #[test]
 fn every_event_is_delivered_filtered_rejected_or_dead_and_the_counts_add_up() {
     within("every event is accounted for", || {
-        let seeds = std::env::var("DISRUPTOR_SEEDS").map_or(3, |seeds| seeds.parse().expect("a number"));
+        let seeds = std::env::var("DISRUPTOR_SEEDS")
+            .map_or(testkit::scaled(3), |seeds| seeds.parse().expect("a number"));
         // A lost event is worse than a wrong count, so wrong counts are only reported after all seeds have
         // run.
         let wrong: Vec<_> = (1..=seeds).flat_map(run).collect();

@@ -40,6 +40,7 @@ fn an_id_names_one_input_and_never_another() {
 }
 
 #[test]
+#[ignore = "a stress run"]
 fn an_input_longer_than_the_window_of_ids_is_never_published_twice() {
     let mut server = Server::start();
     let file = server.directory.path().join("day.ndjson");

@@ -12,6 +12,7 @@ mod backup;
 mod check;
 mod groups;
 mod ids;
+mod killed;
 mod local;
 mod manage;
 mod program;

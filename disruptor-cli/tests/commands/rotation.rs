@@ -276,7 +276,7 @@ fn run_model(uses_logrotate: bool) {
     // Wait until each input has scanned its directory once. An input would treat files that were rotated
     // before its first scan as old files.
     logs.iter_mut().for_each(|log| log.verify(server.as_ref().expect("it runs")));
-    for _ in 0..ROUNDS {
+    for _ in 0..testkit::scaled(ROUNDS) {
         for log in &mut logs {
             let operation = match (rng.u8(..100), &server) {
                 (..40, _) => {

@@ -60,6 +60,7 @@ fn send(mut stream: TcpStream, method: &str, path: &str, body: &str) -> String {
 }
 
 #[test]
+#[ignore = "a stress run"]
 fn pipelines_with_dead_letters_and_file_stages_can_wake_at_the_limit_and_reopen() {
     let mut server = start(96, 96);
     let definition = |number: usize, more: &str| {

@@ -276,6 +276,7 @@ fn cost_of_death(network: &mut Network, victim: usize) -> Cost {
 /// `docs/operating/membership.md` states these limits. To see the variance, use more seeds: `SEEDS=20 cargo
 /// test … -- --nocapture`.
 #[test]
+#[ignore = "a stress run"]
 fn a_thousand_nodes_know_a_dead_one_within_the_stated_intervals_and_packets() {
     let seeds = std::env::var("SEEDS").map_or(1, |seeds| seeds.parse().unwrap());
     for seed in 0..seeds {

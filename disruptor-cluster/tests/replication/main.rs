@@ -1,5 +1,5 @@
-//! Replicated streams with a real nats-server: `ci/nats cargo test -p disruptor-cluster --
-//! --include-ignored`.
+//! Replicated streams with a real nats-server: `ci/nats cargo test -p disruptor-cluster --test
+//! replication -- --include-ignored`.
 
 mod failover;
 mod nodes;

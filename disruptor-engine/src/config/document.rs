@@ -328,6 +328,7 @@ help: write `url`";
     }
 
     #[test]
+    #[ignore = "a stress run"]
     fn endless_nesting_is_refused() {
         let steps: String = (0..5_000).map(|depth| format!("{}a:\n", " ".repeat(depth))).collect();
         for text in ["[".repeat(100_000), "{\"a\":".repeat(100_000), "- ".repeat(100_000), steps] {

@@ -1,6 +1,7 @@
-//! Tests that can share a process. Tests that start or observe processes are in the parent directory.
+//! Tests that can share a process. The tests in the parent directory need Cargo features.
 
 mod agents;
+mod agents_memory;
 mod agents_random;
 mod agents_state;
 mod backup;
@@ -9,5 +10,6 @@ mod groups;
 mod idle;
 mod replica;
 mod sourcing;
+mod stream;
 mod supervise;
 mod tasks;

@@ -147,7 +147,8 @@ fn round() {
 
 #[test]
 fn last_stage_gets_whole_events_in_order_whoever_is_killed() {
-    let kills: u32 = env::var("KILLS").map_or(100, |kills| kills.parse().expect("KILLS is a number"));
+    let kills: u32 =
+        env::var("KILLS").map_or(testkit::scaled(100), |kills| kills.parse().expect("KILLS is a number"));
     for _ in 0..kills.div_ceil(10) {
         within("last stage gets whole events in order whoever is killed", round);
     }

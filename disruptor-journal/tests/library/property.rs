@@ -33,7 +33,7 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 60, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: testkit::scaled(60), ..ProptestConfig::default() })]
 
     #[test]
     fn a_journal_has_the_same_events_as_a_vector(

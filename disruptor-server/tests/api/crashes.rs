@@ -179,6 +179,7 @@ fn a_stage_that_is_blocked_during_another_stages_crashes_is_not_blamed() {
 }
 
 #[test]
+#[ignore = "waits 12 s for the restarts"]
 fn kills_during_one_event_halt_its_stage_until_an_operator_starts_it() {
     within("kills during one event halt its stage", || {
         let mut server = Supervised::start(&[("other", "[1, 2]"), ("orders", "[1, \"kill\", 2]")]);

@@ -149,6 +149,7 @@ fn websockets_close_with_a_code() {
 }
 
 #[test]
+#[ignore = "waits 15 s for a heartbeat"]
 fn quiet_followers_get_heartbeats_that_their_parsers_skip() {
     within("quiet followers get heartbeats", || {
         let scratch = tempfile::tempdir().expect("a directory");

@@ -511,6 +511,7 @@ fn a_client_that_sends_too_many_requests_is_told_when_to_come_again() {
 }
 
 #[test]
+#[ignore = "a stress run"]
 fn a_slow_reader_holds_up_nobody() {
     let scratch = tempfile::tempdir().expect("a directory");
     let server = start(scratch.path());

@@ -53,6 +53,7 @@ fn a_stage_that_is_added_again_and_fails_differently_opens_a_new_letter() {
 }
 
 #[test]
+#[ignore = "a stress run"]
 fn pages_of_letters_skip_settled_letters_and_end_at_a_size() {
     within("pages of dead letters", || {
         let scratch = tempfile::tempdir().expect("a directory");

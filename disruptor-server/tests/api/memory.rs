@@ -106,6 +106,7 @@ fn requests_that_exceed_the_budget_together_take_turns() {
 }
 
 #[test]
+#[ignore = "waits 10 s for the sender to count as slow"]
 fn a_slow_sender_gives_way_and_never_delays_small_requests() {
     let line = format!("\"{}", "x".repeat(3 * MIB));
     for (media, begun, held) in [(JSON, &line[..100_000], 10 * MIB), (LINES, &line[..], 2 * line.len())] {

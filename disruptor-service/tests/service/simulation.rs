@@ -150,6 +150,7 @@ fn it_finds_a_stage_that_reads_the_clock() {
 }
 
 #[test]
+#[ignore = "waits 5 s for the real clock"]
 fn a_pause_finds_a_stage_that_reads_the_clock_in_seconds() {
     let simulation = counter(|_| now().as_secs());
     let fault = simulation.replay("call 0x0100000000000000\npause").expect_err("the second has changed");

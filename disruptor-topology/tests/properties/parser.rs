@@ -137,6 +137,7 @@ fn typo() -> impl Strategy<Value = Typo> {
 
 /// Nobody writes such chains by hand, but a code generator might.
 #[test]
+#[ignore = "a stress run"]
 fn very_long_and_very_deep_chains_are_reported_as_errors() {
     testkit::within("reading long bodies", read_long_bodies);
 }

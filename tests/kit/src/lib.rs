@@ -5,12 +5,14 @@
 mod activity;
 mod fuzz;
 mod nats;
+mod stress;
 mod waits;
 
 use std::net::TcpListener;
 
 pub use fuzz::fuzz;
 pub use nats::Nats;
+pub use stress::scaled;
 pub use waits::{LONG, Patience, skip, until, wait, within};
 
 /// Returns a TCP port on loopback that was free a moment ago.

@@ -82,6 +82,12 @@ impl Patience {
 /// If the scenario panics or hangs. A hung scenario's thread is leaked, and the other tests continue.
 #[track_caller]
 pub fn within<T: Send + 'static>(what: &str, scenario: impl FnOnce() -> T + Send + 'static) -> T {
+    within_boxed(what, Box::new(scenario))
+}
+
+/// The box keeps the code that starts a thread from being compiled again for each test.
+#[track_caller]
+fn within_boxed<T: Send + 'static>(what: &str, scenario: Box<dyn FnOnce() -> T + Send>) -> T {
     let (done, finished) = mpsc::channel();
     let thread = thread::spawn(move || {
         // If the scenario hung, the test has already failed, and the receiver is gone.

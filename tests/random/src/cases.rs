@@ -7,7 +7,7 @@ use proptest::test_runner::Config;
 pub(crate) fn config(cases: u32) -> Config {
     let said = std::env::var("PROPTEST_CASES").ok().and_then(|said| said.parse().ok());
     Config {
-        cases: said.unwrap_or(cases),
+        cases: said.unwrap_or(testkit::scaled(cases)),
         failure_persistence: None,
         max_shrink_time: 30_000,
         ..Config::default()

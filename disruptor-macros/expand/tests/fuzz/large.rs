@@ -72,6 +72,7 @@ const PLACES: &[(&str, &str)] = &[
 ];
 
 #[test]
+#[ignore = "a stress run"]
 fn deep_nesting_does_not_overflow_the_stack() {
     for (before, after) in PLACES {
         for delimiter in [Delimiter::Parenthesis, Delimiter::Brace, Delimiter::Bracket, Delimiter::None] {
@@ -108,6 +109,7 @@ fn replace(tokens: TokenStream, with: &TokenStream) -> TokenStream {
 }
 
 #[test]
+#[ignore = "a stress run"]
 fn long_declarations_do_not_hang() {
     let many = std::env::var("LARGE").map_or(1_000, |many| many.parse().expect("a number"));
     let lines = |line: fn(usize) -> String| (0..many).map(line).collect::<String>();

@@ -15,7 +15,7 @@ use proptest::test_runner::Config;
 fn config(cases: u32) -> Config {
     let from_environment = std::env::var("PROPTEST_CASES").ok().and_then(|cases| cases.parse().ok());
     Config {
-        cases: from_environment.unwrap_or(cases),
+        cases: from_environment.unwrap_or(testkit::scaled(cases)),
         failure_persistence: None,
         max_shrink_time: 30_000,
         ..Config::default()

@@ -11,6 +11,7 @@ const SELL: &str = r#"{"account": 1, "symbol": "ACME", "side": "sell", "price": 
 const BUY: &str = r#"{"account": 2, "symbol": "ACME", "side": "buy", "price": 10000, "quantity": 5}"#;
 
 #[test]
+#[ignore = "a stress run"]
 fn an_exchange_that_is_killed_many_times_ends_with_the_same_books_and_trades() {
     within("an exchange that is killed many times ends with the same books and trades", || {
         let scratch = tempfile::tempdir().expect("a directory");

@@ -1,9 +1,6 @@
 //! What a pipeline reports about itself: counters, batch sizes, and snapshots in every state.
-#![forbid(unsafe_code)]
 
-mod common;
-
-use common::{Gate, until, until_ended, within};
+use crate::common::{Gate, until, until_ended, within};
 use disruptor_pipeline::{Monitor, Sequence, Snapshot, StageCounters, StateSnapshot, disruptor};
 
 fn counters(monitor: &Monitor, stage: &str) -> StageCounters {

@@ -300,7 +300,7 @@ fn another_process_reads_committed_events() {
         let mut publisher = stream.publisher();
         publish(&mut publisher, 0..10);
         let mut child = std::process::Command::new(std::env::current_exe().expect("this test"))
-            .args(["another_process_reads_committed_events", "--exact"])
+            .args(["stream::another_process_reads_committed_events", "--exact"])
             .env(DIRECTORY, scratch.path())
             .stdout(std::process::Stdio::null())
             .spawn()

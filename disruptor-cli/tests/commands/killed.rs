@@ -1,7 +1,7 @@
 //! Kills the server at random moments under load. Every acknowledged event must be there afterwards, once and
 //! in order, and readers must be able to resume.
 //!
-//! `KILLS=100 cargo test -p disruptor-cli --test killed -- --nocapture` kills it a hundred times.
+//! `KILLS=100 cargo test -p disruptor-cli --test commands killed -- --nocapture` kills it a hundred times.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, Read, Write};

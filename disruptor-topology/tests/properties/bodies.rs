@@ -2,7 +2,7 @@
 
 use disruptor_topology::{Concern, parse};
 
-include!("data/arrow_bodies.rs");
+include!("../data/arrow_bodies.rs");
 
 /// Returns the names and arrows of a body in the notation of the table.
 fn names_and_arrows(body: &str) -> String {

@@ -1,7 +1,5 @@
 //! Runs the small examples and compares their output.
 
-mod common;
-
 use std::process::Command;
 
 /// Runs an example and returns its output.
@@ -10,7 +8,7 @@ fn output(example: &str) -> String {
     let test = std::env::current_exe().expect("this test's path");
     let path = test.ancestors().nth(2).expect("target/PROFILE").join("examples").join(example);
     assert!(path.exists(), "{} is missing: run `cargo build --examples`", path.display());
-    let ran = common::within(example, move || Command::new(path).output().expect("it starts"));
+    let ran = testkit::within(example, move || Command::new(path).output().expect("it starts"));
     assert!(ran.status.success(), "{ran:?}");
     String::from_utf8(ran.stdout).expect("UTF-8")
 }
