@@ -2,17 +2,16 @@
 
 import argparse
 import json
-import re
 import subprocess
 import sys
 import tempfile
 from pathlib import Path
 
-import data
 import flags
 import schemas
+import stored
 import surface
-from server import BrokenPromiseError, serve
+from server import API, BrokenPromiseError, Programs
 
 ROOT = Path(__file__).resolve().parents[2]
 RELEASES = ROOT / "ci/released"
@@ -20,64 +19,73 @@ RELEASES = ROOT / "ci/released"
 DASHBOARD, OPENAPI = "/", "/api/v1/openapi.json"
 
 
-def surface_of(program: Path) -> surface.Surface:
-    """Return what the program offers. The engine's schema is a file, which a test keeps up to date."""
-    with tempfile.TemporaryDirectory() as directory, serve(program, Path(directory)) as server:
-        server.call("GET", DASHBOARD)
-        api = json.loads(server.call("GET", OPENAPI))
-        server.call("POST", data.API, json.dumps({"name": "one", "stages": {"all": {"filter": "true"}}}))
-        metrics = set(re.findall(r"^# TYPE (\S+)", server.call("GET", "/metrics"), re.MULTILINE))
-    config = json.loads(subprocess.check_output([program, "config", "schema"]))
+def surface_of(programs: Programs) -> surface.Surface:
+    """Return what the programs offer. The engine's schema is a file, which a test keeps up to date."""
+    metrics: set[str] = set()
+    for is_service in (True, False):
+        with (
+            tempfile.TemporaryDirectory() as directory,
+            programs.serve(Path(directory), service=is_service) as server,
+        ):
+            server.call("GET", DASHBOARD)
+            server.call("GET", "/health")
+            api = json.loads(server.call("GET", OPENAPI))
+            server.call("POST", API, json.dumps({"name": "one", "stages": {"all": {"filter": "true"}}}))
+            server.call("PUT", f"{API}/one/groups/workers", "{}")
+            metrics |= server.metrics()
+    config = json.loads(subprocess.check_output([programs.disruptor, "config", "schema"]))
     return (
         schemas.of_api(api)
         | {("metrics", "has"): metrics}
         | schemas.of_config("server", config)
         | schemas.of_config("engine", json.loads((ROOT / "schemas/engine.schema.json").read_text()))
-        | flags.of_program(program)
+        | flags.of_program(programs.disruptor, "disruptor")
+        | flags.of_program(programs.warehouse, "service")
     )
 
 
-def record(program: Path, release: Path) -> None:
-    """Write what a released program promises into a new directory."""
+def record(programs: Programs, release: Path) -> None:
+    """Write what released programs promise into a new directory."""
     release.mkdir(parents=True)
-    (release / "surface.tsv").write_text(surface.to_text(surface_of(program)))
-    data.write(program, release / "data.tar.gz")
-    seen = data.observe(program, release / "data.tar.gz")
-    lines = (f"{json.dumps(request)}: {json.dumps(response)}" for request, response in seen.items())
-    (release / "responses.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")
+    (release / "surface.tsv").write_text(surface.to_text(surface_of(programs)))
+    stored.record(programs, release)
 
 
-def check(program: Path) -> None:
-    """Compare the program with each release."""
-    current = surface_of(program)
-    releases = sorted(RELEASES.iterdir())
-    for release in releases:
+def check(programs: Programs) -> None:
+    """Compare the programs with each release."""
+    current = surface_of(programs)
+    for release in sorted(path for path in RELEASES.iterdir() if path.is_dir()):
         released = surface.from_text((release / "surface.tsv").read_text())
-        responses = json.loads((release / "responses.json").read_text())
-        broken = [
-            *surface.breaks(released, current),
-            *data.differences("stored data:", responses, data.observe(program, release / "data.tar.gz")),
-        ]
+        broken = [*surface.breaks(released, current), *stored.breaks(programs, release)]
         if broken:
             hint = "Restore these. After a rename, keep the old name as a visible alias."
             raise BrokenPromiseError("\n".join([f"users of {release.name} would break:", *broken, hint]))
-        print(f"promises: {len(released)} promises of {release.name} hold, and its data opens whole")
+        kinds = ", ".join(stored.kinds_of(release))
+        print(f"promises: {len(released)} promises of {release.name} hold, and its data opens whole: {kinds}")
+
+
+def existing(name: str) -> Path:
+    """Return the absolute path of a program."""
+    if not Path(name).is_file():
+        message = f"there is no program {name}: `.ci/run setup promises` builds and checks all of them"
+        raise argparse.ArgumentTypeError(message)
+    return Path(name).resolve()
 
 
 def main() -> None:
     """Check or record, as the arguments say."""
     parser = argparse.ArgumentParser(prog="python3 ci/promises", description=__doc__)
-    parser.add_argument("program", type=Path, help="such as target/debug/disruptor")
-    parser.add_argument("--record", metavar="COMMIT", help="store the promises of this program as a release")
+    parser.add_argument("disruptor", type=existing, help="such as target/debug/disruptor")
+    parser.add_argument("warehouse", type=existing, help="the service in ci/warehouse, of the same version")
+    parser.add_argument("nats", type=existing, help="a nats-server, such as the one that ci/nats prints")
+    parser.add_argument("--record", metavar="COMMIT", help="store the programs' promises as a release")
     arguments = parser.parse_args()
-    program = arguments.program.resolve()
-    if not program.is_file():
-        parser.error(f"there is no program {program}: run `cargo build -p disruptor-cli`")
+    programs = Programs(arguments.disruptor, arguments.warehouse, arguments.nats)
     try:
         if arguments.record:
-            record(program, RELEASES / arguments.record)
+            record(programs, RELEASES / arguments.record)
         else:
-            check(program)
+            check(programs)
     except (BrokenPromiseError, OSError, ValueError) as error:
         sys.exit(f"promises: {error}")
 

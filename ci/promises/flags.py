@@ -49,14 +49,14 @@ def subcommands(text: str) -> list[str]:
     return [name for name in names if name != "help"]
 
 
-def of_program(program: Path) -> Surface:
-    """Return all commands of the program with their flags and arguments."""
+def of_program(program: Path, called: str) -> Surface:
+    """Return all commands of the program with their flags and arguments, under the name `called`."""
     surface: Surface = {}
     pending: list[list[str]] = [[], *HIDDEN_COMMANDS]
     while pending:
         words = pending.pop()
         ran = subprocess.run([program, *words, "--help"], capture_output=True, text=True, env={}, check=False)
         if ran.returncode == 0:
-            surface |= of_help(" ".join(["disruptor", *words]), ran.stdout)
+            surface |= of_help(" ".join([called, *words]), ran.stdout)
             pending += [[*words, name] for name in subcommands(ran.stdout)]
     return surface

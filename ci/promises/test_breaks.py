@@ -3,8 +3,8 @@
 import unittest
 from typing import Any
 
-import data
 import flags
+import responses
 import schemas
 import surface
 
@@ -90,4 +90,4 @@ class Breaks(unittest.TestCase):
             ([{}], ["a [0] n: is gone"]),
             ([], ["a: had 1 items, and has 0"]),
         ]:
-            self.assertEqual(list(data.differences("a", [{"n": 1}], now)), expected)
+            self.assertEqual(list(responses.differences("a", [{"n": 1}], now)), expected)
