@@ -20,8 +20,9 @@ EVENTS_PER_CONNECTION = 60
 
 def call(url: str, body: object) -> None:
     """Post JSON to the server."""
-    request = urllib.request.Request(url, json.dumps(body).encode(), {"Content-Type": "application/json"})
-    urllib.request.urlopen(request).close()
+    headers = {"Content-Type": "application/json"}
+    # The URL is always that of our own server.
+    urllib.request.urlopen(urllib.request.Request(url, json.dumps(body).encode(), headers)).close()  # noqa: S310
 
 
 def fill(api: str, name: str, stage: dict[str, object], events: int) -> None:
@@ -36,6 +37,7 @@ def fill(api: str, name: str, stage: dict[str, object], events: int) -> None:
 async def main() -> None:
     """Print the rate for several values of `concurrency`."""
     times: list[float] = []
+    delivered = asyncio.Semaphore(0)
 
     async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
@@ -44,6 +46,7 @@ async def main() -> None:
                 await asyncio.sleep(HANDLER_SECONDS)
                 writer.write(b"HTTP/1.1 204 No Content\r\n\r\n")
                 times.append(time.monotonic())
+                delivered.release()
         except (asyncio.IncompleteReadError, ConnectionError):
             writer.close()
 
@@ -53,7 +56,7 @@ async def main() -> None:
         address = f"127.0.0.1:{probe.getsockname()[1]}"
     with tempfile.TemporaryDirectory() as directory:
         config = Path(directory, "config.json")
-        config.write_text(json.dumps({"allow": {"targets": [target]}}))
+        await asyncio.to_thread(config.write_text, json.dumps({"allow": {"targets": [target]}}))
         options = [f"--bind={address}", f"--data={directory}/data", f"--config={config}"]
         server = await asyncio.create_subprocess_exec(sys.argv[1], "serve", *options)
         try:
@@ -61,15 +64,15 @@ async def main() -> None:
             for concurrency in (1, 8, 32, 128):
                 times.clear()
                 events = EVENTS_PER_CONNECTION * concurrency
-                stage = {
+                stage: dict[str, object] = {
                     "url": f"http://{target}/",
                     "concurrency": concurrency,
                     "secret": "whsec_" + "A" * 32,
                 }
                 api = f"http://{address}/api/v1/disruptor"
                 await asyncio.to_thread(fill, api, f"hooks-{concurrency}", stage, events)
-                while len(times) < events:
-                    await asyncio.sleep(0.1)
+                for _ in range(events):
+                    await delivered.acquire()
                 rate = events / (times[-1] - times[0] + HANDLER_SECONDS)
                 print(f"concurrency {concurrency}: {rate:.0f} events/s", flush=True)
         finally:

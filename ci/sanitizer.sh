@@ -2,7 +2,7 @@
 # unstable and the standard library isn't instrumented.
 
 target=x86_64-unknown-linux-gnu
-export RUSTC_BOOTSTRAP=1
+export RUSTC_BOOTSTRAP=1 STRESS=1
 
 cannot_run() {
   echo "$name: can't run: $1" >&2

@@ -10,24 +10,38 @@ step_format() {
   cargo fmt --manifest-path fuzz/Cargo.toml --check
 }
 
+# Lists the files that match a pathspec or have this first line, so that no new script escapes a check.
+scripts() {
+  {
+    git -c core.quotePath=false ls-files --cached --others --exclude-standard -- "$1"
+    git -c core.quotePath=false grep --untracked -nIE "$2" | sed -n 's/^\([^:]*\):1:.*/\1/p'
+  } | sed 's|^|./|' | sort -u
+}
+
 step_lint() {
-  need shellcheck ruff mypy
-  local scripts
-  local older=(api asan cluster fuzz instructions loom lost-writes miri mutations package page shuttle tsan)
-  mapfile -t scripts < <(git grep --untracked -lE '^(#!.*(bash|/sh)|# shellcheck shell=bash)$' -- \
-    .ci ci packaging "${older[@]/#/:!ci/}")
-  shellcheck --external-sources "${scripts[@]}"
-  ruff check --no-cache ci ci/soak disruptor-server/tests/clients
-  ruff format --no-cache --check ci ci/soak disruptor-server/tests/clients
-  mypy --strict --cache-dir "${target:?}/mypy" disruptor-server/tests/clients
-  mypy --strict --cache-dir "${target:?}/mypy" ci/idle.py ci/soak
-  mypy --strict --cache-dir "${target:?}/mypy" ci/moved.py ci/passes.py ci/promises ci/reference.py \
-    ci/tutorial.py
+  need actionlint mypy ruff shellcheck
+  local shell python directory
+  # These scripts are older than this step.
+  local exempt='^\./(benches/compile-time/measure|ci/(checked\.sh|cluster|miri|package|sanitizer\.sh))$'
+  mapfile -t shell < <(scripts '*.sh' '^#(!.*\b(ba|da)?sh\b| shellcheck shell=)' | grep -Ev "$exempt")
+  shellcheck --external-sources "${shell[@]}"
+  actionlint
+
+  mapfile -t python < <(scripts '*.py' '^#!.*\bpython')
+  ruff check --no-cache "${python[@]}"
+  ruff format --no-cache --check "${python[@]}"
+  # Scripts import their neighbours, and names repeat between directories.
+  for directory in $(dirname "${python[@]}" | sort -u); do
+    printf '%s\n' "${python[@]}" | grep -x "${directory//./\\.}/[^/]*" |
+      xargs mypy --strict --scripts-are-modules --cache-dir "${target:?}/mypy/$directory"
+  done
   python3 -m unittest discover --start-directory ci/promises
 }
 
 step_clippy() {
-  cargo clippy --locked --workspace --all-targets --all-features -- -D warnings
+  # `--all-targets` leaves out the test programs that `cargo test` doesn't build.
+  cargo clippy --locked --workspace --lib --bins --tests --test '*' --examples --benches --all-features -- \
+    -D warnings
   # Code that exists only without a feature is in these libraries.
   cargo clippy -p disruptor-runtime -p disruptor-journal -p disruptor-engine -p disruptor-ipc -- -D warnings
 }
@@ -40,25 +54,40 @@ step_docs() {
 
 # The README's test command.
 step_tests() {
+  unset RUST_TEST_THREADS
   cargo test
 }
 
-# Builds what `cargo test` builds, and the harness of `ci/cluster`.
+# Builds what `cargo test` builds, the harness of `ci/cluster`, and the service of `ci/promises`.
 build_programs() {
-  cargo build --quiet --profile test --tests --bins --examples
+  # While `compile_ahead` runs, the programs are built already, and cargo would wait for its lock.
+  [ -n "${compiling_ahead:-}" ] || cargo build --quiet --profile test --tests --bins --examples
 }
 
 step_promises() {
   build_programs
-  python3 ci/promises "$DISRUPTOR"
+  python3 ci/promises "$DISRUPTOR" "$PROGRAMS/warehouse" "$(ci/nats)"
 }
 
-# The ignored tests need a nats-server, except for those of `lost-writes` and `fix` and those that others
-# start.
-step_nats_tests() {
+# The tests that need a nats-server, wait for real time, or are stress runs. The others that are ignored belong
+# to `lost-writes` and `fix`, or are started by other tests.
+step_ignored_tests() {
+  export CARGO_PROFILE_DEV_DEBUG=false # for trybuild, whose project doesn't get our profile
+  export RUST_TEST_THREADS=$((2 * RUST_TEST_THREADS))
   ci/nats cargo test --quiet --tests -- --ignored --exact --skip child \
-    --skip events_that_a_disk_refused_never_count_as_durable --skip handle::joins_with_a_live_producer \
+    --skip handle::joins_with_a_live_producer \
     --skip quickfix::quickfix_trades_and_recovers_gaps_in_both_directions
+  local unbuilt
+  mapfile -t unbuilt < <(unbuilt_tests | grep -vxE 'lost_writes|shuttle|races|memory')
+  ci/nats cargo test --quiet "${unbuilt[@]/#/--test=}" -- --include-ignored
+}
+
+# Lists the test programs that have `test = false`. The four that are left out above have their own steps.
+unbuilt_tests() {
+  cargo metadata --no-deps --format-version 1 | python3 -c '
+import json, sys
+targets = (target for package in json.load(sys.stdin)["packages"] for target in package["targets"])
+print(*{target["name"] for target in targets if target["kind"] == ["test"] and not target["test"]}, sep="\n")'
 }
 
 # The exchange's FIX gateway with a real client. QuickFIX's headers don't compile as C++17.
@@ -67,7 +96,7 @@ step_fix() {
   export QUICKFIX_CLIENT=${target:?}/quickfix-client QUICKFIX_DICTIONARY=${tools:?}/quickfix/FIX44.xml
   c++ -std=c++14 -Wall -Wextra -Werror -Wno-deprecated -o "$QUICKFIX_CLIENT" \
     examples/market/tests/quickfix/client.cpp -lquickfix -pthread
-  cargo test --quiet --test exchange -- --ignored
+  cargo test --quiet --test exchange -- --ignored quickfix
 }
 
 # Short runs of each topology, and of events between processes. The examples check every result.
@@ -98,10 +127,19 @@ members() {
 }
 
 # The features: on their libraries, on disks that fail, and in processes that die at every step. This also
-# takes every package that `cargo test` leaves out.
+# takes every package that `cargo test` and `order` leave out.
 step_feature_tests() {
   local packages
-  mapfile -t packages < <(comm -23 <(members --workspace) <(members))
+  mapfile -t packages < <(comm -23 <(members --workspace --exclude order) <(members))
   packages+=(disruptor-{runtime,journal,crash,engine,ipc,service} market ui)
-  cargo test --all-features "${packages[@]/#/--package=}"
+  cargo test --all-features "${packages[@]/#/--package=}" "$@"
+}
+
+# Compiles for the last three steps, at the lowest priority. It runs beside the steps that mostly wait for
+# servers. Cargo keeps the results, and those three steps report any error.
+compile_ahead() {
+  chrt --idle --pid 0 "$BASHPID"
+  step_feature_tests --no-run
+  step_clippy
+  step_docs
 }
