@@ -60,8 +60,7 @@ step_tests() {
 
 # Builds what `cargo test` builds, the harness of `ci/cluster`, and the service of `ci/promises`.
 build_programs() {
-  # While `compile_ahead` runs, the programs are built already, and cargo would wait for its lock.
-  [ -n "${compiling_ahead:-}" ] || cargo build --quiet --profile test --tests --bins --examples
+  cargo build --quiet --profile test --tests --bins --examples
 }
 
 step_promises() {
@@ -132,14 +131,5 @@ step_feature_tests() {
   local packages
   mapfile -t packages < <(comm -23 <(members --workspace --exclude order) <(members))
   packages+=(disruptor-{runtime,journal,crash,engine,ipc,service} market ui)
-  cargo test --all-features "${packages[@]/#/--package=}" "$@"
-}
-
-# Compiles for the last three steps, at the lowest priority. It runs beside the steps that mostly wait for
-# servers. Cargo keeps the results, and those three steps report any error.
-compile_ahead() {
-  chrt --idle --pid 0 "$BASHPID"
-  step_feature_tests --no-run
-  step_clippy
-  step_docs
+  cargo test --all-features "${packages[@]/#/--package=}"
 }
