@@ -310,7 +310,8 @@ describe("dashboard", { concurrency: 4 }, () => {
       ports.map((port, index) => {
         const words = ["--cluster", "--node", `node-${index}`, "--nats", address];
         words.push("--cluster-bind", `127.0.0.1:${port}`, "--seed", `127.0.0.1:${ports[1 - index]}`);
-        return Server.start({}, {}, words);
+        // Only the test may move the leadership, however slow the machine is.
+        return Server.start({ server: { cluster: { lease: "1 min", balance: false } } }, {}, words);
       }),
     );
     try {
