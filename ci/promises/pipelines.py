@@ -46,6 +46,8 @@ def write(programs: Programs, directory: Path) -> None:
 
 def observe(programs: Programs, directory: Path, seen: Responses) -> None:
     """Read all of the directory, and resume work in it."""
+    # 63fbeac didn't store that stages are stopped, so its backlog must resume without a request.
+    is_stopped = any(directory.glob("data/backlog/stream/consumers/_note-*"))
     with programs.serve(directory, "--config", "config.json") as server:
         for pipeline in PIPELINES:
             seen.note(server, f"GET /{pipeline['name']}/events")
@@ -57,8 +59,8 @@ def observe(programs: Programs, directory: Path, seen: Responses) -> None:
         # Nothing is published, routed, archived or read a second time.
         seen.note(server, "POST /orders/events?key=k&kind=order&correlation=c", ORDERS, key="first")
         seen.note(server, "POST /orders/events?until=archive", '{"quantity": 9, "price": 99}')
-        # Releases after 63fbeac keep stages stopped through a restart.
-        server.call("POST", f"{API}/backlog/start")
+        if is_stopped:
+            server.call("POST", f"{API}/backlog/start")
         server.await_events("backlog", 3)
         with (directory / "input/log.ndjson").open("a") as log:
             log.write('{"line": 3}\n')
