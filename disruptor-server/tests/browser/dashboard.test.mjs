@@ -107,7 +107,7 @@ describe("dashboard", { concurrency: 4 }, () => {
       target.status = 503;
       await server.publish("orders", { quantity: 1 }, { quantity: 2 });
       const alert = await tab.see("#alerts li", "notify can't get past event 0: the target answered 503");
-      assert.match(alert, /since \d\d:\d\d \(\d+ s\)Check that http:\S+ works/);
+      assert.match(alert, /since (\S+ )?\d\d:\d\d \(\d+ s\)Check that http:\S+ works/);
       await tab.see("#pipelines tr", "notify makes no progress");
       assert.match(await tab.page.title(), /^\(\d\) /);
       await tab.click("#alerts a", "Show event 0");
@@ -215,7 +215,7 @@ describe("dashboard", { concurrency: 4 }, () => {
         const value = () => plots[1]?.evaluate((plot) => plot.getAttribute("aria-valuetext"));
         await plots[1]?.focus();
         await tab.press("Home");
-        assert.match((await value()) ?? "", /^0 at \d\d:\d\d$/);
+        assert.match((await value()) ?? "", /^0 at (\S+ )?\d\d:\d\d$/);
         await tab.press("End", "PageUp");
         assert.match((await value()) ?? "", /^4,000 at /);
         await tab.see("figure .value", "4,000 at ");
