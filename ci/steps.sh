@@ -36,6 +36,23 @@ step_lint() {
       xargs mypy --strict --scripts-are-modules --cache-dir "${target:?}/mypy/$directory"
   done
   python3 -m unittest discover --start-directory ci/promises
+  nothing_is_untested
+}
+
+members() {
+  cargo tree --depth 0 --prefix none "$@" | awk 'NF { print $1 }'
+}
+
+# Fails for a package or a test that no step would run.
+nothing_is_untested() {
+  local features untested
+  read -ra features < <(builds_of feature-tests)
+  untested=$(members --workspace --exclude order | grep -vxFf <(members && members "${features[@]}")) || true
+  [ -z "$untested" ] || fail "add $untested to default-members, or to feature-tests in ci/inputs.toml"
+  # Of the programs that need a nats-server, `ignored-tests` runs only the ignored tests.
+  untested=$(git grep -A1 -E '^ *#\[(tokio::)?test' -- 'disruptor-*/tests/cluster*' 'disruptor-*/tests/replicat*' |
+    grep -E '\bfn ') || true
+  [ -z "$untested" ] || fail "add #[ignore] after #[test], or move the test to another program: $untested"
 }
 
 step_clippy() {
@@ -68,17 +85,21 @@ step_promises() {
   python3 ci/promises "$DISRUPTOR" "$PROGRAMS/warehouse" "$(ci/nats)"
 }
 
+# The examples of the documentation, most of which `cargo test` leaves out.
+step_doctests() {
+  cargo test --quiet --doc
+}
+
 # The tests that need a nats-server, wait for real time, or are stress runs. The others that are ignored belong
-# to `lost-writes` and `fix`, or are started by other tests.
+# to `lost-writes`, or are started by other tests.
 step_ignored_tests() {
   export CARGO_PROFILE_DEV_DEBUG=false # for trybuild, whose project doesn't get our profile
   export RUST_TEST_THREADS=$((2 * RUST_TEST_THREADS))
-  ci/nats cargo test --quiet --tests -- --ignored --exact --skip child \
-    --skip handle::joins_with_a_live_producer \
-    --skip quickfix::quickfix_trades_and_recovers_gaps_in_both_directions
   local unbuilt
   mapfile -t unbuilt < <(unbuilt_tests | grep -vxE 'lost_writes|shuttle|races|memory')
-  ci/nats cargo test --quiet "${unbuilt[@]/#/--test=}" -- --include-ignored
+  # One command, because cargo would compile the macros and all their users again without `--tests`.
+  ci/nats cargo test --quiet --tests "${unbuilt[@]/#/--test=}" -- --ignored --exact --skip child \
+    --skip handle::joins_with_a_live_producer
 }
 
 # Lists the test programs that have `test = false`. The four that are left out above have their own steps.
@@ -87,15 +108,6 @@ unbuilt_tests() {
 import json, sys
 targets = (target for package in json.load(sys.stdin)["packages"] for target in package["targets"])
 print(*{target["name"] for target in targets if target["kind"] == ["test"] and not target["test"]}, sep="\n")'
-}
-
-# The exchange's FIX gateway with a real client. QuickFIX's headers don't compile as C++17.
-step_fix() {
-  need c++
-  export QUICKFIX_CLIENT=${target:?}/quickfix-client QUICKFIX_DICTIONARY=${tools:?}/quickfix/FIX44.xml
-  c++ -std=c++14 -Wall -Wextra -Werror -Wno-deprecated -o "$QUICKFIX_CLIENT" \
-    examples/market/tests/quickfix/client.cpp -lquickfix -pthread
-  cargo test --quiet --test exchange -- --ignored quickfix
 }
 
 # Short runs of each topology, and of events between processes. The examples check every result.
@@ -120,16 +132,3 @@ step_api() { build_programs && ci/api; }
 step_page() { build_programs && ci/page; }
 step_clients() { build_programs && ci/clients; }
 step_cluster() { build_programs && ci/cluster; }
-
-members() {
-  cargo tree --depth 0 --prefix none "$@" | awk 'NF { print $1 }' | sort
-}
-
-# The features: on their libraries, on disks that fail, and in processes that die at every step. This also
-# takes every package that `cargo test` and `order` leave out.
-step_feature_tests() {
-  local packages
-  mapfile -t packages < <(comm -23 <(members --workspace --exclude order) <(members))
-  packages+=(disruptor-{runtime,journal,crash,engine,ipc,service} market ui)
-  cargo test --all-features "${packages[@]/#/--package=}"
-}

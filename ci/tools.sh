@@ -25,3 +25,9 @@ need() {
     command -v "$program" >/dev/null || fail "$program not found: run ci/setup"
   done
 }
+
+# Prints cargo's arguments for what a check of ci/inputs.toml compiles.
+builds_of() {
+  python3 -c 'import sys, tomllib; print(*tomllib.load(sys.stdin.buffer)[sys.argv[1]]["builds"])' "$1" \
+    <"$(dirname "${BASH_SOURCE[0]}")/inputs.toml"
+}

@@ -1,5 +1,5 @@
-//! A session with QuickFIX, which checks every message against its FIX 4.4 dictionary. `.ci/run fix` builds
-//! the client in `tests/quickfix`, and runs this test.
+//! A session with QuickFIX, which checks every message against its FIX 4.4 dictionary.
+//! `.ci/run feature-tests` builds the client in `tests/quickfix`, and runs this test.
 
 use std::io::{BufRead, BufReader, Lines, Write};
 use std::path::Path;
@@ -18,7 +18,8 @@ struct Client {
 
 impl Client {
     fn start(port: u16, store: &Path) -> Self {
-        let setting = |name| std::env::var_os(name).unwrap_or_else(|| panic!("`.ci/run fix` sets {name}"));
+        let setting =
+            |name| std::env::var_os(name).unwrap_or_else(|| panic!("`.ci/run feature-tests` sets {name}"));
         let mut program = Command::new(setting("QUICKFIX_CLIENT"));
         program.arg(port.to_string()).arg(store).arg(setting("QUICKFIX_DICTIONARY"));
         let mut process =
@@ -68,7 +69,7 @@ fn order(id: &str, side: u8, quantity: u64, price: &str) -> String {
 }
 
 #[test]
-#[ignore = "needs QuickFIX: run `.ci/run fix`"]
+#[ignore = "needs QuickFIX: run `.ci/run feature-tests`"]
 fn quickfix_trades_and_recovers_gaps_in_both_directions() {
     within("a session with QuickFIX", || {
         let scratch = tempfile::tempdir().expect("a directory");
