@@ -6,7 +6,7 @@
 //! as tokens.
 
 use disruptor_expand::{expansion, for_editor, named_types, service};
-use disruptor_frontend::{clauses, is_named, read_any};
+use disruptor_frontend::{Conditional, clauses, conditional, is_named, read_any};
 use proc_macro2::{Delimiter, Span, TokenStream, TokenTree, token_stream::IntoIter};
 use quote::{quote, quote_spanned};
 
@@ -42,7 +42,7 @@ pub fn declare(input: proc_macro::TokenStream) -> proc_macro::TokenStream {
             }
             __disruptor_expand! { unsafe [#crate_path] #input }
         };
-        declared(crate_path, input, &expansion)
+        declared(crate_path, input, &quote!(declare), &expansion)
     })
 }
 
@@ -52,13 +52,35 @@ pub fn declare(input: proc_macro::TokenStream) -> proc_macro::TokenStream {
 pub fn declare_for_editor(input: proc_macro::TokenStream) -> proc_macro::TokenStream {
     with_crate_path(input, |crate_path, input| {
         let expansion = quote!(#crate_path::__private::expand_for_editor! { unsafe [#crate_path] #input });
-        declared(crate_path, input, &expansion)
+        declared(crate_path, input, &quote!(declare_for_editor), &expansion)
     })
 }
 
-/// Returns the expansion as an expression, or as items if the pipeline has a name.
-fn declared(crate_path: &TokenStream, input: TokenStream, expansion: &TokenStream) -> TokenStream {
-    if !is_named(&input) {
+/// Returns the expansion as an expression, or as items if the pipeline has a name. If the declaration has a
+/// `#[cfg]`, returns a call of the macro `again` with the declaration that the condition selects.
+fn declared(
+    crate_path: &TokenStream,
+    input: TokenStream,
+    again: &TokenStream,
+    expansion: &TokenStream,
+) -> TokenStream {
+    let is_named = is_named(&input);
+    if let Some(Conditional { condition, with, without, .. }) = conditional(&input) {
+        // The conditions select a helper macro for the same reason as in `declare`.
+        let chosen = quote! {
+            #[cfg(#condition)]
+            macro_rules! __disruptor_choose {
+                ($with:tt $without:tt) => { #crate_path::__private::#again! $with };
+            }
+            #[cfg(not(#condition))]
+            macro_rules! __disruptor_choose {
+                ($with:tt $without:tt) => { #crate_path::__private::#again! $without };
+            }
+            __disruptor_choose! { { unsafe [#crate_path] #with } { unsafe [#crate_path] #without } }
+        };
+        return if is_named { chosen } else { quote!({ #chosen }) };
+    }
+    if !is_named {
         return quote!({ #expansion });
     }
     let types = match read_any(input) {

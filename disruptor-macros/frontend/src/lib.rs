@@ -12,7 +12,7 @@ mod fallback;
 mod lower;
 mod parse;
 
-pub use parse::{clauses, is_named, parse};
+pub use parse::{Conditional, clauses, conditional, is_named, parse};
 
 use disruptor_syntax::service::{Service, WRONG_MACRO};
 use disruptor_syntax::{Declaration, Report};

@@ -5,6 +5,7 @@ mod codes;
 mod editor;
 mod errors;
 mod expansion;
+mod expressions;
 mod mistakes;
 mod reference;
 mod services;

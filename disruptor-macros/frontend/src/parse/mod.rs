@@ -5,10 +5,12 @@
 //! Types and expressions are kept as tokens, because rustc checks them better.
 
 mod args;
+mod attributes;
 mod chain;
 mod clause;
 mod depth;
 mod event;
+mod expression;
 mod methods;
 mod named;
 mod next;
@@ -18,6 +20,7 @@ use disruptor_syntax::service::Service;
 use disruptor_syntax::{Body, Location, Report, find, is_joint, is_punct, normalize_spacing, position};
 use proc_macro2::{Span, TokenStream, TokenTree};
 
+pub use attributes::{Conditional, conditional};
 pub(crate) use chain::not_fused;
 pub(crate) use clause::setting;
 
@@ -41,7 +44,7 @@ pub(crate) fn parse_any(input: TokenStream, service: &mut Service, report: &mut 
     let all = normalize_spacing(input);
     let written_names = clause::written_names(&all);
     let mut tokens = Tokens { all, at: 0 };
-    while let Some(token) = tokens.peek() {
+    while let Some(token) = tokens.item(report) {
         if is_punct(token, '<') {
             let Cut { open, inside, close } = tokens.chain();
             let inside = methods::refuse(inside, &mut body, report);
@@ -90,7 +93,7 @@ pub fn clauses(input: TokenStream) -> Vec<Vec<TokenTree>> {
         return clauses;
     }
     let mut tokens = Tokens { all: normalize_spacing(input), at: 0 };
-    while let Some(token) = tokens.peek() {
+    while let Some(token) = tokens.item(&mut ignored) {
         if is_punct(token, '<') {
             let from = tokens.at;
             tokens.chain();
@@ -126,6 +129,12 @@ struct Cut {
 impl Tokens {
     fn peek(&self) -> Option<&TokenTree> {
         self.all.get(self.at)
+    }
+
+    /// Returns the first token of the next clause or chain, after its attributes.
+    fn item(&mut self, report: &mut Report) -> Option<&TokenTree> {
+        self.attributes(report);
+        self.peek()
     }
 
     /// Takes a chain from the tokens.

@@ -7,6 +7,8 @@ use proc_macro2::{Delimiter, TokenStream, TokenTree};
 pub(super) fn begins(tokens: &[TokenTree]) -> bool {
     match tokens {
         [hash, TokenTree::Group(_), ..] if is_punct(hash, '#') => true,
+        // A macro forwards `$vis` as an invisible group.
+        [TokenTree::Group(_), TokenTree::Ident(word), ..] => *word == "struct",
         [TokenTree::Ident(first), ..] if *first == "pub" => true,
         [TokenTree::Ident(first), next, ..] => *first == "struct" && matches!(next, TokenTree::Ident(_)),
         _ => false,
@@ -45,13 +47,13 @@ pub(super) fn parse(tokens: &[TokenTree], body: &mut Body, report: &mut Report) 
             let place =
                 rest.first().or(tokens.last()).map_or_else(proc_macro2::Span::call_site, TokenTree::span);
             let help = "name the pipeline with `pub struct Orders;`; settings, stages and chains can't have \
-                        `pub` or attributes";
+                        `pub`";
             report.error(place, "expected `struct` and the pipeline's name", help);
         }
     }
 }
 
-fn attributes(tokens: &[TokenTree]) -> (TokenStream, &[TokenTree]) {
+pub(super) fn attributes(tokens: &[TokenTree]) -> (TokenStream, &[TokenTree]) {
     let mut length = 0;
     while let [hash, TokenTree::Group(_), ..] = &tokens[length..]
         && is_punct(hash, '#')

@@ -6,6 +6,7 @@ use disruptor_topology::parse::is_reserved;
 use proc_macro2::{Delimiter, Ident, Spacing, TokenTree};
 
 use super::clause::{is_operator, is_path};
+use super::expression::is_expression;
 
 /// Checks whether this clause runs into the next clause, and reports the missing `;`. Returns where this
 /// clause ends and where the next clause begins.
@@ -30,6 +31,9 @@ pub(super) fn clause(clause: &[TokenTree], report: &mut Report) -> Option<(usize
     // The clause's value begins after the first `:` or `=`. Search it for the start of another clause, but
     // skip closure parameters, because a parameter may have the name of a setting.
     let value = find(1..clause.len(), &|at| is_lone(clause, at, ':') || is_lone(clause, at, '='))? + 1;
+    if is_expression(&clause[value..], is_punct(sign, ':') && has_type(name)) {
+        return None;
+    }
     let is_event = is_punct(sign, ':') && *name == "event";
     // In `input: name: String`, `name` is a field of the event. Don't mistake it for the start of the setting
     // `name`.
@@ -74,6 +78,11 @@ pub(super) fn clause(clause: &[TokenTree], report: &mut Report) -> Option<(usize
     Some((next, next))
 }
 
+/// Returns true for the settings that can be written as `Type = value`.
+fn has_type(setting: &Ident) -> bool {
+    *setting == "event" || setting.to_string().ends_with("wait")
+}
+
 /// Finds the first position for which `is` returns true, skipping the parameters of a closure. Returns that
 /// position, and the end of the parameters if any were skipped. Tokens after the match aren't examined,
 /// because thousands of clauses may follow.
@@ -107,8 +116,7 @@ fn is_setting(clause: &[TokenTree], at: usize) -> bool {
         && (*name != "reply" || has_field)
 }
 
-/// Returns true if the next tokens are `name(list) { options } =`. No expression contains this pattern,
-/// because a call can't be assigned to.
+/// Returns true if the next tokens are `name(list) { options } =`.
 fn is_stage(clause: &[TokenTree], at: usize, needs_list: bool) -> bool {
     let is_list = |token: &TokenTree| match token {
         TokenTree::Group(list) => list.delimiter() == Delimiter::Parenthesis,
