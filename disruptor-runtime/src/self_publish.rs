@@ -66,6 +66,11 @@ pub(crate) fn is_own_thread<M: Memory>(memory: &M) -> bool {
     memory.stages().iter().any(|stage| stage.cold.thread.load(Ordering::Relaxed) == mark)
 }
 
+/// Returns true if the calling thread runs a stage of this pipeline, or drives one of its pollers.
+pub(crate) fn consumes<M: Memory>(memory: &M) -> bool {
+    is_own_thread(memory) || held_back_by(memory, !thread_mark(), i64::MAX).is_some()
+}
+
 /// Detects a deadlock of a thread that publishes into its own full ring. The thread needs all stages to pass
 /// `must_pass`, which can never happen if the thread itself runs a stage that hasn't handled that event. In
 /// that case this fails the pipeline and returns true.

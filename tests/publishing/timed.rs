@@ -255,3 +255,52 @@ fn a_timeout_does_not_disturb_a_producer_that_waits_without_limit() {
         running.join().map(drop).expect("no stage fails");
     });
 }
+
+/// Tells when a producer begins to wait.
+#[derive(Clone)]
+struct Reporting(std::sync::mpsc::Sender<()>);
+
+impl Wait for Reporting {
+    const BLOCKS: bool = false;
+
+    fn idle(&mut self, polls: u32) -> Idle {
+        if polls == 0 {
+            let _ = self.0.send(());
+        }
+        thread::yield_now();
+        Idle::Look
+    }
+}
+
+/// The stage frees a slot only while the other producer waits for one, so the ring never has a free slot that
+/// the other hasn't claimed ahead, unless it gives way.
+#[test]
+fn a_producer_with_a_deadline_gets_its_turn_among_those_without() {
+    within("the turn", || {
+        let ((waits, waiting), (step, steps)) =
+            (std::sync::mpsc::channel(), std::sync::mpsc::channel::<()>());
+        let pipeline = disruptor! {
+            event: bool;
+            ring: 4;
+            producers: multi;
+            producer_wait: Reporting(waits);
+            work(&*) { batch: 1 } = move |_| steps.recv().unwrap_or_default();
+            < work >
+        };
+        let (mut timed, running) = pipeline.spawn().expect("starts");
+        let (mut greedy, monitor) = (timed.clone(), running.monitor());
+        thread::scope(|scope| {
+            scope.spawn(move || (0..100).for_each(|_| greedy.publish(|_| {}).map(drop).expect("open")));
+            waiting.recv().expect("the other has claimed the slot 4");
+            let turn = scope.spawn(move || timed.publish_within(LONG, |_| {}).expect("its turn comes"));
+            waiting.recv().expect("the one with the deadline waits");
+            step.send(()).expect("the stage runs");
+            waiting.recv().expect("the other waits again");
+            assert_eq!(monitor.published(), 5);
+            step.send(()).expect("the stage runs");
+            assert_eq!(turn.join().expect("no panic"), 5);
+            drop(step);
+        });
+        running.join().map(drop).expect("no stage fails");
+    });
+}

@@ -2,10 +2,12 @@
 //! which stages are still running.
 
 mod end;
+mod turns;
 
 use std::time::{Duration, Instant};
 
 pub(crate) use end::End;
+pub(crate) use turns::{Turn, Turns};
 
 use crate::error::{Closed, Why};
 use crate::failure::Failure;
@@ -62,6 +64,7 @@ pub struct Control {
     dropped: Tally,
     pub(crate) reports: Reports,
     pub(crate) end: End,
+    pub(crate) turns: Turns,
     /// Set once this process has joined a multi-process pipeline.
     joined: OnceLock<()>,
 }
@@ -93,6 +96,7 @@ impl Control {
             end_cause: Mutex::new(None),
             dropped: Tally::new(0),
             end: End::default(),
+            turns: Turns::default(),
             joined: OnceLock::new(),
         }
     }

@@ -71,7 +71,7 @@ impl<Types: ProducerTypes> Producer<Types> {
                 "a wait that implements `Blocks` must have `BLOCKS: bool = true`"
             )
         };
-        Room { producer: self, count, waiter: None }
+        Room { producer: self, count, waiter: None, has_turn: false }
     }
 }
 
@@ -146,12 +146,27 @@ struct Room<'p, Types: ProducerTypes> {
     count: usize,
     /// The id under which the future's wakers are registered. Set when the future first waits.
     waiter: Option<WaiterId>,
+    /// True while other producers leave room for this future.
+    has_turn: bool,
 }
 
 impl<Types: ProducerTypes> Room<'_, Types> {
     /// Claims the slots, or registers the task's waker. The caller must write claimed slots at once.
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<Result<Sequence, Closed>> {
-        let Self { producer, count, waiter } = self;
+        let claim = self.claim(context);
+        self.set_turn(claim.is_pending());
+        claim
+    }
+
+    fn set_turn(&mut self, has_turn: bool) {
+        if std::mem::replace(&mut self.has_turn, has_turn) != has_turn {
+            let turns = &self.producer.memory.cold().control.turns;
+            if has_turn { turns.begin(self.count) } else { turns.end(self.count) }
+        }
+    }
+
+    fn claim(&mut self, context: &mut Context<'_>) -> Poll<Result<Sequence, Closed>> {
+        let Self { producer, count, waiter, .. } = self;
         loop {
             match producer.on_slow_path(|slow| slow.try_claim(*count)) {
                 Ok(claim) => return Poll::Ready(Ok(claim)),
@@ -179,6 +194,7 @@ impl<Types: ProducerTypes> Room<'_, Types> {
 
 impl<Types: ProducerTypes> Drop for Room<'_, Types> {
     fn drop(&mut self) {
+        self.set_turn(false);
         if let Some(waiter) = self.waiter {
             let producer = &mut *self.producer;
             producer.cold.gates.unregister(&**producer.memory, waiter);

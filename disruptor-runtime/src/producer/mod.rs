@@ -7,6 +7,7 @@ mod cold;
 mod each;
 #[cfg(feature = "async")]
 mod future;
+mod give_way;
 mod offer;
 mod prefetch;
 mod publisher;

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use super::wait_for_space::{granted, idle};
 use super::{Batch, Producer, ProducerTypes, SlowPath};
 use crate::Sequence;
+use crate::control::Turn;
 use crate::error::{TimedBatchError, TimedPublishError};
 use crate::memory::Memory;
 use crate::publication::{Publication, Refused};
@@ -16,8 +17,8 @@ impl<Types: ProducerTypes> Producer<Types> {
     /// once.
     ///
     /// This method waits using the pipeline's `producer_wait`. A strategy that sleeps may overshoot `limit`
-    /// by one sleep interval. With several producers, this call doesn't reserve slots while it waits.
-    /// Producers that wait without a timeout, or that find room first, get the free slots before it.
+    /// by one sleep interval. With several producers, it gets its turn after those that are already waiting
+    /// without a timeout.
     ///
     /// # Errors
     /// [`TimedPublishError::Timeout`] or [`TimedPublishError::Closed`]; `write` isn't called, and no sequence
@@ -74,6 +75,7 @@ impl<Types: ProducerTypes> SlowPath<'_, Types> {
     ) -> Result<Sequence, TimedPublishError> {
         let begun = Instant::now();
         let mut polls: u32 = 0;
+        let (memory, mut turn) = (self.memory, None);
         loop {
             // Read the clock before the attempt, so that the call times out only if an attempt after the
             // deadline has failed.
@@ -86,6 +88,7 @@ impl<Types: ProducerTypes> SlowPath<'_, Types> {
                 }
                 Err(Refused::Full) => {}
             }
+            turn.get_or_insert_with(|| Turn::begin(&memory.cold().control.turns, count));
             // After a refused claim, `claimant.next` is the sequence at which the claim would have begun.
             let must_pass = self.must_pass(self.claimant.next, count);
             let head = self.memory.head();

@@ -65,6 +65,10 @@ impl<Types: ProducerTypes> SlowPath<'_, Types> {
         count: usize,
     ) -> Result<Sequence, Closed> {
         self.settle();
+        if Types::MULTI_PRODUCER && self.claimant.is_diverted() {
+            debug_assert!(pending.is_none(), "a producer that gives way hasn't claimed ahead");
+            return self.give_way(count);
+        }
         let Some(claim) = pending else { return Err(self.closed()) };
         if self.is_beyond_the_last(claim, count) {
             // The pipeline has run out of sequences, so close it. No later claim can succeed either.
@@ -84,6 +88,7 @@ impl<Types: ProducerTypes> SlowPath<'_, Types> {
             let (word, room) = pending.poll();
             if room && grant(self.memory, self.claimant, claim, word) {
                 std::mem::forget(pending);
+                self.note_turns();
                 return Ok(claim);
             }
             // With several producers, a close alone doesn't abandon the claim. Other producers may hold later
@@ -246,7 +251,7 @@ pub(super) fn idle<M: Memory, G: Barrier<M>, W: Wait>(
 /// True once the pipeline is halted. This reads the pipeline's state, because the halt flag in the gates'
 /// progress words can get lost. A poller that is handling events during the halt overwrites the flag in its
 /// word, and may never be polled again.
-fn is_halted<M: Memory>(memory: &M) -> bool {
+pub(super) fn is_halted<M: Memory>(memory: &M) -> bool {
     memory.cold().control.state() == State::Halted
 }
 

@@ -13,6 +13,7 @@
 
 use std::time::Duration;
 
+use super::DIVERTED;
 use crate::Sequence;
 use crate::sync::{Stopwatch, of_thread, spin_for};
 
@@ -58,6 +59,9 @@ of_thread!(CONTENTION: Contention = Contention::NONE);
 #[cold]
 #[inline(never)]
 pub(super) fn claim_with_back_off(at: Sequence, claim: impl FnOnce() -> Sequence) -> Sequence {
+    if at == DIVERTED {
+        return DIVERTED;
+    }
     let mut contention = CONTENTION.get();
     if !contention.may_back_off(at) {
         return claim();

@@ -31,6 +31,22 @@ pub struct Claimant {
     pub(crate) lap: Lap,
 }
 
+impl Claimant {
+    /// With several producers: makes the next [`Publication::claim`] fail without claiming anything, which
+    /// sends it to the slow path. A `try_claim` cancels this.
+    pub(crate) fn divert(&mut self) {
+        // The backoff already has a branch in the fast path, so this needs no further one.
+        (self.next, self.backs_off) = (DIVERTED, true);
+    }
+
+    pub(crate) fn is_diverted(&self) -> bool {
+        self.next == DIVERTED
+    }
+}
+
+/// Stands for the sequence of a claim that [`Claimant::divert`] has prevented. It has the `END` flag.
+const DIVERTED: Sequence = -1;
+
 /// Why a claim isn't granted at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refused {

@@ -7,7 +7,7 @@ use disruptor_topology::Producers;
 
 use super::claim_backoff::{BACK_OFF_EVERY, claim_with_back_off};
 use super::stamps::{Published, Stamps};
-use super::{Claimant, Cloneable, Publication, Refused};
+use super::{Claimant, Cloneable, DIVERTED, Publication, Refused};
 use crate::Sequence;
 use crate::lap::Lap;
 use crate::progress::{self, END, HALT};
@@ -45,8 +45,10 @@ impl<S: Stamps> Stamped<S> {
     /// Subtracts a refused claim from the count again. Otherwise the count would overflow into the flag bits
     /// after enough attempts.
     #[cold]
-    fn refuse(&self, count: usize) -> Option<Sequence> {
-        self.claimed.fetch_sub(count as i64, Ordering::Relaxed);
+    fn refuse(&self, claim: Sequence, count: usize) -> Option<Sequence> {
+        if claim != DIVERTED {
+            self.claimed.fetch_sub(count as i64, Ordering::Relaxed);
+        }
         None
     }
 
@@ -157,7 +159,7 @@ unsafe impl<S: Stamps> Publication for Stamped<S> {
             add()
         };
         if claim & END != 0 {
-            return Err(self.refuse(count));
+            return Err(self.refuse(claim, count));
         }
         claimant.next = claim + count as i64;
         if claim % BACK_OFF_EVERY == 0 && claim != expected {

@@ -453,3 +453,35 @@ fn built_producers_publish_from_tasks() {
     drop(producer);
     running.join().expect("nothing failed");
 }
+
+#[test]
+fn a_waiting_future_gets_its_turn_among_blocking_producers() {
+    within("the turn", || {
+        let (step, steps) = std::sync::mpsc::channel::<()>();
+        let pipeline = disruptor! {
+            event: u64;
+            ring: 4;
+            producers: multi;
+            producer_wait: Blocking;
+            work(&*) { batch: 1 } = move |_| steps.recv().unwrap_or_default();
+            < work >
+        };
+        let (mut patient, running) = pipeline.spawn().expect("starts");
+        let (mut greedy, monitor) = (patient.clone(), running.monitor());
+        (0..4).for_each(|_| greedy.publish(|_| {}).map(drop).expect("open"));
+        let mut context = Context::from_waker(Waker::noop());
+        {
+            let mut future = pin!(patient.publish_async(|_| {}));
+            assert!(future.as_mut().poll(&mut context).is_pending());
+            std::thread::spawn(move || {
+                (0..100).for_each(|_| greedy.publish(|_| {}).map(drop).expect("open"))
+            });
+            // The future isn't polled meanwhile, which holds up nobody, but one slot stays free for it.
+            (0..20).for_each(|_| step.send(()).expect("the stage runs"));
+            until("20 events are handled", || monitor.stages()[0].cursor == 20 && monitor.published() >= 23);
+            assert!(matches!(future.poll(&mut context), Poll::Ready(Ok(23))));
+        }
+        drop((step, patient));
+        running.join().map(drop).expect("no stage fails");
+    });
+}
