@@ -6,6 +6,7 @@ use std::sync::{Arc, Weak, mpsc};
 use std::thread;
 use std::time::Duration;
 
+use disruptor_runtime::__private::background;
 use disruptor_runtime::Failure;
 use disruptor_runtime::processes::{Member, Present};
 
@@ -36,7 +37,8 @@ pub(crate) fn start(
             Watch { member, segment: weak, front, elsewhere, state: 0, failed: false, claims }.run();
         }
     };
-    let started = thread::Builder::new().name(format!("{}/processes", segment.name)).spawn(watch);
+    let started =
+        background::spawn(thread::Builder::new().name(format!("{}/processes", segment.name)), watch);
     started.map_err(|source| segment.refused("start a thread", source))?;
     Ok(begin)
 }
@@ -160,7 +162,8 @@ impl Watch {
                 point("stage.skipped");
                 let (member, weak) = (self.member.clone(), Arc::downgrade(segment));
                 let name = format!("{}/skip {}", segment.name, segment.label(word));
-                if thread::Builder::new().name(name).spawn(move || skip(&member, &weak, word)).is_err() {
+                let thread = thread::Builder::new().name(name);
+                if background::spawn(thread, move || skip(&member, &weak, word)).is_err() {
                     // The thread couldn't be started. Release the seat, so that another process can skip the
                     // events instead.
                     segment.give_back(seat, SeatState::Skipped);

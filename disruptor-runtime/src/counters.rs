@@ -36,6 +36,11 @@ impl Counters {
         add(&self.sizes[class(size)], 1);
     }
 
+    /// Returns the number of events in all finished batches.
+    pub(crate) fn events(&self) -> u64 {
+        self.events.load(Ordering::Relaxed)
+    }
+
     /// Counts the start of a wait, after a poll that found no events.
     #[inline]
     pub(crate) fn wait(&self) {

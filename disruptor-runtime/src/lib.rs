@@ -147,6 +147,7 @@ pub mod __private {
     pub use crate::barrier::{After, AfterPoller, Barrier, Head, PollerGate, Workers};
     pub use crate::memory::{Memory, RingMemory};
     pub use crate::pipeline::{Named, Pipeline, StageSet, multi, refused_multi, refused_single, single};
+    pub use crate::placement::background;
     pub use crate::poller::{
         NoPollers, OnDrop, PolledConfig, Poller, View, WholeEvent, polled, polled_by, polled_field,
         polled_shared_by, polled_shared_field,

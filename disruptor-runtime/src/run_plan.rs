@@ -152,7 +152,8 @@ impl fmt::Display for Warning {
             Self::TooFewCores { threads, cores, unpinned } => write!(
                 f,
                 "not pinned: {}: {threads} threads need a core each, and {cores} can be used besides the \
-                 producer's; fuse stages (`a + b`), or give the process more cores (cpuset, CPU quota)",
+                 producer's and those of other pipelines; fuse stages (`a + b`), or give the process more \
+                 cores (cpuset, CPU quota)",
                 names(unpinned)
             ),
             Self::CoreRefused { thread, core } => write!(
@@ -264,8 +265,8 @@ orders: 2 threads, a ring of 1024, 2048 KiB on huge pages, stacks of 8192 KiB
 stages        thread          core  scheduling  wait      after           batch
 journal       orders/journal     2  fifo 40     Yielding  producer            -
 risk + price  orders/risk        -  ordinary    Yielding  journal, audit     16
-warning: not pinned: `orders/risk`: 2 threads need a core each, and 1 can be used besides the producer's; \
-fuse stages (`a + b`), or give the process more cores (cpuset, CPU quota)
+warning: not pinned: `orders/risk`: 2 threads need a core each, and 1 can be used besides the producer's \
+and those of other pipelines; fuse stages (`a + b`), or give the process more cores (cpuset, CPU quota)
 warning: the system refused real-time priority 40 for `orders/risk`: no; \
 give the process CAP_SYS_NICE or a higher limit (`ulimit -r`)
 warning: huge pages do not cover the whole ring: no more were free

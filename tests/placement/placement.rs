@@ -82,6 +82,52 @@ business         last               -  ordinary    PhasedBackoff<Blocking>  work
     });
 }
 
+/// Runs the test with this name in a process of its own, in which no other test takes cores.
+#[cfg(target_os = "linux")]
+fn alone(name: &str, test: impl FnOnce() + Send + 'static) {
+    if std::env::var_os("ALONE").is_some() {
+        return within("automatic cores", test);
+    }
+    let mut child = std::process::Command::new(std::env::current_exe().expect("this program"));
+    let output = child.args(["--exact", &format!("placement::{name}")]).env("ALONE", "1").output();
+    let said = String::from_utf8(output.expect("it starts").stdout).expect("text");
+    assert!(said.contains("test result: ok. 1 passed"), "{said}");
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn auto_cores_avoids_the_cores_of_other_pipelines_while_they_run() {
+    alone("auto_cores_avoids_the_cores_of_other_pipelines_while_they_run", || {
+        let start = |core: Option<usize>| {
+            let pipeline = disruptor! { event: u64; wait: Blocking; work(&*) = |_| {}; < work > };
+            let pipeline = if core.is_some() { pipeline.cores(core) } else { pipeline.auto_cores() };
+            pipeline.spawn().expect("it starts")
+        };
+        let all = mask();
+        let automatic: Vec<_> = (0..=all.len()).map(|_| start(None)).collect();
+        let plans: Vec<_> = automatic.iter().map(|(_, running)| running.plan()).collect();
+        for (at, plan) in plans.iter().enumerate() {
+            let core = plan.threads[0].core;
+            assert!(
+                core.is_none() || plans[..at].iter().all(|other| other.threads[0].core != core),
+                "{plan}"
+            );
+            assert_eq!(plan.warnings.is_empty(), core.is_some(), "{plan}");
+        }
+        let named: Vec<_> = all.iter().map(|core| start(Some(*core))).collect();
+        let end = |(producer, running): (_, disruptor_pipeline::Running<_>)| {
+            drop(producer);
+            running.join().map(drop).expect("no stage fails");
+        };
+        automatic.into_iter().for_each(end);
+        // Isolated cores aren't in the mask, and stay free.
+        let chosen = || start(None).1.plan().threads[0].core.filter(|core| all.contains(core));
+        assert_eq!(chosen(), None, "named cores are taken, too");
+        named.into_iter().for_each(end);
+        assert!(all.len() == 1 || start(None).1.plan().threads[0].core.is_some(), "the cores are free again");
+    });
+}
+
 /// Starts four stages with `auto_cores`. Returns the plan, the cores that each thread reported, and the
 /// number of usable cores.
 #[cfg(target_os = "linux")]
@@ -108,7 +154,7 @@ fn start_four_stages_on_auto_cores() -> (Arc<RunPlan>, Vec<(&'static str, String
 #[test]
 #[cfg(target_os = "linux")]
 fn auto_cores_pins_each_thread_to_its_own_core_and_warns_of_unpinned_threads() {
-    within("auto", || {
+    alone("auto_cores_pins_each_thread_to_its_own_core_and_warns_of_unpinned_threads", || {
         let (plan, said, usable) = start_four_stages_on_auto_cores();
         let mut pinned: Vec<_> = plan.threads.iter().filter_map(|thread| thread.core).collect();
         for (thread, (stage, cores)) in plan.threads.iter().zip(&said) {
@@ -133,7 +179,7 @@ fn auto_cores_pins_each_thread_to_its_own_core_and_warns_of_unpinned_threads() {
 #[test]
 #[cfg(target_os = "linux")]
 fn auto_cores_from_a_pinned_thread_uses_all_other_cores() {
-    within("pinned producer", || {
+    alone("auto_cores_from_a_pinned_thread_uses_all_other_cores", || {
         let all = mask();
         for core in [all[0], all[all.len() - 1]] {
             let free = all.clone();

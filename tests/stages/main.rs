@@ -13,3 +13,4 @@ mod fused;
 mod own_ring;
 mod release;
 mod shards;
+mod timeouts;

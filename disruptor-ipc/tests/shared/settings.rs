@@ -14,6 +14,9 @@ fn work(_: &u64, _: Sequence, _: bool) {}
 
 disruptor! { struct Pair; event: u64; ring: 8; < first -> second > }
 
+/// Held by the tests that pin threads, because `auto` avoids the cores of other pipelines.
+static CORES: std::sync::Mutex<()> = std::sync::Mutex::new(());
+
 /// Returns the core of each thread that this `Running` has started.
 fn cores<H>(running: &Running<H>) -> Vec<Option<usize>> {
     running.plan().threads.iter().map(|thread| thread.core).collect()
@@ -28,30 +31,37 @@ fn two_cores() -> Option<[usize; 2]> {
 #[test]
 fn each_stage_gets_its_own_core_of_the_list() {
     let Some(list) = two_cores() else { return testkit::skip("this needs two cores") };
+    let _alone = CORES.lock();
     let folder = folder();
     let options = Options::new("pair").folder(folder.path());
     let creator = Pair { first: work, second: Elsewhere }.pipeline().cores(list);
-    let (_producer, first) = creator.create(&options).expect("it is free");
+    let (producer, first) = creator.create(&options).expect("it is free");
     let other = || Pair { first: Elsewhere, second: work }.pipeline();
     let too_short = other().cores([list[0]]).attach(&options).map(drop);
     assert!(matches!(too_short, Err(Error::Spawn(SpawnError::TooFewCores { threads: 2, .. }))));
     let second = other().cores(list).attach(&options).expect("it attaches");
     assert_eq!([cores(&first), cores(&second)], list.map(|core| [Some(core)]));
+    drop(producer);
+    first.join().map(drop).expect("no stage fails");
+    second.join().map(drop).expect("no stage fails");
 }
 
 #[test]
 fn chosen_cores_differ_between_processes() {
+    let _alone = CORES.lock();
+    let whole = Pair { first: work, second: work }.pipeline().auto_cores();
+    let (pinned, _) = whole
+        .run(|producer| producer.monitor().plan().threads.iter().filter_map(|thread| thread.core).count())
+        .expect("no stage fails");
     let folder = folder();
     let options = Options::new("pair").folder(folder.path());
     let creator = Pair { first: work, second: Elsewhere }.pipeline().auto_cores();
     let (_producer, first) = creator.create(&options).expect("it is free");
     let other = Pair { first: Elsewhere, second: work }.pipeline().auto_cores();
     let second = other.attach(&options).expect("it attaches");
-    let (_producer, whole) =
-        Pair { first: work, second: work }.pipeline().auto_cores().spawn().expect("it starts");
     let apart = [cores(&first), cores(&second)].concat();
     assert!(apart[0].is_none() || apart[0] != apart[1], "{apart:?}");
-    assert_eq!(apart.iter().flatten().count(), cores(&whole).iter().flatten().count(), "{apart:?}");
+    assert_eq!(apart.iter().flatten().count(), pinned, "{apart:?}");
     assert_eq!(second.plan().warnings.is_empty(), apart[1].is_some(), "{}", second.plan());
 }
 

@@ -3,6 +3,7 @@
 //! called directly for each event.
 
 use std::any::Any;
+use std::time::Duration;
 
 use crate::Sequence;
 use crate::stage::{Apply, Bound, Decision, Failed, Fault, HandlerSlot, OnError, Verdict};
@@ -188,6 +189,7 @@ pub struct AnyWait {
 trait ErasedWait: Send {
     fn idle(&mut self, polls: u32) -> Idle;
     fn dozes(&self) -> bool;
+    fn timeout_limit(&self) -> Option<Duration>;
     fn gathers(&self) -> bool;
     fn gives_way(&self) -> bool;
     fn name(&self) -> String;
@@ -201,6 +203,10 @@ impl<W: Wait + Clone> ErasedWait for W {
 
     fn dozes(&self) -> bool {
         Wait::dozes(self)
+    }
+
+    fn timeout_limit(&self) -> Option<Duration> {
+        if W::TIMES_OUT { Wait::timeout_limit(self) } else { None }
     }
 
     fn gathers(&self) -> bool {
@@ -248,6 +254,7 @@ impl Clone for AnyWait {
 
 impl Wait for AnyWait {
     const BLOCKS: bool = true;
+    const TIMES_OUT: bool = true;
 
     fn idle(&mut self, polls: u32) -> Idle {
         match self.inside.get_mut().unwrap_or_else(PoisonError::into_inner).idle(polls) {
@@ -261,6 +268,10 @@ impl Wait for AnyWait {
 
     fn dozes(&self) -> bool {
         self.inside().dozes()
+    }
+
+    fn timeout_limit(&self) -> Option<Duration> {
+        self.inside().timeout_limit()
     }
 
     fn gathers(&self) -> bool {

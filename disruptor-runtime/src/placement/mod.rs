@@ -1,11 +1,13 @@
 //! Decides where threads run: which cores the machine has, which of them to use, and how to request them.
 
+pub mod background;
 mod choice;
 mod list;
 mod machine;
 mod own;
 mod pages;
 mod system;
+mod taken;
 mod threads;
 
 use choice::{choose, within_quota};
@@ -14,8 +16,6 @@ pub(crate) use machine::cores;
 pub use own::{PlaceError, ThreadPlace};
 pub(crate) use pages::HugePages;
 use system::{Allowed, PINS, current_core, make_real_time, mask, pin, set_mask};
-#[cfg(feature = "tracing")]
-pub(crate) use threads::use_shared_cores;
 pub(crate) use threads::{
     Cores, Placed, Placement, SystemSettings, adopt_cores, choose_cores, unpin_if_unsupported,
     warn_if_caller_is_pinned,

@@ -3,7 +3,8 @@
 use super::{Placement, choose_cores, cores};
 use crate::placement::PRIORITIES;
 
-/// How one of your own threads runs: pinned to a core, with a real-time priority, or both.
+/// How one of your own threads runs: pinned to a core, with a real-time priority, or both. Keep this value
+/// while the thread runs: as long as it exists, `cores: auto` avoids its core.
 ///
 /// ```
 /// use disruptor_runtime::ThreadPlace;
@@ -72,6 +73,7 @@ impl ThreadPlace {
             return Err(PlaceError::NoSuchCore { core, cores: known });
         }
         (self.0.core, self.0.required) = (Some(core), true);
+        self.0.take_core();
         Ok(self)
     }
 

@@ -87,10 +87,10 @@ mod linux {
         unsafe { std::mem::zeroed() }
     }
 
-    pub(crate) fn mask() -> Option<Vec<usize>> {
+    pub(crate) fn mask(thread: u32) -> Option<Vec<usize>> {
         let mut set = zeroed();
-        // SAFETY: the size is that of the set, and 0 means the calling thread.
-        if unsafe { libc::sched_getaffinity(0, size_of_val(&set), &raw mut set) } != 0 {
+        // SAFETY: the size is that of the set.
+        if unsafe { libc::sched_getaffinity(thread as libc::pid_t, size_of_val(&set), &raw mut set) } != 0 {
             return None;
         }
         // SAFETY: the core is below the size of the set.
@@ -113,14 +113,28 @@ mod linux {
     }
 
     pub(crate) fn make_real_time(priority: u8) -> io::Result<()> {
+        schedule(libc::SCHED_FIFO, priority)
+    }
+
+    pub(crate) fn is_real_time() -> bool {
+        // SAFETY: the call takes and returns numbers, and 0 means the calling thread. It is made directly,
+        // because musl's wrapper is a stub.
+        let policy = unsafe { libc::syscall(libc::SYS_sched_getscheduler, 0 as libc::c_long) };
+        matches!(policy as libc::c_int & !libc::SCHED_RESET_ON_FORK, libc::SCHED_FIFO | libc::SCHED_RR)
+    }
+
+    pub(crate) fn make_ordinary() {
+        // A thread may always give up its priority. If the OS refuses all the same, the thread keeps it.
+        let _ = schedule(libc::SCHED_OTHER, 0);
+    }
+
+    fn schedule(policy: libc::c_int, priority: u8) -> io::Result<()> {
         // SAFETY: the parameters are integers, for which zero is valid. Some systems have more fields than
         // the one set below.
         let mut parameters: libc::sched_param = unsafe { std::mem::zeroed() };
         parameters.sched_priority = priority.into();
         // SAFETY: the parameters live until the call returns, and the thread is the calling one.
-        match unsafe {
-            libc::pthread_setschedparam(libc::pthread_self(), libc::SCHED_FIFO, &raw const parameters)
-        } {
+        match unsafe { libc::pthread_setschedparam(libc::pthread_self(), policy, &raw const parameters) } {
             0 => Ok(()),
             error => Err(io::Error::from_raw_os_error(error)),
         }
@@ -131,7 +145,7 @@ mod linux {
 mod other {
     use super::io;
 
-    pub(crate) fn mask() -> Option<Vec<usize>> {
+    pub(crate) fn mask(_: u32) -> Option<Vec<usize>> {
         None
     }
 
@@ -142,6 +156,12 @@ mod other {
     pub(crate) fn current_core() -> Option<usize> {
         None
     }
+
+    pub(crate) fn is_real_time() -> bool {
+        false
+    }
+
+    pub(crate) fn make_ordinary() {}
 
     pub(crate) fn make_real_time(_: u8) -> io::Result<()> {
         Err(io::Error::new(io::ErrorKind::Unsupported, "real-time priorities are supported only on Linux"))
@@ -155,7 +175,22 @@ use other as here;
 
 /// Returns the cores that the calling thread may use.
 pub(crate) fn mask() -> Option<Vec<usize>> {
-    here::mask()
+    here::mask(0)
+}
+
+/// Returns the cores that the main thread may use. Its id is that of the process.
+pub(crate) fn main_mask() -> Option<Vec<usize>> {
+    here::mask(std::process::id())
+}
+
+/// Returns true if the calling thread has a real-time priority.
+pub(crate) fn is_real_time() -> bool {
+    here::is_real_time()
+}
+
+/// Takes a real-time priority away from the calling thread.
+pub(crate) fn make_ordinary() {
+    here::make_ordinary();
 }
 
 /// Restricts the calling thread to these cores. Returns false if the OS refuses.

@@ -1,5 +1,7 @@
 //! Where each thread of a pipeline should run, and where it actually runs.
 
+use super::background::{HAS_PINNED, HAS_PRIORITISED};
+use super::taken::{Lease, Taken};
 use super::{Allowed, Machine, PINS, choose, current_core, make_real_time, pin, set_mask, within_quota};
 use crate::run_plan::{Scheduling, Warning};
 use crate::sync::Arc;
@@ -39,6 +41,7 @@ pub(crate) struct Placement {
     /// its parent thread.
     pub(crate) shared: Option<Arc<[usize]>>,
     pub(crate) priority: Option<u8>,
+    lease: Option<Arc<Lease>>,
 }
 
 /// Where a thread runs, and with which priority.
@@ -53,8 +56,25 @@ pub(crate) struct Placed {
 }
 
 impl Placement {
+    /// Creates the placement of a thread for which the user may have requested a core.
+    pub(crate) fn on(core: Option<usize>) -> Self {
+        Self { core, required: core.is_some(), ..Self::default() }
+    }
+
+    /// Keeps `cores: auto` away from this thread's core, for as long as this placement or a clone exists.
+    pub(crate) fn take_core(&mut self) {
+        let lease = self.core.map(|core| Taken::lock().lease(core));
+        self.lease = lease;
+    }
+
     /// Moves the calling thread to its core, and sets its priority.
     pub(crate) fn apply(&self) -> Placed {
+        if self.core.is_some() {
+            HAS_PINNED.get_or_init(|| ());
+        }
+        if self.priority.is_some() {
+            HAS_PRIORITISED.get_or_init(|| ());
+        }
         let core = self.core.filter(|core| pin(*core));
         if let (None, Some(shared)) = (core, &self.shared) {
             // If the OS refuses, the thread keeps the affinity that it inherited.
@@ -76,7 +96,9 @@ impl Placement {
 pub(crate) fn choose_cores(threads: &mut [(&str, &mut Placement)], warnings: &mut Vec<Warning>) {
     let (machine, allowed) = (Machine::this(), Allowed::now());
     let (mut usable, producer) = (allowed.usable(&machine), current_core());
-    let taken: Vec<_> = threads.iter().filter_map(|(_, placement)| placement.core).collect();
+    let mut process = Taken::lock();
+    let own = threads.iter().filter_map(|(_, placement)| placement.core);
+    let taken: Vec<_> = own.chain(process.cores().iter().copied()).collect();
     let without = threads.iter().filter(|(_, placement)| placement.core.is_none()).count();
     if let Some(quota) = allowed.quota {
         usable = within_quota(quota, &machine, &usable, &taken, producer);
@@ -87,6 +109,8 @@ pub(crate) fn choose_cores(threads: &mut [(&str, &mut Placement)], warnings: &mu
     let mut left = Vec::new();
     for (name, placement) in threads.iter_mut().filter(|(_, placement)| placement.core.is_none()) {
         placement.core = chosen.next().copied();
+        // A placement without a core has no lease, whose drop would wait for `process`.
+        placement.lease = placement.core.map(|core| process.lease(core));
         placement.shared = (!shared.is_empty()).then(|| Arc::clone(&shared));
         if placement.core.is_none() {
             left.push((*name).to_owned());
@@ -128,7 +152,7 @@ pub(crate) fn unpin_if_unsupported(threads: &mut [(&str, &mut Placement)], warni
 fn unpin(threads: &mut [(&str, &mut Placement)], warnings: &mut Vec<Warning>) {
     let mut unpinned = Vec::new();
     for (name, placement) in threads.iter_mut().filter(|(_, placement)| placement.core.is_some()) {
-        **placement = Placement { core: None, required: false, shared: None, priority: placement.priority };
+        **placement = Placement { priority: placement.priority, ..Placement::default() };
         unpinned.push((*name).to_owned());
     }
     if !unpinned.is_empty() {
@@ -146,19 +170,6 @@ pub(crate) fn warn_if_caller_is_pinned(threads: &[(&str, &mut Placement)], warni
         && let Some(core) = Allowed::now().pinned()
     {
         warnings.push(Warning::CallerIsPinned { core, threads: unpinned });
-    }
-}
-
-/// Lets a thread that belongs to no pipeline run on all shared cores, even if the thread that started it is
-/// pinned.
-#[cfg(feature = "tracing")]
-pub(crate) fn use_shared_cores() {
-    if super::mask().is_some_and(|mask| mask.len() == 1) {
-        let machine = Machine::this();
-        let is_shared = |core: &usize| machine.core(*core).is_some_and(|core| !core.isolated);
-        let shared: Vec<_> = Allowed::now().usable(&machine).into_iter().filter(is_shared).collect();
-        // If the OS refuses, the thread keeps its affinity.
-        set_mask(&shared);
     }
 }
 

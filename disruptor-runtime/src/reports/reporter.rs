@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::message::Message;
-use crate::placement;
+use crate::placement::background;
 use crate::sync::PoisonError;
 use crate::sync::process::{Condvar, Mutex, MutexGuard, thread};
 
@@ -41,7 +41,8 @@ impl Queue {
 pub(super) fn send(message: Message) {
     let mut queue = Queue::lock();
     if queue.reporter.is_none() {
-        let started = thread::Builder::new().name("disruptor-reports".to_owned()).spawn(deliver_all);
+        let started =
+            background::spawn(thread::Builder::new().name("disruptor-reports".to_owned()), deliver_all);
         // If the thread doesn't start, this message is lost. Sending the next message retries the start.
         let Ok(reporter) = started else { return };
         queue.reporter = Some(reporter.thread().id());
@@ -74,7 +75,6 @@ pub(super) fn flush() {
 }
 
 fn deliver_all() {
-    placement::use_shared_cores();
     let mut queue = Queue::lock();
     loop {
         let Some(message) = queue.waiting.pop_front() else {

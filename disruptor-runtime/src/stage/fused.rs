@@ -1,9 +1,11 @@
 //! Stages that are fused to the previous stage: they run on its thread, and handle each batch right after it.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::{Duration, Instant};
 
 use super::batch::{Extent, Place, Stopped, batch, batch_with_gaps};
 use super::run::{At, advancing, caught, end, stop};
+use super::silence::Silence;
 use super::{Apply, HandlerSlot, OnError, Stage};
 use crate::Sequence;
 use crate::memory::Memory;
@@ -33,8 +35,9 @@ pub unsafe trait Tail<M>: Send {
     /// there may be gaps among them.
     fn follow(&mut self, memory: &M, to: Sequence, gaps: bool);
 
-    /// Called when no event has arrived within the timeout of the first stage's wait strategy.
-    fn timeout(&mut self, memory: &M);
+    /// Calls the handlers whose timeouts are due, by the `limit` of the first stage's wait strategy. Returns
+    /// when the next one is.
+    fn timeouts(&mut self, memory: &M, limit: Option<Duration>) -> Option<Instant>;
 
     /// Called after the last event.
     fn end(&mut self, memory: &M, halted: bool);
@@ -58,7 +61,9 @@ unsafe impl<M> Tail<M> for () {
     #[cfg_attr(not(debug_assertions), inline(always))]
     fn follow(&mut self, _: &M, _: Sequence, _: bool) {}
 
-    fn timeout(&mut self, _: &M) {}
+    fn timeouts(&mut self, _: &M, _: Option<Duration>) -> Option<Instant> {
+        None
+    }
 
     fn end(&mut self, _: &M, _: bool) {}
 
@@ -74,6 +79,7 @@ pub struct Fused<A, W, X, H, F, T> {
     at: At,
     stage: Stage<A, W, X>,
     place: Place,
+    silence: Silence,
     over: bool,
     slot: Slot<H>,
     waiters: std::marker::PhantomData<fn() -> F>,
@@ -89,7 +95,16 @@ impl<A, W, X, H, F, T> Fused<A, W, X, H, F, T> {
     /// stage waits for it, directly or indirectly.
     pub(crate) unsafe fn new(at: At, stage: Stage<A, W, X>, slot: Slot<H>, tail: T) -> Self {
         let waiters = std::marker::PhantomData;
-        Self { at, stage, place: Place::default(), over: false, slot, waiters, tail }
+        Self {
+            at,
+            stage,
+            place: Place::default(),
+            silence: Silence::default(),
+            over: false,
+            slot,
+            waiters,
+            tail,
+        }
     }
 
     /// Ends the stage, unless it has ended.
@@ -171,15 +186,16 @@ where
         self.tail.follow(memory, self.place.next, true);
     }
 
-    fn timeout(&mut self, memory: &M) {
-        if !self.over {
+    fn timeouts(&mut self, memory: &M, limit: Option<Duration>) -> Option<Instant> {
+        if !self.over && self.silence.is_due(memory.stage(self.at.word), limit) {
             let next = self.place.next;
             let result = caught(&mut || self.stage.apply.timeout(next));
             if let Err(payload) = result {
                 self.finish(memory, Err(payload));
             }
         }
-        self.tail.timeout(memory);
+        let later = self.tail.timeouts(memory, limit);
+        if self.over { later } else { self.silence.earliest(later) }
     }
 
     fn end(&mut self, memory: &M, halted: bool) {

@@ -254,7 +254,10 @@ fn place<'a>(
         placement::warn_if_caller_is_pinned(&threads, warnings);
     }
     placement::unpin_if_unsupported(&mut threads, warnings);
-    threads.into_iter().for_each(|(_, placement)| placement.priority = settings.priority);
+    for (_, placement) in threads {
+        placement.priority = settings.priority;
+        placement.take_core();
+    }
     for task in &tasks {
         if let Some(core) = task.placement.core
             && !cores.contains(&core)
@@ -331,7 +334,7 @@ impl<'a> Task<'a> {
             (None, "") => worker,
             (None, pipeline) => format!("{pipeline}/{worker}"),
         };
-        let placement = Placement { core, required: core.is_some(), ..Placement::default() };
+        let placement = Placement::on(core);
         Self {
             stage: stage_list.name_of(words[0]),
             memory,
@@ -368,6 +371,8 @@ impl<'a> Task<'a> {
             // destructors.
             let own = OwnThread::mark(&*memory, words);
             work(start.ready(stage, number, &placement) && !has_ended);
+            // Whoever sees the end may start another pipeline, which should find the core free.
+            drop(placement);
             own.end();
         }
     }

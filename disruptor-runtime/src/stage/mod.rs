@@ -25,6 +25,7 @@ mod recovery;
 mod run;
 mod shard;
 mod share;
+mod silence;
 #[cfg(test)]
 pub(crate) mod tests;
 mod waiting;

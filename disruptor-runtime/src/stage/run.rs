@@ -2,11 +2,14 @@
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::{Duration, Instant};
 
 use super::adaptive_pause::{AdaptivePause, Source};
 use super::batch::{Extent, Place, Stopped, batch, batch_with_gaps};
+use super::silence::Silence;
 use super::waiting::wait_for_more;
 use super::{Apply, HandlerSlot, OnError, Stage, Tail};
+use crate::Sequence;
 use crate::barrier::Barrier;
 use crate::control::State;
 use crate::failure::{Cause, Failure};
@@ -158,17 +161,28 @@ where
     // Whether gaps can originate at this stage: it either sees the producers' aborted claims first, or may
     // withhold events.
     let may_report_gaps = B::FIRST && M::Head::MULTI_PRODUCER || may_withhold;
+    let (limit, mut silence) =
+        (if W::TIMES_OUT { stage.wait.timeout_limit() } else { None }, Silence::default());
     loop {
         let next = place.next;
+        if W::TIMES_OUT && limit.is_some() {
+            timeouts(memory, (words, next), &mut stage.apply, tail, (&mut silence, limit));
+        }
         let mut word = barrier.poll(memory, next, most);
         let mut at_once = progress::plainly_beyond(word, next);
         if !at_once {
             at_once = progress::plainly_beyond(word ^ HOLES, next);
             if !at_once {
                 let Stage { apply, wait, .. } = &mut *stage;
-                word = wait_for_more(memory, words, &mut barrier, wait, next, most, || {
-                    apply.timeout(next);
-                    tail.timeout(memory);
+                word = wait_for_more(memory, words, &mut barrier, wait, next, most, |timed_out| {
+                    if W::TIMES_OUT && limit.is_some() {
+                        return timeouts(memory, (words, next), apply, tail, (&mut silence, limit));
+                    }
+                    if timed_out {
+                        apply.timeout(next);
+                        tail.timeouts(memory, None);
+                    }
+                    None
                 });
                 if word & HALT != 0 {
                     return Stopped::Halted;
@@ -231,6 +245,20 @@ where
             return Stopped::Halted;
         }
     }
+}
+
+/// Calls the handlers of this thread whose timeouts are due. Returns when the next one is.
+fn timeouts<M: Memory, A: Apply<M::Event>, T: Tail<M>>(
+    memory: &M,
+    (words, next): (&StageWords, Sequence),
+    apply: &mut A,
+    tail: &mut T,
+    (silence, limit): (&mut Silence, Option<Duration>),
+) -> Option<Instant> {
+    if silence.is_due(words, limit) {
+        apply.timeout(next);
+    }
+    silence.earliest(tail.timeouts(memory, limit))
 }
 
 /// Returns the default batch limit for threads on which no handler receives `end_of_batch`. Limiting the

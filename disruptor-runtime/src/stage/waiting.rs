@@ -3,7 +3,7 @@
 //! The polling loop is inlined into the stage's loop, so that new events reach the handler without a function
 //! return in between. Rare cases are in separate functions.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::Sequence;
 use crate::barrier::{Barrier, has_progress};
@@ -25,6 +25,9 @@ const FIRST_SHORT_POLLS: u32 = if cfg!(disruptor_loom) { 0 } else { FULL_POLL_IN
 
 /// Waits until the event at `next` is available, or until no more events will arrive. Returns the progress
 /// word that ended the wait.
+///
+/// Calls `timeouts` with true if the strategy reports a timeout, and with false before each park. The park
+/// ends no later than at the time that it returns.
 #[cfg_attr(not(debug_assertions), inline(always))]
 pub(super) fn wait_for_more<M, B, W>(
     memory: &M,
@@ -33,7 +36,7 @@ pub(super) fn wait_for_more<M, B, W>(
     wait: &mut W,
     next: Sequence,
     most: usize,
-    mut on_timeout: impl FnMut(),
+    mut timeouts: impl FnMut(bool) -> Option<Instant>,
 ) -> i64
 where
     M: Memory,
@@ -54,7 +57,12 @@ where
         until_full_poll -= 1;
         match wait.idle(polls) {
             Idle::Look => {}
-            Idle::Park(limit) => {
+            Idle::Park(mut limit) => {
+                if W::TIMES_OUT
+                    && let Some(due) = timeouts(false)
+                {
+                    limit = Some(shortened(limit, due));
+                }
                 if park(memory, words, wait, barrier, next, limit) {
                     words.counters.waited(polls);
                     polls = 0;
@@ -62,7 +70,7 @@ where
                 until_full_poll = 0;
             }
             Idle::Timeout => {
-                on_timeout();
+                timeouts(true);
                 until_full_poll = 0;
             }
         }
@@ -108,6 +116,10 @@ fn poll_slow<M: Memory, B: Barrier<M>>(
         return Some(word | HALT);
     }
     has_progress(word, next).then_some(word)
+}
+
+fn shortened(limit: Option<Duration>, due: Instant) -> Duration {
+    due.saturating_duration_since(Instant::now()).min(limit.unwrap_or(Duration::MAX))
 }
 
 #[cold]

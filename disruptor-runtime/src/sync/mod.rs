@@ -50,7 +50,7 @@ pub(crate) use std::sync::OnceLock;
 pub(crate) use std::sync::atomic::Ordering;
 pub(crate) use std::sync::{Arc, PoisonError, Weak};
 
-/// A counter that is read only for monitoring. No logic depends on it, so the models don't track it.
+/// A counter for monitoring, timeouts or fairness. It guards no data, so the models don't track it.
 pub(crate) type Tally = std::sync::atomic::AtomicU64;
 
 /// Holds a thread's mark, a number that identifies the thread. Each thread only compares the value with its
@@ -146,7 +146,7 @@ pub(crate) mod process {
         LazyLock,
         atomic::{AtomicBool, compiler_fence},
     };
-    pub(crate) use std::sync::{Mutex, MutexGuard};
+    pub(crate) use std::sync::{Mutex, MutexGuard, mpsc};
     pub(crate) use std::thread;
 }
 

@@ -120,6 +120,9 @@ pub trait Wait: Send + 'static {
     /// [`LiteBlocking`].
     const LITE: bool = false;
 
+    /// True if [`timeout_limit`](Self::timeout_limit) may return a limit.
+    const TIMES_OUT: bool = false;
+
     /// True if the waiter dozes, which is a cheap form of parking. A dozing waiter parks only after a long
     /// idle time, and always with a timeout. Publishers then need no fence, and only load one word to check
     /// for parked waiters.
@@ -141,6 +144,14 @@ pub trait Wait: Send + 'static {
     /// Called each time a poll has found nothing. `polls` counts these calls from 0 and restarts after each
     /// success. After `u32::MAX` it continues from 2³¹.
     fn idle(&mut self, polls: u32) -> Idle;
+
+    /// Returns the limit of a strategy that reports [`Idle::Timeout`]. The stage then times each of its
+    /// handlers itself, so that events for others don't postpone a timeout: those that an upstream stage
+    /// withholds, and those of other workers. The stage calls this method once, when it starts, and only
+    /// if [`TIMES_OUT`](Self::TIMES_OUT) is true.
+    fn timeout_limit(&self) -> Option<Duration> {
+        None
+    }
 
     /// Returns false if the stage must never pause to let events accumulate.
     ///

@@ -56,6 +56,11 @@ impl<Last: Wait> Wait for PhasedBackoff<Last> {
     const BLOCKS: bool = Last::BLOCKS;
     const LITE: bool = Last::LITE;
     const DOZES: bool = Last::ONLY_SLEEPS || Last::DOZES;
+    const TIMES_OUT: bool = Last::TIMES_OUT;
+
+    fn timeout_limit(&self) -> Option<Duration> {
+        self.last.timeout_limit()
+    }
 
     fn gathers(&self) -> bool {
         self.last.gathers()

@@ -12,7 +12,8 @@ use crate::sync::hint;
 /// The timer starts when the spinning ends, and restarts after each call of `on_timeout`. The limit is a
 /// minimum, because the kernel's timer and scheduler add delays. Limits below one microsecond are rounded up
 /// to one microsecond. The stage never calls `on_timeout` while events keep arriving, however slow the
-/// handler is. If a producer uses this strategy, a timeout only makes it poll again and keep waiting.
+/// handler is. Only the handler's own events count, not those that are withheld from it or that belong to
+/// another worker. If a producer uses this strategy, a timeout only makes it poll again and keep waiting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimeoutBlocking {
     limit: Duration,
@@ -48,6 +49,11 @@ impl Default for TimeoutBlocking {
 
 impl Wait for TimeoutBlocking {
     const BLOCKS: bool = true;
+    const TIMES_OUT: bool = true;
+
+    fn timeout_limit(&self) -> Option<Duration> {
+        Some(self.limit.max(MIN_TIMEOUT))
+    }
 
     #[inline]
     fn idle(&mut self, polls: u32) -> Idle {
