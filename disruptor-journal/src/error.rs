@@ -195,6 +195,13 @@ fn survivor_text(survivor: &Option<(PathBuf, u64)>) -> String {
 }
 
 impl Error {
+    /// Whether the operation failed because the disk is full, or a quota is used up.
+    #[must_use]
+    pub fn is_disk_full(&self) -> bool {
+        use io::ErrorKind::{QuotaExceeded, StorageFull};
+        matches!(self, Self::Io { source, .. } if matches!(source.kind(), StorageFull | QuotaExceeded))
+    }
+
     pub(crate) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::Io { action, path: path.to_owned(), source }
     }

@@ -18,7 +18,8 @@ use crate::follow::{Location, Tail};
 use crate::format::frame::Kind;
 use crate::format::names::Name;
 use crate::format::progress::ProgressFile;
-use crate::format::segment::SegmentHead;
+use crate::format::ring;
+use crate::format::segment::{self, SegmentHead};
 use crate::lock::WriterLock;
 use crate::options::Options;
 use crate::recover::{self, Listing, Survey, Surveyed, Torn};
@@ -26,7 +27,7 @@ use crate::replay::{Replay, Resuming};
 pub use stage::With;
 pub use suspended::Suspended;
 
-use crate::retention::{Expiry, SealedSegment};
+use crate::retention::{Expiry, Retention, SealedSegment};
 use crate::shared::Shared;
 use crate::snapshot::Snapshots;
 use crate::storage::{self, Directory};
@@ -43,6 +44,8 @@ pub struct Journal {
     journal: u64,
     /// The first error. The journal rejects all operations after it.
     failed: Option<String>,
+    /// Whether the only failure is a panic in an encoder, which a new stage can continue after.
+    has_panicked: bool,
     closed: bool,
     torn: Option<Torn>,
     /// The segments that existed when the journal was opened, and the next sequence at that time.
@@ -53,8 +56,8 @@ pub struct Journal {
     shared_ring: Option<shared_ring::SharedRing>,
     expiry: Option<Expiry>,
     options: Options,
-    /// Shared only so that the lock can move to a [`Suspended`] journal.
-    lock: Option<Arc<WriterLock>>,
+    /// `None` once the lock has moved to a [`Suspended`] journal.
+    lock: Option<WriterLock>,
 }
 
 /// The state of a locked journal that has no writer.
@@ -62,7 +65,7 @@ pub struct Journal {
 struct Locked {
     options: Options,
     /// `None` only after [`Suspended::unlock`].
-    lock: Option<Arc<WriterLock>>,
+    lock: Option<WriterLock>,
     journal: u64,
     shared: Arc<Shared>,
     start: WriterStart,
@@ -168,7 +171,7 @@ impl Journal {
         Replay::new(&self.history, from, self.opened, Some(Arc::clone(self.writer.shared())))
     }
 
-    /// Removes the events that have expired under [`Retention::Age`](crate::Retention::Age), even if nothing
+    /// Removes the events that [`Retention::Age`] or [`Retention::Size`] no longer keeps, even if nothing
     /// is being written. Call it between batches, about ten times per retention period. When the journal runs
     /// as a stage, it calls this method whenever its wait strategy times out.
     ///
@@ -178,9 +181,12 @@ impl Journal {
     /// # Errors
     /// [`Error::Io`] if the journal can't be written. It rejects all operations after that.
     pub fn apply_retention(&mut self) -> Result<(), Error> {
-        let is_ready = self.failed.is_none() && self.writer.is_idle();
-        let Some(expiry) = self.expiry.as_mut().filter(|_| is_ready) else { return Ok(()) };
-        let last_written = expiry.is_due(self.writer.segment_events(), SystemTime::now());
+        let has_limit = matches!(self.options.retention, Retention::Age(_) | Retention::Size(_));
+        if !has_limit || self.failed.is_some() || !self.writer.is_idle() {
+            return Ok(());
+        }
+        let events = self.writer.segment_events();
+        let last_written = self.expiry.as_mut().and_then(|it| it.is_due(events, SystemTime::now()));
         self.writer.expire(last_written).map_err(|error| self.fails(error))
     }
 
@@ -193,7 +199,7 @@ impl Journal {
     ///
     /// # Errors
     /// [`Error`]. After an error the batch isn't in the journal, and the journal rejects all further
-    /// operations.
+    /// operations. A panic in the encoder has the same effect, until a new [stage](Self::stage) starts.
     #[inline(always)]
     pub fn append<T: Encode + ?Sized>(&mut self, event: &T, end_of_batch: bool) -> Result<(), Error> {
         self.append_with(end_of_batch, |into| event.encode(into))
@@ -212,6 +218,22 @@ impl Journal {
         self.append_from(None, end_of_batch, encode)
     }
 
+    /// Appends an event that is stored together with the next one: even after a crash or on a full disk, the
+    /// journal has both or neither. Any number of events can be joined, up to nearly 1 GiB. Readers hold all
+    /// of them in memory at once.
+    ///
+    /// # Errors
+    /// The same as [`append`](Self::append).
+    pub fn append_joined_with(
+        &mut self,
+        encode: impl FnOnce(&mut Encoder<'_>) -> Result<(), BoxError>,
+    ) -> Result<(), Error> {
+        self.writer.join();
+        let appended = self.append_with(false, encode);
+        self.writer.expect_last();
+        appended
+    }
+
     /// Appends an event. `slot` is its sequence in the ring, if the caller knows that.
     #[inline(always)]
     fn append_from(
@@ -222,8 +244,13 @@ impl Journal {
     ) -> Result<(), Error> {
         if self.failed.is_some() || self.resuming.is_some() {
             self.passes(slot, end_of_batch, encode)?;
-        } else if let Err(error) = self.writer.push(encode) {
-            return Err(self.fails(error));
+        } else {
+            let guard = PanicGuard(self);
+            let pushed = guard.0.writer.push(encode);
+            std::mem::forget(guard);
+            if let Err(error) = pushed {
+                return Err(self.fails(error));
+            }
         }
         if end_of_batch { self.commit() } else { Ok(()) }
     }
@@ -267,6 +294,13 @@ impl Journal {
         error
     }
 
+    /// Accepts events again after a panic in an encoder. Returns whether there was such a panic.
+    fn recover_from_panic(&mut self) -> bool {
+        let had_panicked = std::mem::take(&mut self.has_panicked);
+        self.failed.take_if(|_| had_panicked);
+        had_panicked
+    }
+
     /// Closes the journal: makes everything durable and marks the journal as closed. Events of an unfinished
     /// batch are not stored.
     ///
@@ -289,10 +323,29 @@ impl Journal {
         if std::mem::replace(&mut self.closed, true) {
             return Ok(());
         }
+        self.recover_from_panic();
         match &self.failed {
             Some(reason) => Err(Error::Failed(reason.clone())),
             None => self.writer.close(),
         }
+    }
+}
+
+/// Is dropped only if an encoder panics, and then removes the batch with its half-encoded event. A caller
+/// that catches the panic must not take the rest of the batch for stored, so the journal fails.
+struct PanicGuard<'a>(&'a mut Journal);
+
+impl Drop for PanicGuard<'_> {
+    #[cold]
+    fn drop(&mut self) {
+        let journal = &mut *self.0;
+        journal.writer.discard();
+        let taken_back = journal.writer.take_back();
+        journal.has_panicked = taken_back.is_ok();
+        journal.failed = Some(match taken_back {
+            Ok(()) => "an encoder panicked, and its batch was discarded; open the journal again".to_owned(),
+            Err(error) => error.to_string(),
+        });
     }
 }
 
@@ -308,10 +361,11 @@ fn recover(options: Options, directory: &Path) -> Result<Recovered, Error> {
     options.verify()?;
     make_directory(directory)?;
     let directory = &Directory::open(directory)?;
-    let lock = Some(Arc::new(WriterLock::take(directory)?));
+    let lock = Some(WriterLock::take(directory)?);
     for unfinished in Listing::of(directory)?.unfinished {
         storage::remove(&unfinished, "unfinished")?;
     }
+    storage::unshare(&directory.entry(ring::NAME))?;
     let mut factory = SegmentFactory::new(&options, directory, 0);
     let mut begun = None;
     let mut survey = if Listing::of(directory)?.segments.is_empty() {
@@ -384,12 +438,14 @@ impl Locked {
             piece: options.piece,
         };
         let mut writer = Writer::new(&config, start, current, helper, shared)?;
-        writer.mark(Kind::Opened)?;
+        let last_written = expiry.as_ref().and_then(|it| it.last_written(&writer.segment_events()));
+        writer.mark(Kind::Opened, last_written)?;
         Ok(Journal {
             writer,
             directory,
             journal,
             failed: None,
+            has_panicked: false,
             closed: false,
             torn: None,
             history: Vec::new(),
@@ -443,9 +499,12 @@ fn cut(survey: &Survey, directory: &Directory, factory: &SegmentFactory) -> Resu
             storage::rename(&beyond.path, &Name::Spare(beyond.head.id).within(directory), "spare")?;
         }
     }
-    if let Some(torn) = &survey.torn
-        && torn.bytes > 0
-    {
+    let torn = survey.torn.as_ref().filter(|torn| torn.bytes > 0);
+    // The writer leaves a segment that has another name, but it can't leave a torn or an empty one.
+    if torn.is_some() || last.end_offset == segment::HEAD {
+        storage::unshare(&last.path)?;
+    }
+    if let Some(torn) = torn {
         let file = storage::open(&last.path)?;
         let zeroes = vec![0; torn.bytes as usize];
         storage::write_at(&file, &last.path, "cut", &zeroes, torn.offset)?;

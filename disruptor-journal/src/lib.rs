@@ -42,9 +42,12 @@
 //! | `format` | the files, byte by byte |
 //! | [`tools`] | the functions behind the command `journal` |
 //! | `storage`, `buffer`, `faults` | every access to the disk, and how tests make it fail |
+//! | `background`, `os` | background threads, and the system calls that have no safe wrapper |
 
-#![forbid(unsafe_code)]
+#![deny(unsafe_code)]
 
+#[doc(hidden)]
+pub mod background;
 mod buffer;
 #[cfg(feature = "command")]
 pub mod command;
@@ -57,6 +60,7 @@ mod format;
 mod journal;
 mod lock;
 mod options;
+mod os;
 mod recover;
 mod replay;
 mod retention;

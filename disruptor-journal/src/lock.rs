@@ -1,4 +1,7 @@
 //! The lock that keeps a second writer out of a journal.
+//!
+//! A writer locks both the file `lock` and the directory. The file is all that older releases and other hosts
+//! on NFS see. The directory's lock holds even if the file is removed or replaced.
 
 use std::fs::{File, TryLockError};
 use std::os::unix::fs::MetadataExt;
@@ -14,6 +17,8 @@ use crate::storage::Directory;
 #[derive(Debug)]
 pub(crate) struct WriterLock {
     file: File,
+    /// `None` while the journal is suspended, and if the file system can't lock directories.
+    directory: Option<Directory>,
     /// The process that took the lock. A forked child must not release the lock.
     process: u32,
 }
@@ -23,29 +28,58 @@ impl WriterLock {
     pub(crate) fn take(directory: &Directory) -> Result<Self, Error> {
         let path = directory.entry(LOCK);
         let file = path.open(OFlags::WRONLY | OFlags::CREATE).map_err(Error::io("lock", &path))?;
-        match file.try_lock() {
-            Ok(()) => Ok(Self { file, process: process::id() }),
-            Err(TryLockError::WouldBlock) => Err(Error::Locked { path: directory.path().to_owned() }),
-            Err(TryLockError::Error(error)) => Err(Error::io("lock", &path)(error)),
+        // The file comes first, so that a refused writer never holds the directory of a suspended journal.
+        let mut lock = match file.try_lock() {
+            Ok(()) => Self { file, directory: None, process: process::id() },
+            Err(TryLockError::WouldBlock) => return Err(locked(directory)),
+            Err(TryLockError::Error(error)) => return Err(Error::io("lock", &path)(error)),
+        };
+        lock.take_directory(directory)?;
+        Ok(lock)
+    }
+
+    /// Locks the directory, which must happen before anything is written.
+    pub(crate) fn take_directory(&mut self, directory: &Directory) -> Result<(), Error> {
+        match directory.file().try_lock() {
+            Ok(()) => self.directory = Some(directory.clone()),
+            Err(TryLockError::WouldBlock) => return Err(locked(directory)),
+            Err(TryLockError::Error(_)) => {}
+        }
+        Ok(())
+    }
+
+    /// Keeps only the file's lock, so that a journal that writes nothing needs only one descriptor.
+    pub(crate) fn release_directory(&mut self) {
+        if let Some(directory) = self.directory.take() {
+            self.unlock(directory.file());
         }
     }
 
-    /// Whether the locked file is still the lock file of this directory. If it isn't, the directory has been
-    /// replaced, and another writer may have locked it.
+    /// Whether the locked file is still the lock file of this directory. If it isn't, another writer may have
+    /// locked the directory.
     pub(crate) fn is_in(&self, directory: &Directory) -> bool {
         let identity = |file: &File| file.metadata().ok().map(|metadata| (metadata.dev(), metadata.ino()));
         let found = directory.entry(LOCK).open(OFlags::RDONLY).ok().and_then(|file| identity(&file));
         found.is_some() && found == identity(&self.file)
     }
+
+    fn unlock(&self, file: &File) {
+        // Closing the file isn't enough. If another thread is spawning a child process, the child has a copy
+        // of the descriptor until it calls `exec`. The lock is held as long as any copy is open (`flock(2)`).
+        if process::id() == self.process {
+            let _ = file.unlock();
+        }
+    }
+}
+
+fn locked(directory: &Directory) -> Error {
+    Error::Locked { path: directory.path().to_owned() }
 }
 
 impl Drop for WriterLock {
     fn drop(&mut self) {
-        // Closing the file isn't enough. If another thread is spawning a child process, the child has a copy
-        // of the descriptor until it calls `exec`. The lock is held as long as any copy is open (`flock(2)`).
-        if process::id() == self.process {
-            let _ = self.file.unlock();
-        }
+        self.release_directory();
+        self.unlock(&self.file);
     }
 }
 

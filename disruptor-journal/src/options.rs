@@ -8,6 +8,9 @@ use crate::error::Error;
 use crate::format::{frame, segment};
 use crate::retention::Retention;
 
+/// The highest first sequence. Half of all sequences are then left, so they never overflow.
+const MAX_FIRST_SEQUENCE: Sequence = 1 << 62;
+
 /// Decides when events become durable, and therefore what downstream stages can rely on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SyncPolicy {
@@ -52,6 +55,7 @@ pub struct Options {
     /// Unfinished batches are written early once they reach this many bytes.
     pub(crate) piece: usize,
     pub(crate) starts_small: bool,
+    pub(crate) leave_free: u64,
 }
 
 impl Default for Options {
@@ -68,6 +72,7 @@ impl Default for Options {
             frame_size: 256 << 10,
             piece: 1 << 20,
             starts_small: false,
+            leave_free: 0,
         }
     }
 }
@@ -95,7 +100,7 @@ impl Options {
 
     /// The maximum size of a segment in bytes, which also limits the size of an event. It must be a multiple
     /// of 4,096, between 16 KiB and 1 GiB. The default is 256 MiB. The first segments of a journal are
-    /// smaller. Existing segments keep their size.
+    /// smaller, and so are the segments of a small [`Retention::Size`]. Existing segments keep their size.
     #[must_use]
     pub fn segment_size(mut self, bytes: u64) -> Self {
         self.segment_size = bytes;
@@ -107,6 +112,15 @@ impl Options {
     #[must_use]
     pub fn start_small(mut self, starts_small: bool) -> Self {
         self.starts_small = starts_small;
+        self
+    }
+
+    /// Makes the journal treat the disk as full while this many bytes are still free, so that other files
+    /// can be written. At most 1/32 of the disk is left free, and nothing by default. This has no effect with
+    /// [`SyncPolicy::None`], which doesn't allocate segments in advance.
+    #[must_use]
+    pub fn leave_free(mut self, bytes: u64) -> Self {
+        self.leave_free = bytes;
         self
     }
 
@@ -134,8 +148,8 @@ impl Options {
         self
     }
 
-    /// The sequence of the first event of a new journal; 0 by default. It has no effect on an existing
-    /// journal.
+    /// The sequence of the first event of a new journal, up to 2⁶²; 0 by default. It has no effect on an
+    /// existing journal.
     #[must_use]
     pub fn first_sequence(mut self, sequence: Sequence) -> Self {
         self.first_sequence = sequence;
@@ -182,10 +196,10 @@ impl Options {
                 segment::HEAD
             )));
         }
-        if self.first_sequence < 0 {
+        if !(0..=MAX_FIRST_SEQUENCE).contains(&self.first_sequence) {
             let first = self.first_sequence;
             return Err(Error::Options(format!(
-                "a journal can't begin with sequence {first}: use 0 or more"
+                "a journal can't begin with sequence {first}: use 0 to {MAX_FIRST_SEQUENCE}"
             )));
         }
         if self.snapshots_kept == 0 {
@@ -199,8 +213,19 @@ impl Options {
         }
     }
 
-    /// The maximum size of an event in bytes.
-    pub(crate) fn most(&self) -> usize {
-        (self.segment_size - segment::HEAD - frame::HEAD) as usize - frame::EVENT_HEAD - 8
+    /// The maximum size of an event in bytes, which depends on the [segment size](Self::segment_size).
+    #[must_use]
+    pub fn max_event_bytes(&self) -> usize {
+        self.most().saturating_sub(frame::EVENT_HEAD)
     }
+
+    /// The maximum size of a frame's body in bytes.
+    pub(crate) fn most(&self) -> usize {
+        max_body_bytes(self.segment_size)
+    }
+}
+
+/// The maximum size of a frame's body in a segment of this size.
+pub(crate) const fn max_body_bytes(segment_bytes: u64) -> usize {
+    segment_bytes.saturating_sub(segment::HEAD + frame::HEAD + frame::EVENT_HEAD as u64 + 8) as usize
 }

@@ -5,8 +5,10 @@ use std::time::{Duration, SystemTime};
 
 use disruptor_runtime::Sequence;
 
+use crate::storage::BLOCK;
+
 /// How much of a journal is kept. Retention removes whole segments, oldest first, but never the current
-/// segment. The files of removed segments are recycled.
+/// segment. The file of a removed segment is recycled, unless it has another name or a reader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Retention {
     /// Everything.
@@ -16,13 +18,17 @@ pub enum Retention {
     /// events.
     Snapshot,
     /// Keeps at most this many bytes of segments, unless the current and the previous segment alone exceed
-    /// the limit. This may remove events that no snapshot covers.
+    /// the limit. A segment has an eighth of the limit, and at least 1 MiB. This may remove events that no
+    /// snapshot covers.
     Size(u64),
     /// Keeps the events that are younger than this age. This may remove events that no snapshot covers.
     /// Retention normally runs when a segment fills up. If few events arrive, you must call
     /// [`Journal::apply_retention`](crate::Journal::apply_retention).
     Age(Duration),
 }
+
+/// Retention by size doesn't make segments smaller than this, so that several frames fit into each.
+const MIN_SEGMENT_BYTES: u64 = 1 << 20;
 
 /// A full segment, to which no more frames are written.
 #[derive(Clone, Copy, Debug)]
@@ -68,6 +74,16 @@ impl Expiry {
         (is_old && !self.events.is_empty()).then_some(self.noticed.1)
     }
 
+    /// Returns when the last event of the current segment was written, if these are still its events.
+    pub(crate) fn last_written(&self, events: &Range<Sequence>) -> Option<SystemTime> {
+        (self.events == *events && !events.is_empty()).then_some(self.noticed.1)
+    }
+
+    /// Whether the current segment has these events, and all of them have expired.
+    pub(crate) fn has_expired(&self, events: &Range<Sequence>, now: SystemTime) -> bool {
+        self.last_written(events).is_some_and(|last| now.duration_since(last).is_ok_and(|age| age > self.age))
+    }
+
     /// Returns the next time at which retention must run, assuming that nothing more is written. That is
     /// either when the current segment must be sealed, or when the `oldest` segment expires.
     pub(crate) fn next_due(&self, oldest: Option<&SealedSegment>) -> Option<SystemTime> {
@@ -77,6 +93,14 @@ impl Expiry {
 }
 
 impl Retention {
+    /// Returns how large a new segment may be, in a journal that has `total` bytes. Retention removes whole
+    /// segments, so they must be small compared to a size limit. While readers hold retention back, segments
+    /// grow with the journal, so that their number stays low.
+    pub(crate) fn segment_bytes(self, total: u64) -> u64 {
+        let Self::Size(most) = self else { return u64::MAX };
+        (most / 8).max(total / 16).max(MIN_SEGMENT_BYTES) / BLOCK as u64 * BLOCK as u64
+    }
+
     /// Returns how many of these segments to remove, starting with the oldest. `rest` is the size in bytes of
     /// the segments that follow them.
     pub(crate) fn surplus(

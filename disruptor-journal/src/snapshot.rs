@@ -66,6 +66,7 @@ impl Snapshots {
         }
         let path = Name::Snapshot(sequence as u64).within(&self.directory);
         let unfinished = path.beside(format!("{}.unfinished", Name::Snapshot(sequence as u64)));
+        let _saving = shared.lock_snapshots();
         let file = storage::create(&unfinished, "snapshot")?;
         let bytes = snapshot::to_bytes(self.journal, sequence, state);
         let written = storage::write_at(&file, &unfinished, "snapshot", &bytes, 0)

@@ -20,6 +20,9 @@ use crate::error::Error;
 #[cfg(feature = "faults")]
 use disruptor_crash::disk;
 
+/// The name of a segment or a copy until it is complete.
+pub(crate) const UNFINISHED: &str = "next.unfinished";
+
 /// Makes a change on disk, relative to the open directory. Under a crash harness the change goes through the
 /// harness's log, which identifies files by their paths.
 macro_rules! change {
@@ -157,6 +160,31 @@ pub(crate) fn is_linked(file: &File, path: &Path) -> Result<(), Error> {
     .map_err(Error::io("go on with", path))
 }
 
+/// Whether the file has a hard link elsewhere, for example in a backup.
+pub(crate) fn has_other_name(file: &File) -> bool {
+    count_links(file).is_ok_and(|links| links > 1)
+}
+
+/// Replaces a file with a copy if it has another name, so that it can be changed in place. The helper thread
+/// must not be running, because it uses the same temporary name.
+pub(crate) fn unshare(path: &Entry) -> Result<(), Error> {
+    const COPY_BYTES: usize = 1 << 20;
+    let Some(file) = path.open(OFlags::RDONLY).ok().filter(has_other_name) else { return Ok(()) };
+    let unfinished = path.beside(UNFINISHED);
+    let copy = || {
+        let length = file.metadata().map_err(Error::io("look at", path))?.len();
+        let (copy, mut bytes) = (create(&unfinished, "unshare")?, vec![0; COPY_BYTES]);
+        for at in (0..length).step_by(COPY_BYTES) {
+            let bytes = &mut bytes[..(length - at).min(COPY_BYTES as u64) as usize];
+            file.read_exact_at(bytes, at).map_err(Error::io("read", path))?;
+            write_at(&copy, &unfinished, "unshare", bytes, at)?;
+        }
+        sync(&copy, &unfinished, "unshare")?;
+        rename(&unfinished, path, "unshare")
+    };
+    copy().inspect_err(|_| _ = unfinished.remove())
+}
+
 /// Returns the number of directory entries of a file.
 #[inline]
 fn count_links(file: &File) -> io::Result<u64> {
@@ -209,6 +237,8 @@ pub(crate) fn sync_directory(directory: &Directory, what: &'static str) -> Resul
 pub(crate) fn create(path: &Entry, what: &'static str) -> Result<File, Error> {
     let created = || -> io::Result<File> {
         point!(path, what, "create.before");
+        // A leftover file may have another name or a reader, so it isn't truncated.
+        let _ = path.remove();
         let held = || path.open(OFlags::RDWR | OFlags::CREATE | OFlags::TRUNC);
         let file = change!(disk::create(path), held())?;
         point!(path, what, "create.after");

@@ -2,46 +2,15 @@
 
 mod common;
 
-use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::Command;
-
 use common::large::{ENOSPC, append, options, read};
-use disruptor_journal::Error;
-
-/// A small file system in memory.
-struct SmallFileSystem(PathBuf);
-
-impl SmallFileSystem {
-    fn mount(at: &Path, bytes: u64) -> Option<Self> {
-        fs::create_dir(at).expect("a directory");
-        let options = format!("size={bytes}");
-        let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", &options, "tmpfs"]).arg(at).output();
-        mounted.is_ok_and(|output| output.status.success()).then(|| Self(at.to_owned()))
-    }
-
-    /// Changes the size of the file system.
-    fn resize(&self, bytes: u64) {
-        let options = format!("remount,size={bytes}");
-        let status = Command::new("mount").args(["-o", &options]).arg(&self.0).status();
-        assert!(status.expect("it was there before").success());
-    }
-}
-
-impl Drop for SmallFileSystem {
-    fn drop(&mut self) {
-        let _ = Command::new("umount").arg("-l").arg(&self.0).status();
-    }
-}
+use common::small_disk::SmallDisk;
+use disruptor_journal::{Error, Options, Retention};
 
 /// The kernel itself reports the errors here, not a simulation.
 #[test]
 fn a_full_file_system_loses_no_durable_event() {
     let scratch = common::scratch();
-    let Some(disk) = SmallFileSystem::mount(&scratch.path().join("disk"), 24 << 20) else {
-        testkit::skip("a small tmpfs cannot be mounted here, which takes root");
-        return;
-    };
+    let Some(disk) = SmallDisk::mount(&scratch.path().join("disk"), 24 << 20) else { return };
     let directory = disk.0.join("day");
     // The disk has space for the smaller segments, plus half of a full-size segment.
     let mut journal = options().open(&directory).expect("it has room");
@@ -52,9 +21,7 @@ fn a_full_file_system_loses_no_durable_event() {
     assert!(matches!(journal.append(b"more", true), Err(Error::Failed(_))));
     drop(journal);
     assert_eq!(read(&directory), acknowledged, "what was durable can be read");
-    // On a full disk, the journal can still be opened for reading. Opening it for writing needs free space.
-    // After the disk is enlarged, writing continues.
-    drop(options().open(&directory).map_err(|error| assert!(matches!(error, Error::Io { .. }), "{error}")));
+    drop(options().open(&directory).expect("a mark needs hardly any space"));
     disk.resize(80 << 20);
     let mut journal = options().open(&directory).expect("opened");
     assert_eq!(journal.next_sequence(), acknowledged);
@@ -63,7 +30,7 @@ fn a_full_file_system_loses_no_durable_event() {
     assert_eq!(read(&directory), 400);
 
     // Run out of space again, this time on a smaller file system.
-    let tight = SmallFileSystem::mount(&scratch.path().join("tight"), 10 << 20).expect("as before");
+    let tight = SmallDisk::mount(&scratch.path().join("tight"), 10 << 20).expect("as before");
     let directory = tight.0.join("day");
     let mut journal = options().open(&directory).expect("it has room");
     append(&mut journal, 1_000).expect_err("it is full");
@@ -76,4 +43,41 @@ fn a_full_file_system_loses_no_durable_event() {
     append(&mut journal, 400).expect("there is room");
     drop(journal);
     assert_eq!(read(&directory), 400);
+}
+
+#[test]
+fn a_journal_opens_and_applies_retention_without_a_free_block() {
+    let scratch = common::scratch();
+    let Some(disk) = SmallDisk::mount(&scratch.path().join("disk"), 1 << 20) else { return };
+    let (directory, options) =
+        (disk.0.join("day"), common::small().keep_from(0).retention(Retention::Size(0)));
+    let mut journal = options.clone().open(&directory).expect("it has room");
+    // The events are empty, so they fill the last segment until it has no room for a mark.
+    while journal.append(&[0_u8; 0], true).is_ok() {}
+    let next = journal.durable();
+    drop(journal);
+    disk.fill();
+    assert!(options.clone().open(&directory).expect_err("there is no room for a mark").is_disk_full());
+
+    let mut suspended = options.open_suspended(&directory).expect("this needs no space");
+    let tail = suspended.tail();
+    suspended.apply_retention().expect("nothing is written");
+    assert!(suspended.needs_room() && tail.first_sequence().expect("readable") == 0);
+    tail.keep_from(next);
+    suspended.apply_retention().expect("nothing is written");
+    assert!(!suspended.needs_room() && tail.first_sequence().expect("readable") > 0);
+    let mut journal = suspended.reopen().expect("there is room");
+    journal.append(b"more", true).expect("there is room");
+    assert_eq!(journal.durable(), next + 1);
+}
+
+#[test]
+fn a_journal_leaves_space_for_other_files() {
+    let scratch = common::scratch();
+    let Some(disk) = SmallDisk::mount(&scratch.path().join("disk"), 8 << 20) else { return };
+    let options = Options::new().segment_size(128 << 10).leave_free(u64::MAX);
+    let mut journal = options.open(disk.0.join("day")).expect("it has room");
+    assert!(append(&mut journal, 1_000).expect_err("it is full").is_disk_full());
+    assert!(journal.durable() > 50, "{}", journal.durable());
+    std::fs::write(disk.0.join("other"), vec![1; 240 << 10]).expect("1/32 of the disk is free");
 }

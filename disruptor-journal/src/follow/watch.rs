@@ -6,6 +6,11 @@ use crate::error::Error;
 use crate::format::progress;
 use crate::storage::{Directory, Entry};
 
+/// The file is written, or is replaced, which changes its number of links.
+#[cfg(any(target_os = "linux", target_os = "android"))]
+const CHANGES: rustix::fs::inotify::WatchFlags =
+    rustix::fs::inotify::WatchFlags::MODIFY.union(rustix::fs::inotify::WatchFlags::ATTRIB);
+
 /// Watches the progress of a journal.
 #[derive(Debug)]
 pub(super) struct Watch {
@@ -22,7 +27,7 @@ impl Watch {
         let watched = || -> rustix::io::Result<_> {
             let inotify = inotify::init(inotify::CreateFlags::CLOEXEC | inotify::CreateFlags::NONBLOCK)?;
             // inotify accepts only paths, not directory descriptors.
-            inotify::add_watch(&inotify, path.current(), inotify::WatchFlags::MODIFY)?;
+            inotify::add_watch(&inotify, path.current(), CHANGES)?;
             Ok(inotify)
         };
         let inotify = watched().map_err(|error| Error::io("watch", &path)(error.into()))?;
@@ -41,6 +46,8 @@ impl Watch {
         loop {
             let mut notices = [0; 4096];
             while rustix::io::read(&self.inotify, &mut notices).is_ok_and(|length| length > 0) {}
+            // Watch the file that has the name now. If there is none, the old one is still watched.
+            let _ = rustix::fs::inotify::add_watch(&self.inotify, self.path.current(), CHANGES);
             let left = limit.saturating_sub(begun.elapsed());
             if is_there()? {
                 return Ok(true);

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::path::Path;
 
-use crate::storage::{Directory, Entry};
+use crate::storage::{Directory, Entry, UNFINISHED};
 
 /// The writer locks this file.
 pub(crate) const LOCK: &str = "lock";
@@ -59,7 +59,7 @@ impl fmt::Display for Name {
             Self::Spare(id) => write!(f, "{id:020}.spare"),
             Self::Index(id) => write!(f, "{id:020}.index"),
             Self::Snapshot(sequence) => write!(f, "{sequence:020}.snapshot"),
-            Self::Unfinished => f.write_str("next.unfinished"),
+            Self::Unfinished => f.write_str(UNFINISHED),
         }
     }
 }

@@ -12,7 +12,8 @@
 //! therefore lag, but is never ahead of the durable data.
 
 use std::fs::File;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::sync::{Mutex, PoisonError};
 
 use disruptor_runtime::Sequence;
 use rustix::fs::OFlags;
@@ -40,6 +41,7 @@ impl ProgressFile {
     /// Opens the file of a journal that this writer has locked.
     pub(crate) fn open(directory: &Directory, journal: u64) -> Result<Self, Error> {
         let path = directory.entry(NAME);
+        storage::unshare(&path)?;
         let file = path.open(OFlags::WRONLY | OFlags::CREATE);
         Ok(Self { file: file.map_err(Error::io("open", &path))?, journal })
     }
@@ -56,7 +58,7 @@ impl ProgressFile {
 /// Reads the file.
 #[derive(Debug)]
 pub(crate) struct Progress {
-    file: File,
+    file: Mutex<File>,
     path: Entry,
 }
 
@@ -64,7 +66,7 @@ impl Progress {
     pub(crate) fn open(directory: &Directory) -> Result<Self, Error> {
         let path = directory.entry(NAME);
         let file = storage::open_to_read(&path)?;
-        Ok(Self { file, path })
+        Ok(Self { file: Mutex::new(file), path })
     }
 
     /// Everything below the returned sequence is on the disk.
@@ -72,9 +74,21 @@ impl Progress {
     /// # Errors
     /// [`Error::Damaged`] if there is no intact record, [`Error::Version`], [`Error::Io`].
     pub(crate) fn read(&self) -> Result<Sequence, Error> {
+        let mut file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
+        // A writer replaces the file if it has another name. Look for that first, so that the last value of
+        // the old file is seen. A negative value isn't a position, and must reach the caller.
+        let inode = |file: &File| file.metadata().map(|it| it.ino()).ok();
+        let new = self.path.open(OFlags::RDONLY).ok().filter(|new| inode(new) != inode(&file));
+        let durable = self.read_from(&file)?;
+        let Some(new) = new.filter(|_| durable >= 0) else { return Ok(durable) };
+        *file = new;
+        self.read_from(&file)
+    }
+
+    fn read_from(&self, file: &File) -> Result<Sequence, Error> {
         let mut bytes = [0; SIZE];
         for _ in 0..MAX_ATTEMPTS {
-            match self.file.read_exact_at(&mut bytes, 0) {
+            match file.read_exact_at(&mut bytes, 0) {
                 // The writer has created the file and not written it yet.
                 Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => {}
                 Err(error) => return Err(Error::io("read", &self.path)(error)),

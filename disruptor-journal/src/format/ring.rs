@@ -16,6 +16,8 @@ use crate::error::Error;
 use crate::format::VERSION;
 use crate::storage::{Directory, Entry};
 
+pub(crate) const NAME: &str = "ring";
+
 const MAGIC: [u8; 8] = *b"DPJRINGP";
 
 /// The last batch that the journal's stage has begun in a shared ring.
@@ -56,7 +58,7 @@ pub(crate) struct RingFile {
 
 impl RingFile {
     pub(crate) fn open(directory: &Directory, journal: u64) -> Result<Self, Error> {
-        let path = directory.entry("ring");
+        let path = directory.entry(NAME);
         let file = path.open(OFlags::RDWR | OFlags::CREATE).map_err(Error::io("open", &path))?;
         Ok(Self { file, path, journal })
     }

@@ -43,6 +43,7 @@ impl Journal {
     /// # }
     /// ```
     pub fn stage<T: Encode + ?Sized>(&mut self) -> impl FnMut(&T, bool) -> Result<(), Fatal> + Send {
+        self.start_closure();
         |event: &T, end_of_batch| self.argument(end_of_batch, |into| event.encode(into))
     }
 
@@ -51,12 +52,14 @@ impl Journal {
         &mut self,
         mut encode: impl FnMut(&T, &mut Encoder<'_>) -> Result<(), BoxError> + Send,
     ) -> impl FnMut(&T, bool) -> Result<(), Fatal> + Send {
+        self.start_closure();
         move |event: &T, end_of_batch| self.argument(end_of_batch, |into| encode(event, into))
     }
 
     /// Like [`stage`](Self::stage), but owns the journal. The journal closes when the pipeline drops its
     /// handlers.
     pub fn into_stage<T: Encode + ?Sized>(mut self) -> impl FnMut(&T, bool) -> Result<(), Fatal> + Send {
+        self.start_closure();
         move |event: &T, end_of_batch| self.argument(end_of_batch, |into| event.encode(into))
     }
 
@@ -129,7 +132,15 @@ impl Journal {
         let _ = self.apply_retention();
     }
 
+    /// A closure may continue a batch that `append` has begun, so it starts afresh only after a panic.
+    fn start_closure(&mut self) {
+        if self.recover_from_panic() {
+            self.turn = Turn::default();
+        }
+    }
+
     fn start(&mut self) {
+        self.recover_from_panic();
         // A pipeline's sequences begin at 0.
         self.turn = Turn::default();
         self.writer.discard();

@@ -10,21 +10,25 @@ use disruptor_runtime::Sequence;
 use super::{Journal, Locked, Recovered, recover};
 use crate::error::Error;
 use crate::follow::{Location, Tail, replaced};
-use crate::format::frame;
+use crate::format::names::Name;
 use crate::format::progress::ProgressFile;
+use crate::format::reader::{SegmentReader, Stand};
+use crate::format::{frame, segment};
 use crate::lock::WriterLock;
 use crate::options::Options;
-use crate::retention::SealedSegment;
-use crate::storage::Directory;
-use crate::writer::{ClosedSegment, Segment, SegmentFactory, Segments};
+use crate::retention::{Retention, SealedSegment};
+use crate::storage::{Directory, Entry};
+use crate::writer::{ClosedSegment, Removal, Segment, SegmentFactory, Segments, total_bytes};
 
-/// The bytes of the frame that marks a journal as closed. They include the journal's id and its epoch.
+/// The last bytes of a journal. If it is closed, they are the closing mark, which includes the journal's id
+/// and its epoch.
 type ClosingMark = [u8; frame::HEAD as usize];
 
 /// A journal that has no thread and no buffers. Its only open file is its lock file, which still excludes
 /// other writers.
 ///
-/// On disk, a suspended journal is a closed journal, so dropping this value writes nothing.
+/// On disk, a suspended journal is a closed journal, unless the disk had no room for the closing mark.
+/// Dropping this value writes nothing.
 #[derive(Debug)]
 pub struct Suspended {
     locked: Locked,
@@ -40,17 +44,30 @@ pub struct Suspended {
 
 impl Options {
     /// Opens the journal in this directory, or creates one, and [suspends](Journal::suspend) it. If the
-    /// journal was closed cleanly, this starts no thread and appends nothing.
+    /// journal was closed cleanly, this starts no thread and appends nothing. An existing journal opens
+    /// even if the disk is full, so that it can be read and [retention](Suspended::apply_retention) can run.
     ///
     /// # Errors
     /// The same as [`open`](Self::open).
     pub fn open_suspended(self, directory: impl AsRef<Path>) -> Result<Suspended, Error> {
-        match recover(self, directory.as_ref())? {
-            Recovered { locked, directory, segments, survey } if survey.chain.is_closed => {
-                Suspended::new(locked, &directory, segments)
-            }
-            recovered => recovered.open()?.suspend(),
+        let recovered = recover(self.clone(), directory.as_ref())?;
+        if recovered.survey.chain.is_closed {
+            return recovered.suspended();
         }
+        match recovered.open().and_then(Journal::suspend) {
+            Err(error) if error.is_disk_full() => {
+                let recovered = recover(self, directory.as_ref())?;
+                // Readers can't tell where a journal without a frame begins.
+                if recovered.locked.start.at > segment::HEAD { recovered.suspended() } else { Err(error) }
+            }
+            suspended => suspended,
+        }
+    }
+}
+
+impl Recovered {
+    fn suspended(self) -> Result<Suspended, Error> {
+        Suspended::new(self.locked, &self.directory, self.segments)
     }
 }
 
@@ -69,6 +86,7 @@ impl Journal {
     /// The same as [`close`](Self::close).
     pub fn suspend(mut self) -> Result<Suspended, Error> {
         self.closed = true;
+        self.recover_from_panic();
         if let Some(reason) = self.failed.take() {
             return Err(Error::Failed(reason));
         }
@@ -81,7 +99,7 @@ impl Journal {
         }
         let locked = Locked {
             options: self.options.clone(),
-            lock: self.lock.clone(),
+            lock: self.lock.take(),
             journal: self.journal,
             shared: Arc::clone(self.writer.shared()),
             start,
@@ -92,11 +110,13 @@ impl Journal {
 }
 
 impl Suspended {
-    fn new(locked: Locked, directory: &Directory, segments: Segments) -> Result<Self, Error> {
+    fn new(mut locked: Locked, directory: &Directory, segments: Segments) -> Result<Self, Error> {
         locked.shared.set_progress(None);
+        let (mark, modified) = (read_mark(&segments.current, locked.start.at)?, modified(&segments.current)?);
+        locked.lock.iter_mut().for_each(WriterLock::release_directory);
         Ok(Self {
-            mark: read_mark(&segments.current, locked.start.at)?,
-            modified: modified(&segments.current)?,
+            mark,
+            modified,
             locked,
             path: directory.path().into(),
             full: segments.full,
@@ -123,8 +143,52 @@ impl Suspended {
     /// `None` if no event will expire. Calling [`Tail::keep_from`] can change the result.
     #[must_use]
     pub fn retention_due(&self) -> Option<SystemTime> {
+        if let Retention::Size(_) = self.locked.options.retention {
+            return (self.removal().count(&self.full, None) > 0).then_some(SystemTime::UNIX_EPOCH);
+        }
         let kept_from = self.locked.shared.kept_from();
         self.locked.expiry.as_ref()?.next_due(self.full.first().filter(|oldest| oldest.end <= kept_from))
+    }
+
+    fn removal(&self) -> Removal<'_> {
+        let Locked { options, shared, .. } = &self.locked;
+        // A suspended journal always has a durable frame in its current segment.
+        Removal { options, shared, current_bytes: self.current.size(), is_marked: true }
+    }
+
+    /// Removes the full segments that retention no longer keeps, and all spare files. This writes nothing,
+    /// so it works on a full disk.
+    ///
+    /// # Errors
+    /// Fails like [`reopen`](Self::reopen). Drop the journal in that case.
+    pub fn apply_retention(&mut self) -> Result<(), Error> {
+        let was_unlocked = self.locked.lock.is_none();
+        let (factory, _) = self.lock_unchanged()?;
+        let mut full = std::mem::take(&mut self.full);
+        self.removal().apply(&mut full, &factory, false);
+        self.full = full;
+        self.locked.lock.take_if(|_| was_unlocked);
+        self.locked.lock.iter_mut().for_each(WriterLock::release_directory);
+        Ok(())
+    }
+
+    /// Whether the disk is too full for [`reopen`](Self::reopen) to be of use: it has no room for more
+    /// events, and [`Journal::apply_retention`] couldn't remove the current segment either.
+    #[must_use]
+    pub fn needs_room(&self) -> bool {
+        // `reopen` reports why the directory can't be opened.
+        let Ok(directory) = Directory::open(&self.path) else { return false };
+        let Locked { options, journal, shared, start, expiry, .. } = &self.locked;
+        let mut factory = SegmentFactory::new(options, &directory, *journal);
+        factory.plan_for(total_bytes(&self.full));
+        let has_next = self.prepared.is_some();
+        let events = start.first..start.next;
+        let has_expired = expiry.as_ref().is_some_and(|it| it.has_expired(&events, SystemTime::now()));
+        let is_removable = has_expired && self.full.is_empty() && events.end <= shared.kept_from();
+        let can_roll =
+            has_next || directory.space().is_none_or(|(free, _)| free >= Options::SMALLEST_SEGMENT);
+        !(is_removable && can_roll
+            || factory.has_room(self.current.needed_bytes(start.at, has_next, &factory)))
     }
 
     /// Releases the lock, so that the journal has no open file. Use this if another lock protects the
@@ -140,23 +204,47 @@ impl Suspended {
     /// # Errors
     /// [`Error::Io`] if the files can't be opened, or have changed in the meantime. The journal is then
     /// closed, and its lock is released.
-    pub fn reopen(self) -> Result<Journal, Error> {
-        let Self { mut locked, path, full, current, prepared, mark, modified: modified_before } = self;
-        let directory = Directory::open(&path)?;
-        let was_unlocked = locked.lock.is_none();
-        if was_unlocked {
-            locked.lock = Some(Arc::new(WriterLock::take(&directory)?));
+    pub fn reopen(mut self) -> Result<Journal, Error> {
+        let (factory, current) = self.lock_unchanged()?;
+        let Self { locked, full, prepared, .. } = self;
+        let prepared = prepared.map(|prepared| prepared.open(&factory)).transpose()?;
+        locked.shared.set_progress(Some(ProgressFile::open(&factory.directory, locked.journal)?));
+        locked.open(factory.directory, Segments { full, current, prepared })
+    }
+
+    /// Takes the whole lock, checks that no other writer has been there, and opens the current segment.
+    fn lock_unchanged(&mut self) -> Result<(SegmentFactory, Segment), Error> {
+        let Self { locked, path, .. } = self;
+        let directory = Directory::open(path)?;
+        let was_locked = locked.lock.as_ref().is_some_and(|lock| lock.is_in(&directory));
+        match &mut locked.lock {
+            Some(lock) if was_locked => lock.take_directory(&directory)?,
+            Some(lock) => *lock = WriterLock::take(&directory).map_err(|_| replaced(path))?,
+            none => *none = Some(WriterLock::take(&directory)?),
         }
         let factory = SegmentFactory::new(&locked.options, &directory, locked.journal);
-        let current = current.open(&factory)?;
-        let is_locked = locked.lock.as_ref().is_some_and(|lock| lock.is_in(&directory));
-        let was_written = was_unlocked && modified(&current)? != modified_before;
-        if !is_locked || was_written || read_mark(&current, locked.start.at)? != mark {
-            return Err(replaced(&path));
+        let current = self.current.open(&factory)?;
+        let was_written =
+            !was_locked && (modified(&current)? != self.modified || !self.ends_here(&current)?);
+        if was_written || read_mark(&current, self.locked.start.at)? != self.mark {
+            return Err(replaced(&self.path));
         }
-        let prepared = prepared.map(|prepared| prepared.open(&factory)).transpose()?;
-        locked.shared.set_progress(Some(ProgressFile::open(&directory, locked.journal)?));
-        locked.open(directory, Segments { full, current, prepared })
+        Ok((factory, current))
+    }
+
+    /// Whether the journal still ends where it did. Another writer would have put its opening mark there, or
+    /// at the start of the next segment, even if modification times are too coarse to show that.
+    fn ends_here(&self, current: &Segment) -> Result<bool, Error> {
+        let next = Name::Segment(current.id + 1).within(current.path.directory());
+        let has_frame = |path: &Entry, id, at| {
+            let mut reader = SegmentReader::open(path, id)?;
+            reader.release_memory();
+            Ok::<_, Error>(
+                matches!(reader.look(at)?, Stand::Frame(frame) if frame.epoch > self.locked.start.epoch),
+            )
+        };
+        Ok(!(has_frame(&current.path, current.id, self.locked.start.at)?
+            || next.exists() && has_frame(&next, current.id + 1, segment::HEAD)?))
     }
 }
 

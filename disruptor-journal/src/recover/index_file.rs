@@ -35,6 +35,8 @@ pub(crate) fn write(directory: &Directory, journal: u64, segment: u64, index: &I
     let checksum = checksum(&bytes);
     bytes[12..16].copy_from_slice(&checksum.to_le_bytes());
     let path = Name::Index(segment).within(directory);
+    // An older index may have another name.
+    let _ = path.remove();
     let written = || path.open(OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC)?.write_all(&bytes);
     written().map_err(Error::io("write", &path))
 }

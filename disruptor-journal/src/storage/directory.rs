@@ -61,6 +61,17 @@ impl Directory {
         names().map_err(Error::io("list", &self.path))
     }
 
+    pub(crate) fn file(&self) -> &File {
+        &self.file
+    }
+
+    /// Returns the free and the total bytes of the file system, if it reports them.
+    pub(crate) fn space(&self) -> Option<(u64, u64)> {
+        let system = rustix::fs::fstatvfs(&*self.file).ok().filter(|system| system.f_blocks > 0)?;
+        let bytes = |blocks: u64| blocks.saturating_mul(system.f_frsize);
+        Some((bytes(system.f_bavail), bytes(system.f_blocks)))
+    }
+
     pub(super) fn sync(&self) -> io::Result<()> {
         self.file.sync_all()
     }

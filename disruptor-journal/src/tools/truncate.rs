@@ -125,6 +125,7 @@ impl Truncation {
             storage::rename(path, &cut, "truncate")?;
             kept.push(cut.to_path_buf());
         }
+        storage::unshare(&self.path)?;
         let file = storage::open(&self.path)?;
         let size = file.metadata().map_err(Error::io("look at", &self.path))?.len();
         let mut bytes = vec![0; (size - self.offset) as usize];

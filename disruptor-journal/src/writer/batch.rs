@@ -9,7 +9,7 @@ use crate::buffer::Buffer;
 use crate::encode::Encoder;
 use crate::format::frame::{EVENT_HEAD, Frame, HEAD, Kind};
 use crate::format::{ALIGN, aligned};
-
+use crate::options::{Options, max_body_bytes};
 use crate::storage::BLOCK;
 
 /// The position of a frame in the buffer. A frame's head stays zeroed until the frame is assigned to a
@@ -64,6 +64,8 @@ pub(crate) struct Batch {
     enough: usize,
     /// The maximum size of a frame's body in bytes.
     most: usize,
+    /// The usual values of `enough` and `most`, while the open frame holds joined events.
+    joined: Option<(usize, usize)>,
     /// Completed frames are written before the batch ends once they total this many bytes.
     piece: usize,
 }
@@ -89,6 +91,7 @@ impl Batch {
             count: 0,
             enough,
             most,
+            joined: None,
             piece,
         }
     }
@@ -119,6 +122,30 @@ impl Batch {
         self.bytes.truncate(self.begin);
         self.frames.clear();
         self.count = 0;
+        self.end_joining();
+    }
+
+    /// Keeps the frame open after the next event. Joined events get a frame of their own, whose checksum
+    /// makes recovery keep all of them or none.
+    pub(super) fn join(&mut self) {
+        if self.joined.is_none() {
+            self.end_frame();
+            self.joined = Some((self.enough, self.most));
+        }
+        (self.enough, self.most) = (usize::MAX, max_body_bytes(Options::LARGEST_SEGMENT));
+    }
+
+    /// Makes the next event the last of the joined events, unless [`join`](Self::join) is called first.
+    pub(super) fn expect_last(&mut self) {
+        if self.joined.is_some() {
+            self.enough = 0;
+        }
+    }
+
+    fn end_joining(&mut self) {
+        if let Some(usual) = self.joined.take() {
+            (self.enough, self.most) = usual;
+        }
     }
 
     /// Appends an event, or changes nothing if it is rejected. Returns true if enough data has accumulated
@@ -173,6 +200,9 @@ impl Batch {
         length: usize,
         encoded: Result<(), BoxError>,
     ) -> Result<bool, Refused> {
+        // Joined events can't continue in another frame, so they count as one event.
+        let before = if self.joined.is_some() { at - self.start - HEAD as usize } else { 0 };
+        let length = before + length;
         if encoded.is_err() || length + EVENT_HEAD > self.most {
             self.bytes.truncate(if self.count > 0 { at } else { at - HEAD as usize });
             return Err(encoded.map_or_else(Refused::Encode, |()| Refused::TooLarge(length)));
@@ -199,6 +229,7 @@ impl Batch {
         let length = (self.bytes.len() - self.start) as u32 - HEAD as u32;
         self.frames.push(Extent { start: self.start, length, first: self.first, count: self.count });
         self.count = 0;
+        self.end_joining();
         // Padding is calculated relative to the first frame, whose file offset is a multiple of eight.
         let end = (self.bytes.len() - self.begin).next_multiple_of(ALIGN as usize);
         self.bytes.resize(self.begin + end);

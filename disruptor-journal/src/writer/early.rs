@@ -6,6 +6,7 @@ use std::sync::mpsc::{self, Receiver, SyncSender};
 use std::thread::{self, JoinHandle};
 
 use super::segment::Segment;
+use crate::background;
 use crate::buffer::{Buffer, HUGE_PAGE_BYTES};
 use crate::error::Error;
 
@@ -86,7 +87,8 @@ impl EarlyWriter {
                     }
                 }
             };
-            self.thread = Some(thread.spawn(work).map_err(|error| Error::Helper(error.to_string()))?);
+            let thread = background::spawn(thread, work);
+            self.thread = Some(thread.map_err(|error| Error::Helper(error.to_string()))?);
             self.line = Some((to, written));
         }
         let (line, _) = self.line.as_ref().ok_or_else(gone)?;

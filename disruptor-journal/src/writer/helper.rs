@@ -6,31 +6,34 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender, SyncSender, TryRecvError};
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use disruptor_runtime::Sequence;
 
+use super::removal::{Removal, total_bytes};
 use super::segment::{Segment, SegmentFactory};
 use super::supply::{Ready, Supply};
+use crate::background;
 use crate::error::Error;
-use crate::format::names::Name;
 use crate::options::{Options, SyncPolicy};
-use crate::recover::{Index, Listing, index_file};
+use crate::recover::{Index, index_file};
 use crate::shared::Shared;
 
 use crate::retention::SealedSegment;
 use crate::storage;
 
-/// How many files of removed segments are kept for recycling.
-const MAX_SPARES: usize = 2;
-
 /// The helper runs no recursive code, and a program may have thousands of journals.
 const STACK_BYTES: usize = 512 << 10;
+
+/// Longer intervals are shortened to this, so that a deadline can't overflow.
+const MAX_SYNC_INTERVAL: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// A request to the helper.
 enum Task {
     /// Create the next segment immediately, with at least this many bytes.
     Make(u64, SyncSender<Result<Segment, Error>>),
+    /// Create the next segment with the smallest size, because the disk has no room for more.
+    MakeSmallest(SyncSender<Result<Segment, Error>>),
     /// Zero the current segment at least up to this offset, and reply with the offset that was reached.
     Fill(u64, SyncSender<Result<u64, Error>>),
     /// A segment was sealed with `used` bytes, and the writer has rolled to `current`.
@@ -97,7 +100,7 @@ impl Helper {
     /// `prepared` is the next segment if it already exists.
     pub(crate) fn start(
         options: &Options,
-        factory: SegmentFactory,
+        mut factory: SegmentFactory,
         shared: &Arc<Shared>,
         current: &Segment,
         full: Vec<SealedSegment>,
@@ -105,6 +108,7 @@ impl Helper {
     ) -> Result<Self, Error> {
         let (line, tasks) = mpsc::channel();
         let ready = Ready::new(prepared);
+        factory.plan_for(total_bytes(&full));
         let work = Work {
             options: options.clone(),
             shared: Arc::clone(shared),
@@ -116,8 +120,8 @@ impl Helper {
             ended: false,
         };
         let thread = thread::Builder::new().name("journal-helper".to_owned()).stack_size(STACK_BYTES);
-        let thread =
-            thread.spawn(move || work.run(&tasks)).map_err(|error| Error::Helper(error.to_string()))?;
+        let thread = background::spawn(thread, move || work.run(&tasks));
+        let thread = thread.map_err(|error| Error::Helper(error.to_string()))?;
         Ok(Self { line: Some(HelperHandle(line)), ready, thread: Some(thread) })
     }
 
@@ -131,6 +135,15 @@ impl Helper {
         match self.ready.take(least) {
             Some(segment) => Ok(segment),
             None => self.ask(|answer| Task::Make(least, answer)),
+        }
+    }
+
+    /// Returns the next segment, for a mark. Retention needs marks to free space, so on a full disk this
+    /// makes the smallest segment, even from the space that should stay free.
+    pub(crate) fn take_for_mark(&self) -> Result<Segment, Error> {
+        match self.take(0) {
+            Err(error) if error.is_disk_full() => self.ask(Task::MakeSmallest),
+            taken => taken,
         }
     }
 
@@ -206,7 +219,7 @@ struct Work {
 impl Work {
     fn run(mut self, tasks: &Receiver<Task>) {
         let every = match self.options.sync {
-            SyncPolicy::Interval(every) => Some(every),
+            SyncPolicy::Interval(every) => Some(every.min(MAX_SYNC_INTERVAL)),
             SyncPolicy::Batch | SyncPolicy::None => None,
         };
         let mut due = Instant::now();
@@ -244,10 +257,14 @@ impl Work {
             Task::Make(least, answer) => {
                 let _ = answer.send(self.supply.take(least));
             }
+            Task::MakeSmallest(answer) => {
+                let _ = answer.send(self.supply.take_smallest());
+            }
             Task::Fill(to, answer) => {
                 let _ = answer.send(self.supply.fill(to));
             }
             Task::Full { full, used, index, current } => {
+                self.supply.factory.plan_for(total_bytes(&self.full));
                 self.supply.advance(&current, (used < full.size).then_some(used));
                 let before = std::mem::replace(&mut self.current, current);
                 // Ignore errors, because a missing index only makes replays slower.
@@ -321,47 +338,13 @@ impl Work {
         }
     }
 
-    /// Removes the segments and snapshots that are not retained. A failed removal only wastes space, and is
-    /// retried when the next segment is sealed.
+    /// Removes the segments and snapshots that are not retained.
     fn retain(&mut self, begun: Option<u64>) {
-        let Ok(listing) = Listing::of(&self.supply.factory.directory) else { return };
-        let kept = listing.snapshots.len().saturating_sub(self.options.snapshots_kept);
-        for (_, path) in &listing.snapshots[..kept] {
-            let _ = storage::remove(path, "old_snapshot");
-        }
-        let oldest =
-            listing.snapshots[kept..].first().and_then(|(sequence, _)| Sequence::try_from(*sequence).ok());
-        // Keep the newest full segment until the current segment has a durable frame. Otherwise a crash could
-        // leave no frame from which to recover the next sequence.
-        let stays = usize::from(begun != Some(self.current.id));
-        let (candidates, newest) = self.full.split_at(self.full.len().saturating_sub(stays));
-        let rest = self.current.size + newest.first().map_or(0, |segment| segment.size);
-        let surplus = self.options.retention.surplus(candidates, rest, oldest, SystemTime::now());
-        let mut spares = listing.spares.len();
-        let mut total = rest + candidates.iter().map(|segment| segment.size).sum::<u64>();
-        let kept_from = self.shared.kept_from();
-        for _ in 0..surplus {
-            let segment = self.full[0];
-            if segment.end > kept_from && total <= self.options.keep_at_most {
-                return;
-            }
-            total -= segment.size;
-            if !self.shared.is_free(segment.id) || self.let_go(segment, spares < MAX_SPARES).is_err() {
-                return;
-            }
-            spares += usize::from(spares < MAX_SPARES);
-            self.full.remove(0);
-        }
-    }
-
-    fn let_go(&self, segment: SealedSegment, again: bool) -> Result<(), Error> {
-        let path = Name::Segment(segment.id).within(&self.supply.factory.directory);
-        let _ = Name::Index(segment.id).within(&self.supply.factory.directory).remove();
-        if again && segment.size == self.supply.factory.largest {
-            storage::rename(&path, &Name::Spare(segment.id).within(&self.supply.factory.directory), "spare")
-        } else {
-            storage::remove(&path, "surplus")
-        }
+        let Self { options, shared, supply: Supply { factory, .. }, current, full, .. } = self;
+        let is_marked = begun == Some(current.id);
+        // On a disk that is nearly full, other files need the space more than this journal needs spares.
+        let recycles = factory.has_room(factory.usual);
+        Removal { options, shared, current_bytes: current.size, is_marked }.apply(full, factory, recycles);
     }
 }
 

@@ -4,6 +4,7 @@ mod ahead;
 mod batch;
 mod early;
 mod helper;
+mod removal;
 mod segment;
 mod supply;
 mod zeroes;
@@ -18,6 +19,7 @@ use ahead::Ahead;
 use batch::{Batch, Refused, Seal};
 use early::EarlyWriter;
 pub(crate) use helper::{Helper, HelperHandle};
+pub(crate) use removal::{Removal, total_bytes};
 pub(crate) use segment::{ClosedSegment, Segment, SegmentFactory};
 
 use crate::encode::Encoder;
@@ -163,6 +165,16 @@ impl Writer {
         }
     }
 
+    /// Calls to this and to [`expect_last`](Self::expect_last) surround an event that shares its frame with
+    /// the next event.
+    pub(crate) fn join(&mut self) {
+        self.batch.join();
+    }
+
+    pub(crate) fn expect_last(&mut self) {
+        self.batch.expect_last();
+    }
+
     #[cold]
     fn refused(&self, refused: Refused) -> Error {
         let sequence = self.next;
@@ -210,15 +222,38 @@ impl Writer {
         }
     }
 
-    /// Writes a mark, and syncs everything.
+    /// Writes a mark, and syncs everything. If the mark needs a new segment, the events of the current one
+    /// count as written at `last_written`, or else now.
     ///
     /// # Errors
     /// The same as [`commit`](Self::commit).
-    pub(crate) fn mark(&mut self, kind: Kind) -> Result<(), Error> {
+    pub(crate) fn mark(&mut self, kind: Kind, last_written: Option<SystemTime>) -> Result<(), Error> {
         self.take_back()?;
+        // Only the last segment may be without a frame.
+        if self.at > HEAD && !self.can_take_mark()? {
+            let next = self.helper.take_for_mark()?;
+            self.enter(next, last_written.unwrap_or_else(SystemTime::now), self.at)?;
+        }
         self.batch.mark(self.next);
         self.write(kind)?;
         self.sync()
+    }
+
+    /// Whether the current segment has no other name, and has allocated space for a mark.
+    fn can_take_mark(&mut self) -> Result<bool, Error> {
+        let Segment { size, filled, .. } = self.segment;
+        if size - self.at < frame::HEAD || storage::has_other_name(&self.segment.file) {
+            return Ok(false);
+        }
+        // The mark is followed by the zeroes for another head.
+        let end = (self.at + 2 * frame::HEAD).next_multiple_of(BLOCK as u64).min(size);
+        if end > filled {
+            match self.helper.fill(end) {
+                Err(error) if error.is_disk_full() => return Ok(false),
+                filled => self.segment.filled = filled?,
+            }
+        }
+        Ok(true)
     }
 
     /// Makes everything that is written durable.
@@ -330,13 +365,13 @@ impl Writer {
         // On a full disk, creating the next segment may fail. The current segment is still usable, so sealing
         // it is retried later.
         if let Some(ended) = last_written
-            && let Ok(next) = self.helper.take(2 * BLOCK as u64)
+            && let Ok(next) = self.helper.take_for_mark()
         {
             self.enter(next, ended, self.at)?;
             self.helper.handle()?.sync()?;
             // Write a mark into the new segment. It records the next sequence, which would otherwise be lost
             // when retention removes all earlier segments.
-            self.mark(Kind::Opened)?;
+            self.mark(Kind::Opened, None)?;
         }
         let is_marked = self.at > HEAD && self.shared.durable() == self.written;
         self.helper.handle()?.retain(is_marked.then_some(self.segment.id));
@@ -355,7 +390,7 @@ impl Writer {
         if self.sync != SyncPolicy::Batch {
             self.helper.handle()?.sync()?;
         }
-        self.mark(Kind::Closed)
+        self.mark(Kind::Closed, None)
     }
 
     /// Like [`close`](Self::close), but returns the state that a later writer needs in order to continue.

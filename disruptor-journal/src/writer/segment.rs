@@ -12,7 +12,9 @@ use crate::error::Error;
 use crate::format::names::Name;
 use crate::format::{frame, segment};
 use crate::options::{Options, SyncPolicy};
+use crate::os;
 use crate::recover::Listing;
+use crate::retention::Retention;
 use crate::storage::{self, BLOCK, Direct, Directory, Entry};
 
 /// A segment file that is open for writing frames.
@@ -38,6 +40,23 @@ pub(crate) struct ClosedSegment {
 }
 
 impl ClosedSegment {
+    pub(crate) fn size(self) -> u64 {
+        self.size
+    }
+
+    /// Returns how many bytes the disk must have free for a writer at this offset to make progress.
+    pub(crate) fn needed_bytes(self, at: u64, has_next: bool, factory: &SegmentFactory) -> u64 {
+        if self.filled.saturating_sub(at) >= PIECE {
+            0
+        } else if self.filled < self.size {
+            PIECE.min(self.size - self.filled)
+        } else if has_next {
+            0
+        } else {
+            PIECE.min(factory.size_after(self.size))
+        }
+    }
+
     pub(crate) fn open(self, factory: &SegmentFactory) -> Result<Segment, Error> {
         let path = Name::Segment(self.id).within(&factory.directory);
         let opened = Segment::of(self.id, storage::open(&path)?, &path, self.size, factory.direct);
@@ -65,8 +84,8 @@ impl Segment {
     }
 
     /// Opens an existing segment whose frames end at `end`. The file may have holes, if an earlier writer
-    /// didn't finish zeroing it. In that case, this zeroes one piece after the frames and leaves the rest to
-    /// the helper thread.
+    /// didn't finish zeroing it. In that case, the helper thread zeroes all that follows the frames. A file
+    /// that has another name is left alone, because the writer continues in a new segment.
     pub(crate) fn open_filled(
         path: &Entry,
         head: &segment::SegmentHead,
@@ -75,9 +94,9 @@ impl Segment {
     ) -> Result<Self, Error> {
         let mut segment = Self::open(path, head, directly)?;
         let from = end.next_multiple_of(BLOCK as u64);
-        if from < segment.size && zeroes::has_holes(&segment.file, path, segment.size)? {
+        let is_own = !storage::has_other_name(&segment.file);
+        if is_own && from < segment.size && zeroes::has_holes(&segment.file, path, segment.size)? {
             segment.filled = from;
-            segment.fill_piece()?;
         }
         Ok(segment)
     }
@@ -86,6 +105,11 @@ impl Segment {
     /// open file, and the writer's sync must see that error.
     pub(super) fn reopened(&self) -> Result<Self, Error> {
         Ok(Self { file: storage::open(&self.path)?.into(), ..self.clone() })
+    }
+
+    /// The number of bytes that are still to be zeroed.
+    pub(super) fn unfilled(&self) -> u64 {
+        self.size - self.filled
     }
 
     /// Zeroes the next piece of the file, which contains no frames yet.
@@ -121,7 +145,12 @@ const SMALL_SEGMENT_BYTES: u64 = 64 << 10;
 pub(crate) struct SegmentFactory {
     pub(crate) directory: Directory,
     pub(crate) journal: u64,
-    pub(crate) largest: u64,
+    largest: u64,
+    /// The size to which segments grow now. A segment is larger only if a frame needs that.
+    pub(super) usual: u64,
+    retention: Retention,
+    /// See [`Options::leave_free`].
+    leave_free: u64,
     /// Every block is written and synced in advance, so that syncing frames doesn't have to write file
     /// metadata.
     pub(crate) filled: bool,
@@ -136,11 +165,34 @@ impl SegmentFactory {
             directory: directory.clone(),
             journal,
             largest: options.segment_size,
+            usual: options.retention.segment_bytes(0).min(options.segment_size),
+            retention: options.retention,
+            leave_free: options.leave_free,
             // Direct writes and zero-filled segments only help when every batch is synced.
             filled: options.sync != SyncPolicy::None,
             direct: options.sync == SyncPolicy::Batch,
             starts_small: options.starts_small,
         }
+    }
+
+    /// Adapts the size of new segments to a journal of `total` bytes.
+    pub(crate) fn plan_for(&mut self, total: u64) {
+        self.usual = self.retention.segment_bytes(total).min(self.largest);
+    }
+
+    /// Whether the disk can take this many bytes, besides the space that should stay free.
+    pub(crate) fn has_room(&self, bytes: u64) -> bool {
+        let is_enough =
+            |(free, size): (u64, u64)| free.saturating_sub(self.leave_free.min(size / 32)) >= bytes;
+        bytes == 0 || self.directory.space().is_none_or(is_enough)
+    }
+
+    /// Fails like a full disk if this many bytes would use the space that should stay free.
+    pub(super) fn check_room(&self, bytes: u64) -> Result<(), Error> {
+        if self.leave_free == 0 || self.has_room(bytes) {
+            return Ok(());
+        }
+        Err(Error::io("allocate space in", self.directory.path())(rustix::io::Errno::NOSPC.into()))
     }
 
     /// Whether the segment after `current` is created in advance.
@@ -154,7 +206,13 @@ impl SegmentFactory {
     pub(crate) fn first(&self, first: Sequence) -> Result<Segment, Error> {
         let id = if first == 0 { 1 } else { 2 };
         let size = if self.starts_small { SMALL_SEGMENT_BYTES } else { FIRST_SEGMENT_BYTES };
-        let mut draft = self.create(id, size.min(self.largest))?;
+        self.check_room(if self.filled { size } else { 0 })?;
+        self.complete(id, size.min(self.largest))
+    }
+
+    /// Makes a whole segment from a new file.
+    pub(super) fn complete(&self, id: u64, size: u64) -> Result<Segment, Error> {
+        let mut draft = self.create(id, size)?;
         while !draft.is_filled() {
             draft.fill_piece()?;
         }
@@ -172,7 +230,7 @@ impl SegmentFactory {
 
     /// The size of the segment that follows one of this size.
     pub(super) fn size_after(&self, size: u64) -> u64 {
-        (2 * size).min(self.largest)
+        (2 * size).min(self.usual)
     }
 
     /// Begins a segment of at least this size, from a recycled file or a new one.
@@ -180,11 +238,12 @@ impl SegmentFactory {
         for (_, path) in Listing::of(&self.directory)?.spares {
             let file = storage::open(&path)?;
             let length = file.metadata().map_err(Error::io("look at", &path))?.len();
-            if (size..=self.largest).contains(&length) {
+            let is_unused = || !storage::has_other_name(&file) && os::is_only_user(&file);
+            if (size..=self.usual).contains(&length) && is_unused() {
                 let segment = Segment::of(id, file, &path, length, self.direct);
                 return Ok(Draft { segment: Segment { filled: length, ..segment }, recycled: true });
             }
-            // The segment size has changed since this file was created, so this file can't be reused.
+            // The file has the wrong size, or a backup or a reader still relies on its contents.
             let _ = storage::remove(&path, "surplus");
         }
         self.create(id, size)
@@ -211,6 +270,10 @@ pub(super) struct Draft {
 }
 
 impl Draft {
+    pub(super) fn unfilled(&self) -> u64 {
+        self.segment.unfilled()
+    }
+
     pub(super) fn is_filled(&self) -> bool {
         self.segment.filled == self.segment.size
     }

@@ -7,7 +7,10 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::segment::{Draft, FIRST_SEGMENT_BYTES, Segment, SegmentFactory};
+use super::zeroes::PIECE;
 use crate::error::Error;
+use crate::options::Options;
+use crate::storage;
 
 /// Holds the prepared next segment until the writer takes it.
 #[derive(Clone, Debug, Default)]
@@ -18,10 +21,10 @@ impl Ready {
         Self(Arc::new(Mutex::new(segment)))
     }
 
-    /// Takes the next segment, if it is ready and has at least `least` bytes. A segment that is too small is
-    /// dropped, and a larger one replaces its file.
+    /// Takes the next segment, if it is ready and has at least `least` bytes. A segment that is too small or
+    /// has another name is dropped, and a new one replaces its file.
     pub(super) fn take(&self, least: u64) -> Option<Segment> {
-        self.lock().take().filter(|segment| segment.size >= least)
+        self.lock().take().filter(|segment| segment.size >= least && !storage::has_other_name(&segment.file))
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Segment>> {
@@ -98,6 +101,7 @@ impl Supply {
     pub(super) fn fill(&mut self, to: u64) -> Result<u64, Error> {
         let Some(segment) = &mut self.filling else { return Ok(u64::MAX) };
         while segment.filled < to {
+            self.factory.check_room(segment.unfilled().min(PIECE))?;
             segment.fill_piece()?;
         }
         self.is_stuck = false;
@@ -120,16 +124,22 @@ impl Supply {
         // disk may not have space for it.
         let draft = match std::mem::replace(&mut self.next, Next::Done) {
             Next::Begun(draft) => draft,
-            Next::Due | Next::Done => self.make()?,
+            Next::Due | Next::Done => self.make(PIECE)?,
         };
         let segment = draft.finish(&self.factory)?;
         self.fill_behind(&segment)?;
         Ok(segment)
     }
 
+    /// Returns the smallest possible next segment. Call this only after [`take`](Self::take) has failed.
+    pub(super) fn take_smallest(&self) -> Result<Segment, Error> {
+        self.factory.complete(self.id, Options::SMALLEST_SEGMENT)
+    }
+
     /// Prepares a piece of the next segment. Returns the segment when it is complete.
     fn make_ahead(&mut self) -> Result<Option<Segment>, Error> {
-        let draft = self.make()?;
+        // Don't begin what the disk has no room to finish.
+        let draft = self.make(u64::MAX)?;
         if draft.is_filled() {
             return draft.finish(&self.factory).map(Some);
         }
@@ -137,12 +147,14 @@ impl Supply {
         Ok(None)
     }
 
-    /// Creates the next segment or continues preparing it, and zeroes at least one piece of it.
-    fn make(&mut self) -> Result<Draft, Error> {
+    /// Creates the next segment or continues preparing it, and zeroes at least one piece of it. The disk
+    /// must have room for the rest of the segment, or for `enough` bytes.
+    fn make(&mut self, enough: u64) -> Result<Draft, Error> {
         let mut draft = match std::mem::replace(&mut self.next, Next::Done) {
             Next::Begun(draft) => draft,
             Next::Due | Next::Done => self.factory.begin(self.id, self.size)?,
         };
+        self.factory.check_room(draft.unfilled().min(enough))?;
         draft.fill_piece()?;
         Ok(draft)
     }
@@ -159,7 +171,6 @@ impl Supply {
 
 #[cfg(test)]
 mod tests {
-    use super::super::zeroes::PIECE;
     use super::*;
     use crate::storage::Directory;
 
@@ -168,7 +179,7 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let directory = Directory::open(folder.path()).expect("it opens");
         let size = 3 * PIECE;
-        let factory = SegmentFactory::new(&crate::Options::new().segment_size(size), &directory, 1);
+        let factory = SegmentFactory::new(&Options::new().segment_size(size), &directory, 1);
         let first = factory.first(0).expect("there is room");
         let mut supply = Supply::new(factory, &first, Ready::default()).expect("it starts");
         supply.size = size;

@@ -2,6 +2,7 @@
 #![allow(dead_code, reason = "each test file uses its own part")]
 
 pub(crate) mod large;
+pub(crate) mod small_disk;
 
 use std::path::{Path, PathBuf};
 

@@ -181,6 +181,7 @@ fn invalid_options_are_refused_with_an_explanation() {
     assert!(open(Options::new().segment_size(4096)).contains("cannot have 4096 bytes"));
     assert!(open(Options::new().sync(SyncPolicy::Interval(Duration::ZERO))).contains("`SyncPolicy::Batch`"));
     assert!(open(Options::new().snapshots_kept(0)).contains("at least one snapshot"));
+    assert!(open(Options::new().first_sequence(i64::MAX)).contains("use 0 to 4611686018427387904"));
     assert!(!scratch.path().join("none").exists(), "nothing was begun");
     let none = Reader::open(scratch.path()).expect_err("no journal");
     assert!(matches!(none, Error::NoJournal { .. }));
@@ -348,4 +349,70 @@ fn a_missing_or_foreign_segment_is_reported_as_damage() {
     assert!(refused.contains("a segment of journal"), "{refused}");
     fs::write(missing, bytes).expect("written");
     small().open(scratch.path()).expect("whole again");
+}
+
+#[test]
+fn extreme_options_work() {
+    for options in [
+        small().sync(SyncPolicy::Interval(Duration::MAX)),
+        small().sync(SyncPolicy::Interval(Duration::from_nanos(1))),
+        small().frame_size(0),
+        small().frame_size(usize::MAX),
+        small().first_sequence(1 << 62),
+        small().retention(Retention::Age(Duration::MAX)),
+        small().retention(Retention::Size(u64::MAX)).keep_at_most(0),
+        small().retention(Retention::Size(0)).keep_from(i64::MIN),
+        small().retention(Retention::Snapshot).snapshots_kept(usize::MAX),
+        small().start_small(true),
+    ] {
+        let scratch = common::scratch();
+        let mut journal = options.clone().open(scratch.path()).expect("opened");
+        for sequence in 0..1000 {
+            journal.append(&common::event(sequence), sequence % 500 == 499).expect("appended");
+        }
+        journal.apply_retention().expect("applied");
+        journal.suspend().expect("suspended").reopen().expect("reopened").close().expect("closed");
+        assert!(read(scratch.path()).expect("whole") == events(0..1000), "{options:?}");
+    }
+}
+
+#[test]
+fn a_size_limit_is_kept_closely_also_after_readers_held_it_back() {
+    const LIMIT: u64 = 8 << 20;
+    let scratch = common::scratch();
+    let options = Options::new().sync(SyncPolicy::None).retention(Retention::Size(LIMIT)).keep_from(0);
+    let mut journal = options.open(scratch.path()).expect("opened");
+    common::large::append(&mut journal, 300).expect("appended");
+    journal.tail().keep_from(i64::MAX);
+    journal.apply_retention().expect("applied");
+    let tail = journal.tail();
+    journal.close().expect("closed");
+    let files = fs::read_dir(scratch.path()).expect("listed");
+    let bytes: u64 = files.map(|file| file.expect("there").metadata().expect("there").len()).sum();
+    let kept = (300 - tail.first_sequence().expect("readable")) as u64 * common::large::LARGE as u64;
+    assert!(bytes < LIMIT * 7 / 4 && kept > LIMIT / 2, "{kept} bytes of events in {bytes}");
+}
+
+#[test]
+fn joined_events_share_a_frame_even_beyond_the_segment_size() {
+    let scratch = common::scratch();
+    let mut journal = small().frame_size(100).open(scratch.path()).expect("opened");
+    for sequence in 0..1020 {
+        let encode = |into: &mut disruptor_journal::Encoder<'_>| {
+            into.put(&common::event(sequence));
+            Ok(())
+        };
+        match sequence {
+            _ if (10..1001).contains(&sequence) && sequence != 999 => journal.append_joined_with(encode),
+            _ => journal.append_with(sequence == 1019, encode),
+        }
+        .expect("appended");
+    }
+    drop(journal);
+    let mut frames = Vec::new();
+    disruptor_journal::tools::inspect(scratch.path(), |_, _, frame| frames.push(frame.first..frame.end()))
+        .expect("whole");
+    assert!(frames.contains(&(10..1000)) && frames.contains(&(1000..1002)), "{frames:?}");
+    assert!(!frames.contains(&(1002..1020)), "later frames have the usual size");
+    assert_eq!(read(scratch.path()).expect("whole"), events(0..1020));
 }

@@ -9,5 +9,6 @@ mod evolution;
 mod expiry;
 mod journal;
 mod property;
+mod sharing;
 mod stage;
 mod suspend;

@@ -289,3 +289,78 @@ fn publishing_before_the_replay_is_an_error_and_loses_no_event() {
         }
     });
 }
+
+/// Encodes a number as 100 KB, and panics in the middle of 13. A few such events are written before their
+/// batch ends.
+fn encode_or_panic(number: &u64, into: &mut disruptor_journal::Encoder<'_>) -> Result<(), BoxError> {
+    into.put(&vec![*number as u8; 50_000]);
+    assert_ne!(*number, 13, "the encoder has a bug");
+    into.put(&vec![*number as u8; 50_000]);
+    Ok(())
+}
+
+#[test]
+fn a_new_pipeline_continues_without_the_batch_whose_encoder_panicked() {
+    within("a panic in an encoder", || {
+        let scratch = crate::common::scratch();
+        let mut journal = Journal::open(scratch.path()).expect("opened");
+        let mut seen = Vec::new();
+        for numbers in [50..52_u64, 13..14, 60..62, 12..14, 70..72, 0..14, 80..82, 13..14] {
+            let pipeline = disruptor! {
+                event: u64;
+                ring: 64;
+                store(&*, end_of_batch) = journal.stage_with(encode_or_panic);
+                after(&*) = |number: &u64| seen.push(vec![*number as u8; 100_000]);
+                < store -> after >
+            };
+            let (count, has_bug) = (numbers.clone().count(), numbers.contains(&13));
+            let ran = pipeline.run(|producer| {
+                producer.publish_batch(count, |slots| slots.zip(numbers).for_each(|(slot, it)| *slot = it))
+            });
+            assert_eq!(ran.is_err(), has_bug);
+        }
+        journal.close().expect("closed");
+        assert!(seen.len() == 8 && read(scratch.path()) == seen);
+    });
+}
+
+#[test]
+fn a_caller_that_catches_the_panic_of_an_encoder_cannot_end_the_batch() {
+    let scratch = crate::common::scratch();
+    let mut journal = small().open(scratch.path()).expect("opened");
+    journal.append(b"kept", true).expect("appended");
+    journal.append(b"discarded", false).expect("appended");
+    let append =
+        std::panic::AssertUnwindSafe(|| journal.append_with(false, |into| encode_or_panic(&13, into)));
+    assert!(std::panic::catch_unwind(append).is_err());
+    assert!(matches!(journal.append(b"last", true), Err(Error::Failed(_))));
+    drop(journal);
+    assert_eq!(read(scratch.path()), [b"kept"]);
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn background_threads_leave_the_core_and_the_priority_of_a_stage() {
+    /// Returns the allowed cores and the scheduling policy of a thread in `/proc`.
+    fn placement(thread: &str) -> (String, String) {
+        let read = |name| std::fs::read_to_string(format!("/proc/{thread}/{name}")).expect("readable");
+        let (status, stat) = (read("status"), read("stat"));
+        let cores = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:"));
+        let policy = stat.rsplit(") ").next().and_then(|fields| fields.split(' ').nth(38));
+        (cores.expect("listed").trim().to_owned(), policy.expect("listed").to_owned())
+    }
+
+    let main = placement("self");
+    let core = main.0.split([',', '-']).next().and_then(|core| core.parse().ok()).expect("a number");
+    let place = disruptor_runtime::ThreadPlace::default().core(core).and_then(|place| place.priority(1));
+    let stage = std::thread::spawn(move || {
+        if let Err(error) = place.expect("valid").apply() {
+            return testkit::skip(&error.to_string());
+        }
+        assert_ne!(placement("thread-self"), main);
+        let check = move || assert_eq!(placement("thread-self"), main);
+        let thread = disruptor_journal::background::spawn(std::thread::Builder::new(), check);
+        thread.expect("started").join().expect("it runs like the main thread");
+    });
+    stage.join().expect("no panic");
+}
