@@ -122,8 +122,9 @@ fn rewrite(path: &Path, contents: &[u8], mode: Option<u32>) -> io::Result<()> {
         File::options().write(true).create_new(true).mode(mode).open(&unfinished)?;
     }
     let file = disk::create(&unfinished)?;
-    disk::write_at(&file, contents, 0)?;
-    disk::sync(&file)?;
+    // On a full disk, half a file would hold on to the last free space.
+    let written = disk::write_at(&file, contents, 0).and_then(|()| disk::sync(&file));
+    written.inspect_err(|_| _ = fs::remove_file(&unfinished))?;
     point("replace.before");
     disk::rename(&unfinished, path)?;
     point("replace.renamed");

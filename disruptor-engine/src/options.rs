@@ -6,7 +6,10 @@ use disruptor_journal::Retention;
 use disruptor_runtime::Sequence;
 
 use crate::memory::Account;
-use crate::{IdlePolicy, WaitStrategy};
+use crate::{Error, IdlePolicy, WaitStrategy};
+
+/// The largest ring that the runtime creates.
+const MAX_RING_SLOTS: usize = 1 << 40;
 
 /// The options of a stream: `Options::new().keep(Retention::Size(1 << 30)).open("orders")`.
 #[derive(Clone, Debug)]
@@ -66,7 +69,8 @@ impl Options {
         Self { ring: slots, ..self }
     }
 
-    /// Sets the maximum size of an event with its envelope, in bytes. It must fit into a segment.
+    /// Sets the maximum size of an event with its envelope, in bytes. It is capped to what fits into a
+    /// segment.
     pub fn max_event(self, bytes: usize) -> Self {
         Self { max_event: bytes, ..self }
     }
@@ -158,6 +162,16 @@ impl Options {
     /// [`commit_after`](Self::commit_after), or with a [wait strategy](Self::wait) that doesn't block.
     pub fn idle(self, policy: IdlePolicy) -> Self {
         Self { idle: Some(policy), ..self }
+    }
+
+    /// Checks the ring's size in advance, because an idle stream creates its ring only for the first event.
+    pub(crate) fn check_ring(&self) -> Result<(), Error> {
+        let slots = self.ring;
+        if slots.is_power_of_two() && slots <= MAX_RING_SLOTS {
+            return Ok(());
+        }
+        let text = format!("a ring cannot have {slots} slots: choose a power of two up to {MAX_RING_SLOTS}");
+        Err(disruptor_journal::Error::Options(text).into())
     }
 
     /// Returns the idle policy, if it applies to this stream.

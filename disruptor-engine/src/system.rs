@@ -14,6 +14,9 @@ const EAGAIN: i32 = 11;
 /// The error number that the OS returns when it can't create a memory mapping.
 const ENOMEM: i32 = 12;
 
+/// The error number for a full disk.
+const ENOSPC: i32 = 28;
+
 /// A resource that the OS limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -113,6 +116,8 @@ pub fn advice_for(message: &str) -> Option<String> {
         Some(format!("the OS allows no more threads: {threads}; if these limits are high, {mappings}"))
     } else if has(ENOMEM) {
         Some(format!("the process is out of memory or of memory mappings: add memory, or {mappings}"))
+    } else if has(ENOSPC) {
+        Some("the disk is full: free some space, or let consumers catch up so that retention can".to_owned())
     } else {
         None
     }

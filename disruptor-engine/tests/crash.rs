@@ -6,7 +6,9 @@ use std::thread;
 use std::time::Duration;
 
 use disruptor_crash::{Harness, Run, directory, tell};
-use disruptor_engine::{Error, GroupOptions, Message, Options, Retention, Sequence, Start, Stream};
+use disruptor_engine::{
+    Condition, Error, GroupOptions, Message, Options, Retention, Sequence, Start, Stream,
+};
 
 const EVENTS: Sequence = 400;
 
@@ -169,4 +171,28 @@ fn a_groups_acknowledgements_dead_letters_and_leased_keys_survive_a_kill_at_ever
     assert!(report.unwrap_or_else(|error| panic!("{error}")).kills > 30);
     let broken = Harness::of_test("group_child").without_syncs_of("snapshot.0").passes(4);
     assert!(matches!(broken.every_kill(check), Err(disruptor_crash::Error::Check { .. })));
+}
+
+/// The events of a conditional append. They need more than a segment.
+const APPEND_EVENTS: usize = 10;
+
+#[test]
+fn append_child() {
+    let Some(directory) = directory() else { return };
+    let stream = open(&directory).expect("opened");
+    let (messages, mut last) = ([Message::new(&[7; 3000]); APPEND_EVENTS], None);
+    for _ in 0..3 {
+        let receipt = stream.publisher().publish_if(Condition::stream(last), &messages).expect("published");
+        last = Some(receipt.wait().expect("committed"));
+    }
+}
+
+#[test]
+fn a_kill_leaves_a_conditional_append_whole_or_absent() {
+    let check = |run: &Run| match open(&run.directory).map_err(|error| error.to_string())?.committed() {
+        events if (events as usize).is_multiple_of(APPEND_EVENTS) => Ok(()),
+        events => Err(format!("{events} events are stored")),
+    };
+    let report = Harness::of_test("append_child").passes(4).every_kill(check);
+    assert!(report.unwrap_or_else(|error| panic!("{error}")).kills > 30);
 }

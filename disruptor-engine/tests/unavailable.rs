@@ -3,9 +3,11 @@
 use std::thread;
 use std::time::Duration;
 
-use disruptor_engine::{AgentOptions, CommitError, Context, Engine, Message, PublishError, Start, Stream};
+use disruptor_engine::{
+    AgentOptions, CommitError, Condition, Context, Engine, Message, Options, PublishError, Start, Stream,
+};
 use disruptor_journal::faults::{fail, mend};
-use testkit::{LONG, within};
+use testkit::{LONG, until, within};
 
 /// How long a test waits for a commit before it repairs the disk.
 const PATIENCE: Duration = Duration::from_millis(50);
@@ -32,8 +34,8 @@ fn publishers_get_errors_while_the_disk_is_full_and_then_continue() {
                 }
             };
             assert_eq!(stream.unavailable(), Some(reason));
+            assert_eq!(lost.wait_within(LONG), Err(CommitError::Lost), "the answer needs no space");
             mend(scratch.path());
-            assert_eq!(lost.wait_within(LONG), Err(CommitError::Lost));
             let receipt = loop {
                 match publisher.publish(&*round.to_string()) {
                     Ok(receipt) => break receipt,
@@ -88,4 +90,61 @@ fn messages_of_agents_are_published_again_if_the_journal_loses_them() {
         found.sort_unstable();
         assert_eq!(found, (0..60).chain(1_000..1_060).collect::<Vec<_>>());
     });
+}
+
+#[test]
+fn a_batch_counts_its_stored_events_and_a_conditional_append_has_all_or_none() {
+    let payload = [7; 10_000];
+    let messages = [Message::new(&payload); 40];
+    for is_conditional in [false, true] {
+        let mut counts = Vec::new();
+        for passes in 0..4 {
+            let scratch = tempfile::tempdir().expect("a directory");
+            let stream = Options::new().segment_size(128 << 10).open(scratch.path()).expect("opened");
+            let mut publisher = stream.publisher();
+            fail(scratch.path(), "frame.write.half", passes, ENOSPC);
+            let receipt = match is_conditional {
+                true => publisher.publish_if(Condition::key("anna", None), &messages),
+                false => publisher.publish_batch(messages),
+            };
+            let receipt = receipt.expect("the ring takes them");
+            let is_whole = receipt.wait_within(LONG).map_err(|it| assert_eq!(it, CommitError::Lost)).is_ok();
+            let count = receipt.committed_events();
+            mend(scratch.path());
+            until("the stream works", || stream.unavailable().is_none());
+            let after = publisher.try_publish_after(Some(&receipt), None, [Message::new("")].into_iter());
+            assert!(is_whole || after.is_err(), "nothing may follow a gap");
+            let next = after.ok().and_then(|it| it.wait().ok()).unwrap_or_else(|| stream.committed());
+            assert_eq!((count, is_whole), (next as usize, next == 40));
+            counts.push(count);
+        }
+        let has_part = counts.iter().any(|count| (1..40).contains(count));
+        assert!(has_part != is_conditional && counts.contains(&0), "{counts:?}");
+    }
+}
+
+#[test]
+fn a_consumer_that_reads_the_files_continues_across_a_failure() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let stream = Stream::open(scratch.path()).expect("opened");
+    let (mut publisher, mut consumer) = (stream.publisher(), stream.consumer(Start::First));
+    publisher.publish("before").expect("published").wait().expect("committed");
+    assert!(consumer.try_next().expect("readable").is_some());
+    fail(scratch.path(), "frame.write.before", 0, ENOSPC);
+    assert_eq!(publisher.publish("lost").expect("published").wait(), Err(CommitError::Lost));
+    mend(scratch.path());
+    until("an event is stored", || publisher.publish("after").is_ok_and(|it| it.wait().is_ok()));
+    assert_eq!(consumer.try_next().expect("readable").expect("committed").payload(), b"after");
+}
+
+#[tokio::test]
+async fn a_publisher_need_not_wait_for_a_disk_that_cannot_tell_what_it_has_stored() {
+    const EIO: i32 = 5;
+    let scratch = tempfile::tempdir().expect("a directory");
+    let stream = Stream::open(scratch.path()).expect("opened");
+    fail(scratch.path(), "frame.sync.before", 0, EIO);
+    let receipt = stream.publisher().publish("in doubt").expect("published");
+    assert_eq!(receipt.committed_unless_broken().await, Err(CommitError::Timeout));
+    mend(scratch.path());
+    assert_eq!(receipt.committed().await, Ok(0));
 }

@@ -479,7 +479,12 @@ impl Consumer {
             (self.batch, self.follow) = (batch, None);
             return Ok(());
         }
-        let read = self.read();
+        let mut read = self.read();
+        if read.is_ok() && self.batch.get(sequence).is_none() {
+            // The follower belongs to a journal that has failed and was reopened since.
+            self.follow = None;
+            read = self.read();
+        }
         if self.batch.get(sequence).is_some() {
             return Ok(());
         }

@@ -6,6 +6,8 @@ use std::task::Waker;
 use std::time::Instant;
 use std::{io, thread};
 
+use disruptor_journal::background;
+
 use crate::lock::lock;
 
 /// A deadline, and a number that distinguishes equal deadlines.
@@ -41,7 +43,7 @@ impl Alarms {
     pub(super) fn start() -> io::Result<Self> {
         let queue = Arc::<Queue>::default();
         let own = Arc::clone(&queue);
-        thread::Builder::new().name("idle-alarms".to_owned()).spawn(move || own.run())?;
+        background::spawn(thread::Builder::new().name("idle-alarms".to_owned()), move || own.run())?;
         Ok(Self(queue))
     }
 

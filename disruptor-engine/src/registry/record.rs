@@ -60,6 +60,10 @@ impl Record {
     pub(super) fn store(&mut self, sequence: Sequence, counts: &Counts) -> Result<(), Error> {
         let writes = self.writes + 1;
         let bytes = [&encode(writes, sequence)[..], &counts.encode()].concat();
+        if writes == 1 {
+            // Allocate the other block too, so that a consumer can advance on a full disk.
+            self.file.write_at(&[0], 0)?;
+        }
         self.file.write_at(&bytes, writes % 2 * BLOCK)?;
         self.writes = writes;
         self.file.sync()

@@ -17,6 +17,9 @@ use crate::PublishError;
 /// The longest time before a blocked conditional append checks again. A commit ends the wait earlier.
 const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
+/// The journal stores an append in one frame, which must fit into a segment of 1 GiB.
+const MAX_APPEND_BYTES: usize = 1000 << 20;
+
 /// What must hold for [`Publisher::publish_if`](crate::Publisher::publish_if) to publish its events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
@@ -102,6 +105,11 @@ impl<'a> Check<'a> {
         stored: &mut Vec<u8>,
         ends: &[usize],
     ) -> Result<(usize, Option<Sequence>), PublishError> {
+        // In the frame, each event also has its length.
+        let bytes = stored.len() + ends.len() * size_of::<u32>();
+        if bytes > MAX_APPEND_BYTES {
+            return Err(PublishError::TooLarge { bytes, most: MAX_APPEND_BYTES });
+        }
         let own = ring.as_mut().expect("`begin` has joined the ring");
         let Condition { key, last, ignores_removed } = self.condition;
         if last.is_some_and(|last| (self.committed..own.next_sequence()).contains(&last)) {
@@ -123,7 +131,7 @@ impl<'a> Check<'a> {
         if is_undecided {
             return Err(PublishError::Full);
         }
-        match own.publish_buffer(stored, ends, false) {
+        match own.publish_atomically(stored, ends) {
             Ok(first) => {
                 if let Some(first) = first {
                     records.add_claimed(hashes, own.epoch, first + ends.len() as Sequence);

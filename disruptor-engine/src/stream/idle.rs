@@ -271,7 +271,7 @@ impl StreamCore {
             let now = Instant::now();
             let (last, settles_at) = ((first, now), Some(now + SETTLING_TIME));
             let activity = Activity { permit, awaits_event: is_for_publisher, first, last, settles_at };
-            core.supervise(started.map_err(|error| error.to_string()), epoch, Some(activity));
+            core.supervise(started.map_err(|error| error.to_string()), epoch, Some(activity), None);
         });
         spawned.map_err(|error| PublishError::Unavailable { reason: system::explain(&error) })?;
         self.set_idle(false);

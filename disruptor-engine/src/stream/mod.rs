@@ -9,6 +9,7 @@ pub(crate) mod notes;
 mod position;
 mod publisher;
 mod receipt;
+mod recovery;
 pub(crate) mod ring;
 mod signal;
 mod slot;

@@ -150,13 +150,32 @@ impl Publisher {
         key: IdempotencyKey<'_>,
         messages: impl Iterator<Item = Message<'a>> + Clone,
     ) -> Result<Receipt, PublishError> {
-        let result = self.send_once(key, messages, None);
+        let result = self.send_once(key, messages, None, None);
+        self.shrink(result)
+    }
+
+    /// Like [`try_publish_batch`](Self::try_publish_batch), or with a `key` like
+    /// [`try_publish_once`](Self::try_publish_once), but publishes nothing if the `previous` event was lost.
+    ///
+    /// # Errors
+    /// Also returns [`PublishError::Unavailable`] if the previous event was lost.
+    pub fn try_publish_after<'a>(
+        &mut self,
+        previous: Option<&Receipt>,
+        key: Option<IdempotencyKey<'_>>,
+        messages: impl Iterator<Item = Message<'a>> + Clone,
+    ) -> Result<Receipt, PublishError> {
+        let result = match key {
+            Some(key) => self.send_once(key, messages, previous, None),
+            None => self.send_all(messages, false, previous, None),
+        };
         self.shrink(result)
     }
 
     /// Publishes events only if a condition holds. No other event of the condition's key, or of the stream,
     /// can get in between the check and these events. Messages without a key get the condition's key. If all
-    /// messages are duplicates, the condition isn't checked.
+    /// messages are duplicates, the condition isn't checked. The journal stores all of the events or
+    /// none, even if the process crashes or the disk fills up.
     ///
     /// ```
     /// use disruptor_engine::{Condition, Message, PublishError, Stream};
@@ -209,7 +228,7 @@ impl Publisher {
         let check = Check::begin(&core, &mut self.ring, condition)?;
         let messages = messages.iter().map(|it| Message { key: it.key.or(condition.key), ..*it });
         let result = match key {
-            Some(key) => self.send_once(key, messages, Some(check)),
+            Some(key) => self.send_once(key, messages, None, Some(check)),
             None => self.send_all(messages, false, None, Some(check)),
         };
         self.shrink(result)
@@ -219,6 +238,7 @@ impl Publisher {
         &mut self,
         key: IdempotencyKey<'_>,
         messages: impl Iterator<Item = Message<'a>> + Clone,
+        previous: Option<&Receipt>,
         check: Option<Check<'_>>,
     ) -> Result<Receipt, PublishError> {
         let Self { core, ring, stored, ends, digests } = self;
@@ -241,7 +261,7 @@ impl Publisher {
         }
         let (epoch, first) = match check.filter(|_| known == 0 || !ends.is_empty()) {
             Some(check) => check.continuing(last_known).send(ring, stored, ends)?,
-            None => send(core, ring, stored, ends, false, None)?,
+            None => send(core, ring, stored, ends, false, previous)?,
         };
         if let Some(first) = first {
             ids.add_to_key(key.of_event(known, 0), first, &digests[known..]);

@@ -20,7 +20,8 @@ pub struct Receipt {
     core: Option<Arc<StreamCore>>,
     epoch: usize,
     sequence: Sequence,
-    is_new: bool,
+    /// The number of events that the call has published. They end with `sequence`.
+    events: usize,
 }
 
 impl Receipt {
@@ -37,11 +38,16 @@ impl Receipt {
     ) -> Self {
         let last = first.map(|first| first + events as Sequence - 1);
         let sequence = last.or(known).unwrap_or_else(|| core.signal.committed() - 1);
-        Self { core: Some(Arc::clone(core)), epoch, sequence, is_new: last.is_some() }
+        Self {
+            core: Some(Arc::clone(core)),
+            epoch,
+            sequence,
+            events: if last.is_some() { events } else { 0 },
+        }
     }
 
     pub(crate) fn in_memory(sequence: Sequence) -> Self {
-        Self { core: None, epoch: 0, sequence, is_new: true }
+        Self { core: None, epoch: 0, sequence, events: 1 }
     }
 
     /// Returns the event's sequence. It is final once the event is committed.
@@ -53,7 +59,19 @@ impl Receipt {
     /// Whether this call published the event. It is false if an event with the same id already existed.
     #[must_use]
     pub fn is_new(&self) -> bool {
-        self.is_new
+        self.events > 0
+    }
+
+    /// Returns how many of the events that the call published are committed. If the receipt of a batch
+    /// [is lost](Self::is_lost), this many of its first events are stored, and the others aren't. Skipped
+    /// duplicates don't count.
+    #[must_use]
+    pub fn committed_events(&self) -> usize {
+        let Some(core) = &self.core else { return self.events };
+        // Read the loss last. It is recorded before other events are committed with the lost sequences.
+        let committed = core.signal.committed();
+        let end = core.signal.lost_from(self.epoch).map_or(committed, |lost| lost.min(committed));
+        self.events.saturating_sub(usize::try_from(self.sequence + 1 - end).unwrap_or(0))
     }
 
     /// Whether the event was lost in a journal failure. If so, its sequence may have been reused for another
@@ -84,18 +102,19 @@ impl Receipt {
     /// Fails like [`wait`](Self::wait). Also returns [`CommitError::Timeout`] if `limit` passes first.
     pub fn wait_within(&self, limit: Duration) -> Result<Sequence, CommitError> {
         let Some(core) = &self.core else { return Ok(self.sequence) };
-        let deadline = Instant::now() + limit;
-        core.signal.wait(Some(deadline), || self.result(core)).unwrap_or(Err(CommitError::Timeout))
+        core.signal
+            .wait(Instant::now().checked_add(limit), || self.result(core))
+            .unwrap_or(Err(CommitError::Timeout))
     }
 
     /// Waits until a named consumer has handled the event, and returns the outcome. Returns `None` if the
     /// limit has passed or the consumer doesn't exist.
     #[must_use]
     pub fn outcome(&self, consumer: &str, limit: Duration) -> Option<Outcome> {
-        let deadline = Instant::now() + limit;
+        let deadline = Instant::now().checked_add(limit);
         self.wait_within(limit).ok()?;
         let core = self.core.as_ref()?;
-        core.signal.wait(Some(deadline), || core.consumers.outcome(consumer, self.sequence))
+        core.signal.wait(deadline, || core.consumers.outcome(consumer, self.sequence))
     }
 
     /// Waits in an async task until the event is committed. `receipt.await` does the same, but consumes the
@@ -106,6 +125,17 @@ impl Receipt {
     pub async fn committed(&self) -> Result<Sequence, CommitError> {
         let Some(core) = &self.core else { return Ok(self.sequence) };
         core.signal.committed_async(self.sequence, || self.result(core)).await
+    }
+
+    /// Like [`committed`](Self::committed), but doesn't wait for a broken disk to be repaired.
+    ///
+    /// # Errors
+    /// Also returns [`CommitError::Timeout`] if the journal has failed, and can't be opened to find out
+    /// whether the event is stored.
+    pub async fn committed_unless_broken(&self) -> Result<Sequence, CommitError> {
+        let Some(core) = &self.core else { return Ok(self.sequence) };
+        let doubt = || core.signal.is_in_doubt().then_some(Err(CommitError::Timeout));
+        core.signal.committed_async(self.sequence, || self.result(core).or_else(doubt)).await
     }
 
     /// Waits in an async task until a named consumer has handled the event, and returns the outcome. Apply
@@ -125,12 +155,13 @@ impl Receipt {
     }
 
     fn result(&self, core: &StreamCore) -> Option<Result<Sequence, CommitError>> {
-        // Check for a loss first. After a failure, another event may get the same sequence and be committed.
+        let ended = core.signal.has_ended();
+        let is_committed = core.signal.committed() > self.sequence;
+        // Read the loss last. It is recorded before another event is committed with the same sequence.
         if core.signal.is_lost(self.epoch, self.sequence) {
             return Some(Err(CommitError::Lost));
         }
-        let ended = core.signal.has_ended();
-        if core.signal.committed() > self.sequence {
+        if is_committed {
             return Some(Ok(self.sequence));
         }
         ended.then_some(Err(CommitError::Closed))

@@ -119,10 +119,30 @@ impl OwnRing {
             && self.needs_chunks(ends);
         if is_handed_over {
             stored.shrink_to_fit();
-            self.publish_chunk(0, ends, waits, || std::mem::take(stored)).map(Some)
+            self.publish_chunk(0, ends, waits, false, || std::mem::take(stored)).map(Some)
         } else {
             self.publish(stored, ends, waits)
         }
+    }
+
+    /// Publishes events of which the journal stores all or none. They must fit into the ring. This never
+    /// waits.
+    pub(super) fn publish_atomically(
+        &mut self,
+        stored: &mut Vec<u8>,
+        ends: &[usize],
+    ) -> Result<Option<Sequence>, TryPublishError> {
+        if ends.len() < 2 {
+            return self.publish_buffer(stored, ends, false);
+        }
+        let bytes = || {
+            if stored.capacity() <= MAX_KEPT_BYTES {
+                return stored.clone();
+            }
+            stored.shrink_to_fit();
+            std::mem::take(stored)
+        };
+        self.publish_chunk(0, ends, false, true, bytes).map(Some)
     }
 
     /// Returns the sequence that the next event gets.
@@ -193,7 +213,7 @@ impl OwnRing {
         let (mut first, mut begin) = (None, 0);
         for part in ends.chunks(if waits { self.producer.ring_size() } else { ends.len() }) {
             let end = part[part.len() - 1];
-            let sequence = self.publish_chunk(begin, part, waits, || stored[begin..end].to_vec())?;
+            let sequence = self.publish_chunk(begin, part, waits, false, || stored[begin..end].to_vec())?;
             (first, begin) = (first.or(Some(sequence)), end);
         }
         Ok(first)
@@ -206,10 +226,11 @@ impl OwnRing {
         begin: usize,
         ends: &[usize],
         waits: bool,
+        is_atomic: bool,
         bytes: impl FnOnce() -> Vec<u8>,
     ) -> Result<Sequence, TryPublishError> {
         let _reservation = self.reserve(ends[ends.len() - 1] - begin, waits)?;
-        let chunk = || Chunk { bytes: bytes(), _reservation };
+        let chunk = || Chunk { bytes: bytes(), is_atomic, _reservation };
         let published = if waits {
             self.producer.publish_batch(ends.len(), |slots| chunk().fill(slots, begin, ends)).map_err(
                 |error| {

@@ -20,6 +20,8 @@ pub(crate) struct Signal {
     /// For each failure of the journal, the first sequence that it lost. The index is the epoch of the
     /// journal that failed.
     losses: Mutex<Vec<Sequence>>,
+    /// Whether the journal has failed, and can't be read to find out which events it has lost.
+    is_in_doubt: AtomicBool,
     moved: Event,
     commits: Mutex<Commits>,
 }
@@ -40,6 +42,7 @@ impl Signal {
             committed: committed.into(),
             ended: AtomicBool::new(false),
             losses: Mutex::default(),
+            is_in_doubt: AtomicBool::new(false),
             moved: Event::new(),
             commits: Mutex::default(),
         }
@@ -61,18 +64,40 @@ impl Signal {
         self.moved.notify(usize::MAX);
     }
 
-    /// Records that the journal of this epoch failed and lost the events from `next` on.
+    /// Records that the journal of this epoch failed and lost the events from `next` on, and wakes their
+    /// publishers.
     pub(crate) fn record_loss(&self, epoch: usize, next: Sequence) {
         let mut losses = lock(&self.losses);
         // Replace any earlier entry for this epoch. There is one if the journal was reopened but its ring
         // then failed to start.
         losses.truncate(epoch);
         losses.push(next);
+        drop(losses);
+        // Relaxed: the flag guards no other data, and `wake` orders it before a waiter's next check.
+        self.is_in_doubt.store(false, Ordering::Relaxed);
+        self.wake();
+    }
+
+    /// Records that the fate of the uncommitted events is unknown, until a loss is recorded.
+    pub(crate) fn doubt(&self) {
+        // Relaxed: as in `record_loss`.
+        self.is_in_doubt.store(true, Ordering::Relaxed);
+        self.wake();
+    }
+
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        // Relaxed: as in `record_loss`.
+        self.is_in_doubt.load(Ordering::Relaxed)
+    }
+
+    /// Returns the first sequence that the journal of this epoch has lost, if it has failed.
+    pub(crate) fn lost_from(&self, epoch: usize) -> Option<Sequence> {
+        lock(&self.losses).get(epoch).copied()
     }
 
     /// Whether a failure lost the event that was published as `sequence` in this epoch.
     pub(crate) fn is_lost(&self, epoch: usize, sequence: Sequence) -> bool {
-        lock(&self.losses).get(epoch).is_some_and(|next| *next <= sequence)
+        self.lost_from(epoch).is_some_and(|next| next <= sequence)
     }
 
     /// Records that nothing more will be committed.

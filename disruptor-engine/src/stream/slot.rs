@@ -40,6 +40,8 @@ enum Large {
 #[derive(Debug)]
 pub(crate) struct Chunk {
     pub(crate) bytes: Vec<u8>,
+    /// Whether the journal must store all of the events or none.
+    pub(crate) is_atomic: bool,
     pub(crate) _reservation: Reservation,
 }
 
@@ -134,13 +136,14 @@ pub(crate) struct Unpacker {
 }
 
 impl Unpacker {
+    /// Returns the slot's event, and whether it must be stored together with the next event.
     #[inline]
-    pub(crate) fn get<'a>(&'a mut self, slot: &'a Slot) -> &'a [u8] {
+    pub(crate) fn get<'a>(&'a mut self, slot: &'a Slot) -> (&'a [u8], bool) {
         if slot.length != LARGE {
-            return &slot.small[..slot.length.into()];
+            return (&slot.small[..slot.length.into()], false);
         }
         let length = match &slot.large {
-            Large::Own(own) => return own,
+            Large::Own(own) => return (own, false),
             Large::First(length, chunk) => {
                 (self.chunk, self.offset) = (lock(chunk).take(), 0);
                 *length as usize
@@ -148,7 +151,8 @@ impl Unpacker {
             Large::Next(length) => *length as usize,
         };
         self.offset += length;
-        &self.chunk.as_ref().expect("the first slot had it").bytes[self.offset - length..self.offset]
+        let Chunk { bytes, is_atomic, .. } = self.chunk.as_deref().expect("the first slot had it");
+        (&bytes[self.offset - length..self.offset], *is_atomic && self.offset < bytes.len())
     }
 
     /// Frees the current chunk, unless some of the chunk's events belong to the ring's next batch.
@@ -170,7 +174,7 @@ mod tests {
         {
             let event = vec![length as u8; length];
             slot.set(&event);
-            assert_eq!(Unpacker::default().get(&slot), event);
+            assert_eq!(Unpacker::default().get(&slot).0, event);
         }
         assert!(matches!(slot.large, Large::Own(own) if own.capacity() <= MAX_KEPT_BYTES));
     }
@@ -187,11 +191,14 @@ mod tests {
     fn a_chunk_is_freed_after_its_last_event_even_if_a_batch_ends_within_it() {
         let budget = Budget::new(1 << 20);
         let (mut slots, mut unpacker) = ([(); 2].map(|()| Slot::new()), Unpacker::default());
-        let chunk =
-            Chunk { bytes: b"abcde".to_vec(), _reservation: budget.account("a").charge(Use::Rings, 5) };
+        let chunk = Chunk {
+            bytes: b"abcde".to_vec(),
+            is_atomic: true,
+            _reservation: budget.account("a").charge(Use::Rings, 5),
+        };
         chunk.fill(slots.iter_mut(), 10, &[12, 15]);
         for (slot, event, reserved) in [(&slots[0], "ab", 5), (&slots[1], "cde", 0)] {
-            assert_eq!(unpacker.get(slot), event.as_bytes());
+            assert_eq!(unpacker.get(slot), (event.as_bytes(), event == "ab"));
             unpacker.end_batch();
             assert_eq!(budget.usage().total_bytes(), reserved);
         }

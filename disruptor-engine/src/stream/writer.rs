@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use disruptor_journal::{Journal, Retention, Tail};
+use disruptor_journal::{Encoder, Journal, Retention, Suspended, Tail, background};
 use disruptor_runtime::dynamic::{Builder, DynamicProducer, Handlers, Many, Stage};
 use disruptor_runtime::{Fatal, Handler, HandlerResult, JoinError, Monitor, Running, Sequence};
 
@@ -18,11 +18,10 @@ use super::slot::Unpacker;
 use super::window::{Batch, Window};
 use super::{Ids, Signal, Slot, StreamCore, lock};
 use super::{Notes, Timers, timer};
-use crate::backoff::Backoff;
 use crate::envelope::Event;
 use crate::memory::{Reservation, Use};
 use crate::registry::Consumers;
-use crate::{Error, Options, system};
+use crate::{Error, Options};
 
 /// Whether the stream takes events.
 pub(crate) enum State {
@@ -87,8 +86,12 @@ impl fmt::Debug for State {
     }
 }
 
-/// The backoff for reopening the journal.
-const REOPEN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
+/// A stream stops writing while this much of its disk is still free. Retention can free space only if
+/// consumers can go on storing their positions, states and dead letters.
+const LEAVE_FREE_BYTES: u64 = 16 << 20;
+
+/// How often a size limit is checked while no segment fills up, because consumers may have advanced.
+const SIZE_RETENTION_PERIOD: Duration = Duration::from_secs(1);
 
 const MIN_RETENTION_PERIOD: Duration = Duration::from_millis(20);
 const MAX_RETENTION_PERIOD: Duration = Duration::from_secs(60);
@@ -105,17 +108,32 @@ pub(super) enum Stopped {
 
 /// Opens a stream. Unless the stream starts idle, this also starts its threads.
 pub(super) fn start(options: Options, directory: &Path) -> Result<Arc<StreamCore>, Error> {
+    options.check_ring()?;
+    // A larger event would make the journal fail, and lose the events of other publishers.
+    let max_event_bytes = journal_options(&options).max_event_bytes();
+    let options = options.max_event_at_most(max_event_bytes);
     let directory = std::path::absolute(directory).map_err(Error::io("find", directory))?;
     if options.idle_policy().is_some() {
-        let journal = journal_options(&options).open_suspended(directory.join("journal"))?;
+        let journal = open_suspended(&options, &directory)?;
         let core = load(options, directory, journal.tail())?;
         core.start_idle(journal);
         return Ok(core);
     }
-    let journal = open_journal(&options, &directory)?;
+    let journal = match open_journal(&options, &directory) {
+        Err(Error::Journal(error)) if error.is_disk_full() => {
+            // The stream opens anyway, so that consumers and retention can make room.
+            let journal = open_suspended(&options, &directory)?;
+            let (core, reason) = (load(options, directory, journal.tail())?, error.to_string());
+            core.set_unavailable(&reason);
+            let recover = |core: &Arc<StreamCore>| core.supervise(Err(reason), 0, None, Some(journal));
+            core.spawn_threads(recover).inspect_err(|_| core.close())?;
+            return Ok(core);
+        }
+        opened => opened?,
+    };
     let core = load(options, directory, journal.tail())?;
     let running = core.run(journal, 0)?;
-    core.spawn_threads(|core| core.supervise(Ok(running), 0, None)).inspect_err(|_| core.close())?;
+    core.spawn_threads(|core| core.supervise(Ok(running), 0, None, None)).inspect_err(|_| core.close())?;
     Ok(core)
 }
 
@@ -161,6 +179,10 @@ pub(crate) fn open_journal(options: &Options, directory: &Path) -> Result<Journa
     Ok(journal_options(options).open(directory.join("journal"))?)
 }
 
+pub(super) fn open_suspended(options: &Options, directory: &Path) -> Result<Suspended, Error> {
+    Ok(journal_options(options).open_suspended(directory.join("journal"))?)
+}
+
 fn journal_options(options: &Options) -> disruptor_journal::Options {
     disruptor_journal::Options::new()
         .start_small(options.idle_policy().is_some())
@@ -168,6 +190,7 @@ fn journal_options(options: &Options) -> disruptor_journal::Options {
         .first_sequence(options.first_sequence)
         .retention(options.retention)
         .keep_at_most(options.keep_at_most)
+        .leave_free(if options.is_nested { 0 } else { LEAVE_FREE_BYTES })
         // Keep all events for now. The consumers' positions, which limit retention, are loaded only after the
         // journal is open.
         .keep_from(0)
@@ -203,9 +226,10 @@ impl StreamCore {
             (thread::Builder::new().name(name.to_owned()).stack_size(STACK_BYTES), Arc::clone(self))
         };
         let ((thread, core), generation) = (named("stream-timers"), self.timers.generation());
-        let timers = thread.spawn(move || timer::run(&core, generation)).map_err(Error::Thread)?;
+        let timers =
+            background::spawn(thread, move || timer::run(&core, generation)).map_err(Error::Thread)?;
         let (thread, core) = named("stream");
-        let own = thread.spawn(move || work(&core)).inspect_err(|_| self.timers.retire_thread());
+        let own = background::spawn(thread, move || work(&core)).inspect_err(|_| self.timers.retire_thread());
         *lock(&self.threads) = vec![own.map_err(Error::Thread)?, timers];
         Ok(())
     }
@@ -245,12 +269,14 @@ impl StreamCore {
     }
 
     /// Reopens the journal after each failure, until the stream is closed or goes idle. `started` is the
-    /// running ring, or the error that prevented the ring from starting.
+    /// running ring, or the error that prevented the ring from starting. In that case, `journal` may hold the
+    /// journal.
     pub(super) fn supervise(
         self: &Arc<Self>,
         mut started: Result<Running<Handlers>, String>,
         epoch: usize,
         mut activity: Option<Activity>,
+        mut journal: Option<Suspended>,
     ) {
         for epoch in epoch + 1.. {
             let reason = match started.and_then(|running| self.join(running.may_be_idle(), activity.as_mut()))
@@ -262,7 +288,7 @@ impl StreamCore {
             // Stop counting this stream as waking. Only a limited number of streams may be waking at a time,
             // so a stream that keeps failing would otherwise block the others.
             activity.iter_mut().for_each(Activity::settle);
-            match self.recover(epoch, reason) {
+            match self.recover(epoch, reason, journal.take()) {
                 Some(again) => started = Ok(again),
                 None => break,
             }
@@ -270,14 +296,17 @@ impl StreamCore {
         self.end();
     }
 
-    /// Returns how often retention is applied, if events expire by age.
+    /// Returns how often retention is applied, if it removes anything.
     pub(super) fn retention_period(&self) -> Option<Duration> {
-        let Retention::Age(age) = self.options.retention else { return None };
-        Some((age / 10).clamp(MIN_RETENTION_PERIOD, MAX_RETENTION_PERIOD))
+        match self.options.retention {
+            Retention::Age(age) => Some((age / 10).clamp(MIN_RETENTION_PERIOD, MAX_RETENTION_PERIOD)),
+            Retention::Size(_) => Some(SIZE_RETENTION_PERIOD),
+            Retention::All | Retention::Snapshot => None,
+        }
     }
 
     /// Waits for the ring to stop, or stops the ring when the stream goes idle. Meanwhile this applies
-    /// retention by age, because the ring's stage only runs when events arrive.
+    /// retention, because the ring's stage only runs when events arrive.
     fn join(
         &self,
         mut running: Running<Handlers>,
@@ -285,8 +314,8 @@ impl StreamCore {
     ) -> Result<Stopped, String> {
         let parked = if let State::Open(ring) = &*self.state() { ring.journal.clone() } else { Weak::new() };
         let period = self.retention_period();
-        // A stream that was idle applies retention immediately, because that may be why it was woken.
-        let mut retention_at = period.map(|period| Instant::now() + period * u32::from(activity.is_none()));
+        // Retention runs at once, because that may be why the stream was woken, or the disk may be full.
+        let mut retention_at = period.map(|_| Instant::now());
         loop {
             let check_at = activity.as_deref().map(Activity::next_check);
             let Some(deadline) = retention_at.into_iter().chain(check_at).min() else {
@@ -309,53 +338,6 @@ impl StreamCore {
                 return self.suspend(suspension, running);
             }
         }
-    }
-
-    /// Tries to open the journal until that succeeds. Returns `None` if the stream is closed first.
-    fn recover(self: &Arc<Self>, epoch: usize, mut reason: String) -> Option<Running<Handlers>> {
-        let mut backoff = REOPEN_BACKOFF;
-        loop {
-            {
-                let mut state = self.state();
-                if matches!(*state, State::Closed) {
-                    return None;
-                }
-                *state = State::Unavailable(system::explain(&reason));
-            }
-            self.signal.wake();
-            let closed = || self.is_closed().then_some(());
-            if self.signal.wait(Some(Instant::now() + backoff.next_delay()), closed).is_some() {
-                return None;
-            }
-            match self.reopen(epoch) {
-                Ok(running) => return Some(running),
-                Err(error) => reason = error.to_string(),
-            }
-        }
-    }
-
-    fn reopen(self: &Arc<Self>, epoch: usize) -> Result<Running<Handlers>, Error> {
-        // Refuse to continue if the journal was removed or replaced with an older backup. New events would
-        // otherwise reuse the sequences of acknowledged events.
-        let path = self.directory.join("journal");
-        let exists = path.try_exists().unwrap_or(true);
-        let journal = exists.then(|| open_journal(&self.options, &self.directory)).transpose()?;
-        let Some(journal) = journal.filter(|journal| journal.next_sequence() >= self.synced()) else {
-            self.signal.record_loss(epoch - 1, self.synced());
-            let reason =
-                "its files were removed or replaced while the stream was open; restore them, and restart";
-            return Err(Error::io("reopen", &path)(std::io::Error::other(reason)));
-        };
-        let next = journal.next_sequence();
-        // Events from `next` on never reached the disk, and their sequences will be reused for new events.
-        lock(&self.ids).forget_from(next);
-        self.window.clear();
-        self.timers.forget_from(next);
-        // Record the loss before any new event is published, because new events reuse the lost sequences.
-        self.signal.record_loss(epoch - 1, next);
-        let running = self.run(journal, epoch)?;
-        self.sync_to(next);
-        Ok(running)
     }
 
     /// Stops accepting events. Events that are already published are still committed.
@@ -390,27 +372,43 @@ struct Write {
 }
 
 impl Handler<Slot> for Write {
+    fn on_start(&mut self) {
+        background::leave_stage();
+    }
+
     fn on_batch_start(&mut self, _: usize, _: usize) {
-        self.copies = self.core.has_live_consumers();
-        self.batch.begin(self.next);
+        if self.journal.is_none() {
+            self.copies = self.core.has_live_consumers();
+            self.batch.begin(self.next);
+        }
     }
 
     fn on_event(&mut self, slot: &Slot, _: Sequence, end_of_batch: bool) -> HandlerResult {
-        let event = self.unpacker.get(slot);
+        let (event, is_joined) = self.unpacker.get(slot);
+        // The journal's batch never ends within an atomic append, even if the ring's batch does.
+        let end_of_batch = end_of_batch && !is_joined;
+        let is_standby = self.core.is_standby();
+        // The timer is added first, because the event may turn out to be stored although its write failed.
+        if !is_standby && Event::is_timer(event) {
+            self.core.timers.add(self.next, event);
+        }
         let journal =
             self.journal.get_or_insert_with(|| lock(&self.parked).journal.take().expect("it was parked"));
-        let written = journal.append_with(end_of_batch, |into| {
+        let encode = |into: &mut Encoder<'_>| {
             into.put(event);
             Ok(())
-        });
+        };
+        let written = if is_joined {
+            journal.append_joined_with(encode)
+        } else {
+            journal.append_with(end_of_batch, encode)
+        };
         written.map_err(Fatal::from)?;
         if self.copies {
             self.copies = self.core.window.copy(event, &mut self.batch);
         }
-        if self.core.is_standby() {
+        if is_standby {
             self.core.timers.copy(self.next, event);
-        } else if Event::is_timer(event) {
-            self.core.timers.add(self.next, event);
         }
         self.index_trigger.add(event);
         self.next += 1;

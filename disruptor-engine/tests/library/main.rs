@@ -6,6 +6,7 @@ mod agents_random;
 mod agents_state;
 mod backup;
 mod expiry;
+mod full_disk;
 mod groups;
 mod idle;
 mod replica;

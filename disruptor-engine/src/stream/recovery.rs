@@ -1,0 +1,121 @@
+//! Brings a stream back after its journal has failed.
+//!
+//! The journal is first opened without a writer, which needs no free space. That shows which events were
+//! stored, so publishers get their answers at once. While the disk is full, the journal stays in this state:
+//! it is locked, consumers read it, and retention removes what they have finished.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use disruptor_journal::Suspended;
+use disruptor_runtime::Running;
+use disruptor_runtime::dynamic::Handlers;
+
+use super::writer::open_suspended;
+use super::{State, StreamCore};
+use crate::backoff::Backoff;
+use crate::lock::lock;
+use crate::{Error, system};
+
+/// The backoff for reopening the journal.
+const REOPEN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
+
+/// The longest pause while the disk is full. Checking for room is much cheaper than opening the journal.
+const MAX_PAUSE_FOR_ROOM: Duration = Duration::from_millis(500);
+
+impl StreamCore {
+    /// Tries to start the ring of this epoch until that succeeds. Returns `None` if the stream is closed
+    /// first. `journal` is given if the stream has never had a ring.
+    pub(super) fn recover(
+        self: &Arc<Self>,
+        epoch: usize,
+        reason: String,
+        journal: Option<Suspended>,
+    ) -> Option<Running<Handlers>> {
+        self.set_unavailable(&reason);
+        if journal.is_some() {
+            self.signal.record_loss(epoch - 1, self.synced());
+        }
+        // This may fail only because the old ring still has the journal. The loop reports lasting errors.
+        let mut journal = journal.or_else(|| self.settle(epoch).ok());
+        let (mut backoff, mut needs_room) = (REOPEN_BACKOFF, false);
+        loop {
+            let pause = backoff.next_delay();
+            let pause = if needs_room { pause.min(MAX_PAUSE_FOR_ROOM) } else { pause };
+            if self.signal.wait(Some(Instant::now() + pause), || self.is_closed().then_some(())).is_some() {
+                return None;
+            }
+            let settled = journal.take().map_or_else(|| self.settle(epoch), Ok);
+            let was_settled = settled.is_ok();
+            let settled = settled.and_then(|journal| self.make_room(journal));
+            needs_room = settled.as_ref().is_ok_and(Suspended::needs_room);
+            if needs_room {
+                journal = settled.ok();
+                continue;
+            }
+            match settled.and_then(|journal| self.resume(journal, epoch)) {
+                Ok(running) => return Some(running),
+                Err(error) => {
+                    if was_settled {
+                        // Take the lock again at once, so that no other writer gets in during the pause.
+                        journal = self.settle(epoch).ok();
+                    } else {
+                        self.signal.doubt();
+                    }
+                    self.set_unavailable(&error.to_string());
+                }
+            }
+        }
+    }
+
+    /// Rejects events with this reason, unless the stream is closed.
+    pub(super) fn set_unavailable(&self, reason: &str) {
+        match &mut *self.state() {
+            State::Closed => {}
+            state => *state = State::Unavailable(system::explain(&reason)),
+        }
+        self.signal.wake();
+    }
+
+    /// Finds out which events of the previous epoch are stored, and tells their publishers.
+    fn settle(&self, epoch: usize) -> Result<Suspended, Error> {
+        // Refuse to continue if the journal was removed or replaced with an older backup. New events would
+        // otherwise reuse the sequences of acknowledged events.
+        let path = self.directory.join("journal");
+        let exists = path.try_exists().unwrap_or(true);
+        let journal = exists.then(|| open_suspended(&self.options, &self.directory)).transpose()?;
+        let Some(journal) = journal.filter(|journal| journal.next_sequence() >= self.synced()) else {
+            self.signal.record_loss(epoch - 1, self.synced());
+            let reason =
+                "its files were removed or replaced while the stream was open; restore them, and restart";
+            return Err(Error::io("reopen", &path)(std::io::Error::other(reason)));
+        };
+        let next = journal.next_sequence();
+        // Events from `next` on never reached the disk, and their sequences will be reused for new events.
+        lock(&self.ids).forget_from(next);
+        self.window.clear();
+        self.timers.forget_from(next);
+        *lock(&self.tail) = journal.tail();
+        // Commit first, so that a publisher that learns of the loss can count its stored events. The loss is
+        // recorded before the next ring exists, whose events reuse the lost sequences.
+        self.sync_to(next);
+        self.signal.record_loss(epoch - 1, next);
+        Ok(journal)
+    }
+
+    /// Applies retention to a journal that has no writer.
+    fn make_room(&self, mut journal: Suspended) -> Result<Suspended, Error> {
+        self.timers.save_if_useful();
+        self.update_retention();
+        journal.apply_retention()?;
+        self.remove_expired_runs();
+        Ok(journal)
+    }
+
+    fn resume(self: &Arc<Self>, journal: Suspended, epoch: usize) -> Result<Running<Handlers>, Error> {
+        let mut journal = journal.reopen()?;
+        // Only a writer can remove the current segment, and the next event may need its space.
+        journal.apply_retention()?;
+        self.run(journal, epoch)
+    }
+}

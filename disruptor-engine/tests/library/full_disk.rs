@@ -1,0 +1,78 @@
+//! Streams on a file system that runs out of space, and other limits that must not stop the journal.
+
+#[path = "../../../disruptor-journal/tests/common/small_disk.rs"]
+mod small_disk;
+
+use std::time::Duration;
+
+use disruptor_engine::{IdlePolicy, Options, PublishError, Retention, Stream};
+use testkit::until;
+
+use self::small_disk::SmallDisk;
+
+fn store(stream: &Stream, bytes: usize) -> bool {
+    stream.publisher().publish(&vec![7; bytes][..]).is_ok_and(|receipt| receipt.wait().is_ok())
+}
+
+#[test]
+#[ignore = "waits for eight backoffs"]
+fn retention_frees_a_full_disk_once_the_backlog_is_handled() {
+    let idle = IdlePolicy::new(Duration::from_millis(1)).expect("started");
+    for retention in [Retention::Age(Duration::from_millis(1)), Retention::Size(1 << 20)] {
+        for (goes_idle, restarts) in [(false, false), (false, true), (true, false), (true, true)] {
+            let scratch = tempfile::tempdir().expect("a directory");
+            let Some(disk) = SmallDisk::mount(&scratch.path().join("disk"), 12 << 20) else { return };
+            let options = Options::new().ring(64).keep(retention);
+            let options = if goes_idle { options.idle(idle.clone()) } else { options };
+            let open = || options.clone().open(disk.0.join("orders")).expect("it opens without space");
+            let mut stream = open();
+            stream.position("billing", 0).expect("stored");
+            while store(&stream, 100_000) {}
+            let committed = stream.committed();
+            if restarts {
+                drop(stream);
+                disk.fill();
+                stream = open();
+            } else {
+                disk.fill();
+            }
+            assert_eq!((stream.first_sequence().expect("readable"), stream.committed()), (0, committed));
+            let position = stream.position("billing", 0).expect("it exists");
+            position.advance(committed);
+            position.store().expect("a position needs no space");
+            until("retention has run", || stream.first_sequence().expect("readable") > 0);
+            for _ in 0..10 {
+                until("publishing works", || store(&stream, 100_000));
+            }
+        }
+    }
+}
+
+#[test]
+fn a_segment_that_has_all_expired_events_makes_way_on_a_full_disk() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    // There is room for the first segment, but not for a second.
+    let Some(disk) = SmallDisk::mount(&scratch.path().join("disk"), 400 << 10) else { return };
+    let options = Options::new().ring(64).keep(Retention::Age(Duration::from_millis(1)));
+    let stream = options.open(disk.0.join("orders")).expect("opened");
+    let position = stream.position("billing", 0).expect("stored");
+    while store(&stream, 50_000) {}
+    let committed = stream.committed();
+    position.advance(committed);
+    position.store().expect("stored");
+    until("all events have expired", || stream.first_sequence().expect("readable") == committed);
+    until("publishing works", || store(&stream, 50_000));
+}
+
+#[test]
+fn options_that_would_make_the_journal_fail_later_are_caught_first() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let idle = IdlePolicy::new(Duration::MAX).expect("started");
+    let refused = Options::new().ring(1000).idle(idle).open(scratch.path()).expect_err("no power of two");
+    assert!(refused.to_string().contains("cannot have 1000 slots"), "{refused}");
+
+    let stream = Options::new().segment_size(16 << 10).open(scratch.path()).expect("opened");
+    let refused = stream.publisher().publish(&[7; 16 << 10]).expect_err("it fits into no segment");
+    let PublishError::TooLarge { bytes, most } = refused else { panic!("{refused}") };
+    assert!(store(&stream, most - (bytes - (16 << 10))));
+}
