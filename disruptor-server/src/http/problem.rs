@@ -237,6 +237,10 @@ impl From<CommitError> for Failure {
                 Self::later("the journal failed before the events were on the disk").help("send them again")
             }
             CommitError::Closed => closed(),
+            CommitError::Timeout => {
+                Self::later("the journal has failed, and it is unknown whether the events are on the disk")
+                    .help("send them again with the same Idempotency-Key")
+            }
             error => Self::new(StatusCode::GATEWAY_TIMEOUT, error.to_string()),
         }
     }

@@ -76,6 +76,7 @@ impl Observer {
                 self.share_settled();
             }
             if now >= next_alerts {
+                crate::pipelines::adjust_reserve(self.pipelines.directory());
                 let begun = Instant::now();
                 self.evaluate(&AlertOverrides::default());
                 next_alerts = Instant::now() + ALERT_INTERVAL.max(begun.elapsed() * IDLE_RATIO);

@@ -85,17 +85,15 @@ impl Hosted {
     }
 
     /// Publishes events with consecutive sequences. If the ring is full or the pipeline is waking, this
-    /// waits.
+    /// waits. Nothing is published if the request's `previous` events were lost, so a failed request has
+    /// stored only its first events.
     pub(crate) async fn publish<'a>(
         &self,
+        previous: Option<&Receipt>,
         key: Option<IdempotencyKey<'_>>,
         messages: impl Iterator<Item = Message<'a>> + Clone,
     ) -> Result<Receipt, PublishError> {
-        self.retry_while_full(move |publisher| match key {
-            Some(key) => publisher.try_publish_once(key, messages.clone()),
-            None => publisher.try_publish_batch(messages.clone()),
-        })
-        .await
+        self.retry_while_full(move |it| it.try_publish_after(previous, key, messages.clone())).await
     }
 
     /// Like [`publish`](Self::publish), but publishes only if a condition holds.

@@ -5,6 +5,7 @@ mod directory_lock;
 mod hosted;
 mod instance;
 mod opening;
+mod reserve;
 mod restoring;
 
 use std::collections::BTreeMap;
@@ -26,6 +27,7 @@ pub(crate) use directory_lock::DirectoryLock;
 pub(crate) use hosted::{Claim, Deletion, Hosted};
 pub(crate) use instance::Instance;
 pub(crate) use opening::Opener;
+pub(crate) use reserve::adjust_reserve;
 pub(crate) use restoring::{RESTORED_NOTE, UNFINISHED_RESTORES, move_into_place, restored_note};
 
 /// How long to wait for a pipeline's journal to be reopened when its definition changes.
@@ -87,11 +89,13 @@ impl Refusal {
 
 impl From<Vec<Problem>> for Refusal {
     fn from(mut problems: Vec<Problem>) -> Self {
-        match &problems[..] {
-            [only] if system::advice_for(&only.text).is_some() => Self::NoRoom(problems.remove(0)),
-            _ => Self::Wrong(problems),
-        }
+        if lacks_room(&problems) { Self::NoRoom(problems.remove(0)) } else { Self::Wrong(problems) }
     }
+}
+
+/// Whether the only problem is a full disk or a limit of the OS.
+fn lacks_room(problems: &[Problem]) -> bool {
+    matches!(problems, [only] if system::advice_for(&only.text).is_some())
 }
 
 /// The file in a replicated pipeline's directory that stores the pipeline's entry from the cluster's list.
@@ -143,6 +147,7 @@ impl Pipelines {
     /// opened, the others still work.
     pub(crate) fn open(directory: &Path, kinds: StageKinds) -> io::Result<Self> {
         let lock = DirectoryLock::take(directory)?;
+        adjust_reserve(directory);
         let crashes = kinds.watch_crashes(directory);
         let entries = fs::read_dir(directory)?.collect::<io::Result<Vec<_>>>()?;
         let names = entries.into_iter().filter_map(|entry| entry.file_name().into_string().ok());
@@ -342,7 +347,9 @@ impl Pipelines {
             match Pipeline::new(&directory, definition.clone(), &self.kinds()) {
                 Ok(pipeline) => return Ok(self.add(pipeline)),
                 // Retry, because the old journal is closed asynchronously on its own thread.
-                Err(_) if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(5)),
+                Err(problems) if Instant::now() < deadline && !lacks_room(&problems) => {
+                    std::thread::sleep(Duration::from_millis(5))
+                }
                 Err(problems) => {
                     self.fail(&definition.name, problems.clone());
                     return Err(problems);

@@ -13,6 +13,7 @@ mod crashes;
 mod directory;
 mod editing;
 mod followers;
+mod full_disk;
 mod greedy;
 mod groups;
 mod http;

@@ -196,13 +196,13 @@ impl Envelope {
 
     /// Publishes events in chunks of `max_events`, and adds each chunk to `sent`. `before` is the number of
     /// earlier events in the request. `next` says whether more events follow, and is `None` at the end of the
-    /// request. The caller holds the [claim](Self::claim).
+    /// request. `previous` is the receipt of the earlier events. The caller holds the [claim](Self::claim).
     pub(super) async fn publish(
         &self,
         hosted: &Hosted,
         (events, max_events): (&Events, usize),
         (mut before, next): (u64, Option<Next>),
-        sent: &mut Vec<Sent>,
+        (previous, sent): (Option<&Receipt>, &mut Vec<Sent>),
     ) -> Result<(), Failure> {
         let PublishQuery { key, kind, correlation, causation, .. } = &self.query;
         let has_fields =
@@ -218,10 +218,11 @@ impl Envelope {
         for part in events.parts(max_events) {
             let next = if before + (part.len() as u64) < end { Some(Next::Event) } else { next };
             let key = key.map(|key| next.map_or(key, |next| key.followed_by(next)).after(before as u32));
+            let previous = sent.last().map(|(receipt, _)| receipt).or(previous);
             let receipt = if has_fields {
-                hosted.publish(key, self.messages(part, before)).await?
+                hosted.publish(previous, key, self.messages(part, before)).await?
             } else {
-                hosted.publish(key, messages(part)).await?
+                hosted.publish(previous, key, messages(part)).await?
             };
             before += part.len() as u64;
             sent.push((receipt, part.len() as u64));

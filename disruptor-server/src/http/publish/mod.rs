@@ -176,16 +176,17 @@ impl Progress {
 }
 
 /// Waits until an event is committed. Replication can stall indefinitely, so this times out and lets the
-/// client retry.
+/// client retry. A failure says how many events of the receipt's batch are stored.
 async fn committed(hosted: &Hosted, receipt: &Receipt) -> Result<i64, Failure> {
+    let count_stored = |failure: Failure| failure.stored_before(receipt.committed_events() as u64);
     if !hosted.pipeline.spec().is_replicated() {
-        return Ok(receipt.committed().await?);
+        return receipt.committed_unless_broken().await.map_err(|error| count_stored(error.into()));
     }
     match tokio::time::timeout(REPLICATION_TIMEOUT, receipt.committed()).await {
-        Ok(committed) => Ok(committed?),
+        Ok(committed) => committed.map_err(|error| count_stored(error.into())),
         Err(_) => {
             let detail = "replication timed out; the event may still be committed";
-            Err(Failure::later(detail).help("send it again with the same Idempotency-Key"))
+            Err(count_stored(Failure::later(detail).help("send it again with the same Idempotency-Key")))
         }
     }
 }
@@ -356,7 +357,8 @@ async fn store(
     }
     let turn = take_turn(hosted)?;
     let (mut sent, stream) = (Vec::new(), hosted.pipeline.stream());
-    let result = envelope.publish(hosted, (events, stream.ring_size() / 2), (0, None), &mut sent).await;
+    let result =
+        envelope.publish(hosted, (events, stream.ring_size() / 2), (0, None), (None, &mut sent)).await;
     drop(claim);
     let mut progress = Progress::default();
     for sent in &sent {

@@ -9,7 +9,7 @@ use axum::http::header::{CONTENT_TYPE, HeaderValue};
 use axum::response::{IntoResponse, Response};
 use disruptor_api::Code;
 use disruptor_decode::{Decoder, Error, Events, Format, Options};
-use disruptor_engine::Next;
+use disruptor_engine::{Next, Receipt};
 use futures_util::future::{Either, select};
 use tokio::sync::{mpsc, watch};
 
@@ -103,8 +103,9 @@ async fn take_in(
     state: &watch::Sender<State>,
 ) -> Result<(), Failure> {
     let (receipts, mut waiting) = mpsc::channel::<Sent>(MAX_WAITING_PARTS);
-    let publish = Intake { hosted, envelope, memory, receipts, published: 0, held: None, unclosed: None }
-        .run(body, stops);
+    let publish =
+        Intake { hosted, envelope, memory, receipts, published: 0, last: None, held: None, unclosed: None }
+            .run(body, stops);
     let acknowledge = async {
         while let Some(sent) = waiting.recv().await {
             let sequence = committed(hosted, &sent.0).await?;
@@ -127,6 +128,8 @@ struct Intake<'a> {
     memory: BodyMemory<'a>,
     receipts: mpsc::Sender<Sent>,
     published: u64,
+    /// The receipt of the last published event.
+    last: Option<Receipt>,
     /// Events with an idempotency key that are held back until the server knows whether more events follow.
     held: Option<Events>,
     /// The most recent events, if they were published before the server knew whether more events follow.
@@ -234,11 +237,17 @@ impl Intake<'_> {
         let claim = self.envelope.claim(self.hosted).await;
         let result = self
             .envelope
-            .publish(self.hosted, (&events, max_events), (self.published, next), &mut sent)
+            .publish(
+                self.hosted,
+                (&events, max_events),
+                (self.published, next),
+                (self.last.as_ref(), &mut sent),
+            )
             .await;
         drop(claim);
         for sent in sent {
             self.published += sent.1;
+            self.last = Some(sent.0.clone());
             // If the receiver is gone, the request has already failed.
             let _ = self.receipts.send(sent).await;
         }
