@@ -129,3 +129,22 @@ fn a_journal_begins_with_the_configured_sequence() {
     assert_eq!((journal.next_sequence(), journal.tail().first_sequence().expect("there")), (1_500, 1_000));
     assert!(small().first_sequence(-1).open(scratch.path().join("x")).is_err());
 }
+
+#[test]
+fn a_follower_notices_a_truncation_although_the_journal_has_grown_again() {
+    let scratch = common::scratch();
+    let mut journal = small().open(scratch.path()).expect("opened");
+    [0..10, 10..20].into_iter().for_each(|events| append(&mut journal, events).expect("appended"));
+    let mut follow = Follow::open(scratch.path(), 0).expect("opened");
+    follow_to(&mut follow, 20);
+    drop(journal);
+    let plan = disruptor_journal::tools::Truncation::plan(scratch.path(), Some(10)).expect("planned");
+    let end = plan.end();
+    plan.apply().expect("truncated");
+    let mut later = Follow::open(scratch.path(), end).expect("opened");
+
+    append(&mut small().open(scratch.path()).expect("opened"), end..30).expect("appended");
+    assert!(follow.wait(Duration::ZERO).is_err());
+    assert!(follow.next_event().is_err_and(|error| error.to_string().contains("was truncated")));
+    assert_eq!(follow_to(&mut later, 30), events(end..30));
+}

@@ -11,11 +11,11 @@ use std::time::Duration;
 use disruptor_runtime::Sequence;
 
 use crate::error::Error;
-use crate::format::progress::Progress;
+use crate::format::progress::{self, Progress, ProgressFile};
 use crate::recover::locate;
 use crate::replay::{Event, Replay};
 use crate::shared::Shared;
-use crate::storage::Directory;
+use crate::storage::{self, Directory, Entry};
 pub use location::{EventLocation, SegmentFile};
 use watch::Watch;
 
@@ -56,14 +56,35 @@ enum Source {
     /// From the writer, if it runs in the same process.
     Writer(Arc<Shared>),
     /// From the progress file, if the writer runs in another process.
-    File(Progress),
+    File(Progress, Entry),
+}
+
+/// The last value in a progress file that a truncation has removed.
+const TRUNCATED: Sequence = -1;
+
+/// Makes all followers in other processes fail, and lets new followers read up to `end`. An old follower
+/// can't just continue, because the journal may grow past its position again before it looks.
+pub(crate) fn end_followers(directory: &Directory, journal: u64, end: Sequence) -> Result<(), Error> {
+    let path = directory.entry(progress::NAME);
+    if path.exists() {
+        ProgressFile::open(directory, journal)?.write(TRUNCATED);
+        storage::remove(&path, "truncate")?;
+        // If this fails, the next writer creates the file.
+        let _ = ProgressFile::open(directory, journal).map(|file| file.write(end));
+    }
+    Ok(())
 }
 
 impl Source {
     fn durable(&self) -> Result<Sequence, Error> {
         match self {
             Self::Writer(shared) => Ok(shared.durable()),
-            Self::File(progress) => progress.read(),
+            Self::File(progress, path) => match progress.read()? {
+                TRUNCATED => Err(Error::io("follow", path)(io::Error::other(
+                    "the journal was truncated, and new events reuse sequences: open it again",
+                ))),
+                durable => Ok(durable),
+            },
         }
     }
 }
@@ -73,7 +94,8 @@ impl Follow {
     /// process.
     ///
     /// Retention may remove events that this follower hasn't read yet. If the follower falls that far behind,
-    /// it gets [`Error::Gone`].
+    /// it gets [`Error::Gone`]. If the journal is [truncated](crate::tools::Truncation), it gets
+    /// [`Error::Io`].
     ///
     /// # Errors
     /// [`Error::Gone`] or [`Error::Beyond`] if there is no such event; [`Error::Io`] if the journal was last
@@ -81,7 +103,7 @@ impl Follow {
     pub fn open(directory: impl AsRef<Path>, from: Sequence) -> Result<Self, Error> {
         let directory = Directory::open(directory.as_ref())?;
         let progress = Progress::open(&directory)?;
-        Self::new(&directory, from, Source::File(progress))
+        Self::new(&directory, from, Source::File(progress, directory.entry(progress::NAME)))
     }
 
     fn new(directory: &Directory, from: Sequence, source: Source) -> Result<Self, Error> {
@@ -91,7 +113,7 @@ impl Follow {
         }
         let pin = match &source {
             Source::Writer(shared) => Some(Arc::clone(shared)),
-            Source::File(_) => None,
+            Source::File(..) => None,
         };
         // Retention may remove the segment before the first read; that read then returns `Gone`.
         let segment = locate::segment_of(directory, from)?;

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use disruptor_runtime::Sequence;
 
 use crate::error::{Damage, Error};
+use crate::follow::end_followers;
 use crate::format::names::Name;
 use crate::format::segment::HEAD;
 use crate::lock::WriterLock;
@@ -20,6 +21,7 @@ use crate::storage::{self, Directory, Entry};
 #[derive(Debug)]
 pub struct Truncation {
     _lock: WriterLock,
+    journal: u64,
     /// The sequence after the last event that stays.
     end: Sequence,
     /// The end of the last frame that stays.
@@ -76,6 +78,7 @@ impl Truncation {
         let snapshots = listing.snapshots.into_iter().filter(|(sequence, _)| *sequence > end as u64);
         Ok(Self {
             _lock: lock,
+            journal: survey.journal,
             end,
             path: segment.path.clone(),
             id,
@@ -118,6 +121,7 @@ impl Truncation {
     /// # Errors
     /// [`Error::Io`]
     pub fn apply(self) -> Result<Cut, Error> {
+        end_followers(self.path.directory(), self.journal, self.end)?;
         let mut kept = Vec::new();
         // Start with the last file, so that an interruption leaves no gap.
         for path in self.behind.iter().rev().chain(&self.snapshots) {
