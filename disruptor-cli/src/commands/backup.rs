@@ -38,7 +38,7 @@ pub(crate) struct Take {
     /// Afterwards, remove all but the newest N backups [default: keep all]
     #[arg(long, value_name = "N")]
     keep: Option<NonZeroUsize>,
-    /// Let `--keep` also remove the last backup of a pipeline that was deleted or replaced
+    /// Let `--keep` also remove the last backup of a pipeline that was deleted, replaced or truncated
     #[arg(long, requires = "keep")]
     remove_deleted: bool,
     /// Copy all events again, instead of sharing files with the previous backup

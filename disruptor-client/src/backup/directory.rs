@@ -4,7 +4,7 @@
 //! creates files, and appends to files beyond the lengths in the newest manifest. An interrupted backup
 //! therefore can't damage an earlier backup.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
@@ -191,23 +191,25 @@ impl Directory {
         self.remove_files(&|file| file.0 >= newest.number && !used.contains(&file))
     }
 
-    /// Removes all but the newest backups. Unless `removes_deleted` is set, this keeps the last backup of
-    /// each pipeline that was deleted or replaced, because the server may have lost that pipeline. Returns a
-    /// warning for each old backup that is kept.
+    /// Removes all but the newest backups. Unless `removes_deleted` is set, this keeps every backup that has
+    /// the last copy of a pipeline, or of events or dead letters that a pipeline has lost. Returns a warning
+    /// for each old backup that is kept.
     pub(super) fn keep_newest(&self, count: usize, removes_deleted: bool) -> Result<Vec<String>, Error> {
         let readers = File::open(&self.path).map_err(failed("open", &self.path))?;
         if matches!(readers.try_lock(), Err(TryLockError::WouldBlock)) {
             return Ok(vec!["old backups weren't removed, because a backup is being read".to_owned()]);
         }
         let _readers = Self { path: self.path.clone(), lock: readers };
-        let (mut used, mut copied) = (HashSet::new(), HashSet::new());
+        let (mut used, mut copied) = (HashSet::new(), HashMap::<_, Vec<BackedUpPipeline>>::new());
         let (mut old, mut warnings) = (Vec::new(), Vec::new());
         for (age, number) in self.numbers()?.into_iter().rev().enumerate() {
             let is_old = age >= count;
             let manifest =
                 if is_old && removes_deleted { Manifest::default() } else { self.manifest(number)? };
-            let with_events = manifest.pipelines.iter().filter(|it| !it.sequences().is_empty());
-            let last: Vec<_> = with_events.filter(|it| !copied.contains(&it.identity())).collect();
+            let is_superseded = |own: &BackedUpPipeline| {
+                copied.get(&own.identity()).is_some_and(|later| later.iter().any(|it| it.supersedes(own)))
+            };
+            let last: Vec<_> = manifest.pipelines.iter().filter(|it| !is_superseded(it)).collect();
             if is_old && last.is_empty() {
                 old.push(self.manifest_path(number));
                 continue;
@@ -215,11 +217,11 @@ impl Directory {
             if is_old {
                 let names = list_names(&last);
                 warnings.push(format!(
-                    "backup {number} is kept, because it has the last copy of {names}; to remove the backups \
-                     of deleted and replaced pipelines, add `--remove-deleted`"
+                    "backup {number} is kept, because it has the last copy of data of {names}; to remove the \
+                     backups of deleted, replaced and truncated pipelines, add `--remove-deleted`"
                 ));
             }
-            copied.extend(manifest.pipelines.iter().map(BackedUpPipeline::identity));
+            last.into_iter().for_each(|it| copied.entry(it.identity()).or_default().push(it.clone()));
             used.extend(files_of(&manifest));
         }
         old.iter().try_for_each(|path| fs::remove_file(path).map_err(failed("remove", path)))?;

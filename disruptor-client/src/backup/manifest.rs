@@ -24,6 +24,10 @@ pub struct BackedUpPipeline {
     /// When the pipeline was copied, in seconds since 1970.
     pub(super) time: u64,
     pub(super) bounds: Bounds,
+    /// The first backup since which the pipeline has lost nothing, except to retention. Earlier versions
+    /// wrote no such number.
+    #[serde(default)]
+    pub(super) intact_since: u64,
     /// The bounds, the definition, and all other records except events and dead letters.
     pub(super) state: Chunk,
     pub(super) events: Track,
@@ -78,6 +82,12 @@ impl Track {
         self.chunks.first().map_or(self.next, |chunk| chunk.first)
     }
 
+    /// Whether this track was made by extending the earlier one.
+    pub(super) fn extends(&self, earlier: &Self) -> bool {
+        let last = earlier.chunks.last();
+        self.next >= earlier.next && last.is_none_or(|last| self.chunks.iter().any(|it| it.file == last.file))
+    }
+
     /// Drops the chunks whose events all come before this sequence.
     pub(super) fn drop_before(&mut self, first: i64) {
         let ends = self.chunks.iter().skip(1).map(|chunk| chunk.first).chain([self.next]);
@@ -102,6 +112,13 @@ impl BackedUpPipeline {
     /// Returns the name and the instance, which together distinguish the pipeline from a recreated one.
     pub(super) fn identity(&self) -> (String, String) {
         (self.name.clone(), self.bounds.instance.clone())
+    }
+
+    /// Whether this copy makes an earlier copy with the same identity unnecessary.
+    pub(super) fn supersedes(&self, earlier: &Self) -> bool {
+        self.intact_since == earlier.intact_since
+            && self.bounds.next >= earlier.bounds.next
+            && self.bounds.dead_letters >= earlier.bounds.dead_letters
     }
 
     /// Returns when the pipeline was copied. A backup keeps the previous copy of a pipeline that it skips or

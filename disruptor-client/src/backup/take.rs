@@ -17,12 +17,13 @@ use std::fs;
 use std::path::PathBuf;
 
 use disruptor_api::backup::{BackupSource, BackupSources, Bounds, Kind, Record};
-use disruptor_api::{Code, build};
+use disruptor_api::{Code, Retention, build};
+use serde::de::DeserializeOwned;
 
 use super::directory::Directory;
 use super::manifest::{BackedUpPipeline, Manifest, Track, list_names, now};
 use super::order;
-use super::track::{Response, Writer};
+use super::track::{Response, Writer, is_on_server};
 use crate::client::Client;
 use crate::error::Error;
 use crate::http::{Call, Http};
@@ -97,8 +98,8 @@ impl BackupRequest {
         Self { keep: Some(backups.max(1)), ..self }
     }
 
-    /// Sets whether [`keep`](Self::keep) also removes the last backup of a pipeline that was deleted or
-    /// replaced. By default, that backup is kept, because the server may have lost the pipeline.
+    /// Sets whether [`keep`](Self::keep) also removes the last backup of a pipeline that was deleted, was
+    /// replaced, or has lost events or dead letters. By default, that backup is kept.
     pub fn remove_deleted(self, removes_deleted: bool) -> Self {
         Self { removes_deleted, ..self }
     }
@@ -155,13 +156,14 @@ impl BackupRequest {
         sources: &[BackupSource],
     ) -> Result<(Manifest, BackupReport), Error> {
         let number = previous.number + 1;
+        let known: BTreeMap<_, _> = previous.pipelines.iter().map(|it| (it.name.as_str(), it)).collect();
         let mut run = Run {
+            previous: &known,
             http: &self.client.http,
             writer: Writer { directory, last_file: (number, 0), written_bytes: 0 },
             retries: Retries::default(),
             report: BackupReport { number, ..BackupReport::default() },
         };
-        let known: BTreeMap<_, _> = previous.pipelines.iter().map(|it| (it.name.as_str(), it)).collect();
         let mut kept = if self.pipelines.is_empty() { BTreeMap::new() } else { known.clone() };
         let graph: Vec<_> = sources.iter().map(|it| (it.name.as_str(), it.targets.as_slice())).collect();
         for set in order::connected(&graph) {
@@ -209,6 +211,8 @@ impl BackupRequest {
 
 /// A backup that is being taken.
 struct Run<'a> {
+    /// The pipelines of the previous backup, by name.
+    previous: &'a BTreeMap<&'a str, &'a BackedUpPipeline>,
     http: &'a Http,
     writer: Writer<'a>,
     /// Shared by all pipelines, so that an outage delays the backup only once.
@@ -294,7 +298,7 @@ impl Run<'_> {
             let bounds = response.read_to_bounds(&mut states[index])?;
             response.finish();
             check_history(&copy.bounds, &bounds)?;
-            (copy.bounds, copy.service) = (bounds, service(&states[index]));
+            (copy.bounds, copy.service) = (bounds, setting(&states[index], "service"));
         }
         let mut overlapping = Vec::new();
         // A service recognizes its stored outputs without a deduplication window.
@@ -315,14 +319,52 @@ impl Run<'_> {
         if !overlapping.is_empty() && !is_last {
             return Err(Stop::Changed("the pipeline received too many events"));
         }
+        let mut losses = Vec::new();
         for (index, copy) in set.iter_mut().enumerate() {
             *current = index;
             self.complete(copy, &states[index])?;
+            copy.intact_since = self.report.number;
+            let previous = self.previous.get(copy.name.as_str());
+            let Some(previous) = previous.filter(|it| it.identity() == copy.identity()) else { continue };
+            let retention = setting(&states[index], "retention").unwrap_or_default();
+            match self.find_loss(previous, copy, retention)? {
+                Some(lost) => losses.push(format!(
+                    "the server has lost {lost} of `{}` that backup {} has, for example in a truncation or \
+                     because its disk was rolled back",
+                    copy.name,
+                    self.report.number - 1
+                )),
+                None => copy.intact_since = previous.intact_since,
+            }
         }
+        self.report.warnings.extend(losses);
         self.report.warnings.extend(overlapping.iter().map(|name| {
             format!("`{name}` is so busy that, after a restore, a route may publish some events to it twice")
         }));
         Ok(())
+    }
+
+    /// Returns what the previous copy of a pipeline has and the new copy lacks, unless retention explains it.
+    fn find_loss(
+        &self,
+        previous: &BackedUpPipeline,
+        copy: &BackedUpPipeline,
+        retention: Retention,
+    ) -> Result<Option<&'static str>, Error> {
+        let has = |kind, earlier: &Track, track: &Track| {
+            Ok::<_, Error>(track.extends(earlier) || is_on_server(self.http, (&copy.name, kind), earlier)?)
+        };
+        let (old, new) = (previous.sequences(), copy.sequences());
+        let has_events = old.is_empty()
+            || (new.start <= old.start || retention != Retention::All)
+                && (new.start >= old.end || has(Kind::Events, &previous.events, &copy.events)?);
+        let has_letters = has(Kind::DeadLetters, &previous.dead_letters, &copy.dead_letters)?;
+        Ok(match (has_events, has_letters) {
+            (true, true) => None,
+            (true, false) => Some("dead letters"),
+            (false, true) => Some("events"),
+            (false, false) => Some("events and dead letters"),
+        })
     }
 
     /// Copies the remaining events and the dead letters, and stores the state.
@@ -370,10 +412,10 @@ impl Run<'_> {
     }
 }
 
-/// Returns the service that owns a pipeline. The first of these records is the pipeline's definition.
-fn service(records: &[u8]) -> Option<String> {
+/// Returns a key of a pipeline's definition, which is the first of these records.
+fn setting<T: DeserializeOwned>(records: &[u8], key: &str) -> Option<T> {
     let size = Record::size(records.first_chunk()?) as usize;
-    let definition: serde_json::Value =
+    let mut definition: serde_json::Value =
         serde_json::from_slice(Record::decode(records.get(..size)?).ok()?.data).ok()?;
-    definition["service"].as_str().map(str::to_owned)
+    serde_json::from_value(definition.get_mut(key)?.take()).ok()
 }

@@ -67,6 +67,28 @@ impl<'a> Response<'a> {
     }
 }
 
+/// Asks for the events or dead letters that follow a track, up to the sequence `to`.
+fn request<'a>(
+    http: &'a Http,
+    (pipeline, kind): (&str, Kind),
+    track: &Track,
+    to: Option<i64>,
+) -> Result<(Bounds, Response<'a>), Error> {
+    let call = Call::new("GET /api/v1/backup/{pipeline}/events", &[pipeline]).query(&[
+        ("dead", (kind == Kind::DeadLetters).then(|| "true".to_owned())),
+        ("last", track.last_checksum.map(|_| (track.next - 1).to_string())),
+        ("checksum", track.last_checksum.map(|checksum| checksum.to_string())),
+        ("to", to.map(|to| to.to_string())),
+    ]);
+    let mut response = Response::to(http, &call)?;
+    Ok((response.read_to_bounds(&mut Vec::new())?, response))
+}
+
+/// Whether the server still has the last event of a track.
+pub(super) fn is_on_server(http: &Http, source: (&str, Kind), track: &Track) -> Result<bool, Error> {
+    Ok(request(http, source, track, Some(track.next))?.0.continues)
+}
+
 /// Writes the files of one backup.
 pub(super) struct Writer<'a> {
     pub(super) directory: &'a Directory,
@@ -90,14 +112,7 @@ impl Writer<'_> {
         track: &mut Track,
         to: Option<i64>,
     ) -> Result<Bounds, Error> {
-        let call = Call::new("GET /api/v1/backup/{pipeline}/events", &[pipeline]).query(&[
-            ("dead", (kind == Kind::DeadLetters).then(|| "true".to_owned())),
-            ("last", track.last_checksum.map(|_| (track.next - 1).to_string())),
-            ("checksum", track.last_checksum.map(|checksum| checksum.to_string())),
-            ("to", to.map(|to| to.to_string())),
-        ]);
-        let mut response = Response::to(http, &call)?;
-        let bounds = response.read_to_bounds(&mut Vec::new())?;
+        let (bounds, mut response) = request(http, (pipeline, kind), track, to)?;
         let origin = match kind {
             // Each replica numbers its dead letters in its own way.
             Kind::DeadLetters => format!("{} {} {}", bounds.instance, bounds.leader, bounds.epoch),

@@ -263,6 +263,37 @@ fn deleted_and_recreated_pipelines_never_mix_with_their_earlier_events() {
 }
 
 #[test]
+fn keep_spares_the_last_copy_of_a_definition_and_of_lost_dead_letters() {
+    let site = Site::new();
+    ["empty", "orders"].iter().for_each(|name| site.create(json!({"name": name})));
+    site.publish("orders", 0..2);
+    let reject = |site: &Site, reason| {
+        let group = site.client.pipeline("orders").group("work");
+        group.create(&Default::default()).expect("created");
+        let sequences = group.pull::<i64>(1, Duration::ZERO).expect("pulled").sequences();
+        assert_eq!(group.reject(&sequences, None, reason).expect("rejected").accepted, 1);
+    };
+    let prune = |site: &Site, is_full| {
+        let report = site.client.backup(site.path("backups")).keep(1).full(is_full).run().expect("a backup");
+        (Backup::list(site.path("backups")).expect("listed"), report.warnings.join("\n"))
+    };
+    site.back_up();
+    site.client.pipeline("empty").delete().expect("deleted");
+    reject(&site, "first");
+    assert_eq!(prune(&site, false).0, [1, 2]);
+    assert_eq!(prune(&site, true).0, [1, 3], "a full copy of the same history replaces the previous one");
+
+    let Site { server, scratch, .. } = site;
+    server.stop(testkit::LONG).expect("stopped");
+    fs::remove_dir_all(scratch.path().join("data/orders/stream/dead")).expect("removed");
+    let site = Site::with(scratch, json!({}));
+    reject(&site, "second");
+    let (numbers, warnings) = prune(&site, false);
+    assert!(numbers == [1, 3, 4] && warnings.contains("lost dead letters of `orders`"), "{warnings}");
+    assert_eq!(prune(&site, false).0, [1, 3, 5]);
+}
+
+#[test]
 fn retention_between_and_during_backups_leaves_no_gap() {
     let site = Site::new();
     let definition = |retention| json!({"name": "orders", "retention": retention}).to_string();
@@ -286,6 +317,13 @@ fn retention_between_and_during_backups_leaves_no_gap() {
         assert_eq!(other.client.pipeline("orders").get().expect("details").first, events.start);
         assert_eq!(other.data("orders"), numbers(events));
     }
+
+    // Only a retention that is still set explains why the oldest events are missing.
+    let orders = site.client.pipeline("orders");
+    orders.change_to(definition("1 ms")).expect("changed");
+    until("all events expire", || orders.get().is_ok_and(|it| it.first == it.next));
+    site.client.backup(site.path("backups")).keep(1).run().expect("a backup");
+    assert_eq!(Backup::list(site.path("backups")).expect("listed"), [1, 2, 3, 5]);
 }
 
 #[test]
