@@ -14,6 +14,7 @@ use crate::memory::Use;
 use crate::registry::Outcome;
 use crate::registry::outcome::{MAX_REASON_BYTES, cut_reason};
 use crate::stream::StreamCore;
+use crate::stream::window::Batch;
 use crate::{
     ConsumeError, Consumer, Error, Message, Options, PublishError, Publisher, Receipt, Stream, files,
 };
@@ -53,9 +54,10 @@ impl DeadLetter<'_> {
     /// # Errors
     /// Fails like [`Publisher::publish`].
     pub fn send_again(&self, message: Message<'_>, to: &mut Publisher) -> Result<Receipt, PublishError> {
-        // Build the id from the event's sequence rather than the dead letter's number, because the number
-        // differs between replicas.
-        let id = format!("dead/{}/event-{}", self.consumer, self.event.sequence);
+        // Build the id from the event rather than the dead letter's number, because the number differs
+        // between replicas. A later event may get the same sequence, so the id includes the time.
+        let id =
+            format!("dead/{}/event-{}@{:x}", self.consumer, self.event.sequence, self.event.time_nanos());
         to.publish(message.id(&id))
     }
 }
@@ -147,7 +149,8 @@ impl DeadLetters {
                 payload.extend(text.as_bytes());
             }
             payload.extend(stored);
-            let id = format!("{consumer}/{sequence}/{:08x}", crc32c::crc32c(reason.as_bytes()));
+            // The checksum covers the event, because another event may have failed with the same sequence.
+            let id = format!("{consumer}/{sequence}/{:08x}", crc32c::crc32c(&payload));
             receipts.push(publisher.publish(Message::new(&payload).id(&id)).map_err(|it| self.failed(&it))?);
         }
         receipts.iter().try_for_each(|receipt| receipt.wait().map(drop).map_err(|error| self.failed(&error)))
@@ -173,6 +176,17 @@ impl DeadLetters {
             letters.push(stored.to_vec());
         }
         Ok(letters)
+    }
+
+    /// Returns a batch with the event of the dead letter with this number.
+    pub(crate) fn event(&self, number: Sequence) -> Result<Batch, ConsumeError> {
+        let mut letters = self.stream.consumer(Start::At(number));
+        let letter = letters.try_next()?.ok_or(ConsumeError::Closed { sequence: number })?;
+        let (sequence, _, _, stored) = split(&letter).ok_or(ConsumeError::Envelope { sequence: number })?;
+        let mut batch = Batch::default();
+        batch.begin(sequence);
+        batch.push(stored);
+        Ok(batch)
     }
 
     fn publish(&self, message: Message<'_>) -> Result<Sequence, Error> {
@@ -242,11 +256,17 @@ impl DeadLetters {
     }
 }
 
-fn decode<'a>(letter: &Event<'a>) -> Option<DeadLetter<'a>> {
+/// Returns the sequence, the consumer, the reason and the stored event.
+fn split<'a>(letter: &Event<'a>) -> Option<(Sequence, &'a str, &'a str, &'a [u8])> {
     let (sequence, rest) = letter.payload().split_first_chunk()?;
     let (consumer, rest) = text(rest)?;
     let (reason, stored) = text(rest)?;
-    let event = Event::decode(Sequence::from_le_bytes(*sequence), stored)?;
+    Some((Sequence::from_le_bytes(*sequence), consumer, reason, stored))
+}
+
+fn decode<'a>(letter: &Event<'a>) -> Option<DeadLetter<'a>> {
+    let (sequence, consumer, reason, stored) = split(letter)?;
+    let event = Event::decode(sequence, stored)?;
     Some(DeadLetter { number: letter.sequence, consumer, reason, time: letter.time(), event })
 }
 

@@ -150,15 +150,6 @@ pub(crate) fn sync_directory(directory: &Path) -> Result<(), Error> {
     disk::sync_directory(directory).map_err(Error::io("sync", directory))
 }
 
-/// Removes a file durably, if it exists.
-pub(crate) fn remove(path: &Path) -> Result<(), Error> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => return Err(Error::io("remove", path)(error)),
-        _ => {}
-    }
-    sync_directory(path.parent().expect("a file is in a directory"))
-}
-
 /// Returns the contents that [`replace_checksummed`] has written, or `None` if there is no such file.
 pub(crate) fn read(path: &Path) -> Result<Option<Vec<u8>>, Error> {
     let mut bytes = match fs::read(path) {

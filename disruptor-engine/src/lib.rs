@@ -36,6 +36,7 @@ pub mod files;
 mod group;
 #[doc(hidden)]
 pub mod health;
+mod history;
 mod idempotency;
 mod idle;
 mod index;

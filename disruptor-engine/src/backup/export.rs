@@ -66,7 +66,7 @@ impl State {
         }
         // Snapshots come before positions, so that no snapshot is ahead of its consumer's position.
         while let Some(named) = self.states.pop() {
-            let Some((next, bytes)) = named.load_snapshot()? else { continue };
+            let Some((next, bytes)) = group::saved::load(&self.core.consumers, &named)? else { continue };
             let committed = self.core.signal.committed();
             if named.is_group() {
                 let needed = group::stored_position(next.min(committed), &bytes).unwrap_or(self.first);

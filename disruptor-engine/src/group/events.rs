@@ -7,6 +7,7 @@ use disruptor_runtime::Sequence;
 
 use crate::ConsumeError;
 use crate::consumer::{Consumer, Start};
+use crate::dead::DeadLetters;
 use crate::memory::{Reservation, Use};
 use crate::stream::StreamCore;
 use crate::stream::window::Batch;
@@ -30,13 +31,67 @@ pub(super) struct Events {
     cache: BTreeMap<Sequence, Arc<Batch>>,
     cached_bytes: usize,
     memory: Reservation,
+    letters: Letters,
+}
+
+/// Finds a retried event in the group's dead letters, after retention has removed it from the stream.
+#[derive(Debug, Default)]
+struct Letters {
+    /// The consumer that the group's dead letters name.
+    stage: String,
+    /// The number of each event's newest dead letter, among the dead letters before `next`.
+    numbers: BTreeMap<Sequence, Sequence>,
+    next: Sequence,
+    /// The event that was found last.
+    batch: Arc<Batch>,
+}
+
+impl Letters {
+    /// Puts an event into `batch`. Returns false if the event has no dead letter.
+    fn load(&mut self, core: &StreamCore, sequence: Sequence) -> Result<bool, ConsumeError> {
+        let Some(letters) = DeadLetters::existing(core)? else { return Ok(false) };
+        letters.read(self.next, |letter| {
+            self.next = letter.number + 1;
+            if letter.consumer == self.stage {
+                self.numbers.insert(letter.event.sequence, letter.number);
+            }
+        })?;
+        let Some(number) = self.numbers.get(&sequence) else { return Ok(false) };
+        self.batch = Arc::new(letters.event(*number)?);
+        Ok(true)
+    }
+}
+
+/// Loads the batch that contains an event.
+fn load(consumer: &mut Consumer, sequence: Sequence, is_new: bool) -> Result<(), ConsumeError> {
+    while consumer.batch.get(sequence).is_none() {
+        let end = consumer.batch.end();
+        let is_near = !is_new && end > 0 && (end..end + MAX_GAP_EVENTS).contains(&sequence);
+        consumer.next = if is_near { end } else { sequence };
+        if let Err(error) = consumer.load() {
+            // The next attempt must not continue from the old batch, whose successors may be gone.
+            consumer.batch = Arc::default();
+            if !is_near {
+                return Err(error);
+            }
+        }
+    }
+    Ok(())
 }
 
 impl Events {
-    pub(super) fn new(core: &Arc<StreamCore>) -> Self {
+    pub(super) fn new(core: &Arc<StreamCore>, stage: String) -> Self {
         let consumer = || Consumer::new(Arc::clone(core), Start::First);
         let memory = core.options.memory.empty(Use::Readers);
-        Self { ahead: consumer(), behind: consumer(), cache: BTreeMap::new(), cached_bytes: 0, memory }
+        let letters = Letters { stage, ..Letters::default() };
+        Self {
+            ahead: consumer(),
+            behind: consumer(),
+            cache: BTreeMap::new(),
+            cached_bytes: 0,
+            memory,
+            letters,
+        }
     }
 
     /// Returns a batch that contains this committed event. `is_new` says whether the group reads the event for
@@ -51,12 +106,11 @@ impl Events {
             return Ok(&self.cache[&end]);
         }
         let consumer = if is_new { &mut self.ahead } else { &mut self.behind };
-        while consumer.batch.get(sequence).is_none() {
-            let end = consumer.batch.end();
-            let is_near = !is_new && end > 0 && (end..end + MAX_GAP_EVENTS).contains(&sequence);
-            consumer.next = if is_near { end } else { sequence };
-            // After an error, the next call must not continue from the old batch.
-            consumer.load().inspect_err(|_| consumer.batch = Arc::default())?;
+        match load(consumer, sequence, is_new) {
+            Err(ConsumeError::Gone { .. }) if !is_new && self.letters.load(&consumer.core, sequence)? => {
+                return Ok(&self.letters.batch);
+            }
+            loaded => loaded?,
         }
         let batch = Arc::clone(&consumer.batch);
         self.keep(batch);
@@ -101,12 +155,18 @@ impl Events {
         self.ahead.go_live();
     }
 
-    /// Frees all buffers, and closes the journal's files.
+    /// Closes the journal's files. A stream may have a thousand busy groups, so none keeps a file open
+    /// between two calls.
+    pub(super) fn close_files(&mut self) {
+        self.ahead.release();
+        self.behind.release();
+    }
+
+    /// Frees all buffers.
     pub(super) fn release(&mut self) {
-        for consumer in [&mut self.ahead, &mut self.behind] {
-            consumer.release_memory();
-            consumer.release();
-        }
+        self.ahead.release_memory();
+        self.behind.release_memory();
+        self.letters = Letters { stage: std::mem::take(&mut self.letters.stage), ..Letters::default() };
         (self.cache, self.cached_bytes) = (BTreeMap::new(), 0);
         self.memory.resize(0);
     }

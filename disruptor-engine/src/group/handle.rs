@@ -11,6 +11,7 @@ use super::shared::Shared;
 use super::state::Offer;
 use super::{GroupError, GroupInfo, resolve};
 use crate::Start;
+use crate::dead::DeadLetters;
 use crate::envelope::Event;
 use crate::registry::outcome::cut_reason;
 
@@ -47,7 +48,8 @@ const MAX_PULL_TIME: Duration = Duration::from_millis(100);
 /// [`ack`](Self::ack), [`extend`](Self::extend), [`nack`](Self::nack) and [`reject`](Self::reject) return once
 /// the change is on disk and replicated. They return the sequences that they ignored, because those events
 /// are finished or are with another worker. Pass them the [lease](Pulled::lease) of the pull. A worker whose
-/// time has run out then can't release an event that another worker has.
+/// time has run out then can't release an event that another worker has. Nor can it finish a new event that
+/// has got the same sequence after a truncation, a restore or a failover.
 #[derive(Clone, Debug)]
 pub struct Group(pub(super) Arc<Shared>);
 
@@ -171,8 +173,8 @@ impl Group {
         let pulled = Pulled { lease: lease.unwrap_or(0), offers: taken };
         // A key must stay with its worker through a crash or a failover, so its lease must be durable.
         let last = pulled.offers.iter().map(|offer| offer.sequence).max();
-        if pulled.offers.iter().any(|it| it.has_key) || last.is_some_and(|last| !self.0.may_skip_record(last))
-        {
+        let has_keys = pulled.offers.iter().any(|it| it.has_key);
+        if has_keys || last.is_some_and(|last| !self.0.may_skip_record(pulled.lease, last)) {
             self.0.commit().inspect_err(|_| self.undo(&pulled))?;
         }
         Ok(pulled)
@@ -233,9 +235,34 @@ impl Group {
         reason: &str,
     ) -> Result<Vec<Sequence>, GroupError> {
         check_delay(delay)?;
+        self.give_back(sequences, lease, Some(delay), reason)
+    }
+
+    /// Like [`nack`](Self::nack), but each event waits for 1 s after its first failure, and four times as
+    /// long after each further failure, up to 5 minutes. A short outage then doesn't use up its attempts.
+    ///
+    /// # Errors
+    /// Fails like [`ack`](Self::ack).
+    pub fn nack_with_backoff(
+        &self,
+        sequences: &[Sequence],
+        lease: Option<u64>,
+        reason: &str,
+    ) -> Result<Vec<Sequence>, GroupError> {
+        self.give_back(sequences, lease, None, reason)
+    }
+
+    fn give_back(
+        &self,
+        sequences: &[Sequence],
+        lease: Option<u64>,
+        delay: Option<Duration>,
+        reason: &str,
+    ) -> Result<Vec<Sequence>, GroupError> {
+        let (delay, reason) = (delay.map(|it| it.as_nanos().div_ceil(1_000_000) as u64), cut_reason(reason));
         self.0.change_durably(|state| {
-            let until = (!delay.is_zero()).then(|| state.after(delay));
-            state.report(sequences, lease, Report::Nack { until, reason: cut_reason(reason) })
+            let now = state.after(Duration::ZERO);
+            state.report(sequences, lease, Report::Nack { now, delay, reason })
         })
     }
 
@@ -251,6 +278,21 @@ impl Group {
     ) -> Result<Vec<Sequence>, GroupError> {
         let report = Report::Reject { reason: cut_reason(reason) };
         self.0.change_durably(|state| state.report(sequences, lease, report))
+    }
+
+    /// Delivers the event of the group's [dead letter](crate::DeadLetter) with this number again, with its
+    /// original sequence and with new attempts. Nothing is published, so no other consumer gets the event.
+    /// This also works after retention has removed the event.
+    ///
+    /// # Errors
+    /// Returns [`GroupError::Invalid`] if the group has no such dead letter, or if a truncation has removed
+    /// its event. Otherwise fails like [`ack`](Self::ack).
+    pub fn retry(&self, number: Sequence) -> Result<(), GroupError> {
+        let unknown = || GroupError::invalid(format!("there is no dead letter {number}"));
+        let letters = DeadLetters::existing(&self.0.core)?.ok_or_else(unknown)?;
+        letters
+            .get(number, |letter| self.0.change_durably(|state| state.retry(letter)))?
+            .ok_or_else(unknown)?
     }
 
     /// Moves the group to an earlier or a later event. All leases end, and every event from `start` on is

@@ -15,6 +15,17 @@ use super::GroupCounts;
 /// Milliseconds since the group was loaded.
 pub(super) type Millis = u64;
 
+/// An event that is returned without a delay waits this long after its first failure, and four times as long
+/// after each further failure. The default of five attempts then outlasts an outage of 85 seconds.
+const FIRST_BACKOFF_MILLIS: Millis = 1_000;
+const MAX_BACKOFF_MILLIS: Millis = 300_000;
+
+fn backoff(failures: u32) -> Millis {
+    FIRST_BACKOFF_MILLIS
+        .saturating_mul(4_u64.saturating_pow(failures.saturating_sub(1)))
+        .min(MAX_BACKOFF_MILLIS)
+}
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) enum Phase {
     /// The event can be delivered as soon as its key is free.
@@ -29,6 +40,15 @@ pub(super) enum Phase {
     Failed,
 }
 
+impl Phase {
+    fn deadline(self) -> Option<Millis> {
+        match self {
+            Self::Leased { until, .. } | Self::Delayed { until } => Some(until),
+            Self::Waiting | Self::Failed => None,
+        }
+    }
+}
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct State {
     pub(super) phase: Phase,
@@ -36,6 +56,8 @@ pub(super) struct State {
     /// Failed attempts. An event isn't charged for an attempt while an earlier event with its key is open,
     /// because a worker that keeps the order couldn't have handled the later event.
     pub(super) failures: u32,
+    /// The number of the dead letter whose retry has opened the event again.
+    pub(super) retry_of: Option<u32>,
 }
 
 #[derive(Debug)]
@@ -58,9 +80,18 @@ struct Key {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Report<'a> {
     Ack,
-    Extend { until: Millis },
-    Nack { until: Option<Millis>, reason: &'a str },
-    Reject { reason: &'a str },
+    Extend {
+        until: Millis,
+    },
+    /// Without a `delay`, the event waits for the [`backoff`].
+    Nack {
+        now: Millis,
+        delay: Option<Millis>,
+        reason: &'a str,
+    },
+    Reject {
+        reason: &'a str,
+    },
 }
 
 #[derive(Debug, Default)]
@@ -77,8 +108,19 @@ pub(super) struct Ledger {
     /// The waiting events that have no key, and the first event of each free key.
     ready: BTreeSet<Sequence>,
     tally: Tally,
-    /// No lease or delay ends before this time.
-    next_due: Option<Millis>,
+    /// When each lease and each delay ends.
+    deadlines: BTreeSet<(Millis, Sequence)>,
+    /// What has changed since [`track_changes`](Self::track_changes). A rewind ends the tracking.
+    pub(super) changes: Option<Changes>,
+}
+
+/// The difference between the ledger and an earlier state.
+#[derive(Debug)]
+pub(super) struct Changes {
+    /// The frontier of the earlier state.
+    pub(super) frontier: Sequence,
+    /// The events below that frontier which were opened, changed or finished since.
+    pub(super) sequences: BTreeSet<Sequence>,
 }
 
 /// The number of open events in some of the phases.
@@ -119,7 +161,7 @@ impl Ledger {
     }
 
     pub(super) fn next_due(&self) -> Option<Millis> {
-        self.next_due.filter(|_| self.tally.leased + self.tally.acked + self.tally.delayed > 0)
+        self.deadlines.first().map(|(until, _)| *until)
     }
 
     /// Returns the oldest event that any worker may get.
@@ -131,11 +173,35 @@ impl Ledger {
         self.open.iter().map(|(sequence, entry)| (*sequence, entry.state))
     }
 
-    /// Adds an open event. Its sequence must be higher than that of all other open events.
+    /// Returns the state of an open event.
+    pub(super) fn state(&self, sequence: Sequence) -> Option<State> {
+        self.open.get(&sequence).map(|entry| entry.state)
+    }
+
+    pub(super) fn track_changes(&mut self) {
+        self.changes = Some(Changes { frontier: self.frontier, sequences: BTreeSet::new() });
+    }
+
+    /// Returns the open events that the earlier state lacks, or has with another state.
+    pub(super) fn changed_states(&self, changes: &Changes) -> impl Iterator<Item = (Sequence, State)> {
+        let changed = changes.sequences.iter().filter_map(|it| Some((*it, self.state(*it)?)));
+        changed.chain(self.open.range(changes.frontier..).map(|(sequence, entry)| (*sequence, entry.state)))
+    }
+
+    /// Opens an event. A retried event goes ahead of its key's later events, once no worker has the key.
     pub(super) fn add(&mut self, sequence: Sequence, key: Option<u64>, state: State) {
-        self.open.insert(sequence, Entry { key, state: State::default() });
+        let replaced = self.open.insert(sequence, Entry { key, state: State::default() });
+        assert!(replaced.is_none(), "event {sequence} is open already");
         if let Some(key) = key {
-            self.keys.entry(key).or_default().queue.push_back(sequence);
+            let queue = &mut self.keys.entry(key).or_default().queue;
+            if let Some(first) = queue.front().filter(|first| sequence < **first) {
+                self.ready.remove(first);
+            }
+            let is_last = queue.back().is_none_or(|last| *last < sequence);
+            queue.insert(
+                if is_last { queue.len() } else { queue.partition_point(|it| *it < sequence) },
+                sequence,
+            );
         }
         self.set(sequence, Some(state));
     }
@@ -155,8 +221,12 @@ impl Ledger {
         let new = new.map(|state| state.phase);
         self.tally.of(old).into_iter().for_each(|count| *count -= 1);
         new.and_then(|new| self.tally.of(new)).into_iter().for_each(|count| *count += 1);
-        if let Some(Phase::Leased { until, .. } | Phase::Delayed { until }) = new {
-            self.next_due = Some(self.next_due.map_or(until, |due| due.min(until)));
+        if let Some(until) = old.deadline() {
+            self.deadlines.remove(&(until, sequence));
+        }
+        self.deadlines.extend(new.and_then(Phase::deadline).map(|until| (until, sequence)));
+        if let Some(changes) = self.changes.as_mut().filter(|changes| sequence < changes.frontier) {
+            changes.sequences.insert(sequence);
         }
         let Some(hash) = key else {
             if new == Some(Phase::Waiting) {
@@ -206,7 +276,7 @@ impl Ledger {
     /// Undoes [`lease`](Self::lease) for an event that no worker has received. With `is_filtered`, the event
     /// is finished.
     pub(super) fn take_back(&mut self, sequence: Sequence, own: u64, is_filtered: bool) {
-        let Some(state) = self.open.get(&sequence).map(|entry| entry.state) else { return };
+        let Some(state) = self.state(sequence) else { return };
         let Phase::Leased { lease, is_acked, .. } = state.phase else { return };
         if lease == own {
             self.counts.redeliveries -= u64::from(state.deliveries > 1);
@@ -243,7 +313,7 @@ impl Ledger {
             (Report::Extend { until }, true) => self.set(sequence, leased(until, is_acked)),
             (_, true) if is_acked => self.set(sequence, None),
             (Report::Ack, true) => self.acknowledge(sequence),
-            (Report::Nack { until, reason }, true) => self.fail(sequence, state, until, reason),
+            (Report::Nack { now, delay, reason }, true) => self.fail(sequence, state, now, delay, reason),
             (Report::Reject { reason }, true) => self.give_up(sequence, state, reason.to_owned()),
             (Report::Ack, false) if key.is_none() => self.acknowledge(sequence),
             (Report::Ack, false) if !is_acked => {
@@ -260,7 +330,7 @@ impl Ledger {
         self.set(sequence, None);
     }
 
-    fn fail(&mut self, sequence: Sequence, state: State, until: Option<Millis>, reason: &str) {
+    fn fail(&mut self, sequence: Sequence, state: State, now: Millis, delay: Option<Millis>, reason: &str) {
         let is_first = self.open[&sequence].key.is_none_or(|key| self.keys[&key].queue[0] == sequence);
         let failures = state.failures.saturating_add(is_first.into());
         if is_first && failures >= self.attempts {
@@ -270,7 +340,10 @@ impl Ledger {
                 format!("attempt {failures} of {failures} failed: {reason}"),
             );
         }
-        let phase = until.map_or(Phase::Waiting, |until| Phase::Delayed { until });
+        let phase = match delay.unwrap_or(backoff(failures)) {
+            0 => Phase::Waiting,
+            delay => Phase::Delayed { until: now + delay },
+        };
         self.set(sequence, Some(State { phase, failures, ..state }));
     }
 
@@ -289,20 +362,16 @@ impl Ledger {
 
     /// Ends the leases and delays whose time is up. Returns whether there were any.
     pub(super) fn expire(&mut self, now: Millis) -> bool {
-        if self.next_due.is_none_or(|due| due > now) {
-            return false;
-        }
-        let end = |state: &State| match state.phase {
-            Phase::Leased { until, .. } | Phase::Delayed { until } => Some(until),
-            Phase::Waiting | Phase::Failed => None,
-        };
-        self.next_due = self.states().filter_map(|(_, state)| end(&state)).filter(|end| *end > now).min();
-        let due: Vec<_> =
-            self.states().filter(|(_, state)| end(state).is_some_and(|end| end <= now)).collect();
-        for &(sequence, state) in &due {
+        let mut due: Vec<_> = self.deadlines.range(..=(now, Sequence::MAX)).map(|(_, it)| *it).collect();
+        due.sort_unstable();
+        for &sequence in &due {
+            let state = self.open[&sequence].state;
             match state.phase {
                 Phase::Leased { is_acked: true, .. } => self.set(sequence, None),
-                Phase::Leased { .. } => self.fail(sequence, state, None, "no worker acknowledged it in time"),
+                // The event has already waited for the whole lease, so it needs no backoff.
+                Phase::Leased { .. } => {
+                    self.fail(sequence, state, now, Some(0), "no worker acknowledged it in time");
+                }
                 _ => self.set(sequence, Some(State { phase: Phase::Waiting, ..state })),
             }
         }
@@ -334,5 +403,23 @@ impl Ledger {
     pub(super) fn shrink(&mut self) {
         self.keys.shrink_to_fit();
         self.failed.shrink_to_fit();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_returned_event_waits_longer_after_each_failure() {
+        let (mut ledger, mut now) = (Ledger::new(1, GroupCounts::default(), 100), 0);
+        ledger.add(0, None, State::default());
+        for seconds in [1, 4, 16, 64, 256].into_iter().chain([300; 90]) {
+            ledger.lease(0, 7, Millis::MAX);
+            assert!(ledger.report(0, Some(7), Report::Nack { now, delay: None, reason: "" }));
+            now += seconds * 1_000;
+            assert_eq!((ledger.expire(now - 1), ledger.first_ready()), (false, None));
+            assert_eq!((ledger.expire(now), ledger.first_ready()), (true, Some(0)));
+        }
     }
 }

@@ -1,8 +1,7 @@
 //! Consumer groups: workers that share a stream's events.
 //!
 //! A group is stored as the named consumer `_group-NAME`. That consumer's saved state holds the whole group, and
-//! its position tells retention which events to keep. Replication and backups therefore copy groups without
-//! knowing about them.
+//! its position tells retention which events to keep. Replication therefore needs no records for groups.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -11,12 +10,14 @@
 //! | `state` | connects the ledger to the stream, the dead letters and the clock |
 //! | `ledger` | decides which event goes to which worker |
 //! | `events` | reads and caches events |
+//! | `saved` | saves and loads the state with its changes |
 //! | `stored` | the stored format |
 
 mod events;
 mod handle;
 mod ledger;
 mod options;
+pub(crate) mod saved;
 mod shared;
 mod state;
 pub(crate) mod stored;
@@ -34,7 +35,7 @@ use stored::{Head, Run};
 
 use crate::dead::DeadLetters;
 use crate::lock::lock;
-use crate::registry::{GROUP_PREFIX, Named};
+use crate::registry::{CHANGES_PREFIX, GROUP_PREFIX, Named};
 use crate::stream::{LoadedGroups, StreamCore};
 use crate::{ConsumeError, Error, Start, Stream};
 
@@ -47,16 +48,23 @@ const MAX_NAME_BYTES: usize = 90;
 /// How long a change waits for the replicas.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Runs a change of a consumer's files. If the consumer is a group, its next use loads the group again.
+/// Runs a change of a consumer's files. If they belong to a group, its next use loads the group again.
 pub(crate) fn replace<T>(core: &StreamCore, consumer: &str, change: impl FnOnce() -> T) -> T {
-    if !consumer.starts_with(GROUP_PREFIX) {
+    let Some(name) = consumer.strip_prefix(GROUP_PREFIX).or(consumer.strip_prefix(CHANGES_PREFIX)) else {
         return change();
-    }
+    };
     let mut loaded = lock(&core.groups);
-    if let Some(shared) = loaded.remove(consumer).and_then(|any| any.downcast::<Shared>().ok()) {
+    let removed = loaded.remove(&format!("{GROUP_PREFIX}{name}"));
+    if let Some(shared) = removed.and_then(|any| any.downcast::<Shared>().ok()) {
         shared.retire();
     }
     change()
+}
+
+/// Seals a group in memory, because its files can't be written. The group's next save stores the result.
+pub(crate) fn seal_in_memory(core: &Arc<StreamCore>, group: &Named, end: Sequence) {
+    // The group reports a failure when it is loaded again.
+    let _ = load(core, &mut lock(&core.groups), &group.name[GROUP_PREFIX.len()..], Some(end));
 }
 
 /// Returns the sequence below which a group may read.
@@ -106,29 +114,32 @@ fn has_dead_letters(core: &StreamCore, name: &str) -> Result<bool, ConsumeError>
     Ok(is_found)
 }
 
-/// Returns a loaded group, or loads the group from its files.
+/// Returns a loaded group, or loads the group from its files and seals it at `seal_at`.
 fn load(
     core: &Arc<StreamCore>,
     loaded: &mut LoadedGroups,
     name: &str,
+    seal_at: Option<Sequence>,
 ) -> Result<Option<Arc<Shared>>, GroupError> {
     let consumer = format!("{GROUP_PREFIX}{name}");
     if let Some(shared) = loaded.get(&consumer) {
         return Ok(Arc::clone(shared).downcast().ok());
     }
     let Some(named) = core.consumers.get(&consumer) else { return Ok(None) };
-    let (head, open) = match (named.load_snapshot()?, named.position()) {
-        (Some((end, bytes)), _) => stored::decode(&bytes, end, SystemTime::now()).ok_or(Error::Damaged {
-            path: named.snapshot_path(),
-            reason: "a newer version wrote this group, or its format is invalid",
-        })?,
+    let (head, open) = match (saved::load(&core.consumers, &named)?, named.position()) {
+        (Some((next, bytes)), _) => {
+            let decoded = stored::decode(&bytes, next.min(seal_at.unwrap_or(next)), SystemTime::now());
+            let reason = "a newer version wrote this group, or its format is invalid";
+            decoded.ok_or(Error::Damaged { path: named.snapshot_path(), reason })?
+        }
         // The group's creation or removal was interrupted. Its position holds back retention, so the group
         // must be visible.
         (None, Some(frontier)) => (Head { frontier, ..Head::default() }, Vec::new()),
         (None, None) => return Ok(None),
     };
     let mut state = GroupState::new(core, name, head, open);
-    state.unrecorded_below = None;
+    state.is_inherited = true;
+    seal_at.into_iter().for_each(|end| state.seal(end));
     let shared = Arc::new(Shared::new(core, named, name, state));
     loaded.insert(consumer, Arc::clone(&shared) as _);
     Ok(Some(shared))
@@ -159,7 +170,7 @@ impl Stream {
             return Err(GroupError::NoUpstream { after });
         }
         let mut loaded = lock(&core.groups);
-        let shared = match load(core, &mut loaded, name)? {
+        let shared = match load(core, &mut loaded, name, None)? {
             Some(shared) => shared,
             None if self.group_names().len() >= MAX_GROUPS => {
                 return Err(GroupError::invalid("the stream has 1000 groups, the maximum: delete one first"));
@@ -189,7 +200,7 @@ impl Stream {
     /// Returns [`GroupError::Unknown`] if there is no such group, and [`GroupError::Stream`] if its files can't
     /// be read.
     pub fn group(&self, name: &str) -> Result<Group, GroupError> {
-        let shared = load(self.core(), &mut lock(&self.core().groups), name)?;
+        let shared = load(self.core(), &mut lock(&self.core().groups), name, None)?;
         shared.map(Group).ok_or_else(|| GroupError::Unknown { name: name.to_owned() })
     }
 

@@ -113,8 +113,12 @@ pub struct GroupInfo {
     pub lag: u64,
     /// The number of events that are with workers.
     pub pending: u64,
-    /// The part of the lag that is waiting for a worker, and not for the upstream consumer or for a delay.
+    /// The part of the lag that is waiting for a worker or for room in the group, and not for the upstream
+    /// consumer or for a delay.
     pub waiting: u64,
+    /// Whether new events can't be delivered, because the group has [as many](GroupOptions::max_pending)
+    /// unfinished events as it may have, and none of them is available.
+    pub is_blocked: bool,
     /// The number of workers that are waiting for events.
     pub waiting_workers: u64,
     /// The outcomes so far.

@@ -11,6 +11,7 @@ use futures_timer::Delay;
 
 use super::ledger::{Phase, Report};
 use super::state::{GroupState, MAX_UNRECORDED_EVENTS};
+use super::stored::Run;
 use super::{GroupError, GroupInfo, limit, wait_for_replicas};
 use crate::lock::lock;
 use crate::registry::Named;
@@ -55,8 +56,11 @@ struct Saving {
     is_busy: bool,
     /// The version of the state on disk.
     version: u64,
-    /// The frontier of the state that this process last saved. It is `None` if the group follows a consumer.
-    frontier: Option<Sequence>,
+    /// The run and the frontier of the state that this process last saved, or `None` if the group follows a
+    /// consumer.
+    saved: Option<(u64, Sequence)>,
+    /// The same for the last state that the replicas have confirmed.
+    confirmed: Option<(u64, Sequence)>,
     /// The stored position, and when it was stored.
     position: Option<(Sequence, Instant)>,
 }
@@ -102,6 +106,7 @@ impl Shared {
         let mut state = lock(&self.state);
         self.check()?;
         let result = change(&mut state);
+        state.events.close_files();
         self.summarize(&state, result.as_ref().err());
         result
     }
@@ -172,7 +177,8 @@ impl Shared {
         (summary.has_room, summary.next_due) = (has_room, next_due);
         let info = &mut summary.info;
         (info.position, info.counts, info.pending) = (state.position(), ledger.counts, tally.leased);
-        // Events may be queued behind a delayed event, so nothing counts as waiting until the delay ends.
+        // Events may be queued behind a delayed event, so no open event counts as waiting until the delay
+        // ends.
         let is_paused = tally.delayed > 0 && !has_ready;
         (info.lag, info.waiting) = (open, if is_paused { 0 } else { open - tally.delayed - tally.leased });
         let has_workers = info.waiting_workers > 0;
@@ -194,8 +200,10 @@ impl Shared {
         let mut info = summary.info.clone();
         info.lag += unread(self.core.signal.committed());
         match self.limit(&summary) {
-            Some(limit) if summary.has_room || info.waiting > 0 => info.waiting += unread(limit),
-            Some(_) => {}
+            Some(limit) => {
+                info.waiting += unread(limit);
+                info.is_blocked = unread(limit) > 0 && !summary.has_room && !summary.has_ready;
+            }
             None => {
                 let after = info.options.after.clone().unwrap_or_default();
                 info.problem = Some(GroupError::NoUpstream { after }.to_string());
@@ -243,14 +251,19 @@ impl Shared {
     }
 
     /// Whether an event without a key may be delivered before its lease is saved.
-    pub(super) fn may_skip_record(&self, sequence: Sequence) -> bool {
-        lock(&self.saving).frontier.is_some_and(|frontier| sequence < frontier + MAX_UNRECORDED_EVENTS)
+    pub(super) fn may_skip_record(&self, lease: u64, sequence: Sequence) -> bool {
+        lock(&self.saving).confirmed.is_some_and(|(run, frontier)| {
+            lease >> Run::COUNTER_BITS == run && sequence < frontier + MAX_UNRECORDED_EVENTS
+        })
     }
 
     /// Waits until all earlier changes are on disk and replicated.
     pub(super) fn commit(&self) -> Result<(), GroupError> {
         self.save()?;
-        wait_for_replicas(&self.core)
+        let saved = lock(&self.saving).saved;
+        wait_for_replicas(&self.core)?;
+        lock(&self.saving).confirmed = saved;
+        Ok(())
     }
 
     /// Waits until all earlier changes are on disk. One thread saves at a time, and its sync covers the changes
@@ -265,7 +278,8 @@ impl Shared {
         }
         saving.is_busy = true;
         drop(saving);
-        let written = self.write();
+        // After a failure, the disk may have either state, so the next save can't build on one.
+        let written = self.write().inspect_err(|_| lock(&self.state).ledger.changes = None);
         let mut saving = lock(&self.saving);
         (saving.is_busy, saving.version) = (false, *written.as_ref().unwrap_or(&saving.version));
         let is_due = saving.position.is_none_or(|(_, stored)| stored.elapsed() >= POSITION_INTERVAL);
@@ -283,10 +297,10 @@ impl Shared {
 
     /// Writes the state, and returns its version.
     fn write(&self) -> Result<u64, GroupError> {
-        let state = lock(&self.state);
+        let mut state = lock(&self.state);
         self.check()?;
         let (version, position, end) = (state.version, state.position(), state.ledger.frontier);
-        let (bytes, follows) = (state.encode(), state.options.after.is_some());
+        let (save, saved) = (state.encode(), state.options.after.is_none().then_some((state.run.id, end)));
         drop(state);
         if self.named.position().is_none_or(|old| position < old) {
             // After a rewind, retention must keep the earlier events before the state refers to them.
@@ -295,11 +309,11 @@ impl Shared {
         }
         files::point("group.save");
         // A replica applies the state only once it has all events below this sequence.
-        self.named.save_snapshot(end.max(self.core.signal.committed()), &bytes)?;
+        save.write(&self.core.consumers, &self.named, end.max(self.core.signal.committed()))?;
         files::point("group.saved");
         self.named.move_to(position);
-        lock(&self.saving).frontier = Some(end).filter(|_| !follows);
         self.core.notes.announce();
+        lock(&self.saving).saved = saved;
         Ok(version)
     }
 
@@ -335,8 +349,6 @@ impl Shared {
                 state.release();
                 self.summarize(&state, None);
                 lock(&self.summary).changed = None;
-                drop(state);
-                self.named.close_files();
             }
         }
         Ok(())

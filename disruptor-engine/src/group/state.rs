@@ -8,10 +8,11 @@ use disruptor_runtime::Sequence;
 
 use super::events::Events;
 use super::ledger::{Ledger, Millis, Report, State};
+use super::saved::Save;
 use super::stored::{self, Head, Run};
 use super::{GROUP_STAGE_PREFIX, GroupError, GroupOptions};
 use crate::ConsumeError;
-use crate::dead::DeadLetters;
+use crate::dead::{DeadLetter, DeadLetters};
 use crate::envelope::Event;
 use crate::memory::{Reservation, Use};
 use crate::registry::Named;
@@ -24,12 +25,18 @@ const MAX_ROUND_EVENTS: usize = 1 << 15;
 const MAX_ROUND_BYTES: usize = 4 << 20;
 
 /// A pull needn't wait for the disk if its events have no keys, and are less than this far beyond the saved
-/// frontier. After a crash, the group accepts acknowledgements for that range without a record of the delivery.
+/// frontier. After a crash, the group accepts a sealed run's lease in that range as proof of a delivery.
 /// A group that follows a consumer always waits, because that consumer may resume before the pulled events.
 pub(super) const MAX_UNRECORDED_EVENTS: Sequence = 1 << 14;
 
 /// An estimate of the ledger's memory for one open event with its own key.
-const OPEN_EVENT_BYTES: usize = 192;
+const OPEN_EVENT_BYTES: usize = 240;
+
+/// A state up to this size fits into one block of the disk, so saving only its changes would gain nothing.
+const MAX_SMALL_STATE_BYTES: usize = 4_000;
+
+/// Retried events may exceed `max_pending` by this many, so that a full group still takes them.
+const MAX_RETRIED_EVENTS: usize = 100_000;
 
 /// The ledger reserves memory for this many open events at a time. A group may always have this many open
 /// events, even if the budget is exhausted.
@@ -58,23 +65,28 @@ fn decode(batch: &Batch, sequence: Sequence) -> Result<Event<'_>, ConsumeError> 
 #[derive(Debug)]
 pub(super) struct GroupState {
     core: Arc<StreamCore>,
-    name: String,
+    /// The consumer that the group's dead letters name.
+    stage: String,
     pub(super) options: GroupOptions,
     pub(super) ledger: Ledger,
-    run: Run,
+    pub(super) run: Run,
+    /// See [`Head::sealed`].
+    sealed: Vec<(u64, Sequence)>,
+    /// Whether the run was loaded from the files. Its leases are then unknown, so it must hand out no more.
+    pub(super) is_inherited: bool,
     /// Stored open events that aren't in the ledger yet, the newest first. Keys aren't stored, so these events
     /// must be read again. A standby never does that.
     pub(super) unresolved: Vec<(Sequence, State)>,
-    /// Before the group was loaded, workers may have received events below this sequence without a record in the
-    /// ledger: see [`MAX_UNRECORDED_EVENTS`]. A standby doesn't know the value until it becomes the leader.
-    pub(super) unrecorded_below: Option<Sequence>,
+    /// The hash of the state that was last saved as a whole, and how many bytes of changes may still be
+    /// saved. Once the changes have cost as much as the whole state, it is saved again.
+    base: (u64, usize),
     /// Increases with every change that must be saved.
     pub(super) version: u64,
     /// The time at which the ledger's clock showed 0.
     origin: Instant,
     last_lease: u64,
     hasher: RandomState,
-    events: Events,
+    pub(super) events: Events,
     memory: Reservation,
     /// The number of open events that the memory budget allows.
     room: usize,
@@ -88,20 +100,22 @@ impl GroupState {
         mut open: Vec<(Sequence, State)>,
     ) -> Self {
         open.reverse();
+        let stage = format!("{GROUP_STAGE_PREFIX}{name}");
         Self {
             core: Arc::clone(core),
-            name: name.to_owned(),
             ledger: Ledger::new(head.frontier, head.counts, head.options.attempts),
             options: head.options,
             run: head.run,
+            sealed: head.sealed,
+            is_inherited: false,
             unresolved: open,
-            unrecorded_below: Some(0),
+            base: (0, 0),
             version: 0,
             origin: Instant::now(),
-            // Leases from before a restart must not be reused.
-            last_lease: fastrand::u64(..1 << Run::COUNTER_BITS),
+            last_lease: 0,
             hasher: RandomState::new(),
-            events: Events::new(core),
+            events: Events::new(core, stage.clone()),
+            stage,
             memory: core.options.memory.empty(Use::Ids),
             room: RESERVATION_STEP_EVENTS,
         }
@@ -120,7 +134,32 @@ impl GroupState {
         self.ledger.next_due().map(|due| self.origin + Duration::from_millis(due))
     }
 
+    /// Seals an inherited run at this sequence, unless the run is sealed already.
+    pub(super) fn seal(&mut self, end: Sequence) {
+        if self.is_inherited && self.sealed_end(self.run.id).is_none_or(|own| own > end) {
+            stored::seal(&mut self.sealed, self.run, end);
+            self.version += 1;
+        }
+    }
+
+    fn sealed_end(&self, run: u64) -> Option<Sequence> {
+        self.sealed.iter().find(|(id, _)| *id == run).map(|(_, end)| *end)
+    }
+
+    /// Seals the run of a [mirrored](crate::replica::Mirror) group. All machines compute the same events, so
+    /// its leases count for all of them. Every other group was sealed when its stream began to lead.
+    fn seal_mirrored(&mut self) {
+        self.seal(Sequence::MAX);
+    }
+
     pub(super) fn new_lease(&mut self) -> u64 {
+        if self.is_inherited {
+            self.seal_mirrored();
+            while self.sealed_end(self.run.id).is_some() {
+                self.run = Run::new(self.run.is_rerun);
+            }
+            (self.is_inherited, self.version) = (false, self.version + 1);
+        }
         self.last_lease = (self.last_lease + 1) % (1 << Run::COUNTER_BITS);
         self.run.id << Run::COUNTER_BITS | self.last_lease
     }
@@ -176,10 +215,7 @@ impl GroupState {
 
     /// Completes loading the group, ends the leases whose time is up, and writes their dead letters.
     pub(super) fn refresh(&mut self) -> Result<(), GroupError> {
-        if self.unrecorded_below.is_none() {
-            let end = self.core.signal.committed().min(self.ledger.frontier + MAX_UNRECORDED_EVENTS);
-            self.unrecorded_below = Some(if self.options.after.is_some() { 0 } else { end });
-        }
+        self.seal_mirrored();
         self.reading(|this| {
             while let Some(&(sequence, state)) = this.unresolved.last() {
                 let event = decode(this.events.batch(sequence, false)?, sequence)?;
@@ -200,19 +236,20 @@ impl GroupState {
                     let batch = this.events.batch(*sequence, false)?;
                     let stored = batch.get(*sequence).expect("the batch has the event").to_vec();
                     bytes += stored.len() + reason.len();
-                    // Equal dead letters are stored only once, but a failure in a rerun is a new failure.
-                    let reason = match this.run {
-                        Run { is_rerun: true, id } => format!("in rerun {id:06x}: {reason}"),
-                        Run { is_rerun: false, .. } => reason.clone(),
+                    // Equal dead letters are stored only once, but a failure in a retry or a rerun is new.
+                    let retry_of = this.ledger.state(*sequence).and_then(|state| state.retry_of);
+                    let reason = match (retry_of, this.run) {
+                        (Some(letter), _) => format!("in the retry of dead letter {letter}: {reason}"),
+                        (None, Run { is_rerun: true, id }) => format!("in rerun {id:06x}: {reason}"),
+                        (None, Run { is_rerun: false, .. }) => reason.clone(),
                     };
                     letters.push((*sequence, reason, stored));
                     if bytes >= MAX_ROUND_BYTES {
                         break;
                     }
                 }
-                let stage = format!("{GROUP_STAGE_PREFIX}{}", this.name);
                 let all = letters.iter().map(|(sequence, reason, stored)| (*sequence, &**reason, &**stored));
-                DeadLetters::of(&this.core)?.add_all(&stage, all)?;
+                DeadLetters::of(&this.core)?.add_all(&this.stage, all)?;
                 crate::files::point("group.dead");
                 this.ledger.finish_failed(letters.len());
                 this.version += 1;
@@ -293,15 +330,17 @@ impl GroupState {
         report: Report<'_>,
     ) -> Result<Vec<Sequence>, GroupError> {
         self.refresh()?;
-        if lease.is_some_and(|lease| lease >> Run::COUNTER_BITS != self.run.id) {
-            return Ok(sequences.to_vec());
-        }
+        // A lease says which history its sequences belong to. It counts only where that history is this one.
+        let run = lease.map(|lease| lease >> Run::COUNTER_BITS);
+        let sealed_end = run.and_then(|run| self.sealed_end(run));
+        let end =
+            sealed_end.unwrap_or(if run.is_none_or(|run| run == self.run.id) { Sequence::MAX } else { 0 });
         let mut ignored = Vec::new();
         for &sequence in sequences {
-            if self.unrecorded_below.is_some_and(|end| sequence < end) {
+            if let Some(lease) = lease.filter(|_| sealed_end.is_some() && sequence < end) {
                 self.record_delivery(sequence, lease)?;
             }
-            if self.ledger.report(sequence, lease, report) {
+            if sequence < end && self.ledger.report(sequence, lease, report) {
                 self.version += 1;
             } else {
                 ignored.push(sequence);
@@ -312,19 +351,46 @@ impl GroupState {
         Ok(ignored)
     }
 
-    /// Records a delivery from before the group was loaded, if the ledger has missed it.
-    fn record_delivery(&mut self, sequence: Sequence, lease: Option<u64>) -> Result<(), GroupError> {
-        let upstream = self.upstream()?;
-        let end = super::limit(&self.core, upstream.as_deref()).min(sequence + 1);
+    /// Records a delivery of a sealed run, if the ledger has missed it: see [`MAX_UNRECORDED_EVENTS`].
+    fn record_delivery(&mut self, sequence: Sequence, lease: u64) -> Result<(), GroupError> {
+        let end = self.core.signal.committed().min(self.ledger.frontier + MAX_UNRECORDED_EVENTS);
+        if self.options.after.is_some() || sequence >= end {
+            return Ok(());
+        }
         self.reading(|this| {
-            while this.ledger.frontier < end {
-                this.read_next(upstream.as_deref())?;
+            while this.ledger.frontier <= sequence {
+                this.read_next(None)?;
             }
             Ok(())
         })?;
         if self.ledger.is_undelivered_without_key(sequence) {
-            self.ledger.lease(sequence, lease.unwrap_or(0), self.after(self.options.ack_wait));
+            self.ledger.lease(sequence, lease, self.after(self.options.ack_wait));
         }
+        Ok(())
+    }
+
+    /// Opens the event of one of the group's dead letters again, unless the group will deliver it anyway.
+    pub(super) fn retry(&mut self, letter: &DeadLetter<'_>) -> Result<(), GroupError> {
+        let (number, sequence) = (letter.number, letter.event.sequence);
+        let refuse = |reason: &str| Err(GroupError::invalid(format!("dead letter {number} {reason}")));
+        if letter.consumer != self.stage {
+            return refuse(&format!("belongs to `{}`, not to `{}`", letter.consumer, self.stage));
+        }
+        self.refresh()?;
+        if sequence >= self.core.signal.committed()
+            || decode(self.events.batch(sequence, false)?, sequence)? != letter.event
+        {
+            return refuse("has an event that a truncation or a failover has removed: resend it instead");
+        }
+        if sequence >= self.ledger.frontier || self.ledger.state(sequence).is_some() {
+            return Ok(());
+        }
+        if self.ledger.open_events() >= self.options.max_pending as usize + MAX_RETRIED_EVENTS {
+            return refuse("must wait, because the group has too many retries: let workers finish them");
+        }
+        let key = letter.event.key().map(|key| self.hasher.hash_one(key));
+        self.ledger.add(sequence, key, State { retry_of: Some(number as u32), ..State::default() });
+        self.version += 1;
         Ok(())
     }
 
@@ -339,7 +405,8 @@ impl GroupState {
         let passed = self.unresolved.drain(..).filter(|(sequence, _)| *sequence < to).count();
         self.ledger.counts.skipped += passed as u64;
         self.ledger.rewind(to);
-        (self.run, self.version, self.unrecorded_below) = (Run::new(true), self.version + 1, Some(0));
+        (self.run, self.sealed, self.is_inherited) = (Run::new(true), Vec::new(), false);
+        self.version += 1;
         self.release();
     }
 
@@ -353,10 +420,28 @@ impl GroupState {
         self.memory.resize(open * OPEN_EVENT_BYTES);
     }
 
-    pub(super) fn encode(&self) -> Vec<u8> {
-        let (options, Ledger { counts, frontier, .. }) = (self.options.clone(), &self.ledger);
-        let head = Head { options, counts: *counts, run: self.run, frontier: *frontier };
-        let open = self.ledger.states().chain(self.unresolved.iter().rev().copied());
-        stored::encode(&head, open, (self.now(), SystemTime::now()))
+    /// Encodes the state, or only its changes. If the result isn't written, clear [`Ledger::changes`].
+    pub(super) fn encode(&mut self) -> Save {
+        let (ledger, clocks) = (&self.ledger, (self.now(), SystemTime::now()));
+        let (options, sealed) = (self.options.clone(), self.sealed.clone());
+        let head = Head { options, counts: ledger.counts, run: self.run, sealed, frontier: ledger.frontier };
+        // Once all events of the whole state are finished, that state would only hold back retention.
+        if let Some(changes) = ledger.changes.as_ref().filter(|changes| ledger.position() < changes.frontier)
+        {
+            let changed = stored::encode(&head, ledger.changed_states(changes), clocks);
+            let bytes = stored::encode_changes(self.base.0, &changes.sequences, &changed);
+            if let Some(left) = self.base.1.checked_sub(bytes.len()) {
+                self.base.1 = left;
+                return Save::Changes(bytes);
+            }
+        }
+        let bytes =
+            stored::encode(&head, ledger.states().chain(self.unresolved.iter().rev().copied()), clocks);
+        self.ledger.changes = None;
+        if bytes.len() > MAX_SMALL_STATE_BYTES && self.unresolved.is_empty() {
+            self.base = (stored::hash(&bytes), bytes.len());
+            self.ledger.track_changes();
+        }
+        Save::Whole(bytes)
     }
 }

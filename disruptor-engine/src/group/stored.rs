@@ -1,16 +1,25 @@
 //! The stored format of a group's state. `docs/reference/formats.md` describes it.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use disruptor_runtime::Sequence;
+use twox_hash::XxHash64;
 
 use super::ledger::{Millis, Phase, State};
 use super::{GroupCounts, GroupOptions};
 
 const FORMAT: u64 = 1;
 
-/// The time from a group's creation or rewind until its next rewind or its removal.
+/// The kinds of extensions. An extension is stored as an empty range of events, which earlier versions skip.
+const SEALED_RUN: u64 = 1;
+const RETRY: u64 = 2;
+
+/// The leases of older runs are ignored, so their events are delivered again.
+const MAX_SEALED_RUNS: usize = 16;
+
+/// The time during which a group hands out leases on one [history](crate::history). A run ends when the group
+/// is rewound or removed, when the stream is closed, and when its leader changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Run {
     /// A random number, which is part of every lease. The run's events may have the same sequences as the
@@ -36,7 +45,19 @@ pub(super) struct Head {
     pub(super) options: GroupOptions,
     pub(super) counts: GroupCounts,
     pub(super) run: Run,
+    /// The runs whose leases still count, the oldest first. Each has its id, and the sequence from which it
+    /// may have delivered other events than the stream has now.
+    pub(super) sealed: Vec<(u64, Sequence)>,
     pub(super) frontier: Sequence,
+}
+
+/// Ends a run, and limits the leases of all runs to the events below `end`.
+pub(super) fn seal(sealed: &mut Vec<(u64, Sequence)>, run: Run, end: Sequence) {
+    if !sealed.iter().any(|(id, _)| *id == run.id) {
+        sealed.drain(..sealed.len().saturating_sub(MAX_SEALED_RUNS - 1));
+        sealed.push((run.id, end));
+    }
+    sealed.iter_mut().for_each(|(_, own)| *own = end.min(*own));
 }
 
 /// Encodes a state. The ledger's clock shows `now`, and the system clock shows `time`.
@@ -53,20 +74,30 @@ pub(super) fn encode(
     put(&mut bytes, [counts.acknowledged, counts.redeliveries, counts.dead, counts.filtered]);
     put(&mut bytes, [counts.skipped, counts.expired, head.run.id, head.run.is_rerun.into()]);
     put(&mut bytes, [head.frontier.unsigned_abs()]);
-    let (mut open, mut end) = (open.peekable(), 0);
+    let (mut open, mut end, mut states) = (open.peekable(), 0, 0);
+    for (id, end) in &head.sealed {
+        put(&mut bytes, [0, 0, states, 0, *id, end.unsigned_abs(), SEALED_RUN, 0]);
+        states += 1;
+    }
     let (mut known, mut last) = (HashMap::new(), None);
     while let Some((first, state)) = open.next() {
         let mut length = 1;
         while open.next_if_eq(&(first + length, state)).is_some() {
             length += 1;
         }
-        let new = known.len() as u64;
         let index = match last {
             Some((last, index)) if last == state => index,
-            _ => *known.entry(state).or_insert(new),
+            _ => *known.entry(state).or_insert_with(|| {
+                if let Some(letter) = state.retry_of {
+                    put(&mut bytes, [0, 0, states, 0, letter.into(), 0, RETRY, 0]);
+                    states += 1;
+                }
+                states
+            }),
         };
         put(&mut bytes, [(first - end).unsigned_abs(), length.unsigned_abs(), index]);
-        if index == new {
+        if index == states {
+            states += 1;
             let (phase, lease, until) = match state.phase {
                 // After a restart, a failed event gets one more attempt.
                 Phase::Waiting | Phase::Failed => (0, 0, 0),
@@ -100,14 +131,24 @@ pub(super) fn decode(
     let [acknowledged, redeliveries, dead, filtered, skipped, expired, id, is_rerun, frontier] = take(rest)?;
     let run = Run { id, is_rerun: is_rerun == 1 };
     let counts = GroupCounts { acknowledged, redeliveries, dead, filtered, skipped, expired };
-    let head = Head { options, counts, run, frontier: end.min(frontier.try_into().ok()?) };
+    let mut head =
+        Head { options, counts, run, sealed: Vec::new(), frontier: end.min(frontier.try_into().ok()?) };
     // If the system clock has been set back, a lease lasts no longer than the time that it had left.
     let elapsed = unix_millis(time).saturating_sub(saved_at);
-    let (mut open, mut known, mut next) = (Vec::new(), Vec::new(), 0_u64);
+    let (mut open, mut known, mut next, mut retry_of) = (Vec::new(), Vec::new(), 0_u64, None);
     while !rest.is_empty() {
         let [gap, length, index] = take(rest)?;
         if index == known.len() as u64 {
             let [phase, lease, left, deliveries, failures] = take(rest)?;
+            if length == 0 {
+                match deliveries {
+                    SEALED_RUN => head.sealed.push((lease, left.try_into().ok()?)),
+                    RETRY => retry_of = Some(lease.try_into().ok()?),
+                    _ => {}
+                }
+                known.push(State::default());
+                continue;
+            }
             let until = left.saturating_sub(elapsed);
             let phase = match phase {
                 0 => Phase::Waiting,
@@ -116,7 +157,7 @@ pub(super) fn decode(
                 _ => return None,
             };
             let (deliveries, failures) = (deliveries.try_into().ok()?, failures.try_into().ok()?);
-            known.push(State { phase, deliveries, failures });
+            known.push(State { phase, deliveries, failures, retry_of: retry_of.take() });
         }
         let (first, state) = (next.checked_add(gap)?, *known.get(usize::try_from(index).ok()?)?);
         next = first.checked_add(length).filter(|next| *next <= frontier)?;
@@ -125,6 +166,49 @@ pub(super) fn decode(
         );
     }
     Some((head, open))
+}
+
+/// Identifies an encoded state.
+pub(super) fn hash(state: &[u8]) -> u64 {
+    XxHash64::oneshot(0, state)
+}
+
+/// Encodes the changes since the state with this hash. `changed` lists the events whose entries in that state
+/// are outdated. `state` is an encoded state with only the new entries.
+pub(super) fn encode_changes(hash: u64, changed: &BTreeSet<Sequence>, state: &[u8]) -> Vec<u8> {
+    let (mut bytes, mut last) = (Vec::with_capacity(16 + changed.len() + state.len()), 0);
+    put(&mut bytes, [hash, changed.len() as u64]);
+    changed.iter().for_each(|it| put(&mut bytes, [it.abs_diff(std::mem::replace(&mut last, *it))]));
+    bytes.extend(state);
+    bytes
+}
+
+/// Applies encoded changes to an encoded state. Returns `None` if they belong to another state.
+pub(super) fn merge(state: &[u8], mut changes: &[u8]) -> Option<Vec<u8>> {
+    let [_, count] = take(&mut changes).filter(|[own, _]| *own == hash(state))?;
+    let (mut changed, mut last) = (Vec::new(), 0_i64);
+    for _ in 0..count {
+        let [gap] = take(&mut changes)?;
+        last = last.checked_add_unsigned(gap)?;
+        changed.push(last);
+    }
+    // With the time of the save, the same changes always give the same bytes.
+    let [_, saved_at] = take(&mut &*changes)?;
+    let time = UNIX_EPOCH.checked_add(Duration::from_millis(saved_at))?;
+    let (head, new) = decode(changes, Sequence::MAX, time)?;
+    let old = decode(state, head.frontier, time)?.1.into_iter();
+    let open: BTreeMap<_, _> = old.filter(|(it, _)| changed.binary_search(it).is_err()).chain(new).collect();
+    Some(encode(&head, open.into_iter(), (0, time)))
+}
+
+/// Returns the state without the events from `end` on, and with its run [sealed](seal). `next` is the
+/// sequence with which the state was saved. Returns `None` if the state needs no change, or can't be decoded.
+pub(super) fn sealed(bytes: &[u8], next: Sequence, end: Sequence) -> Option<Vec<u8>> {
+    let time = SystemTime::now();
+    let (mut head, open) = decode(bytes, next.min(end), time)?;
+    let before = head.sealed.clone();
+    seal(&mut head.sealed, head.run, end);
+    (next > end || head.sealed != before).then(|| encode(&head, open.into_iter(), (0, time)))
 }
 
 /// Returns the state for a group in a restored stream. The restored stream reuses sequences, so the group
@@ -140,7 +224,8 @@ pub(crate) fn restored(bytes: &[u8], end: Sequence) -> Option<Vec<u8>> {
         Phase::Leased { .. } => (sequence, State { phase: Phase::Waiting, ..state }),
         _ => (sequence, state),
     };
-    Some(encode(&Head { run: Run::new(head.run.is_rerun), ..head }, open.into_iter().map(release), (0, time)))
+    let head = Head { run: Run::new(head.run.is_rerun), sealed: Vec::new(), ..head };
+    Some(encode(&head, open.into_iter().map(release), (0, time)))
 }
 
 fn unix_millis(time: SystemTime) -> u64 {
@@ -173,11 +258,13 @@ mod tests {
 
     #[test]
     fn a_state_survives_with_the_time_that_its_leases_have_left_and_without_events_that_were_cut() {
-        let head = Head { options: GroupOptions::default().after("check"), frontier: 400, ..Head::default() };
+        let (options, sealed) = (GroupOptions::default().after("check"), vec![(8, 3), (9, 350)]);
+        let head = Head { options, sealed, frontier: 400, ..Head::default() };
         let leased = |until| State {
             phase: Phase::Leased { lease: 1 << 50, until, is_acked: true },
             deliveries: 2,
             failures: 1,
+            retry_of: Some(0),
         };
         let open =
             |until| [(5, leased(until)), (6, leased(until)), (7, State::default()), (300, leased(until))];

@@ -10,6 +10,7 @@ mod slots;
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
@@ -32,6 +33,9 @@ pub(crate) const NOTE_PREFIX: &str = "_note-";
 
 /// The prefix of the consumers that hold [groups](crate::Group).
 pub(crate) const GROUP_PREFIX: &str = "_group-";
+
+/// The prefix of the notes that hold the changes of groups. With a group's name, it fits a consumer's name.
+pub(crate) const CHANGES_PREFIX: &str = "_note-_g-";
 
 /// The name prefix of [positions](crate::Position) whose only purpose is to keep retention from removing
 /// events. These positions are expected to lag, so they aren't listed as consumers.
@@ -71,7 +75,7 @@ pub(crate) struct Named {
     /// The number of times that the state was saved since the stream was opened.
     saves: AtomicU64,
     /// Held while a state is saved, because several threads may save the same note concurrently. Only a
-    /// group has slots.
+    /// group and its changes have slots.
     saving: Mutex<Option<Slots>>,
     pub(crate) is_reading: AtomicBool,
     stored: Mutex<Record>,
@@ -92,7 +96,8 @@ impl Named {
         files::create_directories(&directory)?;
         let (stored, position, counts) = Record::open(&directory.join("position"))?;
         let exceptions = Exceptions::open(&directory.join("outcomes"), memory)?;
-        let slots = name.starts_with(GROUP_PREFIX).then(|| Slots::open(&directory)).transpose()?;
+        let has_slots = name.starts_with(GROUP_PREFIX) || name.starts_with(CHANGES_PREFIX);
+        let slots = has_slots.then(|| Slots::open(&directory)).transpose()?;
         // Damage is reported when the group is loaded, so that it doesn't keep the stream from opening.
         let in_slots = slots.as_ref().and_then(|slots| slots.read().ok()??.first_chunk().copied());
         let snapshot = match in_slots {
@@ -196,6 +201,10 @@ impl Named {
             files::point("position.store");
             stored.store(position, &counts)
         })?;
+        // A stream may have a thousand groups, so they keep no file open.
+        if self.is_group() {
+            stored.file.close();
+        }
         // Release: pairs with the Acquire in `needed`, which then also sees every snapshot below the
         // position.
         self.stored_position.store(position, Ordering::Release);
@@ -206,9 +215,6 @@ impl Named {
     pub(crate) fn close_files(&self) {
         lock(&self.stored).file.close();
         lock(&self.exceptions).file.close();
-        if let Ok(mut slots) = self.saving.try_lock() {
-            slots.iter_mut().for_each(Slots::close);
-        }
     }
 
     /// Whether a [`Consumer`](crate::Consumer) with this name exists now.
@@ -250,7 +256,8 @@ impl Named {
     /// Returns the saved state, and the first event that it doesn't include.
     pub(crate) fn load_snapshot(&self) -> Result<Option<(Sequence, Vec<u8>)>, Error> {
         // A replica that ran an earlier version has stored a group's state in the usual file.
-        let in_slots = self.is_group().then(|| lock(&self.saving).as_ref().map(Slots::read)).flatten();
+        let has_slots = self.is_group() || self.is_changes();
+        let in_slots = has_slots.then(|| lock(&self.saving).as_ref().map(Slots::read)).flatten();
         match in_slots.transpose()?.flatten() {
             Some(contents) => split_snapshot(self.snapshot_path(), contents),
             None => load_snapshot(self.snapshot_path()),
@@ -259,6 +266,20 @@ impl Named {
 
     pub(crate) fn is_group(&self) -> bool {
         self.name.starts_with(GROUP_PREFIX)
+    }
+
+    /// Whether this note holds the changes of a group.
+    pub(crate) fn is_changes(&self) -> bool {
+        self.name.starts_with(CHANGES_PREFIX)
+    }
+
+    /// Returns the name of the note that holds this group's changes.
+    pub(crate) fn changes_name(&self) -> String {
+        self.name.replacen(GROUP_PREFIX, CHANGES_PREFIX, 1)
+    }
+
+    pub(crate) fn is_note(&self) -> bool {
+        self.name.starts_with(NOTE_PREFIX) && self.position().is_none()
     }
 
     /// Returns the first event that the consumer may need after a restart.
@@ -278,29 +299,29 @@ impl Named {
         lock(&self.exceptions).get(sequence).is_some()
     }
 
-    /// Rolls back everything from this sequence on, because those events were truncated. If the saved state
-    /// includes a truncated event, the state is removed and the consumer starts over.
-    pub(crate) fn cut(&self, to: Sequence, first: Sequence) -> Result<(), Error> {
-        lock(&self.exceptions).forget_from(to)?;
-        let is_ahead = self.snapshot().is_some_and(|next| next > to);
-        // A group keeps its state, and ignores the part of the state from `to` on.
-        if is_ahead
-            && self.is_group()
-            && let Ok(Some((_, state))) = self.load_snapshot()
-        {
-            self.save_snapshot(to, &state)?;
+    /// Forgets the events that follow these, because they were truncated. If the saved state includes a
+    /// truncated event, the state is moved aside and the consumer starts over. A group must be sealed first.
+    pub(crate) fn cut(&self, events: Range<Sequence>) -> Result<(), Error> {
+        let has_lost_state = !self.is_group() && self.snapshot() > Some(events.end);
+        let moved = self.counts().and_then(|(position, Counts { expired, .. })| {
+            let start = events.start.max(expired.cast_signed());
+            let to = if has_lost_state { start.min(events.end) } else { events.end };
+            // The counts can't be rolled back. Only `expired` stays, because a replay begins there.
+            (to < position)
+                .then(|| (to, Counts { expired: expired.min(to.unsigned_abs()), ..Counts::default() }))
+        });
+        moved.into_iter().for_each(|(to, counts)| self.advance(to, counts));
+        lock(&self.exceptions).forget_from(events.end)?;
+        // The position is stored first. After a crash, the state then still shows that the cut is incomplete.
+        if moved.is_some() {
+            self.store()?;
         }
-        if is_ahead && !self.is_group() {
-            files::remove(&self.snapshot_path())?;
+        if has_lost_state {
+            let path = self.snapshot_path();
+            files::rename(&path, &path.with_extension("cut")).map_err(Error::io("move", &path))?;
             self.snapshot.store(Sequence::MAX, Ordering::Relaxed);
-            // Notes are stored as consumers without a position, and must not be given one here.
-            if self.position().is_some() {
-                self.move_to(first);
-            }
-        } else if self.position().is_some_and(|position| position > to) {
-            self.move_to(to);
         }
-        self.store()
+        Ok(())
     }
 
     fn outcome(&self, sequence: Sequence) -> Option<Outcome> {
@@ -342,6 +363,8 @@ pub(crate) struct Consumers {
     pub(crate) fence: Arc<Fence>,
     memory: Account,
     by_name: RwLock<ByName>,
+    /// See [`Stream::rolled_back`](crate::Stream::rolled_back).
+    pub(crate) rolled_back: Mutex<Vec<String>>,
 }
 
 impl Consumers {
@@ -350,8 +373,10 @@ impl Consumers {
         let directory = stream.join("consumers");
         files::create_directories(&directory)?;
         let fence = Arc::new(Fence::take_over(stream));
-        let (all, mut by_name) =
-            (Self { directory, fence, memory, by_name: RwLock::default() }, ByName::new());
+        let (all, mut by_name) = (
+            Self { directory, fence, memory, by_name: RwLock::default(), rolled_back: Mutex::default() },
+            ByName::new(),
+        );
         let directory = &all.directory;
         // The order lists each consumer after its upstream consumers.
         for (name, before) in order.map_or(Ok(Vec::new()), order::read)? {
@@ -412,8 +437,7 @@ impl Consumers {
                 is_reading: consumer.is_read(),
             }
         };
-        let is_note = |it: &Named| it.name.starts_with(NOTE_PREFIX) && it.position().is_none();
-        let is_hidden = |it: &Named| is_note(it) || it.is_group() || it.name.starts_with(HOLD_PREFIX);
+        let is_hidden = |it: &Named| it.is_note() || it.is_group() || it.name.starts_with(HOLD_PREFIX);
         by_name.values().filter(|it| !is_hidden(it)).map(info).collect()
     }
 
@@ -448,9 +472,13 @@ impl Consumers {
         if consumer.is_read() {
             return Err(Error::Taken { name: name.to_owned() });
         }
-        let directory = &consumer.directory;
-        self.fence.guard(|| fs::remove_dir_all(directory).map_err(Error::io("remove", directory)))?;
-        by_name.remove(name);
+        // A group's changes go last, because the group would lose acknowledgements without them.
+        let changes = consumer.is_group().then(|| consumer.changes_name());
+        for name in [name].into_iter().chain(changes.as_deref()) {
+            let Some(directory) = by_name.get(name).map(|it| &it.directory) else { continue };
+            self.fence.guard(|| fs::remove_dir_all(directory).map_err(Error::io("remove", directory)))?;
+            by_name.remove(name);
+        }
         files::sync_directory(&self.directory)
     }
 }

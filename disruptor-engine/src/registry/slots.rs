@@ -51,14 +51,12 @@ impl Slots {
         bytes.resize(bytes.len().next_multiple_of(BLOCK_BYTES), 0);
         let file = &mut self.files[writes as usize % 2];
         file.write_at(&bytes, 0)?;
-        file.sync()?;
+        // The file is opened for each save, because a stream may have a thousand groups.
+        file.sync().map(|()| file.close())?;
         // After a failure, the next save overwrites the same file, so the last complete save stays intact.
         self.writes = writes;
-        Ok(())
-    }
-
-    pub(super) fn close(&mut self) {
-        self.files.iter_mut().for_each(LazyFile::close);
+        // Allocate the other file too, so that workers can let retention free a full disk.
+        if writes == 1 { self.write(contents) } else { Ok(()) }
     }
 }
 
@@ -91,9 +89,9 @@ mod tests {
             slots.write(contents).expect("saved");
             assert_eq!(read().expect("readable").as_deref(), Some(contents));
         }
-        tear(1);
-        assert_eq!(read().expect("readable").as_deref(), Some(&b"second"[..]));
         tear(0);
+        assert_eq!(read().expect("readable").as_deref(), Some(&b"second"[..]));
+        tear(1);
         assert!(matches!(read(), Err(Error::Damaged { .. })));
     }
 }

@@ -9,7 +9,7 @@ use disruptor_runtime::Sequence;
 use crate::registry::Consumers;
 use crate::stream::open_journal;
 use crate::stream::timer::Timers;
-use crate::{ConsumeError, Error, Options, files};
+use crate::{ConsumeError, Error, Options, files, history};
 
 /// Removes the events starting at `to`, because another machine has assigned their sequences to other events.
 /// The stream must be closed. The journal saves the removed data in files whose names end with `.cut`.
@@ -23,8 +23,15 @@ pub fn cut(directory: &Path, options: &Options, to: Sequence) -> Result<(), Cons
     // Roll back the consumers' positions first, so that an interrupted truncation causes redelivery instead
     // of skipped events.
     let first = disruptor_journal::Reader::open(&path)?.first_sequence();
-    for consumer in Consumers::open(&directory, options.order.as_deref(), options.memory.clone())?.all() {
-        consumer.cut(to, first)?;
+    let consumers = Consumers::open(&directory, options.order.as_deref(), options.memory.clone())?;
+    for named in consumers.all() {
+        // The leader has its own notes. It also seals the groups, and its changes need its exact states.
+        let is_in_group = named.is_group() || named.is_changes();
+        if !is_in_group {
+            named.cut(first..to)?;
+        } else if history::is_ahead(&consumers, &named, to) {
+            history::roll_back(&consumers, &named, first..to)?;
+        }
     }
     Timers::open(&directory)?.cut(to)?;
     files::point("cut.positions");

@@ -4,9 +4,8 @@ use std::sync::Arc;
 
 use disruptor_runtime::Sequence;
 
-use super::source::saved_state;
 use super::{Progress, SavedState};
-use crate::group::{replace, stored_position};
+use crate::group::{replace, saved, stored_position};
 use crate::registry::Named;
 use crate::stream::StreamCore;
 use crate::{Error, HOLD_PREFIX, Stream};
@@ -47,7 +46,8 @@ impl Mirror {
     /// Returns a number that changes whenever a consumer saves its state, or a note is saved.
     #[must_use]
     pub fn saves(&self) -> u64 {
-        self.0.consumers.all().iter().filter(|named| !named.is_group()).map(|named| named.saves()).sum()
+        let all = self.0.consumers.all();
+        all.iter().filter(|named| !named.is_group() && !named.is_changes()).map(|named| named.saves()).sum()
     }
 
     /// Returns the saved states of all consumers, and the notes.
@@ -60,7 +60,12 @@ impl Mirror {
 
     fn saved_states(&self, of_groups: bool) -> Result<Vec<SavedState>, Error> {
         let wanted = self.0.consumers.all().into_iter().filter(|named| named.is_group() == of_groups);
-        wanted.filter_map(|named| saved_state(&named).transpose()).collect()
+        wanted.filter_map(|named| self.saved_state(&named).transpose()).collect()
+    }
+
+    fn saved_state(&self, named: &Named) -> Result<Option<SavedState>, Error> {
+        let saved = saved::load(&self.0.consumers, named)?;
+        Ok(saved.map(|(next, bytes)| SavedState { consumer: named.name.clone(), next, bytes }))
     }
 
     /// Returns the stored state of every [group](crate::Group). The other methods leave groups out.
@@ -92,7 +97,7 @@ impl Mirror {
             let named = consumers.get_or_add(&group.consumer)?;
             // The loaded group is dropped in any case, because it may have changes that were never saved.
             replace(&self.0, &named.name, || {
-                if saved_state(&named).is_ok_and(|own| own.as_ref() == Some(group)) {
+                if self.saved_state(&named).is_ok_and(|own| own.as_ref() == Some(group)) {
                     return Ok(());
                 }
                 named.save_snapshot(group.next, &group.bytes)?;

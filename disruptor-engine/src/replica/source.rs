@@ -261,7 +261,9 @@ impl Source {
     /// Fails like [`Consumer::load_snapshot`].
     pub fn new_states(&mut self) -> Result<Vec<SavedState>, Error> {
         let (mut states, mut told) = (Vec::new(), Vec::new());
-        for named in self.consumer.core.consumers.all() {
+        // A group's changes sort after its state. Read them before that state, and return them after it, so
+        // that a replica never gets the changes of a state that it lacks.
+        for named in self.consumer.core.consumers.all().into_iter().rev() {
             let saves = named.saves();
             if named.snapshot().is_some() && self.told_states.get(&named.name) != Some(&saves) {
                 states.extend(saved_state(&named)?);
@@ -269,6 +271,7 @@ impl Source {
             }
         }
         self.told_states.extend(told);
+        states.reverse();
         Ok(states)
     }
 

@@ -325,6 +325,10 @@ impl Stream {
     /// Promotes a [standby](Options::standby) to leader. From now on, the stream accepts events from
     /// publishers and fires timers.
     pub fn lead(&self) {
+        if self.core.is_standby() {
+            // If this fails, the consumers are rolled back in memory, and their next save stores that.
+            let _ = self.core.adopt_history(self.next_sequence());
+        }
         // Relaxed: the flag guards no other data, and `wake` orders it before the timers' next check.
         self.core.is_standby.store(false, Ordering::Relaxed);
         self.core.timers.wake();

@@ -171,6 +171,7 @@ fn load(options: Options, directory: PathBuf, tail: Tail) -> Result<Arc<StreamCo
         directory,
         options,
     });
+    core.open_history()?;
     core.update_retention();
     Ok(core)
 }

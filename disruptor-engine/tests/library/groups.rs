@@ -6,10 +6,11 @@ use std::sync::Mutex;
 use std::thread;
 use std::time::Duration;
 
-use disruptor_engine::replica::{Batch, Replica, Source, cut};
+use disruptor_engine::replica::{Batch, Mirror, Replica, Source, cut};
 use disruptor_engine::{
     Group, GroupError, GroupOptions, Message, Options, PullChoice, Pulled, Retention, Sequence, Start, Stream,
 };
+use disruptor_journal::tools::Truncation;
 use testkit::{LONG, until, within};
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -155,10 +156,13 @@ fn a_delayed_event_holds_back_its_key_and_max_pending_holds_back_the_group() {
     let both = open(scratch.path(), "aab--", &patient().max_pending(4));
     assert_eq!(pull(&both.1, 1), [0]);
     both.1.nack(&[0], None, HOUR, "later").expect("returned");
-    let (_stream, group) = reopen(scratch.path(), both);
+    let (stream, group) = reopen(scratch.path(), both);
     assert_eq!((pull(&group, 9), group.is_ready()), (vec![2, 3], false));
     group.ack(&[2], None).expect("acknowledged");
     assert_eq!((group.is_ready(), pull(&group, 9)), (true, vec![4]));
+    publish(&stream, "--");
+    group.nack(&[3, 4], None, HOUR, "later").expect("returned");
+    assert_eq!((group.info().is_blocked, group.info().waiting), (true, 2), "an alert needs waiting events");
 }
 
 #[test]
@@ -251,6 +255,185 @@ fn a_damaged_group_is_reported_and_can_be_removed_while_the_stream_works() {
     assert!(stream.create_group("work", &patient(), Start::First).is_err());
     stream.remove_group("work").expect("removed");
     assert_eq!(pull(&stream.create_group("work", &patient(), Start::First).expect("created"), 9), [0]);
+}
+
+fn truncate(directory: &Path, to: Sequence) {
+    let plan = Truncation::plan(&directory.join("journal"), Some(to)).expect("planned");
+    assert_eq!(plan.end(), to);
+    plan.apply().expect("truncated");
+}
+
+/// Copies the leader's new events and states. Returns the size of the states.
+fn replicate(source: &mut Source, replica: &mut Replica) -> usize {
+    let mut batch = Batch::default();
+    source.read(&mut batch, usize::MAX).expect("read");
+    if batch.size() > 0 {
+        replica.append(&batch).expect("appended");
+        replica.wait(batch.end()).expect("synced");
+    }
+    let states = source.new_states().expect("read");
+    states.iter().for_each(|state| replica.save_state(state).expect("saved"));
+    states.iter().map(|state| state.bytes.len()).sum()
+}
+
+#[test]
+fn a_truncation_rolls_back_groups_positions_outcomes_and_snapshots_but_keeps_notes() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let (stream, group) = open(scratch.path(), "--", &patient());
+    publish(&stream, "--");
+    let old = group.pull(9).expect("pulled").lease();
+    group.reject(&[3], Some(old), "no").expect("rejected");
+    let [mut plain, mut stateful] =
+        ["plain", "state"].map(|it| stream.named(it, Start::At(3)).expect("named"));
+    plain.next().expect("an event");
+    plain.reject("no").and_then(|()| plain.done()).expect("rejected");
+    stateful.save_snapshot(b"three events").expect("saved");
+    stream.save_note("color", b"red").expect("saved");
+    drop((plain, stateful, group, stream));
+    truncate(scratch.path(), 2);
+
+    let stream = Stream::open(scratch.path()).expect("opened");
+    assert_eq!(stream.rolled_back(), ["group:work", "plain", "state"]);
+    publish(&stream, "---");
+    // The second opening must not mistake the new events for the lost ones.
+    let group = stream.group("work").expect("kept");
+    let (stream, group) = reopen(scratch.path(), (stream, group));
+    assert!(stream.rolled_back().is_empty() && stream.note("color").expect("read") == Some(b"red".to_vec()));
+    assert_eq!(group.ack(&[0, 2, 3], Some(old)).expect("answered"), [2, 3]);
+    assert_eq!(group.ack(&[4], None).expect("answered"), [4], "no worker has got the event");
+    assert_eq!((pull(&group, 9), group.ack(&[2], Some(old)).expect("answered")), (vec![2, 3, 4], vec![2]));
+    group.reject(&[3], None, "no").expect("rejected");
+    assert_eq!(letters(&stream), [(3, "no".to_owned()), (3, "no".to_owned())]);
+    assert!(matches!(group.retry(0), Err(GroupError::Invalid { .. })), "its event is lost");
+
+    let mut plain = stream.named("plain", Start::First).expect("named");
+    plain.confirm_by_hand();
+    let received = std::iter::from_fn(|| Some(plain.try_next().expect("read")?.sequence));
+    assert_eq!(received.collect::<Vec<_>>(), [2, 3, 4]);
+    assert_eq!(
+        stream.named("state", Start::First).and_then(|mut it| it.load_snapshot()).expect("read"),
+        None
+    );
+    assert!(scratch.path().join("consumers/state/snapshot.cut").exists());
+}
+
+#[test]
+fn a_lease_of_the_old_leader_finishes_only_the_events_that_the_new_leader_got() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let (leader, group) = open(&scratch.path().join("leader"), "--", &patient());
+    let standby = Options::new().standby().open(scratch.path().join("standby")).expect("opened");
+    let mut source = Source::new(&leader, "replicate").expect("a source");
+    assert_eq!(pull(&group, 1), [0]);
+    replicate(&mut source, &mut Replica::new(&standby).expect("a replica"));
+    publish(&leader, "--");
+    let old = group.pull(9).expect("pulled");
+
+    standby.lead();
+    publish(&standby, "--");
+    let group = standby.group("work").expect("replicated");
+    assert_eq!(group.ack(&old.sequences(), Some(old.lease())).expect("answered"), [2, 3]);
+    assert_eq!((pull(&group, 9), group.info().counts.acknowledged), (vec![0, 2, 3], 1));
+}
+
+#[test]
+fn an_acknowledgement_saves_little_beside_a_backlog_and_reaches_every_copy() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let path = |name| scratch.path().join(name);
+    let (leader, group) = open(&path("leader"), &"-".repeat(4_020), &patient());
+    let standby = Options::new().standby().open(path("standby")).expect("opened");
+    let mut source = Source::new(&leader, "replicate").expect("a source");
+    let mut replica = Replica::new(&standby).expect("a replica");
+    let even: Vec<_> = pull(&group, 4_000).into_iter().step_by(2).collect();
+    group.ack(&even, None).expect("acknowledged");
+    let whole_bytes = replicate(&mut source, &mut replica);
+    for returned in (1..21).step_by(2) {
+        group.ack(&pull(&group, 1), None).expect("acknowledged");
+        group.ack(&[returned + 100], None).expect("acknowledged");
+        group.nack(&[returned], None, Duration::ZERO, "").expect("returned");
+        assert!(replicate(&mut source, &mut replica) < whole_bytes / 20);
+    }
+
+    leader.back_up(path("backup")).expect("copied");
+    let mirrored = Stream::open(path("mirror")).expect("opened");
+    publish(&mirrored, &"-".repeat(4_020));
+    Mirror::new(&mirrored).set_groups(&Mirror::new(&leader).groups().expect("read")).expect("stored");
+    standby.lead();
+    let expected = group.info();
+    drop(source);
+    let (reopened, _) = reopen(&path("leader"), (leader, group));
+    for stream in [reopened, standby, mirrored, Stream::open(path("backup")).expect("opened")] {
+        let group = stream.group("work").expect("it is there");
+        let info = group.info();
+        assert_eq!(
+            (info.position, info.lag, info.counts),
+            (expected.position, expected.lag, expected.counts)
+        );
+        assert_eq!(group.ack(&[1, 101, 119, 121], None).expect("answered"), [1, 101, 119]);
+        stream.remove_group("work").expect("removed");
+        assert_eq!(
+            std::fs::read_dir(stream.directory().join("consumers"))
+                .expect("listed")
+                .flatten()
+                .filter(|entry| entry.file_name().to_string_lossy().ends_with("work"))
+                .count(),
+            0
+        );
+    }
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn busy_groups_keep_no_file_open() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let open_files = || {
+        let links = std::fs::read_dir("/proc/self/fd").expect("listed").flatten();
+        let paths = links.filter_map(|link| std::fs::read_link(link.path()).ok());
+        paths.filter(|path| path.starts_with(scratch.path())).count()
+    };
+    let (stream, _) = open(scratch.path(), "a-", &patient());
+    for number in 0..20 {
+        let group = stream.create_group(&format!("g{number}"), &patient(), Start::First).expect("created");
+        assert_eq!(group.ack(&pull(&group, 1), None).expect("acknowledged"), NONE);
+    }
+    assert!(open_files() < 20, "{}", open_files());
+}
+
+#[test]
+fn a_retried_event_goes_before_its_keys_later_events_and_outlives_retention() {
+    within("a dead letter is retried", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let options = Options::new().segment_size(1 << 20).keep(Retention::Size(1 << 20));
+        let stream = options.open(scratch.path()).expect("opened");
+        let group = stream.create_group("work", &patient(), Start::First).expect("created");
+        publish(&stream, "aaa");
+        group.reject(&pull(&group, 1), None, "no").expect("rejected");
+        assert_eq!(pull(&group, 1), [1]);
+        [(); 2].into_iter().for_each(|()| group.retry(0).expect("retried"));
+        assert_eq!(pull(&group, 9), NONE, "a worker has the key");
+        group.ack(&[1], None).expect("acknowledged");
+        assert_eq!(pull(&group, 9), [0, 2]);
+        group.ack(&[2], None).and_then(|_| group.reject(&[0], None, "no")).expect("answered");
+        assert_eq!(letters(&stream)[1], (0, "in the retry of dead letter 0: no".to_owned()));
+
+        until("the event is removed", || {
+            stream
+                .publisher()
+                .publish(&vec![7; 300 << 10][..])
+                .expect("published")
+                .wait()
+                .expect("committed");
+            group.rewind(Start::Live).expect("moved");
+            stream.first_sequence().expect("readable") > 0
+        });
+        let (stream, group) = reopen(scratch.path(), (stream, group));
+        group.retry(1).expect("retried");
+        let (_stream, group) = reopen(scratch.path(), (stream, group));
+        let pulled = group.pull(9).expect("pulled");
+        let events: Vec<_> = pulled.events().map(|(it, attempt)| (it.sequence, it.key(), attempt)).collect();
+        assert_eq!(events, [(0, Some("a"), 1)]);
+        group.ack(&[0], Some(pulled.lease())).expect("acknowledged");
+        assert_eq!((group.info().lag, group.info().counts.expired), (0, 0));
+    });
 }
 
 /// What the workers of the next test have seen.

@@ -1,0 +1,57 @@
+//! The two saved states that make up a group.
+//!
+//! The group's consumer holds the whole state. If that state is large, most saves write only the changes
+//! since, to a note. The note names the state that it belongs to, so writing the whole state again outdates
+//! the note in the same step.
+
+use disruptor_runtime::Sequence;
+
+use super::stored;
+use crate::Error;
+use crate::registry::{Consumers, Named};
+
+/// What a save writes.
+#[derive(Debug)]
+pub(super) enum Save {
+    Whole(Vec<u8>),
+    Changes(Vec<u8>),
+}
+
+impl Save {
+    pub(super) fn write(&self, consumers: &Consumers, group: &Named, next: Sequence) -> Result<(), Error> {
+        match self {
+            Self::Whole(bytes) => group.save_snapshot(next, bytes),
+            Self::Changes(bytes) => consumers.get_or_add(&group.changes_name())?.save_snapshot(next, bytes),
+        }
+    }
+}
+
+/// Like [`Named::load_snapshot`], but a group's state includes its changes, and the changes on their own
+/// count as no state.
+pub(crate) fn load(consumers: &Consumers, named: &Named) -> Result<Option<(Sequence, Vec<u8>)>, Error> {
+    if named.is_changes() {
+        return Ok(None);
+    }
+    // The changes are read first. If the group is saved in between, the whole state is then the newer one.
+    let changes = named.is_group().then(|| consumers.get(&named.changes_name())).flatten();
+    let changes = changes.map(|it| it.load_snapshot()).transpose()?.flatten();
+    Ok(named.load_snapshot()?.map(|(next, whole)| {
+        let merged = changes.and_then(|(next, changes)| Some((next, stored::merge(&whole, &changes)?)));
+        merged.unwrap_or((next, whole))
+    }))
+}
+
+/// Seals the run of a group that isn't loaded, and makes the group forget the events from `end` on.
+pub(crate) fn seal(consumers: &Consumers, group: &Named, end: Sequence) -> Result<(), Error> {
+    let (next, bytes) = match load(consumers, group) {
+        Ok(Some(saved)) => saved,
+        // The group reports its damage when it is loaded.
+        Ok(None) | Err(Error::Damaged { .. }) => return Ok(()),
+        Err(error) => return Err(error),
+    };
+    match stored::sealed(&bytes, next, end) {
+        Some(sealed) => group.save_snapshot(end, &sealed),
+        None if next > end => group.save_snapshot(end, &bytes),
+        None => Ok(()),
+    }
+}

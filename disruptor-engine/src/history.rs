@@ -1,0 +1,98 @@
+//! Keeps stored sequences true to the events, when the stream's history may have become shorter.
+//!
+//! A sequence alone doesn't name an event. After a truncation, a restore, the rollback of a disk or a
+//! failover that loses events, new events get the sequences of the lost ones. A stream often can't tell that
+//! this has happened. But its events never change while it is open and leads, so it *adopts* its history
+//! whenever it begins to lead, before it accepts an event:
+//!
+//! | holder of a sequence | what happens at the history's end |
+//! |---|---|
+//! | a position, an outcome, a timer | it is rolled back, if it lies beyond the end |
+//! | a consumer's snapshot | if it includes lost events, it is moved aside, and the consumer starts over |
+//! | a group | it is rolled back, and the run that gave out its leases is sealed at the end |
+//! | a worker's lease | it names its run, and counts only for the events before that run's end |
+//!
+//! Whatever outlives a lost event names the event by more than its sequence: readers, routes and resent dead
+//! letters by its time, and dead letters, backups and the index by a checksum.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use disruptor_runtime::Sequence;
+
+use crate::group::{self, GROUP_STAGE_PREFIX, saved};
+use crate::lock::lock;
+use crate::registry::{Consumers, GROUP_PREFIX, Named};
+use crate::stream::StreamCore;
+use crate::{Error, Stream};
+
+/// Whether a consumer's position or saved state includes events from `end` on.
+pub(crate) fn is_ahead(consumers: &Consumers, named: &Named, end: Sequence) -> bool {
+    let changes = named.is_group().then(|| consumers.get(&named.changes_name())?.snapshot()).flatten();
+    named.position().max(named.snapshot()).max(changes) > Some(end)
+}
+
+/// Makes a consumer forget the events that follow these. A note keeps its value.
+pub(crate) fn roll_back(consumers: &Consumers, named: &Named, events: Range<Sequence>) -> Result<(), Error> {
+    if named.is_group() {
+        saved::seal(consumers, named, events.end)?;
+    } else if named.is_note() && is_ahead(consumers, named, events.end) {
+        // Replication would hold the note back until the stream had reached the note's sequence again. A
+        // damaged note is reported when it is read.
+        if let Ok(Some((_, value))) = named.load_snapshot() {
+            named.save_snapshot(events.end, &value)?;
+        }
+        return Ok(());
+    }
+    named.cut(events)
+}
+
+impl StreamCore {
+    /// Prepares a stream that was just opened. A standby gets its missing events back from the leader, so its
+    /// consumers stay ahead until it leads.
+    pub(crate) fn open_history(self: &Arc<Self>) -> Result<(), Error> {
+        let end = self.synced();
+        if self.timers.saved() > end {
+            self.timers.cut(end)?;
+        }
+        if self.is_standby() { Ok(()) } else { self.adopt_history(end) }
+    }
+
+    /// Rolls all consumers back to `end`, and seals all groups. A failure doesn't stop the other consumers
+    /// from being rolled back.
+    pub(crate) fn adopt_history(self: &Arc<Self>, end: Sequence) -> Result<(), Error> {
+        let (consumers, mut result) = (&self.consumers, Ok(()));
+        // A consumer that is reading has got its events from this stream.
+        for named in consumers.all().into_iter().filter(|named| !named.is_read()) {
+            let was_ahead = is_ahead(consumers, &named, end);
+            let first = if was_ahead { self.tail().first_sequence()? } else { 0 };
+            let rolled_back = group::replace(self, &named.name, || roll_back(consumers, &named, first..end));
+            if rolled_back.is_err() && named.is_group() {
+                group::seal_in_memory(self, &named, end);
+            }
+            if named.is_group() {
+                self.notes.announce();
+            }
+            // A full disk must not keep a stream from opening, unless a restart could then skip events.
+            if was_ahead || !named.is_group() {
+                result = result.and(rolled_back);
+            }
+            if was_ahead && !named.is_note() {
+                let group =
+                    named.name.strip_prefix(GROUP_PREFIX).map(|it| format!("{GROUP_STAGE_PREFIX}{it}"));
+                lock(&consumers.rolled_back).push(group.unwrap_or_else(|| named.name.clone()));
+            }
+        }
+        result
+    }
+}
+
+impl Stream {
+    /// Returns the consumers and groups that were ahead of the events when the stream was opened or began to
+    /// [lead](Self::lead), for example because its journal had been truncated. They were rolled back, so they
+    /// get all new events.
+    #[must_use]
+    pub fn rolled_back(&self) -> Vec<String> {
+        lock(&self.core().consumers.rolled_back).clone()
+    }
+}
