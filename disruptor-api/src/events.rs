@@ -125,7 +125,8 @@ pub struct DeadLetter {
     #[serde(with = "time")]
     #[cfg_attr(feature = "utoipa", schema(value_type = String, example = "2026-12-20T21:39:00.123456789Z"))]
     pub time: SystemTime,
-    /// The sequence that the event got when it was resent.
+    /// The sequence that the event got when it was resent. After a retry in its group, this is its own
+    /// sequence.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sent: Option<i64>,
     /// Whether it was dismissed.

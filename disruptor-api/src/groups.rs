@@ -141,8 +141,13 @@ pub struct GroupStatus {
     pub position: u64,
     /// The number of events that the group hasn't finished.
     pub lag: u64,
-    /// The part of the lag that is waiting for a worker, and not for the upstream stage or for a delay.
+    /// The part of the lag that is waiting for a worker or for room in the group, and not for the upstream
+    /// stage or for a delay.
     pub waiting: u64,
+    /// Whether new events can't be delivered, because the group has `max_pending` unfinished events, and none
+    /// of them is available.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub blocked: bool,
     /// The number of events that are with workers.
     pub pending: u64,
     /// The number of pulls that are waiting for events.
@@ -249,7 +254,8 @@ report! {
 report! {
     /// Returns events, so that they are delivered again.
     Nack {
-        /// How long to wait before the next delivery, such as `10 s`. The default is no delay.
+        /// How long to wait before the next delivery, such as `10 s`. The default is 1 s after an event's
+        /// first failure, and four times as long after each further failure, up to 5 minutes.
         delay: TimeSpan,
         /// Why the attempt failed. After the last attempt, the dead letter shows this text.
         reason: String,

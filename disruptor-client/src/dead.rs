@@ -16,7 +16,14 @@ impl Pipeline {
         DeadLetters { pipeline, from: 0, stage: None, with_done: false, ready, has_ended: false }
     }
 
-    /// Republishes a dead letter's event. This is idempotent: the event is republished only once.
+    /// Makes a group deliver the event of one of its dead letters again. Nothing is published, so stages,
+    /// readers and other groups don't see the event twice. This is idempotent.
+    pub fn retry(&self, number: u64) -> Result<Published, Error> {
+        self.client.http.json(&self.letter("POST /api/v1/disruptor/{pipeline}/dead/{number}/retry", number))
+    }
+
+    /// Republishes a dead letter's event, for all stages and groups. This is idempotent: the event is
+    /// republished only once. For a group's dead letter, prefer [`retry`](Self::retry).
     pub fn resend(&self, number: u64) -> Result<Published, Error> {
         self.client.http.json(&self.letter("POST /api/v1/disruptor/{pipeline}/dead/{number}", number))
     }

@@ -102,6 +102,18 @@ impl Group {
         self.send("POST /api/v1/disruptor/{pipeline}/groups/{group}/nack", &body)
     }
 
+    /// Like [`nack`](Self::nack), but each event waits for 1 s after its first failure, and four times as
+    /// long after each further failure, up to 5 minutes. A short outage then doesn't use up its attempts.
+    pub fn nack_with_backoff(
+        &self,
+        sequences: &[i64],
+        lease: Option<u64>,
+        reason: &str,
+    ) -> Result<Accepted, Error> {
+        let body = build!(Nack { sequences: sequences.to_vec(), lease, reason: Some(reason.to_owned()) });
+        self.send("POST /api/v1/disruptor/{pipeline}/groups/{group}/nack", &body)
+    }
+
     /// Turns events into dead letters at once.
     pub fn reject(&self, sequences: &[i64], lease: Option<u64>, reason: &str) -> Result<Accepted, Error> {
         let body =

@@ -1,4 +1,4 @@
-// Dead letters: read them, edit them, and send them again. Settled ones disappear.
+// Dead letters: read them, edit them, and retry them or send them again. Settled ones disappear.
 
 import { address, lines, publish, request, takeApart } from "./api.js";
 import { act, find, make, setText } from "./dom.js";
@@ -56,18 +56,28 @@ function split(line) {
 }
 
 /**
- * @param {string} pipeline
- * @param {number} number
- * @param {string} [body]
+ * Whether a letter is retried in its group alone. Edited data is a new event, which must be published.
+ * @param {Letter} letter
+ * @param {string} body
  */
-const send = (pipeline, number, body = "") =>
-  publish(`${address(pipeline)}/dead/${number}`, body, { "Content-Type": "application/json" });
+const isRetry = ({ stage }, body) => stage.startsWith("group:") && body === "";
 
 /**
  * @param {string} pipeline
- * @param {number} number
+ * @param {Letter} letter
+ * @param {string} [body]
  */
-const dismiss = (pipeline, number) => request(`${address(pipeline)}/dead/${number}`, { method: "DELETE" });
+function send(pipeline, letter, body = "") {
+  const path = `${address(pipeline)}/dead/${letter.number}${isRetry(letter, body) ? "/retry" : ""}`;
+  return publish(path, body, { "Content-Type": "application/json" });
+}
+
+/**
+ * @param {string} pipeline
+ * @param {Letter} letter
+ */
+const dismiss = (pipeline, { number }) =>
+  request(`${address(pipeline)}/dead/${number}`, { method: "DELETE" });
 
 /**
  * Removes a dead letter from the list, and moves on to the next one.
@@ -99,27 +109,33 @@ function row(pipeline, line) {
     make("button", { type: "button", class: "needs-admin" }, "Send again"),
     make("button", { type: "button", class: "needs-admin" }, "Dismiss"),
   ];
+  const edited = () => (text.value === original ? "" : text.value);
+  if (isRetry(letter, "")) {
+    const label = () => setText(again, edited() ? "Send to all stages and groups" : "Retry in this group");
+    text.addEventListener("input", label);
+    label();
+  }
   const done = letter.dismissed
     ? "dismissed"
     : letter.sent === undefined
       ? ""
-      : `sent again as ${letter.sent}`;
+      : letter.sent === Number(head.sequence)
+        ? "retried"
+        : `sent again as ${letter.sent}`;
   const item = make("li", {});
   again.addEventListener("click", () => {
     void act(again, own, async () => {
-      const body = text.value === original ? "" : text.value;
-      const { sequence, duplicate } = await send(pipeline, letter.number, body);
+      const { sequence, duplicate } = await send(pipeline, letter, edited());
       remove(item);
-      setText(
-        result,
-        `Event ${head.sequence} was ${duplicate ? "already " : ""}sent again, as event ${sequence}.`,
-      );
+      const isSame = sequence === Number(head.sequence);
+      const how = isSame ? `retried in ${letter.stage}` : `sent again, as event ${sequence}`;
+      setText(result, `Event ${head.sequence} was ${duplicate ? "already " : ""}${how}.`);
       return "";
     });
   });
   drop.addEventListener("click", () => {
     void act(drop, own, async () => {
-      await dismiss(pipeline, letter.number);
+      await dismiss(pipeline, letter);
       remove(item);
       setText(result, `Event ${head.sequence} was dismissed. “Include settled” shows it.`);
       return "";
@@ -188,7 +204,7 @@ async function refresh(adds) {
 /**
  * Deals with all open letters, from the oldest to the newest that there is now. What fails again isn't among
  * them.
- * @param {(pipeline: string, number: number) => Promise<unknown>} settle
+ * @param {(pipeline: string, letter: Letter) => Promise<unknown>} settle
  * @param {string} word
  */
 async function settleAll(settle, word) {
@@ -198,13 +214,13 @@ async function settleAll(settle, word) {
   let [from, settled] = [0, 0];
   while (from <= end && pipeline === name) {
     const found = await read(pipeline, { from: String(from), limit: String(BATCH) });
-    const numbers = found.map((line) => split(line).letter.number).filter((number) => number <= end);
-    for (const number of numbers) {
-      await settle(pipeline, number);
+    const letters = found.map((line) => split(line).letter).filter(({ number }) => number <= end);
+    for (const letter of letters) {
+      await settle(pipeline, letter);
       settled += 1;
       setText(result, `${count(settled)} ${word}…`);
     }
-    from = numbers.length > 0 ? (numbers.at(-1) ?? end) + 1 : end + 1;
+    from = (letters.at(-1)?.number ?? end) + 1;
   }
   void refresh(false);
   return `${count(settled)} ${word}.`;

@@ -2,8 +2,12 @@
 //!
 //! The dead letters themselves are never changed. Instead, each settled dead letter has a line in the
 //! stream's notes, which are replicated to standbys. A line holds the scope, the event's sequence, and the
-//! event's new sequence if it was resent, or else `-`. The lines don't use the dead letter's number, because
-//! numbers may differ between servers.
+//! event's new sequence if it was resent, its own sequence if it was retried, or else `-`. The lines don't
+//! use the dead letter's number, because numbers may differ between servers.
+//!
+//! After a truncation or a failover, another event may fail with the same sequence. Each line therefore
+//! follows a line with `@` and the event's time. Earlier versions skip that line and didn't write it, so a
+//! line without a time is about the first event that failed with its sequence.
 //!
 //! | scope | settles the event's letters |
 //! |---|---|
@@ -32,7 +36,7 @@ const NOTES: usize = 64;
 
 /// The approximate memory that [`Known`] needs for each open dead letter, and for each settled dead letter.
 const OPEN_LETTER_BYTES: usize = 256;
-const SETTLED_LETTER_BYTES: usize = 96;
+const SETTLED_LETTER_BYTES: usize = 160;
 
 /// The scope that covers all dead letters of an event.
 pub(crate) const ALL_STAGES: &str = "*";
@@ -42,6 +46,23 @@ pub(crate) fn scope(letter: &DeadLetter<'_>) -> String {
     let hash = Sha256::digest(letter.reason);
     format!("{}/{:08x}", letter.consumer, u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]]))
 }
+
+/// Names the event of a dead letter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct EventId {
+    pub(crate) sequence: Sequence,
+    /// Nanoseconds since 1970.
+    pub(crate) time: u64,
+}
+
+impl EventId {
+    pub(crate) fn of(letter: &DeadLetter<'_>) -> Self {
+        Self { sequence: letter.event.sequence, time: letter.event.time_nanos() }
+    }
+}
+
+/// The event that a line names: its sequence, and its time if the line has one.
+type Subject = (Sequence, Option<u64>);
 
 /// File systems round modification times down by at most this much.
 const FILE_TIME_PRECISION: Duration = Duration::from_secs(2);
@@ -59,7 +80,7 @@ pub(crate) struct OpenLetters {
 /// What was done about a dead letter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Settlement {
-    /// Its event was published again with this sequence.
+    /// Its event was published again, or retried in its group, with this sequence.
     Sent(Sequence),
     /// It was dismissed without being resent.
     Dismissed,
@@ -79,14 +100,16 @@ pub(crate) struct Settled {
 }
 
 /// Values by scope and event.
-type ByEvent<T> = BTreeMap<String, BTreeMap<Sequence, T>>;
+type ByEvent<T> = BTreeMap<String, BTreeMap<Subject, T>>;
 
 /// The settlements that have been read so far.
 #[derive(Debug, Default)]
 pub(crate) struct Known {
     notes: Vec<Note>,
-    /// The scopes and numbers of the letters that aren't settled, by event.
-    open: BTreeMap<Sequence, Vec<(String, Sequence)>>,
+    /// The time of the first event that failed with each sequence.
+    first_times: BTreeMap<Sequence, u64>,
+    /// The scope, the event's time and the number of each letter that isn't settled, by the event's sequence.
+    open: BTreeMap<Sequence, Vec<(String, u64, Sequence)>>,
     /// The numbers of the letters in `open`.
     open_numbers: BTreeSet<Sequence>,
     /// The last summary, with the numbers of the oldest and the newest letter that it describes.
@@ -116,7 +139,8 @@ fn note_name(index: usize) -> String {
     format!("settled-{index}")
 }
 
-fn write_line(text: &mut String, scope: &str, event: Sequence, settlement: Settlement) {
+fn write_line(text: &mut String, scope: &str, (event, time): Subject, settlement: Settlement) {
+    text.extend(time.map(|time| format!("@{time}\n")));
     let _ = match settlement {
         Settlement::Sent(sequence) => writeln!(text, "{scope} {event} {sequence}"),
         Settlement::Dismissed => writeln!(text, "{scope} {event} -"),
@@ -162,7 +186,7 @@ impl Known {
             // If a dead letter is newer than the file, the replica was replaced after the file was written,
             // and the file's numbers don't apply.
             if let Some(settlement) = by_number.get(&letter.number).filter(|_| letter.time <= changed) {
-                known.add(letter.consumer, letter.event.sequence, *settlement);
+                known.add(letter.consumer, (letter.event.sequence, None), *settlement);
                 known.notes[note_index(letter.event.sequence)].has_unsaved = true;
             }
         };
@@ -189,19 +213,25 @@ impl Known {
     }
 
     fn find_in(&self, scope: &str, letter: &DeadLetter<'_>) -> Option<Settlement> {
-        let event = letter.event.sequence;
-        self.notes[note_index(event)].letters.get(scope)?.get(&event).copied()
+        let EventId { sequence, time } = EventId::of(letter);
+        let events = self.notes[note_index(sequence)].letters.get(scope)?;
+        let without_time =
+            || events.get(&(sequence, None)).filter(|_| self.first_times.get(&sequence) == Some(&time));
+        events.get(&(sequence, Some(time))).or_else(without_time).copied()
     }
 
-    fn add(&mut self, scope: &str, event: Sequence, settlement: Settlement) {
+    fn add(&mut self, scope: &str, subject @ (event, time): Subject, settlement: Settlement) {
         let events = self.notes[note_index(event)].letters.entry(scope.to_owned()).or_default();
         // A dismissed dead letter can still be resent, but a resent dead letter can't be dismissed.
-        if !matches!(events.get(&event), Some(Settlement::Sent(_))) {
-            events.insert(event, settlement);
+        if settlement != Settlement::Dismissed || !events.contains_key(&subject) {
+            events.insert(subject, settlement);
         }
+        let time = time.or(self.first_times.get(&event).copied());
         let covers = |own: &str| scope == ALL_STAGES || scope == own || own.split('/').next() == Some(scope);
         if let Some(open) = self.open.get_mut(&event) {
-            for (_, number) in open.extract_if(.., |(own, _)| covers(own)) {
+            for (.., number) in
+                open.extract_if(.., |(own, own_time, _)| covers(own) && time == Some(*own_time))
+            {
                 self.open_numbers.remove(&number);
             }
             if open.is_empty() {
@@ -220,12 +250,14 @@ impl Known {
             let stored = stream.note(&note_name(index)).map_err(io::Error::other)?.unwrap_or_default();
             // A note usually changes only by having lines appended. In that case, parse only the new lines.
             let new = stored.strip_prefix(&self.notes[index].stored[..]).unwrap_or(&stored);
+            let mut time = None;
             for line in String::from_utf8_lossy(new).lines() {
                 if let [scope, event, settlement] = line.split(' ').collect::<Vec<_>>()[..]
                     && let (Ok(event), Some(settlement)) = (event.parse(), Settlement::parse(settlement))
                 {
-                    self.add(scope, event, settlement);
+                    self.add(scope, (event, time), settlement);
                 }
+                time = line.strip_prefix('@').and_then(|time| time.parse().ok());
             }
             (self.notes[index].stored, self.notes[index].version) = (stored, version);
         }
@@ -234,8 +266,10 @@ impl Known {
         }
         let read = letters.read(self.next, |letter| {
             self.next = letter.number + 1;
+            let EventId { sequence, time } = EventId::of(letter);
+            self.first_times.entry(sequence).or_insert(time);
             if self.find(letter).is_none() {
-                self.open.entry(letter.event.sequence).or_default().push((scope(letter), letter.number));
+                self.open.entry(sequence).or_default().push((scope(letter), time, letter.number));
                 self.open_numbers.insert(letter.number);
             }
         });
@@ -280,12 +314,12 @@ impl Settled {
     pub(crate) fn settle(
         &self,
         letters: &DeadLetters,
-        (scopes, event): (&[&str], Sequence),
+        (scopes, event): (&[&str], EventId),
         settlement: Settlement,
     ) -> io::Result<()> {
         let mut guard = self.current(letters)?;
-        let (known, index) = (guard.as_mut().expect("it was just read"), note_index(event));
-        let mut lines = String::new();
+        let (known, index) = (guard.as_mut().expect("it was just read"), note_index(event.sequence));
+        let (mut lines, event) = (String::new(), (event.sequence, Some(event.time)));
         for scope in scopes {
             known.add(scope, event, settlement);
             write_line(&mut lines, scope, event, settlement);
@@ -356,8 +390,9 @@ mod tests {
         let file = scratch.path().join("settled");
         std::fs::write(&file, "0 41\n2 -\n1 4").expect("written");
         let settled = Settled::new(&stream);
-        settled.settle(&letters, (&["notify"], 4), Settlement::Sent(42)).expect("saved");
-        settled.settle(&letters, (&["notify"], 4), Settlement::Dismissed).expect("saved");
+        let event = letters.get(3, EventId::of).expect("read").expect("a letter");
+        settled.settle(&letters, (&["notify"], event), Settlement::Sent(42)).expect("saved");
+        settled.settle(&letters, (&["notify"], event), Settlement::Dismissed).expect("saved");
         let expected =
             [Some(Settlement::Sent(41)), None, Some(Settlement::Dismissed), Some(Settlement::Sent(42))];
         assert_eq!(all(&settled, &letters), expected);
@@ -365,6 +400,25 @@ mod tests {
         settled.share_file().expect("saved");
         std::fs::remove_file(file).expect("removed");
         assert_eq!(all(&Settled::new(&stream), &letters), expected);
+    }
+
+    #[test]
+    fn a_line_of_an_earlier_version_settles_only_the_first_event_with_its_sequence() {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let (stream, letters) = stream_with_letters(scratch.path());
+        stream.save_note(&note_name(4), b"* 4 -\n").expect("saved");
+        let (directory, note) = (stream.directory().to_owned(), stream.note(&note_name(4)).expect("read"));
+        drop((stream, letters));
+        disruptor_engine::replica::cut(&directory, &disruptor_engine::Options::new(), 4).expect("cut");
+        let stream = Stream::open(directory).expect("opened");
+        stream.save_note(&note_name(4), &note.expect("saved")).expect("saved");
+        stream.publisher().publish("{}").expect("published").wait().expect("committed");
+        let mut consumer = stream.named("notify", Start::First).expect("a consumer");
+        consumer.next().expect("an event");
+        consumer.give_up("no").expect("a letter");
+        let letters = stream.dead_letters().expect("opened");
+        let open = Settled::new(&stream).read(&letters, |known| known.open_numbers().clone()).expect("read");
+        assert_eq!(open, [0, 1, 2, 4].into());
     }
 
     #[test]

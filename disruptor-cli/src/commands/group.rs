@@ -78,7 +78,7 @@ pub(crate) enum Group {
     Nack {
         #[command(flatten)]
         events: Events,
-        /// How long to wait before the next delivery
+        /// How long to wait before the next delivery [default: 1s, growing with each failure]
         #[arg(long, value_name = "TIME")]
         delay: Option<TimeSpan>,
         /// The text that the dead letter shows after the last attempt
@@ -166,7 +166,10 @@ impl Group {
                 accepted(names.on(client).extend(&sequences, lease, ack_wait.map(|span| span.0))?)
             }
             Self::Nack { events: Events { names, sequences, lease }, delay, reason } => {
-                accepted(names.on(client).nack(&sequences, lease, delay.unwrap_or_default().0, &reason)?)
+                accepted(match delay {
+                    Some(delay) => names.on(client).nack(&sequences, lease, delay.0, &reason)?,
+                    None => names.on(client).nack_with_backoff(&sequences, lease, &reason)?,
+                })
             }
             Self::Reject { events: Events { names, sequences, lease }, reason } => {
                 accepted(names.on(client).reject(&sequences, lease, &reason)?)

@@ -27,6 +27,10 @@ fn a_shell_script_can_work_in_a_group() {
         list.lines().last().expect("a row").split_whitespace().eq(["work", "1", "1", "0", "1", "0", "1"])
     );
     assert!(server.run(&["event", "dead", "orders"]).contains("group:work"));
+    server.run(&["event", "retry", "orders", "--all", "--group", "work"]);
+    assert_eq!(group("pull", &[])["events"][0]["sequence"], 2);
+    assert_eq!(group("nack", &["2"])["accepted"], 1);
+    assert_eq!(group("pull", &["--wait", "5min"])["events"][0]["attempt"], 2);
     assert_eq!(group("rewind", &["first", "--yes"])["lag"], 3);
     assert_eq!(group("get", &[])["position"], 0);
     server.run(&["group", "delete", "orders", "work", "--yes"]);

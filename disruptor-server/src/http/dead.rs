@@ -1,5 +1,7 @@
 //! Dead letters: the events that a stage failed to handle.
 
+use std::sync::Arc;
+
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::header::{CONTENT_TYPE, HeaderValue};
@@ -7,17 +9,19 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use bytes::BytesMut;
 use disruptor_api::{Code, Published, build};
-use disruptor_engine::{DeadLetter, DeadLetters, Sequence};
+use disruptor_engine::{DeadLetter, DeadLetters, GROUP_STAGE_PREFIX, GroupError, Sequence, Start, Stream};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use utoipa::{IntoParams, ToSchema};
 
+use super::groups::{change, find_group, find_writable};
 use super::headers::prefers_json;
 use super::manage::blocking;
+use super::object::expect_empty;
 use super::problem::{Failure, OtherResponses, json};
 use super::service::check_resend;
 use super::{Count, Path, Payload, Query, Shared, find, find_led, wait_for_notes};
-use crate::letters::{ALL_STAGES, Known, Settlement, dead_letters, scope};
+use crate::letters::{ALL_STAGES, EventId, Known, Settlement, dead_letters, scope};
 use crate::lines::{Frame, Writer};
 use crate::pipelines::Hosted;
 
@@ -170,8 +174,9 @@ fn write_all(letters: &DeadLetters, settled: &Known, query: &DeadQuery) -> Resul
 /// A dead letter that a request names.
 struct Named {
     letters: DeadLetters,
+    stage: String,
     scope: String,
-    event: Sequence,
+    event: EventId,
     settlement: Option<Settlement>,
     /// Whether this particular dead letter was resent or dismissed. This ignores the dead letters that other
     /// stages created for the same event.
@@ -188,12 +193,32 @@ impl Named {
         let letters = dead_letters(hosted.pipeline.stream())?.ok_or_else(|| unknown(number))?;
         let found = hosted.settled.read(&letters, |settled| {
             letters.get(number, |letter| {
-                let (scope, event) = (scope(letter), letter.event.sequence);
+                let (stage, scope, event) = (letter.consumer.to_owned(), scope(letter), EventId::of(letter));
                 let (settlement, own_settlement) = (settled.find(letter), settled.find_own(letter));
-                Self { letters: letters.clone(), scope, event, settlement, own_settlement }
+                Self { letters: letters.clone(), stage, scope, event, settlement, own_settlement }
             })
         });
         found.map_err(unreadable)??.ok_or_else(|| unknown(number))
+    }
+
+    /// Returns the sequence with which the event was resent or retried, unless a truncation or a failover has
+    /// removed the resent event since.
+    fn sent(&self, stream: &Stream, settlement: Option<Settlement>) -> Option<Sequence> {
+        let Some(Settlement::Sent(sent)) = settlement else { return None };
+        if sent == self.event.sequence {
+            return Some(sent);
+        }
+        // The ids of earlier versions may lack the time, or the whole event.
+        let is_own = |id: &str| {
+            let event = id.rsplit_once("/event-").and_then(|(_, event)| event.split('@').next());
+            id.starts_with("dead/") && event.is_none_or(|event| event.parse() == Ok(self.event.sequence))
+        };
+        let is_lost = match stream.consumer(Start::At(sent)).try_next() {
+            Ok(event) => !event.and_then(|event| event.id()).is_some_and(is_own),
+            // Retention has removed the event.
+            Err(_) => false,
+        };
+        (!is_lost).then_some(sent)
     }
 
     fn settle(&self, hosted: &Hosted, scopes: &[&str], settlement: Settlement) -> Result<(), Failure> {
@@ -215,7 +240,8 @@ fn unreadable(error: std::io::Error) -> Failure {
 /// Publish a dead letter's event again
 ///
 /// The event gets a new sequence, and passes through all stages. A request body replaces its data. The
-/// request is idempotent: the event is published only once.
+/// request is idempotent: the event is published only once. Every group gets the new event, so retry a
+/// group's dead letter instead.
 #[utoipa::path(
     post,
     path = "/api/v1/disruptor/{pipeline}/dead/{number}",
@@ -241,15 +267,15 @@ pub(super) async fn resend(
         let answer = |sequence, duplicate| build!(Published { sequence, events: 1, duplicate });
         let named = Named::find(&hosted, number)?;
         let settlement = if body.is_empty() { named.settlement } else { named.own_settlement };
-        if let Some(Settlement::Sent(sequence)) = settlement {
+        let stream = hosted.pipeline.stream();
+        if let Some(sequence) = named.sent(stream, settlement) {
             return wait_for_notes(&hosted).map(|()| answer(sequence, true));
         }
-        let stream = hosted.pipeline.stream();
         let receipt = named.letters.get(number, |letter| {
             if body.is_empty() {
                 // Several stages may have dead-lettered the same event. Derive the id from the event, so that
                 // it is published only once even if those dead letters are resent concurrently.
-                let id = format!("dead/event-{}", named.event);
+                let id = format!("dead/event-{}@{:x}", named.event.sequence, named.event.time);
                 return Ok(stream.publisher().publish(letter.event.message().id(&id))?);
             }
             if let Err(error) = serde_json::from_slice::<IgnoredAny>(&body) {
@@ -269,6 +295,64 @@ pub(super) async fn resend(
         wait_for_notes(&hosted).map(|()| answer(sequence, !receipt.is_new()))
     };
     Ok(json(StatusCode::OK, &blocking(publish).await??))
+}
+
+/// Retry a group's dead letter in that group alone
+///
+/// The group delivers the event again, with its original sequence and with new attempts. Nothing is
+/// published, so stages, readers and other groups don't see the event twice. The request is idempotent.
+#[utoipa::path(
+    post,
+    path = "/api/v1/disruptor/{pipeline}/dead/{number}/retry",
+    operation_id = "retry_dead_letter",
+    tag = "events",
+    params(
+        ("pipeline" = String, Path, description = "The name of the pipeline"),
+        ("number" = i64, Path, description = "The number of the dead letter", minimum = 0),
+    ),
+    responses(
+        (status = 200, description = "The group will deliver the event", body = Published),
+        OtherResponses,
+    ),
+)]
+pub(super) async fn retry(
+    State(app): State<Shared>,
+    Path((pipeline, number)): Path<(String, Sequence)>,
+    Payload(body): Payload,
+) -> Result<Response, Failure> {
+    let hosted = find_writable(&app, &pipeline)?;
+    expect_empty(&body, "no body, or resend the dead letter to change its data")?;
+    let reopen = move |hosted: &Hosted| {
+        let (named, stream) = (Named::find(hosted, number)?, hosted.pipeline.stream());
+        let conflict = |detail: String| Failure::new(StatusCode::CONFLICT, detail);
+        let Some(group) = named.stage.strip_prefix(GROUP_STAGE_PREFIX) else {
+            let detail =
+                format!("dead letter {number} belongs to the stage `{}`, not to a group", named.stage);
+            return Err(conflict(detail).help("resend it instead"));
+        };
+        let sent = named.sent(stream, named.settlement);
+        if sent.is_none() {
+            let group =
+                find_group(stream, group).map_err(|it| it.help("create it, or resend the dead letter"))?;
+            group.retry(number).map_err(|error| match error {
+                GroupError::Invalid { reason } => conflict(reason),
+                error => error.into(),
+            })?;
+        }
+        Ok((named, sent))
+    };
+    // The dead letter is settled only once the group's change is replicated, so a failover can't lose the
+    // event.
+    let (named, sent) = change(&app, Arc::clone(&hosted), reopen).await?;
+    let sequence = sent.unwrap_or(named.event.sequence);
+    let settle = move || {
+        if sent.is_none() {
+            named.settle(&hosted, &[&named.scope], Settlement::Sent(sequence))?;
+        }
+        wait_for_notes(&hosted)
+    };
+    blocking(settle).await??;
+    Ok(json(StatusCode::OK, &build!(Published { sequence, events: 1, duplicate: sent.is_some() })))
 }
 
 /// Dismiss a dead letter

@@ -230,6 +230,7 @@ routes! {
     get "/api/v1/agents" => agents::list_agents [Read, Server],
     post "/api/v1/agents/{agent}/restart" => agents::restart_agent [Admin, Server],
     post "/api/v1/disruptor/{pipeline}/dead/{number}" => dead::resend [Admin, Pipeline],
+    post "/api/v1/disruptor/{pipeline}/dead/{number}/retry" => dead::retry [Admin, Pipeline],
     delete "/api/v1/disruptor/{pipeline}/dead/{number}" => dead::dismiss [Admin, Pipeline],
     get "/api/v1/backup" => backup::list_backup_sources [Admin, Server],
     get "/api/v1/backup/{pipeline}/state" => backup::export_state [Admin, Server],

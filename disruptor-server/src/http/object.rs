@@ -21,3 +21,12 @@ pub(super) fn parse<T: DeserializeOwned>(body: &[u8], example: &str) -> Result<T
         },
     )
 }
+
+/// Rejects a body that would be ignored. Many clients send `{}` with every request, so that is accepted.
+pub(super) fn expect_empty(body: &[u8], example: &str) -> Result<(), Failure> {
+    #[derive(serde::Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct NoFields {}
+
+    parse::<NoFields>(body, example).map(drop)
+}

@@ -5,7 +5,17 @@ use disruptor_engine::{GroupInfo, Stream};
 
 pub(crate) fn status(info: GroupInfo) -> GroupStatus {
     let GroupInfo {
-        name, options, position, lag, waiting, pending, waiting_workers, counts, problem, ..
+        name,
+        options,
+        position,
+        lag,
+        waiting,
+        is_blocked,
+        pending,
+        waiting_workers,
+        counts,
+        problem,
+        ..
     } = info;
     build!(GroupStatus {
         name,
@@ -16,6 +26,7 @@ pub(crate) fn status(info: GroupInfo) -> GroupStatus {
         position: position.unsigned_abs(),
         lag,
         waiting,
+        blocked: is_blocked,
         pending,
         waiting_workers,
         acknowledged: counts.acknowledged,

@@ -188,6 +188,14 @@ impl Pipeline {
         let policy = kinds.idle.clone().filter(|_| definition.service.is_none());
         let options = policy.into_iter().fold(options, Options::idle);
         let stream = options.open(directory.join(STREAM)).map_err(|error| failed(&error))?;
+        let rolled_back = stream.rolled_back();
+        if !rolled_back.is_empty() {
+            let (name, end, names) = (&definition.name, stream.committed(), rolled_back.join(", "));
+            crate::util::log(format_args!(
+                "pipeline `{name}`: its journal ends before event {end}, so these consumers were rolled \
+                 back: {names}"
+            ));
+        }
         let pipeline = Self::assemble(directory, (definition, plan), stored, kinds, stream)?;
         pipeline.resume();
         Ok(pipeline)

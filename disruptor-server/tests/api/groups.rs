@@ -47,7 +47,7 @@ fn workers_acknowledge_return_and_reject_events_and_a_restart_keeps_their_progre
         work(at, "reject", &json!({"sequences": [1], "reason": "no <account>"}));
         work(at, "extend", &json!({"sequences": [2], "ack_wait": "1 ms"}));
         assert_eq!(field(&pull(at, "wait=300"), "attempt"), json!([2, 1]));
-        work(at, "nack", &json!({"sequences": [2, 3], "reason": "timeout"}));
+        work(at, "nack", &json!({"sequences": [2, 3], "delay": "0 s", "reason": "timeout"}));
         server.stop(LONG).expect("nobody is busy");
 
         let server = start(scratch.path());
@@ -73,6 +73,28 @@ fn workers_acknowledge_return_and_reject_events_and_a_restart_keeps_their_progre
 }
 
 #[test]
+fn a_dead_letter_is_retried_once_and_in_its_group_alone() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let server = start(scratch.path());
+    let at = server.address();
+    request(at, "POST", "/events", "5").expect(200);
+    request(at, "PUT", "/groups/work", r#"{"ack_wait": "1 h"}"#).expect(201);
+    request(at, "PUT", "/groups/other", r#"{"start": "new"}"#).expect(201);
+    let retry = |number: u8| request(at, "POST", &format!("/dead/{number}/retry"), "").expect(200).json();
+    for number in 0..2 {
+        assert_eq!(field(&pull(at, ""), "data"), json!([5]));
+        work(at, "reject", &json!({"sequences": [0]}));
+        assert_eq!(field(&request(at, "GET", "/dead", "").lines(), "number"), json!([number]));
+        assert_eq!(retry(number), json!({"sequence": 0, "events": 1}));
+    }
+    work(at, "ack", &json!({"sequences": field(&pull(at, ""), "sequence")}));
+    assert!(retry(1)["duplicate"] == true && pull(at, "").is_empty());
+    assert_eq!(request(at, "GET", "/events", "").lines().len(), 1);
+    assert_eq!(request(at, "GET", "/groups/other", "").json()["lag"], 0);
+    server.stop(LONG).expect("nobody is busy");
+}
+
+#[test]
 fn a_group_follows_a_stage_through_its_filters_and_maps_and_reports_when_the_stage_is_gone() {
     within("a group follows a stage", || {
         let scratch = tempfile::tempdir().expect("a directory");
@@ -92,7 +114,7 @@ fn a_group_follows_a_stage_through_its_filters_and_maps_and_reports_when_the_sta
         let mut broken = definition;
         broken["stages"]["wrap"]["map"] = json!("if . == 999 then error(\"no\") else . end");
         request(at, "PUT", "", &broken.to_string()).expect(200);
-        work(at, "nack", &json!({"sequences": [999, 1999]}));
+        work(at, "nack", &json!({"sequences": [999, 1999], "delay": "0 s"}));
         assert_eq!(field(&pull(at, ""), "data"), json!([1999]));
         let dead = request(at, "GET", "/dead", "").lines();
         assert!(dead.len() == 1 && dead[0]["reason"].to_string().contains("`wrap` failed"), "{dead:?}");
@@ -158,6 +180,9 @@ fn large_events_come_in_several_responses_and_wrong_requests_name_their_cause() 
         ("POST", "/groups/b/pull", "", 404, r#""known":["work"]"#),
         ("POST", "/groups/work/pull?max=0", "", 400, "`max`"),
         ("POST", "/groups/work/pull?wait=301", "", 400, "300 seconds"),
+        ("POST", "/groups/work/pull", r#"{"max": 1}"#, 400, "in the query"),
+        ("POST", "/dead/0/retry", r#"{"quantity": 5}"#, 400, "resend"),
+        ("POST", "/dead/0/retry", "", 404, "no dead letter 0"),
         ("POST", "/groups/work/ack", "[1, 2]", 400, "is an array"),
         ("POST", "/groups/work/ack", "", 400, "`sequences`"),
         ("POST", "/groups/work/nack", r#"{"sequences": [], "delay": "8 days"}"#, 400, "7 days"),

@@ -1,5 +1,6 @@
 //! Several dead letters for one event.
 
+use disruptor_journal::tools::Truncation;
 use testkit::{LONG, until, within};
 
 use crate::client::{call, curl, get, start};
@@ -24,6 +25,7 @@ fn an_event_that_several_stages_gave_up_on_is_resent_once_unless_its_data_change
         let again = resend(1, "");
         assert_eq!((again["sequence"].as_i64(), again["duplicate"].as_bool()), (Some(1), Some(true)));
         assert_eq!(resend(1, "6")["sequence"], 2);
+        assert!(post("/twice/dead/0/retry", "").expect(409).text().contains("not to a group"));
         server.stop(LONG).expect("nobody is busy");
     });
 }
@@ -48,6 +50,33 @@ fn a_stage_that_is_added_again_and_fails_differently_opens_a_new_letter() {
             request("PUT", "", r#"{"name": "orders"}"#).expect(200);
         }
         assert!(request("GET", "/dead", "").lines().is_empty());
+        server.stop(LONG).expect("nobody is busy");
+    });
+}
+
+#[test]
+fn a_letter_whose_resent_event_was_lost_can_be_resent_again() {
+    within("a lost event is resent again", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let request = |server: &disruptor_server::Server, method: &str, path: &str, body: &str| {
+            call(server.address(), &format!("{method} /api/v1/disruptor/orders{path}"), &[], body.as_bytes())
+        };
+        let server = start(scratch.path());
+        request(&server, "POST", "/events", "5").expect(200);
+        request(&server, "PUT", "/groups/work", "").expect(201);
+        request(&server, "POST", "/groups/work/pull", "").expect(200);
+        request(&server, "POST", "/groups/work/reject", r#"{"sequences": [0]}"#).expect(200);
+        assert_eq!(request(&server, "POST", "/dead/0", "").json()["sequence"], 1);
+        server.stop(LONG).expect("nobody is busy");
+        let journal = scratch.path().join("orders/stream/journal");
+        Truncation::plan(&journal, Some(1)).and_then(Truncation::apply).expect("truncated");
+
+        let server = start(scratch.path());
+        request(&server, "POST", "/events", "6").expect(200);
+        for _ in 0..2 {
+            assert_eq!(request(&server, "POST", "/dead/0", "").json()["sequence"], 2);
+        }
+        assert_eq!(request(&server, "GET", "/events?bare=true", "").lines(), [5, 6, 5]);
         server.stop(LONG).expect("nobody is busy");
     });
 }

@@ -71,6 +71,9 @@ describe("managing", { concurrency: 3 }, () => {
       await server.send("POST", `${BILLING}/pull?max=1&wait=60`);
       await tab.until("#group-rows td", (cells) => cells.slice(2, 5).join() === "2,1,1");
       await tab.see("#dead summary", "group:billing<b>no</b> card");
+      await tab.click("#dead summary");
+      await tab.click("#dead button", "Retry in this group");
+      await tab.see("#dead-result", "Event 3 was retried in group:billing.");
 
       await tab.click("#group-create");
       await tab.page.keyboard.type("billing\n");

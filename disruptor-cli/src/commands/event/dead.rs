@@ -1,6 +1,8 @@
-//! `disruptor event dead`, `resend` and `dismiss`: dead letters.
+//! `disruptor event dead`, `retry`, `resend` and `dismiss`: dead letters.
 
 use clap::Args;
+use disruptor_client::api::Published;
+use disruptor_engine::GROUP_STAGE_PREFIX;
 use serde_json::json;
 use serde_json::value::RawValue;
 
@@ -45,10 +47,68 @@ impl Dismiss {
     }
 }
 
+/// Retry the dead letters of groups, each in its own group
+///
+/// The group delivers the event again, with its original sequence. Nothing is published, so stages, readers
+/// and other groups don't see the event twice.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  disruptor event retry orders 0 1
+  disruptor event retry orders --all --group billing")]
+pub(crate) struct Retry {
+    /// The pipeline's name
+    pipeline: String,
+    /// The numbers that `disruptor event dead` shows
+    #[arg(required_unless_present = "all")]
+    numbers: Vec<u64>,
+    /// Retry the dead letters of all groups
+    #[arg(long, conflicts_with = "numbers")]
+    all: bool,
+    /// With `--all`, retry only this group's dead letters
+    #[arg(long, requires = "all", conflicts_with = "numbers")]
+    group: Option<String>,
+}
+
+impl Retry {
+    pub(super) fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
+        let (pipeline, mut numbers) = (client.pipeline(&self.pipeline), self.numbers);
+        if self.all {
+            let mut letters = pipeline.dead_letters();
+            if let Some(group) = self.group {
+                // A misspelled group would otherwise look like a group without dead letters.
+                letters = letters.stage(pipeline.group(group).status()?.stage_name());
+            }
+            for letter in letters {
+                let letter = letter?;
+                numbers.extend(letter.stage.starts_with(GROUP_STAGE_PREFIX).then_some(letter.number));
+            }
+        }
+        send_each(numbers, format, |number| pipeline.retry(number))
+    }
+}
+
+/// Retries or resends each dead letter, and shows the sequences of their events.
+fn send_each(
+    numbers: Vec<u64>,
+    format: Format,
+    send: impl Fn(u64) -> Result<Published, disruptor_client::Error>,
+) -> Result<(), Failure> {
+    let mut sent = vec![];
+    for number in numbers {
+        let published = send(number)?;
+        let mut row = json!({"number": number, "sequence": published.sequence});
+        if published.duplicate {
+            row["duplicate"] = true.into();
+        }
+        sent.push(row);
+    }
+    show(format, &sent.into(), &["number", "sequence", "duplicate"])
+}
+
 /// Republish dead letters
 ///
-/// Each event gets a new sequence, and passes through all stages again. Repeating the command publishes no
-/// duplicates.
+/// Each event gets a new sequence, and reaches all stages and groups again. Repeating the command publishes
+/// no duplicates. For the dead letters of a group, prefer `disruptor event retry`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   disruptor event resend orders 0 1
@@ -119,18 +179,9 @@ impl Resend {
             Failure::usage(format!("the data isn't JSON: {error}"))
                 .help("wrap it in single quotes: '{\"quantity\": 5}'")
         })?;
-        let mut sent = vec![];
-        for number in numbers {
-            let published = match &data {
-                Some(data) => pipeline.resend_with(number, data)?,
-                None => pipeline.resend(number)?,
-            };
-            let mut row = json!({"number": number, "sequence": published.sequence});
-            if published.duplicate {
-                row["duplicate"] = true.into();
-            }
-            sent.push(row);
-        }
-        show(format, &sent.into(), &["number", "sequence", "duplicate"])
+        send_each(numbers, format, |number| match &data {
+            Some(data) => pipeline.resend_with(number, data),
+            None => pipeline.resend(number),
+        })
     }
 }

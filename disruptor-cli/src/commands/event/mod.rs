@@ -20,6 +20,7 @@ pub(crate) enum Event {
     Read(read::Read),
     Tap(read::Tap),
     Dead(dead::Dead),
+    Retry(dead::Retry),
     Resend(dead::Resend),
     Dismiss(dead::Dismiss),
 }
@@ -32,6 +33,7 @@ impl Event {
             Self::Generate(generate) => generate.run(&client::connect(shared)?, shared.output),
             Self::Read(read) => read.run(shared),
             Self::Dead(dead) => dead.run(&client::connect(shared)?, shared.output),
+            Self::Retry(retry) => retry.run(&client::connect(shared)?, shared.output),
             Self::Resend(resend) => resend.run(&client::connect(shared)?, shared.output),
             Self::Dismiss(dismiss) => dismiss.run(&client::connect(shared)?),
             Self::Tap(tap) => tap.into_read().run(shared),

@@ -58,7 +58,7 @@ impl From<GroupError> for Failure {
     }
 }
 
-fn find_group(stream: &Stream, name: &str) -> Result<Group, Failure> {
+pub(super) fn find_group(stream: &Stream, name: &str) -> Result<Group, Failure> {
     stream.group(name).map_err(|error| match error {
         GroupError::Unknown { .. } => {
             let names = stream.groups().into_iter().map(|group| group.name).take(MAX_LISTED_NAMES);
@@ -69,14 +69,14 @@ fn find_group(stream: &Stream, name: &str) -> Result<Group, Failure> {
 }
 
 /// Returns a pipeline whose groups this server may change.
-fn find_writable(app: &App, name: &str) -> Result<Arc<Hosted>, Failure> {
+pub(super) fn find_writable(app: &App, name: &str) -> Result<Arc<Hosted>, Failure> {
     let hosted = find_led(app, name)?;
     // The groups of a service's outputs run on the service's leader.
     if hosted.pipeline.runs_stages() { Ok(hosted) } else { Err(PublishError::Standby.into()) }
 }
 
 /// Runs a change of a pipeline's groups on a thread that may block. The change is replicated when this returns.
-async fn change<T: Send + 'static>(
+pub(super) async fn change<T: Send + 'static>(
     app: &Shared,
     hosted: Arc<Hosted>,
     change: impl FnOnce(&Hosted) -> Result<T, Failure> + Send + 'static,

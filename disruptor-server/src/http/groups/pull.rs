@@ -20,8 +20,9 @@ use super::{Names, change, find_group, find_writable};
 use crate::http::body::{refuse, with_reservation};
 use crate::http::connection::Connection;
 use crate::http::forward::Caller;
+use crate::http::object::expect_empty;
 use crate::http::problem::{Failure, OtherResponses};
-use crate::http::{Count, Path, Query, Shared};
+use crate::http::{Count, Path, Payload, Query, Shared};
 use crate::lines::{Frame, Writer};
 use crate::pipelines::Hosted;
 use crate::services::is_log;
@@ -195,7 +196,10 @@ pub(in crate::http) async fn pull_events(
     Query(query): Query<PullQuery>,
     Extension(caller): Extension<Caller>,
     Extension(connection): Extension<Connection>,
+    Payload(body): Payload,
 ) -> Result<Response, Failure> {
+    expect_empty(&body, "no body, and pass `max` and `wait` in the query, as in `pull?max=20&wait=2`")?;
+    drop(body);
     let (max, wait) = query.parse()?;
     let (deadline, mut stops) = (Instant::now() + wait, app.stops());
     loop {

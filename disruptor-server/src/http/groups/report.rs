@@ -89,8 +89,12 @@ pub(in crate::http) async fn nack_events(
     Payload(body): Payload,
 ) -> Result<Response, Failure> {
     let Nack { sequences, lease, delay, reason, .. } = parse(&body, EXAMPLE)?;
-    let (delay, reason) = (delay.unwrap_or_default().0, reason.unwrap_or("a worker returned it".to_owned()));
-    report(&app, names, sequences, Box::new(move |group, all| group.nack(all, lease, delay, &reason))).await
+    let reason = reason.unwrap_or("a worker returned it".to_owned());
+    let nack = move |group: &Group, all: &[Sequence]| match delay {
+        Some(delay) => group.nack(all, lease, delay.0, &reason),
+        None => group.nack_with_backoff(all, lease, &reason),
+    };
+    report(&app, names, sequences, Box::new(nack)).await
 }
 
 /// Turn events into dead letters, without another attempt

@@ -51,6 +51,12 @@ pub(super) fn judge(
             format!("The group {name} has to deliver many events again"),
             "Check the workers' logs. If the workers are slow, raise `ack_wait`, or pull smaller batches.",
         ),
+        _ if *pending == 0 && group.blocked => (
+            AlertKind::NoProgress,
+            format!("The group {name} is blocked by events that wait for a retry, and is {behind} behind"),
+            "Acknowledge or reject the events that workers have returned, beginning at the group's \
+             `position`. Or raise `max_pending`, so that other events can pass.",
+        ),
         _ if *pending == 0 => (
             AlertKind::NoProgress,
             format!("No worker is pulling from the group {name}, which is {behind} behind"),
@@ -77,13 +83,16 @@ mod tests {
 
     use super::*;
 
-    fn after(seconds: u64, at: impl Fn(u64) -> GroupStatus) -> Option<(AlertKind, AlertLevel)> {
+    fn find(seconds: u64, at: impl Fn(u64) -> GroupStatus) -> Option<Finding> {
         let at = |second| build!(GroupStatus { ack_wait: TimeSpan(Duration::from_secs(30)), ..at(second) });
         let start = Instant::now();
         let mut tracker = Tracker::new(reading(&at(0)), start);
         (1..=seconds).for_each(|it| tracker.record(reading(&at(it)), start + Duration::from_secs(it)));
-        let finding = judge(&at(seconds), &tracker, &limits(&at(seconds)), SystemTime::now())?;
-        Some((finding.alert.kind, finding.alert.level))
+        judge(&at(seconds), &tracker, &limits(&at(seconds)), SystemTime::now())
+    }
+
+    fn after(seconds: u64, at: impl Fn(u64) -> GroupStatus) -> Option<(AlertKind, AlertLevel)> {
+        find(seconds, at).map(|finding| (finding.alert.kind, finding.alert.level))
     }
 
     #[test]
@@ -94,6 +103,8 @@ mod tests {
         assert_eq!(after(630, abandoned), Some((AlertKind::NoProgress, AlertLevel::Critical)));
         assert_eq!(after(630, |_| build!(GroupStatus { lag: 5 })), None, "it waits for its stage");
         assert_eq!(after(630, |it| build!(GroupStatus { lag: 5, waiting: 5, acknowledged: it * 9 })), None);
+        let blocked = find(60, |_| build!(GroupStatus { lag: 9, waiting: 5, blocked: true }));
+        assert!(blocked.is_some_and(|it| it.alert.text.contains("is blocked")));
         let slow = |it| build!(GroupStatus { lag: 900, waiting: 900, acknowledged: it });
         assert_eq!(after(40, slow), Some((AlertKind::Backlog, AlertLevel::Warning)));
         let failing = |it| build!(GroupStatus { acknowledged: it, redeliveries: it * 9 });
