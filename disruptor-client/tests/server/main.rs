@@ -2,6 +2,7 @@
 //! token.
 
 mod backup;
+mod history;
 mod released;
 mod routes;
 
