@@ -71,8 +71,9 @@ pub enum Error {
     /// Too few replicas are responding, so events can't be acknowledged or the replica with the longest
     /// history can't be determined.
     #[error(
-        "too few replicas respond; check that the servers {} are running and can reach NATS. If they are \
-         permanently lost, run `disruptor cluster resolve {pipeline}` on the server with the most events",
+        "too few replicas respond; check that the servers {} are running, can reach NATS and still have \
+         their data. If they are permanently lost, run `disruptor cluster resolve {pipeline}` on the server \
+         with the most events",
         missing.join(", ")
     )]
     NoQuorum {
@@ -155,9 +156,12 @@ pub enum Error {
     Thread(std::io::Error),
 }
 
-/// Names the owner of a saved state. A service stores its snapshots as notes, whose names users don't know.
+/// A service stores its snapshots as the saved states of consumers with this prefix.
+pub(crate) const SNAPSHOT_NOTE_PREFIX: &str = "_note-snapshot-";
+
+/// Names the owner of a saved state. Users don't know the names of a service's snapshots.
 fn describe_owner(consumer: &str) -> String {
-    match consumer.starts_with("_note-snapshot-") {
+    match consumer.starts_with(SNAPSHOT_NOTE_PREFIX) {
         true => "the service".to_owned(),
         false => format!("consumer `{consumer}`"),
     }

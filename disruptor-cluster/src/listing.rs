@@ -25,6 +25,10 @@ pub struct Listing {
     /// Whether a node has seen an event of this pipeline.
     #[serde(default)]
     pub has_events: bool,
+    /// The [fingerprints](crate::membership::Secret::fingerprint) of the secrets of the nodes that have a
+    /// replica. They tell apart clusters that have the same name. Earlier releases don't record them.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub fingerprints: BTreeSet<String>,
 }
 
 impl Listing {
@@ -38,7 +42,8 @@ impl Listing {
     /// the pipeline is assumed to have events.
     #[must_use]
     pub fn of_replica(id: u64, definition: &str) -> Self {
-        Self { id, definition: definition.to_owned(), changed_micros: 0, has_events: true }
+        let (definition, fingerprints) = (definition.to_owned(), BTreeSet::new());
+        Self { id, definition, changed_micros: 0, has_events: true, fingerprints }
     }
 
     /// Returns the listing with a newer definition.
@@ -46,7 +51,7 @@ impl Listing {
     pub fn changed_to(&self, definition: &str) -> Self {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let changed_micros = (now.as_micros() as u64).max(self.changed_micros.saturating_add(1));
-        Self { definition: definition.to_owned(), changed_micros, ..*self }
+        Self { definition: definition.to_owned(), changed_micros, ..self.clone() }
     }
 }
 

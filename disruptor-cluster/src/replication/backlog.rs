@@ -8,6 +8,7 @@ use disruptor_engine::{HOLD_PREFIX, Sequence};
 use super::record::{Extension, Record, StatePart};
 use super::snapshot::Letters;
 use crate::Error;
+use crate::error::SNAPSHOT_NOTE_PREFIX;
 
 /// The maximum size of a consumer's progress, excluding its name and outcomes.
 const MAX_PROGRESS_BYTES: usize = 32;
@@ -33,8 +34,10 @@ impl Backlog {
 
     /// Queues new changes as records of at most about `size` bytes. `keep` is the log's retention in bytes.
     pub(super) fn gather(&mut self, source: &mut Source, size: usize, keep: u64) -> Result<(), Error> {
-        let removed = source.removed_consumers().into_iter();
-        self.queue().extend(removed.map(|consumer| Record::Extension(Extension::Removed(consumer))));
+        for consumer in source.removed_consumers() {
+            self.too_large.remove(&consumer);
+            self.queue().push_back(Record::Extension(Extension::Removed(consumer)));
+        }
         // Read the states, then the positions, then the dead letters, and queue them in the opposite order.
         // Each later read covers at least as many events as the earlier ones, which gives two guarantees.
         // First, a consumer's state in the log is never ahead of its position. Second, a position never
@@ -148,6 +151,13 @@ impl Backlog {
             other => vec![other],
         };
         smaller.into_iter().rev().for_each(|record| self.records.push_front(record));
+    }
+
+    /// Whether a group or a note is too large for the log. Its changes must then not be acknowledged. A
+    /// service's snapshot is the exception, because a standby can compute it from the events.
+    pub(super) fn lacks_note(&self) -> bool {
+        let is_note = |name: &String| name.starts_with("_group-") || name.starts_with("_note-");
+        self.too_large.keys().any(|name| is_note(name) && !name.starts_with(SNAPSHOT_NOTE_PREFIX))
     }
 
     /// Returns why a state isn't replicated.

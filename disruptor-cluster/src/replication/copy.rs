@@ -8,7 +8,7 @@ use super::place::Place;
 use super::record::{Extension, Leader, Record, StatePart, fill};
 use super::snapshot::Snapshot;
 use super::stamp::Stamp;
-use super::term::History;
+use super::term::{History, Term};
 use crate::Error;
 
 /// A standby's stream, with its position in the log.
@@ -44,9 +44,10 @@ impl<'a> StreamCopy<'a> {
     ) -> Result<Self, Error> {
         let replica = Replica::new(stream)?;
         // The replica has fewer events than its checkpoint says, which happens if a truncation was
-        // interrupted. It must catch up from the leader.
+        // interrupted, or an operator has truncated it. It must catch up from the leader.
         if replica.next_sequence() < place.next {
             (place.next, place.needs_snapshot) = (replica.next_sequence(), true);
+            place.forget_rank();
         }
         // A stream that has events but has never had a leader was local until now. Its events aren't in the
         // log, so it also needs a snapshot.
@@ -55,8 +56,10 @@ impl<'a> StreamCopy<'a> {
         Ok(Self { stream, source, replica, place, is_quorum, snapshot: None, parts, batch })
     }
 
-    pub(super) fn history(&self) -> History {
-        History { ballot: self.place.rank(), end: self.replica.next_sequence() }
+    /// Whether the term's leader had everything that this replica has.
+    pub(super) fn is_admitted_by(&self, term: &Term) -> bool {
+        let history = History { ballot: self.place.rank(), end: self.replica.next_sequence() };
+        term.admits(history, self.place.record())
     }
 
     /// Returns the sequence below which all events are known to be acknowledged. These events must be kept.
@@ -91,7 +94,7 @@ impl<'a> StreamCopy<'a> {
     fn check_leader(&self, leader: &Leader, stamp: &Stamp, is_own: bool) -> Taken {
         let end = match stamp.term() {
             Some(term) if term.id == self.place.term_id() => return Taken::Yes,
-            Some(term) if term.is_rebuild || self.is_quorum && !term.admits(self.history()) => {
+            Some(term) if term.is_rebuild || self.is_quorum && !self.is_admitted_by(&term) => {
                 return Taken::Foreign;
             }
             Some(term) => term.basis.end,

@@ -1,5 +1,6 @@
 //! Before a node claims leadership in the log, it polls the other replicas for their histories.
 
+use std::cmp::Ordering;
 use std::time::Duration;
 
 use disruptor_engine::Sequence;
@@ -7,8 +8,10 @@ use futures_util::StreamExt;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
+use super::roster::Roster;
+use super::stamp::Stamp;
 use super::talk::{self, Talk};
-use super::term::{Ballot, History, MIN_QUORUM_VOTERS, majority};
+use super::term::{Ballot, Divergence, History, MIN_QUORUM_VOTERS, majority};
 
 /// A replica's response to a poll.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,9 +25,27 @@ pub(super) struct Standing {
     pub(super) can_lead: bool,
     /// Whether the log continues this replica's history.
     pub(super) is_attached: bool,
+    /// This and the following fields are encoded as a second value, which earlier versions don't send.
+    #[serde(skip)]
+    pub(super) instance: Option<u64>,
+    /// Its [last record](super::place::Place::record).
+    #[serde(skip)]
+    pub(super) record: Option<u64>,
+    #[serde(skip)]
+    pub(super) divergence: Option<Divergence>,
 }
 
 impl Standing {
+    fn encode(&self) -> Vec<u8> {
+        talk::encode(&(self, self.instance, self.record, &self.divergence))
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let (standing, rest) = talk::decode_both(bytes)?;
+        let (instance, record, divergence) = rest.unwrap_or_default();
+        Some(Self { instance, record, divergence, ..standing })
+    }
+
     pub(super) fn end(&self) -> Sequence {
         self.history.end
     }
@@ -38,7 +59,9 @@ impl Standing {
 #[derive(Debug)]
 pub(super) struct Candidate {
     pub(super) own: Standing,
-    pub(super) voters: Vec<String>,
+    pub(super) voters: Roster,
+    /// Whether this replica is in the middle of a snapshot, and so has events without the notes between them.
+    pub(super) needs_snapshot: bool,
     /// A node whose process has exited. The poll doesn't wait for that node's response.
     pub(super) exited: Option<String>,
     pub(super) is_quorum: bool,
@@ -71,7 +94,7 @@ impl Candidate {
             while !self.is_decided(&responses) {
                 // NATS itself responds, with a status, if nobody listens.
                 let message = inbox.next().await.filter(|message| message.status.is_none())?;
-                responses.extend(talk::decode(&message).filter(|it: &Standing| it.node != self.own.node));
+                responses.extend(Standing::decode(&message.payload).filter(|it| it.node != self.own.node));
             }
             Some(())
         };
@@ -90,13 +113,13 @@ impl Candidate {
         // end the poll early.
         let is_informed = self.own.is_attached && !self.own.is_blank();
         is_informed
-            && (self.voters.iter().all(is_settled)
+            && (self.voters.names.iter().all(is_settled)
                 || self.has_quorum() && self.judge(responses) == Verdict::Stand)
     }
 
     pub(super) fn judge(&self, responses: &[Standing]) -> Verdict {
         let own = &self.own;
-        let is_better = |it: &Standing| (it.history, it.is_attached) > (own.history, own.is_attached);
+        let is_better = |it: &Standing| self.compare(it).then(it.is_attached.cmp(&own.is_attached)).is_gt();
         let has_better = responses.iter().any(|it| it.can_lead && is_better(it));
         let is_overruled = responses.iter().any(|it| it.ballot.generation > own.ballot.generation);
         if is_overruled
@@ -110,11 +133,16 @@ impl Candidate {
             (false, true) => 0,
             (false, false) => self.voters.len(),
         };
-        let agrees = |node: &&String| {
-            **node == own.node || responses.iter().any(|it| it.node == **node && it.history <= own.history)
+        let missing = self.missing(responses);
+        // A replica with a new name may be a stale clone of a voter that is down. Its vote therefore counts
+        // only if the log vouches for the candidate, or no voter is missing.
+        let is_doubtful = |voter: &&String| {
+            !own.is_attached
+                && !missing.is_empty()
+                && self.holder(voter, responses).is_some_and(|it| it.node != **voter)
         };
-        let missing: Vec<_> = self.voters.iter().filter(|node| !agrees(node)).cloned().collect();
-        if self.voters.len() - missing.len() >= needed {
+        let votes = self.voters.names.iter().filter(|voter| !missing.contains(voter) && !is_doubtful(voter));
+        if votes.count() >= needed {
             Verdict::Stand
         } else if has_better {
             Verdict::Defer
@@ -123,14 +151,69 @@ impl Candidate {
         }
     }
 
-    /// Returns the voters of the new term. With fewer than three voters, no quorum is required, and voters
-    /// that didn't respond to the poll are dropped.
-    pub(super) fn next_voters(&self, responses: &[Standing]) -> Vec<String> {
-        if self.voters.len() >= MIN_QUORUM_VOTERS {
-            return self.voters.clone();
+    /// Compares what another replica has with what the candidate has.
+    fn compare(&self, other: &Standing) -> Ordering {
+        let records =
+            other.record.zip(self.own.record).map_or(Ordering::Equal, |(theirs, own)| theirs.cmp(&own));
+        other.history.cmp(&self.own.history).then(records)
+    }
+
+    /// Returns the response of the replica that has this voter's vote.
+    fn holder<'a>(&'a self, voter: &str, responses: &'a [Standing]) -> Option<&'a Standing> {
+        let all = || responses.iter().chain([&self.own]);
+        let named = all().find(|it| it.node == voter && self.voters.has(voter, it.instance));
+        named.or_else(|| all().find(|it| self.voters.former_name(&it.node, it.instance) == Some(voter)))
+    }
+
+    /// Returns the voters that don't confirm that the candidate has all that they have acknowledged.
+    fn missing(&self, responses: &[Standing]) -> Vec<String> {
+        let agrees = |it: &Standing| {
+            // Every voter has caught up once, so a replica without a rank has lost its events since.
+            let has_forgotten = self.has_quorum() && it.history.ballot == Ballot::default();
+            let has_later_notes = self.needs_snapshot
+                && it.history.ballot == self.own.history.ballot
+                && it.record > self.own.record;
+            self.compare(it).is_le() && !has_forgotten && !has_later_notes
+        };
+        let is_missing = |voter: &&String| !self.holder(voter, responses).is_some_and(agrees);
+        self.voters.names.iter().filter(is_missing).cloned().collect()
+    }
+
+    /// Whether the log's last record shows that the stream has continued without the replicas in this poll.
+    /// `is_unread` says that the record comes after the candidate's last record.
+    pub(super) fn is_outrun(&self, responses: &[Standing], last: &Stamp, is_unread: bool) -> bool {
+        match last.generation.cmp(&self.own.ballot.generation) {
+            // An operator has resolved the stream in favor of another replica, so this replica's list of
+            // voters is obsolete.
+            Ordering::Greater => true,
+            Ordering::Less => false,
+            Ordering::Equal if last.commit.is_some_and(|commit| commit.next > self.own.end()) => true,
+            // With fewer than three voters, the others may have continued without a majority.
+            Ordering::Equal if self.voters.len() < MIN_QUORUM_VOTERS => is_unread,
+            // A voter whose disk was restored denies records that it has confirmed. Only the word of all
+            // voters proves that the unread records were never acknowledged.
+            Ordering::Equal => {
+                is_unread
+                    && last.commit.is_some_and(|it| it.has_majority)
+                    && !self.missing(responses).is_empty()
+            }
         }
-        let is_present = |node: &&String| responses.iter().any(|it| it.node == **node && it.is_attached);
-        self.voters.iter().filter(is_present).chain([&self.own.node]).cloned().collect()
+    }
+
+    /// Returns the voters of the new term, under their current names. With fewer than three voters, no quorum
+    /// is required, and voters that didn't respond to the poll are dropped.
+    pub(super) fn next_voters(&self, responses: &[Standing]) -> Roster {
+        let is_few = self.voters.len() < MIN_QUORUM_VOTERS;
+        let mut next = self.voters.clone();
+        for voter in &self.voters.names {
+            match self.holder(voter, responses).filter(|it| it.is_attached || !is_few) {
+                Some(it) if it.node != *voter => next = next.without(voter).with(&it.node, it.instance),
+                None if is_few => next = next.without(voter),
+                _ => {}
+            }
+        }
+        assert!(is_few || next.len() == self.voters.len(), "an election must not change the majority");
+        if is_few { next.with(&self.own.node, self.own.instance) } else { next }
     }
 }
 
@@ -142,7 +225,7 @@ pub(super) async fn respond(talk: Talk, mut standing: watch::Receiver<Standing>)
     let mut polls = talk.hear_polls().await.ok()?;
     loop {
         if let Some(to) = polls.next().await?.reply {
-            let response = talk::encode(&*standing.borrow());
+            let response = standing.borrow().encode();
             talk.respond(to, response.into()).await;
         }
     }
@@ -151,16 +234,30 @@ pub(super) async fn respond(talk: Talk, mut standing: watch::Receiver<Standing>)
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::replication::roster::of_letters;
+    use crate::replication::stamp::Commit;
 
     fn standing(node: &str, epoch: u64, end: Sequence) -> Standing {
         let ballot = Ballot { generation: 0, epoch };
         let history = History { ballot, end };
-        Standing { node: node.into(), ballot, epoch, history, can_lead: true, is_attached: true }
+        let (instance, record) = (node.chars().next().map(u64::from), Some(20));
+        let (node, divergence) = (node.into(), None);
+        Standing {
+            node,
+            ballot,
+            epoch,
+            history,
+            can_lead: true,
+            is_attached: true,
+            instance,
+            record,
+            divergence,
+        }
     }
 
     fn candidate(own: Standing, voters: &[&str]) -> Candidate {
-        let voters = voters.iter().map(|&node| node.to_owned()).collect();
-        Candidate { own, voters, exited: None, is_quorum: true, is_patient: false }
+        let voters = of_letters(&voters.concat());
+        Candidate { own, voters, needs_snapshot: false, exited: None, is_quorum: true, is_patient: false }
     }
 
     #[test]
@@ -191,10 +288,58 @@ mod tests {
     #[test]
     fn one_of_two_voters_goes_on_alone_only_while_the_log_vouches_for_it() {
         let b = candidate(standing("b", 2, 10), &["a", "b"]);
-        assert_eq!((b.judge(&[]), b.next_voters(&[])), (Verdict::Stand, vec!["b".into()]));
+        assert_eq!((b.judge(&[]), b.next_voters(&[])), (Verdict::Stand, of_letters("b")));
         let b = candidate(Standing { is_attached: false, ..b.own }, &["a", "b"]);
         assert_eq!(b.judge(&[]), Verdict::Missing(vec!["a".into()]));
         assert_eq!(b.judge(&[standing("a", 2, 9)]), Verdict::Stand);
+    }
+
+    #[test]
+    fn a_later_note_or_change_of_voters_outranks_the_same_events() {
+        let later = Standing { record: Some(21), ..standing("c", 2, 10) };
+        let d = candidate(standing("d", 2, 10), &["a", "b", "c", "d", "e"]);
+        assert_eq!(d.judge(&[standing("e", 2, 10), later.clone()]), Verdict::Defer);
+        let b = candidate(standing("b", 2, 11), &["a", "b", "c"]);
+        assert_eq!(b.judge(std::slice::from_ref(&later)), Verdict::Stand, "its last event follows the note");
+        let b = Candidate { needs_snapshot: true, ..b };
+        assert_eq!(b.judge(&[later]), Verdict::Missing(vec!["a".into(), "c".into()]));
+    }
+
+    #[test]
+    fn a_vote_stays_with_its_disk() {
+        let (b, missing) = (candidate(standing("b", 2, 10), &["a", "b", "c"]), vec!["a".into(), "c".into()]);
+        for emptied in [Standing { instance: Some(1), ..standing("c", 2, 10) }, standing("c", 0, 0)] {
+            assert_eq!(b.judge(&[emptied]), Verdict::Missing(missing.clone()));
+        }
+        let renamed = [Standing { node: "new".into(), ..standing("c", 2, 10) }];
+        assert_eq!(b.judge(&renamed), Verdict::Stand);
+        assert_eq!(b.next_voters(&renamed), of_letters("ab").with("new", Some('c'.into())));
+        let b = candidate(Standing { is_attached: false, ..b.own }, &["a", "b", "c"]);
+        let [renamed, a] =
+            [renamed[0].clone(), standing("a", 2, 10)].map(|it| Standing { is_attached: false, ..it });
+        assert_eq!(b.judge(std::slice::from_ref(&renamed)), Verdict::Missing(vec!["a".into()]));
+        assert_eq!(b.judge(&[renamed, a]), Verdict::Stand);
+    }
+
+    #[test]
+    fn unread_records_stop_a_majority_unless_nothing_in_them_can_be_acknowledged() {
+        let b = candidate(standing("b", 2, 10), &["a", "b", "c"]);
+        let all = [standing("a", 2, 10), standing("c", 2, 10)];
+        let last = |next, has_majority| Stamp::default().with_commit(Some(Commit { next, has_majority }));
+        assert!(b.is_outrun(&all, &last(11, false), true));
+        assert!(b.is_outrun(&all[1..], &last(10, true), true));
+        assert!(!b.is_outrun(&all, &last(10, true), true));
+        assert!(!b.is_outrun(&all[1..], &last(10, false), true));
+        assert!(!b.is_outrun(&all[1..], &last(10, true), false));
+    }
+
+    #[test]
+    fn a_response_of_an_earlier_version_votes_by_name() {
+        let c = standing("c", 2, 10);
+        assert_eq!(Standing::decode(&c.encode()), Some(c.clone()));
+        let earlier = Standing::decode(&talk::encode(&c)).expect("it is whole");
+        assert_eq!((earlier.instance, earlier.record), (None, None));
+        assert_eq!(candidate(standing("b", 2, 10), &["a", "b", "c"]).judge(&[earlier]), Verdict::Stand);
     }
 
     #[test]

@@ -13,7 +13,7 @@ use super::node::Next;
 use super::record::{Record, fill};
 use super::snapshot::{Letters, Snapshot, download};
 use super::talk::{Ask, Talk};
-use super::term::MIN_QUORUM_VOTERS;
+use super::term::{Divergence, MIN_QUORUM_VOTERS};
 use crate::Error;
 
 /// How many events are compared at each step of the search for the first difference.
@@ -27,13 +27,8 @@ pub(super) enum Step {
     Joined,
     /// The stream's files must be modified first.
     After(Next),
-    /// Starting at this sequence, the events of this term's leader differ from the acknowledged events on
-    /// this replica.
-    Diverged {
-        term: u64,
-        leader: String,
-        from: Sequence,
-    },
+    /// The events of the leader of the term with this id differ from the acknowledged events on this replica.
+    Diverged(u64, Divergence),
 }
 
 impl StreamCopy<'_> {
@@ -42,8 +37,8 @@ impl StreamCopy<'_> {
     }
 
     /// Takes one step of catching up with the leader.
-    pub(super) async fn join(&mut self, talk: &Talk) -> Result<Step, Error> {
-        let Some(mut snapshot) = self.snapshot.take() else { return self.begin_join(talk).await };
+    pub(super) async fn join(&mut self, talk: &Talk, own_name: &str) -> Result<Step, Error> {
+        let Some(mut snapshot) = self.snapshot.take() else { return self.begin_join(talk, own_name).await };
         let from = self.place.next;
         if from == snapshot.next {
             if let Some((from, term)) = snapshot.next_letter.zip(snapshot.term.as_mut()) {
@@ -74,7 +69,7 @@ impl StreamCopy<'_> {
         Ok(Step::More)
     }
 
-    async fn begin_join(&mut self, talk: &Talk) -> Result<Step, Error> {
+    async fn begin_join(&mut self, talk: &Talk, own_name: &str) -> Result<Step, Error> {
         let snapshot =
             Snapshot::fetch(talk).await.filter(|it| self.may_follow(it)).ok_or_else(|| self.gap())?;
         let (end, term) = (self.replica.next_sequence(), snapshot.term.as_ref().map(|it| &it.term));
@@ -84,13 +79,11 @@ impl StreamCopy<'_> {
             return Ok(Step::After(Next::Reset(0)));
         }
         if common < self.promised() {
-            // The histories have diverged. Give up this replica's events only if an operator resolved the
-            // conflict after this replica's last term began. Otherwise the operator didn't know about these
-            // events, so report the divergence.
-            let own = self.place.ballot();
-            let is_resolved = term.is_some_and(|it| it.ballot.generation > own.generation.max(own.epoch));
-            let leader = snapshot.leader.map(|leader| leader.node).unwrap_or_default();
-            let diverged = Step::Diverged { term: term.map_or(0, |term| term.id), leader, from: common };
+            // The histories have diverged. Only an operator's resolve lets this replica give up its events.
+            let nodes = [own_name.to_owned(), snapshot.leader.map(|leader| leader.node).unwrap_or_default()];
+            let divergence = Divergence { nodes, from: common, ballot: self.place.ballot() };
+            let is_resolved = term.is_some_and(|it| divergence.is_resolved_by(it.ballot));
+            let diverged = Step::Diverged(term.map_or(0, |term| term.id), divergence);
             return Ok(if is_resolved { Step::After(Next::Reset(0)) } else { diverged });
         }
         // With fewer than three voters, a former leader may have acknowledged events that no other replica
@@ -119,7 +112,7 @@ impl StreamCopy<'_> {
         };
         theirs.term.id == self.place.term_id()
             || theirs.term.ballot > self.place.ballot()
-                && (theirs.is_established || theirs.term.admits(self.history()))
+                && (theirs.is_established || self.is_admitted_by(&theirs.term))
     }
 
     /// Returns the sequence up to which this replica has the same events as the leader. Each event includes

@@ -5,7 +5,7 @@
 //! | `log`, `record`, `stamp` | the replicated log in JetStream, its records, and their checksums |
 //! | `node` | opens the stream, follows, leads, and begins again when another node leads |
 //! | `standby`, `leader` | the two roles |
-//! | `term`, `election`, `voters` | the replicas' own disks as a check on JetStream |
+//! | `term`, `election`, `roster`, `voters` | the replicas' own disks as a check on JetStream |
 //! | `copy`, `recent` | writes what a standby reads into its stream |
 //! | `backlog` | what consumers have done and saved, until the leader sends it |
 //! | `join`, `snapshot` | how a replica begins in the middle of the log |
@@ -25,6 +25,7 @@ mod node;
 mod place;
 mod recent;
 pub(crate) mod record;
+mod roster;
 mod snapshot;
 mod stage;
 mod stamp;
@@ -34,13 +35,14 @@ mod term;
 mod voters;
 
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use disruptor_engine::{Options, Sequence, Stream};
 use tokio::sync::{mpsc, watch};
 
 use crate::blocking::unblock;
+use crate::cluster::lock;
 use crate::{Cluster, Error};
 pub use aside::{move_aside, moved_aside};
 use node::Node;
@@ -48,6 +50,10 @@ pub use stage::Replicate;
 
 /// The name of the consumer that replicates a stream. `receipt.outcome("replicate", …)` waits for it.
 pub const REPLICATE: &str = "replicate";
+
+/// A node's status expires after this time, or after three leases if that is longer. A working node renews
+/// its status five times in each lease.
+const MIN_STATUS_LIFETIME: Duration = Duration::from_secs(5);
 
 /// When an event of a replicated stream is committed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -97,6 +103,13 @@ pub trait Host: Send + 'static {
     /// cheap.
     fn readiness(&self) -> Readiness {
         Readiness::Ready
+    }
+
+    /// Whether the application has all the data that it keeps beside the stream. A new replica becomes a
+    /// [voter](Details::voters) only then, so that it doesn't displace the last replica that has the data.
+    /// Like [`readiness`](Self::readiness), this must be cheap.
+    fn is_complete(&self) -> bool {
+        true
     }
 
     /// Whether some node is known to have events of this stream. If so, an empty replica that finds an empty
@@ -202,6 +215,7 @@ pub struct Replication {
     commands: mpsc::Sender<Command>,
     status: watch::Receiver<Status>,
     details: watch::Sender<Details>,
+    told: Arc<Mutex<tokio::time::Instant>>,
     cluster: Arc<Cluster>,
 }
 
@@ -249,30 +263,46 @@ impl Replication {
         let (sender, status) = watch::channel(Status::default());
         let node =
             Node::new(cluster, (name, id), directory, options, consistency, Box::new(host), received, sender);
-        let (runtime, details) = (cluster.runtime().clone(), node.details.clone());
+        let (runtime, details, told) =
+            (cluster.runtime().clone(), node.details.clone(), Arc::clone(&node.told));
         std::thread::Builder::new()
             .name(format!("replicate-{name}"))
             .spawn(move || runtime.block_on(node.run()))
             .map_err(Error::Thread)?;
-        Ok(Self { commands, status, details, cluster: Arc::clone(cluster) })
+        Ok(Self { commands, status, details, told, cluster: Arc::clone(cluster) })
     }
 
-    /// Returns the current status.
+    /// Returns the current status. A node that is blocked, usually by its disk, reports that as a problem and
+    /// names no leader, because another node may have taken over.
     #[must_use]
     pub fn status(&self) -> Status {
-        self.status.borrow().clone()
+        let status = self.status.borrow().clone();
+        if !self.is_blocked() || status.leader.is_none() {
+            return status;
+        }
+        let problem =
+            Some("replication is blocked on this server; check whether its disk responds".to_owned());
+        Status { role: Role::Standby, leader: None, url: None, problem, ..status }
+    }
+
+    /// Whether the node's thread has stopped renewing a status that says that all is well.
+    fn is_blocked(&self) -> bool {
+        let lifetime = MIN_STATUS_LIFETIME.max(self.cluster.settings().lease * 3);
+        let age = lock(&self.told).elapsed();
+        age > lifetime && self.details.borrow().is_available
     }
 
     /// Returns further details of the current status.
     #[must_use]
     pub fn details(&self) -> Details {
-        self.details.borrow().clone()
+        let details = self.details.borrow().clone();
+        Details { is_available: self.is_available(), ..details }
     }
 
     /// Returns [`Details::is_available`] without copying the other details.
     #[must_use]
     pub fn is_available(&self) -> bool {
-        self.details.borrow().is_available
+        !self.is_blocked() && self.details.borrow().is_available
     }
 
     /// Makes this replica's history authoritative, and makes this node the leader and only voter. Other
@@ -297,7 +327,8 @@ impl Replication {
     pub fn wait(&self, limit: Duration, mut check: impl FnMut(&Status) -> bool) -> Status {
         let (mut changes, start) = (self.status.clone(), Instant::now());
         loop {
-            let status = changes.borrow_and_update().clone();
+            changes.mark_unchanged();
+            let status = self.status();
             let left = limit.saturating_sub(start.elapsed());
             if check(&status) || left.is_zero() {
                 return status;

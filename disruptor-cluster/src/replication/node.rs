@@ -1,7 +1,7 @@
 //! The thread of a replicated stream.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use disruptor_engine::replica::{self, Source};
@@ -14,8 +14,9 @@ use super::election::{self, Standing};
 use super::log::Log;
 use super::place::Place;
 use super::talk::Talk;
-use super::term::{History, MIN_QUORUM_VOTERS};
+use super::term::History;
 use super::{Command, Consistency, Details, Host, REPLICATE, Readiness, Role, Status, Task, move_aside};
+use crate::cluster::lock;
 use crate::{Cluster, Error};
 
 /// The delay before a retry.
@@ -43,6 +44,10 @@ pub(super) struct Node {
     pub(super) commands: mpsc::Receiver<Command>,
     status: watch::Sender<Status>,
     pub(super) details: watch::Sender<Details>,
+    /// When the status was last updated.
+    pub(super) told: Arc<Mutex<Instant>>,
+    /// What needs attention while this node leads.
+    pub(super) warnings: Vec<String>,
     /// This replica's response to polls.
     standing: watch::Sender<Standing>,
     pub(super) talk: Talk,
@@ -93,6 +98,8 @@ impl Node {
         Self {
             talk: Talk::new(cluster, name, id),
             details: watch::Sender::default(),
+            told: Arc::new(Mutex::new(Instant::now())),
+            warnings: Vec::new(),
             standing: watch::Sender::default(),
             last_leader: None,
             unfit_until: Instant::now(),
@@ -132,6 +139,7 @@ impl Node {
 
     /// Updates the published status, and logs a change of role or leader.
     pub(super) fn tell(&mut self, is_available: bool, change: impl FnOnce(&mut Status)) {
+        *lock(&self.told) = Instant::now();
         let before = self.status.borrow().clone();
         let mut status = before.clone();
         change(&mut status);
@@ -167,23 +175,25 @@ impl Node {
             history: History { ballot: place.rank(), end },
             can_lead: self.is_ready(),
             is_attached,
+            instance: Some(place.instance),
+            record: Some(place.record()),
+            divergence: place.divergence.clone(),
         };
         self.standing.send_replace(standing.clone());
-        let voters = place.term.as_ref().map_or(&[][..], |term| &term.voters);
-        let before = self.details.borrow().voters.len();
-        if self.details.borrow().voters != voters {
-            let has_shrunk = before >= MIN_QUORUM_VOTERS && voters.len() < MIN_QUORUM_VOTERS;
-            self.details.send_modify(|details| {
-                details.voters = voters.to_vec();
-                let is_short = has_shrunk || details.warning.is_some() && voters.len() < MIN_QUORUM_VOTERS;
-                let text = "fewer than three replicas are left, so a power failure can lose acknowledged \
-                            events; add a server";
-                details.warning = (is_short && self.is_quorum()).then(|| text.to_owned());
-            });
-            if place.is_leader() && !voters.is_empty() {
-                self.host.log(&format!("the voters are {}", voters.join(", ")));
-            }
+        let mut voters = place.term.as_ref().map(|term| term.voters.clone()).unwrap_or_default();
+        // The vote of this node's name may still belong to a disk that it has lost.
+        if !voters.has(self.own_name(), Some(place.instance)) {
+            voters = voters.without(self.own_name());
         }
+        let shrunk = (place.has_shrunk() && self.is_quorum()).then_some(
+            "fewer than three replicas are left, so a power failure can lose acknowledged events; add a server",
+        );
+        let warnings: Vec<_> = shrunk.into_iter().chain(self.warnings.iter().map(String::as_str)).collect();
+        let warning = (!warnings.is_empty()).then(|| warnings.join("; "));
+        if place.is_leader() && voters.len() > 0 && self.details.borrow().voters != voters.names {
+            self.host.log(&format!("the voters are {}", voters.names.join(", ")));
+        }
+        self.details.send_modify(|details| (details.voters, details.warning) = (voters.names, warning));
         standing
     }
 
@@ -305,6 +315,7 @@ impl Node {
             }
             other => other,
         };
+        self.warnings.clear();
         let problem = result.as_ref().err().map(ToString::to_string);
         self.tell(false, |status| (status.role, status.problem) = (Role::Standby, problem));
         // The stream can't close while it is waiting for the source to confirm its events.

@@ -9,8 +9,9 @@ use disruptor_engine::{Sequence, files};
 use serde::{Deserialize, Serialize};
 
 use super::record::{Extension, Leader, Record};
+use super::roster::Roster;
 use super::stamp::Stamp;
-use super::term::{Ballot, Term};
+use super::term::{Ballot, Divergence, MIN_QUORUM_VOTERS, Term};
 use crate::Error;
 
 /// The file, in the stream's directory.
@@ -49,6 +50,16 @@ pub(crate) struct Place {
     /// The ballot of this replica's [`History`](super::term::History), if there is a term.
     #[serde(default)]
     rank: Ballot,
+    /// The number of the last record that this replica applied in the term of its rank, once it has accepted
+    /// a later term.
+    #[serde(default)]
+    ranked_log: u64,
+    /// Whether an earlier term had enough voters for a quorum.
+    #[serde(default)]
+    had_quorum: bool,
+    /// A divergence that no operator has resolved yet.
+    #[serde(default)]
+    pub(crate) divergence: Option<Divergence>,
     /// The id of the last term that this node has won.
     #[serde(default)]
     pub(crate) won: u64,
@@ -94,10 +105,35 @@ impl Place {
         self.rank = self.ballot();
     }
 
+    /// Gives up this replica's say in elections until it has caught up again, because it has lost events.
+    pub(crate) fn forget_rank(&mut self) {
+        (self.rank, self.ranked_log) = Default::default();
+    }
+
+    /// Returns the number of the last record that this replica has applied in the term of its rank. Notes and
+    /// changes of the voters add no events, so only this number shows which replica has them.
+    pub(crate) fn record(&self) -> u64 {
+        if self.is_ranked() { self.log } else { self.ranked_log }
+    }
+
+    /// Whether the voters were enough for a quorum once, and no longer are.
+    pub(crate) fn has_shrunk(&self) -> bool {
+        self.had_quorum && self.term.as_ref().is_some_and(|term| term.voters.len() < MIN_QUORUM_VOTERS)
+    }
+
+    /// Keeps a divergence, unless it is resolved or one is known already. Returns whether it was kept.
+    pub(crate) fn remember(&mut self, divergence: Option<&Divergence>) -> bool {
+        let new = divergence.filter(|it| self.divergence.is_none() && !it.is_resolved_by(self.ballot()));
+        if new.is_some() {
+            self.divergence = new.cloned();
+        }
+        new.is_some()
+    }
+
     /// Returns the voters of the last term. For a leader of an earlier version, that is only the leader
     /// itself.
-    pub(crate) fn voters(&self) -> Vec<String> {
-        let leader = || self.leader.iter().map(|leader| leader.node.clone()).collect();
+    pub(crate) fn voters(&self) -> Roster {
+        let leader = || Roster::named(self.leader.iter().map(|leader| leader.node.clone()).collect());
         self.term.as_ref().map_or_else(leader, |term| term.voters.clone())
     }
 
@@ -124,13 +160,15 @@ impl Place {
 
     /// Accepts a new leader and its term.
     pub(crate) fn accept(&mut self, leader: Option<Leader>, term: Option<Term>) {
-        self.rank = self.rank();
+        (self.rank, self.ranked_log) = (self.rank(), self.record());
+        self.had_quorum |= self.voters().len() >= MIN_QUORUM_VOTERS;
         (self.leader, self.term) = (leader, term);
+        let ballot = self.ballot();
+        self.divergence.take_if(|it| it.is_resolved_by(ballot));
     }
 
     /// Advances past the next record, which is valid.
     pub(crate) fn pass(&mut self, record: &Record, stamp: &Stamp) {
-        (self.log, self.checksum) = (self.log + 1, stamp.checksum());
         match record {
             Record::Leader(leader) => {
                 (self.next, self.is_interrupted) = (leader.next, false);
@@ -156,6 +194,7 @@ impl Place {
             }
             Record::Handover { .. } | Record::State(_) => {}
         }
+        (self.log, self.checksum) = (self.log + 1, stamp.checksum());
     }
 
     /// Records that the log has this state of a consumer.
@@ -176,8 +215,9 @@ impl Place {
     /// Returns the checkpoint for an empty replica that replaces this replica and starts at `first`. The term
     /// is kept, so that the new replica won't follow a leader from an earlier term.
     pub(crate) fn emptied(self, first: Sequence) -> Self {
-        let Self { instance, id, leader, term, .. } = self;
-        Self { instance, id, leader, term, next: first, needs_snapshot: true, ..Self::default() }
+        let Self { instance, id, leader, term, had_quorum, divergence, .. } = self;
+        let empty = Self { next: first, needs_snapshot: true, ..Self::default() };
+        Self { instance, id, leader, term, had_quorum, divergence, ..empty }
     }
 
     /// Reads the file in this directory, or starts a new replica of this log.

@@ -120,6 +120,16 @@ impl Record {
         }
     }
 
+    /// Whether a client may be waiting for this record, although it has no events. A group's acks and a
+    /// service's skips are saved states.
+    pub(crate) fn is_awaited(&self) -> bool {
+        match self {
+            Self::State(part) => part.offset + part.bytes.len() == part.total,
+            Self::Extension(extension) => !matches!(extension, Extension::DeadLetter(_)),
+            _ => false,
+        }
+    }
+
     pub(crate) fn decode(message: &[u8]) -> Result<Self, Error> {
         let damaged = || Error::Record { reason: "it is damaged" };
         let (head, rest) = message.split_at_checked(2).ok_or_else(damaged)?;

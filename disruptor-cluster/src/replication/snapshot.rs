@@ -61,6 +61,8 @@ impl Letters {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct TermSnapshot {
+    /// The whole term follows the snapshot as a fourth value, in JSON.
+    #[serde(with = "super::term::first_fields")]
     pub(super) term: Term,
     pub(super) is_established: bool,
     /// The checksum of the record.
@@ -108,15 +110,22 @@ impl Snapshot {
             end: source.limit(),
             dead_letters: stored,
         };
-        Ok(talk::encode(&(snapshot, term, next_letter)))
+        let whole_term = serde_json::to_string(&term.term).expect("it is plain data");
+        Ok(talk::encode(&(snapshot, term, next_letter, whole_term)))
     }
 
     /// Asks the leader for a snapshot. Returns `None` if no leader responds.
     pub(super) async fn fetch(talk: &Talk) -> Option<Self> {
         let bytes = download(talk, &(Ask::Snapshot, WANTS_PAGES)).await?;
         let (snapshot, rest) = postcard::take_from_bytes(&bytes).ok()?;
-        let (term, next_letter) = talk::decode_both(rest).unzip();
-        Some(Self { term, next_letter: next_letter.flatten().flatten(), ..snapshot })
+        let Ok((mut term, rest)) = postcard::take_from_bytes::<TermSnapshot>(rest) else {
+            return Some(snapshot);
+        };
+        let (next_letter, whole_term) = talk::decode_both::<_, String>(rest).unwrap_or_default();
+        if let Some(json) = whole_term {
+            term.term = serde_json::from_str(&json).ok()?;
+        }
+        Some(Self { term: Some(term), next_letter, ..snapshot })
     }
 }
 

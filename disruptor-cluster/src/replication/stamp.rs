@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `Disruptor-Epoch` | the epoch of the leader that wrote the record |
 //! | `Disruptor-Generation` | its [generation](super::term::Ballot::generation), unless that is 0 |
+//! | `Disruptor-Committed` | under `quorum`: the fields of a [`Commit`], such as `17 true` |
 //! | `Disruptor-Checksum` | that of the record that it continues, and its own: 8 hexadecimal digits each |
 //! | `Disruptor-Term` | in the first record of an epoch: the [`Term`] as JSON |
 //!
@@ -11,11 +12,13 @@
 //! message. So two replicas with the same checksum have read the same records.
 
 use async_nats::HeaderMap;
+use disruptor_engine::Sequence;
 
 use super::term::Term;
 
 const EPOCH: &str = "Disruptor-Epoch";
 const GENERATION: &str = "Disruptor-Generation";
+const COMMITTED: &str = "Disruptor-Committed";
 const CHECKSUM: &str = "Disruptor-Checksum";
 const TERM: &str = "Disruptor-Term";
 
@@ -26,11 +29,22 @@ pub(crate) struct Link {
     pub(crate) own: u32,
 }
 
+/// What was acknowledged when a record was sent. A replica that can't read up to that record still learns
+/// that it must not lead.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Commit {
+    /// The sequence after the last acknowledged event.
+    pub(crate) next: Sequence,
+    /// Whether a majority had caught up with the term, so that the record itself may be acknowledged.
+    pub(crate) has_majority: bool,
+}
+
 /// What the headers of a record say.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Stamp {
     pub(crate) epoch: Option<u64>,
     pub(crate) generation: u64,
+    pub(crate) commit: Option<Commit>,
     pub(crate) link: Option<Link>,
     /// The term's raw JSON, which later versions may extend.
     term: Option<String>,
@@ -39,7 +53,7 @@ pub(crate) struct Stamp {
 impl Stamp {
     pub(crate) fn new(message: &[u8], epoch: u64, previous: Option<u32>, term: Option<&Term>) -> Self {
         let term = term.map(|term| serde_json::to_string(term).expect("it is plain data"));
-        let mut stamp = Self { epoch: Some(epoch), generation: 0, link: None, term };
+        let mut stamp = Self { epoch: Some(epoch), term, ..Self::default() };
         let previous = previous.unwrap_or(0);
         stamp.link = Some(Link { previous, own: stamp.compute(previous, message) });
         stamp
@@ -47,6 +61,10 @@ impl Stamp {
 
     pub(crate) fn of_generation(self, generation: u64) -> Self {
         Self { generation, ..self }
+    }
+
+    pub(crate) fn with_commit(self, commit: Option<Commit>) -> Self {
+        Self { commit, ..self }
     }
 
     fn compute(&self, previous: u32, message: &[u8]) -> u32 {
@@ -75,19 +93,28 @@ impl Stamp {
             let [previous, own] = [previous, own].map(|digits| u32::from_str_radix(digits, 16).ok());
             Some(Link { previous: previous?, own: own? })
         });
+        let commit = text(COMMITTED).and_then(|both| {
+            let (next, has_majority) = both.split_once(' ')?;
+            Some(Commit { next: next.parse().ok()?, has_majority: has_majority.parse().ok()? })
+        });
         let number = |name| text(name).and_then(|digits| digits.parse().ok());
         let (epoch, generation) = (number(EPOCH), number(GENERATION).unwrap_or(0));
-        Self { epoch, generation, link, term: text(TERM).map(str::to_owned) }
+        Self { epoch, generation, commit, link, term: text(TERM).map(str::to_owned) }
     }
 
     pub(crate) fn headers(&self) -> HeaderMap {
         let link = self.link.map(|link| format!("{:08x} {:08x}", link.previous, link.own));
         let epoch = self.epoch.map(|epoch| epoch.to_string());
         let generation = (self.generation > 0).then(|| self.generation.to_string());
+        let commit = self.commit.map(|it| format!("{} {}", it.next, it.has_majority));
         let mut headers = HeaderMap::new();
-        for (name, value) in
-            [(EPOCH, &epoch), (GENERATION, &generation), (CHECKSUM, &link), (TERM, &self.term)]
-        {
+        for (name, value) in [
+            (EPOCH, &epoch),
+            (GENERATION, &generation),
+            (COMMITTED, &commit),
+            (CHECKSUM, &link),
+            (TERM, &self.term),
+        ] {
             if let Some(value) = value {
                 headers.insert(name, value.as_str());
             }
@@ -102,7 +129,8 @@ mod tests {
 
     #[test]
     fn a_checksum_covers_the_message_and_everything_before_it() {
-        let stamp = Stamp::new(b"sell 5", 3, Some(7), None).of_generation(2);
+        let commit = Some(Commit { next: 17, has_majority: true });
+        let stamp = Stamp::new(b"sell 5", 3, Some(7), None).of_generation(2).with_commit(commit);
         let read = Stamp::read(&stamp.headers());
         assert_eq!(read, stamp);
         assert!(read.fits(b"sell 5") && !read.fits(b"sell 6"));

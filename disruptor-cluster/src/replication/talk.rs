@@ -9,7 +9,7 @@ use disruptor_engine::Sequence;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::term::Ballot;
+use super::term::{Ballot, Divergence};
 use crate::{Cluster, Error};
 
 /// The header with the id of the log. It keeps two pipelines with the same name apart on shared subjects.
@@ -56,6 +56,22 @@ pub(super) struct Ack {
     pub(super) is_leaving: bool,
     /// The first acknowledged event that differs from the leader's.
     pub(super) diverges_at: Option<Sequence>,
+    /// This and the following fields are encoded as a second value, which earlier versions don't send.
+    #[serde(skip)]
+    pub(super) instance: Option<u64>,
+    /// Whether its host isn't [complete](super::Host::is_complete).
+    #[serde(skip)]
+    pub(super) is_incomplete: bool,
+    #[serde(skip)]
+    pub(super) divergence: Option<Divergence>,
+}
+
+impl Ack {
+    pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
+        let (ack, rest) = decode_both(bytes)?;
+        let (instance, is_incomplete, divergence) = rest.unwrap_or_default();
+        Some(Self { instance, is_incomplete, divergence, ..ack })
+    }
 }
 
 /// A standby's request to the leader.
@@ -144,17 +160,23 @@ impl Talk {
         }
     }
 
-    pub(super) async fn beat(&self, beat: Beat, term: TermBeat) {
-        self.send(self.shared("beat"), &(beat, term)).await;
+    pub(super) async fn beat(&self, beat: Beat, term: TermBeat, divergence: Option<&Divergence>) {
+        self.send(self.shared("beat"), &(beat, term, divergence)).await;
     }
 
     /// Reads a heartbeat of this pipeline.
-    pub(super) fn read_beat(&self, message: &Message) -> Option<(Beat, Option<TermBeat>)> {
-        decode_both(&message.payload).filter(|_| self.is_own(message))
+    pub(super) fn read_beat(
+        &self,
+        message: &Message,
+    ) -> Option<(Beat, Option<TermBeat>, Option<Divergence>)> {
+        let (beat, rest) =
+            postcard::take_from_bytes(&message.payload).ok().filter(|_| self.is_own(message))?;
+        let (term, divergence) = decode_both(rest).unzip();
+        Some((beat, term, divergence.flatten().flatten()))
     }
 
     pub(super) async fn ack(&self, ack: &Ack) {
-        self.send(self.own("ack"), ack).await;
+        self.send(self.own("ack"), &(ack, ack.instance, ack.is_incomplete, &ack.divergence)).await;
     }
 
     /// Polls all replicas for their histories. Returns the inbox for their responses.
@@ -185,11 +207,6 @@ impl Talk {
 
 pub(super) fn encode(message: &impl Serialize) -> Vec<u8> {
     postcard::to_allocvec(message).expect("memory is the only limit")
-}
-
-/// Reads a message, or returns `None` if another version wrote it.
-pub(super) fn decode<T: DeserializeOwned>(message: &Message) -> Option<T> {
-    postcard::from_bytes(&message.payload).ok()
 }
 
 /// Decodes a value, and the optional second value that only newer versions append.

@@ -7,6 +7,7 @@ mod recovery;
 mod servers;
 mod snapshots;
 mod stage;
+mod votes;
 
 use std::time::Duration;
 

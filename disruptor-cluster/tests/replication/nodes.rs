@@ -40,7 +40,7 @@ pub(crate) struct Node {
     cluster: Weak<Cluster>,
     program: Program,
     directory: PathBuf,
-    name: &'static str,
+    pub(crate) name: &'static str,
     consistency: Consistency,
 }
 
@@ -100,6 +100,12 @@ impl Node {
 
     pub(crate) fn set_readiness(&self, readiness: Readiness) {
         *self.program.readiness.lock().expect("no panic") = Some(readiness);
+    }
+
+    /// Blocks the node's thread during this call, as a hung disk would.
+    pub(crate) fn while_blocked(&self, call: impl FnOnce()) {
+        let _guard = self.program.readiness.lock().expect("no panic");
+        call();
     }
 
     pub(crate) fn replication(&self) -> &Replication {

@@ -13,26 +13,26 @@ use crate::nodes::{Node, random};
 use crate::servers::Server;
 
 /// Starts a server with a long lease, so that standbys don't mistake a busy leader for a dead one.
-fn start_nats(scratch: &TempDir) -> Server {
+pub(crate) fn start_nats(scratch: &TempDir) -> Server {
     let mut server = Server::start(scratch.path());
     server.lease = Duration::from_millis(1500);
     server
 }
 
 /// Starts three voters. The first leads.
-fn three(server: &Server, scratch: &TempDir) -> [Node; 3] {
+pub(crate) fn three(server: &Server, scratch: &TempDir) -> [Node; 3] {
     let nodes = ["a", "b", "c"].map(|name| Node::start(server, scratch, name, Consistency::Quorum));
     nodes[0].replication().promote(LONG).expect("it leads");
     until("all vote", || nodes.iter().all(|node| node.replication().details().voters.len() == 3));
     nodes
 }
 
-fn copy(from: &Path, to: &Path) {
+pub(crate) fn copy(from: &Path, to: &Path) {
     let _ = std::fs::remove_dir_all(to);
     assert!(Command::new("cp").arg("-aT").args([from, to]).status().expect("cp runs").success());
 }
 
-fn wait_for_problem(node: &Node, words: &str) {
+pub(crate) fn wait_for_problem(node: &Node, words: &str) {
     let status = node.replication().wait(LONG, |it| it.problem.as_ref().is_some_and(|it| it.contains(words)));
     assert!(status.problem.as_ref().is_some_and(|it| it.contains(words)), "{status:?}");
     assert_eq!(status.role, Role::Standby);
@@ -138,8 +138,14 @@ fn diverged_replicas_stop_and_the_loser_is_moved_aside() {
         });
         nodes.iter_mut().for_each(|node| node.resume(&server));
         nodes.iter().for_each(|node| wait_for_problem(node, "different acknowledged events from sequence 0"));
-        let [a, b] = nodes;
+        let [mut a, mut b] = nodes;
+        // Neither a restart nor the absence of the other replica ends a divergence.
+        a.kill();
+        b.kill();
+        b.resume(&server);
+        wait_for_problem(&b, "different acknowledged events from sequence 0");
         b.resolve();
+        a.resume(&server);
         b.publish(&["next"]);
         a.wait_to_have(2);
         assert_eq!(a.events(), ["b", "next"]);
@@ -184,7 +190,7 @@ fn a_new_node_replaces_a_lost_voter_and_one_that_leaves_is_dropped() {
         let [mut a, b, mut c] = three(&server, &scratch);
         a.publish(&["1"]);
         c.kill();
-        let d = Node::start(&server, &scratch, "d", Consistency::Quorum);
+        let mut d = Node::start(&server, &scratch, "d", Consistency::Quorum);
         let has_voters = |node: &Node, names: &[&str]| {
             let mut voters = node.replication().details().voters;
             voters.sort();
@@ -197,6 +203,9 @@ fn a_new_node_replaces_a_lost_voter_and_one_that_leaves_is_dropped() {
         d.lead();
         d.publish(&["2"]);
         assert_eq!(d.events(), ["1", "2"]);
+        d.kill();
+        d.resume(&server);
+        until("it warns again", || d.replication().details().warning.is_some());
     });
 }
 

@@ -68,7 +68,9 @@ fn several_pages_of_dead_letters_reach_a_standby_and_a_new_replica() {
     within("several pages of dead letters reach a standby and a new replica", || {
         const LETTERS: usize = 60;
         let scratch = tempfile::tempdir().expect("a directory");
-        let server = Server::start(scratch.path());
+        let mut server = Server::start(scratch.path());
+        // On a busy machine, encoding a page takes longer than a short lease.
+        server.lease = Duration::from_secs(10);
         let first = Node::start(&server, &scratch, "a", Consistency::Quorum);
         first.wait_to_lead();
         let standby = Node::start(&server, &scratch, "b", Consistency::Quorum);

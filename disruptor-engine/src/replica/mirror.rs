@@ -1,14 +1,16 @@
 //! Replicates the progress and state of a stream's consumers, for a stream whose events aren't replicated.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use disruptor_runtime::Sequence;
 
-use super::{Progress, SavedState};
+use super::source::{read, reader};
+use super::{Batch, Progress, SavedState};
 use crate::group::{replace, saved, stored_position};
 use crate::registry::Named;
 use crate::stream::StreamCore;
-use crate::{Error, HOLD_PREFIX, Stream};
+use crate::{ConsumeError, Error, HOLD_PREFIX, Stream};
 
 /// If a consumer's outcomes exceed this size, only the outcomes that a downstream consumer still needs are
 /// exported.
@@ -24,6 +26,14 @@ impl Mirror {
     #[must_use]
     pub fn new(stream: &Stream) -> Self {
         Self(Arc::clone(stream.core()))
+    }
+
+    /// Reads events for a machine that can't compute them, like [`Source::read_from`](super::Source::read_from).
+    ///
+    /// # Errors
+    /// Fails like [`Consumer::next`](crate::Consumer::next).
+    pub fn read(&self, events: Range<Sequence>, into: &mut Batch, most: usize) -> Result<(), ConsumeError> {
+        read(&mut reader(&self.0, events.start)?, events.end, into, most)
     }
 
     /// Returns the progress of every consumer.

@@ -12,6 +12,7 @@ use super::{Batch, NoteWatch, Progress, SavedState};
 use crate::consumer::{Consumer, Start};
 use crate::dead::DeadLetters;
 use crate::registry::Named;
+use crate::stream::StreamCore;
 use crate::{ConsumeError, Error, Stream};
 
 /// The interval at which the position is stored.
@@ -96,7 +97,7 @@ impl Source {
         into: &mut Batch,
         most: usize,
     ) -> Result<(), ConsumeError> {
-        read(&mut self.reader(events.start)?, events.end, into, most)
+        read(&mut reader(&self.consumer.core, events.start)?, events.end, into, most)
     }
 
     /// Like [`read_from`](Self::read_from), but includes events that are on disk and not yet committed.
@@ -109,17 +110,9 @@ impl Source {
         into: &mut Batch,
         most: usize,
     ) -> Result<(), ConsumeError> {
-        let mut reader = self.reader(events.start)?;
+        let mut reader = reader(&self.consumer.core, events.start)?;
         reader.reads_uncommitted = true;
         read(&mut reader, events.end, into, most)
-    }
-
-    fn reader(&self, from: Sequence) -> Result<Consumer, Error> {
-        let core = &self.consumer.core;
-        let first = from.max(core.tail().first_sequence()?);
-        let mut consumer = Consumer::new(Arc::clone(core), Start::At(first));
-        consumer.next = first;
-        Ok(consumer)
     }
 
     /// Makes publishers reject events larger than this, replacing any limit from an earlier call.
@@ -290,7 +283,20 @@ pub(super) fn saved_state(named: &Named) -> Result<Option<SavedState>, Error> {
     Ok(named.load_snapshot()?.map(|(next, bytes)| SavedState { consumer: named.name.clone(), next, bytes }))
 }
 
-fn read(consumer: &mut Consumer, end: Sequence, into: &mut Batch, most: usize) -> Result<(), ConsumeError> {
+/// Returns an unnamed consumer at `from`, or at the oldest event if retention has removed that one.
+pub(super) fn reader(core: &Arc<StreamCore>, from: Sequence) -> Result<Consumer, Error> {
+    let first = from.max(core.tail().first_sequence()?);
+    let mut consumer = Consumer::new(Arc::clone(core), Start::At(first));
+    consumer.next = first;
+    Ok(consumer)
+}
+
+pub(super) fn read(
+    consumer: &mut Consumer,
+    end: Sequence,
+    into: &mut Batch,
+    most: usize,
+) -> Result<(), ConsumeError> {
     let limit = consumer.limit().min(end);
     into.begin(consumer.next);
     while consumer.next < limit {

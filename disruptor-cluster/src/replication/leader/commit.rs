@@ -7,10 +7,15 @@ use tokio::time::Instant;
 use super::Leading;
 use crate::Error;
 use crate::replication::Role;
+use crate::replication::roster::Roster;
 use crate::replication::talk::{Ack, Beat, TermBeat};
+use crate::replication::term::{Divergence, MIN_QUORUM_VOTERS};
 
 /// The minimum time that a leader keeps accepting events after it loses contact with NATS or with a majority.
 const MIN_ISOLATION: Duration = Duration::from_secs(2);
+
+/// How long a voter may fail to keep up before the leader warns. A restart takes less time.
+const MAX_VOTER_LAPSE: Duration = Duration::from_secs(10);
 
 impl Leading<'_> {
     /// Returns how long the leader continues without hearing from NATS or from a majority.
@@ -21,7 +26,11 @@ impl Leading<'_> {
     /// Handles a standby's ack. Returns false if the ack reveals a later term.
     pub(super) fn hear_ack(&mut self, ack: Ack) -> bool {
         let is_current = ack.term == self.term.id || ack.ballot < self.term.ballot;
-        self.voters.hear(ack, self.place.next, Instant::now());
+        // Earlier versions report only the sequence of a divergence.
+        let nodes = || [ack.node.clone(), self.node.own_name().to_owned()];
+        let reported = ack.diverges_at.map(|from| Divergence { nodes: nodes(), from, ballot: ack.ballot });
+        self.must_store |= self.place.remember(ack.divergence.as_ref().or(reported.as_ref()));
+        self.voters.hear(ack, (self.place.next, self.place.log), Instant::now());
         is_current
     }
 
@@ -32,7 +41,7 @@ impl Leading<'_> {
             self.store().await?;
         }
         let (voters, is_quorum) = (&self.term.voters, self.node.is_quorum());
-        if self.voters.diverged(self.isolation_timeout(), Instant::now()).is_some() {
+        if self.place.divergence.is_some() {
             return Ok(());
         }
         if !self.place.is_ranked() {
@@ -47,15 +56,12 @@ impl Leading<'_> {
         let synced =
             if is_quorum { self.voters.synced(voters, self.place.next) } else { Some(self.place.next) };
         if let Some(synced) = synced {
+            self.has_majority = true;
             self.source.confirm(if is_quorum { synced.max(self.stream.committed()) } else { synced })?;
         }
-        if let Some((count, number)) = self.logged_notes
-            && (!is_quorum || self.voters.has_record(voters, number))
-        {
-            self.notes.confirm(count);
-            self.logged_notes = None;
-        }
+        self.commit_notes();
         if !self.has_begun && self.end.is_none() && self.stream.committed() >= self.term.basis.end {
+            assert!(self.place.is_ranked() && self.place.is_leader(), "only an established term serves");
             self.has_begun = true;
             self.stream.lead();
             self.node.host.lead();
@@ -66,6 +72,24 @@ impl Leading<'_> {
         Ok(())
     }
 
+    /// Confirms the notes in the log, once every majority of the voters has a replica that would elect no
+    /// leader without them.
+    fn commit_notes(&mut self) {
+        let Some((count, number)) = self.logged_notes else { return };
+        let (voters, is_quorum) = (&self.term.voters, self.node.is_quorum());
+        // After a crash, an election sees only the stored checkpoint.
+        let own = if is_quorum && voters.len() >= MIN_QUORUM_VOTERS { self.stored_log } else { number };
+        if is_quorum && voters.len() > 1 && self.backlog.lacks_note() {
+            // Drop this count instead of keeping it. The next count covers these notes, too.
+            self.logged_notes = None;
+        } else if !is_quorum || self.voters.has_record(voters, own, number) {
+            self.notes.confirm(count);
+            self.logged_notes = None;
+        } else if own < number {
+            self.begin_storing();
+        }
+    }
+
     /// Whether JetStream has been unresponsive for so long that another node may have taken over.
     pub(super) fn is_isolated(&self) -> bool {
         self.contact.elapsed() > self.isolation_timeout()
@@ -74,18 +98,16 @@ impl Leading<'_> {
     /// Returns why no events can be acknowledged now.
     pub(super) fn obstacle(&self) -> Option<String> {
         let (timeout, now) = (self.isolation_timeout(), Instant::now());
-        let pipeline = || self.node.name.clone();
         if self.is_isolated() {
             let silent = || Error::nats("reach the log", "JetStream doesn't respond").to_string();
             return Some(self.last_error.clone().unwrap_or_else(silent));
         }
-        if let Some((node, from)) = self.voters.diverged(timeout, now) {
-            let nodes = [self.node.own_name().to_owned(), node];
-            return Some(Error::Diverged { pipeline: pipeline(), nodes, from }.to_string());
+        if let Some(divergence) = &self.place.divergence {
+            return Some(divergence.error(&self.node.name).to_string());
         }
         let missing =
             self.voters.missing(&self.term.voters, timeout, now).filter(|_| self.node.is_quorum())?;
-        Some(Error::NoQuorum { pipeline: pipeline(), missing }.to_string())
+        Some(Error::NoQuorum { pipeline: self.node.name.clone(), missing }.to_string())
     }
 
     /// Hands over leadership if this node's disk has failed or its host isn't ready, provided that another
@@ -111,13 +133,14 @@ impl Leading<'_> {
     /// Schedules adding or removing a voter, once a majority has stored the previous voter change.
     pub(super) fn check_voters(&mut self) {
         let (voters, now) = (&self.term.voters, Instant::now());
+        self.voters_record.take_if(|number| self.voters.has_record(voters, self.stored_log, *number));
         // With two voters, don't wait for a majority. That would need the ack of the other voter, which could
         // then never be removed after it fails.
-        let is_settled = voters.len() == 2 || self.voters.has_record(voters, self.voters_record);
+        let is_settled = voters.len() == 2 || self.voters_record.is_none();
         // Normally the voters change only after a majority has accepted the term. With two voters, however,
         // the other voter may fail between the poll and accepting the term. This node could have won the
         // election alone, so it may also remove that voter and continue alone.
-        let may_continue_alone = |next: &[String]| next.len() == 1 && !self.term.is_rebuild;
+        let may_continue_alone = |next: &Roster| next.len() == 1 && !self.term.is_rebuild;
         if is_settled && self.end.is_none() && !self.is_lost {
             let next = self.voters.change(voters, self.recent.1, self.node.lease(), now);
             self.next_voters = next.filter(|next| self.place.is_ranked() || may_continue_alone(next));
@@ -144,7 +167,8 @@ impl Leading<'_> {
                 is_serving: self.is_serving,
                 committed: self.stream.committed(),
             };
-            self.node.talk.beat(Beat { epoch: self.place.epoch(), log, next: self.place.next }, term).await;
+            let beat = Beat { epoch: self.place.epoch(), log, next: self.place.next };
+            self.node.talk.beat(beat, term, self.place.divergence.as_ref()).await;
         }
     }
 
@@ -153,9 +177,16 @@ impl Leading<'_> {
     pub(super) fn tell(&mut self) {
         let obstacle = self.obstacle();
         self.is_serving = self.has_begun && obstacle.is_none() && !self.has_handed_over;
-        let problem = obstacle
-            .or_else(|| self.last_error.clone())
-            .or_else(|| Some(self.backlog.problem()?.to_string()));
+        let too_large = self.backlog.problem().map(|problem| problem.to_string());
+        let lapsed = self.voters.lapsed(&self.term.voters, MAX_VOTER_LAPSE, Instant::now());
+        let lapsed = (self.is_serving && !lapsed.is_empty()).then(|| {
+            format!(
+                "the replicas on {} don't keep up; check these servers and their disks",
+                lapsed.join(", ")
+            )
+        });
+        self.node.warnings = too_large.iter().cloned().chain(lapsed).collect();
+        let problem = obstacle.or_else(|| self.last_error.clone()).or(too_large);
         let leader = self.place.leader.as_ref().filter(|_| self.is_serving);
         let next = if self.node.is_quorum() { self.stream.committed() } else { self.place.next };
         self.node.show(self.place, self.source.limit(), true);

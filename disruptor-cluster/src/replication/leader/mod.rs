@@ -26,9 +26,10 @@ use super::log::{Log, PendingAck};
 use super::node::{Next, Node};
 use super::place::Place;
 use super::record::{Encoder, Record};
+use super::roster::Roster;
 use super::snapshot::Downloads;
-use super::stamp::Stamp;
-use super::talk;
+use super::stamp::{Commit, Stamp};
+use super::talk::Ack;
 use super::term::Term;
 use super::voters::Voters;
 use crate::Error;
@@ -80,6 +81,8 @@ enum Content {
     Handover,
 }
 
+type Storing = JoinHandle<Result<u64, Error>>;
+
 /// A step-down in progress.
 struct End {
     /// The next leader, if one was named.
@@ -107,9 +110,12 @@ struct Leading<'a> {
     /// The term as recorded in the log.
     term: Term,
     voters: Voters,
-    /// The number of the record that names the current voters, and the voters planned for the next epoch.
-    voters_record: u64,
-    next_voters: Option<Vec<String>>,
+    /// The number of the record that names the current voters, until a majority has stored it.
+    voters_record: Option<u64>,
+    /// The voters planned for the next epoch.
+    next_voters: Option<Roster>,
+    /// Whether a majority has caught up with this term.
+    has_majority: bool,
     /// A periodic sample of the sequence after the log's last event, with the time of the sample. A replica
     /// that has reached this sequence counts as caught up.
     recent: (Instant, Sequence),
@@ -147,8 +153,10 @@ struct Leading<'a> {
     stored: (Instant, u64),
     /// Whether the checkpoint must be stored before the next commit.
     must_store: bool,
-    /// The task that stores the checkpoint.
-    storing: Option<JoinHandle<Result<(), Error>>>,
+    /// The task that stores the checkpoint, and returns its last record.
+    storing: Option<Storing>,
+    /// The last record in the stored checkpoint.
+    stored_log: u64,
     /// The time of the last tick, and the last record and commit at that time.
     ticked: (Instant, u64, Sequence),
     /// When to check next which NATS server leads the log.
@@ -179,8 +187,9 @@ impl Node {
         let mut leading = Leading {
             sent: (place.log, place.checksum),
             is_lost: place.is_interrupted,
-            voters: Voters::new(self.own_name().to_owned(), term.id, now),
-            voters_record: place.log,
+            voters: Voters::new(self.own_name().to_owned(), place.instance, term.id, now),
+            voters_record: Some(place.log),
+            has_majority: false,
             next_voters: None,
             recent: (now, place.next),
             has_begun: false,
@@ -207,6 +216,7 @@ impl Node {
             stored: (now, 0),
             must_store: false,
             storing: None,
+            stored_log: 0,
             ticked: (now, 0, 0),
             // Delay the first check after a failover, because the NATS servers may not have detected yet
             // which of their peers are down.
@@ -289,7 +299,7 @@ impl Leading<'_> {
                     }
                 }
                 Some(ack) = acks.next() => {
-                    if talk::decode(&ack).is_some_and(|ack| !self.hear_ack(ack)) {
+                    if Ack::decode(&ack.payload).is_some_and(|ack| !self.hear_ack(ack)) {
                         return Ok(self.after_end());
                     }
                 }
@@ -297,11 +307,12 @@ impl Leading<'_> {
                 () = self.notes.wait(self.gathered_notes), if self.backlog.is_empty() && !self.has_all => {
                     self.gather()?;
                 }
+                stored = finished(&mut self.storing) => self.stored_log = stored?,
                 is_intact = recovery::probed(&mut self.probe) => self.take_probe(is_intact),
                 // An idle leader has no other way to notice that another node has taken over.
                 Some(beat) = beats.next() => match self.node.talk.read_beat(&beat) {
-                    Some((_, Some(term))) if term.ballot > self.term.ballot => return Ok(self.after_end()),
-                    Some((beat, None)) => self.is_lost |= beat.epoch > self.place.epoch(),
+                    Some((_, Some(term), _)) if term.ballot > self.term.ballot => return Ok(self.after_end()),
+                    Some((beat, None, _)) => self.is_lost |= beat.epoch > self.place.epoch(),
                     _ => {}
                 },
                 Some(ask) = asks.next() => self.respond(ask).await?,
@@ -407,7 +418,10 @@ impl Leading<'_> {
     /// Sends a record. If a term is given, the record starts the next epoch.
     async fn send(&mut self, message: Bytes, content: Content, term: Option<&Term>) {
         let (bytes, epoch) = (message.len(), self.place.epoch() + u64::from(term.is_some()));
-        let stamp = Stamp::new(&message, epoch, self.sent.1, term).of_generation(self.term.ballot.generation);
+        let commit = Commit { next: self.stream.committed(), has_majority: self.has_majority };
+        let stamp = Stamp::new(&message, epoch, self.sent.1, term)
+            .of_generation(self.term.ballot.generation)
+            .with_commit(self.node.is_quorum().then_some(commit));
         match self.log.append(message, &stamp, self.sent.0).await {
             Ok(response) => {
                 self.sent = (self.sent.0 + 1, stamp.checksum());
@@ -459,7 +473,8 @@ impl Leading<'_> {
     fn pass(&mut self, record: &Record, stamp: &Stamp) {
         self.place.pass(record, stamp);
         if let Some(term) = stamp.term().filter(|term| term.voters != self.term.voters) {
-            (self.term, self.voters_record, self.next_voters) = (term, self.place.log, None);
+            assert!(term.voters.len().abs_diff(self.term.voters.len()) <= 1, "voters change one at a time");
+            (self.term, self.voters_record, self.next_voters) = (term, Some(self.place.log), None);
             // Store the new voters before committing anything more. After a restart, the node must know which
             // voters acknowledged its events.
             self.must_store = true;
@@ -492,36 +507,48 @@ impl Leading<'_> {
         self.check_voters();
         self.tell();
         self.beat().await;
-        self.store_if_due().await
+        self.store_if_due();
+        Ok(())
     }
 
     /// Stores the checkpoint now.
     async fn store(&mut self) -> Result<(), Error> {
-        self.finish_storing().await?;
-        self.must_store = false;
-        self.place.write(self.node.directory())
+        if self.storing.is_some() {
+            finished(&mut self.storing).await?;
+        }
+        self.place.write(self.node.directory())?;
+        (self.must_store, self.stored_log) = (false, self.place.log);
+        Ok(())
     }
 
-    /// Stores the checkpoint on another thread, because syncing it to a busy disk would delay all commits.
-    async fn store_if_due(&mut self) -> Result<(), Error> {
+    fn store_if_due(&mut self) {
         // Also store the checkpoint once a quarter of the log's retention has been written. After a crash,
         // the log must still hold all records since the stored checkpoint.
         let (time, bytes) = self.stored;
         let is_due = time.elapsed() >= CHECKPOINT_INTERVAL && bytes > 0
             || bytes > self.node.cluster.settings().keep / 4;
-        if is_due && self.storing.as_ref().is_none_or(JoinHandle::is_finished) {
-            self.finish_storing().await?;
-            self.stored = (Instant::now(), self.bytes as u64);
-            let (place, directory) = (self.place.clone(), self.node.directory().to_owned());
-            self.storing = Some(tokio::task::spawn_blocking(move || place.write(&directory)));
+        if is_due {
+            self.begin_storing();
         }
-        Ok(())
     }
 
-    async fn finish_storing(&mut self) -> Result<(), Error> {
-        let Some(storing) = self.storing.take() else { return Ok(()) };
-        storing.await.map_err(|error| Error::Thread(error.into()))?
+    /// Stores the checkpoint on another thread, because syncing it to a busy disk would delay all commits.
+    fn begin_storing(&mut self) {
+        if self.storing.is_none() {
+            self.stored = (Instant::now(), self.bytes as u64);
+            let (place, directory) = (self.place.clone(), self.node.directory().to_owned());
+            self.storing =
+                Some(tokio::task::spawn_blocking(move || place.write(&directory).map(|()| place.log)));
+        }
     }
+}
+
+/// Waits until the checkpoint is stored, and returns its last record.
+async fn finished(storing: &mut Option<Storing>) -> Result<u64, Error> {
+    let Some(task) = storing else { return std::future::pending().await };
+    let result = task.await;
+    *storing = None;
+    result.map_err(|error| Error::Thread(error.into()))?
 }
 
 /// Waits for JetStream's response to the oldest record in flight.

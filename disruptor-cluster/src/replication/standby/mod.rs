@@ -74,6 +74,9 @@ struct Standby<'a> {
     stored: (Instant, (u64, u64, Ballot)),
     /// Whether records have arrived since the checkpoint was stored.
     is_unsaved: bool,
+    /// Whether the checkpoint must be stored before the next ack. An election compares checkpoints, so they
+    /// must cover every note that the replica has confirmed.
+    must_store: bool,
 }
 
 /// Returns the checkpoint fields that must be synced to disk before they are reported to the leader.
@@ -120,6 +123,7 @@ impl Node {
             opened: now,
             stored: (now, promises(copy.place)),
             is_unsaved: false,
+            must_store: false,
             copy,
         };
         let result = standby.run().await;
@@ -210,7 +214,7 @@ impl Standby<'_> {
     fn is_done(&self) -> Result<Option<Next>, Error> {
         if let Some(until) = self.node.leaves_until {
             let voters = self.copy.place.voters();
-            let is_needed = voters.len() > 1 && voters.iter().any(|node| node == self.node.own_name());
+            let is_needed = voters.len() > 1 && voters.has_name(self.node.own_name());
             return Ok((!is_needed || Instant::now() >= until).then_some(Next::Stop));
         }
         match self.node.host.problem() {
@@ -228,7 +232,8 @@ impl Standby<'_> {
     }
 
     async fn hear(&mut self, message: &async_nats::Message) {
-        let Some((beat, term)) = self.node.talk.read_beat(message) else { return };
+        let Some((beat, term, divergence)) = self.node.talk.read_beat(message) else { return };
+        self.must_store |= self.copy.place.remember(divergence.as_ref());
         // Acknowledge every heartbeat, even one from a former leader. The ack tells that node that a later
         // term has begun.
         self.owes_ack = true;
@@ -351,6 +356,7 @@ impl Standby<'_> {
         }
         let taken = self.copy.take(&record, &stored.stamp)?;
         if taken == Taken::Yes {
+            self.must_store |= self.copy.is_quorum && record.is_awaited();
             self.takeover.note(&record, self.copy.place, self.node.own_name());
         }
         Ok(taken)
@@ -358,14 +364,16 @@ impl Standby<'_> {
 
     async fn join(&mut self) -> Result<Option<Next>, Error> {
         self.is_unsaved = true;
-        match self.copy.join(&self.node.talk).await {
+        match self.copy.join(&self.node.talk, self.node.own_name()).await {
             Ok(Step::More) => self.problem = None,
-            Ok(Step::Joined) => (self.is_detached, self.must_check_log, self.problem) = (false, true, None),
+            Ok(Step::Joined) => {
+                (self.is_detached, self.must_check_log, self.problem) = (false, true, None);
+                self.must_store = true;
+            }
             Ok(Step::After(next)) => return Ok(Some(next)),
-            Ok(Step::Diverged { term, leader, from }) => {
-                let (pipeline, nodes) = (self.node.name.clone(), [self.node.own_name().to_owned(), leader]);
-                self.problem = Some(Error::Diverged { pipeline, nodes, from }.to_string());
-                (self.diverged, self.joins) = (Some((term, from)), false);
+            Ok(Step::Diverged(term, divergence)) => {
+                self.must_store |= self.copy.place.remember(Some(&divergence));
+                (self.diverged, self.joins) = (Some((term, divergence.from)), false);
             }
             Err(Error::Gap { .. }) => {
                 (self.joins, self.join_failed) = (false, Some(Instant::now()));
@@ -393,7 +401,7 @@ impl Standby<'_> {
         {
             place.set_ranked();
         }
-        if promises(place) != self.stored.1 {
+        if self.must_store || promises(place) != self.stored.1 {
             self.store()?;
         }
         let standing = self.node.show(self.copy.place, self.copy.replica.next_sequence(), !self.is_detached);
@@ -420,6 +428,9 @@ impl Standby<'_> {
             can_lead,
             is_leaving: self.node.leaves_until.is_some(),
             diverges_at: self.diverged.map(|(_, from)| from),
+            instance: Some(place.instance),
+            is_incomplete: !self.node.host.is_complete(),
+            divergence: place.divergence.clone(),
         };
         let is_repeated = self.owes_ack && self.acked.0.elapsed() >= self.node.lease() / 10;
         if ack != self.acked.1 || is_repeated {
@@ -434,12 +445,13 @@ impl Standby<'_> {
         let committed = match &place.term {
             _ if self.is_detached => return Ok(()),
             Some(term) if self.copy.is_quorum => {
-                let votes = |node: &str| term.voters.iter().any(|voter| voter == node);
-                let leader_votes = place.leader.as_ref().is_some_and(|leader| votes(&leader.node));
+                let votes = |node: &str, instance| term.voters.has(node, Some(instance));
+                let leader_votes = place.leader.as_ref().is_some_and(|it| votes(&it.node, it.instance));
                 // If this replica and the leader together form a majority, the events on this replica are
                 // already committed. There is no need to wait for the leader to announce that.
-                let is_majority =
-                    majority(term.voters.len()) <= 2 && leader_votes && votes(self.node.own_name());
+                let is_majority = majority(term.voters.len()) <= 2
+                    && leader_votes
+                    && votes(self.node.own_name(), place.instance);
                 if is_majority && place.is_ranked() && !place.is_leader() {
                     place.next
                 } else {
@@ -471,6 +483,7 @@ impl Standby<'_> {
         self.copy.replica.store()?;
         self.copy.place.write(self.node.directory())?;
         (self.stored, self.is_unsaved) = ((Instant::now(), promises(self.copy.place)), false);
+        self.must_store = false;
         Ok(())
     }
 
@@ -479,7 +492,8 @@ impl Standby<'_> {
         let next = if self.copy.is_quorum { self.copy.promised().min(place.next) } else { place.next };
         let lag = (self.end - place.next).max(0) as u64;
         let unfit = self.node.host.problem().map(|reason| Error::Unfit { reason }.to_string());
-        let problem = unfit.or_else(|| self.problem.clone());
+        let diverged = || Some(place.divergence.as_ref()?.error(&self.node.name).to_string());
+        let problem = unfit.or_else(diverged).or_else(|| self.problem.clone());
         let is_served = self.beat.is_some_and(|(time, term)| {
             time.elapsed() <= self.node.lease()
                 && term.is_none_or(|it| it.is_serving && it.term == place.term_id())

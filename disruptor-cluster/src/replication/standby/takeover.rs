@@ -1,6 +1,5 @@
 //! How a standby becomes the leader: by appending to the log, or by rebuilding the log from its replica.
 
-use std::cmp::Ordering;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -12,8 +11,9 @@ use crate::replication::log::{Entry, is_overtaken};
 use crate::replication::node::RETRY_DELAY;
 use crate::replication::place::Place;
 use crate::replication::record::{Encoder, Leader, Record};
-use crate::replication::stamp::Stamp;
-use crate::replication::term::{Ballot, MIN_QUORUM_VOTERS, Term};
+use crate::replication::roster::Roster;
+use crate::replication::stamp::{Commit, Stamp};
+use crate::replication::term::{Ballot, Term};
 
 /// How long to wait for the response to the record with which this node takes over.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -112,13 +112,13 @@ impl Standby<'_> {
 
     /// Stands for election, if this node is eligible. Returns whether it won.
     pub(super) async fn take_over(&mut self) -> Result<bool, Error> {
-        if !self.node.can_lead() {
+        let is_forced = self.node.resolves();
+        if !self.node.can_lead() || self.copy.place.divergence.is_some() && !is_forced {
             self.takeover.not_before = Instant::now() + RETRY_DELAY;
             // Check whether NATS is down. If it is, that is the error to report.
             self.must_check_log = true;
             return Ok(false);
         }
-        let is_forced = self.node.resolves();
         // An empty replica must not start a new history if another node is known to have events. That node
         // may still be opening its replica, and would then miss the poll.
         let is_blank = self.copy.place.leader.is_none() && self.copy.replica.next_sequence() == 0;
@@ -141,6 +141,7 @@ impl Standby<'_> {
         let candidate = Candidate {
             own: self.node.show(self.copy.place, self.copy.replica.next_sequence(), !is_rebuild),
             voters: self.copy.place.voters(),
+            needs_snapshot: self.copy.place.needs_snapshot,
             exited: self.exited_leader().map(str::to_owned),
             is_quorum: self.copy.is_quorum,
             is_patient: (is_rebuild || !self.takeover.is_due)
@@ -148,6 +149,9 @@ impl Standby<'_> {
         };
         let timeout = if candidate.has_quorum() || is_rebuild { lease / 3 } else { lease / 15 };
         let responses = candidate.poll(&self.node.talk, timeout).await;
+        for response in &responses {
+            self.must_store |= self.copy.place.remember(response.divergence.as_ref());
+        }
         // Whether or not this node wins, read the log afterwards to find out who leads.
         (self.must_check_log, self.takeover.has_rechecked) = (true, false);
         if !is_forced && !self.may_stand(&candidate, &responses, after, last.as_ref()) {
@@ -159,12 +163,17 @@ impl Standby<'_> {
         let known = || responses.iter().chain([own]);
         let epochs = known().flat_map(|it| [it.epoch, it.ballot.generation]);
         let logged = last.iter().flat_map(|it| [it.epoch.unwrap_or(0), it.generation]);
-        let epoch = epochs.chain(logged).max().unwrap_or(0) + 1;
+        let diverged = known().filter_map(|it| it.divergence.as_ref()).map(|it| it.ballot.epoch);
+        let epoch = epochs.chain(logged).chain(diverged).max().unwrap_or(0) + 1;
         let term = Term {
             ballot: Ballot { generation: if is_forced { epoch } else { own.ballot.generation }, epoch },
             id: random_id(),
             basis: own.history,
-            voters: if is_forced { vec![own.node.clone()] } else { candidate.next_voters(&responses) },
+            basis_record: own.record,
+            voters: match is_forced {
+                true => Roster::default().with(&own.node, own.instance),
+                false => candidate.next_voters(&responses),
+            },
             is_rebuild,
         };
         self.bid(term, after).await
@@ -227,18 +236,11 @@ impl Standby<'_> {
         let is_outrun = last.is_some_and(|last| {
             let is_own_bid = last.term().is_some_and(|term| Some(term.id) == self.takeover.bid);
             let is_further = after > place.log && !place.is_leader();
-            let is_ahead = !is_own_bid && (last.epoch, is_further) > (Some(place.epoch()), false);
-            match last.generation.cmp(&place.ballot().generation) {
-                // An operator has resolved the stream in favor of another replica, so this replica's list of
-                // voters is obsolete.
-                Ordering::Greater => true,
-                // With fewer than three voters, the others may have continued without this replica and
-                // without a majority. The poll can't reveal that, so rely on the log.
-                Ordering::Equal => is_ahead && candidate.voters.len() < MIN_QUORUM_VOTERS,
-                Ordering::Less => false,
-            }
+            let is_unread = !is_own_bid && (last.epoch, is_further) > (Some(place.epoch()), false);
+            candidate.is_outrun(responses, last, is_unread)
         });
         let problem = match candidate.judge(responses) {
+            _ if place.divergence.is_some() => None,
             Verdict::Stand | Verdict::Missing(_) if is_outrun => Some(Error::Gap { next: place.next }),
             Verdict::Stand => return true,
             Verdict::Defer => self.is_detached.then_some(Error::Log),
@@ -252,6 +254,7 @@ impl Standby<'_> {
     /// Writes this node's claim to leadership, which succeeds only if the log still ends with the record
     /// `after`.
     async fn bid(&mut self, term: Term, after: u64) -> Result<bool, Error> {
+        let commit = self.copy.is_quorum.then(|| Commit { next: self.copy.promised(), has_majority: false });
         let (settings, place) = (self.node.cluster.settings(), &mut *self.copy.place);
         // Start at the oldest retained event or later, because retention may have removed events before they
         // reached the log.
@@ -266,12 +269,15 @@ impl Standby<'_> {
         self.takeover.bid = Some(term.id);
         let message = Encoder::default().record(&record);
         let stamp = Stamp::new(&message, term.ballot.epoch, place.checksum, Some(&term))
-            .of_generation(term.ballot.generation);
+            .of_generation(term.ballot.generation)
+            .with_commit(commit);
         let response = self.log.append(message, &stamp, after).await?;
         // If there is no response, reading the log will show whether this node leads.
         let response = tokio::time::timeout(RESPONSE_TIMEOUT, response).await;
         match response.map_err(|late| Error::nats("take over", late))? {
             Ok(accepted) if accepted.sequence == after + 1 => {
+                // Accept the term while the checkpoint still has its last record in the previous log.
+                place.accept(place.leader.clone(), Some(term.clone()));
                 (place.log, place.won, place.needs_snapshot) = (after, term.id, false);
                 place.pass(&record, &stamp);
                 if term.is_rebuild {

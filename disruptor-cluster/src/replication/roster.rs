@@ -1,0 +1,70 @@
+//! The voters of a term. A vote belongs to a replica on a disk, not to a node's name: a server with an
+//! emptied disk doesn't have the events that it once confirmed.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+/// The replicas that count towards a majority.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Roster {
+    #[serde(rename = "voters")]
+    pub(super) names: Vec<String>,
+    /// The [instance](super::place::Place::instance) of each voter's replica. Earlier versions neither report
+    /// nor record it, so their votes go by name.
+    #[serde(default)]
+    instances: BTreeMap<String, u64>,
+}
+
+impl Roster {
+    /// Returns a roster whose votes go by name.
+    pub(super) fn named(names: Vec<String>) -> Self {
+        Self { names, instances: BTreeMap::new() }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.names.len()
+    }
+
+    pub(super) fn has_name(&self, node: &str) -> bool {
+        self.names.iter().any(|name| name == node)
+    }
+
+    /// Whether this replica is a voter.
+    pub(super) fn has(&self, node: &str, instance: Option<u64>) -> bool {
+        self.has_name(node) && self.instances.get(node).zip(instance).is_none_or(|(known, it)| *known == it)
+    }
+
+    /// Whether this replica is a voter, and the roster records all that is known about it.
+    pub(super) fn records(&self, node: &str, instance: Option<u64>) -> bool {
+        self.has_name(node) && instance.is_none_or(|it| self.instances.get(node) == Some(&it))
+    }
+
+    /// Returns the name under which this replica became a voter, if its node has another name now. The
+    /// replica may also be a clone of that voter.
+    pub(super) fn former_name(&self, node: &str, instance: Option<u64>) -> Option<&str> {
+        let voter = self.instances.iter().find(|(_, known)| Some(**known) == instance)?.0;
+        (!self.has_name(node)).then_some(voter)
+    }
+
+    /// Adds a voter, or gives the vote of its name to this replica.
+    pub(super) fn with(mut self, node: &str, instance: Option<u64>) -> Self {
+        if !self.has_name(node) {
+            self.names.push(node.to_owned());
+        }
+        self.instances.extend(instance.map(|it| (node.to_owned(), it)));
+        self
+    }
+
+    pub(super) fn without(mut self, node: &str) -> Self {
+        self.names.retain(|name| name != node);
+        self.instances.remove(node);
+        self
+    }
+}
+
+/// Returns a roster with one voter for each letter. A voter's instance is the code of its letter.
+#[cfg(test)]
+pub(super) fn of_letters(letters: &str) -> Roster {
+    letters.chars().fold(Roster::default(), |all, it| all.with(&it.to_string(), Some(it.into())))
+}

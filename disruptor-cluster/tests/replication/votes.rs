@@ -1,0 +1,148 @@
+//! Which replicas may elect a leader, and what that leader must have.
+
+use std::fs;
+
+use disruptor_cluster::replication::{Consistency, Role};
+use testkit::{LONG, until, within};
+
+use crate::nodes::Node;
+use crate::recovery::{copy, start_nats, three, wait_for_problem};
+
+/// Checks that two replicas elect no leader while only `a`, which is down, has the acknowledged events.
+fn lose_events_of_a_voter(has_backup: bool) {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let (mut server, path) = (start_nats(&scratch), |name| scratch.path().join(name));
+    let [mut a, mut b, mut c] = three(&server, &scratch);
+    b.kill();
+    copy(&path("b"), &path("backup"));
+    b.resume(&server);
+    c.kill();
+    a.lead();
+    // The log holds only the last few of these events.
+    a.publish_random(20);
+    a.kill();
+    b.kill();
+    if has_backup {
+        copy(&path("backup"), &path("b"));
+    } else {
+        // An emptied replica is recognized even without the log.
+        fs::remove_dir_all(path("b")).expect("it is removed");
+        fs::create_dir(path("b")).expect("it is created");
+        let place = fs::read_to_string(path("backup/replica.json")).expect("it is there");
+        let mut place: serde_json::Value = serde_json::from_str(&place).expect("JSON");
+        place["instance"] = 1.into();
+        fs::write(path("b/replica.json"), place.to_string()).expect("it is written");
+        server.kill();
+        fs::remove_dir_all(path("nats")).expect("it is removed");
+        server.resume();
+    }
+    b.resume(&server);
+    c.resume(&server);
+    let words = if has_backup { "lacks events" } else { "too few replicas" };
+    until("one of them refuses to lead", || {
+        let statuses = [&b, &c].map(|node| node.replication().status());
+        assert!(statuses.iter().all(|status| status.role == Role::Standby), "{statuses:?}");
+        statuses.iter().any(|it| it.problem.as_ref().is_some_and(|it| it.contains(words)))
+    });
+    a.resume(&server);
+    until("all three vote", || b.replication().details().voters.len() == 3);
+    b.wait_to_have(20);
+    c.wait_to_have(20);
+    assert!(b.events() == a.events(), "the events differ");
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn a_restored_disk_elects_no_leader_that_lacks_events() {
+    within("a restored disk elects no leader that lacks events", || lose_events_of_a_voter(true));
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn a_replaced_disk_elects_no_leader_that_lacks_events() {
+    within("a replaced disk elects no leader that lacks events", || lose_events_of_a_voter(false));
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn a_confirmed_note_survives_a_crash_of_all_nodes_and_the_loss_of_the_log() {
+    within("a confirmed note survives a crash of all nodes and the loss of the log", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let (mut server, path) = (start_nats(&scratch), |name: &str| scratch.path().join(name));
+        let [mut a, mut b, mut c] = three(&server, &scratch);
+        a.publish(&["1"]);
+        c.wait_to_have(1);
+        c.kill();
+        a.stream().save_note("skips", b"0").expect("saved");
+        assert!(a.stream().wait_for_notes(LONG));
+        // Unlike `kill`, a crash wouldn't let the node store its checkpoint once more.
+        let place = fs::read(path("b/replica.json")).expect("it is there");
+        server.kill();
+        a.kill();
+        b.kill();
+        fs::write(path("b/replica.json"), place).expect("it is written");
+        fs::remove_dir_all(path("nats")).expect("it is removed");
+        server.resume();
+        c.resume(&server);
+        wait_for_problem(&c, "too few replicas");
+        b.resume(&server);
+        c.lead();
+        assert_eq!(c.stream().note("skips").expect("readable").as_deref(), Some(&b"0"[..]));
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn a_note_that_is_too_large_for_the_log_is_not_confirmed() {
+    within("a note that is too large for the log is not confirmed", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let server = start_nats(&scratch);
+        let [a, _b, _c] = three(&server, &scratch);
+        a.stream().save_note("acks", &[0; 20_000]).expect("saved");
+        until("it warns", || a.replication().details().warning.is_some_and(|it| it.contains("`keep`")));
+        a.publish(&["1"]);
+        assert!(a.replication().is_available() && !a.stream().wait_for_notes(std::time::Duration::ZERO));
+        a.stream().save_note("acks", b"few").expect("saved");
+        assert!(a.stream().wait_for_notes(LONG));
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn disks_keep_their_votes_under_new_names() {
+    within("disks keep their votes under new names", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let server = start_nats(&scratch);
+        let mut nodes = three(&server, &scratch);
+        nodes[0].publish(&["1"]);
+        nodes.iter_mut().for_each(Node::kill);
+        for (node, name) in nodes.iter_mut().zip(["x", "y", "z"]) {
+            node.name = name;
+            node.resume(&server);
+        }
+        nodes[2].lead();
+        nodes[2].publish(&["2"]);
+        assert_eq!(nodes[2].events(), ["1", "2"]);
+        until("the voters have their new names", || {
+            let mut voters = nodes[2].replication().details().voters;
+            voters.sort();
+            voters == ["x", "y", "z"]
+        });
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn a_blocked_leader_stops_calling_itself_the_leader() {
+    within("a blocked leader stops calling itself the leader", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let server = start_nats(&scratch);
+        let a = Node::start(&server, &scratch, "a", Consistency::Quorum);
+        a.wait_to_lead();
+        a.while_blocked(|| {
+            until("its status expires", || !a.replication().is_available());
+            wait_for_problem(&a, "blocked");
+        });
+        a.wait_to_lead();
+    });
+}
