@@ -121,10 +121,8 @@ fn a_replicated_service_is_backed_up_through_a_standby_and_restored_into_a_new_c
         assert_eq!(call(&d.1, 4), 4);
         let outputs = c.1.service("counter").outputs();
         testkit::until("the last output", || outputs.get().is_ok_and(|it| it.next >= 4));
-        // The outputs of a replica that joined late begin at a snapshot.
         let totals: Vec<_> = outputs.read().events::<String>().map(|it| it.expect("read").data).collect();
-        let first = backup.pipelines()[1].sequences().start;
-        assert_eq!(totals, (first + 1..=4).map(|total| format!("total {total}")).collect::<Vec<_>>());
+        assert_eq!(totals, (1..=4).map(|total| format!("total {total}")).collect::<Vec<_>>());
         stop([c.0, d.0]);
     });
 }

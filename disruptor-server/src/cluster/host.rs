@@ -1,15 +1,16 @@
 //! The server's side of a replicated pipeline.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use disruptor_api::Definition;
 use disruptor_cluster::replication::{Host, Readiness};
 use disruptor_engine::Stream;
 
 use super::describe;
+use super::probe::DiskProbe;
 use crate::pipelines::Pipelines;
-use crate::services::{LogState, ServiceHost, outputs_name};
+use crate::services::{LogState, OutputsState, ServiceHost, outputs_name};
 use crate::util::log;
 
 /// Serves a replicated stream as a pipeline. The pipeline's stages run while this server is the leader.
@@ -18,6 +19,7 @@ pub(super) struct Program {
     pub(super) definition: Definition,
     /// Set if the stream is the log of a service that this program runs.
     pub(super) service: Option<Arc<ServiceHost>>,
+    pub(super) disk: Arc<DiskProbe>,
     pub(super) leads: bool,
     /// Whether the cluster's pipeline list records that the pipeline has events.
     pub(super) has_events: bool,
@@ -64,11 +66,19 @@ impl Host for Program {
     }
 
     fn readiness(&self) -> Readiness {
+        if let Some(problem) = self.disk.problem(Instant::now()) {
+            return Readiness::Barred(problem);
+        }
         match (&self.service, &self.definition.service) {
             (Some(service), _) => service.readiness(self.leads),
             (None, Some(name)) => Readiness::Barred(format!("its program doesn't have the service `{name}`")),
             (None, None) => Readiness::Ready,
         }
+    }
+
+    fn is_complete(&self) -> bool {
+        let outputs = self.service.as_ref().map(|service| service.replica.outputs());
+        !matches!(outputs, Some(OutputsState::Unchecked | OutputsState::Copying))
     }
 
     fn expects_events(&self) -> bool {

@@ -8,14 +8,18 @@
 //! | `disk` | what the server keeps of that list |
 //! | `host` | a replicated stream as a pipeline |
 //! | `service`, `outputs` | a replica of a service, and the stages that read its outputs |
+//! | `backfill` | copies a service's older outputs to a new replica |
+//! | `probe` | whether the disk responds |
 //! | `relay` | events for pipelines that other servers lead |
 //! | `balance` | spreads the leaders |
 
+mod backfill;
 mod balance;
 mod bootstrap;
 mod disk;
 mod host;
 mod outputs;
+mod probe;
 mod reconcile;
 mod relay;
 mod requests;
@@ -41,6 +45,7 @@ use crate::util::{lock, log};
 use balance::{Balancer, Steadiness};
 use bootstrap::Bootstrap;
 use disk::{Record, Tombstones};
+use probe::DiskProbe;
 use service::Keeper;
 
 /// How often this server gossips its roles, and reconciles its replicas with the list.
@@ -53,6 +58,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// those pipelines.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// How long gossip may take to introduce a new voter.
+const INTRODUCTION_TIME: Duration = Duration::from_secs(10);
+
 /// How often a waiting request polls its condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -63,6 +71,9 @@ pub(crate) struct Cluster {
     pipelines: Arc<Pipelines>,
     options: ClusterOptions,
     seeds: Vec<String>,
+    /// The fingerprints of the gossip secrets.
+    fingerprints: BTreeSet<String>,
+    disk: Arc<DiskProbe>,
     /// Every publish request takes this lock, so never block while holding it.
     replicas: Mutex<BTreeMap<String, Replica>>,
     tombstones: Mutex<Tombstones>,
@@ -77,8 +88,10 @@ struct State {
     bootstrap: Bootstrap,
     /// The names and ids of logs that are to be removed.
     unused_logs: BTreeSet<(String, u64)>,
-    /// Replicated pipelines that are hidden here by a local pipeline with the same name.
-    hidden: Vec<String>,
+    /// Why this server has no replica of some pipelines in the list.
+    unfollowed: Vec<String>,
+    /// The voters that gossip doesn't know, and since when.
+    strangers: BTreeMap<String, Instant>,
     /// What is wrong with the streams in NATS.
     warnings: Vec<String>,
     /// Why this server can't be reconciled with the list right now.
@@ -134,6 +147,8 @@ impl Cluster {
             pipelines,
             options: options.clone(),
             seeds: settings.seeds.clone(),
+            fingerprints: settings.fingerprints().map_err(|error| failed(&error))?,
+            disk: Arc::default(),
             replicas: Mutex::default(),
             tombstones: Mutex::new(tombstones),
             state: Mutex::default(),
@@ -157,6 +172,11 @@ impl Cluster {
         let (mut balancer, mut checked) = (Balancer::new(), None);
         cluster.repeat("cluster-gossip", move |cluster| {
             balancer.turn(cluster);
+            thread::sleep(INTERVAL);
+        })?;
+        let mut probe = Arc::clone(&cluster.disk).prober(cluster.pipelines.directory());
+        cluster.repeat("cluster-disk", move |_| {
+            probe();
             thread::sleep(INTERVAL);
         })?;
         for host in cluster.pipelines.kinds().services.all() {
@@ -193,6 +213,7 @@ impl Cluster {
             let warnings = self.nats.check_streams(&ids);
             (lock(&self.state).warnings, *checked) = (warnings, Some(Instant::now()));
         }
+        self.find_strangers();
         let has_joined = self.count_servers() > 1;
         if (has_joined || Instant::now() >= alone_until) && (result.is_ok() || self.nats.list(None).is_ok()) {
             result = result.and(self.declare_wanted());
@@ -206,6 +227,18 @@ impl Cluster {
             lock(&self.state).problem = problem;
         }
         self.nats.wait_for_declarations(INTERVAL);
+    }
+
+    /// Notes the voters that aren't members. Without secrets, only this reveals that two clusters share a name.
+    /// A server without seeds may not use gossip at all.
+    fn find_strangers(&self) {
+        let details = |it: &Replica| Some(it.replication.as_ref()?.details().voters);
+        let mut voters: BTreeSet<_> = lock(&self.replicas).values().filter_map(details).flatten().collect();
+        let members = self.membership.members();
+        voters.retain(|voter| !self.seeds.is_empty() && members.iter().all(|member| member.name != *voter));
+        let strangers = &mut lock(&self.state).strangers;
+        strangers.retain(|name, _| voters.remove(name));
+        strangers.extend(voters.into_iter().map(|name| (name, Instant::now())));
     }
 
     fn ensure_running(&self) -> Result<(), Refusal> {
@@ -236,16 +269,22 @@ impl Cluster {
         lock(&self.state).problem.clone()
     }
 
-    /// Returns warnings about streams that work, but have too few replicas.
+    /// Returns why no pipeline on this server can store events, if the disk is the cause.
+    pub(crate) fn disk_problem(&self) -> Option<String> {
+        self.disk.problem(Instant::now())
+    }
+
+    /// Returns what needs attention, although the replicas on this server work.
     pub(crate) fn warnings(&self) -> Vec<String> {
         let state = lock(&self.state);
-        let hidden = state.hidden.iter().map(|name| {
+        let strangers = state.strangers.iter().filter(|(_, since)| since.elapsed() >= INTRODUCTION_TIME);
+        let strangers = strangers.map(|(name, _)| {
             format!(
-                "this server has no replica of the cluster's pipeline `{name}`, because it has a local \
-                 pipeline with the same name; delete one of them"
+                "the voter `{name}` isn't a member of this cluster; if it is running, check its `seeds`, or give \
+                 its cluster another `server.cluster.name`"
             )
         });
-        state.warnings.iter().cloned().chain(hidden).collect()
+        state.warnings.iter().chain(&state.unfollowed).cloned().chain(strangers).collect()
     }
 
     /// Returns the directories that were moved aside and still exist, each with the name of its pipeline.

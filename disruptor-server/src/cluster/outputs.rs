@@ -8,7 +8,6 @@ use std::sync::Mutex;
 
 use disruptor_engine::replica::{Mirror, Progress, SavedState};
 use disruptor_engine::{BoxError, Sequence, Stream};
-use disruptor_service::first_output_for;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -107,14 +106,6 @@ impl StageProgress {
     pub(super) fn needed(&self) -> Option<Sequence> {
         self.progress.iter().map(|(_, _, position, _)| *position).chain(Mirror::needed_by(&self.groups)).min()
     }
-}
-
-/// Returns the first sequence of a new replica's outputs. The outputs must begin at a snapshot, and early
-/// enough to include every output that the leader's stages still need.
-pub(super) fn first_output(log: &Stream) -> Result<Sequence, BoxError> {
-    let (progress, groups) = (load(log, PROGRESS_NOTE)?, load_groups(log)?);
-    let stages = StageProgress { progress, groups, ..StageProgress::default() };
-    Ok(first_output_for(log, stages.needed().unwrap_or(Sequence::MAX))?)
 }
 
 fn save<T: Serialize + PartialEq>(

@@ -12,6 +12,7 @@ use disruptor_engine::config::{ConfigError, Document};
 
 use super::disk::{Record, is_local};
 use super::host::Program;
+use super::requests::stored;
 use super::step::{Facts, Step};
 use super::{Cluster, POLL_INTERVAL, Replica, describe};
 use crate::pipelines::Refusal;
@@ -31,20 +32,24 @@ impl Cluster {
         let list = self.read_list(None)?;
         let mut names: BTreeSet<_> = lock(&self.replicas).keys().cloned().collect();
         names.extend(list.slots.keys().cloned());
-        let (mut result, mut hidden) = (Ok(()), Vec::new());
+        let (mut result, mut unfollowed) = (Ok(()), Vec::new());
         for name in names {
             let slot = list.slots.get(&name).cloned().unwrap_or_default();
             match self.step(&name, &slot, &list) {
                 Step::Nothing => {}
                 Step::Follow(listing) if self.follows(&name, &listing, &slot) => {}
-                Step::Follow(_) if self.has_local(&name) => hidden.push(name),
+                Step::Follow(_) if self.has_local(&name) => unfollowed.push(format!(
+                    "this server has no replica of the cluster's pipeline `{name}`, because it has a local \
+                     pipeline with the same name; delete one of them"
+                )),
+                Step::Foreign => unfollowed.push(describe(&[foreign(&name)])),
                 _ => {
                     let _one_at_a_time = self.pipelines.lock_changes();
                     result = result.and(self.settle(&name).map(drop));
                 }
             }
         }
-        lock(&self.state).hidden = hidden;
+        lock(&self.state).unfollowed = unfollowed;
         result.and(self.remove_unused_logs())
     }
 
@@ -83,6 +88,7 @@ impl Cluster {
                 Step::Restore(listing) => self.restore(name, &listing, &slot)?,
                 Step::Delete(id) => self.erase(name, id)?,
                 Step::MoveAside => self.move_aside(name)?,
+                Step::Foreign => return Err(Refusal::Conflict(foreign(name))),
             }
         }
         let text = format!("the pipeline list in NATS didn't store the entry for `{name}`");
@@ -99,6 +105,7 @@ impl Cluster {
             written_micros: slot.written_micros,
             is_legacy: slot.is_legacy,
             created_micros: list.created_micros,
+            fingerprints: &self.fingerprints,
             is_deleted: &|id| lock(&self.tombstones).has(name, id),
         };
         let leads = || self.status(name).is_some_and(|status| status.role == Role::Leader);
@@ -231,6 +238,7 @@ impl Cluster {
                 .service
                 .as_ref()
                 .and_then(|name| pipelines.kinds().services.get(name).cloned()),
+            disk: Arc::clone(&self.disk),
             leads: false,
             pipelines,
             definition,
@@ -328,7 +336,7 @@ impl Cluster {
             let name = &definition.name;
             let one_at_a_time = self.pipelines.lock_changes();
             let declared = if !self.has_local(name) {
-                self.declare(&definition).map(drop)
+                self.declare(&definition).map(|(listing, _)| log_if_changed(&definition, &listing))
             } else if let Some(local) = self.pipelines.get(name).filter(|_| definition.service.is_some()) {
                 // Convert the service's local log to a replicated log. If it stayed local, the other servers
                 // would start a second instance of the service with an empty state.
@@ -351,4 +359,23 @@ impl Cluster {
         }
         result
     }
+}
+
+/// Tells the operator that a change in the configuration has no effect on a pipeline that exists.
+fn log_if_changed(configured: &Definition, listing: &Listing) {
+    let name = &configured.name;
+    // A definition without settings accepts any existing pipeline.
+    let mut bare = Definition::new(name);
+    (bare.service, bare.consistency) = (configured.service.clone(), configured.consistency);
+    if *configured != bare && stored(configured).is_ok_and(|text| text != listing.definition) {
+        log(format_args!(
+            "pipeline `{name}` keeps its old definition: to change it, run `disruptor pipeline apply`"
+        ));
+    }
+}
+
+fn foreign(name: &str) -> Problem {
+    Problem::new(format!("the pipeline `{name}` in NATS belongs to servers with other secrets")).help(
+        "give each cluster its own `server.cluster.name`, or give this server one of the cluster's `secrets`",
+    )
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use disruptor_engine::Sequence;
 
-use super::Cluster;
+use super::{Cluster, backfill};
 use crate::inlet::InletError;
 use crate::pipeline::{Delivery, Relay};
 
@@ -23,11 +23,14 @@ const FORMAT: u8 = 1;
 type Response = Result<Sequence, (String, bool)>;
 
 /// Starts the relay. This server's stages can then publish to pipelines that other servers lead, and other
-/// servers' stages can publish to pipelines that this server leads.
+/// servers' stages can publish to pipelines that this server leads. Requests for outputs arrive here, too.
 pub(super) fn start(cluster: &Arc<Cluster>) -> Result<(), disruptor_cluster::Error> {
     cluster.pipelines.kinds().relay_through(Box::new(Arc::downgrade(cluster)));
-    let pipelines = Arc::downgrade(&cluster.pipelines);
+    let (pipelines, this) = (Arc::downgrade(&cluster.pipelines), Arc::downgrade(cluster));
     cluster.nats.serve(move |request| {
+        if let [backfill::FORMAT, request @ ..] = request {
+            return this.upgrade().map_or(vec![backfill::FORMAT], |cluster| cluster.share_outputs(request));
+        }
         let publish = || -> Response {
             let unknown = || {
                 ("the leader can't read the request; run the same version on both servers".to_owned(), false)
@@ -80,7 +83,7 @@ fn requests(pipeline: &str, events: &[Delivery], max_bytes: usize) -> Vec<Vec<u8
     requests
 }
 
-fn encode(value: &impl serde::Serialize, into: Vec<u8>) -> Vec<u8> {
+pub(super) fn encode(value: &impl serde::Serialize, into: Vec<u8>) -> Vec<u8> {
     postcard::to_extend(value, into).expect("memory is the only limit")
 }
 

@@ -57,7 +57,7 @@ impl Cluster {
     /// Declares a pipeline unless the name is taken. Returns the pipeline that now has the name, and whether
     /// it is new. The caller holds the change lock.
     pub(super) fn declare(&self, definition: &Definition) -> Result<(Listing, bool), Refusal> {
-        let (name, new) = (&definition.name, Listing::new(&stored(definition)?));
+        let (name, new) = (&definition.name, self.new_listing(&stored(definition)?));
         loop {
             // Reconcile the name first. If this server has a replica whose entry is missing from NATS, that
             // restores the entry.
@@ -75,6 +75,12 @@ impl Cluster {
             }
             declared?;
         }
+    }
+
+    fn new_listing(&self, definition: &str) -> Listing {
+        let mut listing = Listing::new(definition);
+        listing.fingerprints.clone_from(&self.fingerprints);
+        listing
     }
 
     /// Rejects the name if another server still has a replica with that name. That server is about to restore
@@ -123,7 +129,12 @@ impl Cluster {
     fn convert(&self, name: &str, text: &str, limit: Duration) -> Result<(), Refusal> {
         let slot = self.settle(name)?;
         let taken = || {
-            let help = "delete that pipeline through a server that has it, and retry";
+            let help = if self.has_service(name) {
+                "to continue from this server's data, stop all servers, and empty the NATS stores and the other \
+                 servers' data directories; to join the cluster instead, empty this server's data directory"
+            } else {
+                "delete that pipeline through a server that has it, and retry"
+            };
             let problem = Problem::new(format!("the cluster already has a replicated pipeline `{name}`"));
             Refusal::Conflict(problem.help(help))
         };
@@ -132,7 +143,7 @@ impl Cluster {
         }
         self.ensure_unused(name, &slot)?;
         let local = self.pipelines.get(name).ok_or_else(Refusal::deleted_meanwhile)?;
-        let (old, mut listing) = (local.pipeline.spec().clone(), Listing::new(text));
+        let (old, mut listing) = (local.pipeline.spec().clone(), self.new_listing(text));
         listing.has_events = local.pipeline.stream().committed() > 0;
         let give_up = |refusal| {
             lock(&self.state).unused_logs.insert((name.to_owned(), listing.id));
@@ -222,7 +233,7 @@ impl Cluster {
     }
 }
 
-fn stored(definition: &Definition) -> Result<String, Refusal> {
+pub(super) fn stored(definition: &Definition) -> Result<String, Refusal> {
     crate::stages::to_stored(definition).map_err(|error| vec![Problem::new(error.to_string())].into())
 }
 

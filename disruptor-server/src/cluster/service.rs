@@ -6,15 +6,16 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use disruptor_api::Definition;
+use disruptor_api::{Definition, Retention};
 use disruptor_cluster::replication::{copy_id, move_aside, moved_aside};
 use disruptor_engine::{BoxError, Sequence, Stream, files};
-use disruptor_service::{Error, FailureKind, Phase};
+use disruptor_service::{Error, FailureKind, Phase, first_output};
 
+use super::backfill::{Backfill, Filled};
 use super::outputs::{self, StageProgress};
 use super::{Cluster, POLL_INTERVAL, describe};
 use crate::pipelines::Hosted;
-use crate::services::{Action, LogState, ServiceHost, outputs_name};
+use crate::services::{Action, LogState, OutputsState, ServiceHost, outputs_name};
 use crate::util::log;
 
 const TURN_INTERVAL: Duration = Duration::from_millis(50);
@@ -22,6 +23,9 @@ const TURN_INTERVAL: Duration = Duration::from_millis(50);
 /// How often the progress of the outputs' stages is replicated. After a failover, the stages receive roughly
 /// this much time's worth of outputs a second time.
 const COPY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How often a replica whose outputs begin late asks whether another server has earlier ones.
+const COMPARE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long stages and readers have to release outputs that are being replaced.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -59,6 +63,22 @@ struct Open {
     has_wrong_outputs: bool,
     /// Set if this replica's outputs begin too late. Holds the first output that a stage needs.
     missing: Option<Sequence>,
+    /// Whether another server has earlier outputs that this one should have, and when that was checked.
+    lacks_outputs: bool,
+    compared: Option<Instant>,
+    backfill: Option<Backfill>,
+    /// Whether the next turn follows without a pause.
+    is_busy: bool,
+}
+
+impl Open {
+    /// Returns why these outputs aren't fit for a leader.
+    fn problem(&self) -> Option<String> {
+        if self.backfill.is_some() || self.lacks_outputs {
+            return Some("it lacks outputs that another server has".to_owned());
+        }
+        self.missing.map(|first| format!("it lacks the output {first}, which a stage needs"))
+    }
 }
 
 impl Keeper {
@@ -71,11 +91,11 @@ impl Keeper {
         if let Some(error) = error.as_ref().filter(|_| error != self.logged) {
             log(format_args!("service `{}`: {error}", self.host.name));
         }
-        let missing =
-            self.open.missing.map(|first| format!("it lacks the output {first}, which a stage needs"));
-        self.host.replica.set_outputs_problem(error.clone().or(missing));
+        self.host.replica.set_outputs_problem(error.clone().or_else(|| self.open.problem()));
         self.logged = error;
-        thread::sleep(TURN_INTERVAL);
+        if !std::mem::take(&mut self.open.is_busy) {
+            thread::sleep(TURN_INTERVAL);
+        }
     }
 
     fn check(&mut self, cluster: &Cluster) -> Result<(), BoxError> {
@@ -95,6 +115,7 @@ impl Keeper {
         let (journal, stream) = (hosted.pipeline.stream(), outputs.pipeline.stream());
         let pipelines = [&hosted, &outputs].map(Arc::downgrade);
         if !pipelines.iter().zip(&self.open.pipelines).all(|(new, old)| new.ptr_eq(old)) {
+            self.host.replica.set_outputs(OutputsState::Unchecked);
             let has_wrong_outputs = stream.directory().join(DIVERGED).exists();
             self.open = Open {
                 pipelines,
@@ -108,9 +129,32 @@ impl Keeper {
         }
         let is_replicated = hosted.pipeline.spec().is_replicated();
         if is_replicated && let Some(reason) = self.misfit(journal, stream, state, leads)? {
-            self.host.set_first_output(outputs::first_output(journal)?);
+            self.host.set_first_output(first_output(journal)?);
             drop(hosted);
             return self.replace(cluster, outputs, reason);
+        }
+        if is_replicated && state == LogState::Restored {
+            match self.fill(cluster, journal, stream, leads)? {
+                Filled::Done => (self.open.backfill, self.open.outputs_at_start) = (None, stream.committed()),
+                Filled::More => {
+                    self.open.is_busy = true;
+                    return Ok(());
+                }
+                Filled::Waiting => return Ok(()),
+                Filled::BeginAt(first) => {
+                    self.host.set_first_output(first);
+                    drop(hosted);
+                    return self.replace(cluster, outputs, "it begins at another sequence");
+                }
+            }
+        }
+        if is_replicated {
+            let has_diverged = self.host.backend.phase().1 == Some(FailureKind::Diverged);
+            self.host.replica.set_outputs(if has_diverged {
+                OutputsState::Wrong
+            } else {
+                OutputsState::Complete
+            });
         }
         self.host.advance_log(LogState::Restored, LogState::Usable);
         let takes_over = leads && !self.host.replica.runs_stages();
@@ -129,7 +173,31 @@ impl Keeper {
             self.host.replica.set_runs_stages(true);
             outputs.pipeline.resume();
         }
+        // Earlier releases started a new replica's outputs at a snapshot. Under a limited retention, a later
+        // start is normal, unless a stage needs the outputs before it.
+        let keeps_all = outputs.pipeline.spec().retention.unwrap_or_default() == Retention::All;
+        let is_due = self.open.compared.is_none_or(|it| it.elapsed() >= COMPARE_INTERVAL);
+        if is_replicated && is_due && (keeps_all || self.open.missing.is_some()) {
+            self.open.lacks_outputs = cluster.has_older_outputs(&self.host.name, stream)?;
+            self.open.compared = Some(Instant::now());
+        }
         Ok(())
+    }
+
+    /// Takes the next step of copying outputs from another server, if the outputs stream is new.
+    fn fill(
+        &mut self,
+        cluster: &Cluster,
+        journal: &Stream,
+        outputs: &Stream,
+        leads: bool,
+    ) -> Result<Filled, BoxError> {
+        if self.open.backfill.is_none() && is_empty(outputs)? {
+            self.open.backfill = Backfill::new(journal)?;
+        }
+        let Some(backfill) = &mut self.open.backfill else { return Ok(Filled::Done) };
+        self.host.replica.set_outputs(OutputsState::Copying);
+        backfill.step(cluster, &self.host.name, outputs, leads)
     }
 
     /// Returns why the outputs stream must be replaced.
@@ -163,12 +231,10 @@ impl Keeper {
             _ if open.has_wrong_outputs => return Ok(Some("it was written by a replica that diverged")),
             _ => {}
         }
-        let is_new = state == LogState::Restored && is_empty(outputs)?;
-        let is_early = is_new && outputs::first_output(journal)? > outputs.committed();
-        Ok(is_early.then_some("it is empty"))
+        Ok((open.lacks_outputs && !leads).then_some("another server has earlier outputs"))
     }
 
-    /// Creates a new outputs stream. The service fills it by replaying its log from a snapshot.
+    /// Creates a new outputs stream. It is filled from another server, and by replaying the log.
     fn replace(&mut self, cluster: &Cluster, outputs: Arc<Hosted>, reason: &str) -> Result<(), BoxError> {
         let one_at_a_time = cluster.pipelines.lock_changes();
         let (definition, users) = (outputs.pipeline.spec().clone(), Arc::downgrade(&outputs));
@@ -177,6 +243,9 @@ impl Keeper {
         if cluster.pipelines.get(&definition.name).is_none_or(|current| !Arc::ptr_eq(&current, &outputs)) {
             return Ok(());
         }
+        // Keep the service off the new stream until that has the earlier outputs.
+        self.host.replica.set_outputs(OutputsState::Unchecked);
+        self.host.advance_log(LogState::Usable, LogState::Restored);
         let stream = outputs.pipeline.stream().clone();
         let (directory, first) = (stream.directory().to_owned(), stream.first_sequence()?);
         cluster.pipelines.close_local(outputs, CLOSE_TIMEOUT).map_err(|it| describe(&it.problems()))?;

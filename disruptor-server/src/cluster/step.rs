@@ -1,6 +1,8 @@
 //! Decides what a server does when the pipeline list in NATS differs from the server's disk. Either side may
 //! be out of date.
 
+use std::collections::BTreeSet;
+
 use disruptor_cluster::{Content, Listing};
 
 use super::disk::Record;
@@ -16,6 +18,8 @@ pub(super) struct Facts<'a> {
     pub(super) is_legacy: bool,
     /// When NATS created the list.
     pub(super) created_micros: u64,
+    /// The fingerprints of this server's secrets.
+    pub(super) fingerprints: &'a BTreeSet<String>,
     /// Whether an id has a tombstone.
     pub(super) is_deleted: &'a dyn Fn(u64) -> bool,
 }
@@ -33,13 +37,24 @@ pub(super) enum Step {
     Delete(u64),
     /// Release the name, but keep the files.
     MoveAside,
+    /// Leave the entry alone, because it belongs to another cluster that has the same name in NATS.
+    Foreign,
 }
 
 impl Facts<'_> {
+    /// Whether the servers of a pipeline share no secret with this one. A server that has a replica of the
+    /// pipeline is never asked this, so the secrets of a cluster can be changed.
+    fn is_foreign(&self, listed: &Listing) -> bool {
+        let mut known =
+            self.fingerprints.iter().chain(self.own.iter().flat_map(|it| &it.listing.fingerprints));
+        !listed.fingerprints.is_empty() && !known.any(|it| listed.fingerprints.contains(it))
+    }
+
     pub(super) fn step(&self) -> Step {
         let Some(own) = self.own else {
             return match self.listed {
                 Content::Declared(listed) if (self.is_deleted)(listed.id) => Step::Delete(listed.id),
+                Content::Declared(listed) if self.is_foreign(listed) => Step::Foreign,
                 Content::Declared(listed) => Step::Follow(listed.clone()),
                 _ => Step::Nothing,
             };
@@ -51,6 +66,11 @@ impl Facts<'_> {
                 let is_newer = own.listing.changed_micros > listed.changed_micros;
                 let mut merged = if is_newer { own.listing.clone() } else { listed.clone() };
                 merged.has_events = own.listing.has_events || listed.has_events;
+                merged.fingerprints.clone_from(&listed.fingerprints);
+                // Rewriting an earlier release's entry would hide that such a release still runs.
+                if !self.is_legacy {
+                    merged.fingerprints.extend(own.listing.fingerprints.union(self.fingerprints).cloned());
+                }
                 if merged == *listed { Step::Follow(merged) } else { Step::Restore(merged) }
             }
             Content::Declared(listed) if (self.is_deleted)(listed.id) => restore(),
@@ -60,6 +80,7 @@ impl Facts<'_> {
             Content::Declared(listed) if own.listing.has_events && !listed.has_events && !self.is_legacy => {
                 restore()
             }
+            Content::Declared(listed) if self.is_foreign(listed) => Step::Foreign,
             Content::Declared(_) => Step::MoveAside,
             // An earlier release deleted a pipeline with this name, but didn't record its id. Use the
             // timestamps to decide whether the deleted pipeline was this server's.
@@ -88,7 +109,16 @@ mod tests {
 
     fn facts<'a>(own: Option<&'a Record>, listed: &'a Content) -> Facts<'a> {
         let is_deleted = &|id| id == DELETED;
-        Facts { own, listed, written_micros: 50, is_legacy: false, created_micros: 10, is_deleted }
+        static NONE: BTreeSet<String> = BTreeSet::new();
+        Facts {
+            own,
+            listed,
+            written_micros: 50,
+            is_legacy: false,
+            created_micros: 10,
+            fingerprints: &NONE,
+            is_deleted,
+        }
     }
 
     fn step(own: &Listing, listed: Content) -> Step {
@@ -123,6 +153,25 @@ mod tests {
         assert_eq!(step(&listing(1, 20, false), other(false)), Step::MoveAside);
         let (own, listed) = (Record::new(listing(1, 20, true)), other(false));
         assert_eq!(Facts { is_legacy: true, ..facts(Some(&own), &listed) }.step(), Step::MoveAside);
+    }
+
+    #[test]
+    fn only_a_shared_secret_or_a_replica_makes_a_server_a_member() {
+        let with = |id, secrets: &[&str]| {
+            let mut listing = listing(id, 20, true);
+            listing.fingerprints = secrets.iter().map(|&it| it.to_owned()).collect();
+            listing
+        };
+        let step = |own: Option<Listing>, listed| {
+            let (own, listed) = (own.map(Record::new), Content::Declared(listed));
+            Facts { fingerprints: &BTreeSet::from(["new".to_owned()]), ..facts(own.as_ref(), &listed) }.step()
+        };
+        assert_eq!(step(None, with(1, &["old"])), Step::Foreign);
+        assert_eq!(step(Some(with(2, &["new"])), with(1, &["old"])), Step::Foreign);
+        assert_eq!(step(Some(with(1, &["old"])), with(1, &["old"])), Step::Restore(with(1, &["old", "new"])));
+        for listed in [with(1, &["old", "new"]), with(1, &[])] {
+            assert_eq!(step(None, listed.clone()), Step::Follow(listed));
+        }
     }
 
     #[test]

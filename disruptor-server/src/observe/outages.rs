@@ -67,13 +67,13 @@ impl Detector {
         let mut replicated = BTreeMap::new();
         if let Some(cluster) = cluster {
             for (name, status) in cluster.statuses() {
-                let is_available = cluster.details(&name).is_some_and(|details| details.is_available);
-                let reason = match status.leader {
-                    _ if is_available => None,
-                    Some(leader) => Some(format!("this replica doesn't follow its leader `{leader}` yet")),
-                    None => Some("no server leads it".to_owned()),
-                };
-                replicated.insert(name, status.problem.or(reason));
+                let reason = status.problem.unwrap_or_else(|| match status.leader {
+                    Some(leader) => format!("this replica doesn't follow its leader `{leader}` yet"),
+                    None => "no server leads it".to_owned(),
+                });
+                // A leader that accepts events despite a problem has no outage.
+                let is_available = cluster.is_available(&name);
+                replicated.insert(name, (!is_available).then_some(reason));
             }
             if replicated.is_empty() {
                 replicated.insert(CLUSTER.to_owned(), cluster.problem());
@@ -83,8 +83,9 @@ impl Detector {
             (name, problems.iter().map(|problem| problem.text.as_str()).collect::<Vec<_>>().join("; "))
         });
         let mut outages = self.judge(replicated, unopened.collect(), Instant::now());
+        let hung = cluster.and_then(Cluster::disk_problem);
         for hosted in pipelines.list() {
-            if let Some(reason) = hosted.pipeline.stream().unavailable() {
+            if let Some(reason) = hung.clone().or_else(|| hosted.pipeline.stream().unavailable()) {
                 let name = hosted.pipeline.spec().name.clone();
                 outages.0.insert(name, Outage { cause: Cause::Journal, reason });
             } else if let Some(service) = hosted.pipeline.service()

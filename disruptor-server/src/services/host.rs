@@ -85,6 +85,7 @@ impl ServiceHost {
         let (is_log, mut streams) = (is_log(definition), lock(&self.streams));
         *if is_log { &mut streams.log } else { &mut streams.outputs } = Some(stream);
         if is_log {
+            self.replica.set_unconverted(self.replica.needs_replication() && !definition.is_replicated());
             isolation.into_iter().for_each(|isolation| self.backend.isolate(isolation));
             streams.log_state =
                 if definition.is_replicated() { LogState::Restoring } else { LogState::Usable };
@@ -111,10 +112,13 @@ impl ServiceHost {
         (streams.log_state, streams.leads)
     }
 
-    /// Moves the log from one state to the next, unless the log has been reopened meanwhile.
+    /// Moves the log from one state to another, unless the log has been reopened meanwhile.
     pub(crate) fn advance_log(&self, from: LogState, to: LogState) {
         let mut streams = lock(&self.streams);
         if streams.log_state == from {
+            if streams.both().is_some() {
+                self.backend.detach();
+            }
             streams.log_state = to;
             self.attach(&streams);
         }
@@ -150,7 +154,8 @@ impl Link {
     pub(crate) fn lead(&self) {
         let mut streams = lock(&self.host.streams);
         // Relaxed: the lock orders all accesses.
-        if !self.is_log || streams.leads || self.is_released.load(Ordering::Relaxed) {
+        let is_released = self.is_released.load(Ordering::Relaxed);
+        if !self.is_log || streams.leads || is_released || self.host.replica.is_unconverted() {
             return;
         }
         streams.leads = true;

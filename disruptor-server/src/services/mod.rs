@@ -25,6 +25,7 @@ use disruptor_engine::{ConsumeError, Sequence, Start, Stream};
 use disruptor_service::{Phase, is_internal};
 
 pub(crate) use host::{Link, LogState, ServiceHost};
+pub(crate) use replica::OutputsState;
 pub use served::Served;
 pub(crate) use served::{Action, Backend, QueryLimits, RequestError};
 
@@ -164,7 +165,7 @@ impl Services {
         is_cluster: bool,
     ) -> Result<(), Problem> {
         let mut owned = Vec::new();
-        for name in self.all().flat_map(|host| [host.name.clone(), outputs_name(&host.name)]) {
+        for (host, name) in self.all().flat_map(|it| [(it, it.name.clone()), (it, outputs_name(&it.name))]) {
             // If there are several definitions, prefer a definition with settings over one that has only a
             // name.
             let bare = Definition::new(&name);
@@ -173,6 +174,9 @@ impl Services {
             let mut definition = self.adopt(configured.unwrap_or(bare), None)?;
             if is_cluster && is_log(&definition) {
                 definition.consistency.get_or_insert(Consistency::Quorum);
+                if definition.is_replicated() {
+                    host.replica.set_needs_replication();
+                }
             }
             owned.push(definition);
         }

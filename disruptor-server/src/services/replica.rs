@@ -9,16 +9,33 @@ use disruptor_service::{FailureKind, Phase};
 use super::ServiceHost;
 use crate::util::lock;
 
+/// What is known about a replica's outputs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum OutputsState {
+    /// They haven't been checked against the log yet.
+    #[default]
+    Unchecked,
+    /// They are being copied from another server.
+    Copying,
+    /// The replica has diverged.
+    Wrong,
+    Complete,
+}
+
 /// What a clustered server knows about its replica of a service. Relaxed: the flags guard no other data.
 #[derive(Debug, Default)]
 pub(crate) struct ReplicaState {
     /// Set if the server belongs to a cluster. The cluster then decides where the stages of the outputs run.
     is_clustered: AtomicBool,
+    /// Set if the service's log is configured to be replicated.
+    needs_replication: AtomicBool,
+    is_unconverted: AtomicBool,
     runs_stages: AtomicBool,
     /// Set while an operator is forcing this replica to become the leader despite a divergence.
     is_overruled: AtomicBool,
     /// The problem with this replica's outputs that prevents it from leading.
     outputs_problem: Mutex<Option<String>>,
+    outputs: Mutex<OutputsState>,
 }
 
 impl ReplicaState {
@@ -28,6 +45,32 @@ impl ReplicaState {
 
     pub(super) fn is_clustered(&self) -> bool {
         self.is_clustered.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_needs_replication(&self) {
+        self.needs_replication.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn needs_replication(&self) -> bool {
+        self.needs_replication.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn outputs(&self) -> OutputsState {
+        *lock(&self.outputs)
+    }
+
+    pub(crate) fn set_outputs(&self, state: OutputsState) {
+        *lock(&self.outputs) = state;
+    }
+
+    /// Set while the open log is local, although it must be replicated.
+    pub(super) fn set_unconverted(&self, is_unconverted: bool) {
+        self.is_unconverted.store(is_unconverted, Ordering::Relaxed);
+    }
+
+    /// Whether the service must refuse calls, because the cluster may have another log under its name.
+    pub(super) fn is_unconverted(&self) -> bool {
+        self.is_unconverted.load(Ordering::Relaxed)
     }
 
     /// Whether the stages of the outputs pipeline may run on this server.

@@ -18,7 +18,12 @@ impl ServiceHost {
 
     /// Returns why the service answers no requests on this server.
     pub(crate) fn outage(&self) -> Option<String> {
-        outage(&self.status())
+        self.outage_in(&self.status())
+    }
+
+    fn outage_in(&self, status: &ServiceStatus) -> Option<String> {
+        let unconverted = "the service accepts no calls until its local log is replicated; see the alerts";
+        outage(status).or_else(|| self.replica.is_unconverted().then(|| unconverted.to_owned()))
     }
 
     /// Adds the service and its declared stages to the status of the service's log.
@@ -26,7 +31,7 @@ impl ServiceHost {
         let status = self.backend.status();
         let service = self.describe(&status);
         self.log_failure(&service);
-        if let Some(reason) = outage(&service) {
+        if let Some(reason) = self.outage_in(&service) {
             pipeline.state = PipelineState::Unavailable;
             pipeline.problem.get_or_insert(reason);
         }
@@ -210,7 +215,8 @@ fn outage(status: &ServiceStatus) -> Option<String> {
             Some(format!("the service is recovering, and has completed {percent} % of its replay"))
         }
         _ if status.phase == ServicePhase::Detached => Some(format!(
-            "the service isn't running, because its log is still being fetched or `{}` isn't open",
+            "the service isn't running, because its log or its outputs are still being fetched, or `{}` isn't \
+             open",
             status.outputs
         )),
         _ => None,

@@ -1,5 +1,6 @@
 //! The settings of a server that belongs to a cluster.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -202,6 +203,12 @@ impl ClusterSettings {
             gossip = gossip.suspicion(time.0);
         }
         Ok(gossip)
+    }
+
+    /// Returns the fingerprints of the secrets. Having no secret has a fingerprint, too.
+    pub(crate) fn fingerprints(&self) -> Result<BTreeSet<String>, membership::Error> {
+        let of = |secret: &Secret| Ok(membership::Secret::new(secret.reveal())?.fingerprint());
+        self.secrets.iter().map(of).chain(self.secrets.is_empty().then(|| Ok("none".to_owned()))).collect()
     }
 
     /// Returns the settings for replication, for a server that clients reach at `url`.

@@ -73,8 +73,8 @@ fn stopped_stages_of_the_outputs_stay_stopped_and_resume_on_the_next_leader() {
 
 #[test]
 #[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
-fn an_emptied_server_starts_from_a_snapshot() {
-    within("an emptied server starts from a snapshot", || {
+fn an_emptied_server_starts_from_a_snapshot_and_has_all_outputs() {
+    within("an emptied server starts from a snapshot, and has all outputs", || {
         let mut trio = Trio::started();
         let (first, second) = (trio.add(0, 1), trio.add(0, 2));
         trio.retry(1, &format!("{SERVICE}/service/snapshot"), &[], "");
@@ -85,13 +85,65 @@ fn an_emptied_server_starts_from_a_snapshot() {
         trio.start(2);
         trio.promote(2);
         assert_eq!((trio.total(2, &last), trio.add(2, 1)), (json!(7), first));
-        assert_eq!(trio.outputs(2, 3), [(2, 7)], "the outputs keep their sequences");
-        let gone = trio.get(2, &format!("{OUTPUTS}/events?from=0")).expect(410);
-        assert!(
-            gone.text().contains("another server") && !gone.text().contains("retention"),
-            "{}",
-            gone.text()
-        );
+        assert_eq!(trio.outputs(2, 3), [(0, 1), (1, 3), (2, 7)]);
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn a_replica_whose_outputs_begin_late_fetches_the_earlier_ones() {
+    within("a replica whose outputs begin late fetches the earlier ones", || {
+        let mut trio = Trio::started();
+        trio.add(0, 1);
+        trio.retry(0, &format!("{SERVICE}/service/snapshot"), &[], "");
+        trio.total(2, &trio.add(0, 2));
+        trio.stop(2);
+        // Leave the outputs as an earlier release did after a start from the snapshot.
+        let directory = trio.data(2).join("sum-outputs/stream");
+        fs::remove_dir_all(&directory).expect("removed");
+        let late = Options::new().first_sequence(1).open(&directory).expect("opened");
+        let output = disruptor_engine::Message::new("3").causation("input:1000/0");
+        late.publisher().publish(output).expect("published").wait().expect("committed");
+        drop(late);
+        trio.start(2);
+        trio.wait(2, OUTPUTS, |it| it["first"] == 0);
+        assert_eq!(trio.outputs(2, 2), [(0, 1), (1, 3)]);
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn a_local_log_accepts_no_calls_beside_the_clusters_log() {
+    within("a local log accepts no calls beside the cluster's log", || {
+        let mut trio = Trio::new();
+        trio.start_with(2, json!({}));
+        trio.add(2, 1_000);
+        trio.stop(2);
+        trio.start(0);
+        trio.start(1);
+        trio.add(0, 1);
+        trio.start(2);
+        trio.wait(2, "/api/v1/cluster", |it| it["problems"].to_string().contains("already has a replicated"));
+        trio.post(2, &format!("{SERVICE}/call"), "5").expect(503);
+        trio.get(2, "/health").expect(503);
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn a_server_with_another_secret_neither_votes_nor_writes() {
+    within("a server with another secret neither votes nor writes", || {
+        let mut trio = Trio::new();
+        trio.start(0);
+        trio.start(1);
+        let first = trio.add(0, 1);
+        let mut cluster = trio.cluster(2);
+        (cluster["secrets"], cluster["seeds"]) = (json!(["the secret of another cluster"]), json!([]));
+        trio.start_with(2, json!({"cluster": cluster}));
+        trio.wait(2, "/api/v1/cluster", |it| it["problems"].to_string().contains("other secrets"));
+        trio.post(2, &format!("{SERVICE}/call"), "5").expect(503);
+        assert_eq!(trio.total(0, &first), 1);
+        assert!(!trio.data(2).join("sum").exists());
     });
 }
 
@@ -179,7 +231,8 @@ fn a_single_server_becomes_a_cluster_although_retention_has_removed_the_start_of
         assert!(trio.get(1, SERVICE).json()["first"].as_i64() > Some(0));
         assert_eq!((trio.add(1, 5), trio.add(2, 2)["reply"].take()), (alone, json!(total + 7)));
         for node in 0..3 {
-            assert_eq!(trio.outputs(node, total + 2).last(), Some(&(total + 1, total + 7)));
+            let outputs = trio.outputs(node, total + 2);
+            assert_eq!((outputs[0], outputs.last()), ((0, 1), Some(&(total + 1, total + 7))));
         }
     });
 }
