@@ -90,8 +90,7 @@ pub(crate) fn run(servers: &mut Servers, seed: u64, length: Duration) -> io::Res
             }
         } else if !begins && !matches!(planned.fault, Fault::Promote(_)) {
             log(&format!("end: {}", planned.fault));
-            planned.fault.end(servers)?;
-            recovered = if is_alone { whole() } else { Ok(()) };
+            recovered = planned.fault.end(servers).and_then(|()| if is_alone { whole() } else { Ok(()) });
         }
         if let Err(error) = recovered {
             problems.push(error.to_string());
@@ -108,14 +107,17 @@ pub(crate) fn run(servers: &mut Servers, seed: u64, length: Duration) -> io::Res
     compare(servers, &client, workload, problems, &format!("seed {seed}, {begun} faults"))
 }
 
-/// Waits until events are being acknowledged, and all nodes have the events published before this call.
+/// Waits until events are being acknowledged, and all nodes vote and have the events published before this
+/// call.
 pub(crate) fn settle(client: &Client, load: &Shared) -> io::Result<()> {
     let (before, mut target) = (load.acknowledged(), None);
     wait("the cluster to be whole again", || {
         let replicas: Vec<_> = (0..3).map(|node| client.replica(node).unwrap_or_default()).collect();
         let ends = replicas.iter().map(|replica| replica["next"].as_u64());
         let target = *target.get_or_insert(ends.clone().max().flatten());
-        let is_whole = replicas.iter().all(|it| it["problem"].is_null()) && ends.min().flatten() > target;
+        let votes = |it: &serde_json::Value| it["voters"].as_array().is_some_and(|voters| voters.len() == 3);
+        let is_whole =
+            replicas.iter().all(|it| it["problem"].is_null() && votes(it)) && ends.min().flatten() > target;
         if is_whole && load.acknowledged() > before { Ok(()) } else { Err(format!("{replicas:?}")) }
     })
 }

@@ -249,6 +249,19 @@ impl Client {
         let path = format!("/api/v1/cluster/pipelines/{}/promote", self.pipeline);
         succeeded(self.post(node, &path, None, ""), None)
     }
+
+    pub(crate) fn leave(&self, node: usize) -> Result<(), String> {
+        succeeded(self.post(node, "/api/v1/cluster/leave", None, ""), None)
+    }
+
+    /// Checks that a node fails its health check, and has a critical alert about its disk.
+    pub(crate) fn reports_disk(&self, node: usize) -> Result<(), String> {
+        let get = |path| self.get(node, path).map_err(|error| format!("{path}: {error}"));
+        let health = get("/health")?.status();
+        let alerts = get("/api/v1/alerts")?.body_mut().read_to_string().map_err(|error| error.to_string())?;
+        let is_reported = health == 503 && alerts.contains("critical") && alerts.contains("doesn't respond");
+        if is_reported { Ok(()) } else { Err(format!("its health is {health}, and its alerts are {alerts}")) }
+    }
 }
 
 /// Returns an error message unless the HTTP status is a success or equals `also`.

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use nix::sys::signal::Signal;
 
+use crate::chaos::wait;
 use crate::client::Client;
+use crate::jetstream::shorten_logs;
 use crate::network::{Condition, Effect, Host, Hosts};
 use crate::plan::Fault;
 use crate::servers::Servers;
@@ -14,6 +16,9 @@ use crate::servers::Servers;
 /// How long a machine stays stalled after another machine has lost power. This is long enough for NATS to
 /// elect new leaders.
 const STALL: Duration = Duration::from_secs(12);
+
+/// How long two nodes that lack events run without the third. This is long enough for several elections.
+const TEMPTATION: Duration = Duration::from_secs(10);
 
 impl Fault {
     pub(crate) fn begin(&self, servers: &mut Servers) -> io::Result<()> {
@@ -29,7 +34,7 @@ impl Fault {
             Self::Network(condition) => servers.network().begin(*condition),
             Self::Promote(node) => {
                 let client = Client::new(servers.access(), Duration::from_secs(5));
-                let index = Host::NODES.iter().position(|host| host == node).unwrap_or(0);
+                let index = index_of(*node);
                 // Promote in the background, because other faults may make the promotion fail or take a long
                 // time.
                 thread::spawn(move || client.promote(index));
@@ -46,6 +51,21 @@ impl Fault {
             Self::FullDisk(node) => servers.fill_disk(*node)?,
             Self::Restore { source, .. } => servers.back_up(Hosts::new([*source]))?,
             Self::Recreate(node) => servers.kill(Hosts::new([*node]))?,
+            Self::HungDisk(node) => servers.hang_disk(*node)?,
+            Self::Leave { node, is_replaced } => {
+                let client = Client::new(servers.access(), Duration::from_secs(30));
+                wait(&format!("{node} to leave"), || client.leave(index_of(*node)))?;
+                servers.stop(*node)?;
+                if *is_replaced {
+                    servers.wipe(*node)?;
+                }
+            }
+            Self::Lag { lags, forgets, has_backup } => {
+                servers.kill(Hosts::new([Host::NODES[*lags]]))?;
+                if *has_backup {
+                    servers.back_up(Hosts::new([Host::NODES[*forgets]]))?;
+                }
+            }
         }
         Ok(())
     }
@@ -83,10 +103,39 @@ impl Fault {
                 servers.restore(*node, *source)?;
                 servers.restart(Hosts::new([*node]))?;
             }
-            Self::Recreate(node) => servers.restart(Hosts::new([*node]))?,
+            Self::Recreate(node) | Self::Leave { node, .. } => servers.restart(Hosts::new([*node]))?,
+            Self::HungDisk(node) => {
+                let client = Client::new(servers.access(), Duration::from_secs(5));
+                let reported =
+                    wait(&format!("{node} to report its disk"), || client.reports_disk(index_of(*node)));
+                servers.release_disk()?;
+                reported?;
+            }
+            Self::Lag { lags, forgets, has_backup } => end_lag(servers, *lags, *forgets, *has_backup)?,
         }
         Ok(())
     }
+}
+
+fn end_lag(servers: &mut Servers, lags: usize, forgets: usize, has_backup: bool) -> io::Result<()> {
+    let (client, complete) = (Client::new(servers.access(), Duration::from_secs(5)), 3 - lags - forgets);
+    let mut first = None;
+    wait("events that the lagging node lacks", || {
+        let next = client.replica(complete).and_then(|it| it["next"].as_u64()).ok_or("no response")?;
+        if next > *first.get_or_insert(next) + 20 { Ok(()) } else { Err(format!("the next event is {next}")) }
+    })?;
+    let [lags, forgets, complete] = [lags, forgets, complete].map(|index| Host::NODES[index]);
+    servers.kill(Hosts::new([forgets, complete]))?;
+    if has_backup { servers.restore(forgets, forgets) } else { servers.wipe(forgets) }?;
+    let (nats, pipeline) = (servers.address(Host::NATS[0], 4_222), servers.access().pipeline);
+    wait("JetStream to shorten the log", || shorten_logs(&nats, pipeline).map_err(|it| it.to_string()))?;
+    servers.restart(Hosts::new([lags, forgets]))?;
+    thread::sleep(TEMPTATION);
+    servers.restart(Hosts::new([complete]))
+}
+
+fn index_of(node: Host) -> usize {
+    Host::NODES.iter().position(|host| *host == node).unwrap_or(0)
 }
 
 fn unplugged(hosts: Hosts) -> Condition {

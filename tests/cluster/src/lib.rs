@@ -9,6 +9,7 @@ mod client;
 mod cores;
 mod failover;
 mod inject;
+mod jetstream;
 mod ledger;
 mod load;
 mod network;

@@ -37,6 +37,21 @@ pub(crate) enum Fault {
     },
     /// A second pipeline is deleted and created again while this node is down.
     Recreate(Host),
+    /// The node's syncs neither finish nor fail. The fault lasts until the node reports that.
+    HungDisk(Host),
+    /// The node leaves the voters. When the fault ends, it returns, with an empty disk if it `is_replaced`.
+    Leave {
+        node: Host,
+        is_replaced: bool,
+    },
+    /// The node `lags` is down until JetStream no longer has the records that it needs. Then the other nodes
+    /// crash, and `forgets` loses its disk, or all that it wrote during the fault if it `has_backup`. These
+    /// two nodes start before the only one that has all events.
+    Lag {
+        lags: usize,
+        forgets: usize,
+        has_backup: bool,
+    },
 }
 
 impl Fault {
@@ -66,6 +81,18 @@ impl fmt::Display for Fault {
             Self::Restore { node, source } if node == source => write!(f, "restore a backup of {node}"),
             Self::Restore { node, source } => write!(f, "clone the disk of {source} to {node}"),
             Self::Recreate(node) => write!(f, "delete and create a pipeline without {node}"),
+            Self::HungDisk(node) => write!(f, "hang the disk of {node}"),
+            Self::Leave { node, is_replaced: false } => write!(f, "let {node} leave and rejoin"),
+            Self::Leave { node, is_replaced: true } => write!(f, "replace {node}"),
+            Self::Lag { lags, forgets, has_backup } => {
+                let loss = if *has_backup { "reverts to a backup" } else { "loses its disk" };
+                write!(
+                    f,
+                    "let {} lag beyond `keep` while {} {loss}",
+                    Host::NODES[*lags],
+                    Host::NODES[*forgets]
+                )
+            }
             Self::Network(Condition { from, to, both_ways, effect }) => {
                 match effect {
                     Effect::Drop { percent: 100 } => write!(f, "drop all packets")?,
@@ -98,7 +125,7 @@ pub(crate) fn plan(seed: u64, length: Duration) -> Vec<Planned> {
     let mut random = fastrand::Rng::with_seed(seed);
     let mut planned = Vec::new();
     let mut time = Duration::from_secs(2);
-    let mut kinds = random.usize(..KINDS_ALONE)..;
+    let mut kinds = random.usize(..QUICK_KINDS)..;
     loop {
         let mut group: Vec<Planned> = Vec::new();
         let is_alone = planned.last().is_some_and(|last: &Planned| !last.fault.is_alone());
@@ -137,7 +164,10 @@ fn overlap(one: &Fault, other: &Fault) -> bool {
     programs(one).zip(programs(other)).is_some_and(|(one, other)| one.iter().any(|host| other.contains(host)))
 }
 
-const KINDS_ALONE: usize = 8;
+const KINDS_ALONE: usize = 13;
+
+/// A schedule begins with one of the first kinds. The others take much of a short run.
+const QUICK_KINDS: usize = 8;
 
 fn fault_alone(kind: usize, random: &mut fastrand::Rng) -> Fault {
     let index = random.usize(..3);
@@ -151,7 +181,12 @@ fn fault_alone(kind: usize, random: &mut fastrand::Rng) -> Fault {
         4 => Fault::Blackout,
         5 => Fault::Recreate(node),
         6 => Fault::Restore { node, source: node },
-        _ => Fault::Wipe(Hosts::new([Host::NATS[index]])),
+        7 => Fault::Wipe(Hosts::new([Host::NATS[index]])),
+        8 => Fault::Lag { lags: index, forgets: other, has_backup: true },
+        9 => Fault::HungDisk(node),
+        10 => Fault::Leave { node, is_replaced: false },
+        11 => Fault::Lag { lags: index, forgets: other, has_backup: false },
+        _ => Fault::Leave { node, is_replaced: true },
     }
 }
 
@@ -204,6 +239,7 @@ mod tests {
         for seed in 0..20 {
             let plan = plan(seed, LENGTH);
             let alone = ["unsynced", "roll back", "wipe", "fill", "restore", "clone", "delete"];
+            let alone = alone.into_iter().chain(["hang", "rejoin", "replace", "reverts", "loses its disk"]);
             for word in
                 ["kill", "pause", "power", "drop all", "% of", "delay", "promote"].into_iter().chain(alone)
             {

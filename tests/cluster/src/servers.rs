@@ -63,6 +63,8 @@ pub(crate) struct Servers {
     programs: Programs,
     access: Access,
     running: Vec<(Host, Child)>,
+    /// The process that holds back a node's syncs.
+    pub(crate) tracer: Option<Child>,
 }
 
 impl Servers {
@@ -81,6 +83,7 @@ impl Servers {
             network,
             programs,
             running: Vec::new(),
+            tracer: None,
         };
         servers.access.nodes = Host::NODES.map(|node| servers.address(node, 8_080));
         fs::create_dir_all(&servers.programs.directory)?;
@@ -105,7 +108,7 @@ impl Servers {
     }
 
     /// Returns an address of a host. Ports differ, so that hosts can share an address.
-    fn address(&self, host: Host, port: usize) -> String {
+    pub(crate) fn address(&self, host: Host, port: usize) -> String {
         let address = if self.network.is_some() { host.address() } else { "127.0.0.1".to_owned() };
         format!("{address}:{}", port + host.index())
     }
@@ -263,7 +266,7 @@ impl Servers {
 
 impl Drop for Servers {
     fn drop(&mut self) {
-        for (_, child) in &mut self.running {
+        for child in self.tracer.iter_mut().chain(self.running.iter_mut().map(|(_, child)| child)) {
             let _ = child.kill();
             let _ = child.wait();
         }

@@ -1,4 +1,4 @@
-//! Disk faults: disks fill up, lose writes, and are restored or cloned.
+//! Disk faults: disks fill up, hang, lose writes, and are restored or cloned.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
@@ -66,6 +66,25 @@ impl Servers {
         self.wipe(host)?;
         copy(&self.backup(source), &self.data(host))?;
         fs::remove_dir_all(self.backup(source))
+    }
+
+    /// Holds back every sync of a node, by tracing its process.
+    pub(crate) fn hang_disk(&mut self, node: Host) -> io::Result<()> {
+        let (_, process) = self.processes().find(|(host, _)| *host == node).ok_or(ErrorKind::NotFound)?;
+        let mut strace = Command::new("strace");
+        strace.args([
+            "-qqf",
+            "-o/dev/null",
+            "-etrace=fsync,fdatasync",
+            "-einject=fsync,fdatasync:delay_enter=600s",
+        ]);
+        self.tracer = Some(strace.arg(format!("-p{process}")).spawn()?);
+        Ok(())
+    }
+
+    /// Lets the syncs continue. The kernel resumes a process whose tracer has died.
+    pub(crate) fn release_disk(&mut self) -> io::Result<()> {
+        self.tracer.take().map_or(Ok(()), |mut it| it.kill().and_then(|()| it.wait().map(drop)))
     }
 
     pub(crate) fn fill_disk(&self, node: Host) -> io::Result<()> {

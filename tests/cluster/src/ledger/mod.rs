@@ -133,19 +133,16 @@ impl Workload for Transfers {
     }
 }
 
-/// Checks that a node has one output for each booked transfer, from its first output on. `calls` are in
-/// order.
+/// Checks that a node has one output for each booked transfer. `calls` are in order.
 fn compare_outputs(client: &Client, node: usize, calls: &[Call]) -> Result<(), String> {
     let read = |path: &str| {
         let mut response = client.get(node, &format!("{}-outputs{path}", client.path()))?;
         response.body_mut().with_config().limit(u64::MAX).read_to_string()
     };
     let parse = |text: &str| serde_json::from_str::<Value>(text).unwrap_or_default();
-    let details = read("").map_err(|error| error.to_string())?;
-    let first = parse(&details)["first"].as_u64().ok_or(details)?;
-    let text = read(&format!("/events?from={first}&follow=false")).map_err(|error| error.to_string())?;
+    let text = read("/events?from=0&follow=false").map_err(|error| error.to_string())?;
     let mut outputs = text.lines().map(parse);
-    for (sequence, call) in calls.iter().filter(|call| call.is_booked).enumerate().skip(first as usize) {
+    for (sequence, call) in calls.iter().filter(|call| call.is_booked).enumerate() {
         let output = outputs.next().unwrap_or_default();
         if output["sequence"] != sequence || output["data"] != call.transfer.to_json() {
             return Err(format!("output {sequence} should belong to {call:?}, but is {output}"));
