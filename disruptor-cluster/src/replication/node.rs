@@ -186,7 +186,8 @@ impl Node {
             voters = voters.without(self.own_name());
         }
         let shrunk = (place.has_shrunk() && self.is_quorum()).then_some(
-            "fewer than three replicas are left, so a power failure can lose acknowledged events; add a server",
+            "fewer than three replicas are left, so a power failure can lose acknowledged events; add a \
+             server",
         );
         let warnings: Vec<_> = shrunk.into_iter().chain(self.warnings.iter().map(String::as_str)).collect();
         let warning = (!warnings.is_empty()).then(|| warnings.join("; "));

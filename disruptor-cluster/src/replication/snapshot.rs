@@ -81,8 +81,8 @@ struct Part<'a> {
 }
 
 impl Snapshot {
-    /// Takes a snapshot of the leader's stream, and encodes it. If `is_paged`, the snapshot has only the first
-    /// page of dead letters.
+    /// Takes a snapshot of the leader's stream, and encodes it. If `is_paged`, the snapshot has only the
+    /// first page of dead letters.
     pub(super) fn take(source: &Source, place: &Place, is_paged: bool) -> Result<Vec<u8>, Error> {
         // Omit states that are ahead of the snapshot's last event. They reach the replica later, through the
         // log.

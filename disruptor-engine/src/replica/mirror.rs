@@ -28,7 +28,8 @@ impl Mirror {
         Self(Arc::clone(stream.core()))
     }
 
-    /// Reads events for a machine that can't compute them, like [`Source::read_from`](super::Source::read_from).
+    /// Reads events for a machine that can't compute them, like
+    /// [`Source::read_from`](super::Source::read_from).
     ///
     /// # Errors
     /// Fails like [`Consumer::next`](crate::Consumer::next).

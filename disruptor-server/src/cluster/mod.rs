@@ -229,8 +229,8 @@ impl Cluster {
         self.nats.wait_for_declarations(INTERVAL);
     }
 
-    /// Notes the voters that aren't members. Without secrets, only this reveals that two clusters share a name.
-    /// A server without seeds may not use gossip at all.
+    /// Notes the voters that aren't members. Without secrets, only this reveals that two clusters share a
+    /// name. A server without seeds may not use gossip at all.
     fn find_strangers(&self) {
         let details = |it: &Replica| Some(it.replication.as_ref()?.details().voters);
         let mut voters: BTreeSet<_> = lock(&self.replicas).values().filter_map(details).flatten().collect();
@@ -280,8 +280,8 @@ impl Cluster {
         let strangers = state.strangers.iter().filter(|(_, since)| since.elapsed() >= INTRODUCTION_TIME);
         let strangers = strangers.map(|(name, _)| {
             format!(
-                "the voter `{name}` isn't a member of this cluster; if it is running, check its `seeds`, or give \
-                 its cluster another `server.cluster.name`"
+                "the voter `{name}` isn't a member of this cluster; if it is running, check its `seeds`, or \
+                 give its cluster another `server.cluster.name`"
             )
         });
         state.warnings.iter().chain(&state.unfollowed).cloned().chain(strangers).collect()

@@ -130,8 +130,9 @@ impl Cluster {
         let slot = self.settle(name)?;
         let taken = || {
             let help = if self.has_service(name) {
-                "to continue from this server's data, stop all servers, and empty the NATS stores and the other \
-                 servers' data directories; to join the cluster instead, empty this server's data directory"
+                "to continue from this server's data, stop all servers, and empty the NATS stores and the \
+                 other servers' data directories; to join the cluster instead, empty this server's data \
+                 directory"
             } else {
                 "delete that pipeline through a server that has it, and retry"
             };

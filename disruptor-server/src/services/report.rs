@@ -215,8 +215,8 @@ fn outage(status: &ServiceStatus) -> Option<String> {
             Some(format!("the service is recovering, and has completed {percent} % of its replay"))
         }
         _ if status.phase == ServicePhase::Detached => Some(format!(
-            "the service isn't running, because its log or its outputs are still being fetched, or `{}` isn't \
-             open",
+            "the service isn't running, because its log or its outputs are still being fetched, or `{}` \
+             isn't open",
             status.outputs
         )),
         _ => None,
