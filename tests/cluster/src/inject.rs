@@ -20,6 +20,9 @@ const STALL: Duration = Duration::from_secs(12);
 /// How long two nodes that lack events run without the third. This is long enough for several elections.
 const TEMPTATION: Duration = Duration::from_secs(10);
 
+/// After this time, the running nodes store checkpoints from which the shortened log continues.
+const CHECKPOINT_TIME: Duration = Duration::from_secs(2);
+
 impl Fault {
     pub(crate) fn begin(&self, servers: &mut Servers) -> io::Result<()> {
         match self {
@@ -119,16 +122,21 @@ impl Fault {
 
 fn end_lag(servers: &mut Servers, lags: usize, forgets: usize, has_backup: bool) -> io::Result<()> {
     let (client, complete) = (Client::new(servers.access(), Duration::from_secs(5)), 3 - lags - forgets);
-    let mut first = None;
-    wait("events that the lagging node lacks", || {
-        let next = client.replica(complete).and_then(|it| it["next"].as_u64()).ok_or("no response")?;
-        if next > *first.get_or_insert(next) + 20 { Ok(()) } else { Err(format!("the next event is {next}")) }
-    })?;
+    let progress = || {
+        let mut first = None;
+        wait("events that the lagging node lacks", || {
+            let next = client.replica(complete).and_then(|it| it["next"].as_u64()).ok_or("no response")?;
+            if next > *first.get_or_insert(next) + 20 { Ok(()) } else { Err(format!("the next is {next}")) }
+        })
+    };
+    progress()?;
+    let (nats, pipeline) = (servers.address(Host::NATS[0], 4_222), servers.access().pipeline);
+    wait("JetStream to shorten the log", || shorten_logs(&nats, pipeline).map_err(|it| it.to_string()))?;
+    thread::sleep(CHECKPOINT_TIME);
+    progress()?;
     let [lags, forgets, complete] = [lags, forgets, complete].map(|index| Host::NODES[index]);
     servers.kill(Hosts::new([forgets, complete]))?;
     if has_backup { servers.restore(forgets, forgets) } else { servers.wipe(forgets) }?;
-    let (nats, pipeline) = (servers.address(Host::NATS[0], 4_222), servers.access().pipeline);
-    wait("JetStream to shorten the log", || shorten_logs(&nats, pipeline).map_err(|it| it.to_string()))?;
     servers.restart(Hosts::new([lags, forgets]))?;
     thread::sleep(TEMPTATION);
     servers.restart(Hosts::new([complete]))
