@@ -1,4 +1,4 @@
-//! The server's notifications to systemd.
+//! The server under systemd.
 #![cfg(target_os = "linux")]
 
 use std::os::linux::net::SocketAddrExt;
@@ -6,7 +6,10 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use crate::common::PROGRAM;
+use serde_json::json;
+use testkit::until;
+
+use crate::common::{PROGRAM, Server, serve};
 
 #[test]
 fn readiness_is_sent_to_a_socket_with_a_path_and_to_an_abstract_one() {
@@ -32,4 +35,32 @@ fn readiness_is_sent_to_a_socket_with_a_path_and_to_an_abstract_one() {
         server.wait().expect("ended");
         assert_eq!(&text[..received.expect("received")], b"READY=1\n");
     }
+}
+
+#[test]
+fn a_stop_lets_a_program_finish_its_event() {
+    // With this mode, systemd sends SIGTERM to the server alone.
+    assert!(include_str!("../../../packaging/disruptor.service").contains("\nKillMode=mixed\n"));
+    let directory = tempfile::tempdir().expect("a directory");
+    let [config, seen, gate] = ["config.json", "seen", "gate"].map(|name| directory.path().join(name));
+    let script =
+        r#"while read line; do echo $line >>"$0"; until [ -e "$1" ]; do sleep 0.01; done; echo; done"#;
+    let settings = json!({
+        "allow": {"programs": {"pay": ["sh", "-c", script, seen, gate]}},
+        "pipelines": [{"name": "pay", "stages": {"pay": {"exec": {"program": "pay", "timeout": "1 h"}}}}],
+    });
+    std::fs::write(&config, settings.to_string()).expect("written");
+    let arguments = ["--config", config.to_str().expect("UTF-8")];
+    let (process, url) = serve(directory.path(), "127.0.0.1:0", &arguments);
+    let mut server = Server { process, url, directory };
+    server.run(&["event", "publish", "pay", "1"]);
+    until("the program has the event", || seen.exists());
+    let stop = Command::new("sh").args(["-c", "kill $0", &server.process.id().to_string()]).status();
+    assert!(stop.expect("a shell").success());
+    until("the server stops listening", || std::net::TcpStream::connect(&server.url).is_err());
+    std::fs::write(gate, "").expect("written");
+    assert!(server.process.wait().expect("ended").success());
+    (server.process, server.url) = serve(server.directory.path(), "127.0.0.1:0", &arguments);
+    server.run(&["event", "publish", "pay", "2", "--until", "pay"]);
+    assert_eq!(std::fs::read_to_string(seen).expect("read"), "1\n2\n");
 }

@@ -45,7 +45,8 @@ const VARIABLES: [&str; 8] = ["HOME", "LANG", "LC_ALL", "LOGNAME", "PATH", "TMPD
 /// Why a program didn't respond.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Trouble {
-    /// The program couldn't start or hasn't read the events, so the events didn't cause the failure.
+    /// The program couldn't start, hasn't read the events or was told to stop, so the events didn't cause the
+    /// failure.
     Broken(String),
     /// The program has received the events, so they may have caused the failure.
     Failed(String),
@@ -355,12 +356,12 @@ impl Program {
 
     /// Describes how the program exited.
     fn ended(&mut self) -> Trouble {
-        let status = match self.reap() {
-            Some(status) => explain(status),
-            None => "it has closed its output".to_owned(),
-        };
+        let status = self.reap();
+        // SIGTERM comes from an operator or a service manager, so the events aren't to blame.
+        let was_terminated = status.is_some_and(|status| status.signal() == Some(Signal::TERM.as_raw()));
+        let status = status.map_or_else(|| "it has closed its output".to_owned(), explain);
         let text = format!("the program `{}` has exited: {status}{}", self.name, self.last_words());
-        if self.has_read_any() { Trouble::Failed(text) } else { Trouble::Broken(text) }
+        if self.has_read_any() && !was_terminated { Trouble::Failed(text) } else { Trouble::Broken(text) }
     }
 
     /// Whether the program has read any of the current lines. If it hasn't, the lines can't have caused the
@@ -452,6 +453,8 @@ mod tests {
         assert_eq!(broken, Trouble::Broken(text.to_owned()));
         let failed = end("read line; kill -9 $$");
         assert_eq!(failed, Trouble::Failed("the program `test` has exited: signal 9".to_owned()));
+        let terminated = end("read line; kill $$");
+        assert_eq!(terminated, Trouble::Broken("the program `test` has exited: signal 15".to_owned()));
     }
 
     #[test]

@@ -67,9 +67,25 @@ enum Ack {
 
 #[derive(Deserialize)]
 struct Refusal {
-    code: u16,
+    /// Early releases of JetStream send no such code.
+    err_code: Option<u32>,
     #[serde(default)]
     description: String,
+}
+
+/// JetStream's errors for a message and for headers that exceed the stream's maximum size.
+const TOO_LARGE: [u32; 2] = [10054, 10097];
+
+impl Refusal {
+    /// Blames the event only for its size. The reply's status doesn't tell the causes apart: a full account
+    /// and a sealed stream have the status 400 too.
+    fn to_failure(&self) -> Failure {
+        let reason = format!("JetStream rejected the message: {}", self.description);
+        let is_too_large = self
+            .err_code
+            .map_or_else(|| self.description.contains("size exceeds"), |it| TOO_LARGE.contains(&it));
+        if is_too_large { Failure::Attempt(reason) } else { Failure::Wait(reason) }
+    }
 }
 
 /// Returns the host and port in the address of a NATS server.
@@ -231,12 +247,8 @@ impl Nats {
                 )));
             }
             match serde_json::from_slice(&reply.payload) {
-                Ok(Ack::Refused { error: Refusal { code, description } }) => {
-                    let reason = format!("JetStream rejected the message: {description}");
-                    // Other codes mean that the stream is full or unavailable, so the message isn't the
-                    // cause.
-                    let failure = if code == 400 { Failure::Attempt(reason) } else { Failure::Wait(reason) };
-                    (result, refused) = (result.and(Err(failure)), refused + 1);
+                Ok(Ack::Refused { error }) => {
+                    (result, refused) = (result.and(Err(error.to_failure())), refused + 1);
                 }
                 Ok(Ack::Stored { .. }) => _ = waiting.remove(&number),
                 // Ignore a reply that isn't from JetStream. It comes from another subscriber to the subject.
@@ -302,6 +314,26 @@ impl Handler for Nats {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_size_of_a_message_is_the_events_fault() {
+        for (error, waits) in [
+            (
+                r#"{"code": 400, "err_code": 10002, "description": "resource limits exceeded for account"}"#,
+                true,
+            ),
+            (
+                r#"{"code": 400, "err_code": 10109, "description": "invalid operation on sealed stream"}"#,
+                true,
+            ),
+            (r#"{"code": 503, "err_code": 10077, "description": "maximum messages exceeded"}"#, true),
+            (r#"{"code": 400, "err_code": 10054}"#, false),
+            (r#"{"code": 400, "description": "message size exceeds maximum allowed"}"#, false),
+        ] {
+            let failure = serde_json::from_str::<Refusal>(error).expect("an error").to_failure();
+            assert_eq!(matches!(failure, Failure::Wait(_)), waits, "{error}");
+        }
+    }
 
     #[test]
     fn address_needs_a_scheme_and_has_a_default_port() {
