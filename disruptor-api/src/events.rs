@@ -87,6 +87,12 @@ pub struct Event<T = Value> {
     /// The attributes of a CloudEvent that was published in binary mode.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub attributes: BTreeMap<String, String>,
+    /// The media type with which the data was published. Absent for plain JSON, and if none was declared.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub content_type: Option<String>,
+    /// How `data` holds bytes that aren't JSON: `text` for a string, or `base64` for `{"base64": "…"}`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub encoding: Option<String>,
     /// In a consumer group, the number of this delivery. The first delivery has the number 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub attempt: Option<u32>,

@@ -140,6 +140,10 @@ pub struct PipelineDetails {
     /// a newer definition.
     #[serde(default)]
     pub revision: String,
+    /// In the response to a change, whether the definition differs from the previous one. Unlike `revision`,
+    /// this covers the values of secrets.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub changed: Option<bool>,
 }
 
 /// The state of a pipeline.

@@ -23,6 +23,9 @@ const SEPARATOR: char = '\x1f';
 pub struct Attributes(String);
 
 impl Attributes {
+    /// The name of the attribute that holds the payload's media type, as in CloudEvents.
+    pub const CONTENT_TYPE: &str = "datacontenttype";
+
     /// Adds an attribute.
     ///
     /// # Errors

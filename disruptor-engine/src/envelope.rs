@@ -119,7 +119,10 @@ impl<'a> Message<'a> {
 
     /// Returns a hash of the publisher's fields and payload, without the id and the time. It is never stored.
     pub(crate) fn digest(&self) -> u64 {
-        let texts = [self.key, self.kind, self.correlation, self.causation, self.attributes];
+        // A content type alone doesn't count. Earlier releases didn't store it, and a request that is retried
+        // after an upgrade must still match its events.
+        let is_more = |it: &&str| attributes::pairs(it).any(|(name, _)| name != Attributes::CONTENT_TYPE);
+        let texts = [self.key, self.kind, self.correlation, self.causation, self.attributes.filter(is_more)];
         (1..).zip(texts).fold(XxHash64::oneshot(0, self.payload), |digest, (field, text)| {
             text.map_or(digest, |text| XxHash64::oneshot(digest.wrapping_add(field), text.as_bytes()))
         })
@@ -213,6 +216,7 @@ pub struct Event<'a> {
     /// The envelope and the payload. [`decode`](Self::decode) has checked them.
     stored: &'a [u8],
     payload: &'a [u8],
+    is_json: bool,
 }
 
 /// The bytes of an envelope without optional fields.
@@ -228,7 +232,7 @@ impl<'a> Event<'a> {
             ([VERSION, 0 | JSON, ..], payload) => payload,
             _ => Fields(stored).message()?.payload,
         };
-        Some(Self { sequence, stored, payload })
+        Some(Self { sequence, stored, payload, is_json: stored[1] & JSON != 0 })
     }
 
     /// Returns the user's bytes.
@@ -242,7 +246,7 @@ impl<'a> Event<'a> {
     #[must_use]
     #[inline]
     pub fn is_json(&self) -> bool {
-        self.stored[1] & JSON != 0
+        self.is_json
     }
 
     /// Whether the event has a key, an id or another optional field.
@@ -362,7 +366,7 @@ impl<'a> Event<'a> {
     /// Returns the event as a message, which you can change and publish again.
     pub fn message(&self) -> Message<'a> {
         let message = Fields(self.stored).message().expect("`decode` has checked it");
-        Message { payload: self.payload, ..message }.without_mark()
+        Message { payload: self.payload, is_json: self.is_json, ..message }.without_mark()
     }
 
     /// Returns the idempotency key with which the event was published, or `None` if the event has only a
@@ -380,6 +384,16 @@ impl<'a> Event<'a> {
         'a: 'b,
     {
         Event { payload, ..*self }
+    }
+
+    /// Returns the event with another payload that is [JSON on one line](Message::json), whatever the
+    /// original payload was.
+    #[must_use]
+    pub fn with_json<'b>(&self, payload: &'b str) -> Event<'b>
+    where
+        'a: 'b,
+    {
+        Event { payload: payload.as_bytes(), is_json: true, ..*self }
     }
 
     /// Decodes the payload.
@@ -498,6 +512,15 @@ mod tests {
                 prop_assert_eq!(again, stored);
             }
         }
+    }
+
+    #[test]
+    fn a_retry_matches_an_event_that_was_stored_without_its_content_type() {
+        let (message, mut attributes) = (Message::new("a"), Attributes::default());
+        attributes.add(Attributes::CONTENT_TYPE, "text/plain").expect("valid");
+        assert_eq!(message.attributes(&attributes).digest(), message.digest());
+        attributes.add("source", "/shop").expect("valid");
+        assert_ne!(message.attributes(&attributes).digest(), message.digest());
     }
 
     #[test]

@@ -120,7 +120,18 @@
  * @typedef {{node: string, members: Member[], pipelines: Copy[]}} Cluster
  *
  * @typedef {{sequence: number, events: number, duplicate?: boolean, hint?: string | null}} Published
- * @typedef {{sequence: number, time: string, key?: string, kind?: string}} Head
+ *
+ * An event without its data.
+ * @typedef {object} Head
+ * @property {number} sequence
+ * @property {string} time
+ * @property {string} [key]
+ * @property {string} [kind]
+ * @property {string} [correlation]
+ * @property {string} [causation]
+ * @property {string} [content_type]
+ * @property {"text" | "base64"} [encoding]
+ * @property {Record<string, string>} [attributes]
  */
 
 const TOKEN = "disruptor-token";
@@ -319,7 +330,7 @@ export function readPipelineHistory(pipeline, span, points) {
 /**
  * Publishes events, or resends a dead letter.
  * @param {string} path
- * @param {string} body
+ * @param {BodyInit} body
  * @param {Record<string, string>} headers
  * @returns {Promise<Published>}
  */

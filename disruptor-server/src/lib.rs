@@ -22,6 +22,7 @@ mod builder;
 mod clients;
 mod cluster;
 mod config;
+mod content;
 mod error;
 mod http;
 mod inlet;

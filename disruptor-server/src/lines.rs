@@ -3,9 +3,10 @@
 use std::time::SystemTime;
 
 use bytes::BytesMut;
-use disruptor_engine::{Event, Sequence};
-use serde::de::IgnoredAny;
+use disruptor_engine::{Attributes, Event, Sequence};
 use serde_json::value::RawValue;
+
+use crate::content::{Data, content_type, has_attributes};
 
 /// The framing around an event's JSON.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,8 +58,9 @@ impl Writer {
             into.extend_from_slice(b",");
         }
         let begin = into.len();
+        let data = if event.is_json() { Data::Json(event.payload()) } else { Data::of_unmarked(event) };
         if self.is_bare {
-            write_data(event, into);
+            write_data(data, into);
         } else {
             let time = event.time();
             if time != self.time {
@@ -68,8 +70,13 @@ impl Writer {
             if event.has_fields() {
                 write_fields(event, into);
             }
+            match data {
+                Data::Json(_) => {}
+                Data::Text(_) => into.extend_from_slice(b",\"encoding\":\"text\""),
+                Data::Binary(_) => into.extend_from_slice(b",\"encoding\":\"base64\""),
+            }
             into.extend_from_slice(b",\"data\":");
-            write_data(event, into);
+            write_data(data, into);
             into.extend_from_slice(b"}");
         }
         match self.frame {
@@ -97,12 +104,14 @@ fn time_text(time: SystemTime) -> String {
 
 #[cold]
 fn write_fields(event: &Event<'_>, into: &mut BytesMut) {
+    let media = content_type(event);
     let texts = [
         ("key", event.key()),
         ("id", event.id()),
         ("kind", event.kind()),
         ("correlation", event.correlation()),
         ("causation", event.causation()),
+        ("content_type", media),
     ];
     for (name, text) in texts {
         if let Some(text) = text {
@@ -113,47 +122,39 @@ fn write_fields(event: &Event<'_>, into: &mut BytesMut) {
     if let Some(version) = event.version() {
         put(into, &[b",\"version\":", version.to_string().as_bytes()]);
     }
-    let mut is_first = true;
-    for (name, value) in event.attributes() {
-        into.extend_from_slice(if std::mem::take(&mut is_first) { b",\"attributes\":{" } else { b"," });
+    if !has_attributes(event) {
+        return;
+    }
+    for (index, (name, value)) in event.attributes().enumerate() {
+        into.extend_from_slice(if index == 0 { b",\"attributes\":{" } else { b"," });
         write_text(name, into);
         into.extend_from_slice(b":");
-        write_text(value, into);
+        write_text(media.filter(|_| name == Attributes::CONTENT_TYPE).unwrap_or(value), into);
     }
-    if !is_first {
-        into.extend_from_slice(b"}");
-    }
+    into.extend_from_slice(b"}");
 }
 
-fn write_data(event: &Event<'_>, into: &mut BytesMut) {
-    if event.is_json() {
-        into.extend_from_slice(event.payload())
-    } else {
-        write_other_data(event.payload(), into)
+#[inline]
+fn write_data(data: Data<'_>, into: &mut BytesMut) {
+    match data {
+        Data::Json(json) => into.extend_from_slice(json),
+        Data::Text(text) => write_text(text, into),
+        Data::Binary(bytes) => write_base64(bytes, into),
     }
 }
 
 /// Returns arbitrary bytes as JSON, in the same format as an event's data.
 pub(crate) fn data_as_json(data: &[u8]) -> Option<Box<RawValue>> {
     let mut text = BytesMut::new();
-    write_other_data(data, &mut text);
+    write_data(Data::guess(data), &mut text);
     serde_json::from_slice(&text).ok()
 }
 
-/// Writes unvalidated data. Single-line JSON is written verbatim, and other text is written as a string.
-/// Bytes that aren't UTF-8 are written as an object that holds them in base64.
 #[cold]
-fn write_other_data(data: &[u8], into: &mut BytesMut) {
-    let Ok(text) = str::from_utf8(data) else {
-        use base64::Engine;
-        let text = base64::engine::general_purpose::STANDARD.encode(data);
-        return put(into, &[b"{\"base64\":\"", text.as_bytes(), b"\"}"]);
-    };
-    if !text.contains(['\n', '\r']) && serde_json::from_str::<IgnoredAny>(text).is_ok() {
-        into.extend_from_slice(data);
-    } else {
-        write_text(text, into);
-    }
+fn write_base64(bytes: &[u8], into: &mut BytesMut) {
+    use base64::Engine;
+    let text = base64::engine::general_purpose::STANDARD.encode(bytes);
+    put(into, &[b"{\"base64\":\"", text.as_bytes(), b"\"}"]);
 }
 
 fn write_text(text: &str, into: &mut BytesMut) {

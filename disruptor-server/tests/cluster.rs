@@ -315,6 +315,8 @@ fn a_standby_forwards_with_the_rights_of_the_caller() {
         let refused = call(standby, PUBLISH, &[&format!("Authorization: Bearer {secret}")], "2").expect(401);
         assert!(refused.header("www-authenticate").is_some(), "{refused:?}");
         pair.call(B, PUBLISH, &["Content-Type: text/plain"], &"x".repeat(100_000)).expect(413);
+        let lines = [&*pair.admin, "Content-Type: application/x-ndjson"];
+        assert_eq!(client::upload(standby, PUBLISH, &lines, "{]\n").expect(400).json()["code"], "not_json");
         let looped = pair.call(B, PUBLISH, &["Disruptor-Forwarded-For: 127.0.0.1"], "2").expect(503);
         assert_eq!(looped.header("retry-after"), Some("1"));
 

@@ -5,14 +5,16 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use axum::body::Body;
-use axum::http::Request;
-use axum::http::header::ALLOW;
+use axum::http::header::{ACCEPT_ENCODING, ALLOW};
+use axum::http::{Request, StatusCode};
 use axum::response::{IntoResponse, Response};
 use disruptor_api::Code;
 
+use super::conditions::Conditions;
 use super::forward::{self, Caller, Detour};
+use super::headers::WARNING;
 use super::problem::Failure;
-use super::{Access, Shared, body, guard, suggest_pipelines, tickets};
+use super::{Access, Shared, body, encoding, guard, suggest_pipelines, tickets, unused};
 use crate::clients::Client;
 use crate::traces;
 use crate::util::log;
@@ -36,7 +38,11 @@ where
     let (mut access, mut may_be_large) = (Access(None), request.method().is_safe());
     tickets::move_to_header(&mut request);
     let counted = forwarded_for.is_none().then_some(client);
-    let mut response = match guard::check(app, counted, &request, started, &mut access) {
+    let (conditions, mut warnings) = (Conditions::of(&request), Vec::new());
+    let has_unknown_coding = encoding::is_unsupported(request.headers());
+    let checked = guard::check(app, counted, &request, started, &mut access)
+        .and_then(|()| unused::check(&request).map(|found| warnings = found));
+    let mut response = match checked {
         Err(failure) if failure.has_code(Code::MethodNotAllowed) => {
             (guard::allowed_methods(request.uri().path()).map(|methods| [(ALLOW, methods)]), failure)
                 .into_response()
@@ -61,6 +67,15 @@ where
     };
     if let Some(failure) = response.extensions_mut().remove::<Failure>() {
         response = suggest_pipelines(app, &access, failure).into_response();
+    }
+    if let Some(conditions) = conditions {
+        response = conditions.apply(response);
+    }
+    if response.status().is_success() {
+        response.headers_mut().extend(warnings.into_iter().map(|warning| (WARNING, warning)));
+    } else if has_unknown_coding && response.status() == StatusCode::UNSUPPORTED_MEDIA_TYPE {
+        // A 415 with another cause must not have this header (RFC 9110, section 12.5.3).
+        response.headers_mut().insert(ACCEPT_ENCODING, encoding::SUPPORTED);
     }
     if may_be_large {
         // Box this future, so that the futures of all other requests stay small.

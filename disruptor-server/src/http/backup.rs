@@ -323,7 +323,6 @@ pub(super) async fn restore_pipeline(
                     failure.to_line().trim()
                 ));
             }
-            memory.discard(body).await;
             return Err(failure);
         }
     };

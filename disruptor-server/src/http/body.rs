@@ -50,10 +50,6 @@ const TICK: Duration = Duration::from_millis(100);
 /// this many periods.
 const MAX_PERIODS: usize = 4;
 
-/// The server stops reading and discarding a rejected body if fewer than this many bytes arrive in one
-/// period.
-const MIN_DISCARDED_BYTES: usize = 64 << 10;
-
 /// The memory of one request. Keep it until the request's data has been stored or dropped.
 pub(super) struct BodyMemory<'a> {
     app: &'a App,
@@ -219,33 +215,15 @@ impl<'a> BodyMemory<'a> {
     /// Reads a whole body of at most `max_bytes`. Returns `None` if the body is larger.
     pub(super) async fn read(&mut self, mut body: Body, max_bytes: u64) -> Result<Option<Bytes>, Failure> {
         let (declared, pause) = (body.size_hint().exact(), self.app.settings().limits.pause.0);
-        // A body that is slightly too large is read and discarded, so that the client sees the error. If it
-        // is more than twice the limit, that would take too long.
+        let max_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
+        let declared = declared.map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
+        // Compression can make a body slightly larger, but never twice as large.
         if declared.is_some_and(|bytes| bytes / 2 > max_bytes) {
             return Ok(None);
         }
-        let max_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
         let declared = declared.filter(|_| self.encoded.is_none());
-        let declared = declared.map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
-        let read = self.collect(&mut body, declared, max_bytes, pause).await;
-        if read
-            .as_ref()
-            .map_or_else(|it| it.has_code(Code::MemoryFull) || it.has_code(Code::TooLarge), Option::is_none)
-        {
-            Box::pin(self.discard(body)).await;
-        }
-        read
-    }
-
-    async fn collect(
-        &mut self,
-        body: &mut Body,
-        declared: Option<usize>,
-        max_bytes: usize,
-        pause: Duration,
-    ) -> Result<Option<Bytes>, Failure> {
         let mut whole = Vec::new();
-        while let Some(part) = self.next_part(body, pause).await? {
+        while let Some(part) = self.next_part(&mut body, pause).await? {
             let received = whole.len() + part.len();
             if received.max(declared.unwrap_or(0)) > max_bytes {
                 return Ok(None);
@@ -272,20 +250,6 @@ impl<'a> BodyMemory<'a> {
         whole.shrink_to_fit();
         self.charge(COPIES * whole.len());
         Ok(Some(whole.into()))
-    }
-
-    /// Releases the memory, and discards the rest of a refused body. Many clients send the whole body before
-    /// they read the response, and would otherwise see only a broken connection.
-    pub(super) async fn discard(&mut self, mut body: Body) {
-        self.charge(0);
-        self.encoded = None;
-        let (limits, mut pace, mut bytes) = (&self.app.settings().limits, Pace::default(), 0);
-        while bytes / 2 < limits.request.0
-            && let Some(Ok(Some(part))) =
-                pace.next_part(&mut body, limits.pause.0, |bytes| bytes < MIN_DISCARDED_BYTES).await
-        {
-            bytes += part.len() as u64;
-        }
     }
 
     /// Makes a body keep this memory reserved until the body is dropped.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
-use disruptor_api::{Definition, PipelineDetails, Problem};
+use disruptor_api::{Definition, PipelineDetails, Problem, build};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
@@ -19,7 +19,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The condition of a change.
 #[derive(Clone, Debug, Default, Deserialize, IntoParams)]
-// This route has always ignored unknown parameters.
+// Released clients may send unknown parameters, so these get a warning instead of an error.
 #[serde(default)]
 #[into_params(parameter_in = Query)]
 pub(super) struct ChangeQuery {
@@ -77,7 +77,9 @@ pub(super) async fn change(
                 Problem::new(text).at("/name").help("create a pipeline with the new name"),
             ]));
         }
-        details(&*app.pipelines.change(definition, STOP_TIMEOUT)?)
+        let before = find(&app, &pipeline)?.pipeline.spec().clone();
+        let hosted = app.pipelines.change(definition, STOP_TIMEOUT)?;
+        Ok(build!(PipelineDetails { changed: Some(*hosted.pipeline.spec() != before), ..details(&hosted)? }))
     });
     Ok(json(StatusCode::OK, &changed.await??))
 }

@@ -11,7 +11,7 @@ use futures_util::FutureExt;
 use tower::{Layer, ServiceExt, service_fn};
 use tower_http::cors::{AllowHeaders, AllowOrigin, CorsLayer};
 
-use super::headers::{INSTANCE, RESUME_ID};
+use super::headers::{INSTANCE, RESUME_ID, WARNING};
 
 /// How long a browser may cache the response to a preflight request.
 const MAX_AGE: Duration = Duration::from_secs(600);
@@ -25,7 +25,7 @@ pub(super) async fn serve<F: Future<Output = Response>>(
         .allow_origin(AllowOrigin::mirror_request())
         .allow_methods([Method::GET, Method::HEAD, Method::POST, Method::PUT, Method::DELETE])
         .allow_headers(AllowHeaders::mirror_request())
-        .expose_headers([ETAG, INSTANCE, LOCATION, RESUME_ID, RETRY_AFTER, WWW_AUTHENTICATE])
+        .expose_headers([ETAG, INSTANCE, LOCATION, RESUME_ID, RETRY_AFTER, WARNING, WWW_AUTHENTICATE])
         .max_age(MAX_AGE);
     let is_preflight = request.method() == Method::OPTIONS;
     let service = cors.layer(service_fn(move |request| respond(request).map(Ok::<_, Infallible>)));

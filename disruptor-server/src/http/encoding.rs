@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 
 use axum::body::Bytes;
 use axum::http::header::CONTENT_ENCODING;
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use disruptor_decode::Decompressor;
 
 use super::problem::Failure;
@@ -12,6 +12,34 @@ use super::problem::Failure;
 /// NDJSON has no size limit. Beyond the limit for other requests, it may expand at most by this factor, so
 /// that a small request can't fill the disk.
 const MAX_RATIO: u64 = 500;
+
+/// The codings that a body may have, as the value of `Accept-Encoding`.
+pub(super) const SUPPORTED: HeaderValue = HeaderValue::from_static("gzip, zstd");
+
+/// Returns the name of a body's coding, or `None` if the body isn't compressed.
+fn coding(headers: &HeaderMap) -> Result<Option<&'static str>, Failure> {
+    if !headers.contains_key(CONTENT_ENCODING) {
+        return Ok(None);
+    }
+    let values = headers.get_all(CONTENT_ENCODING).iter().map(|value| value.to_str().unwrap_or("?"));
+    let values = values.collect::<Vec<_>>().join(",").to_ascii_lowercase();
+    let codings: Vec<_> =
+        values.split(',').map(str::trim).filter(|it| !matches!(*it, "" | "identity")).collect();
+    match codings[..] {
+        [] => Ok(None),
+        ["gzip" | "x-gzip"] => Ok(Some("gzip")),
+        ["zstd"] => Ok(Some("zstd")),
+        _ => {
+            let detail = format!("the server doesn't support the Content-Encoding `{}`", codings.join(", "));
+            Err(Failure::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, detail)
+                .help("compress the body once with gzip or zstd, or send it uncompressed"))
+        }
+    }
+}
+
+pub(super) fn is_unsupported(headers: &HeaderMap) -> bool {
+    coding(headers).is_err()
+}
 
 /// The state of a compressed body.
 pub(super) struct Encoded {
@@ -31,24 +59,8 @@ pub(super) enum Step {
 impl Encoded {
     /// Returns `None` if the body isn't compressed.
     pub(super) fn of(headers: &HeaderMap) -> Result<Option<Box<Self>>, Failure> {
-        if !headers.contains_key(CONTENT_ENCODING) {
-            return Ok(None);
-        }
-        let values = headers.get_all(CONTENT_ENCODING).iter().map(|value| value.to_str().unwrap_or("?"));
-        let values = values.collect::<Vec<_>>().join(",").to_ascii_lowercase();
-        let codings: Vec<_> =
-            values.split(',').map(str::trim).filter(|it| !matches!(*it, "" | "identity")).collect();
-        let (name, decompressor) = match codings[..] {
-            [] => return Ok(None),
-            ["gzip" | "x-gzip"] => ("gzip", Decompressor::gzip()),
-            ["zstd"] => ("zstd", Decompressor::zstd()),
-            _ => {
-                let detail =
-                    format!("the server doesn't support the Content-Encoding `{}`", codings.join(", "));
-                return Err(Failure::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, detail)
-                    .help("compress the body once with gzip or zstd, or send it uncompressed"));
-            }
-        };
+        let Some(name) = coding(headers)? else { return Ok(None) };
+        let decompressor = if name == "gzip" { Decompressor::gzip() } else { Decompressor::zstd() };
         Ok(Some(Box::new(Self { name, decompressor, compressed_bytes: 0, decompressed_bytes: 0 })))
     }
 

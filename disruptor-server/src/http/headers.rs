@@ -3,6 +3,8 @@
 use axum::http::header::{ACCEPT, ETAG};
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 
+use crate::content::JSON;
+
 pub(super) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
 /// Indicates that the idempotency key ends in a part number, and whether more parts follow.
@@ -29,30 +31,54 @@ pub(super) const ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-
 /// Stops nginx from buffering the response.
 pub(super) const UNBUFFERED: (HeaderName, HeaderValue) = (ACCEL_BUFFERING, HeaderValue::from_static("no"));
 
-/// Whether an `Accept` header contains this string, ignoring case.
-pub(super) fn accepts(headers: &HeaderMap, media: &str) -> bool {
-    headers.get_all(ACCEPT).iter().any(|accept| {
-        accept.as_bytes().windows(media.len()).any(|text| text.eq_ignore_ascii_case(media.as_bytes()))
+/// Names a part of a request that had no effect.
+pub(super) const WARNING: HeaderName = HeaderName::from_static("disruptor-warning");
+
+const NDJSON: &str = "application/x-ndjson";
+const EVENT_STREAM: &str = "text/event-stream";
+
+/// Returns the media ranges in `Accept`, each with its weight.
+fn ranges(headers: &HeaderMap) -> impl Iterator<Item = (&str, f32)> {
+    let values = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
+    values.flat_map(|value| value.split(',')).map(|range| {
+        let mut parts = range.split(';').map(str::trim);
+        let media = parts.next().unwrap_or_default();
+        let weight = parts.find_map(|it| it.strip_prefix(['q', 'Q'])?.strip_prefix('=')?.parse().ok());
+        (media, weight.filter(|weight| (0.0..=1.0).contains(weight)).unwrap_or(1.0))
     })
+}
+
+/// Returns the weight of exactly this range.
+fn listed_weight(headers: &HeaderMap, range: &str) -> Option<f32> {
+    ranges(headers).find(|it| it.0.eq_ignore_ascii_case(range)).map(|it| it.1)
+}
+
+/// Returns the weight of the most specific range that covers a media type (RFC 9110, section 12.5.1).
+fn weight(headers: &HeaderMap, media: &str) -> f32 {
+    let family = if media.starts_with("text/") { "text/*" } else { "application/*" };
+    [media, family, "*/*"].into_iter().find_map(|range| listed_weight(headers, range)).unwrap_or(0.0)
+}
+
+/// Whether a request names NDJSON, and doesn't rank JSON above it. Wildcards don't count, because their
+/// senders expect one JSON value.
+pub(super) fn wants_lines(headers: &HeaderMap) -> bool {
+    let is_lines =
+        |media: &str| [NDJSON, "application/ndjson"].iter().any(|it| media.eq_ignore_ascii_case(it));
+    ranges(headers).any(|(media, own)| is_lines(media) && own > 0.0 && own >= weight(headers, JSON))
 }
 
 /// Whether a request ranks JSON above NDJSON. A tie doesn't count, because libraries such as axios send
 /// `application/json, text/plain, */*` by default, and their users expect NDJSON.
 pub(super) fn prefers_json(headers: &HeaderMap) -> bool {
-    let weight_of = |media: &str| {
-        let values = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
-        let mut ranges =
-            values.flat_map(|value| value.split(',')).map(|range| range.split(';').map(str::trim));
-        let mut parameters =
-            ranges.find_map(|mut parts| parts.next()?.eq_ignore_ascii_case(media).then_some(parts))?;
-        Some(
-            parameters
-                .find_map(|it| it.strip_prefix(['q', 'Q'])?.strip_prefix('=')?.parse().ok())
-                .unwrap_or(1.0),
-        )
-    };
-    let lines: Option<f64> = ["application/x-ndjson", "application/*", "*/*"].into_iter().find_map(weight_of);
-    weight_of("application/json").is_some_and(|json| json > lines.unwrap_or(0.0))
+    weight(headers, JSON) > weight(headers, NDJSON)
+}
+
+/// Whether a request ranks server-sent events highest. They win a tie only if the request names them.
+/// `offers_json` says whether a page of JSON is an alternative.
+pub(super) fn prefers_event_stream(headers: &HeaderMap, offers_json: bool) -> bool {
+    let own = weight(headers, EVENT_STREAM);
+    let other = weight(headers, NDJSON).max(if offers_json { weight(headers, JSON) } else { 0.0 });
+    own > other || own > 0.0 && own == other && listed_weight(headers, EVENT_STREAM).is_some()
 }
 
 /// Returns the `ETag` of a pipeline whose last event has this sequence.

@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 
 use axum::Router;
 use axum::body::{Body, Bytes, HttpBody};
-use axum::http::{Method, Request, StatusCode};
+use axum::http::header::CONNECTION;
+use axum::http::{HeaderValue, Method, Request, StatusCode};
 use axum::response::Response;
 use disruptor_api::Code;
 use disruptor_engine::memory::Use;
@@ -31,6 +32,7 @@ use tokio::task::JoinSet;
 use super::answer::answer;
 use super::connection::{Connection, Input};
 use super::forward::Caller;
+use super::linger::{self, Unread};
 use super::problem::Failure;
 use super::socket::Socket;
 use super::{Access, Shared, body, cors, guard, quick};
@@ -59,6 +61,10 @@ const TLS_BYTES: usize = 24 << 10;
 
 /// The maximum size of a request's line and headers.
 const MAX_HEAD_BYTES: usize = 64 << 10;
+
+/// If a larger body is left unread, the response announces that the connection closes. A smaller body has
+/// usually arrived by then, and hyper skips it.
+const MAX_SKIPPED_BYTES: u64 = 32 << 10;
 
 /// How often the server logs that an OS limit prevents it from accepting connections.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -194,13 +200,17 @@ where
 
     // The fast path's future is boxed, so that its memory is freed when a connection switches to hyper.
     let Some(begun) = Box::pin(quick::serve(&mut stream, &app, &client)).await else { return };
-    let (connection, ended) = Connection::new(socket);
-    serve_with_hyper(begun, stream, &app, &client, router, connection).await;
+    let (connection, ended) = Connection::new(socket.clone());
+    if serve_with_hyper(begun, stream, &app, &client, router, connection).await {
+        // Box this future, so that the task of every other connection stays small.
+        Box::pin(linger::discard_input(socket, &app)).await;
+    }
     // A WebSocket may still be open. It closes itself when the server stops.
     let _ = ended.await;
 }
 
-/// Serves a connection with hyper. `begun` holds the bytes that the fast path has already read.
+/// Serves a connection with hyper. `begun` holds the bytes that the fast path has already read. Returns
+/// whether the client may still be sending a request that has been answered.
 async fn serve_with_hyper<S>(
     begun: Bytes,
     stream: S,
@@ -208,15 +218,17 @@ async fn serve_with_hyper<S>(
     client: &Client,
     router: Router,
     connection: Connection,
-) where
+) -> bool
+where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let (rest, writer) = tokio::io::split(stream);
     let input = Input::new(Cursor::new(begun).chain(rest), &app.memory.client(client.address));
     let stream = tokio::io::join(input.clone(), writer);
     let service = TowerToHyperService::new(router);
-    let reads = AtomicBool::new(false);
-    let stalled = Mutex::new(None::<Pin<Box<dyn Future<Output = ()> + Send>>>);
+    let (reads, unread) = (AtomicBool::new(false), &Unread::default());
+    let (input, connection) = (&input, &connection);
+    let stalled = &Mutex::new(None::<Pin<Box<dyn Future<Output = ()> + Send>>>);
     let route = |mut request: Request<Body>, caller: Caller, access: Access| {
         if let Some(revocation) = guard::revocation(app, &access, &request) {
             connection.close_after(revocation);
@@ -231,7 +243,8 @@ async fn serve_with_hyper<S>(
         reads.store(*request.method() == Method::GET, Ordering::Relaxed);
         connection.begin_request();
         input.expect_head(false);
-        let mut request = request.map(Body::new);
+        let is_large = request.body().size_hint().exact().is_none_or(|bytes| bytes > MAX_SKIPPED_BYTES);
+        let mut request = request.map(|body| unread.watch(body));
         request.extensions_mut().insert(connection.clone());
         let response = if guard::has_allowed_origin(app, request.headers()) {
             // Box this future, so that the futures of all other requests stay small.
@@ -239,7 +252,7 @@ async fn serve_with_hyper<S>(
         } else {
             respond(request).right_future()
         };
-        response.map(|response: Response| {
+        response.map(move |mut response: Response| {
             // After a complete response, the next bytes from the client are a request head. During a streamed
             // response or a WebSocket, they may instead be the rest of the request body or messages.
             let is_complete = response.body().size_hint().exact().is_some();
@@ -247,9 +260,15 @@ async fn serve_with_hyper<S>(
             input.expect_head(has_ended);
             if has_ended {
                 connection.keep_open();
+                if is_large && unread.get() {
+                    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+                }
+            } else if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+                // All further input belongs to the WebSocket.
+                unread.set(false);
             }
             if let Some(unsent) = response.extensions().get::<body::Unsent>() {
-                *lock(&stalled) = Some(Box::pin(unsent.clone().stalled(app.settings().limits.pause.0)));
+                *lock(stalled) = Some(Box::pin(unsent.clone().stalled(app.settings().limits.pause.0)));
             }
             Ok::<_, Infallible>(response)
         })
@@ -261,9 +280,12 @@ async fn serve_with_hyper<S>(
     let has_ended = poll_fn(|context| {
         // A broken connection isn't logged, because it affects only the client, and the client sees the error
         // itself.
-        if served.as_mut().poll(context).is_ready()
-            || connection.is_abandoned(&input, context)
-            || lock(&stalled).as_mut().is_some_and(|stalled| stalled.as_mut().poll(context).is_ready())
+        if let Poll::Ready(result) = served.as_mut().poll(context) {
+            // Hyper responds by itself to a head that is invalid or too large, and leaves the rest unread.
+            unread.set(unread.get() || result.is_err_and(|error| error.is_parse()));
+            Poll::Ready(true)
+        } else if connection.is_abandoned(input, context)
+            || lock(stalled).as_mut().is_some_and(|stalled| stalled.as_mut().poll(context).is_ready())
         {
             Poll::Ready(true)
         } else if app.is_stopping() {
@@ -282,4 +304,5 @@ async fn serve_with_hyper<S>(
             let _ = served.await;
         }
     }
+    unread.get()
 }

@@ -7,6 +7,7 @@ mod backup;
 mod body;
 mod change;
 mod cluster;
+mod conditions;
 mod connection;
 mod cors;
 mod dead;
@@ -16,6 +17,7 @@ pub(crate) mod groups;
 mod guard;
 mod headers;
 mod health;
+mod linger;
 mod listen;
 mod manage;
 mod object;
@@ -27,6 +29,7 @@ mod read;
 mod service;
 mod socket;
 mod tickets;
+mod unused;
 mod watch;
 
 use std::sync::{Arc, LazyLock};
@@ -54,6 +57,9 @@ pub(crate) use listen::serve;
 use problem::Failure;
 
 type Shared = Arc<App>;
+
+/// The OpenAPI description, which is generated from the routes.
+const DESCRIPTION: &str = include_str!("../../openapi.json");
 
 /// How long a request waits for its change to be replicated.
 const NOTES_TIMEOUT: Duration = Duration::from_secs(5);
@@ -154,7 +160,9 @@ macro_rules! routes {
         #[openapi(
             info(
                 title = "disruptor",
-                description = "A sequencer that you can curl: durable, ordered event streams over HTTP.",
+                description = "A sequencer that you can curl: durable, ordered event streams over HTTP. A \
+                    successful response has a header `Disruptor-Warning` for each part of the request that had \
+                    no effect.",
                 license(name = "MIT OR Apache-2.0", identifier = "MIT OR Apache-2.0"),
             ),
             tags(
@@ -263,7 +271,7 @@ pub fn openapi() -> String {
 
 /// Returns the routes of the API.
 pub(crate) fn routes(app: Shared) -> Router {
-    let description = async || ([(CONTENT_TYPE, "application/json")], include_str!("../../openapi.json"));
+    let description = async || ([(CONTENT_TYPE, "application/json")], DESCRIPTION);
     let router = operations().route("/api/v1/openapi.json", get(description)).merge(page::routes());
     router
         .fallback(async || unknown_route())

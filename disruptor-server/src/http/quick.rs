@@ -25,7 +25,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::answer::answer;
 use super::forward::Caller;
-use super::headers::accepts;
+use super::headers::wants_lines;
 use super::publish::{self, PublishQuery};
 use super::{Shared, service};
 use crate::clients::Client;
@@ -139,7 +139,7 @@ fn take_request(read: &mut BytesMut) -> Result<Option<Request<Bytes>>, Unusual> 
     }
     let (headers, length) = read_headers(head.headers).ok_or(Unusual)?;
     // Acks for NDJSON lines are streamed, which the fast path doesn't support.
-    if begin.saturating_add(length) > MAX_REQUEST_BYTES || accepts(&headers, "ndjson") {
+    if begin.saturating_add(length) > MAX_REQUEST_BYTES || wants_lines(&headers) {
         return Err(Unusual);
     }
     if read.len() < begin + length {

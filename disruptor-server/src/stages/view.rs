@@ -283,7 +283,7 @@ impl View {
 
     /// Returns the event that has just passed, with its data replaced by the output of the maps.
     pub(crate) fn see<'a>(&'a self, event: Event<'a>) -> Event<'a> {
-        if self.has_maps { event.with_payload(self.data.as_bytes()) } else { event }
+        if self.has_maps { event.with_json(&self.data) } else { event }
     }
 
     /// Returns the size of the buffers for the output of the maps.

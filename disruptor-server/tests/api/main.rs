@@ -25,6 +25,7 @@ mod memory;
 mod observe;
 mod page;
 mod paths;
+mod requests;
 mod runtime;
 mod scopes;
 mod services;

@@ -197,3 +197,53 @@ fn structured_cloud_events_are_stored_whole_with_their_own_keys() {
         json!([["a", "t", event("1", json!("a"))], ["7", "t", event("2", json!(7))], [null, null, 3]])
     );
 }
+
+#[test]
+fn null_leaves_a_member_of_a_structured_cloud_event_unset() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let server = start(scratch.path());
+    let publish = |id: Value, data: Value, base64: Value| {
+        let event = json!({
+            "specversion": "1.0", "id": id, "source": "/", "type": "t", "partitionkey": null, "subject": "s",
+            "data": data, "data_base64": base64,
+        });
+        let media = "Content-Type: application/cloudevents+json";
+        post(server.address(), &[media], event.to_string().as_bytes()).expect(200);
+    };
+    for _ in 0..2 {
+        publish(json!("1"), json!(5), Value::Null);
+        publish(json!("1"), Value::Null, json!("AA=="));
+        publish(Value::Null, json!(5), Value::Null);
+    }
+    let keys: Value = get(server.address(), EVENTS).lines().iter().map(|it| it["key"].clone()).collect();
+    assert_eq!(keys, json!(["s", "s", null, null]));
+}
+
+#[test]
+fn data_is_read_as_its_content_type_says() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let server = start(scratch.path());
+    let cases: [(bool, &str, &[u8], Value); 10] = [
+        (false, "text/plain", b"1.10", json!(["text", "1.10"])),
+        (false, "text/csv", b"\"a\"", json!(["text", "\"a\""])),
+        (false, "text/plain;charset=UTF-8", b"{\"a\": 1}", json!([null, {"a": 1}])),
+        (false, "image/png", b"\xFF", json!(["base64", {"base64": "/w=="}])),
+        (false, "application/vnd.api+json", b"{}", json!([null, {}])),
+        (true, "text/plain", b"null", json!(["text", "null"])),
+        (true, "text/plain", b"{\"a\": 1}", json!(["text", "{\"a\": 1}"])),
+        (true, "text/json", b"1.5", json!([null, 1.5])),
+        (true, "text/plain; charset=iso-8859-1", b"\xC3\xA9", json!(["base64", {"base64": "w6k="}])),
+        (true, "application/x-www-form-urlencoded", b"[1]", json!([null, [1]])),
+    ];
+    for (is_cloud_event, media, body, expected) in cases {
+        let header = format!("Content-Type: {media}");
+        let attributes = if is_cloud_event { &CLOUD_EVENT[..] } else { &[] };
+        post(server.address(), &[attributes, &[&header]].concat(), body).expect(200);
+        let event = get(server.address(), &format!("{EVENTS}?from=-1")).json();
+        assert_eq!(json!([event["encoding"], event["data"]]), expected, "{event}");
+        assert_eq!(
+            (&event["content_type"], event["attributes"].is_object()),
+            (&json!(media), is_cloud_event)
+        );
+    }
+}

@@ -69,3 +69,34 @@ fn a_cloud_event_is_sent_with_the_attributes_that_it_was_published_with() {
     }
     assert_eq!((request.header("ce-datacontenttype"), request.body.as_str()), (None, "<order/>"));
 }
+
+#[test]
+fn a_webhook_gets_the_content_type_that_fits_the_data() {
+    let (scratch, target) =
+        (tempfile::tempdir().expect("a directory"), Target::start(|_| "200 OK".to_owned()));
+    let server = start(scratch.path(), &target, 1);
+    let sent = |headers: &[&str], body: &str| {
+        call(server.address(), &format!("POST {EVENTS}?until=idle_webhook"), headers, body.as_bytes())
+            .expect(200);
+        let request = target.next();
+        json!([request.header("content-type"), request.body])
+    };
+    let (structured, batch) =
+        ("application/cloudevents+json", "Content-Type: application/cloudevents-batch+json");
+    let event =
+        |id: &str| json!({"specversion": "1.0", "id": id, "source": "/", "type": "t", "data": 5}).to_string();
+    let binary = ["ce-specversion: 1.0", "ce-id: 1", "ce-source: /", "ce-type: t"];
+    assert_eq!(sent(&["Content-Type: text/xml"], "<a/>"), json!(["text/xml", "<a/>"]));
+    assert_eq!(sent(&[&format!("Content-Type: {structured}")], &event("1")), json!([structured, event("1")]));
+    assert_eq!(sent(&[batch], &format!("[{}]", event("2"))), json!([structured, event("2")]));
+    assert_eq!(sent(&binary, "a"), json!([null, "a"]));
+
+    // A map makes JSON of any data, and what it makes of a CloudEvent need not be one.
+    let stages = json!({"unwrap": {"map": ".data? // ."}, "idle_webhook": {"http": {"url": target.url()}}});
+    let mapped =
+        json!({"name": "orders", "size": 64, "flow": "< unwrap -> idle_webhook >", "stages": stages});
+    call(server.address(), "PUT /api/v1/disruptor/orders", &[], mapped.to_string().as_bytes()).expect(200);
+    assert_eq!(sent(&[batch], &format!("[{}]", event("3"))), json!(["application/json", "5"]));
+    assert_eq!(sent(&["Content-Type: text/plain"], "7"), json!(["application/json", "7"]));
+    assert_eq!(get(server.address(), &format!("{EVENTS}?after=unwrap&from=-1")).json()["data"], 7);
+}

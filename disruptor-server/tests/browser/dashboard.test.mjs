@@ -102,6 +102,36 @@ describe("dashboard", { concurrency: 4 }, () => {
       await tab.until("#events code", (data) => data.at(-1) === '"real"');
     }));
 
+  it("an event that is published again without an edit equals the original", () =>
+    withServer({ pipelines: [{ name: "orders" }] }, async (tab, server) => {
+      const path = "/api/v1/disruptor/orders/events";
+      const cloudEvent = { "ce-specversion": "1.0", "ce-id": "1", "ce-source": "/%C3%BC", "ce-type": "t" };
+      const structured = JSON.stringify({ specversion: "1.0", id: "2", source: "/", type: "t" });
+      /** @type {[string, Record<string, string>, BodyInit][]} */
+      const originals = [
+        ["key=a%0Ab&causation=c", { "Content-Type": "application/json" }, "[[1, 2]]"],
+        ["correlation=c", { ...cloudEvent, "Content-Type": "application/json" }, "[1]"],
+        ["", { "Content-Type": "text/csv" }, "a,b\r\n1,2\r\n"],
+        ["", { "Content-Type": "image/png" }, new Uint8Array([137, 80, 0, 255])],
+        ["", { "Content-Type": "application/cloudevents+json" }, structured],
+        ["", cloudEvent, new Uint8Array()],
+      ];
+      for (const [index, [query, headers, body]] of originals.entries()) {
+        const url = `${server.url}${path}?kind=case-${index}&${query}`;
+        assert.ok((await fetch(url, { method: "POST", headers, body })).ok);
+      }
+      await tab.click("#pipelines a", "orders");
+      for (const index of originals.keys()) {
+        await tab.click("#events summary", `case-${index}`);
+        await tab.click(`#events li:nth-child(${index + 1}) button`, "Publish again…");
+        await tab.click("#publish button");
+        await tab.see("#publish-status", `Published as event ${originals.length + index}.`);
+      }
+      const lines = (await server.call(path)).trim().split("\n");
+      const events = lines.map((line) => ({ ...JSON.parse(line), sequence: 0, time: "", id: "" }));
+      assert.deepEqual(events.slice(originals.length), events.slice(0, originals.length));
+    }));
+
   it("a stage whose target is down: every view says which, at which event, since when and what to do", () =>
     withTarget(async (tab, server, target) => {
       target.status = 503;

@@ -107,6 +107,20 @@ pub(crate) fn begin(server: SocketAddr, request: &str, headers: &[&str], body: &
     read_head(stream)
 }
 
+/// Sends a body that begins with `start` and exceeds the kernel's buffers. Like many clients, this reads the
+/// response only after it has sent everything, and fails if the connection is reset.
+pub(crate) fn upload(server: SocketAddr, request: &str, headers: &[&str], start: &str) -> Answer {
+    let mut stream = TcpStream::connect(server).expect("connected");
+    stream.set_read_timeout(Some(Duration::from_secs(60))).expect("set");
+    let lines: String = headers.iter().map(|line| format!("{line}\r\n")).collect();
+    let rest = vec![b'\n'; 24 << 20];
+    let length = start.len() + rest.len();
+    write!(stream, "{request} HTTP/1.1\r\nHost: {server}\r\nContent-Length: {length}\r\n{lines}\r\n{start}")
+        .and_then(|()| stream.write_all(&rest))
+        .expect("the server takes the whole body");
+    read_head(stream).end()
+}
+
 pub(crate) fn read_head(stream: TcpStream) -> Live {
     let mut reader = BufReader::new(stream);
     let mut head = String::new();

@@ -49,18 +49,18 @@ struct Identity<'a> {
     partitionkey: Option<Cow<'a, str>>,
 }
 
-/// The members of a CloudEvent in JSON that the server uses.
+/// The members of a CloudEvent in JSON that the server uses. `null` means that a member isn't set.
 #[derive(Deserialize)]
 struct Members<'a> {
     #[serde(borrow)]
-    id: &'a RawValue,
-    source: &'a RawValue,
+    id: Option<&'a RawValue>,
+    source: Option<&'a RawValue>,
     #[serde(rename = "type")]
-    kind: &'a RawValue,
+    kind: Option<&'a RawValue>,
     subject: Option<&'a RawValue>,
     partitionkey: Option<&'a RawValue>,
-    #[serde(alias = "data_base64")]
     data: Option<&'a RawValue>,
+    data_base64: Option<&'a RawValue>,
 }
 
 /// Returns a string without its quotes. Senders also use numbers as ids and keys, so any other value counts
@@ -120,15 +120,18 @@ fn decode_header(value: &[u8]) -> Option<String> {
     String::from_utf8(percent_decode(value).collect()).ok()
 }
 
+/// Whether a request's body holds CloudEvents together with their attributes.
+pub(in crate::http) fn is_structured(headers: &HeaderMap) -> bool {
+    const PREFIX: &[u8] = b"application/cloudevents";
+    let start = headers.get(CONTENT_TYPE).and_then(|media| media.as_bytes().get(..PREFIX.len()));
+    start.is_some_and(|start| start.eq_ignore_ascii_case(PREFIX))
+}
+
 impl Mode {
     /// Returns `None` if the request doesn't carry CloudEvents.
     pub(super) fn of(headers: &HeaderMap) -> Result<Option<Self>, Failure> {
-        const STRUCTURED: &[u8] = b"application/cloudevents";
         let media = headers.get(CONTENT_TYPE);
-        if media
-            .and_then(|it| it.as_bytes().get(..STRUCTURED.len()))
-            .is_some_and(|it| it.eq_ignore_ascii_case(STRUCTURED))
-        {
+        if is_structured(headers) {
             return Ok(Some(Self::Structured));
         }
         if !headers.keys().any(|name| name.as_str() == "ce-specversion") {
@@ -147,12 +150,12 @@ impl Mode {
         for (header, value) in headers {
             // The binding takes `datacontenttype` from Content-Type.
             let name = header.as_str().strip_prefix(CLOUD_EVENT_PREFIX);
-            if let Some(name) = name.filter(|name| *name != "datacontenttype" || media.is_none()) {
+            if let Some(name) = name.filter(|name| *name != Attributes::CONTENT_TYPE || media.is_none()) {
                 add(header.as_str(), name, decode_header(value.as_bytes()).as_deref())?;
             }
         }
         if let Some(media) = media {
-            add("content-type", "datacontenttype", str::from_utf8(media.as_bytes()).ok())?;
+            add("content-type", Attributes::CONTENT_TYPE, str::from_utf8(media.as_bytes()).ok())?;
         }
         let is_missing = |name: &&str| attributes.get(name).is_none_or(str::is_empty);
         if let Some(name) = ["id", "source", "type"].into_iter().find(is_missing) {
@@ -174,11 +177,17 @@ impl Mode {
     ) -> Result<Vec<Option<CloudFields>>, Failure> {
         let of_event = |data: &[u8]| match self {
             Self::Structured => {
-                let members: Members<'_> = serde_json::from_slice(data).ok()?;
-                let [id, source, kind] = [members.id, members.source, members.kind].map(text_of);
+                // Serde would accept an array as the list of the members.
+                let members: Members<'_> =
+                    serde_json::from_slice(data).ok().filter(|_| data.starts_with(b"{"))?;
+                let [id, source, kind] = [members.id?, members.source?, members.kind?].map(text_of);
                 let (subject, partitionkey) =
                     (members.subject.map(text_of), members.partitionkey.map(text_of));
-                let data = members.data.map_or("", RawValue::get).as_bytes();
+                let data = match (members.data, members.data_base64) {
+                    // The format forbids having both. Hash everything, so that no difference is overlooked.
+                    (Some(_), Some(_)) => data,
+                    (json, base64) => json.or(base64).map_or("", RawValue::get).as_bytes(),
+                };
                 Some(Identity { id, source, kind, subject, partitionkey }.to_fields(data, query))
             }
             Self::Binary(attributes) => {

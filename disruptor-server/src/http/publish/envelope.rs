@@ -1,13 +1,15 @@
 //! Sets the envelope fields from a request on its events, and publishes the events to the ring.
 
+use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, StatusCode};
 use disruptor_api::Code;
 use disruptor_decode::{Events, Part};
 use disruptor_engine::{Attributes, IdempotencyKey, Message, Next, PublishError, Receipt};
 
-use super::PublishQuery;
 use super::cloud_events::{CloudFields, FIELDS_BYTES, Mode};
 use super::condition::Expectation;
+use super::{Media, PublishQuery};
+use crate::content;
 use crate::http::body::BodyMemory;
 use crate::http::headers::{IDEMPOTENCY_KEY, IDEMPOTENCY_PART};
 use crate::http::problem::Failure;
@@ -33,6 +35,8 @@ pub(super) struct Envelope {
     cloud_mode: Option<Mode>,
     /// For CloudEvents, the fields of each event.
     cloud_fields: Vec<Option<CloudFields>>,
+    /// The content type as an attribute, unless the events are plain JSON or a binary CloudEvent.
+    content_type: Option<Attributes>,
 }
 
 /// The headers `Idempotency-Key` and `Idempotency-Part`.
@@ -123,13 +127,48 @@ impl Envelope {
                 return Err(invalid(format!("`{name}` has more than {MAX_FIELD_CHARS} characters")));
             }
         }
+        if correlation.as_ref().is_some_and(|id| id.starts_with("\0attributes")) {
+            return Err(invalid("`correlation` can't begin with a NUL character and `attributes`"));
+        }
         let (key, expectation) = (RequestKey::parse(headers)?, Expectation::parse(&query, headers)?);
-        Ok(Self { query, key, expectation, cloud_mode: None, cloud_fields: Vec::new() })
+        Ok(Self { query, key, expectation, cloud_mode: None, cloud_fields: Vec::new(), content_type: None })
     }
 
     /// Treats the request as CloudEvents, if its headers declare that.
     pub(super) fn with_cloud_events(self, headers: &HeaderMap) -> Result<Self, Failure> {
         Ok(Self { cloud_mode: Mode::of(headers)?, ..self })
+    }
+
+    /// Stores the request's content type with its events, if it describes each of them.
+    pub(super) fn keep_content_type(
+        &mut self,
+        headers: &HeaderMap,
+        media: Media,
+        body: &[u8],
+    ) -> Result<(), Failure> {
+        let declared = headers.get(CONTENT_TYPE).and_then(|it| it.to_str().ok()).unwrap_or_default();
+        let kept = match (media, &self.cloud_mode) {
+            (_, Some(Mode::Binary(_))) | (Media::Lines | Media::Unknown, _) => return Ok(()),
+            (Media::Bytes, _) => declared,
+            (Media::Json, Some(Mode::Structured)) => content::CLOUD_EVENT,
+            (Media::Json, None) => {
+                // An array is split, and its type doesn't describe its elements.
+                let is_plain = content::essence(declared).eq_ignore_ascii_case(content::JSON);
+                if is_plain || body.trim_ascii_start().starts_with(b"[") {
+                    return Ok(());
+                }
+                declared
+            }
+        };
+        // A tab is the only control character that a header can have, and means the same as a space.
+        Ok(self
+            .content_type
+            .insert(Attributes::default())
+            .add(Attributes::CONTENT_TYPE, &kept.replace('\t', " "))?)
+    }
+
+    fn attributes(&self) -> Option<&Attributes> {
+        self.cloud_mode.as_ref().and_then(Mode::attributes).or(self.content_type.as_ref())
     }
 
     pub(super) fn is_binary_cloud_event(&self) -> bool {
@@ -162,7 +201,7 @@ impl Envelope {
     pub(super) fn field_bytes(&self, events: usize) -> usize {
         let PublishQuery { key, kind, correlation, causation, .. } = &self.query;
         let id = self.key.as_ref().map_or(0, |key| key.key.len());
-        let id = id + self.cloud_mode.as_ref().and_then(Mode::attributes).map_or(0, Attributes::stored_bytes);
+        let id = id + self.attributes().map_or(0, Attributes::stored_bytes);
         events * [key, kind, correlation, causation].into_iter().flatten().fold(id, |sum, it| sum + it.len())
     }
 
@@ -174,7 +213,7 @@ impl Envelope {
     /// Returns the messages for a part of the request. `before` is the number of earlier events.
     fn messages<'a>(&'a self, part: Part<'a>, before: u64) -> impl Iterator<Item = Message<'a>> + Clone {
         let PublishQuery { key, kind, correlation, causation, .. } = &self.query;
-        let attributes = self.cloud_mode.as_ref().and_then(Mode::attributes);
+        let attributes = self.attributes();
         messages(part).zip(before as usize..).map(move |(message, index)| {
             let cloud_fields = self.cloud_fields.get(index).and_then(Option::as_ref);
             let message = cloud_fields.map_or(message, |fields| fields.apply(message));
@@ -205,8 +244,8 @@ impl Envelope {
         (previous, sent): (Option<&Receipt>, &mut Vec<Sent>),
     ) -> Result<(), Failure> {
         let PublishQuery { key, kind, correlation, causation, .. } = &self.query;
-        let has_fields =
-            [key, kind, correlation, causation].into_iter().any(Option::is_some) || self.cloud_mode.is_some();
+        let has_fields = [key, kind, correlation, causation].into_iter().any(Option::is_some)
+            || self.attributes().is_some();
         let key = self.key.as_ref().map(|key| key.cover(before, events.len())).transpose()?;
         if let Some(expectation) = &self.expectation {
             // Box this future, so that the futures of all other requests stay small.

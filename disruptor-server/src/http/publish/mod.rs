@@ -25,7 +25,7 @@ use utoipa::IntoParams;
 use super::body::{read_all, verify_compression};
 use super::encoding::Encoded;
 use super::forward::Caller;
-use super::headers::{DRY_RUN, accepts, entity_tag};
+use super::headers::{DRY_RUN, entity_tag, wants_lines};
 use super::problem::{Failure, OtherResponses, json};
 use super::service::find_writable;
 use super::{Path, Query, Shared};
@@ -35,6 +35,7 @@ use decode::{Layout, decode};
 use envelope::{Envelope, Sent};
 
 pub(super) use batch::{__path_publish_batch, publish_batch};
+pub(super) use cloud_events::is_structured;
 pub(super) use envelope::idempotency_key;
 pub(super) use several::{__path_publish_to_several, publish_to_several};
 
@@ -308,12 +309,15 @@ pub(super) async fn publish_to(
         let lines = async {
             let body =
                 (verify_compression(app, pipeline, caller, headers, body).await?, Encoded::of(headers)?);
-            stream::publish_lines(app, hosted, caller, envelope, body, accepts(headers, "ndjson")).await
+            stream::publish_lines(app, hosted, caller, envelope, body, wants_lines(headers)).await
         };
         // Box this future, so that the futures of all small requests stay small.
         return Box::pin(lines).await;
     }
     let (body, mut memory) = read_all(app, pipeline, caller, headers, body).await?;
+    if table.is_none() {
+        envelope.keep_content_type(headers, media, &body)?;
+    }
     let layout = match (table, media) {
         (Some(table), _) => Layout::Table(table),
         (None, Media::Bytes) => Layout::Bytes,

@@ -7,7 +7,6 @@ use std::time::Duration;
 use axum::body::{Body, Bytes};
 use axum::http::header::{CONTENT_TYPE, HeaderValue};
 use axum::response::{IntoResponse, Response};
-use disruptor_api::Code;
 use disruptor_decode::{Decoder, Error, Events, Format, Options};
 use disruptor_engine::{Next, Receipt};
 use futures_util::future::{Either, select};
@@ -144,10 +143,6 @@ impl Intake<'_> {
     ) -> Result<(), Failure> {
         if let Err(failure) = self.read(&mut body, linger, stops).await {
             self.flush(Some(Next::Unknown)).await?;
-            if failure.has_code(Code::MemoryFull) {
-                self.unclosed = None;
-                self.memory.discard(body).await;
-            }
             return Err(failure);
         }
         self.flush(None).await?;

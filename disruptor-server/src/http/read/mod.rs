@@ -14,7 +14,7 @@ use axum::body::{Body, Bytes};
 use axum::extract::ws::rejection::WebSocketUpgradeRejection;
 use axum::extract::{State, WebSocketUpgrade};
 use axum::http::HeaderMap;
-use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue, SEC_WEBSOCKET_KEY, USER_AGENT};
+use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue, SEC_WEBSOCKET_KEY, USER_AGENT, VARY};
 use axum::response::{IntoResponse, Response};
 use disruptor_engine::Start;
 use futures_util::{StreamExt, stream};
@@ -22,9 +22,13 @@ use hyper::upgrade::OnUpgrade;
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
+use super::conditions::Volatile;
 use super::connection::Connection;
 use super::forward::Caller;
-use super::headers::{INSTANCE, LAST_EVENT_ID, RESUME_ID, UNBUFFERED, accepts, entity_tag, prefers_json};
+use super::headers::{
+    INSTANCE, LAST_EVENT_ID, RESUME_ID, UNBUFFERED, entity_tag, prefers_event_stream, prefers_json,
+    wants_lines,
+};
 use super::problem::{Failure, OtherResponses};
 use super::{Count, Path, Query, Shared, find};
 use crate::http::publish::check_stage;
@@ -70,7 +74,7 @@ pub(super) struct ReadQuery {
     last_event_id: Option<String>,
 }
 
-/// How browsers resume after a broken connection.
+/// How browsers resume after a broken connection, and the conditions of a read.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header)]
 #[expect(dead_code, reason = "this is only the schema of a header")]
@@ -78,6 +82,12 @@ struct ReadHeaders {
     /// Like the query parameter `last_event_id`. The header takes precedence.
     #[param(rename = "Last-Event-ID", required = false, inline)]
     last_event_id: Option<EventId>,
+    /// The `ETag` of an earlier response. If the pipeline has no newer event, the status is 304.
+    #[param(rename = "If-None-Match", required = false, value_type = String)]
+    if_none_match: Option<String>,
+    /// The `ETag` of an earlier response. If the pipeline has a newer event, the status is 412.
+    #[param(rename = "If-Match", required = false, value_type = String)]
+    if_match: Option<String>,
 }
 
 /// A sequence, or a sequence with `@` and the event's time.
@@ -110,9 +120,16 @@ enum EventId {
             (disruptor_api::Event = "application/x-ndjson"),
             (String = "text/event-stream"),
         )),
+        (status = 304, description = "The pipeline still has the `ETag` in `If-None-Match`"),
         (
             status = 410,
             description = "The pipeline was replaced, or retention has removed the events before `first`",
+            body = Failure,
+            content_type = "application/problem+json",
+        ),
+        (
+            status = 412,
+            description = "The pipeline no longer has the `ETag` in `If-Match`",
             body = Failure,
             content_type = "application/problem+json",
         ),
@@ -132,15 +149,16 @@ pub(super) async fn read(
 ) -> Result<Response, Failure> {
     let hosted = find(&app, &pipeline)?;
     let stream = hosted.pipeline.stream();
+    // A page has an end, so it can't follow new events.
+    let offers_page = query.follow != Some(true);
     let frame = match &upgrade {
         Ok(_) => Frame::Nothing,
         Err(rejection) if headers.contains_key(SEC_WEBSOCKET_KEY) => {
             return Err(Failure::bad_request(format!("cannot open a WebSocket: {}", rejection.body_text()))
                 .help("a proxy must use HTTP/1.1, and forward the Upgrade and Connection headers"));
         }
-        Err(_) if accepts(&headers, "text/event-stream") => Frame::ServerSent,
-        // A page has an end, so it can't follow new events.
-        Err(_) if prefers_json(&headers) && query.follow != Some(true) => Frame::Array,
+        Err(_) if prefers_event_stream(&headers, offers_page) => Frame::ServerSent,
+        Err(_) if offers_page && prefers_json(&headers) => Frame::Array,
         Err(_) => Frame::Lines,
     };
     if let Some(stage) = &query.after {
@@ -196,10 +214,15 @@ pub(super) async fn read(
         (CONTENT_TYPE, HeaderValue::from_static(media)),
         (CACHE_CONTROL, HeaderValue::from_static("no-store")),
         (RESUME_ID, resume.to_header()),
+        (VARY, HeaderValue::from_static("accept")),
         UNBUFFERED,
     ];
+    // The tag changes only with a new event. A stage's progress changes the response too, and so does
+    // retention, unless the request names its first event.
+    let names_first = last.is_some() || query.from.as_ref().is_some_and(|from| !from.starts_with('-'));
+    let volatile = (query.after.is_some() || first > 0 && !names_first).then_some(Extension(Volatile));
     let instance = hosted.instance.map(|instance| [(INSTANCE, instance.to_string())]);
-    Ok((headers, instance, (!follows).then(|| [entity_tag(end - 1)]), body).into_response())
+    Ok((headers, instance, volatile, (!follows).then(|| [entity_tag(end - 1)]), body).into_response())
 }
 
 /// Whether the client can handle NDJSON heartbeats. Older releases of the Rust client can't parse a line that
@@ -207,7 +230,7 @@ pub(super) async fn read(
 /// in `Accept`.
 fn takes_heartbeats(headers: &HeaderMap) -> bool {
     let agent = headers.get(USER_AGENT).map_or(&[][..], HeaderValue::as_bytes);
-    !agent.starts_with(b"disruptor-client/") || accepts(headers, "ndjson")
+    !agent.starts_with(b"disruptor-client/") || wants_lines(headers)
 }
 
 /// Returns the body of a response. An error is reported as the body's last line, because the status has

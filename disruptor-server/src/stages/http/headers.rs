@@ -1,12 +1,13 @@
 //! The headers that describe the events of a request.
 
-use disruptor_engine::{Event, Sequence};
+use disruptor_engine::{Attributes, Event, Sequence};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use sha2::{Digest, Sha256};
 use ureq::http::header::CONTENT_TYPE;
 use ureq::http::{HeaderName, HeaderValue};
 
 use super::signature::ID;
+use crate::content::{self, content_type, has_attributes};
 use crate::stages::deliveries::delivery_id;
 
 const FIRST: HeaderName = HeaderName::from_static("disruptor-sequence");
@@ -15,7 +16,8 @@ const LAST: HeaderName = HeaderName::from_static("disruptor-last-sequence");
 /// Lists the headers that didn't fit into [`MAX_TEXT_BYTES`].
 const OMITTED: HeaderName = HeaderName::from_static("disruptor-omitted");
 
-const MEDIA_ATTRIBUTE: &str = "datacontenttype";
+/// A request without one of these attributes isn't a CloudEvent, so they are the last to be omitted.
+const REQUIRED_ATTRIBUTES: [&str; 4] = ["specversion", "id", "source", "type"];
 
 /// The characters that the HTTP binding of CloudEvents encodes, besides those that aren't ASCII.
 const ENCODED: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'%');
@@ -35,17 +37,22 @@ pub(super) struct EventHeaders(Vec<(HeaderName, HeaderValue)>);
 impl EventHeaders {
     /// Returns the headers of a request whose body is this event's data.
     pub(super) fn new(source: &str, event: &Event<'_>) -> Self {
-        let media = if event.is_json() { "application/json" } else { "application/octet-stream" };
+        let media = match content_type(event).and_then(|media| media.parse().ok()) {
+            Some(declared) => Some(declared),
+            None if event.is_json() => Some(HeaderValue::from_static(content::JSON)),
+            // The target would take any `Content-Type` for an attribute of the CloudEvent.
+            None if has_attributes(event) => None,
+            None => Some(HeaderValue::from_static("application/octet-stream")),
+        };
         let mut headers = Self::common((event.sequence, event.sequence), identity(source, event), media);
         let own =
             [("disruptor-key", event.key()), ("disruptor-kind", event.kind()), ("disruptor-id", event.id())];
         let own = own.into_iter().filter_map(|(name, text)| Some((name.to_owned(), text?)));
         // The HTTP binding of CloudEvents sends this attribute as `Content-Type`, without percent-encoding.
-        if let Some(Ok(media)) = event.attribute(MEDIA_ATTRIBUTE).map(str::parse) {
-            headers.0[0] = (CONTENT_TYPE, media);
-        }
-        let attributes = event.attributes().filter(|(name, _)| *name != MEDIA_ATTRIBUTE);
-        let texts = attributes.map(|(name, text)| (format!("ce-{name}"), text)).chain(own);
+        let mut attributes: Vec<_> =
+            event.attributes().filter(|it| it.0 != Attributes::CONTENT_TYPE).collect();
+        attributes.sort_by_key(|(name, _)| !REQUIRED_ATTRIBUTES.contains(name));
+        let texts = attributes.into_iter().map(|(name, text)| (format!("ce-{name}"), text)).chain(own);
         let (mut room, mut omitted) = (MAX_TEXT_BYTES, Vec::new());
         for (name, text) in texts {
             let value = utf8_percent_encode(text, ENCODED).to_string();
@@ -63,14 +70,14 @@ impl EventHeaders {
         headers
     }
 
-    fn common((first, last): (Sequence, Sequence), identity: Sha256, media: &'static str) -> Self {
+    fn common((first, last): (Sequence, Sequence), identity: Sha256, media: Option<HeaderValue>) -> Self {
         let id = u128::from_be_bytes(*identity.finalize().first_chunk().expect("it has 32 bytes"));
-        Self(vec![
-            (CONTENT_TYPE, HeaderValue::from_static(media)),
+        let always = [
             (FIRST, first.into()),
             (LAST, last.into()),
             (HeaderName::from_static(ID), format!("msg_{id:032x}").parse().expect("it is ASCII")),
-        ])
+        ];
+        Self(media.map(|media| (CONTENT_TYPE, media)).into_iter().chain(always).collect())
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &(HeaderName, HeaderValue)> {
@@ -108,6 +115,10 @@ impl BatchHeaders {
     }
 
     pub(super) fn finish(self) -> EventHeaders {
-        EventHeaders::common(self.events, self.identity, "application/x-ndjson")
+        EventHeaders::common(
+            self.events,
+            self.identity,
+            Some(HeaderValue::from_static("application/x-ndjson")),
+        )
     }
 }

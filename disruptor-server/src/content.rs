@@ -1,0 +1,104 @@
+//! What an event's bytes mean: their media type, and whether they are JSON, text or binary data.
+
+use disruptor_engine::{Attributes, Event};
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+
+pub(crate) const JSON: &str = "application/json";
+
+/// The media type of one CloudEvent in structured mode.
+pub(crate) const CLOUD_EVENT: &str = "application/cloudevents+json";
+
+/// The media type that `curl -d` sends by default, whatever the body is.
+const FORM: &str = "application/x-www-form-urlencoded";
+
+/// How bytes are shown in JSON.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Data<'a> {
+    Json(&'a [u8]),
+    Text(&'a str),
+    Binary(&'a [u8]),
+}
+
+/// Returns a media type without its parameters.
+pub(crate) fn essence(media: &str) -> &str {
+    media.split(';').next().unwrap_or_default().trim()
+}
+
+/// Whether a media type declares JSON (CloudEvents JSON format, section 3.1.1).
+fn declares_json(media: &str) -> bool {
+    let suffix = essence(media).rsplit(['/', '+']).next().unwrap_or_default();
+    suffix.eq_ignore_ascii_case("json")
+}
+
+fn has_foreign_charset(media: &str) -> bool {
+    let mut parameters = media.split(';').skip(1).filter_map(|parameter| parameter.split_once('='));
+    parameters.find(|(name, _)| name.trim().eq_ignore_ascii_case("charset")).is_some_and(|(_, charset)| {
+        !["utf-8", "utf8"].iter().any(|name| charset.trim().trim_matches('"').eq_ignore_ascii_case(name))
+    })
+}
+
+/// Whether an event was published as a CloudEvent in binary mode, or has other attributes of its own.
+pub(crate) fn has_attributes(event: &Event<'_>) -> bool {
+    event.attributes().any(|(name, _)| name != Attributes::CONTENT_TYPE)
+}
+
+fn is_cloud_event(data: &[u8]) -> bool {
+    #[derive(Deserialize)]
+    struct Required {
+        specversion: Option<IgnoredAny>,
+        id: Option<IgnoredAny>,
+        source: Option<IgnoredAny>,
+        r#type: Option<IgnoredAny>,
+    }
+    data.starts_with(b"{")
+        && serde_json::from_slice::<Required>(data)
+            .is_ok_and(|it| [it.specversion, it.id, it.source, it.r#type].iter().all(Option::is_some))
+}
+
+/// Returns the media type of an event's data, if its publisher declared one. A map, a program or a corrected
+/// dead letter replaces the data but keeps the attributes, so the declared type counts only if it still fits.
+pub(crate) fn content_type<'a>(event: &Event<'a>) -> Option<&'a str> {
+    let declared = event.attribute(Attributes::CONTENT_TYPE)?;
+    if declared == CLOUD_EVENT && !is_cloud_event(event.payload()) {
+        event.is_json().then_some(JSON)
+    } else if !event.is_json() {
+        Some(declared)
+    } else if !declares_json(declared) {
+        Some(JSON)
+    } else {
+        // JSON is converted to UTF-8 when it is published.
+        Some(if has_foreign_charset(declared) { essence(declared) } else { declared })
+    }
+}
+
+impl<'a> Data<'a> {
+    /// Classifies bytes of an unknown type. They are JSON if they are one value on one line.
+    pub(crate) fn guess(bytes: &'a [u8]) -> Self {
+        match str::from_utf8(bytes) {
+            Err(_) => Self::Binary(bytes),
+            Ok(text) if text.contains(['\n', '\r']) || serde_json::from_str::<IgnoredAny>(text).is_err() => {
+                Self::Text(text)
+            }
+            Ok(_) => Self::Json(bytes),
+        }
+    }
+
+    /// Classifies the data of an event that isn't marked as JSON.
+    #[cold]
+    pub(crate) fn of_unmarked(event: &Event<'a>) -> Self {
+        let bytes = event.payload();
+        let is_specific = |media: &&str| !declares_json(media) && !essence(media).eq_ignore_ascii_case(FORM);
+        let Some(media) = content_type(event).filter(is_specific) else { return Self::guess(bytes) };
+        // Other charsets agree with UTF-8 only on ASCII, and UTF-16 shows by its zero bytes.
+        if has_foreign_charset(media) && (!bytes.is_ascii() || bytes.contains(&0)) {
+            return Self::Binary(bytes);
+        }
+        // `fetch` and `sendBeacon` label any string as `text/plain`, so an object or an array still counts as
+        // JSON. The sender of a CloudEvent has chosen its type on purpose.
+        if matches!(bytes.trim_ascii_start(), [b'{' | b'[', ..]) && !has_attributes(event) {
+            return Self::guess(bytes);
+        }
+        str::from_utf8(bytes).map_or(Self::Binary(bytes), Self::Text)
+    }
+}

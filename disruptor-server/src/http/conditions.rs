@@ -1,0 +1,63 @@
+//! The preconditions of requests that only read (RFC 9110, section 13).
+
+use axum::body::Body;
+use axum::http::header::{CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH};
+use axum::http::{HeaderMap, HeaderName, Method, Request, StatusCode};
+use axum::response::{IntoResponse, Response};
+
+use super::problem::Failure;
+
+/// Marks a response that can change while its `ETag` stays the same. A matching tag then doesn't lead to 304.
+#[derive(Clone, Copy)]
+pub(super) struct Volatile;
+
+/// The tags in `If-Match` and `If-None-Match`, separated by commas.
+pub(super) struct Conditions {
+    if_match: Option<String>,
+    if_none_match: Option<String>,
+}
+
+fn joined(headers: &HeaderMap, name: &HeaderName) -> Option<String> {
+    let values: Vec<_> = headers.get_all(name).iter().map(|it| it.to_str().unwrap_or_default()).collect();
+    (!values.is_empty()).then(|| values.join(","))
+}
+
+/// Whether a list is `*` or has the current tag. As for publishing, the quotes are optional.
+fn has_tag(list: &str, current: Option<&str>, allows_weak: bool) -> bool {
+    list.split(',').map(str::trim).any(|tag| {
+        let opaque = tag.strip_prefix("W/").filter(|_| allows_weak).unwrap_or(tag);
+        tag == "*" || current.is_some_and(|current| current.trim_matches('"') == opaque.trim_matches('"'))
+    })
+}
+
+impl Conditions {
+    /// Returns `None` if the request isn't a conditional read.
+    pub(super) fn of<B>(request: &Request<B>) -> Option<Box<Self>> {
+        if !matches!(*request.method(), Method::GET | Method::HEAD) {
+            return None;
+        }
+        let [if_match, if_none_match] =
+            [IF_MATCH, IF_NONE_MATCH].map(|name| joined(request.headers(), &name));
+        (if_match.is_some() || if_none_match.is_some()).then(|| Box::new(Self { if_match, if_none_match }))
+    }
+
+    /// Replaces a successful response if a condition doesn't hold. Errors take precedence over conditions.
+    pub(super) fn apply(&self, mut response: Response) -> Response {
+        if !response.status().is_success() {
+            return response;
+        }
+        let tag = response.headers().get(ETAG).and_then(|tag| tag.to_str().ok());
+        if self.if_match.as_ref().is_some_and(|list| !has_tag(list, tag, false)) {
+            let found = tag.map_or("the response has no ETag".to_owned(), |tag| format!("the ETag is {tag}"));
+            let detail = format!("If-Match doesn't hold, because {found}");
+            let failure = Failure::new(StatusCode::PRECONDITION_FAILED, detail);
+            return failure.help("read again without the header").into_response();
+        }
+        let tag = tag.filter(|_| response.extensions().get::<Volatile>().is_none());
+        if self.if_none_match.as_ref().is_some_and(|list| has_tag(list, tag, true)) {
+            response.headers_mut().remove(CONTENT_TYPE);
+            (*response.status_mut(), *response.body_mut()) = (StatusCode::NOT_MODIFIED, Body::empty());
+        }
+        response
+    }
+}

@@ -1,0 +1,150 @@
+//! Finds the parts of a request that its route doesn't use.
+//!
+//! Clients and proxies add harmless things, such as a parameter that defeats caches, so an unused part
+//! normally gets a warning. A request is rejected only if it would otherwise do what its sender didn't mean.
+
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE, TRANSFER_ENCODING};
+use axum::http::{HeaderMap, HeaderValue, Method, Request};
+use disruptor_api::Code;
+use disruptor_engine::config::closest;
+use percent_encoding::percent_decode_str;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+
+use super::headers::{CLOUD_EVENT_PREFIX, DRY_RUN, IDEMPOTENCY_KEY, IDEMPOTENCY_PART, LAST_EVENT_ID};
+use super::problem::Failure;
+use super::{DESCRIPTION, publish};
+
+/// Parameters with which a client means to prevent a change.
+const SAFEGUARDS: [&str; 4] = ["dry_run", "expect", "lease", "revision"];
+
+const MAX_WARNINGS: usize = 8;
+
+/// How much of a name a message quotes.
+const MAX_NAME_CHARS: usize = 40;
+
+/// What a route takes, according to the OpenAPI description.
+#[derive(Deserialize)]
+struct Operation {
+    #[serde(default)]
+    parameters: Vec<Parameter>,
+    #[serde(rename = "requestBody")]
+    body: Option<IgnoredAny>,
+}
+
+#[derive(Deserialize)]
+struct Parameter {
+    name: String,
+    #[serde(rename = "in")]
+    place: String,
+}
+
+/// The operations by path, and by method in lower case.
+static OPERATIONS: LazyLock<matchit::Router<BTreeMap<String, Operation>>> = LazyLock::new(|| {
+    #[derive(Deserialize)]
+    struct Description {
+        paths: BTreeMap<String, BTreeMap<String, Operation>>,
+    }
+    let description: Description = serde_json::from_str(DESCRIPTION).expect("it is generated");
+    let mut router = matchit::Router::new();
+    for (path, methods) in description.paths {
+        router.insert(path, methods).expect("the router accepts the same paths");
+    }
+    router
+});
+
+impl Operation {
+    fn find(method: &Method, path: &str) -> Option<&'static Self> {
+        let method = if method == Method::HEAD { "get" } else { method.as_str() };
+        let mut methods = OPERATIONS.at(path).ok()?.value.iter();
+        methods.find(|(name, _)| name.eq_ignore_ascii_case(method)).map(|(_, operation)| operation)
+    }
+
+    fn takes_parameter(&self, name: &str) -> bool {
+        self.parameters.iter().any(|it| it.place == "query" && it.name == name)
+    }
+
+    fn takes_header(&self, name: &str) -> bool {
+        self.parameters.iter().any(|it| it.place == "header" && it.name.eq_ignore_ascii_case(name))
+    }
+}
+
+fn quote(name: &str) -> String {
+    format!("`{}`", name.chars().take(MAX_NAME_CHARS).flat_map(char::escape_default).collect::<String>())
+}
+
+fn invalid(detail: String) -> Failure {
+    Failure::bad_request(detail).code(Code::InvalidParameter)
+}
+
+/// Returns a warning for each part of a request that will have no effect.
+pub(super) fn check<B>(request: &Request<B>) -> Result<Vec<HeaderValue>, Failure> {
+    let (method, path, headers) = (request.method(), request.uri().path(), request.headers());
+    check_transfer_coding(headers)?;
+    let Some(operation) = Operation::find(method, path) else { return Ok(Vec::new()) };
+    let publishes = method == Method::POST && publish::takes_conditions(path);
+    let mut warnings = Vec::new();
+    let mut warn = |text: String| {
+        if warnings.len() < MAX_WARNINGS {
+            warnings.push(HeaderValue::try_from(text).expect("names are escaped"));
+        }
+    };
+    let pairs = request.uri().query().into_iter().flat_map(|query| query.split('&'));
+    let pairs = pairs.filter(|it| !it.is_empty()).map(|it| it.split_once('=').unwrap_or((it, "")));
+    for (name, value) in pairs.clone() {
+        let name = percent_decode_str(name).decode_utf8_lossy();
+        if !operation.takes_parameter(&name) {
+            if !method.is_safe() && closest(&name, SAFEGUARDS).is_some() {
+                let detail = format!("this route has no parameter {}, so nothing was changed", quote(&name));
+                return Err(invalid(detail).help("correct the parameter's name, or remove the parameter"));
+            }
+            warn(format!("this route has no parameter {}", quote(&name)));
+        } else if percent_decode_str(value).decode_utf8().is_err() {
+            // The query's parser replaces invalid bytes, which would make different keys equal.
+            let detail = format!("the parameter {} isn't UTF-8", quote(&name));
+            return Err(invalid(detail).help("percent-encode the UTF-8 bytes of the value"));
+        } else if publishes && name == "timeout" && !pairs.clone().any(|(name, _)| name == "until") {
+            warn("the parameter `timeout` has no effect without `until`".to_owned());
+        }
+    }
+    for name in headers.keys() {
+        let is_unused = if name.as_str().starts_with(CLOUD_EVENT_PREFIX) {
+            !publishes
+                || !headers.contains_key("ce-specversion")
+                || publish::is_structured(headers)
+                || name == "ce-datacontenttype" && headers.contains_key(CONTENT_TYPE)
+        } else if name == DRY_RUN {
+            !publishes || !headers.contains_key(IDEMPOTENCY_KEY)
+        } else {
+            (name == IDEMPOTENCY_KEY || name == IDEMPOTENCY_PART || name == LAST_EVENT_ID)
+                && !operation.takes_header(name.as_str())
+        };
+        if is_unused {
+            warn(format!("the header {} has no effect on this request", quote(name.as_str())));
+        }
+    }
+    if operation.body.is_none()
+        && (headers.get(CONTENT_LENGTH).is_some_and(|it| it != "0")
+            || headers.contains_key(TRANSFER_ENCODING))
+    {
+        warn("this route takes no body".to_owned());
+    }
+    Ok(warnings)
+}
+
+/// Hyper removes only the coding `chunked`, and would pass on a body that is still compressed.
+fn check_transfer_coding(headers: &HeaderMap) -> Result<(), Failure> {
+    let values = headers.get_all(TRANSFER_ENCODING).iter().filter_map(|value| value.to_str().ok());
+    let is_known =
+        |coding: &str| ["", "chunked", "identity"].iter().any(|it| coding.eq_ignore_ascii_case(it));
+    match values.flat_map(|value| value.split(',')).map(str::trim).find(|coding| !is_known(coding)) {
+        None => Ok(()),
+        Some(coding) => {
+            Err(invalid(format!("the server doesn't support the Transfer-Encoding {}", quote(coding)))
+                .help("declare compression in Content-Encoding"))
+        }
+    }
+}
