@@ -55,7 +55,7 @@ mod tests {
         let text = command.render_long_help().to_string();
         assert!(text.contains("\nExample"), "`{name}` has no example");
         *all += &format!("$ {name} --help\n{text}\n");
-        for below in command.get_subcommands_mut().filter(|below| below.get_name() != "help") {
+        for below in command.get_subcommands_mut().filter(|it| it.get_name() != "help" && !it.is_hide_set()) {
             let name = format!("{name} {}", below.get_name());
             help(below, &name, all);
         }

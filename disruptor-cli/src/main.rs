@@ -3,6 +3,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | `arguments` | the options that all commands share |
+//! | `badbatch` | translates BadBatch's command line |
 //! | `commands` | a module for each command |
 //! | `client` | the connection to the server that the options name |
 //! | `contexts` | the servers that the user has stored, with their tokens |
@@ -13,6 +14,7 @@
 #![forbid(unsafe_code)]
 
 mod arguments;
+mod badbatch;
 mod client;
 mod commands;
 mod contexts;

@@ -1,5 +1,7 @@
 //! The file that configures a server.
 
+mod badbatch;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -12,7 +14,9 @@ use serde_json::{Value, json};
 
 use crate::pipeline::{Allowed, Pipeline, StageKinds, check_together};
 use crate::settings::{ServerOptions, ServerTable};
+use crate::util::log;
 use crate::{ClusterOptions, Error, Settings};
+pub use badbatch::translate_badbatch;
 
 /// The configuration of `disruptor serve --config FILE`.
 #[derive(Default, Deserialize, JsonSchema)]
@@ -66,7 +70,8 @@ pub struct ConfigSetting {
 pub fn config_settings(path: impl AsRef<Path>) -> Result<Vec<ConfigSetting>, Error> {
     let path = path.as_ref();
     let config = Config::open(path, &mut StageKinds::default())?;
-    let document = Document::open(path)?;
+    let mut document = Document::open(path)?;
+    translate_badbatch(&mut document)?;
     let written: Value = document.get()?;
     let mut server = json!(config.server);
     if server["bind"].is_null() {
@@ -157,15 +162,16 @@ fn leaves(
 impl Config {
     /// Reads and validates a file, and applies its allowlist to `kinds`.
     pub(crate) fn open(path: &Path, kinds: &mut StageKinds) -> Result<Self, Error> {
-        Self::read(&Document::open(path)?, kinds)
+        Self::read(Document::open(path)?, kinds)
     }
 
     /// Reads a configuration, or the definition of a single pipeline.
     pub(crate) fn open_any(path: &Path, kinds: &mut StageKinds) -> Result<Self, Error> {
         let document = Document::open(path)?;
         let keys: BTreeMap<String, IgnoredAny> = document.get()?;
-        if keys.contains_key("pipelines") || !keys.contains_key("name") {
-            let config = Self::read(&document, kinds)?;
+        let has = |key: &str| keys.contains_key(key);
+        if has("pipelines") || !has("name") && ["server", "allow", "defaults"].into_iter().any(has) {
+            let config = Self::read(document.clone(), kinds)?;
             if config.pipelines.is_empty() {
                 let help = "add `name = \"orders\"` and its stages, or a list `pipelines`";
                 return Err(document
@@ -179,7 +185,10 @@ impl Config {
         Ok(Self { pipelines: vec![definition], ..Self::default() })
     }
 
-    fn read(document: &Document, kinds: &mut StageKinds) -> Result<Self, Error> {
+    fn read(mut document: Document, kinds: &mut StageKinds) -> Result<Self, Error> {
+        for warning in translate_badbatch(&mut document)? {
+            log(format_args!("warning: {warning}"));
+        }
         let file: ConfigFile = document.get()?;
         let (server, options, cluster_options) = file.server.split();
         let mut config = Self { server, options, cluster_options, pipelines: Vec::new() };
@@ -235,6 +244,50 @@ mod tests {
         let text = "defaults: {size: 64}\npipelines:\n- name: a\n- {name: b, size: 8}\n";
         let sizes = open(text).expect("valid").pipelines.into_iter().map(|pipeline| pipeline.size);
         assert_eq!(sizes.collect::<Vec<_>>(), [Some(64), Some(8)]);
+    }
+
+    #[test]
+    fn badbatch_keys_set_their_equivalents_and_the_others_get_a_warning() {
+        let text = "server:\n  bind_addr: 127.0.0.1:9000\n  cluster_mode: true\n  cluster_bind_addr: 127.0.0.1:7000\n  \
+                    seed_nodes: []\ncluster:\n  node_id: a\n  bind_addr: 127.0.0.1:7000\n  advertise_addr: null\n  \
+                    seed_nodes: ['127.0.0.1:7001']\n  gossip_interval_ms: 250\n  probe_interval_secs: 2\n  \
+                    encryption_key: sixteen-bytes-or-more\n  enable_compression: true\n\
+                    defaults: {buffer_size: 64, producer_type: Single, wait_strategy: busy-spin, batch_size: 5}\n\
+                    pipelines: [{name: a}]\n";
+        let own = "server:\n  bind: 127.0.0.1:9000\n  cluster: {node: a, bind: '127.0.0.1:7000', \
+                   seeds: ['127.0.0.1:7001'], gossip_interval: 250 ms, probe_interval: 2 s, \
+                   secrets: [sixteen-bytes-or-more]}\n\
+                   pipelines: [{name: a, size: 64, producers: single, wait_strategy: busy_spin}]\n";
+        let read = |text: &str| {
+            let config = open(text).expect("valid");
+            disruptor_api::with_secrets(&(config.server, config.pipelines)).expect("JSON")
+        };
+        assert_eq!(read(text), read(own));
+        let warnings = |text: &str| {
+            let mut document = Document::parse("a.yaml", text.as_bytes()).expect("YAML");
+            translate_badbatch(&mut document)
+                .expect("valid")
+                .iter()
+                .map(ToString::to_string)
+                .collect::<Vec<_>>()
+        };
+        let found = warnings(text);
+        assert!(found.len() == 2 && found[0].starts_with("a.yaml:14:"), "{found:?}");
+        assert!(found[1].contains("`defaults.batch_size` has no effect"), "{found:?}");
+        assert_eq!(warnings(own), [] as [String; 0]);
+        assert!(warnings("server: {bind: 'a:1', bind_addr: 'b:1'}")[0].contains("`server.bind` is set"));
+
+        let alone = text.replace("cluster_mode: true", "cluster_mode: false");
+        assert!(open(&alone).expect("valid").server.cluster.is_none());
+        let short =
+            open("server: {host: '::1', port: 9000, enable_cors: true}\ncluster: null").expect("valid");
+        assert_eq!(short.server.bind.as_deref(), Some("[::1]:9000"));
+        for (right, wrong, place) in
+            [("250", "soon", "11:"), ("Single", "few", "15:"), ("node_id", "id", "7:")]
+        {
+            let error = open(&text.replace(right, wrong)).expect_err(wrong);
+            assert!(error.contains(place), "{error}");
+        }
     }
 
     #[test]

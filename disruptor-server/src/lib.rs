@@ -50,6 +50,8 @@ pub use arguments::Arguments;
 pub use auth::{Role, Token};
 pub use backup::DataDirectory;
 pub use builder::Builder;
+#[doc(hidden)]
+pub use config::translate_badbatch;
 pub use config::{ConfigSetting, config_schema, config_settings};
 pub use disruptor_api as api;
 pub use error::Error;

@@ -1,16 +1,18 @@
 //! `disruptor config`
 
+use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use clap::{Subcommand, ValueEnum};
+use disruptor_engine::config::Document;
 use disruptor_server::{Role, Server, Token};
 use serde_json::{Value, json};
 
 use crate::arguments::Shared;
 use crate::contexts::Target;
 use crate::failure::{Code, Failure};
-use crate::output::show;
+use crate::output::{Format, show, write_data};
 
 /// A configuration with the common settings.
 const EXAMPLE: &str = include_str!("../example.toml");
@@ -19,7 +21,11 @@ const EXAMPLE: &str = include_str!("../example.toml");
 pub(crate) enum Config {
     /// Print an example configuration with the common settings
     #[command(after_help = "Example:\n  disruptor config example > disruptor.toml")]
-    Example,
+    Example {
+        /// Write the example to this new file, as BadBatch does
+        #[arg(hide = true)]
+        file: Option<PathBuf>,
+    },
     /// Check a configuration, and show every error with its location
     #[command(after_help = "Example:\n  disruptor config validate disruptor.toml")]
     Validate {
@@ -72,7 +78,8 @@ pub(crate) enum Allows {
 impl Config {
     pub(crate) fn run(self, shared: &Shared) -> Result<(), Failure> {
         match self {
-            Self::Example => Ok(std::io::stdout().lock().write_all(EXAMPLE.as_bytes())?),
+            Self::Example { file: None } => Ok(std::io::stdout().lock().write_all(EXAMPLE.as_bytes())?),
+            Self::Example { file: Some(file) } => write_example(&file),
             Self::Schema => {
                 Ok(std::io::stdout().lock().write_all(disruptor_server::config_schema().as_bytes())?)
             }
@@ -102,6 +109,18 @@ impl Config {
             Self::Token { name, role, pipelines } => token(shared, name, role, &pipelines),
         }
     }
+}
+
+/// Writes the example in the format that the file's extension names.
+fn write_example(path: &Path) -> Result<(), Failure> {
+    let failed = |error| Failure::usage(format!("cannot create {}: {error}", path.display()));
+    let mut file = File::create_new(path).map_err(failed)?;
+    let format = match path.extension().and_then(|extension| extension.to_str()) {
+        Some("json") => Format::Json,
+        Some("yaml" | "yml") => Format::Yaml,
+        _ => return Ok(file.write_all(EXAMPLE.as_bytes())?),
+    };
+    write_data(&mut file, format, &Document::parse("example.toml", EXAMPLE.as_bytes())?.get::<Value>()?)
 }
 
 /// Returns the settings of a server, each with its value and its origin. Secrets are hidden.

@@ -30,8 +30,8 @@ mod top;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use crate::arguments::Shared;
-use crate::examples;
 use crate::failure::Failure;
+use crate::{badbatch, examples};
 
 /// Durable, ordered event streams that you can curl
 #[derive(Debug, Parser)]
@@ -61,7 +61,15 @@ impl Arguments {
 
     /// Parses the process's arguments. Exits if they are invalid or ask for help.
     pub(crate) fn read() -> Self {
-        let matches = Self::with_examples().get_matches();
+        let matches = Self::with_examples().try_get_matches().unwrap_or_else(|error| {
+            // Only a rejected command line is translated, so that no valid one can change its meaning.
+            let translated =
+                badbatch::translate(std::env::args_os().collect()).filter(|_| error.use_stderr());
+            let Some(badbatch::Translation { words, warnings }) = translated else { error.exit() };
+            let matches = Self::with_examples().get_matches_from(words);
+            warnings.iter().for_each(|warning| anstream::eprintln!("warning: {warning}"));
+            matches
+        });
         let mut arguments = Self::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
         arguments.shared.note_origins(&matches);
         arguments

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
+use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, SystemTime};
 
@@ -11,9 +12,9 @@ use serde_json::{Value, json};
 use super::metrics::{Metrics, Sampler};
 use super::overview::Limits;
 use crate::arguments::Shared;
-use crate::client;
+use crate::client::{self, Client};
 use crate::failure::{Code, Failure};
-use crate::output::{Format, duration, heading, plain, short, write_item};
+use crate::output::{Format, duration, heading, plain, short, write_data, write_item};
 
 /// Print metrics or alert changes as lines, for logs and scripts
 ///
@@ -47,6 +48,13 @@ enum What {
     },
     /// Print a line whenever an alert is raised or cleared
     Watch,
+    /// Write the server's metrics to a file, as BadBatch does
+    #[command(hide = true)]
+    Export {
+        file: PathBuf,
+        #[arg(long, short, default_value = "json", value_parser = ["json", "yaml", "csv", "prometheus"])]
+        format: String,
+    },
 }
 
 /// The fields of a line, each with the width of its column.
@@ -79,6 +87,9 @@ impl Monitor {
     pub(crate) fn run(self, shared: &Shared) -> Result<(), Failure> {
         if !(0.1..=3600.0).contains(&self.interval) {
             return Err(Failure::usage("`--interval` must be from 0.1 to 3600 seconds"));
+        }
+        if let What::Export { file, format } = &self.what {
+            return export(&client::connect(shared)?, file, format);
         }
         client::connect(shared)?.version()?;
         // A monitor keeps running while the server restarts.
@@ -122,6 +133,7 @@ impl Monitor {
                         printer.print(STAGES, row)?;
                     }
                 }
+                What::Export { .. } => unreachable!("an export takes no samples"),
                 What::Watch => {
                     for change in changes(&mut alerts, &metrics) {
                         printer.print(CHANGES, change)?;
@@ -131,6 +143,29 @@ impl Monitor {
         }
         Ok(())
     }
+}
+
+/// Writes each series of the server's metrics with its value.
+fn export(client: &Client, path: &Path, format: &str) -> Result<(), Failure> {
+    let (metrics, mut text) = (client.metrics()?, Vec::new());
+    let series =
+        metrics.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.rsplit_once(' '));
+    match format {
+        "prometheus" => text.extend(metrics.bytes()),
+        "csv" => {
+            writeln!(text, "metric,value")?;
+            for (name, value) in series {
+                writeln!(text, "\"{}\",{value}", name.replace('"', "\"\""))?;
+            }
+        }
+        _ => {
+            let values: BTreeMap<_, _> =
+                series.map(|(name, value)| (name, value.parse::<f64>().ok())).collect();
+            write_data(&mut text, if format == "yaml" { Format::Yaml } else { Format::Json }, &values)?;
+        }
+    }
+    std::fs::write(path, text)
+        .map_err(|error| Failure::usage(format!("cannot write {}: {error}", path.display())))
 }
 
 /// Returns the number of requests that the server has handled, and how many of them failed.

@@ -1,4 +1,4 @@
-//! Renamed keys, flags and commands work under both names.
+//! Renamed keys, flags and commands work under both names, and so do BadBatch's.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -8,7 +8,7 @@ use disruptor_client::api::{Definition, renamed};
 use disruptor_engine::config::{Document, EngineConfig};
 use serde_json::{Value, json};
 
-use crate::common::{PROGRAM, errors};
+use crate::common::{PROGRAM, Server, errors};
 
 // A `$` marks each renamed key. These keys have non-default values.
 const ENGINE: &str = "defaults:\n  $min_backoff: 1 s\n  $max_backoff: 2 s\n";
@@ -110,4 +110,29 @@ fn renamed_flags_and_commands_keep_their_old_names() {
         let [new, old] = [new, old].map(|line| run(&line.split(' ').chain(["--help"]).collect::<Vec<_>>()));
         assert!(new.status.success() && new == old, "{new:?} {old:?}");
     }
+}
+
+#[test]
+fn the_commands_of_badbatch_work() {
+    let server = Server::start();
+    let path = |name: &str| server.directory.path().join(name).to_str().expect("UTF-8").to_owned();
+    server.run(&["disruptor", "create", "ticks", "-s", "64", "--wait-strategy", "Lite-Blocking"]);
+    let shown = server.run(&["-f", "json", "disruptor", "show", "ticks"]);
+    assert!(shown.contains(r#""wait_strategy":"lite_blocking""#), "{shown}");
+    server.run(&["event", "batch", "ticks", "[\n1,\n2\n]"]);
+    let published = server.feed(&["event", "publish", "ticks", "3", "-m", "a=b"], b"");
+    assert!(errors(&published).contains("warning: `-m` has no effect"), "{published:?}");
+    assert_eq!(server.data("ticks"), ["1", "2", "3"]);
+    server.run(&["monitor", "export", &path("metrics")]);
+    let metrics: Value = serde_json::from_slice(&fs::read(path("metrics")).expect("written")).expect("JSON");
+    assert!(metrics[r#"disruptor_http_answers_total{status="2xx"}"#].as_f64() > Some(0.0), "{metrics}");
+    for name in ["example.yaml", "example.json", "example.toml"] {
+        server.run(&["config", "example", &path(name)]);
+        server.run(&["config", "validate", &path(name)]);
+    }
+    assert!(server.fail(&["config", "example", &path("example.toml")], 2).contains("cannot create"));
+    assert!(!server.run(&["monitor", "--help"]).contains("export"));
+
+    let checked = config("validate", "defaults:\n  buffer_size: 64\n  batch_size: 5\n");
+    assert!(checked.status.success() && errors(&checked).contains("server.yaml:3:"), "{checked:?}");
 }

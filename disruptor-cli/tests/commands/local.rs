@@ -141,3 +141,13 @@ fn test_shows_what_is_different_and_sends_nothing() {
         assert!(error.contains("mistake.yaml:9:12: there is no stage `chek`"), "{error}");
     });
 }
+
+#[test]
+fn a_definition_without_a_name_is_not_mistaken_for_a_configuration() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    std::fs::write(scratch.path().join("a.yaml"), ORDERS.replacen("name: orders\n", "", 1)).expect("written");
+    for command in ["run", "test"] {
+        let (code, _, errors) = disruptor(scratch.path(), &[command, "a.yaml"], b"");
+        assert!(code == 2 && errors.contains("the key `name` is missing"), "{errors}");
+    }
+}

@@ -268,3 +268,22 @@ fn a_scoped_token_sees_only_its_pipelines_and_creates_tickets() {
     let (code, refusal) = run(&["pipeline", "ticket", "audit"]);
     assert!(code == Some(4) && refusal.contains("limited to `ord*`"), "{refusal}");
 }
+
+#[test]
+fn apply_reports_a_new_secret_and_diff_says_that_it_cannot_see_one() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let config = directory.path().join("server.yaml");
+    fs::write(&config, "allow: {targets: ['127.0.0.1:1']}").expect("written");
+    let arguments = ["--config", config.to_str().expect("UTF-8")];
+    let (process, url) = crate::common::serve(directory.path(), "127.0.0.1:0", &arguments);
+    let server = Server { process, url, directory };
+    let run = |command: &str, secret: &str| {
+        let stage = format!("{{http: {{url: 'http://127.0.0.1:1', headers: {{authorization: {secret}}}}}}}");
+        server.feed(&["pipeline", command, "-"], format!("name: orders\nstages: {{a: {stage}}}").as_bytes())
+    };
+    for (secret, result) in [("one", " changed\n"), ("one", " unchanged\n"), ("two", " changed\n")] {
+        let applied = run("apply", secret);
+        assert!(applied.stdout.ends_with(result.as_bytes()), "{applied:?}");
+    }
+    assert!(errors(&run("diff", "three")).contains("the secrets of `orders` can't be compared"));
+}

@@ -74,6 +74,33 @@ impl Document {
         Self { absent: keys, ..self }
     }
 
+    /// Removes the key at a JSON pointer, if there is one.
+    pub fn remove(&mut self, pointer: &str) {
+        self.root.take(pointer);
+    }
+
+    /// Moves a key to another JSON pointer, and creates the tables on the way. Errors about the key still show
+    /// its place in the text. If the other pointer already has a value, this only removes the key. Returns
+    /// whether the key was moved.
+    pub fn rename(&mut self, from: &str, to: &str) -> bool {
+        self.root.take(from).is_some_and(|entry| self.root.insert(to, entry))
+    }
+
+    /// Replaces the value of the key at a JSON pointer, if there is one. Errors about the new value show the
+    /// place of the old one.
+    ///
+    /// # Errors
+    /// Fails like [`parse`](Self::parse) if `json` isn't JSON.
+    pub fn replace(&mut self, pointer: &str, json: &str) -> Result<(), ConfigError> {
+        // The parser expects a table at the top.
+        let mut parsed = Self::parse("value.json", format!("{{\"value\": {json}}}").as_bytes())?.root;
+        if let (Some(old), Some(mut new)) = (self.root.get_mut(pointer), parsed.take("/value")) {
+            new.value.move_to(&old.range);
+            *old = new.value;
+        }
+        Ok(())
+    }
+
     /// Returns the text's format.
     #[must_use]
     pub fn format(&self) -> Format {

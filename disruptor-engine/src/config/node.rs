@@ -77,6 +77,53 @@ impl Node {
         !pointer.is_empty() && !matches!(std::mem::replace(&mut node.value, Value::Removed), Value::Removed)
     }
 
+    /// Returns the node at a JSON pointer that leads only through tables.
+    pub(super) fn get_mut(&mut self, pointer: &str) -> Option<&mut Self> {
+        segments(pointer).try_fold(self, |node, key| match &mut node.value {
+            Value::Table(entries) => entries.iter_mut().find(|it| it.key == key).map(|it| &mut it.value),
+            _ => None,
+        })
+    }
+
+    /// Takes the entry at a JSON pointer out of its table.
+    pub(super) fn take(&mut self, pointer: &str) -> Option<Entry> {
+        let (parent, key) = (pointer.rsplit_once('/')?.0, segments(pointer).last()?);
+        let Value::Table(entries) = &mut self.get_mut(parent)?.value else { return None };
+        Some(entries.remove(entries.iter().position(|entry| entry.key == key)?))
+    }
+
+    /// Adds an entry at a JSON pointer, together with any missing tables on the way. Returns false if the
+    /// pointer already has a value, or leads through something else than a table.
+    pub(super) fn insert(&mut self, pointer: &str, entry: Entry) -> bool {
+        let (Some((parent, _)), Some(key)) = (pointer.rsplit_once('/'), segments(pointer).last()) else {
+            return false;
+        };
+        if self.get_mut(parent).is_none() {
+            let value = Self { range: entry.key_range.clone(), value: Value::Table(Vec::new()) };
+            self.insert(parent, Entry { key: String::new(), key_range: entry.key_range.clone(), value });
+        }
+        match self.get_mut(parent).map(|node| &mut node.value) {
+            Some(Value::Table(entries)) if entries.iter().all(|other| other.key != key) => {
+                entries.push(Entry { key, ..entry });
+                true
+            }
+            _ => false,
+        }
+    }
+
+    /// Gives this node and everything in it another place in the source.
+    pub(super) fn move_to(&mut self, range: &Range<usize>) {
+        self.range = range.clone();
+        match &mut self.value {
+            Value::List(items) => items.iter_mut().for_each(|item| item.move_to(range)),
+            Value::Table(entries) => entries.iter_mut().for_each(|entry| {
+                entry.key_range = range.clone();
+                entry.value.move_to(range);
+            }),
+            _ => {}
+        }
+    }
+
     /// Whether a direct child of this node was removed.
     pub(super) fn has_removed_parts(&self) -> bool {
         match &self.value {

@@ -152,8 +152,13 @@ impl Envelope {
 impl Batch {
     pub(super) fn into_publish(self) -> Publish {
         let Self { pipeline, file, decoding, envelope } = self;
-        let (data, until) = (vec![], None);
-        Publish { pipeline, data, file: Some(file), whole: false, decoding, envelope, until, timeout: 0.0 }
+        // BadBatch takes the JSON array itself instead of a file.
+        let (data, file) = match file.to_str().filter(|it| it.trim_start().starts_with('[') && !file.exists())
+        {
+            Some(array) => (vec![array.to_owned()], None),
+            None => (vec![], Some(file)),
+        };
+        Publish { pipeline, data, file, whole: false, decoding, envelope, until: None, timeout: 0.0 }
     }
 }
 

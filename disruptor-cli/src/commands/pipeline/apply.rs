@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process;
 
 use clap::Args;
-use disruptor_client::api::{Defaults, Definition};
+use disruptor_client::api::{Defaults, Definition, with_secrets};
 use disruptor_engine::config::Document;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -65,9 +65,12 @@ struct Difference {
 
 /// Returns the definitions of a file, each with its JSON pointer.
 fn read(file: &Path) -> Result<(Document, Vec<(Definition, String)>), Failure> {
-    let (document, _) = read_document(file)?;
+    let (mut document, _) = read_document(file)?;
     let keys: BTreeMap<String, IgnoredAny> = document.get()?;
     let wanted = if keys.contains_key("pipelines") {
+        for warning in disruptor_server::translate_badbatch(&mut document)? {
+            anstream::eprintln!("warning: {warning}");
+        }
         let Config { defaults, pipelines } = document.get()?;
         let pointers = (0..).map(|index| format!("/pipelines/{index}"));
         pipelines.into_iter().map(|it| it.with_defaults(&defaults)).zip(pointers).collect()
@@ -113,6 +116,10 @@ fn differences(server: &Value, file: &Definition) -> Vec<Difference> {
         .collect()
 }
 
+fn has_secrets(definition: &Definition) -> bool {
+    with_secrets(definition).is_ok_and(|revealed| revealed != json!(definition))
+}
+
 /// Returns the definition that a pipeline has on the server, if it exists.
 fn present(client: &Client, name: &str) -> Result<Option<Value>, Failure> {
     match client.pipeline(name).get() {
@@ -125,7 +132,7 @@ fn present(client: &Client, name: &str) -> Result<Option<Value>, Failure> {
 impl Diff {
     pub(super) fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
         let (_, wanted) = read(&self.file)?;
-        let mut rows = vec![];
+        let (mut rows, mut has_unknowns) = (vec![], false);
         for (definition, _) in &wanted {
             let name = &definition.name;
             let server = present(client, name)?;
@@ -134,6 +141,12 @@ impl Diff {
                 rows.push(json!({"pipeline": name, "setting": "", "server": "missing", "file": "new"}));
                 continue;
             }
+            if has_secrets(definition) {
+                anstream::eprintln!(
+                    "the secrets of `{name}` can't be compared, because the server hides them"
+                );
+                has_unknowns = true;
+            }
             for Difference { setting, server, file } in differences {
                 rows.push(json!({"pipeline": name, "setting": setting, "server": server, "file": file}));
             }
@@ -141,7 +154,10 @@ impl Diff {
         let is_same = rows.is_empty();
         show(format, &rows.into(), &["pipeline", "setting", "server", "file"])?;
         if is_same {
-            anstream::eprintln!("the server matches the file");
+            anstream::eprintln!(
+                "the server matches the file{}",
+                if has_unknowns { " in all else" } else { "" }
+            );
             return Ok(());
         }
         process::exit(1);
@@ -175,11 +191,15 @@ impl Apply {
                         );
                         confirm(&question, self.yes)?;
                     }
-                    let is_same = differences(&server, definition).is_empty();
-                    // Update even if nothing seems to differ. Secrets may have changed, and they can't be
-                    // compared because the server masks them.
-                    client.pipeline(name).change(&request).map_err(failed)?;
-                    if is_same { "unchanged" } else { "changed" }
+                    // Update even if nothing seems to differ, because only the server can compare secrets.
+                    match client.pipeline(name).change(&request).map_err(failed)?.changed {
+                        Some(true) => "changed",
+                        Some(false) => "unchanged",
+                        // An older server doesn't say.
+                        None if !differences(&server, definition).is_empty() => "changed",
+                        None if has_secrets(definition) => "applied",
+                        None => "unchanged",
+                    }
                 }
             };
             rows.push(json!({"pipeline": name, "result": result}));

@@ -69,6 +69,9 @@ impl Create {
         if let Some(size) = size {
             definition = definition.size(size);
         }
+        // BadBatch spells these values in any case, and with hyphens.
+        let [producers, wait_strategy] =
+            [producers, wait_strategy].map(|text| text.map(|text| text.to_lowercase().replace('-', "_")));
         type Set = fn(Definition, String) -> Definition;
         let texts: [(Option<String>, Set); 5] = [
             (producers, Definition::producers),
