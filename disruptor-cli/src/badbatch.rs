@@ -122,7 +122,7 @@ impl Words {
     }
 }
 
-/// Returns `None` if the command line has nothing that is specific to BadBatch. Its first word is the program.
+/// Returns `None` if nothing in the command line is specific to BadBatch. Its first word is the program.
 pub(crate) fn translate(original: Vec<OsString>) -> Option<Translation> {
     let mut rest = Words(original.iter().cloned().collect());
     let (mut words, mut warnings, mut config) = (vec![rest.0.pop_front()?], Vec::new(), None);

@@ -248,12 +248,23 @@ mod tests {
 
     #[test]
     fn badbatch_keys_set_their_equivalents_and_the_others_get_a_warning() {
-        let text = "server:\n  bind_addr: 127.0.0.1:9000\n  cluster_mode: true\n  cluster_bind_addr: 127.0.0.1:7000\n  \
-                    seed_nodes: []\ncluster:\n  node_id: a\n  bind_addr: 127.0.0.1:7000\n  advertise_addr: null\n  \
-                    seed_nodes: ['127.0.0.1:7001']\n  gossip_interval_ms: 250\n  probe_interval_secs: 2\n  \
-                    encryption_key: sixteen-bytes-or-more\n  enable_compression: true\n\
-                    defaults: {buffer_size: 64, producer_type: Single, wait_strategy: busy-spin, batch_size: 5}\n\
-                    pipelines: [{name: a}]\n";
+        let text = "server:
+  bind_addr: 127.0.0.1:9000
+  cluster_mode: true
+  cluster_bind_addr: 127.0.0.1:7000
+  seed_nodes: []
+cluster:
+  node_id: a
+  bind_addr: 127.0.0.1:7000
+  advertise_addr: null
+  seed_nodes: ['127.0.0.1:7001']
+  gossip_interval_ms: 250
+  probe_interval_secs: 2
+  encryption_key: sixteen-bytes-or-more
+  enable_compression: true
+defaults: {buffer_size: 64, producer_type: Single, wait_strategy: busy-spin, batch_size: 5}
+pipelines: [{name: a}]
+";
         let own = "server:\n  bind: 127.0.0.1:9000\n  cluster: {node: a, bind: '127.0.0.1:7000', \
                    seeds: ['127.0.0.1:7001'], gossip_interval: 250 ms, probe_interval: 2 s, \
                    secrets: [sixteen-bytes-or-more]}\n\

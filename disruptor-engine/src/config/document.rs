@@ -79,9 +79,9 @@ impl Document {
         self.root.take(pointer);
     }
 
-    /// Moves a key to another JSON pointer, and creates the tables on the way. Errors about the key still show
-    /// its place in the text. If the other pointer already has a value, this only removes the key. Returns
-    /// whether the key was moved.
+    /// Moves a key to another JSON pointer, and creates the tables on the way. Errors about the key still
+    /// show its place in the text. If the other pointer already has a value, this only removes the key.
+    /// Returns whether the key was moved.
     pub fn rename(&mut self, from: &str, to: &str) -> bool {
         self.root.take(from).is_some_and(|entry| self.root.insert(to, entry))
     }

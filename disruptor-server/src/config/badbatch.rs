@@ -127,7 +127,8 @@ pub fn translate_badbatch(document: &mut Document) -> Result<Vec<Problem>, Confi
 /// Turns `server.host` into a whole address. `server.port` alone stands for a port on the loopback address.
 fn join_host_and_port(document: &mut Document, written: &Value) -> Result<(), ConfigError> {
     let (host, port) = (&written["server"]["host"], &written["server"]["port"]);
-    if !matches!(host, Value::Null | Value::String(_)) || !(port.is_null() || port.is_u64()) {
+    let has_right_types = (host.is_null() || host.is_string()) && (port.is_null() || port.is_u64());
+    if !has_right_types {
         return Ok(());
     }
     document.rename("/server/port", "/server/host");

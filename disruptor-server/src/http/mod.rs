@@ -161,8 +161,8 @@ macro_rules! routes {
             info(
                 title = "disruptor",
                 description = "A sequencer that you can curl: durable, ordered event streams over HTTP. A \
-                    successful response has a header `Disruptor-Warning` for each part of the request that had \
-                    no effect.",
+                    successful response has a header `Disruptor-Warning` for each part of the request that \
+                    had no effect.",
                 license(name = "MIT OR Apache-2.0", identifier = "MIT OR Apache-2.0"),
             ),
             tags(
