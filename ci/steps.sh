@@ -97,7 +97,6 @@ step_ignored_tests() {
   export RUST_TEST_THREADS=$((2 * RUST_TEST_THREADS))
   local unbuilt
   mapfile -t unbuilt < <(unbuilt_tests | grep -vxE 'lost_writes|shuttle|races|memory')
-  # One command, because cargo would compile the macros and all their users again without `--tests`.
   ci/nats cargo test --quiet --tests "${unbuilt[@]/#/--test=}" -- --ignored --exact --skip child \
     --skip handle::joins_with_a_live_producer
 }

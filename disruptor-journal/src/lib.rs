@@ -42,12 +42,10 @@
 //! | `format` | the files, byte by byte |
 //! | [`tools`] | the functions behind the command `journal` |
 //! | `storage`, `buffer`, `faults` | every access to the disk, and how tests make it fail |
-//! | `background`, `os` | background threads, and the system calls that have no safe wrapper |
+//! | `os` | the system calls that have no safe wrapper |
 
 #![deny(unsafe_code)]
 
-#[doc(hidden)]
-pub mod background;
 mod buffer;
 #[cfg(feature = "command")]
 pub mod command;

@@ -574,31 +574,6 @@ fn health_states_metrics_and_alerts_agree_when_nats_is_gone() {
 }
 
 #[test]
-fn intervals_of_gossip_are_checked_at_the_start() {
-    for setting in ["probe_interval", "gossip_interval", "suspicion"] {
-        let scratch = tempfile::tempdir().expect("a directory");
-        let nats = format!("nats://127.0.0.1:{}", free_port());
-        let settings = serde_json::json!({"bind": "127.0.0.1:0", "nats": [nats], setting: "0 s"});
-        let settings = serde_json::from_value(settings).expect("they are settings");
-        let started = Server::builder().bind("127.0.0.1:0").data(scratch.path()).cluster(settings).start();
-        let error = started.map(drop).expect_err("it is too short").to_string();
-        assert!(error.contains(setting), "{error}");
-    }
-}
-
-#[test]
-fn a_replicated_pipeline_needs_a_cluster() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = Server::builder().bind("127.0.0.1:0").data(scratch.path()).start().expect("started");
-    let definition = r#"{"name": "orders", "consistency": "quorum"}"#;
-    let refused = call(server.address(), "POST /api/v1/disruptor", &[], definition).expect(422).json();
-    assert_eq!(refused["problems"][0]["help"], "start the server with --cluster, or leave `consistency` out");
-    let missing = call(server.address(), "GET /api/v1/cluster", &[], "").expect(404).json();
-    assert_eq!(missing["help"], "start it with `disruptor serve --cluster`");
-    server.stop(Duration::from_secs(30)).expect("stopped");
-}
-
-#[test]
 #[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
 fn servers_of_a_cluster_start_stop_and_are_dropped_inside_a_runtime() {
     within("servers of a cluster start, stop and are dropped inside a runtime", || {

@@ -6,7 +6,7 @@ use std::task::Waker;
 use std::time::Instant;
 use std::{io, thread};
 
-use disruptor_journal::background;
+use disruptor_runtime::__private::background;
 
 use crate::lock::lock;
 

@@ -279,7 +279,7 @@ impl Source {
     }
 }
 
-pub(super) fn saved_state(named: &Named) -> Result<Option<SavedState>, Error> {
+fn saved_state(named: &Named) -> Result<Option<SavedState>, Error> {
     Ok(named.load_snapshot()?.map(|(next, bytes)| SavedState { consumer: named.name.clone(), next, bytes }))
 }
 

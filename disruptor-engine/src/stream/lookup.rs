@@ -12,6 +12,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use disruptor_journal::Error::Gone;
 use disruptor_journal::Tail;
+use disruptor_runtime::__private::background;
 use disruptor_runtime::Sequence;
 
 use super::writer::STACK_BYTES;
@@ -89,7 +90,8 @@ impl StreamCore {
         if running.as_ref().is_none_or(JoinHandle::is_finished) {
             let (core, thread) = (Arc::clone(self), thread::Builder::new().name("stream-index".to_owned()));
             // If the thread can't start, the next lookup does its work.
-            *running = thread.stack_size(STACK_BYTES).spawn(move || core.index_in_background()).ok();
+            *running =
+                background::spawn(thread.stack_size(STACK_BYTES), move || core.index_in_background()).ok();
         }
     }
 

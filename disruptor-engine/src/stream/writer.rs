@@ -8,7 +8,8 @@ use std::sync::{Arc, Mutex, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use disruptor_journal::{Encoder, Journal, Retention, Suspended, Tail, background};
+use disruptor_journal::{Encoder, Journal, Retention, Suspended, Tail};
+use disruptor_runtime::__private::background;
 use disruptor_runtime::dynamic::{Builder, DynamicProducer, Handlers, Many, Stage};
 use disruptor_runtime::{Fatal, Handler, HandlerResult, JoinError, Monitor, Running, Sequence};
 

@@ -5,8 +5,9 @@ use std::ops::Range;
 use std::sync::mpsc::{self, Receiver, SyncSender};
 use std::thread::{self, JoinHandle};
 
+use disruptor_runtime::__private::background;
+
 use super::segment::Segment;
-use crate::background;
 use crate::buffer::{Buffer, HUGE_PAGE_BYTES};
 use crate::error::Error;
 

@@ -8,12 +8,12 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender, SyncSender, TryR
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use disruptor_runtime::__private::background;
 use disruptor_runtime::Sequence;
 
 use super::removal::{Removal, total_bytes};
 use super::segment::{Segment, SegmentFactory};
 use super::supply::{Ready, Supply};
-use crate::background;
 use crate::error::Error;
 use crate::options::{Options, SyncPolicy};
 use crate::recover::{Index, index_file};

@@ -359,7 +359,7 @@ fn background_threads_leave_the_core_and_the_priority_of_a_stage() {
         }
         assert_ne!(placement("thread-self"), main);
         let check = move || assert_eq!(placement("thread-self"), main);
-        let thread = disruptor_journal::background::spawn(std::thread::Builder::new(), check);
+        let thread = disruptor_runtime::__private::background::spawn(std::thread::Builder::new(), check);
         thread.expect("started").join().expect("it runs like the main thread");
     });
     stage.join().expect("no panic");

@@ -8,6 +8,7 @@ mod target;
 
 mod agents;
 mod browsers;
+mod cluster;
 mod codes;
 mod crashes;
 mod directory;

@@ -1,0 +1,34 @@
+//! What a server says about clusters without being in one.
+
+use std::time::Duration;
+
+use disruptor_server::Server;
+use testkit::free_port;
+
+use crate::client::call;
+
+#[test]
+fn intervals_of_gossip_are_checked_at_the_start() {
+    for setting in ["probe_interval", "gossip_interval", "suspicion"] {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let nats = format!("nats://127.0.0.1:{}", free_port());
+        let settings = serde_json::json!({"bind": "127.0.0.1:0", "nats": [nats], setting: "0 s"});
+        let settings = serde_json::from_value(settings).expect("they are settings");
+        let started = Server::builder().bind("127.0.0.1:0").data(scratch.path()).cluster(settings).start();
+        let error = started.map(drop).expect_err("it is too short").to_string();
+        assert!(error.contains(setting), "{error}");
+    }
+}
+
+#[test]
+fn a_replicated_pipeline_needs_a_cluster() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let server = Server::builder().bind("127.0.0.1:0").data(scratch.path()).start().expect("started");
+    let definition = r#"{"name": "orders", "consistency": "quorum"}"#;
+    let refused =
+        call(server.address(), "POST /api/v1/disruptor", &[], definition.as_bytes()).expect(422).json();
+    assert_eq!(refused["problems"][0]["help"], "start the server with --cluster, or leave `consistency` out");
+    let missing = call(server.address(), "GET /api/v1/cluster", &[], b"").expect(404).json();
+    assert_eq!(missing["help"], "start it with `disruptor serve --cluster`");
+    server.stop(Duration::from_secs(30)).expect("stopped");
+}
