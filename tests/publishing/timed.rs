@@ -1,6 +1,7 @@
 //! Publishing with a timeout: a timeout publishes nothing, and a free slot or the end of the pipeline ends
 //! the wait early.
 
+use std::sync::mpsc::{Sender, channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -256,16 +257,18 @@ fn a_timeout_does_not_disturb_a_producer_that_waits_without_limit() {
     });
 }
 
-/// Tells when a producer begins to wait.
+/// Tells when a producer begins to wait, and holds it until the message is dropped.
 #[derive(Clone)]
-struct Reporting(std::sync::mpsc::Sender<()>);
+struct Reporting(Sender<Sender<()>>);
 
 impl Wait for Reporting {
     const BLOCKS: bool = false;
 
     fn idle(&mut self, polls: u32) -> Idle {
         if polls == 0 {
-            let _ = self.0.send(());
+            let (hold, held) = channel();
+            drop(self.0.send(hold));
+            let _ = held.recv();
         }
         thread::yield_now();
         Idle::Look
@@ -276,31 +279,65 @@ impl Wait for Reporting {
 /// the other hasn't claimed ahead, unless it gives way.
 #[test]
 fn a_producer_with_a_deadline_gets_its_turn_among_those_without() {
-    within("the turn", || {
-        let ((waits, waiting), (step, steps)) =
-            (std::sync::mpsc::channel(), std::sync::mpsc::channel::<()>());
+    for call in ["publish", "offer", "clone"] {
+        within(call, move || {
+            let ((waits, waiting), (step, steps)) = (channel(), channel::<()>());
+            let pipeline = disruptor! {
+                event: bool;
+                ring: 4;
+                producers: multi;
+                producer_wait: Reporting(waits);
+                work(&*) { batch: 1 } = move |_| steps.recv().unwrap_or_default();
+                < work >
+            };
+            let (mut timed, running) = pipeline.spawn().expect("starts");
+            let (mut greedy, monitor) = (timed.clone(), running.monitor());
+            let mut publish = move || match call {
+                "publish" => greedy.publish(|_| {}).is_ok(),
+                "offer" => greedy.offer(|_| {}).is_ok(),
+                _ => greedy.clone().publish(|_| {}).is_ok(),
+            };
+            thread::scope(|scope| {
+                scope.spawn(move || assert!((0..100).all(|_| publish())));
+                waiting.recv().expect("the other has claimed the slot 4");
+                let turn = scope.spawn(move || timed.publish_within(LONG, |_| {}).expect("its turn comes"));
+                waiting.recv().expect("the one with the deadline waits");
+                step.send(()).expect("the stage runs");
+                let hold = waiting.recv().expect("the other waits again");
+                assert_eq!(monitor.published(), 5);
+                step.send(()).expect("the stage runs");
+                assert_eq!(turn.join().expect("no panic"), 5);
+                drop((hold, waiting, step));
+            });
+            running.join().map(drop).expect("no stage fails");
+        });
+    }
+}
+
+#[test]
+fn a_producer_does_not_give_way_for_ever_to_a_batch_that_its_own_claim_blocks() {
+    within("a held claim", || {
+        let (waits, waiting) = channel();
         let pipeline = disruptor! {
             event: bool;
             ring: 4;
             producers: multi;
             producer_wait: Reporting(waits);
-            work(&*) { batch: 1 } = move |_| steps.recv().unwrap_or_default();
+            work(&*) = |_| {};
             < work >
         };
-        let (mut timed, running) = pipeline.spawn().expect("starts");
-        let (mut greedy, monitor) = (timed.clone(), running.monitor());
+        let (mut holder, running) = pipeline.spawn().expect("starts");
+        let (mut timed, idle) = (holder.clone(), holder.clone());
+        let claim = holder.claim(1).expect("open");
         thread::scope(|scope| {
-            scope.spawn(move || (0..100).for_each(|_| greedy.publish(|_| {}).map(drop).expect("open")));
-            waiting.recv().expect("the other has claimed the slot 4");
-            let turn = scope.spawn(move || timed.publish_within(LONG, |_| {}).expect("its turn comes"));
-            waiting.recv().expect("the one with the deadline waits");
-            step.send(()).expect("the stage runs");
-            waiting.recv().expect("the other waits again");
-            assert_eq!(monitor.published(), 5);
-            step.send(()).expect("the stage runs");
-            assert_eq!(turn.join().expect("no panic"), 5);
-            drop(step);
+            let batch = scope.spawn(move || timed.publish_batch_within(Duration::MAX, 4, |_| {}));
+            waiting.recv().expect("the batch waits");
+            drop(waiting);
+            assert_eq!(Clone::clone(&idle).publish(|_| {}).expect("open"), 1);
+            claim.publish();
+            assert_eq!(batch.join().expect("no panic").expect("its turn comes"), 2..6);
         });
+        drop((holder, idle));
         running.join().map(drop).expect("no stage fails");
     });
 }

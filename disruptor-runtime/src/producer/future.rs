@@ -71,7 +71,7 @@ impl<Types: ProducerTypes> Producer<Types> {
                 "a wait that implements `Blocks` must have `BLOCKS: bool = true`"
             )
         };
-        Room { producer: self, count, waiter: None, has_turn: false }
+        Room { producer: self, count, waiter: None, ticket: None }
     }
 }
 
@@ -146,8 +146,8 @@ struct Room<'p, Types: ProducerTypes> {
     count: usize,
     /// The id under which the future's wakers are registered. Set when the future first waits.
     waiter: Option<WaiterId>,
-    /// True while other producers leave room for this future.
-    has_turn: bool,
+    /// Set while other producers leave room for this future.
+    ticket: Option<u64>,
 }
 
 impl<Types: ProducerTypes> Room<'_, Types> {
@@ -159,9 +159,11 @@ impl<Types: ProducerTypes> Room<'_, Types> {
     }
 
     fn set_turn(&mut self, has_turn: bool) {
-        if std::mem::replace(&mut self.has_turn, has_turn) != has_turn {
-            let turns = &self.producer.memory.cold().control.turns;
-            if has_turn { turns.begin(self.count) } else { turns.end(self.count) }
+        let turns = &self.producer.memory.cold().control.turns;
+        if has_turn {
+            turns.renew(*self.ticket.get_or_insert_with(|| turns.begin(self.count)));
+        } else if let Some(ticket) = self.ticket.take() {
+            turns.end(ticket, self.count);
         }
     }
 

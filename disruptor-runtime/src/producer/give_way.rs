@@ -4,7 +4,7 @@
 //! ahead, and would get every slot of a full ring. So while anybody waits without a claim, the others stop
 //! claiming ahead and leave room for it. They never wait for it to take that room.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::wait_for_space::{idle, is_halted};
 use super::{ProducerTypes, SlowPath};
@@ -21,24 +21,33 @@ use crate::wait::next_poll;
 /// up.
 const MAX_PARK: Duration = Duration::from_millis(1);
 
+/// For how long a producer leaves free slots unused while the stages don't advance. The stages may be waiting
+/// for this very thread, for example for a claim that it holds.
+const MAX_STALL: Duration = Duration::from_millis(100);
+
 impl<Types: ProducerTypes> SlowPath<'_, Types> {
-    /// Sends this producer's next claim to [`Self::give_way`] if anybody waits without a claim.
+    /// Whether another producer waits without a claim.
+    pub(super) fn must_give_way(&self) -> bool {
+        Types::MULTI_PRODUCER && self.memory.cold().control.turns.slots() > 0
+    }
+
+    /// Sends this producer's next claim to [`Self::give_way`] if it must.
     pub(super) fn note_turns(&mut self) {
-        if Types::MULTI_PRODUCER && self.memory.cold().control.turns.slots() > 0 {
+        if self.must_give_way() {
             self.claimant.divert();
         }
     }
 
-    /// Claims slots only if there is also room for those that wait without a claim. After as many of their
-    /// waits have ended as were under way, it claims ahead again, so that they can't starve it either.
+    /// Claims slots only if there is also room for those that wait without a claim. Once the waits that
+    /// were under way have ended, it claims ahead again, so that later ones can't starve it either.
     #[cold]
     pub(super) fn give_way(&mut self, count: usize) -> Result<Sequence, Closed> {
         let (memory, head, ring) = (self.memory, self.memory.head(), self.memory.ring());
         let turns = &memory.cold().control.turns;
         self.claimant.next = head.claimed();
-        let (earlier, mut polls) = (turns.begun(), 0);
+        let (ticket, mut polls, mut stall) = (turns.next_ticket(), 0, None);
         // A thread that handles this ring's events may be the one that has to make room.
-        while turns.ended() < earlier && !self_publish::consumes(memory) {
+        while turns.has_earlier(ticket) && !self_publish::consumes(memory) {
             let spared = turns.slots().min(ring - count);
             let must_pass = self.must_pass(self.claimant.next, count + spared);
             let word = self.cold.gates.poll(memory, must_pass, ring);
@@ -50,6 +59,12 @@ impl<Types: ProducerTypes> SlowPath<'_, Types> {
                 }
                 Err(Refused::Full) if word & (END | HALT) == 0 && !is_halted(memory) => {}
                 Err(_) => break,
+            }
+            if self.claimant.next + count as i64 <= progress::count(word) + ring as i64 {
+                stall.take_if(|(before, _)| *before != word);
+                if stall.get_or_insert_with(|| (word, Instant::now())).1.elapsed() > MAX_STALL {
+                    break;
+                }
             }
             let must_pass = self.must_pass(self.claimant.next, count + spared);
             let waits_on = (&self.cold.gates, must_pass, &(|| head.is_closed()) as &dyn Fn() -> bool);

@@ -285,7 +285,10 @@ where
         // afterwards, the producer would stay registered forever.
         let mut cold = ColdState::new(self.cold.gates.clone(), self.cold.wait.clone());
         cold.overflow = self.cold.overflow;
-        let claimant = self.memory.head().join();
+        let mut claimant = self.memory.head().join();
+        if self.memory.cold().control.turns.slots() > 0 {
+            claimant.divert();
+        }
         Self {
             memory: ManuallyDrop::new(Shared::new(self.memory.arc())),
             claimant,

@@ -115,6 +115,9 @@ impl<Types: ProducerTypes> SlowPath<'_, Types> {
         refused: Refused,
         count: usize,
     ) -> Result<Option<Sequence>, TryPublishError> {
+        if self.cold.overflow == Overflow::Block && self.must_give_way() {
+            return Ok(Some(self.give_way(count)?));
+        }
         let refused = match self.poll_and_claim(refused, count) {
             Ok(claim) => return Ok(Some(claim)),
             Err(refused) => refused,

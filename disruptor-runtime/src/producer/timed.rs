@@ -88,7 +88,7 @@ impl<Types: ProducerTypes> SlowPath<'_, Types> {
                 }
                 Err(Refused::Full) => {}
             }
-            turn.get_or_insert_with(|| Turn::begin(&memory.cold().control.turns, count));
+            turn.get_or_insert_with(|| Turn::begin(&memory.cold().control.turns, count)).renew();
             // After a refused claim, `claimant.next` is the sequence at which the claim would have begun.
             let must_pass = self.must_pass(self.claimant.next, count);
             let head = self.memory.head();

@@ -17,7 +17,7 @@ pub(super) struct Silence {
 
 impl Silence {
     /// Returns true if the handler has had no event and no timeout for `limit`. Call this after each batch
-    /// and before each park. It reads the clock only if the handler has had no event since the last call.
+    /// and before each wait. It reads the clock only if the handler has had no event since the last call.
     ///
     /// Without a `limit`, the wait strategy has reported a timeout by rules of its own, which is always due.
     #[inline]

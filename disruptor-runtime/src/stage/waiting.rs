@@ -26,8 +26,8 @@ const FIRST_SHORT_POLLS: u32 = if cfg!(disruptor_loom) { 0 } else { FULL_POLL_IN
 /// Waits until the event at `next` is available, or until no more events will arrive. Returns the progress
 /// word that ended the wait.
 ///
-/// Calls `timeouts` with true if the strategy reports a timeout, and with false before each park. The park
-/// ends no later than at the time that it returns.
+/// Calls `timeouts` with true if the strategy reports a timeout, and with false at the start and before each
+/// park. The park ends no later than at the time that it returns.
 #[cfg_attr(not(debug_assertions), inline(always))]
 pub(super) fn wait_for_more<M, B, W>(
     memory: &M,
@@ -44,6 +44,9 @@ where
     W: Wait,
 {
     words.counters.wait();
+    if W::TIMES_OUT {
+        timeouts(false);
+    }
     let mut polls: u32 = 0;
     // The number of short polls before the next full one.
     let mut until_full_poll = FIRST_SHORT_POLLS;
