@@ -6,6 +6,7 @@ use disruptor_runtime::Sequence;
 
 use crate::error::Error;
 use crate::format::names::Name;
+use crate::format::progress::{Progress, TRUNCATED};
 use crate::format::snapshot;
 use crate::recover::Listing;
 use crate::shared::Shared;
@@ -19,6 +20,8 @@ pub struct Snapshots {
     directory: Directory,
     journal: u64,
     writer: Option<(Arc<Shared>, HelperHandle)>,
+    /// Reveals a truncation, which this handle can outlive.
+    progress: Option<Arc<Progress>>,
 }
 
 /// A state, and the events that it was built from.
@@ -37,11 +40,12 @@ impl Snapshots {
         shared: Arc<Shared>,
         helper: HelperHandle,
     ) -> Self {
-        Self { directory, journal, writer: Some((shared, helper)) }
+        let progress = Progress::open(&directory).ok().map(Arc::new);
+        Self { directory, journal, writer: Some((shared, helper)), progress }
     }
 
     pub(crate) fn of_reader(directory: Directory, journal: u64) -> Self {
-        Self { directory, journal, writer: None }
+        Self { directory, journal, writer: None, progress: None }
     }
 
     /// Saves a state that covers exactly the events below `sequence`, which is a journal sequence. When this
@@ -51,7 +55,7 @@ impl Snapshots {
     /// # Errors
     /// [`Error::NotDurable`] if the journal does not hold all of these events; [`Error::Options`] if this
     /// handle came from a reader; [`Error::Helper`] if the events need a sync and the journal is closed;
-    /// [`Error::Io`].
+    /// [`Error::Io`], also if the journal was closed and then truncated.
     pub fn save(&self, sequence: Sequence, state: &[u8]) -> Result<(), Error> {
         let Some((shared, helper)) = &self.writer else {
             return Err(Error::Options(
@@ -65,6 +69,10 @@ impl Snapshots {
             return Err(Error::NotDurable { sequence, durable: shared.durable() });
         }
         let path = Name::Snapshot(sequence as u64).within(&self.directory);
+        if self.progress.as_ref().is_some_and(|it| matches!(it.read(), Ok(TRUNCATED))) {
+            let reason = "the journal was truncated, so the state may include lost events: open it again";
+            return Err(Error::io("save", &path)(std::io::Error::other(reason)));
+        }
         let unfinished = path.beside(format!("{}.unfinished", Name::Snapshot(sequence as u64)));
         let _saving = shared.lock_snapshots();
         let file = storage::create(&unfinished, "snapshot")?;

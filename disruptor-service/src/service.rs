@@ -8,6 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use disruptor_engine::Stream;
 use disruptor_journal::Sequence;
+use disruptor_pipeline::__private::background;
 use disruptor_pipeline::Monitor;
 
 use crate::declaration::{Declaration, Keeps};
@@ -331,9 +332,10 @@ impl<D: Declaration> Service<D> {
             .map_err(|reason| Error::Rejected { reason })?;
         shared.update(|it| (it.streams, it.status.phase) = (Some(streams.clone()), Phase::Recovering));
         let thread = thread::Builder::new().name(format!("{}/supervisor", D::NAME));
-        let spawned = thread.spawn(move || run::supervise(&shared, &streams)).inspect_err(|_| {
-            self.0.shared.update(|it| (it.streams, it.status.phase) = (None, Phase::Detached));
-        });
+        let spawned =
+            background::spawn(thread, move || run::supervise(&shared, &streams)).inspect_err(|_| {
+                self.0.shared.update(|it| (it.streams, it.status.phase) = (None, Phase::Detached));
+            });
         *supervisor = Some(spawned.map_err(disruptor_engine::Error::Thread)?);
         Ok(())
     }

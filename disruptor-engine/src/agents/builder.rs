@@ -9,6 +9,7 @@ use std::thread;
 use std::time::Instant;
 
 use disruptor_journal::{Decode, Encode};
+use disruptor_runtime::__private::background;
 use disruptor_runtime::ThreadPlace;
 use disruptor_runtime::wait::Wait;
 
@@ -173,7 +174,8 @@ impl<M: MessageType> EngineBuilder<M> {
             let (probe, (end, stops)) = (engine.probe(), channel());
             let watch = move || probe.watch(limits, hook, &stops);
             // This thread is never joined, because the user's hook might not return.
-            thread::Builder::new().name("alerts".to_owned()).spawn(watch).map_err(Error::Thread)?;
+            background::spawn(thread::Builder::new().name("alerts".to_owned()), watch)
+                .map_err(Error::Thread)?;
             engine.alerts = Some(end);
         }
         Ok(engine)

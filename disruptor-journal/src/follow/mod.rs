@@ -11,7 +11,7 @@ use std::time::Duration;
 use disruptor_runtime::Sequence;
 
 use crate::error::Error;
-use crate::format::progress::{self, Progress, ProgressFile};
+use crate::format::progress::{self, Progress, ProgressFile, TRUNCATED};
 use crate::recover::locate;
 use crate::replay::{Event, Replay};
 use crate::shared::Shared;
@@ -58,9 +58,6 @@ enum Source {
     /// From the progress file, if the writer runs in another process.
     File(Progress, Entry),
 }
-
-/// The last value in a progress file that a truncation has removed.
-const TRUNCATED: Sequence = -1;
 
 /// Makes all followers in other processes fail, and lets new followers read up to `end`. An old follower
 /// can't just continue, because the journal may grow past its position again before it looks.

@@ -24,6 +24,9 @@ use crate::storage::{self, Directory, Entry};
 
 pub(crate) const NAME: &str = "progress";
 
+/// The last value in a progress file that a truncation has removed.
+pub(crate) const TRUNCATED: Sequence = -1;
+
 const MAGIC: &[u8; 8] = b"DPJPROGR";
 const SIZE: usize = 32;
 

@@ -224,8 +224,8 @@ impl Suspended {
         }
         let factory = SegmentFactory::new(&locked.options, &directory, locked.journal);
         let current = self.current.open(&factory)?;
-        let was_written =
-            !was_locked && (modified(&current)? != self.modified || !self.ends_here(&current)?);
+        // Even a lock file that is in place now may have been away for a while.
+        let was_written = !was_locked && modified(&current)? != self.modified || !self.ends_here(&current)?;
         if was_written || read_mark(&current, self.locked.start.at)? != self.mark {
             return Err(replaced(&self.path));
         }

@@ -42,6 +42,32 @@ fn a_suspended_journal_without_its_lock_file_continues_only_if_it_was_alone() {
     assert_eq!(read(scratch.path()).expect("whole"), events(0..5));
 }
 
+#[test]
+fn a_suspended_journal_notices_a_writer_that_came_while_its_lock_file_was_away() {
+    let scratch = common::scratch();
+    let (lock, away) = (scratch.path().join("lock"), scratch.path().join("away"));
+    let suspended = small().open_suspended(scratch.path()).expect("created");
+    fs::rename(&lock, &away).expect("moved");
+    append(&mut small().open(scratch.path()).expect("nobody is writing"), 0..5).expect("appended");
+    fs::rename(&away, &lock).expect("moved back");
+    assert!(suspended.reopen().is_err());
+    assert_eq!(read(scratch.path()).expect("whole"), events(0..5));
+}
+
+#[test]
+fn a_closed_journal_takes_snapshots_only_until_it_is_truncated() {
+    let scratch = common::scratch();
+    let mut journal = small().open(scratch.path()).expect("created");
+    [0..2, 2..5].into_iter().for_each(|events| append(&mut journal, events).expect("appended"));
+    let snapshots = journal.snapshots().expect("open");
+    drop(journal);
+    snapshots.save(2, b"kept").expect("the history is unchanged");
+    Truncation::plan(scratch.path(), Some(2)).and_then(Truncation::apply).expect("truncated");
+    append(&mut small().open(scratch.path()).expect("opened"), 2..5).expect("appended");
+    assert!(snapshots.save(5, b"of lost events").is_err_and(|it| it.to_string().contains("truncated")));
+    assert_eq!(snapshots.list().expect("listed"), [2]);
+}
+
 /// Does what `cp -al` does, and returns the contents of the new names.
 fn link_all(from: &Path, to: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     fs::create_dir(to).expect("created");
