@@ -11,6 +11,9 @@ use disruptor_pipeline::{Filter, Handler, HandlerResult, Sequence, disruptor};
 
 const LIMIT: Duration = Duration::from_millis(20);
 
+/// A number that belongs to another worker than 0.
+const OTHER: u64 = 2;
+
 /// Names a limit but never reports a timeout itself. A pause of the producer then can't pass the test.
 #[derive(Clone)]
 struct NeverQuiet(TimeoutBlocking);
@@ -37,6 +40,7 @@ struct Flusher {
 
 impl Handler<u64> for Flusher {
     fn on_event(&mut self, number: &u64, _: Sequence, _: bool) -> HandlerResult {
+        assert_eq!(self.last_event, None, "the handler of the 0 gets no other number");
         if *number == 0 {
             self.last_event = Some(Instant::now());
         }
@@ -66,7 +70,7 @@ macro_rules! times_out {
                 let feed = pipeline.run(|producer| {
                     producer.publish(|number| *number = 0).expect("open");
                     while timeouts.load(Relaxed) < 2 {
-                        producer.publish(|number| *number = 1).expect("open");
+                        producer.publish(|number| *number = OTHER).expect("open");
                     }
                 });
                 feed.expect("no stage fails");

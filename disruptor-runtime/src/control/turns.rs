@@ -37,7 +37,7 @@ impl Turns {
         self.begun.load(Ordering::Relaxed)
     }
 
-    /// Whether a wait with an earlier ticket goes on. The count alone would be fooled by later, shorter waits.
+    /// Whether a wait with an earlier ticket goes on. The count alone includes later, shorter waits.
     pub(crate) fn has_earlier(&self, ticket: u64) -> bool {
         self.ended.load(Ordering::Relaxed) < ticket || !self.oldest.load(Ordering::Relaxed) < ticket
     }

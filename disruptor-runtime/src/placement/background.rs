@@ -36,7 +36,7 @@ pub fn spawn(
     Ok(thread)
 }
 
-/// Lets the calling thread run on the shared cores if it is pinned, and gives up a stage's real-time priority.
+/// Lets the calling thread run on the shared cores if it is pinned, and gives up a stage's priority.
 pub fn leave_stage() {
     // The core comes first. Without its priority, the thread may get no more time on the stage's core.
     if mask().is_some_and(|mask| mask.len() == 1)
