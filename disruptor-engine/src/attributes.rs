@@ -58,6 +58,16 @@ impl Attributes {
         self.encoded().map_or(0, |encoded| PREFIX.len() + encoded.len())
     }
 
+    /// Removes the content type from the result of [`stored_correlation`](crate::Event::stored_correlation).
+    #[doc(hidden)]
+    #[must_use]
+    pub fn remove_content_type(stored: &str) -> Option<String> {
+        let (encoded, correlation) = split(stored);
+        let others = pairs(encoded.unwrap_or_default()).filter(|(name, _)| *name != Self::CONTENT_TYPE);
+        let others: String = others.map(|(name, value)| format!("{SEPARATOR}{name}={value}")).collect();
+        if others.is_empty() { correlation.map(str::to_owned) } else { Some(join(&others, correlation)) }
+    }
+
     pub(crate) fn encoded(&self) -> Option<&str> {
         Some(self.0.as_str()).filter(|encoded| !encoded.is_empty())
     }

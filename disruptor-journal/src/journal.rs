@@ -186,7 +186,13 @@ impl Journal {
             return Ok(());
         }
         let events = self.writer.segment_events();
-        let last_written = self.expiry.as_mut().and_then(|it| it.is_due(events, SystemTime::now()));
+        // Only a sealed segment can be removed. One that exceeds the limit would keep a full disk full.
+        let must_go = self.options.retention.is_exceeded_by(self.writer.segment_bytes())
+            && events.end <= self.writer.shared().kept_from()
+            && SegmentFactory::new(&self.options, &self.directory, self.journal).is_disk_full();
+        let now = SystemTime::now();
+        let last_written = self.expiry.as_mut().and_then(|it| it.is_due(events, now));
+        let last_written = last_written.or(must_go.then_some(now));
         self.writer.expire(last_written).map_err(|error| self.fails(error))
     }
 

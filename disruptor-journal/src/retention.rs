@@ -18,8 +18,8 @@ pub enum Retention {
     /// events.
     Snapshot,
     /// Keeps at most this many bytes of segments, unless the current and the previous segment alone exceed
-    /// the limit. A segment has an eighth of the limit, and at least 1 MiB. This may remove events that no
-    /// snapshot covers.
+    /// the limit while the disk has room. A segment has an eighth of the limit, and at least 1 MiB. This may
+    /// remove events that no snapshot covers.
     Size(u64),
     /// Keeps the events that are younger than this age. This may remove events that no snapshot covers.
     /// Retention normally runs when a segment fills up. If few events arrive, you must call
@@ -93,6 +93,11 @@ impl Expiry {
 }
 
 impl Retention {
+    /// Whether a segment alone exceeds a size limit. That happens after a large batch, or a lowered limit.
+    pub(crate) fn is_exceeded_by(self, segment_bytes: u64) -> bool {
+        matches!(self, Self::Size(most) if segment_bytes > most.max(MIN_SEGMENT_BYTES))
+    }
+
     /// Returns how large a new segment may be, in a journal that has `total` bytes. Retention removes whole
     /// segments, so they must be small compared to a size limit. While readers hold retention back, segments
     /// grow with the journal, so that their number stays low.

@@ -360,6 +360,20 @@ impl Ledger {
         }
     }
 
+    /// Gives the failed events another attempt later, because their dead letters can't be written.
+    pub(super) fn postpone_failed(&mut self, now: Millis) {
+        for (sequence, _) in std::mem::take(&mut self.failed) {
+            let state = self.open[&sequence].state;
+            let phase = Phase::Delayed { until: now + backoff(state.deliveries) };
+            self.set(sequence, Some(State { phase, ..state }));
+        }
+    }
+
+    /// Records that an open event is also the retry of this dead letter.
+    pub(super) fn mark_retry(&mut self, sequence: Sequence, letter: u32) {
+        self.set(sequence, Some(State { retry_of: Some(letter), ..self.open[&sequence].state }));
+    }
+
     /// Ends the leases and delays whose time is up. Returns whether there were any.
     pub(super) fn expire(&mut self, now: Millis) -> bool {
         let mut due: Vec<_> = self.deadlines.range(..=(now, Sequence::MAX)).map(|(_, it)| *it).collect();

@@ -11,13 +11,13 @@ use super::ledger::{Ledger, Millis, Report, State};
 use super::saved::Save;
 use super::stored::{self, Head, Run};
 use super::{GROUP_STAGE_PREFIX, GroupError, GroupOptions};
-use crate::ConsumeError;
 use crate::dead::{DeadLetter, DeadLetters};
 use crate::envelope::Event;
 use crate::memory::{Reservation, Use};
 use crate::registry::Named;
 use crate::stream::StreamCore;
 use crate::stream::window::Batch;
+use crate::{ConsumeError, Error};
 
 /// The limits of one round of a pull. They bound the time for which a pull holds the group's lock, and the
 /// memory that its batches keep allocated.
@@ -249,7 +249,13 @@ impl GroupState {
                     }
                 }
                 let all = letters.iter().map(|(sequence, reason, stored)| (*sequence, &**reason, &**stored));
-                DeadLetters::of(&this.core)?.add_all(&this.stage, all)?;
+                let written = DeadLetters::of(&this.core).and_then(|it| it.add_all(&this.stage, all));
+                if matches!(written, Err(Error::Io { .. } | Error::Journal(_))) {
+                    // The disk may be full. Only acknowledgements let retention free it, so the group goes on.
+                    this.ledger.postpone_failed(this.now());
+                    this.version += 1;
+                }
+                written?;
                 crate::files::point("group.dead");
                 this.ledger.finish_failed(letters.len());
                 this.version += 1;
@@ -382,8 +388,19 @@ impl GroupState {
         {
             return refuse("has an event that a truncation or a failover has removed: resend it instead");
         }
-        if sequence >= self.ledger.frontier || self.ledger.state(sequence).is_some() {
+        // After a crash, the group may not know of the letter. Another failure must still get a new one.
+        if self.ledger.state(sequence).is_some() {
+            self.ledger.mark_retry(sequence, number as u32);
+            self.version += 1;
             return Ok(());
+        }
+        if sequence >= self.ledger.frontier {
+            return match self.run.is_rerun {
+                true => Ok(()),
+                false => {
+                    refuse("has an event that the group will deliver again anyway: let a worker pull it")
+                }
+            };
         }
         if self.ledger.open_events() >= self.options.max_pending as usize + MAX_RETRIED_EVENTS {
             return refuse("must wait, because the group has too many retries: let workers finish them");
@@ -427,6 +444,7 @@ impl GroupState {
         let head = Head { options, counts: ledger.counts, run: self.run, sealed, frontier: ledger.frontier };
         // Once all events of the whole state are finished, that state would only hold back retention.
         if let Some(changes) = ledger.changes.as_ref().filter(|changes| ledger.position() < changes.frontier)
+            && !self.core.notes.saves_whole_groups()
         {
             let changed = stored::encode(&head, ledger.changed_states(changes), clocks);
             let bytes = stored::encode_changes(self.base.0, &changes.sequences, &changed);

@@ -19,6 +19,7 @@ pub(crate) struct Notes {
     saved: AtomicU64,
     replicated: AtomicU64,
     has_source: AtomicBool,
+    saves_whole_groups: AtomicBool,
     changed: Event,
 }
 
@@ -52,6 +53,12 @@ impl NoteWatch {
         }
     }
 
+    /// Makes every group save its whole state instead of its changes, which earlier releases ignore.
+    pub fn save_whole_groups(&self, is_on: bool) {
+        // Relaxed: the flag guards no other data.
+        self.0.notes.saves_whole_groups.store(is_on, Ordering::Relaxed);
+    }
+
     /// Confirms that this many notes are replicated.
     pub fn confirm(&self, count: u64) {
         // Relaxed: the number guards no other data, and `notify` orders it before the waiter's next check.
@@ -62,6 +69,11 @@ impl NoteWatch {
 }
 
 impl Notes {
+    pub(crate) fn saves_whole_groups(&self) -> bool {
+        // Relaxed: the flag guards no other data.
+        self.saves_whole_groups.load(Ordering::Relaxed)
+    }
+
     /// Tells the replication code that a note or a group has been saved.
     pub(crate) fn announce(&self) {
         // Release: pairs with the Acquire in `NoteWatch::saved`.

@@ -5,7 +5,7 @@ mod small_disk;
 
 use std::time::Duration;
 
-use disruptor_engine::{IdlePolicy, Options, PublishError, Retention, Stream};
+use disruptor_engine::{GroupOptions, IdlePolicy, Options, PublishError, Retention, Start, Stream};
 use testkit::until;
 
 use self::small_disk::SmallDisk;
@@ -62,6 +62,35 @@ fn a_segment_that_has_all_expired_events_makes_way_on_a_full_disk() {
     position.store().expect("stored");
     until("all events have expired", || stream.first_sequence().expect("readable") == committed);
     until("publishing works", || store(&stream, 50_000));
+}
+
+#[test]
+fn a_segment_that_exceeds_a_lowered_limit_makes_way_on_a_full_disk() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let Some(disk) = SmallDisk::mount(&scratch.path().join("disk"), 7 << 20) else { return };
+    let open = |retention| Options::new().ring(64).keep(retention).open(&disk.0).expect("opened");
+    let stream = open(Retention::All);
+    while store(&stream, 200_000) {}
+    drop(stream);
+    let stream = open(Retention::Size(1 << 20));
+    // Twice the disk's size.
+    (0..70).for_each(|_| until("publishing works", || store(&stream, 200_000)));
+}
+
+#[test]
+fn a_group_goes_on_while_its_dead_letters_have_no_room() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let Some(disk) = SmallDisk::mount(&scratch.path().join("disk"), 4 << 20) else { return };
+    let stream = Options::new().ring(64).open(&disk.0).expect("opened");
+    assert!(store(&stream, 400_000) && store(&stream, 1) && store(&stream, 1));
+    let options = GroupOptions::default().ack_wait(Duration::from_secs(3600));
+    let group = stream.create_group("work", &options, Start::First).expect("created");
+    assert_eq!(group.pull(3).expect("pulled").sequences(), [0, 1, 2]);
+    group.reject(&[1], None, "no").expect("there is room for this one");
+    disk.fill();
+    assert!(group.reject(&[0], None, "no").is_err());
+    assert!(group.ack(&[2, 0], None).expect("the group goes on").is_empty());
+    assert_eq!(group.info().position, 3);
 }
 
 #[test]

@@ -144,16 +144,16 @@ impl Suspended {
     #[must_use]
     pub fn retention_due(&self) -> Option<SystemTime> {
         if let Retention::Size(_) = self.locked.options.retention {
-            return (self.removal().count(&self.full, None) > 0).then_some(SystemTime::UNIX_EPOCH);
+            return (self.removal(false).count(&self.full, None) > 0).then_some(SystemTime::UNIX_EPOCH);
         }
         let kept_from = self.locked.shared.kept_from();
         self.locked.expiry.as_ref()?.next_due(self.full.first().filter(|oldest| oldest.end <= kept_from))
     }
 
-    fn removal(&self) -> Removal<'_> {
+    fn removal(&self, is_disk_full: bool) -> Removal<'_> {
         let Locked { options, shared, .. } = &self.locked;
         // A suspended journal always has a durable frame in its current segment.
-        Removal { options, shared, current_bytes: self.current.size(), is_marked: true }
+        Removal { options, shared, current_bytes: self.current.size(), is_marked: true, is_disk_full }
     }
 
     /// Removes the full segments that retention no longer keeps, and all spare files. This writes nothing,
@@ -165,7 +165,7 @@ impl Suspended {
         let was_unlocked = self.locked.lock.is_none();
         let (factory, _) = self.lock_unchanged()?;
         let mut full = std::mem::take(&mut self.full);
-        self.removal().apply(&mut full, &factory, false);
+        self.removal(factory.is_disk_full()).apply(&mut full, &factory, false);
         self.full = full;
         self.locked.lock.take_if(|_| was_unlocked);
         self.locked.lock.iter_mut().for_each(WriterLock::release_directory);
@@ -184,7 +184,8 @@ impl Suspended {
         let has_next = self.prepared.is_some();
         let events = start.first..start.next;
         let has_expired = expiry.as_ref().is_some_and(|it| it.has_expired(&events, SystemTime::now()));
-        let is_removable = has_expired && self.full.is_empty() && events.end <= shared.kept_from();
+        let is_surplus = has_expired || options.retention.is_exceeded_by(self.current.size());
+        let is_removable = is_surplus && self.full.is_empty() && events.end <= shared.kept_from();
         let can_roll =
             has_next || directory.space().is_none_or(|(free, _)| free >= Options::SMALLEST_SEGMENT);
         !(is_removable && can_roll

@@ -343,8 +343,9 @@ impl Work {
         let Self { options, shared, supply: Supply { factory, .. }, current, full, .. } = self;
         let is_marked = begun == Some(current.id);
         // On a disk that is nearly full, other files need the space more than this journal needs spares.
-        let recycles = factory.has_room(factory.usual);
-        Removal { options, shared, current_bytes: current.size, is_marked }.apply(full, factory, recycles);
+        let is_disk_full = factory.is_disk_full();
+        let removal = Removal { options, shared, current_bytes: current.size, is_marked, is_disk_full };
+        removal.apply(full, factory, !is_disk_full);
     }
 }
 

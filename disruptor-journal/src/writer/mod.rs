@@ -353,6 +353,10 @@ impl Writer {
         Ok(())
     }
 
+    pub(crate) fn segment_bytes(&self) -> u64 {
+        self.segment.size
+    }
+
     /// The events that are written to the current segment.
     pub(crate) fn segment_events(&self) -> Range<Sequence> {
         self.segment_first..self.written

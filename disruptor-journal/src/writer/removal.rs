@@ -23,6 +23,8 @@ pub(crate) struct Removal<'a> {
     pub(crate) current_bytes: u64,
     /// Whether the current segment is known to have a durable frame.
     pub(crate) is_marked: bool,
+    /// Whether the disk has no room for another segment.
+    pub(crate) is_disk_full: bool,
 }
 
 impl Removal<'_> {
@@ -30,9 +32,10 @@ impl Removal<'_> {
     pub(crate) fn count(&self, full: &[SealedSegment], oldest_snapshot: Option<Sequence>) -> usize {
         let Options { retention, keep_at_most, .. } = *self.options;
         // Keep the newest full segment until the current segment has a durable frame. Otherwise a crash could
-        // leave no frame from which to recover the next sequence. A size limit always keeps that segment,
-        // because the current one may have no events.
-        let stays = usize::from(!self.is_marked || matches!(retention, Retention::Size(_)));
+        // leave no frame from which to recover the next sequence. A size limit keeps that segment as long as
+        // the disk has room, because the current one may have no events.
+        let is_spared = matches!(retention, Retention::Size(_)) && !self.is_disk_full;
+        let stays = usize::from(!self.is_marked || is_spared);
         let (candidates, newest) = full.split_at(full.len().saturating_sub(stays));
         let rest = self.current_bytes + total_bytes(newest);
         let surplus = retention.surplus(candidates, rest, oldest_snapshot, SystemTime::now());

@@ -187,6 +187,11 @@ impl SegmentFactory {
         bytes == 0 || self.directory.space().is_none_or(is_enough)
     }
 
+    /// Whether the disk has no room for another segment of the usual size.
+    pub(crate) fn is_disk_full(&self) -> bool {
+        !self.has_room(self.usual)
+    }
+
     /// Fails like a full disk if this many bytes would use the space that should stay free.
     pub(super) fn check_room(&self, bytes: u64) -> Result<(), Error> {
         if self.leave_free == 0 || self.has_room(bytes) {

@@ -268,7 +268,8 @@ pub(super) async fn resend(
         let named = Named::find(&hosted, number)?;
         let settlement = if body.is_empty() { named.settlement } else { named.own_settlement };
         let stream = hosted.pipeline.stream();
-        if let Some(sequence) = named.sent(stream, settlement) {
+        // A retry may have come to nothing, for example in a rewind, so it doesn't rule out a resend.
+        if let Some(sequence) = named.sent(stream, settlement).filter(|it| *it != named.event.sequence) {
             return wait_for_notes(&hosted).map(|()| answer(sequence, true));
         }
         let receipt = named.letters.get(number, |letter| {

@@ -91,6 +91,9 @@ fn a_dead_letter_is_retried_once_and_in_its_group_alone() {
     assert!(retry(1)["duplicate"] == true && pull(at, "").is_empty());
     assert_eq!(request(at, "GET", "/events", "").lines().len(), 1);
     assert_eq!(request(at, "GET", "/groups/other", "").json()["lag"], 0);
+    let resend = || request(at, "POST", "/dead/1", "").expect(200).json();
+    assert_eq!(resend(), json!({"sequence": 1, "events": 1}), "a retry doesn't rule out a resend");
+    assert_eq!(resend()["duplicate"], true);
     server.stop(LONG).expect("nobody is busy");
 }
 
