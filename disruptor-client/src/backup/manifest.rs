@@ -28,6 +28,9 @@ pub struct BackedUpPipeline {
     /// wrote no such number.
     #[serde(default)]
     pub(super) intact_since: u64,
+    /// Whether the pipeline's retention removed events at that time.
+    #[serde(default)]
+    pub(super) has_retention: bool,
     /// The bounds, the definition, and all other records except events and dead letters.
     pub(super) state: Chunk,
     pub(super) events: Track,

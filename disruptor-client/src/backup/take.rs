@@ -324,10 +324,11 @@ impl Run<'_> {
             *current = index;
             self.complete(copy, &states[index])?;
             copy.intact_since = self.report.number;
+            copy.has_retention =
+                setting(&states[index], "retention").is_some_and(|it: Retention| it != Retention::All);
             let previous = self.previous.get(copy.name.as_str());
             let Some(previous) = previous.filter(|it| it.identity() == copy.identity()) else { continue };
-            let retention = setting(&states[index], "retention").unwrap_or_default();
-            match self.find_loss(previous, copy, retention)? {
+            match self.find_loss(previous, copy)? {
                 Some(lost) => losses.push(format!(
                     "the server has lost {lost} of `{}` that backup {} has, for example in a truncation or \
                      because its disk was rolled back",
@@ -349,14 +350,13 @@ impl Run<'_> {
         &self,
         previous: &BackedUpPipeline,
         copy: &BackedUpPipeline,
-        retention: Retention,
     ) -> Result<Option<&'static str>, Error> {
         let has = |kind, earlier: &Track, track: &Track| {
             Ok::<_, Error>(track.extends(earlier) || is_on_server(self.http, (&copy.name, kind), earlier)?)
         };
         let (old, new) = (previous.sequences(), copy.sequences());
         let has_events = old.is_empty()
-            || (new.start <= old.start || retention != Retention::All)
+            || (new.start <= old.start || previous.has_retention || copy.has_retention)
                 && (new.start >= old.end || has(Kind::Events, &previous.events, &copy.events)?);
         let has_letters = has(Kind::DeadLetters, &previous.dead_letters, &copy.dead_letters)?;
         Ok(match (has_events, has_letters) {
