@@ -71,9 +71,9 @@ pub enum Error {
     /// Too few replicas are responding, so events can't be acknowledged or the replica with the longest
     /// history can't be determined.
     #[error(
-        "too few replicas respond; check that the servers {} are running, can reach NATS and still have \
-         their data. If they are permanently lost, run `disruptor cluster resolve {pipeline}` on the server \
-         with the most events",
+        "too few replicas respond; check that the servers {} are running, can reach NATS, and have their \
+         data and free disk space. If they are permanently lost, run `disruptor cluster resolve {pipeline}` \
+         on the server with the most events",
         missing.join(", ")
     )]
     NoQuorum {

@@ -8,7 +8,7 @@ use super::place::Place;
 use super::record::{Extension, Leader, Record, StatePart, fill};
 use super::snapshot::Snapshot;
 use super::stamp::Stamp;
-use super::term::{History, Term};
+use super::term::{History, MIN_QUORUM_VOTERS, Term};
 use crate::Error;
 
 /// A standby's stream, with its position in the log.
@@ -148,6 +148,22 @@ impl<'a> StreamCopy<'a> {
         })
     }
 
+    /// Whether this replica rereads its own records, and may be alone in having later acknowledged changes.
+    /// With a quorum it isn't, and its disk may have been rolled back, so the log decides.
+    fn trusts_own_disk(&self) -> bool {
+        self.place.is_leader() && !(self.is_quorum && self.place.voters().len() >= MIN_QUORUM_VOTERS)
+    }
+
+    /// Whether a former leader's saved state is newer than one in the log. Retention may have removed the
+    /// events in between. An ack adds no event, so equal sequences don't show which state is newer.
+    fn keeps_own(&self, consumer: &str, next: Sequence) -> bool {
+        self.place.is_leader()
+            && self
+                .replica
+                .saved_up_to(consumer)
+                .is_some_and(|own| own > next || own == next && self.trusts_own_disk())
+    }
+
     fn take_consumers(&mut self, record: &Record) -> Result<(), Error> {
         match record {
             Record::Progress(consumers) => {
@@ -161,10 +177,7 @@ impl<'a> StreamCopy<'a> {
                     }
                 }
             }
-            // A leader reads its own records again after a crash. It may have saved a newer state since, and
-            // retention may have removed the events in between.
-            Record::State(part)
-                if self.place.is_leader() && self.replica.saved_up_to(&part.consumer) >= Some(part.next) => {}
+            Record::State(part) if self.keeps_own(&part.consumer, part.next) => {}
             Record::State(part) => {
                 if let Some(state) = self.assemble(part) {
                     self.replica.save_state(&state)?;
@@ -175,7 +188,7 @@ impl<'a> StreamCopy<'a> {
                     self.add_dead_letter(&letter.bytes)?;
                 }
             }
-            Record::Extension(Extension::Removed(consumer)) if !self.place.is_leader() => {
+            Record::Extension(Extension::Removed(consumer)) if !self.trusts_own_disk() => {
                 self.replica.remove_consumer(consumer)?;
             }
             Record::Extension(_) | Record::Events { .. } | Record::Leader(_) | Record::Handover { .. } => {}

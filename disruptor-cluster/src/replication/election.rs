@@ -204,14 +204,10 @@ impl Candidate {
     /// is required, and voters that didn't respond to the poll are dropped.
     pub(super) fn next_voters(&self, responses: &[Standing]) -> Roster {
         let is_few = self.voters.len() < MIN_QUORUM_VOTERS;
-        let mut next = self.voters.clone();
-        for voter in &self.voters.names {
-            match self.holder(voter, responses).filter(|it| it.is_attached || !is_few) {
-                Some(it) if it.node != *voter => next = next.without(voter).with(&it.node, it.instance),
-                None if is_few => next = next.without(voter),
-                _ => {}
-            }
-        }
+        let present = |voter: &str| self.holder(voter, responses).filter(|it| it.is_attached || !is_few);
+        let absent = self.voters.names.iter().filter(|voter| is_few && present(voter).is_none());
+        let kept = absent.fold(self.voters.clone(), |kept, voter| kept.without(voter));
+        let next = kept.renamed(|voter| Some(&present(voter)?.node));
         assert!(is_few || next.len() == self.voters.len(), "an election must not change the majority");
         if is_few { next.with(&self.own.node, self.own.instance) } else { next }
     }
@@ -319,6 +315,20 @@ mod tests {
             [renamed[0].clone(), standing("a", 2, 10)].map(|it| Standing { is_attached: false, ..it });
         assert_eq!(b.judge(std::slice::from_ref(&renamed)), Verdict::Missing(vec!["a".into()]));
         assert_eq!(b.judge(&[renamed, a]), Verdict::Stand);
+    }
+
+    #[test]
+    fn disks_keep_their_votes_under_each_others_names() {
+        let named = |node: &str, disk| Standing { node: node.into(), ..standing(disk, 2, 10) };
+        let b = candidate(named("b", "a"), &["a", "b", "c"]);
+        for responses in [&[named("c", "b"), named("a", "c")][..], &[named("c", "b")]] {
+            assert_eq!(b.judge(responses), Verdict::Stand);
+            let next = b.next_voters(responses);
+            assert!(
+                [("b", 'a'), ("c", 'b'), ("a", 'c')].iter().all(|it| next.records(it.0, Some(it.1.into())))
+            );
+        }
+        assert_ne!(b.judge(&[named("c", "a")]), Verdict::Stand, "a clone has no second vote");
     }
 
     #[test]

@@ -40,11 +40,36 @@ impl Roster {
         self.has_name(node) && instance.is_none_or(|it| self.instances.get(node) == Some(&it))
     }
 
+    /// Whether the vote of this node's name belongs to another replica than the one that it has now.
+    pub(super) fn is_lost(&self, node: &str, instance: u64) -> bool {
+        self.has_name(node) && !self.has(node, Some(instance))
+    }
+
+    /// Whether a voter runs an earlier version, or its instance isn't recorded yet.
+    pub(super) fn has_earlier_version(&self) -> bool {
+        self.instances.len() < self.names.len()
+    }
+
     /// Returns the name under which this replica became a voter, if its node has another name now. The
     /// replica may also be a clone of that voter.
     pub(super) fn former_name(&self, node: &str, instance: Option<u64>) -> Option<&str> {
         let voter = self.instances.iter().find(|(_, known)| Some(**known) == instance)?.0;
-        (!self.has_name(node)).then_some(voter)
+        (!self.has(node, instance)).then_some(voter)
+    }
+
+    /// Gives each voter the name that `current` returns for its present one. A voter whose name is taken in
+    /// this way gets the name that was given up, so every vote stays with its replica.
+    pub(super) fn renamed<'a>(&self, current: impl Fn(&str) -> Option<&'a str>) -> Self {
+        let mut names = self.names.clone();
+        for (index, voter) in self.names.iter().enumerate() {
+            let Some(node) = current(voter) else { continue };
+            match names.iter().position(|name| name == node) {
+                Some(other) => names.swap(index, other),
+                None => node.clone_into(&mut names[index]),
+            }
+        }
+        let instance = |(new, old): (&String, &String)| Some((new.clone(), *self.instances.get(old)?));
+        Self { instances: names.iter().zip(&self.names).filter_map(instance).collect(), names }
     }
 
     /// Adds a voter, or gives the vote of its name to this replica.

@@ -112,6 +112,11 @@ impl Voters {
         self.peers.values().filter(is_present).map(|peer| &peer.ack)
     }
 
+    /// Whether a voter or another running replica is of an earlier version.
+    pub(super) fn has_earlier_version(&self, voters: &Roster, lease: Duration, now: Instant) -> bool {
+        voters.has_earlier_version() || self.present(lease, now).any(|ack| ack.instance.is_none())
+    }
+
     /// Returns the replica that could take over soonest.
     pub(super) fn successor(&self, lease: Duration, now: Instant) -> Option<String> {
         let able = self.present(lease, now).filter(|ack| ack.term == self.term && ack.can_lead);
@@ -160,7 +165,8 @@ impl Voters {
         let is_running = |voter: &str| {
             voter == self.own || self.holder(voters, voter).is_some_and(|peer| peer.heard > appeared)
         };
-        let others = match voters.former_name(node, ack.instance) {
+        // A replica with another voter's name inherits that vote, so that only one vote changes.
+        let others = match voters.former_name(node, ack.instance).filter(|_| !voters.has_name(node)) {
             _ if voters.has(node, ack.instance) => voters.clone(),
             _ if ack.is_incomplete => return None,
             // If the voter runs beside this replica, this is a clone, and gets a vote of its own.

@@ -73,6 +73,7 @@ fn a_new_leader_does_not_send_a_large_note_again() {
         let mut first = Node::start(&server, &scratch, "a", Consistency::Quorum);
         first.wait_to_lead();
         let second = Node::start(&server, &scratch, "b", Consistency::Quorum);
+        until("both vote", || second.replication().details().voters.len() == 2);
         let large = random(1 << 20);
         first.stream().save_note("large", large.as_bytes()).expect("saved");
         until("the standby has the note", || second.stream().note("large").expect("readable").is_some());

@@ -1,6 +1,7 @@
 //! Which replicas may elect a leader, and what that leader must have.
 
 use std::fs;
+use std::process::Command;
 
 use disruptor_cluster::replication::{Consistency, Role};
 use testkit::{LONG, until, within};
@@ -88,6 +89,35 @@ fn a_confirmed_note_survives_a_crash_of_all_nodes_and_the_loss_of_the_log() {
         b.resume(&server);
         c.lead();
         assert_eq!(c.stream().note("skips").expect("readable").as_deref(), Some(&b"0"[..]));
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn a_leader_whose_disk_was_rolled_back_gets_its_notes_from_the_log() {
+    within("a leader whose disk was rolled back gets its notes from the log", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let (server, path) = (start_nats(&scratch), |name: &str| scratch.path().join(name));
+        let [mut a, _b, _c] = three(&server, &scratch);
+        let save = |value: &[u8]| {
+            a.stream().save_note("acks", value).expect("saved");
+            assert!(a.stream().wait_for_notes(LONG));
+        };
+        save(b"old");
+        // A temporary file may vanish while it is copied.
+        until("the disk is copied", || {
+            Command::new("cp")
+                .arg("-aT")
+                .args([path("a"), path("backup")])
+                .status()
+                .is_ok_and(|it| it.success())
+        });
+        save(b"new");
+        a.kill();
+        copy(&path("backup"), &path("a"));
+        a.resume(&server);
+        a.lead();
+        assert_eq!(a.stream().note("acks").expect("readable").as_deref(), Some(&b"new"[..]));
     });
 }
 

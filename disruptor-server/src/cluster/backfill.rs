@@ -100,7 +100,7 @@ impl Backfill {
             return Ok(if batch.end() >= end { Filled::Done } else { Filled::More });
         }
         let is_empty = outputs.first_sequence()? == next;
-        let (mut offers, is_anyone_silent) = cluster.offers(service);
+        let (mut offers, is_anyone_silent) = cluster.offers(service, self.computable > next);
         offers.retain(|(_, it)| it.next >= self.computable && (is_empty || it.first <= next));
         // Prefer the leader, because a standby may have diverged without knowing it yet.
         let leader = cluster.status(service).and_then(|status| status.leader);
@@ -122,18 +122,21 @@ impl Cluster {
     /// Whether another server has all these outputs, and earlier ones too.
     pub(super) fn has_older_outputs(&self, service: &str, outputs: &Stream) -> Result<bool, BoxError> {
         let (first, next) = (outputs.first_sequence()?, outputs.committed());
-        Ok(first > 0 && self.offers(service).0.iter().any(|(_, it)| it.first < first && it.next >= next))
+        Ok(first > 0
+            && self.offers(service, false).0.iter().any(|(_, it)| it.first < first && it.next >= next))
     }
 
     /// Asks the other voters which outputs they have. Also returns whether one of them can't tell now.
-    fn offers(&self, service: &str) -> (Vec<(String, Offer)>, bool) {
+    /// With `needs_all`, that includes a server of an earlier release, which has outputs but can't send them.
+    fn offers(&self, service: &str, needs_all: bool) -> (Vec<(String, Offer)>, bool) {
         let Some(details) = self.details(service) else { return (Vec::new(), true) };
         let (mut offers, mut is_anyone_silent) = (Vec::new(), false);
         for node in details.voters.into_iter().filter(|node| node != self.node()) {
             match self.ask(&node, &Request { service, wanted: None }, OFFER_TIMEOUT) {
-                Response::Later => is_anyone_silent = true,
-                Response::Nothing => {}
-                Response::Outputs(offer) => offers.push((node, offer)),
+                None => is_anyone_silent |= needs_all,
+                Some(Response::Later) => is_anyone_silent = true,
+                Some(Response::Nothing) => {}
+                Some(Response::Outputs(offer)) => offers.push((node, offer)),
             }
         }
         (offers, is_anyone_silent)
@@ -144,7 +147,7 @@ impl Cluster {
         let mut bytes = Vec::new();
         loop {
             let request = Request { service, wanted: Some((from, bytes.len())) };
-            let Response::Outputs(offer) = self.ask(node, &request, COPY_TIMEOUT) else { return None };
+            let Response::Outputs(offer) = self.ask(node, &request, COPY_TIMEOUT)? else { return None };
             bytes.extend(offer.part);
             if offer.is_last_part {
                 let (first, events): (Sequence, Vec<&[u8]>) = postcard::from_bytes(&bytes).ok()?;
@@ -156,11 +159,12 @@ impl Cluster {
         }
     }
 
-    fn ask(&self, node: &str, request: &Request<'_>, timeout: Duration) -> Response {
+    /// Returns `None` if the server runs an earlier release.
+    fn ask(&self, node: &str, request: &Request<'_>, timeout: Duration) -> Option<Response> {
         match self.nats.request(node, encode(request, vec![FORMAT]), timeout).ok().flatten().as_deref() {
-            Some([FORMAT, response @ ..]) => postcard::from_bytes(response).unwrap_or(Response::Later),
-            Some(_) => Response::Nothing,
-            None => Response::Later,
+            Some([FORMAT, response @ ..]) => Some(postcard::from_bytes(response).unwrap_or(Response::Later)),
+            Some(_) => None,
+            None => Some(Response::Later),
         }
     }
 

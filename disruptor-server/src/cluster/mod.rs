@@ -92,6 +92,8 @@ struct State {
     unfollowed: Vec<String>,
     /// The voters that gossip doesn't know, and since when.
     strangers: BTreeMap<String, Instant>,
+    /// Whether this server has tried to open the replicas that the list names.
+    has_reconciled: bool,
     /// What is wrong with the streams in NATS.
     warnings: Vec<String>,
     /// Why this server can't be reconciled with the list right now.
@@ -226,6 +228,7 @@ impl Cluster {
             ));
             lock(&self.state).problem = problem;
         }
+        lock(&self.state).has_reconciled = true;
         self.nats.wait_for_declarations(INTERVAL);
     }
 
@@ -267,6 +270,10 @@ impl Cluster {
     /// Returns the reason why the cluster's pipelines currently can't be read or replicated, if any.
     pub(crate) fn problem(&self) -> Option<String> {
         lock(&self.state).problem.clone()
+    }
+
+    pub(crate) fn has_reconciled(&self) -> bool {
+        lock(&self.state).has_reconciled
     }
 
     /// Returns why no pipeline on this server can store events, if the disk is the cause.

@@ -66,6 +66,10 @@ impl Detector {
     pub(crate) fn look(&self, pipelines: &Pipelines, cluster: Option<&Cluster>) -> Outages {
         let mut replicated = BTreeMap::new();
         if let Some(cluster) = cluster {
+            // Ask first, so that the statuses include every replica that the answer implies.
+            if !cluster.has_reconciled() {
+                replicated.insert(CLUSTER.to_owned(), Some("the server is opening its replicas".to_owned()));
+            }
             for (name, status) in cluster.statuses() {
                 let reason = status.problem.unwrap_or_else(|| match status.leader {
                     Some(leader) => format!("this replica doesn't follow its leader `{leader}` yet"),
@@ -120,7 +124,8 @@ impl Detector {
             }
         }
         for (name, reason) in replicated {
-            let known = before.get(&name).copied().flatten();
+            // A replica that was opened during an outage of the whole cluster gets no new grace period.
+            let known = before.get(&name).or(before.get(CLUSTER)).copied().flatten();
             let deadline = reason.is_some().then(|| known.unwrap_or(now + grace));
             if let Some(reason) = reason.filter(|_| deadline <= Some(now)) {
                 outages.insert(name.clone(), Outage { cause: Cause::Replication, reason });
@@ -134,6 +139,15 @@ impl Detector {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_first_replicas_of_an_emptied_server_get_no_grace() {
+        let (detector, now) = (Detector::default(), Instant::now());
+        for name in [CLUSTER, "orders"] {
+            let replicated = BTreeMap::from([(name.to_owned(), Some("not yet".to_owned()))]);
+            assert!(detector.judge(replicated, BTreeMap::new(), now).0.contains_key(name));
+        }
+    }
 
     #[test]
     fn a_replicated_pipeline_is_out_at_the_start_and_after_its_grace_but_not_in_a_handover() {

@@ -133,6 +133,7 @@ impl Leading<'_> {
     /// Schedules adding or removing a voter, once a majority has stored the previous voter change.
     pub(super) fn check_voters(&mut self) {
         let (voters, now) = (&self.term.voters, Instant::now());
+        self.notes.save_whole_groups(self.voters.has_earlier_version(voters, self.node.lease(), now));
         self.voters_record.take_if(|number| self.voters.has_record(voters, self.stored_log, *number));
         // With two voters, don't wait for a majority. That would need the ack of the other voter, which could
         // then never be removed after it fails.

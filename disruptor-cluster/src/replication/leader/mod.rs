@@ -184,6 +184,7 @@ impl Node {
         if self.is_quorum() {
             source.hold(MAX_PENDING_EVENTS);
         }
+        notes.save_whole_groups(term.voters.has_earlier_version());
         let mut leading = Leading {
             sent: (place.log, place.checksum),
             is_lost: place.is_interrupted,

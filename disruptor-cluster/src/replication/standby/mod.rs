@@ -493,7 +493,11 @@ impl Standby<'_> {
         let lag = (self.end - place.next).max(0) as u64;
         let unfit = self.node.host.problem().map(|reason| Error::Unfit { reason }.to_string());
         let diverged = || Some(place.divergence.as_ref()?.error(&self.node.name).to_string());
-        let problem = unfit.or_else(diverged).or_else(|| self.problem.clone());
+        // A rolling restart must wait for this, or it could leave no majority.
+        let awaits_vote = self.copy.is_quorum
+            && place.term.as_ref().is_some_and(|it| it.voters.is_lost(self.node.own_name(), place.instance));
+        let awaits_vote = || awaits_vote.then(|| "this new replica isn't a voter yet".to_owned());
+        let problem = unfit.or_else(diverged).or_else(|| self.problem.clone()).or_else(awaits_vote);
         let is_served = self.beat.is_some_and(|(time, term)| {
             time.elapsed() <= self.node.lease()
                 && term.is_none_or(|it| it.is_serving && it.term == place.term_id())
