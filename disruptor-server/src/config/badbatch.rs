@@ -97,6 +97,9 @@ pub fn translate_badbatch(document: &mut Document) -> Result<Vec<Problem>, Confi
             document.remove(key);
             continue;
         }
+        if key != equivalent && key.starts_with("/defaults/") && current.get("pipelines").is_none() {
+            ignore(key, "defaults apply only to the `pipelines` in the file");
+        }
         let converted = convert(&value);
         if let Some(converted) = &converted {
             document.replace(key, &converted.to_string())?;

@@ -53,10 +53,9 @@ fn listed_weight(headers: &HeaderMap, range: &str) -> Option<f32> {
     ranges(headers).find(|it| it.0.eq_ignore_ascii_case(range)).map(|it| it.1)
 }
 
-/// Returns the weight of the most specific range that covers a media type (RFC 9110, section 12.5.1).
+/// Returns the weight of the most specific range that covers a type in `application` (RFC 9110, section 12.5.1).
 fn weight(headers: &HeaderMap, media: &str) -> f32 {
-    let family = if media.starts_with("text/") { "text/*" } else { "application/*" };
-    [media, family, "*/*"].into_iter().find_map(|range| listed_weight(headers, range)).unwrap_or(0.0)
+    [media, "application/*", "*/*"].into_iter().find_map(|range| listed_weight(headers, range)).unwrap_or(0.0)
 }
 
 /// Whether a request names NDJSON, and doesn't rank JSON above it. Wildcards don't count, because their
@@ -73,12 +72,11 @@ pub(super) fn prefers_json(headers: &HeaderMap) -> bool {
     weight(headers, JSON) > weight(headers, NDJSON)
 }
 
-/// Whether a request ranks server-sent events highest. They win a tie only if the request names them.
-/// `offers_json` says whether a page of JSON is an alternative.
+/// Whether a request names server-sent events, and ranks nothing above them. A wildcard doesn't count:
+/// its sender expects a response that ends. `offers_json` says whether a page of JSON is an alternative.
 pub(super) fn prefers_event_stream(headers: &HeaderMap, offers_json: bool) -> bool {
-    let own = weight(headers, EVENT_STREAM);
     let other = weight(headers, NDJSON).max(if offers_json { weight(headers, JSON) } else { 0.0 });
-    own > other || own > 0.0 && own == other && listed_weight(headers, EVENT_STREAM).is_some()
+    listed_weight(headers, EVENT_STREAM).is_some_and(|own| own > 0.0 && own >= other)
 }
 
 /// Returns the `ETag` of a pipeline whose last event has this sequence.

@@ -9,7 +9,6 @@ use std::sync::LazyLock;
 use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE, TRANSFER_ENCODING};
 use axum::http::{HeaderMap, HeaderValue, Method, Request};
 use disruptor_api::Code;
-use disruptor_engine::config::closest;
 use percent_encoding::percent_decode_str;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -18,8 +17,8 @@ use super::headers::{CLOUD_EVENT_PREFIX, DRY_RUN, IDEMPOTENCY_KEY, IDEMPOTENCY_P
 use super::problem::Failure;
 use super::{DESCRIPTION, publish};
 
-/// Parameters with which a client means to prevent a change.
-const SAFEGUARDS: [&str; 4] = ["dry_run", "expect", "lease", "revision"];
+/// Parameters with which a client means to prevent a change, in lower case and without `_` or `-`.
+const SAFEGUARDS: [&str; 4] = ["dryrun", "expect", "lease", "revision"];
 
 const MAX_WARNINGS: usize = 8;
 
@@ -97,7 +96,7 @@ pub(super) fn check<B>(request: &Request<B>) -> Result<Vec<HeaderValue>, Failure
     for (name, value) in pairs.clone() {
         let name = percent_decode_str(name).decode_utf8_lossy();
         if !operation.takes_parameter(&name) {
-            if !method.is_safe() && closest(&name, SAFEGUARDS).is_some() {
+            if !method.is_safe() && SAFEGUARDS.contains(&&*name.to_lowercase().replace(['_', '-'], "")) {
                 let detail = format!("this route has no parameter {}, so nothing was changed", quote(&name));
                 return Err(invalid(detail).help("correct the parameter's name, or remove the parameter"));
             }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use disruptor_engine::{Event, Message, PublishError, Sequence};
+use disruptor_engine::{Attributes, Event, Message, PublishError, Sequence};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
@@ -158,6 +158,11 @@ impl Deliveries {
         target.waiting.retain_mut(|delivery| match data.next().flatten() {
             Some((data, is_json)) => {
                 (delivery.data, delivery.is_json) = (data, is_json);
+                // Readers correct the type of JSON themselves, but would trust it for any other data.
+                if !is_json {
+                    delivery.correlation =
+                        delivery.correlation.as_deref().and_then(Attributes::remove_content_type);
+                }
                 true
             }
             None => false,

@@ -22,7 +22,7 @@ fn the_weights_in_accept_choose_the_format() {
         (&read, "text/event-stream;q=0.5, application/json", "application/json"),
         (&read, "application/json, text/event-stream", "text/event-stream"),
         (&read, "application/x-ndjson;q=0, */*", "application/json"),
-        (&read, "application/*;q=0.2, text/*", "text/event-stream"),
+        (&read, "application/*;q=0.2, text/*", "application/x-ndjson"),
         (&read, "text/plain", "application/x-ndjson"),
         (&publish, "application/x-ndjson;q=0", "application/json"),
         (&publish, "application/x-ndjson;q=0.5, application/json", "application/json"),
@@ -93,7 +93,7 @@ fn an_unused_part_gets_a_warning_and_an_unused_safeguard_an_error() {
     let (definition, publish) = (r#"{"name": "orders"}"#, format!("POST {EVENTS}"));
     for (request, header, body, warning) in [
         (format!("GET {ORDERS}?_=17"), "A: b", "", Some("no parameter `_`")),
-        (format!("PUT {ORDERS}?force=true"), "A: b", definition, Some("no parameter `force`")),
+        (format!("PUT {ORDERS}?release=1"), "A: b", definition, Some("no parameter `release`")),
         (format!("POST {ORDERS}/start"), "A: b", r#"{"stage": "a"}"#, Some("no body")),
         (format!("POST {ORDERS}/start"), "Idempotency-Key: a", "", Some("`idempotency-key`")),
         (format!("{publish}?timeout=5"), "A: b", "1", Some("without `until`")),
@@ -107,7 +107,7 @@ fn an_unused_part_gets_a_warning_and_an_unused_safeguard_an_error() {
         assert!(found.zip(warning).is_none_or(|(found, part)| found.contains(part)), "{request}: {found:?}");
     }
     call(server.address(), &format!("DELETE {ORDERS}?dryRun=true"), &[], b"").expect(400);
-    call(server.address(), &format!("PUT {ORDERS}?revison=a"), &[], definition.as_bytes()).expect(400);
+    call(server.address(), &format!("PUT {ORDERS}?Revision=a"), &[], definition.as_bytes()).expect(400);
     call(server.address(), &publish, &["Transfer-Encoding: gzip, chunked"], b"1\r\n1\r\n0\r\n\r\n")
         .expect(400);
     assert_eq!(get(server.address(), EVENTS).expect(200).lines().len(), 3);

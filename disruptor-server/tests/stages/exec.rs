@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use disruptor_engine::{Outcome, Start};
+use disruptor_engine::{Attributes, Message, Outcome, Start};
 use disruptor_server::pipeline::{Allowed, Pipeline, StageKinds};
 use testkit::within;
 
@@ -63,6 +63,29 @@ fn program_scores_refuses_and_survives_what_ends_it() {
             assert_eq!(answers.into_iter().map(|it| it.1).collect::<Vec<_>>(), expected);
         });
     }
+}
+
+#[test]
+fn text_loses_the_inputs_type_and_sigterm_is_excused_only_once() {
+    within("a program answers with text", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let kinds = kinds("while read -r line; do case $line in *fatal*) kill $$;; esac; echo done; done");
+        let scores = create(&scratch.path().join("scores"), "{\"name\": \"scores\"}", &kinds);
+        let text =
+            "name: orders\nstages: {score: {exec: {program: score, to: scores, attempts: 1, batch: 1}}}";
+        let orders = create(&scratch.path().join("orders"), text, &kinds);
+        let mut attributes = Attributes::default();
+        attributes.add(Attributes::CONTENT_TYPE, "image/png").expect("valid");
+        for data in ["fatal", "fine"] {
+            let message = Message::new(data).attributes(&attributes).correlation("7");
+            orders.stream().publisher().publish(message).expect("published").wait().expect("committed");
+        }
+        settle(&orders);
+        assert_eq!(orders.status().stages[0].failed, 1);
+        let mut answers = scores.stream().consumer(Start::First);
+        let answer = answers.next().expect("an answer");
+        assert_eq!((answer.attributes().count(), answer.correlation()), (0, Some("7")));
+    });
 }
 
 #[test]

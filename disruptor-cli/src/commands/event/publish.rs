@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use disruptor_client::{Error, Expect, Message, Pipeline, Published};
+use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use super::source::{Decoding, Source, unreadable};
@@ -229,7 +230,11 @@ impl Publish {
             let mut whole = Vec::new();
             input.read_to_end(&mut whole).map_err(unreadable)?;
             let message = self.envelope.message(&pipeline);
-            return print(shared.output, &message.publish_bytes("application/octet-stream", &whole)?);
+            // The data of a CloudEvent is read as its type says, so JSON must be declared.
+            let is_json =
+                !self.envelope.attribute.is_empty() && serde_json::from_slice::<IgnoredAny>(&whole).is_ok();
+            let media = if is_json { "application/json" } else { "application/octet-stream" };
+            return print(shared.output, &message.publish_bytes(media, &whole)?);
         }
         self.publish_lines(
             shared.output,

@@ -29,6 +29,8 @@ struct Exec {
     /// Whether to wait the full timeout for the program to start, because it may print a banner after a
     /// delay.
     starts_slowly: bool,
+    /// Whether SIGTERM has ended the program since its last response.
+    was_terminated: bool,
     writer: Writer,
     lines: BytesMut,
     events: Vec<Sequence>,
@@ -86,6 +88,7 @@ impl Exec {
             command: command.into(),
             program: None,
             starts_slowly: false,
+            was_terminated: false,
             lines: BytesMut::new(),
             events: Vec::new(),
             deliveries: Deliveries::new(Arc::clone(&environment.neighbours), source),
@@ -113,7 +116,12 @@ impl Exec {
         self.program = None;
         match trouble {
             Trouble::Broken(reason) => Failure::Wait(reason),
-            Trouble::Failed(reason) => Failure::Attempt(reason),
+            // The signal usually comes from a service manager. If it comes again, an event may be the cause.
+            Trouble::Terminated(reason) if !self.was_terminated => {
+                self.was_terminated = true;
+                Failure::Wait(reason)
+            }
+            Trouble::Failed(reason) | Trouble::Terminated(reason) => Failure::Attempt(reason),
             Trouble::Early(reason) => {
                 self.starts_slowly = true;
                 Failure::Wait(reason)
@@ -184,6 +192,7 @@ impl Handler for Exec {
         // target exists.
         self.deliveries.find_targets()?;
         let answers = self.ask().map_err(|trouble| self.end_program(trouble))?;
+        self.was_terminated = false;
         let mut published = Vec::new();
         let lines = self.lines[..].split(|byte| *byte == b'\n');
         for ((sequence, answer), line) in self.events.iter().zip(answers).zip(lines) {

@@ -45,9 +45,10 @@ const VARIABLES: [&str; 8] = ["HOME", "LANG", "LC_ALL", "LOGNAME", "PATH", "TMPD
 /// Why a program didn't respond.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Trouble {
-    /// The program couldn't start, hasn't read the events or was told to stop, so the events didn't cause the
-    /// failure.
+    /// The program couldn't start or hasn't read the events, so the events didn't cause the failure.
     Broken(String),
+    /// The program has received the events, and then SIGTERM has ended it.
+    Terminated(String),
     /// The program has received the events, so they may have caused the failure.
     Failed(String),
     /// The program has written too many lines. The extra lines may be a banner printed after a slow start.
@@ -357,11 +358,14 @@ impl Program {
     /// Describes how the program exited.
     fn ended(&mut self) -> Trouble {
         let status = self.reap();
-        // SIGTERM comes from an operator or a service manager, so the events aren't to blame.
         let was_terminated = status.is_some_and(|status| status.signal() == Some(Signal::TERM.as_raw()));
         let status = status.map_or_else(|| "it has closed its output".to_owned(), explain);
         let text = format!("the program `{}` has exited: {status}{}", self.name, self.last_words());
-        if self.has_read_any() && !was_terminated { Trouble::Failed(text) } else { Trouble::Broken(text) }
+        match (self.has_read_any(), was_terminated) {
+            (false, _) => Trouble::Broken(text),
+            (true, true) => Trouble::Terminated(text),
+            (true, false) => Trouble::Failed(text),
+        }
     }
 
     /// Whether the program has read any of the current lines. If it hasn't, the lines can't have caused the
@@ -454,7 +458,7 @@ mod tests {
         let failed = end("read line; kill -9 $$");
         assert_eq!(failed, Trouble::Failed("the program `test` has exited: signal 9".to_owned()));
         let terminated = end("read line; kill $$");
-        assert_eq!(terminated, Trouble::Broken("the program `test` has exited: signal 15".to_owned()));
+        assert_eq!(terminated, Trouble::Terminated("the program `test` has exited: signal 15".to_owned()));
     }
 
     #[test]
