@@ -83,7 +83,7 @@ fn text_loses_the_inputs_type_and_sigterm_is_excused_only_once() {
         settle(&orders);
         assert_eq!(orders.status().stages[0].failed, 1);
         let mut answers = scores.stream().consumer(Start::First);
-        let answer = answers.next().expect("an answer");
+        let answer = answers.try_next().expect("readable").expect("an answer");
         assert_eq!((answer.attributes().count(), answer.correlation()), (0, Some("7")));
     });
 }
