@@ -82,7 +82,7 @@ fn a_group_goes_on_while_its_dead_letters_have_no_room() {
     let scratch = tempfile::tempdir().expect("a directory");
     let Some(disk) = SmallDisk::mount(&scratch.path().join("disk"), 4 << 20) else { return };
     let stream = Options::new().ring(64).open(&disk.0).expect("opened");
-    assert!(store(&stream, 400_000) && store(&stream, 1) && store(&stream, 1));
+    assert!(store(&stream, 900_000) && store(&stream, 1) && store(&stream, 1));
     let options = GroupOptions::default().ack_wait(Duration::from_secs(3600));
     let group = stream.create_group("work", &options, Start::First).expect("created");
     assert_eq!(group.pull(3).expect("pulled").sequences(), [0, 1, 2]);
