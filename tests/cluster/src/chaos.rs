@@ -108,18 +108,27 @@ pub(crate) fn run(servers: &mut Servers, seed: u64, length: Duration) -> io::Res
 }
 
 /// Waits until events are being acknowledged, and all nodes vote and have the events published before this
-/// call.
+/// call. An emptied node may need minutes for a long history, so the wait goes on while the lag shrinks.
 pub(crate) fn settle(client: &Client, load: &Shared) -> io::Result<()> {
     let (before, mut target) = (load.acknowledged(), None);
-    wait("the cluster to be whole again", || {
-        let replicas: Vec<_> = (0..3).map(|node| client.replica(node).unwrap_or_default()).collect();
-        let ends = replicas.iter().map(|replica| replica["next"].as_u64());
-        let target = *target.get_or_insert(ends.clone().max().flatten());
-        let votes = |it: &serde_json::Value| it["voters"].as_array().is_some_and(|voters| voters.len() == 3);
-        let is_whole =
-            replicas.iter().all(|it| it["problem"].is_null() && votes(it)) && ends.min().flatten() > target;
-        if is_whole && load.acknowledged() > before { Ok(()) } else { Err(format!("{replicas:?}")) }
-    })
+    loop {
+        let mut lags = Vec::new();
+        let result = wait("the cluster to be whole again", || {
+            let replicas: Vec<_> = (0..3).map(|node| client.replica(node).unwrap_or_default()).collect();
+            let ends = replicas.iter().map(|replica| replica["next"].as_u64());
+            let (least, most) = (ends.clone().min().flatten(), ends.max().flatten());
+            lags.extend(most.zip(least).map(|(most, least)| most - least));
+            let votes = |it: &serde_json::Value| it["voters"].as_array().is_some_and(|all| all.len() == 3);
+            let is_whole = least > *target.get_or_insert(most)
+                && replicas.iter().all(|it| it["problem"].is_null() && votes(it));
+            if is_whole && load.acknowledged() > before { Ok(()) } else { Err(format!("{replicas:?}")) }
+        });
+        // A healthy replica's lag varies by a few batches, which doesn't count as progress.
+        let has_caught_up = lags.first().zip(lags.last()).is_some_and(|(first, last)| *first > last + 10_000);
+        if result.is_ok() || !has_caught_up {
+            return result;
+        }
+    }
 }
 
 /// Stops the load, and compares the responses that clients got with the nodes' data. Returns whether they
