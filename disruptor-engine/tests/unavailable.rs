@@ -137,14 +137,15 @@ fn a_consumer_that_reads_the_files_continues_across_a_failure() {
     assert_eq!(consumer.try_next().expect("readable").expect("committed").payload(), b"after");
 }
 
-#[tokio::test]
-async fn a_publisher_need_not_wait_for_a_disk_that_cannot_tell_what_it_has_stored() {
+#[test]
+fn a_publisher_need_not_wait_for_a_disk_that_cannot_tell_what_it_has_stored() {
     const EIO: i32 = 5;
     let scratch = tempfile::tempdir().expect("a directory");
     let stream = Stream::open(scratch.path()).expect("opened");
     fail(scratch.path(), "frame.sync.before", 0, EIO);
     let receipt = stream.publisher().publish("in doubt").expect("published");
-    assert_eq!(receipt.committed_unless_broken().await, Err(CommitError::Timeout));
+    let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+    assert_eq!(runtime.block_on(receipt.committed_unless_broken()), Err(CommitError::Timeout));
     mend(scratch.path());
-    assert_eq!(receipt.committed().await, Ok(0));
+    assert_eq!(runtime.block_on(receipt.committed()), Ok(0));
 }
