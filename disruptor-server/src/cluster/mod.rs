@@ -94,6 +94,8 @@ struct State {
     strangers: BTreeMap<String, Instant>,
     /// Whether this server has tried to open the replicas that the list names.
     has_reconciled: bool,
+    /// The names that the last round failed to reconcile. `None` until the list has been read.
+    unsettled: Option<BTreeSet<String>>,
     /// What is wrong with the streams in NATS.
     warnings: Vec<String>,
     /// Why this server can't be reconciled with the list right now.
@@ -270,6 +272,11 @@ impl Cluster {
     /// Returns the reason why the cluster's pipelines currently can't be read or replicated, if any.
     pub(crate) fn problem(&self) -> Option<String> {
         lock(&self.state).problem.clone()
+    }
+
+    /// Whether the cluster may have this pipeline, although this server has no replica of it yet.
+    pub(crate) fn may_have(&self, name: &str) -> bool {
+        lock(&self.state).unsettled.as_ref().is_none_or(|names| names.contains(name))
     }
 
     pub(crate) fn has_reconciled(&self) -> bool {

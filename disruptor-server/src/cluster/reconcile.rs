@@ -32,7 +32,7 @@ impl Cluster {
         let list = self.read_list(None)?;
         let mut names: BTreeSet<_> = lock(&self.replicas).keys().cloned().collect();
         names.extend(list.slots.keys().cloned());
-        let (mut result, mut unfollowed) = (Ok(()), Vec::new());
+        let (mut result, mut unfollowed, mut unsettled) = (Ok(()), Vec::new(), BTreeSet::new());
         for name in names {
             let slot = list.slots.get(&name).cloned().unwrap_or_default();
             match self.step(&name, &slot, &list) {
@@ -45,11 +45,14 @@ impl Cluster {
                 Step::Foreign => unfollowed.push(describe(&[foreign(&name)])),
                 _ => {
                     let _one_at_a_time = self.pipelines.lock_changes();
-                    result = result.and(self.settle(&name).map(drop));
+                    let settled = self.settle(&name).map(drop);
+                    unsettled.extend(settled.is_err().then_some(name));
+                    result = result.and(settled);
                 }
             }
         }
         lock(&self.state).unfollowed = unfollowed;
+        lock(&self.state).unsettled = Some(unsettled);
         result.and(self.remove_unused_logs())
     }
 

@@ -295,6 +295,8 @@ fn find(app: &App, name: &str) -> Result<Arc<Hosted>, Failure> {
     if let Some(hosted) = app.pipelines.get(name) {
         return Ok(hosted);
     }
+    // Ask before looking for a replica, which may appear at any moment.
+    let is_in_doubt = app.cluster.as_ref().is_some_and(|cluster| cluster.may_have(name));
     if let Some(problems) = app.pipelines.failure(name) {
         return Err(Failure::problems(StatusCode::SERVICE_UNAVAILABLE, problems));
     }
@@ -304,6 +306,9 @@ fn find(app: &App, name: &str) -> Result<Arc<Hosted>, Failure> {
     if let Some(cluster) = app.cluster.as_ref().filter(|cluster| cluster.has_service(name)) {
         let reason = cluster.problem().unwrap_or_else(|| "this server is joining the cluster".to_owned());
         return Err(Failure::later(format!("the service `{name}` hasn't started yet: {reason}")));
+    }
+    if is_in_doubt {
+        return Err(Failure::later("this server doesn't know yet which pipelines the cluster has"));
     }
     Err(Failure::new(StatusCode::NOT_FOUND, format!("there is no pipeline `{}`", name.escape_debug()))
         .code(Code::PipelineNotFound)

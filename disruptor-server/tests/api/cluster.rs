@@ -32,3 +32,14 @@ fn a_replicated_pipeline_needs_a_cluster() {
     assert_eq!(missing["help"], "start it with `disruptor serve --cluster`");
     server.stop(Duration::from_secs(30)).expect("stopped");
 }
+
+#[test]
+fn a_server_that_has_not_reached_nats_calls_no_pipeline_unknown() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let settings =
+        serde_json::json!({"bind": "127.0.0.1:0", "nats": [format!("nats://127.0.0.1:{}", free_port())]});
+    let settings = serde_json::from_value(settings).expect("they are settings");
+    let server = Server::builder().bind("127.0.0.1:0").data(scratch.path()).cluster(settings).start();
+    let server = server.expect("started");
+    call(server.address(), "POST /api/v1/disruptor/orders/events", &[], b"1").expect(503);
+}
