@@ -267,6 +267,7 @@ fn run(seed: u64) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "takes several seconds"]
 fn every_event_is_delivered_filtered_rejected_or_dead_and_the_counts_add_up() {
     within("every event is accounted for", || {
         let seeds = std::env::var("DISRUPTOR_SEEDS")

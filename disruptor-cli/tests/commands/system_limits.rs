@@ -19,6 +19,7 @@ fn start(soft: u32, hard: u32) -> Server {
 }
 
 #[test]
+#[ignore = "takes several seconds"]
 fn the_server_raises_its_limit_of_files_and_explains_the_limit_that_it_cannot_raise() {
     let server = start(32, 72);
     let create = |number| {

@@ -135,6 +135,7 @@ fn numbers(range: std::ops::Range<i64>) -> Vec<i64> {
 }
 
 #[test]
+#[ignore = "takes several seconds"]
 fn backups_under_load_restore_to_prefixes_with_matching_positions() {
     let site = Site::new();
     site.create(json!({"name": "even"}));

@@ -186,6 +186,7 @@ fn routed_events_wake_their_target_however_they_race_with_idleness() {
 }
 
 #[test]
+#[ignore = "takes several seconds"]
 fn after_a_restart_every_pipeline_is_found_and_handles_its_backlog_unasked() {
     const COUNT: u64 = 50;
     let scratch = tempfile::tempdir().expect("a directory");

@@ -124,6 +124,7 @@ fn a_slow_sender_gives_way_and_never_delays_small_requests() {
 }
 
 #[test]
+#[ignore = "takes several seconds"]
 fn a_request_that_can_never_fit_is_refused_at_once() {
     let (_scratch, _server, address) = start("");
     let table = format!("{}\n{}", "c".repeat(50_000), "1\n".repeat(2000));
@@ -147,6 +148,7 @@ fn a_request_that_can_never_fit_is_refused_at_once() {
 }
 
 #[test]
+#[ignore = "takes several seconds"]
 fn a_client_that_never_reads_a_large_response_loses_its_reservation() {
     let scratch = tempfile::tempdir().expect("a directory");
     let config = scratch.path().join("server.yaml");

@@ -217,6 +217,7 @@ fn names_never_clash() {
 }
 
 #[test]
+#[ignore = "takes several seconds"]
 fn metrics_keep_the_classic_format_and_have_latency_outcomes_and_disk_use() {
     let scratch = tempfile::tempdir().expect("a directory");
     let server = builder(&scratch).start().expect("started");

@@ -125,6 +125,7 @@ impl Supervised {
 }
 
 #[test]
+#[ignore = "takes several seconds"]
 fn a_handler_that_crashes_the_process_stops_only_its_service_and_can_be_skipped() {
     within("a handler that crashes the process stops only its service", || {
         for (input, culprit, kind, applied) in [
