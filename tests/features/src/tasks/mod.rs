@@ -9,10 +9,12 @@ mod processes;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{Sender, channel};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use crate::common::{Gate, until, within};
+use disruptor_pipeline::wait::{Blocks, Idle, Wait};
 use disruptor_pipeline::{BatchError, Closed, TryPublishError, disruptor};
 use tokio::runtime::{Builder, Runtime};
 
@@ -454,34 +456,62 @@ fn built_producers_publish_from_tasks() {
     running.join().expect("nothing failed");
 }
 
+/// Tells when a producer begins to wait, and holds it until the message is dropped.
+#[derive(Clone)]
+struct Reporting(Sender<Sender<()>>);
+
+impl Wait for Reporting {
+    const BLOCKS: bool = true;
+
+    fn idle(&mut self, polls: u32) -> Idle {
+        if polls == 0 {
+            let (hold, held) = channel();
+            drop(self.0.send(hold));
+            let _ = held.recv();
+        }
+        std::thread::yield_now();
+        Idle::Look
+    }
+}
+
+impl Blocks for Reporting {}
+
+/// The other producer is held while the stage advances, because it gives way to stalled stages only briefly.
 #[test]
 fn a_waiting_future_gets_its_turn_among_blocking_producers() {
     within("the turn", || {
-        let (step, steps) = std::sync::mpsc::channel::<()>();
+        let ((waits, waiting), (step, steps)) = (channel(), channel::<()>());
         let pipeline = disruptor! {
             event: u64;
             ring: 4;
             producers: multi;
-            producer_wait: Blocking;
+            producer_wait: Reporting(waits);
             work(&*) { batch: 1 } = move |_| steps.recv().unwrap_or_default();
             < work >
         };
         let (mut patient, running) = pipeline.spawn().expect("starts");
-        let (mut greedy, monitor) = (patient.clone(), running.monitor());
-        (0..4).for_each(|_| greedy.publish(|_| {}).map(drop).expect("open"));
+        let (mut first, monitor) = (patient.clone(), running.monitor());
+        (0..4).for_each(|_| first.publish(|_| {}).map(drop).expect("open"));
         let mut context = Context::from_waker(Waker::noop());
         {
             let mut future = pin!(patient.publish_async(|_| {}));
             assert!(future.as_mut().poll(&mut context).is_pending());
+            // A new producer knows of the future at once. An older one would claim ahead one more time.
+            let mut greedy = first.clone();
             std::thread::spawn(move || {
                 (0..100).for_each(|_| greedy.publish(|_| {}).map(drop).expect("open"))
             });
+            let hold = waiting.recv().expect("the other waits");
+            assert_eq!(monitor.published(), 4, "it doesn't claim ahead");
+            (0..2).for_each(|_| step.send(()).expect("the stage runs"));
+            until("two slots are free", || monitor.stages()[0].cursor == 2);
+            drop(hold);
             // The future isn't polled meanwhile, which holds up nobody, but one slot stays free for it.
-            (0..20).for_each(|_| step.send(()).expect("the stage runs"));
-            until("20 events are handled", || monitor.stages()[0].cursor == 20 && monitor.published() >= 23);
-            assert!(matches!(future.poll(&mut context), Poll::Ready(Ok(23))));
+            let _hold = waiting.recv().expect("the other waits again");
+            assert_eq!(monitor.published(), 5);
+            assert!(matches!(future.poll(&mut context), Poll::Ready(Ok(5))));
         }
-        drop((step, patient));
+        drop((waiting, step, patient, first));
         running.join().map(drop).expect("no stage fails");
     });
 }
