@@ -3,6 +3,9 @@
 //! Every event has a number that no other event ever gets, so the model notices if a sequence is taken for
 //! another event.
 
+#[path = "../../../disruptor-journal/tests/common/small_disk.rs"]
+mod small_disk;
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::Write;
@@ -18,6 +21,8 @@ use disruptor_journal::tools::Truncation;
 use disruptor_server::{DataDirectory, Server};
 use serde_json::json;
 use testkit::{LONG, until};
+
+use self::small_disk::SmallDisk;
 
 /// An event's unique number, and padding.
 type Data = (u64, String);
@@ -372,23 +377,11 @@ fn nothing_is_skipped_or_lost_while_the_history_gets_shorter() {
     simulate(1, testkit::scaled(200), &OPERATIONS, None);
 }
 
-/// A small file system in memory, which is unmounted when this value is dropped.
-struct SmallDisk<'a>(&'a Path);
-
-impl Drop for SmallDisk<'_> {
-    fn drop(&mut self) {
-        run("umount", &["-l"], &[self.0]);
-    }
-}
-
 #[test]
 #[ignore = "mounts a file system, and waits for journals to reopen"]
 fn nothing_is_skipped_or_lost_if_the_disk_also_fills_up() {
     let directory = tempfile::tempdir().expect("a directory");
-    if !run("mount", &["-t", "tmpfs", "-o", "size=96m", "tmpfs"], &[directory.path()]) {
-        return testkit::skip("a small tmpfs cannot be mounted here, which takes root");
-    }
-    let disk = SmallDisk(directory.path());
+    let Some(disk) = SmallDisk::mount(&directory.path().join("disk"), 96 << 20) else { return };
     let seed = std::env::var("SEED").map_or(2, |seed| seed.parse().expect("SEED is a number"));
-    simulate(seed, 80, &[&OPERATIONS[..], &[FullDisk]].concat(), Some(disk.0));
+    simulate(seed, 80, &[&OPERATIONS[..], &[FullDisk]].concat(), Some(&disk.0));
 }

@@ -1,4 +1,4 @@
-//! A real file system that runs out of space. The tests of the engine and the server use it too.
+//! A real file system that runs out of space. The tests of other crates use it too.
 #![allow(dead_code, reason = "each test file uses its own part")]
 
 use std::fs::{self, File};
