@@ -319,12 +319,27 @@ fn retention_between_and_during_backups_leaves_no_gap() {
         assert_eq!(other.data("orders"), numbers(events));
     }
 
-    // Only a retention that is still set explains why the oldest events are missing.
+    // Missing oldest events are explained only by a retention that one of the two backups saw.
     let orders = site.client.pipeline("orders");
     orders.change_to(definition("1 ms")).expect("changed");
     until("all events expire", || orders.get().is_ok_and(|it| it.first == it.next));
     site.client.backup(site.path("backups")).keep(1).run().expect("a backup");
     assert_eq!(Backup::list(site.path("backups")).expect("listed"), [1, 2, 3, 5]);
+}
+
+#[test]
+fn events_that_expired_before_the_retention_was_lifted_are_not_lost() {
+    let site = Site::new();
+    let definition = |retention| json!({"name": "orders", "retention": retention});
+    site.create(definition("1 h"));
+    site.publish("orders", 0..8);
+    site.back_up();
+    let orders = site.client.pipeline("orders");
+    orders.change_to(definition("1 ms").to_string()).expect("changed");
+    until("all events expire", || orders.get().is_ok_and(|it| it.first == it.next));
+    orders.change_to(definition("all").to_string()).expect("changed");
+    let report = site.client.backup(site.path("backups")).keep(1).run().expect("a backup");
+    assert_eq!((report.warnings, Backup::list(site.path("backups")).expect("listed")), (vec![], vec![2]));
 }
 
 #[test]

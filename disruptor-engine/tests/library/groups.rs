@@ -382,6 +382,26 @@ fn an_acknowledgement_saves_little_beside_a_backlog_and_reaches_every_copy() {
 }
 
 #[test]
+fn a_group_saves_its_whole_state_while_a_replica_runs_an_earlier_release() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let (leader, group) = open(&scratch.path().join("leader"), &"-".repeat(4_000), &patient());
+    let standby = Options::new().standby().open(scratch.path().join("standby")).expect("opened");
+    let mut source = Source::new(&leader, "replicate").expect("a source");
+    let mut replica = Replica::new(&standby).expect("a replica");
+    let even: Vec<_> = pull(&group, 4_000).into_iter().step_by(2).collect();
+    group.ack(&even, None).expect("acknowledged");
+    let whole_bytes = replicate(&mut source, &mut replica);
+    let watch = source.watch_notes();
+    // Otherwise each acknowledgement would wait for a confirmation.
+    watch.confirm(u64::MAX);
+    for (sequence, is_whole) in [(101, false), (103, true), (105, true), (107, false)] {
+        watch.save_whole_groups(is_whole);
+        group.ack(&[sequence], None).expect("acknowledged");
+        assert_eq!(replicate(&mut source, &mut replica) > whole_bytes / 2, is_whole, "{sequence}");
+    }
+}
+
+#[test]
 #[cfg(target_os = "linux")]
 fn busy_groups_keep_no_file_open() {
     let scratch = tempfile::tempdir().expect("a directory");
