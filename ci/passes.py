@@ -39,6 +39,8 @@ def root_manifest(names: set[str]) -> dict[str, Any]:
     # Their effect is in the list of packages.
     for key in ("members", "default-members", "dependencies"):
         del manifest["workspace"][key]
+    # No check builds the root's own tests.
+    manifest.pop("test", None)
     for profile in manifest["profile"].values():
         overrides = profile.get("package", {})
         profile["package"] = {key: overrides[key] for key in overrides if key.split("@")[0] in {*names, "*"}}

@@ -43,16 +43,12 @@ members() {
   cargo tree --depth 0 --prefix none "$@" | awk 'NF { print $1 }'
 }
 
-# Fails for a package or a test that no step would run.
+# Fails for a package that no step would run.
 nothing_is_untested() {
   local features untested
   read -ra features < <(builds_of feature-tests)
   untested=$(members --workspace --exclude order | grep -vxFf <(members && members "${features[@]}")) || true
   [ -z "$untested" ] || fail "add $untested to default-members, or to feature-tests in ci/inputs.toml"
-  # Of the programs that need a nats-server, `ignored-tests` runs only the ignored tests.
-  untested=$(git grep -A1 -E '^ *#\[(tokio::)?test' -- 'disruptor-*/tests/cluster*' 'disruptor-*/tests/replicat*' |
-    grep -E '\bfn ') || true
-  [ -z "$untested" ] || fail "add #[ignore] after #[test], or move the test to another program: $untested"
 }
 
 step_clippy() {
@@ -75,6 +71,21 @@ step_tests() {
   cargo test
 }
 
+# The test programs that take too long to compile for `cargo test`. Cargo can't select only those without
+# choosing other features, so this runs them itself.
+step_large_tests() {
+  local targets directory program
+  mapfile -t targets < <(all_test_targets)
+  cargo test --quiet --no-run --message-format=json-render-diagnostics "${targets[@]}" | python3 -c '
+import json, os, sys
+for built in map(json.loads, sys.stdin):
+    if built.get("executable") and built["profile"]["test"] and not built["target"]["test"]:
+        print(os.path.dirname(built["manifest_path"]), built["executable"], sep="\t")' |
+    while IFS=$'\t' read -r directory program; do
+      (cd "$directory" && CARGO_MANIFEST_DIR=$directory RUST_TEST_THREADS=8 "$program" --quiet </dev/null)
+    done
+}
+
 # Builds what `cargo test` builds, the harness of `ci/cluster`, and the service of `ci/promises`.
 build_programs() {
   cargo build --quiet --profile test --tests --bins --examples
@@ -90,23 +101,28 @@ step_doctests() {
   cargo test --quiet --doc
 }
 
-# The tests that need a nats-server, wait for real time, or are stress runs. The others that are ignored belong
-# to `lost-writes`, or are started by other tests.
+# The tests that wait for real time, are stress runs, or need a nats-server in a program that otherwise doesn't.
+# The others that are ignored have their own steps, or are started by other tests.
 step_ignored_tests() {
   export CARGO_PROFILE_DEV_DEBUG=false # for trybuild, whose project doesn't get our profile
   export RUST_TEST_THREADS=$((2 * RUST_TEST_THREADS))
-  local unbuilt
-  mapfile -t unbuilt < <(unbuilt_tests | grep -vxE 'lost_writes|shuttle|races|memory')
-  ci/nats cargo test --quiet --tests "${unbuilt[@]/#/--test=}" -- --ignored --exact --skip child \
+  local targets
+  mapfile -t targets < <(all_test_targets)
+  ci/nats cargo test --quiet "${targets[@]}" -- --ignored --exact --skip child \
     --skip handle::joins_with_a_live_producer
 }
 
-# Lists the test programs that have `test = false`. The four that are left out above have their own steps.
-unbuilt_tests() {
+# Lists cargo's arguments for the tests of the default members, apart from programs that have their own steps.
+# Each program is named, because `--tests` would leave out those with `test = false`, even if they are named.
+all_test_targets() {
+  printf '%s\n' --lib --bin=disruptor --bin=ledger
   cargo metadata --no-deps --format-version 1 | python3 -c '
 import json, sys
-targets = (target for package in json.load(sys.stdin)["packages"] for target in package["targets"])
-print(*{target["name"] for target in targets if target["kind"] == ["test"] and not target["test"]}, sep="\n")'
+metadata = json.load(sys.stdin)
+packages = (it for it in metadata["packages"] if it["id"] in metadata["workspace_default_members"])
+targets = (it for package in packages for it in package["targets"] if it["kind"] == ["test"])
+print(*{it["name"] for it in targets if not it.get("required-features")}, sep="\n")' |
+    grep -vxE 'cluster|replication|lost_writes|shuttle|races|memory' | sed 's/^/--test=/'
 }
 
 # Short runs of each topology, and of events between processes. The examples check every result.

@@ -80,7 +80,7 @@ pub enum AlertKind {
     NoProgress,
     /// A stage's backlog is more than it handles in ten seconds.
     Backlog,
-    /// A stage fails or restarts often.
+    /// A stage fails or restarts often, or a service has a warning.
     Failing,
     /// A stage's latency exceeds the limit.
     Slow,

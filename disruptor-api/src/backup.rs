@@ -56,6 +56,12 @@ pub struct Bounds {
     /// In a response with events: whether these events continue the events that the client already has.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub continues: bool,
+    /// In the bounds at which a copy ends: the sequence below which retention has removed the events.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expired: Option<i64>,
+    /// In the same bounds: when the definition was stored, in microseconds since 1970.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub defined_micros: Option<u64>,
 }
 
 /// What a record contains.

@@ -1,5 +1,7 @@
 //! A cluster, its servers and its replicated pipelines.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 /// A cluster, as one of its servers sees it.
@@ -9,6 +11,9 @@ use serde::{Deserialize, Serialize};
 pub struct ClusterDetails {
     /// The name of the responding server.
     pub node: String,
+    /// Whether the responding server replicates by Raft, and not through NATS.
+    #[serde(default)]
+    pub raft: bool,
     /// The servers.
     pub members: Vec<MemberDetails>,
     /// The replicated pipelines.
@@ -140,4 +145,41 @@ pub struct Seed {
     /// The server's gossip address: host and port.
     #[cfg_attr(feature = "utoipa", schema(example = "10.0.0.2:7946"))]
     pub seed: String,
+}
+
+/// A request to move a server from NATS to Raft.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct Migration {
+    /// The gossip address of each server by its name.
+    pub peers: BTreeMap<String, String>,
+    /// Only check that the server can move.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// What was recovered after the loss of a majority.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[non_exhaustive]
+pub struct ClusterRecovery {
+    /// The server whose pipeline list was chosen, if the list had no leader.
+    pub list: Option<String>,
+    /// The pipelines that had no leader.
+    pub pipelines: Vec<RecoveredPipeline>,
+}
+
+/// A pipeline that continues from a surviving replica.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[non_exhaustive]
+pub struct RecoveredPipeline {
+    /// The pipeline's name.
+    pub name: String,
+    /// The server whose replica was chosen.
+    pub node: String,
+    /// The sequence after that replica's last event.
+    pub next: i64,
 }

@@ -34,6 +34,7 @@ mod ticket;
 mod timestamp;
 mod topology;
 mod units;
+pub mod wire;
 
 pub use agents::*;
 pub use alerts::*;

@@ -16,6 +16,13 @@ pub struct Reply<T = Value> {
     pub reply: T,
 }
 
+impl<T> Reply<T> {
+    /// Creates a response.
+    pub fn new(sequence: i64, reply: T) -> Self {
+        Self { sequence, reply }
+    }
+}
+
 /// The state of a service on one server.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
@@ -54,6 +61,44 @@ pub struct ServiceStatus {
     /// Why the service has stopped. Absent unless the phase is `failed`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failure: Option<ServiceFailure>,
+    /// The names of the service's named queries.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub queries: Vec<String>,
+    /// The progress of each stage with an effect.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub effects: Vec<ServiceEffect>,
+    /// What has gone wrong without stopping the service.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<ServiceWarning>,
+}
+
+/// The progress of a service's stage with an effect.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ServiceEffect {
+    /// The stage's name.
+    pub stage: String,
+    /// The sequence of the first log entry that the effect hasn't finished.
+    pub next: i64,
+    /// How long the effect has had work without making progress, in seconds. It is 0 on a standby.
+    pub stalled: f64,
+}
+
+/// Something that has gone wrong without stopping a service, such as a timer that nothing handled.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ServiceWarning {
+    /// The stage, if the warning concerns one stage.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stage: Option<String>,
+    /// What has gone wrong.
+    pub reason: String,
+    /// How often it has happened.
+    pub count: u64,
 }
 
 /// What a service is doing.

@@ -38,6 +38,7 @@ impl Client {
     pub fn builder(url: impl AsRef<str>) -> Builder {
         Builder(Settings {
             url: url.as_ref().to_owned(),
+            other_urls: Vec::new(),
             token: None,
             ca: None,
             timeout: Duration::from_secs(30),
@@ -53,6 +54,12 @@ impl Builder {
     /// which a request is redirected.
     pub fn token(self, token: impl Into<String>) -> Self {
         Self(Settings { token: Some(token.into()), ..self.0 })
+    }
+
+    /// Names further servers of the same cluster. The connection to a [`Service`](crate::Service) tries them in
+    /// turn when its server fails, so that calls survive the loss of any one server. They also get the token.
+    pub fn other_servers(self, urls: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
+        Self(Settings { other_urls: urls.into_iter().map(|url| url.as_ref().to_owned()).collect(), ..self.0 })
     }
 
     /// Trusts only the certificates in this PEM file, for a server with a self-signed certificate or a
@@ -93,7 +100,7 @@ impl Builder {
     /// # Errors
     /// Returns [`Error::Settings`] if the URL or the certificates are invalid.
     pub fn build(self) -> Result<Client, Error> {
-        Ok(Client { http: Arc::new(Http::new(self.0)?) })
+        Ok(Client { http: Arc::new(Http::new(self.0)?), connections: Arc::default() })
     }
 }
 

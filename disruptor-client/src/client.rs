@@ -6,6 +6,7 @@ use disruptor_api::{AgentStatus, PipelineDetails, PipelineStatus, Problem, Valid
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::connection::Connections;
 use crate::definition::Definition;
 use crate::error::Error;
 use crate::http::{Call, Http};
@@ -16,6 +17,7 @@ use crate::http::{Call, Http};
 #[derive(Clone, Debug)]
 pub struct Client {
     pub(crate) http: Arc<Http>,
+    pub(crate) connections: Arc<Connections>,
 }
 
 impl Client {

@@ -1,7 +1,8 @@
-//! Calls that concern the server's cluster. Each call returns that server's view of the cluster after the
-//! call.
+//! Calls that concern the server's cluster. Most return that server's view of the cluster after the call.
 
-use disruptor_api::{ClusterDetails, Seed, build};
+use std::time::Duration;
+
+use disruptor_api::{ClusterDetails, ClusterRecovery, Migration, Seed, build};
 
 use crate::client::Client;
 use crate::error::Error;
@@ -23,6 +24,23 @@ impl Client {
     /// Makes this server hand over its pipelines, and leave the cluster until it restarts.
     pub fn leave_cluster(&self) -> Result<ClusterDetails, Error> {
         self.http.json(&Call::new("POST /api/v1/cluster/leave", &[]))
+    }
+
+    /// Moves this server from NATS to Raft. Send the same migration to every server. Replicated pipelines pause
+    /// until the last one has moved.
+    pub fn migrate_cluster(&self, migration: &Migration) -> Result<ClusterDetails, Error> {
+        let body = serde_json::to_vec(migration).map_err(Error::data)?;
+        self.http.json(
+            &Call::new("POST /api/v1/cluster/migrate", &[]).body("application/json", &body).idempotent(),
+        )
+    }
+
+    /// After a majority of the servers is lost for good, continues each pipeline from its best surviving
+    /// replica. Acknowledged events that only the lost servers had are dropped.
+    pub fn recover_cluster(&self) -> Result<ClusterRecovery, Error> {
+        let mut call = Call::new("POST /api/v1/cluster/recover", &[]);
+        call.extra_time = Duration::from_secs(30);
+        self.http.json(&call)
     }
 }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use disruptor_api::{Refusal, build};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use rustls::crypto::CryptoProvider;
 use serde::de::DeserializeOwned;
 use ureq::http::header::{LOCATION, RETRY_AFTER};
 use ureq::http::{Request, Response, Uri};
@@ -20,11 +21,13 @@ use crate::error::Error;
 /// The characters that are percent-encoded in URLs.
 pub(crate) const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
 
+pub(crate) const USER_AGENT: &str = concat!("disruptor-client/", env!("CARGO_PKG_VERSION"));
+
 /// The timeout for connecting to the server.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The maximum number of redirects per request.
-const MAX_REDIRECTS: usize = 5;
+pub(crate) const MAX_REDIRECTS: usize = 5;
 
 /// The size of the connection pool. Each concurrent caller needs a connection.
 const MAX_IDLE_CONNECTIONS: usize = 256;
@@ -33,6 +36,9 @@ const MAX_IDLE_CONNECTIONS: usize = 256;
 pub(crate) struct Http {
     agent: Agent,
     pub(crate) settings: Settings,
+    /// The certificates in [`Settings::ca`].
+    pub(crate) roots: Option<Vec<Certificate<'static>>>,
+    pub(crate) uses_proxy: bool,
     /// The cluster leader to which the server last redirected a write request.
     leader: Mutex<Option<String>>,
 }
@@ -44,6 +50,7 @@ type OnWait = Arc<dyn Fn(&Error) + Send + Sync>;
 #[derive(Clone)]
 pub(crate) struct Settings {
     pub(crate) url: String,
+    pub(crate) other_urls: Vec<String>,
     pub(crate) token: Option<String>,
     pub(crate) ca: Option<PathBuf>,
     pub(crate) timeout: Duration,
@@ -56,7 +63,7 @@ pub(crate) struct Settings {
 #[derive(Clone, Debug)]
 pub(crate) struct Call<'a> {
     method: &'static str,
-    path: String,
+    pub(crate) path: String,
     pub(crate) headers: Vec<(&'a str, &'a str)>,
     pub(crate) body: &'a [u8],
     /// Whether the request is idempotent.
@@ -112,28 +119,18 @@ pub(crate) type HttpResponse = Response<Body>;
 
 impl Http {
     pub(crate) fn new(mut settings: Settings) -> Result<Self, Error> {
-        let url = settings.url.trim_end_matches('/');
-        settings.url = if url.contains("://") { url.to_owned() } else { format!("http://{url}") };
-        let wrong = || Error::Settings {
-            text: format!("`{}` isn't the address of a server", settings.url),
-            help: "write it like `http://127.0.0.1:8080`",
-        };
-        let uri: Uri = settings.url.parse().map_err(|_| wrong())?;
-        if !matches!(uri.scheme_str(), Some("http" | "https")) {
-            return Err(wrong());
-        }
-        let host = uri.host().ok_or_else(wrong)?.trim_matches(['[', ']']);
+        let uri = complete_url(&mut settings.url)?;
+        settings.other_urls.iter_mut().try_for_each(|url| complete_url(url).map(drop))?;
+        let host = host_of(&uri);
         let is_here = host == "localhost" || host.parse().is_ok_and(|host: IpAddr| host.is_loopback());
-        #[expect(deprecated, reason = "the other provider takes minutes to build")]
-        let tls = TlsConfig::builder()
-            .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()));
-        let tls = match &settings.ca {
-            None => tls,
-            Some(file) => tls.root_certs(RootCerts::new_with_certs(&certificates(file)?)),
-        };
+        // Requests to this machine bypass any proxy.
+        let proxy = if is_here { None } else { Proxy::try_from_env() };
+        let uses_proxy = proxy.as_ref().is_some_and(|proxy| !proxy.is_no_proxy(&uri));
+        let roots = settings.ca.as_deref().map(certificates).transpose()?;
+        let tls = TlsConfig::builder().unversioned_rustls_crypto_provider(crypto());
+        let tls = roots.iter().fold(tls, |tls, roots| tls.root_certs(RootCerts::new_with_certs(roots)));
         let config = Agent::config_builder()
-            // Requests to this machine bypass any proxy.
-            .proxy(if is_here { None } else { Proxy::try_from_env() })
+            .proxy(proxy)
             .http_status_as_error(false)
             .max_redirects(0)
             .max_idle_connections(MAX_IDLE_CONNECTIONS)
@@ -141,9 +138,9 @@ impl Http {
             .timeout_connect(Some(CONNECT_TIMEOUT))
             .timeout_per_read(Some(settings.timeout))
             .timeout_per_write(Some(settings.timeout))
-            .user_agent(concat!("disruptor-client/", env!("CARGO_PKG_VERSION")))
+            .user_agent(USER_AGENT)
             .tls_config(tls.build());
-        Ok(Self { agent: config.build().new_agent(), settings, leader: Mutex::default() })
+        Ok(Self { agent: config.build().new_agent(), settings, roots, uses_proxy, leader: Mutex::default() })
     }
 
     /// Sends a request once.
@@ -201,26 +198,22 @@ impl Http {
         if let Some(token) = &self.settings.token {
             request = request.header("authorization", format!("Bearer {token}"));
         }
-        let wrong = |error: ureq::http::Error| Error::Settings {
-            text: format!("the request can't be sent: {error}"),
-            help: "a token or an id contains non-ASCII characters or line breaks",
-        };
         let retries = self.settings.timeout.saturating_add(call.extra_time);
         let sent = if let Some(body) = streamed {
-            let request = request.body(SendBody::from_reader(body)).map_err(wrong)?;
+            let request = request.body(SendBody::from_reader(body)).map_err(unsendable)?;
             self.agent.run(self.agent.configure_request(request).timeout_per_read(Some(retries)).build())
         } else if call.method == "GET" || call.method == "DELETE" {
-            let request = request.body(()).map_err(wrong)?;
+            let request = request.body(()).map_err(unsendable)?;
             self.agent.run(self.agent.configure_request(request).timeout_per_read(Some(retries)).build())
         } else {
-            let request = request.body(call.body).map_err(wrong)?;
+            let request = request.body(call.body).map_err(unsendable)?;
             self.agent.run(self.agent.configure_request(request).timeout_per_read(Some(retries)).build())
         };
         sent.map_err(|error| self.unreachable(&error))
     }
 
     /// Returns the URL to which a response redirects.
-    fn redirected(&self, from: &str, response: &HttpResponse) -> Result<String, Error> {
+    pub(crate) fn redirected<B>(&self, from: &str, response: &Response<B>) -> Result<String, Error> {
         let to = response.headers().get(LOCATION).and_then(|to| to.to_str().ok()).unwrap_or_default();
         let (scheme, rest) = from.split_once("://").unwrap_or(("http", from));
         let to = match to {
@@ -244,7 +237,7 @@ impl Http {
     }
 
     /// Extracts the error from a response.
-    pub(crate) fn refusal(&self, response: &HttpResponse, text: &str) -> Error {
+    pub(crate) fn refusal<B>(&self, response: &Response<B>, text: &str) -> Error {
         let status = response.status();
         let retry = response.headers().get(RETRY_AFTER).and_then(|after| after.to_str().ok()?.parse().ok());
         let sent = serde_json::from_str(text).ok().filter(|refusal: &Refusal| refusal.status > 0);
@@ -277,13 +270,16 @@ impl Http {
         Error::Answer { url: self.settings.url.clone(), reason }
     }
 
+    /// Returns the reason for a timeout.
+    pub(crate) fn silence(&self) -> String {
+        format!("no response within {} seconds", self.settings.timeout.as_secs_f64())
+    }
+
     fn unreachable(&self, error: &ureq::Error) -> Error {
         let reason = match error {
             ureq::Error::Io(error) => error.to_string(),
             ureq::Error::HostNotFound => "the host name can't be resolved".to_owned(),
-            ureq::Error::Timeout(_) => {
-                format!("no response within {} seconds", self.settings.timeout.as_secs_f64())
-            }
+            ureq::Error::Timeout(_) => self.silence(),
             other => other.to_string(),
         };
         let was_sent = match error {
@@ -310,6 +306,34 @@ impl Http {
 impl fmt::Debug for Http {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Http").field("url", &self.settings.url).finish_non_exhaustive()
+    }
+}
+
+/// Adds the default scheme to a server's URL, and checks the result.
+fn complete_url(url: &mut String) -> Result<Uri, Error> {
+    let base = url.trim_end_matches('/');
+    *url = if base.contains("://") { base.to_owned() } else { format!("http://{base}") };
+    let is_usable = |uri: &Uri| matches!(uri.scheme_str(), Some("http" | "https")) && uri.host().is_some();
+    url.parse().ok().filter(is_usable).ok_or_else(|| Error::Settings {
+        text: format!("`{url}` isn't the address of a server"),
+        help: "write it like `http://127.0.0.1:8080`",
+    })
+}
+
+/// Returns the host without the brackets of an IPv6 address.
+pub(crate) fn host_of(uri: &Uri) -> &str {
+    uri.host().unwrap_or_default().trim_matches(['[', ']'])
+}
+
+pub(crate) fn crypto() -> Arc<CryptoProvider> {
+    #[expect(deprecated, reason = "the other provider takes minutes to build")]
+    Arc::new(rustls::crypto::ring::default_provider())
+}
+
+pub(crate) fn unsendable(error: impl fmt::Display) -> Error {
+    Error::Settings {
+        text: format!("the request can't be sent: {error}"),
+        help: "a token or an id contains non-ASCII characters or line breaks",
     }
 }
 

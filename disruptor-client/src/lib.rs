@@ -37,8 +37,9 @@
 //! - **No gap**: [`Read::follow`] resumes at the next sequence after a restart of the server.
 //! - **No endless wait**: see [`Builder::timeout`] and [`Builder::retry_for`].
 //!
-//! A [`Client`] is cheap to clone, and its clones share connections. All methods block; in an async program,
-//! call them through `tokio::task::spawn_blocking` or its equivalent.
+//! A [`Client`] is cheap to clone, and its clones share connections. A [`Service`] can have many calls in
+//! flight, and tasks on any executor can await them. All other methods block; in an async program, call them
+//! through `tokio::task::spawn_blocking` or its equivalent.
 
 #![forbid(unsafe_code)]
 
@@ -46,11 +47,13 @@ pub mod backup;
 mod builder;
 mod client;
 mod cluster;
+mod connection;
 mod dead;
 mod definition;
 mod error;
 mod group;
 mod http;
+mod key;
 mod monitor;
 mod pipeline;
 mod publish;
@@ -60,6 +63,7 @@ mod service;
 
 pub use builder::Builder;
 pub use client::Client;
+pub use connection::Pending;
 pub use dead::DeadLetters;
 pub use definition::{Definition, Stage};
 pub use disruptor_api as api;

@@ -2,10 +2,7 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::hash::{BuildHasher, Hasher, RandomState};
 use std::io::Write;
-use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use disruptor_api::{Published, build};
@@ -16,7 +13,8 @@ use serde::Serialize;
 
 use crate::client::Client;
 use crate::error::Error;
-use crate::http::{Call, ESCAPED, Settings};
+use crate::http::{Call, ESCAPED};
+use crate::key::new_key;
 use crate::pipeline::Pipeline;
 use crate::retry::Retries;
 
@@ -332,17 +330,6 @@ impl Message<'_> {
     fn new_key(&self) -> Option<String> {
         new_key(&self.pipeline.client.http.settings)
     }
-}
-
-pub(crate) fn new_key(settings: &Settings) -> Option<String> {
-    /// Differs between processes: the standard library seeds it from the OS's random number generator.
-    static PROCESS: OnceLock<u64> = OnceLock::new();
-    static REQUESTS: AtomicU64 = AtomicU64::new(0);
-    (settings.makes_keys && !settings.retry_for.is_zero()).then(|| {
-        let process = PROCESS.get_or_init(|| RandomState::new().build_hasher().finish());
-        // Relaxed: only the number itself matters.
-        format!("{process:x}-{:x}", REQUESTS.fetch_add(1, Ordering::Relaxed))
-    })
 }
 
 fn gzip(bytes: &[u8]) -> std::io::Result<Vec<u8>> {

@@ -84,8 +84,11 @@ impl Retries {
 
     /// Waits for the next delay of the backoff, within these bounds.
     pub(crate) fn sleep(&mut self, min: Duration, max: Duration) {
-        let delay = self.backoff.get_or_insert_with(|| BACKOFF.build()).next().unwrap_or_default();
-        thread::sleep(delay.max(min).min(max));
+        thread::sleep(self.next_delay().max(min).min(max));
+    }
+
+    pub(crate) fn next_delay(&mut self) -> Duration {
+        self.backoff.get_or_insert_with(|| BACKOFF.build()).next().unwrap_or_default()
     }
 
     /// Resets the retry period, because the server was reached.

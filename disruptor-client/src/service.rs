@@ -1,18 +1,20 @@
 //! Calling, querying and operating a service.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use disruptor_api::{AtSequence, Reply, ServiceStatus, Upgrade, build};
+use disruptor_api::{AtSequence, Reply, ServiceStatus, Ticket, Upgrade, build};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::client::Client;
+use crate::connection::{Connection, Pending, QueryOptions, Turn, call_request, query_request};
 use crate::error::Error;
-use crate::http::Call;
+use crate::key::{makes_keys, new_key};
 use crate::pipeline::Pipeline;
-use crate::publish::new_key;
 
-/// A handle to a service on a server.
+/// A handle to a service on a server. All handles that a [`Client`] and its clones have for one service share
+/// one connection, which carries the calls of any number of threads and tasks.
 ///
 /// ```no_run
 /// use serde_json::{Value, json};
@@ -27,6 +29,7 @@ use crate::publish::new_key;
 #[derive(Clone, Debug)]
 pub struct Service {
     log: Pipeline,
+    connection: Arc<Connection>,
 }
 
 /// Sets the options of one call or query, and sends it.
@@ -35,23 +38,65 @@ pub struct Service {
 pub struct ServiceRequest<'a> {
     service: &'a Service,
     id: Option<String>,
-    timeout: Option<Duration>,
-    after: Option<i64>,
+    options: QueryOptions,
 }
 
 impl Client {
     /// Returns a handle to the service with this name, without checking that it exists.
     #[must_use]
     pub fn service(&self, name: impl Into<String>) -> Service {
-        Service { log: self.pipeline(name) }
+        let log = self.pipeline(name);
+        Service { connection: self.connections.get(&self.http, &log.name), log }
     }
 }
 
 impl Service {
-    /// Sends an input to the service, and returns the reply once the input is durable. The call carries an
-    /// idempotency key, so the client retries it safely.
+    /// Sends an input to the service, and returns the reply once the input is durable. The client retries
+    /// the call safely: the service applies it once.
     pub fn call<R: DeserializeOwned>(&self, input: &(impl Serialize + ?Sized)) -> Result<Reply<R>, Error> {
         self.request().call(input)
+    }
+
+    /// Starts a call without waiting for its reply. The calls of one thread are applied in order. This blocks
+    /// only while the connection has as many calls in flight as the server allows.
+    ///
+    /// ```no_run
+    /// let counter = disruptor_client::Client::new("127.0.0.1:8080")?.service("counter");
+    /// let pending: Vec<_> = (0..100).map(|amount| counter.send::<i64>(&amount)).collect::<Result<_, _>>()?;
+    /// for total in pending {
+    ///     println!("{}", total.wait()?.reply);
+    /// }
+    /// # Ok::<(), disruptor_client::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns [`Error::Data`] if the input can't be serialized. The [`Pending`] reports all other errors.
+    pub fn send<R: DeserializeOwned>(&self, input: &(impl Serialize + ?Sized)) -> Result<Pending<R>, Error> {
+        self.connection.send(input, None)
+    }
+
+    /// Like [`call`](Self::call), for a task on any executor.
+    pub async fn call_async<R: DeserializeOwned>(
+        &self,
+        input: &(impl Serialize + ?Sized),
+    ) -> Result<Reply<R>, Error> {
+        self.connection.send_async(input, None).await?.await
+    }
+
+    /// Starts a query without waiting for its reply: see [`ServiceRequest::send_query`].
+    pub fn send_query<R: DeserializeOwned>(
+        &self,
+        query: &(impl Serialize + ?Sized),
+    ) -> Result<Pending<R>, Error> {
+        self.request().send_query(query)
+    }
+
+    /// Like [`send_query`](Self::send_query), for a task on any executor.
+    pub async fn query_async<R: DeserializeOwned>(
+        &self,
+        query: &(impl Serialize + ?Sized),
+    ) -> Result<Reply<R>, Error> {
+        self.request().query_async(query).await
     }
 
     /// Reads the service's state without writing to its log.
@@ -59,9 +104,18 @@ impl Service {
         self.request().query(query)
     }
 
+    /// Like [`query`](Self::query), for the query with this name. Pass `&()` if it has no parameters.
+    pub fn named_query<R: DeserializeOwned>(
+        &self,
+        name: &str,
+        query: &(impl Serialize + ?Sized),
+    ) -> Result<Reply<R>, Error> {
+        self.request().named(name).query(query)
+    }
+
     /// Returns a builder for a call or query with options, such as an id or a timeout.
     pub fn request(&self) -> ServiceRequest<'_> {
-        ServiceRequest { service: self, id: None, timeout: None, after: None }
+        ServiceRequest { service: self, id: None, options: QueryOptions::default() }
     }
 
     /// Returns the pipeline that holds the service's log.
@@ -74,6 +128,12 @@ impl Service {
     #[must_use]
     pub fn outputs(&self) -> Pipeline {
         self.log.client.pipeline(format!("{}-outputs", self.log.name))
+    }
+
+    /// Like [`Pipeline::ticket`], for a browser that connects to this service. Its holder can query the service,
+    /// and can call it if this client's token can.
+    pub fn ticket(&self, ttl: Duration) -> Result<Ticket, Error> {
+        self.log.create_ticket(ttl, true)
     }
 
     /// Returns the state of the service on this server.
@@ -126,17 +186,34 @@ impl ServiceRequest<'_> {
 
     /// Sets how long the server waits for the reply in each attempt, up to 300 seconds.
     pub fn timeout(self, timeout: Duration) -> Self {
-        Self { timeout: Some(timeout), ..self }
+        Self { options: QueryOptions { timeout: Some(timeout), ..self.options }, ..self }
     }
 
     /// Makes a query wait until the state includes the call with this sequence. Use this option to read your
     /// own writes from a standby.
     pub fn after(self, sequence: i64) -> Self {
-        Self { after: Some(sequence), ..self }
+        Self { options: QueryOptions { after: Some(sequence), ..self.options }, ..self }
+    }
+
+    /// Makes a query see every call that was answered before, whichever server answers it. This costs a round
+    /// trip from the leader to a majority.
+    pub fn linearizable(self) -> Self {
+        Self { options: QueryOptions { is_linearizable: true, ..self.options }, ..self }
+    }
+
+    /// Chooses one of the service's named queries.
+    pub fn named(self, name: impl Into<String>) -> Self {
+        Self { options: QueryOptions { name: Some(name.into()), ..self.options }, ..self }
     }
 
     /// Sends the call, as [`Service::call`] does.
     pub fn call<R: DeserializeOwned>(&self, input: &(impl Serialize + ?Sized)) -> Result<Reply<R>, Error> {
+        let Service { log, connection } = self.service;
+        let is_plain = self.id.is_none() && self.options.timeout.is_none();
+        if is_plain && makes_keys(&log.client.http.settings) && connection.wait_for_turn() == Turn::Connection
+        {
+            return connection.send(input, None)?.wait();
+        }
         self.call_bytes("application/json", &serde_json::to_vec(input).map_err(Error::data)?)
     }
 
@@ -144,11 +221,7 @@ impl ServiceRequest<'_> {
     pub fn call_bytes<R: DeserializeOwned>(&self, media: &str, input: &[u8]) -> Result<Reply<R>, Error> {
         let log = &self.service.log;
         let id = self.id.clone().or_else(|| new_key(&log.client.http.settings));
-        let mut call =
-            self.with_timeout(log.call("POST /api/v1/disruptor/{pipeline}/call")).body(media, input);
-        call.headers.extend(id.as_deref().map(|id| ("idempotency-key", id)));
-        call.is_idempotent = id.is_some();
-        log.client.http.json(&call)
+        log.client.http.json(&call_request(&log.name, id.as_deref(), self.options.timeout).body(media, input))
     }
 
     /// Sends the query, as [`Service::query`] does.
@@ -159,14 +232,26 @@ impl ServiceRequest<'_> {
     /// Like [`query`](Self::query), but sends a query that is already JSON.
     pub fn query_bytes<R: DeserializeOwned>(&self, query: &[u8]) -> Result<Reply<R>, Error> {
         let log = &self.service.log;
-        let call = self.with_timeout(log.call("POST /api/v1/disruptor/{pipeline}/query"));
-        let call = call.query(&[("after", self.after.map(|sequence| sequence.to_string()))]);
-        log.client.http.json(&call.body("application/json", query).idempotent())
+        log.client.http.json(&query_request(&log.name, &self.options, query))
     }
 
-    fn with_timeout<'a>(&self, call: Call<'a>) -> Call<'a> {
-        let mut call = call.query(&[("timeout", self.timeout.map(|it| it.as_secs_f64().to_string()))]);
-        call.extra_time = self.timeout.unwrap_or_default();
-        call
+    /// Starts the query without waiting for its reply. It travels with the calls, so the leader answers it. It
+    /// sees every call that was answered before, and may overtake calls that are still in flight.
+    ///
+    /// # Errors
+    /// Fails like [`Service::send`].
+    pub fn send_query<R: DeserializeOwned>(
+        &self,
+        query: &(impl Serialize + ?Sized),
+    ) -> Result<Pending<R>, Error> {
+        self.service.connection.send(query, Some(&self.options))
+    }
+
+    /// Like [`send_query`](Self::send_query), for a task on any executor.
+    pub async fn query_async<R: DeserializeOwned>(
+        &self,
+        query: &(impl Serialize + ?Sized),
+    ) -> Result<Reply<R>, Error> {
+        self.service.connection.send_async(query, Some(&self.options)).await?.await
     }
 }

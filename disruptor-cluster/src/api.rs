@@ -7,11 +7,12 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::{Cluster, Error};
+use crate::Error;
+use crate::nats::Nats;
 
 const ENABLE: &str = "start nats-server with `--jetstream`, and give the account `jetstream: enabled`";
 
-impl Cluster {
+impl Nats {
     /// Sends a request. The inner error is JetStream's error response, so that callers can handle the errors
     /// they expect.
     pub(crate) async fn call_api<T: DeserializeOwned>(

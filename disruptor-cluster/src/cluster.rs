@@ -1,65 +1,45 @@
-//! A node's connection to the NATS servers.
+//! A node's part in a cluster, on Raft or on NATS.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
 
-use async_nats::connection::State;
-use async_nats::jetstream::context::ContextBuilder;
-use async_nats::jetstream::{self};
-use async_nats::{Client, ConnectError, ConnectErrorKind, ConnectOptions, Event, ServerAddr, ServerError};
-use disruptor_engine::supervise::Backoff;
-use tokio::runtime::{Handle, Runtime};
-use tokio::sync::watch;
+use disruptor_engine::{Options, Sequence};
 
 use crate::blocking::outside_runtime;
-use crate::listing::List;
-use crate::presence::Presence;
+use crate::listing::{List, Listing, Slot};
+use crate::nats::Nats;
+use crate::raft::{Embedded, Key, RaftSettings, Recovered};
+use crate::replication::{Consistency, Host, Replication};
 use crate::{Access, Error, Settings};
 
-/// The timeout for JetStream requests.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The maximum delay between attempts to connect.
-const MAX_RECONNECT_DELAY: Duration = Duration::from_millis(500);
-
-/// The initial and maximum delay between checks of whether the nearest server is back.
-const NEAREST_SERVER_BACKOFF: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(300));
-
-/// How often a disconnected node probes the servers to find the cause.
-const DIAGNOSIS_INTERVAL: Duration = Duration::from_secs(1);
-
-/// A node's connection to the NATS servers, which replicated streams share.
+/// A node's part in a cluster, which its replicated streams share.
 ///
 /// It has its own tokio runtime. Its methods block, and may be called on any thread, even inside another
 /// runtime.
 #[derive(Debug)]
-pub struct Cluster {
-    settings: Settings,
-    client: Client,
-    context: jetstream::Context,
-    disconnects: Disconnects,
-    link: Arc<Mutex<Link>>,
-    pub(crate) presence: Presence,
-    /// The list of pipelines as it was last read.
-    pub(crate) last_list: Mutex<Option<List>>,
-    /// Dropped last, because the connection uses it.
-    runtime: Option<Runtime>,
-}
+pub struct Cluster(Backend);
 
-/// The state of the connection, for diagnostics.
-#[derive(Debug, Default)]
-struct Link {
-    /// The name of the server at the first URL in the settings.
-    nearest: Option<String>,
-    /// Why there is no connection, with a hint if the cause is permanent.
-    fault: Option<(String, Option<&'static str>)>,
-    /// The last permission violation that NATS reported. A request that violates permissions gets no
-    /// response.
-    denial: Option<(String, Instant)>,
+#[derive(Debug)]
+enum Backend {
+    Raft(Box<Embedded>),
+    Nats(Arc<Nats>),
 }
 
 impl Cluster {
-    /// Connects to the NATS servers. If none responds, this keeps retrying in the background.
+    /// Starts a node that replicates by Raft. It connects to its peers in the background, so the nodes may
+    /// start in any order.
+    ///
+    /// # Errors
+    /// Returns [`Error::Setting`] for an invalid setting, and [`Error::Unavailable`] if the node's address or
+    /// directory can't be used.
+    pub fn start(settings: RaftSettings) -> Result<Arc<Self>, Error> {
+        outside_runtime(|| Embedded::start(settings))
+            .map(|raft| Arc::new(Self(Backend::Raft(Box::new(raft)))))
+    }
+
+    /// Connects to NATS servers, to replicate through them. If none responds, this keeps retrying in the
+    /// background.
     ///
     /// # Errors
     /// Returns [`Error::Setting`] for an invalid setting, [`Error::Nats`] for an invalid URL, and
@@ -73,232 +53,212 @@ impl Cluster {
     /// # Errors
     /// As [`connect`](Self::connect), and [`Error::Refused`] if a file can't be used.
     pub fn connect_with(settings: Settings, access: &Access) -> Result<Arc<Self>, Error> {
-        outside_runtime(|| Self::start(settings, access))
+        outside_runtime(|| Nats::start(settings, access)).map(|nats| Arc::new(Self(Backend::Nats(nats))))
     }
 
-    fn start(settings: Settings, access: &Access) -> Result<Arc<Self>, Error> {
-        settings.check()?;
-        let (servers, login) = access.options(&settings.servers)?;
-        let login = login.name(&settings.node).connection_timeout(REQUEST_TIMEOUT);
-        let link = Arc::<Mutex<Link>>::default();
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(1)
-            .thread_name("cluster")
-            .enable_all()
-            .build()
-            .map_err(Error::Thread)?;
-        let (disconnects, watched) = watch::channel(0);
-        let told = Arc::clone(&link);
-        let options = login
-            .clone()
-            .retry_on_initial_connect()
-            // Prefer the first server: it is usually local, so losing another machine doesn't break the
-            // connection.
-            .retain_servers_order()
-            .request_timeout(Some(REQUEST_TIMEOUT))
-            .event_callback(move |event| {
-                match event {
-                    Event::Disconnected => disconnects.send_modify(|count| *count += 1),
-                    Event::ServerError(ServerError::Other(text)) if text.starts_with("Permissions") => {
-                        lock(&told).denial = Some((text, Instant::now()));
-                    }
-                    _ => {}
-                }
-                std::future::ready(())
-            })
-            // Two unanswered pings close the connection to a dead server.
-            .ping_interval(Duration::from_secs(1))
-            // The first two attempts have no delay. If the local NATS server fails, a leader therefore
-            // connects to another server before the standbys conclude that the leader's process has exited.
-            .reconnect_delay_callback(|attempts| {
-                let delayed = attempts.saturating_sub(2).min(100) as u32;
-                (Duration::from_millis(20) * delayed).min(MAX_RECONNECT_DELAY)
-            });
-        let client = runtime
-            .block_on(options.connect(servers.clone()))
-            .map_err(|error| Error::nats("connect to the NATS servers", error))?;
-        let context = runtime.block_on(async {
-            ContextBuilder::new().timeout(REQUEST_TIMEOUT).ack_timeout(REQUEST_TIMEOUT).build(client.clone())
-        });
-        if let Some(first) = servers.first() {
-            runtime.spawn(stay_near(client.clone(), login.clone(), first.clone(), Arc::clone(&link)));
-        }
-        runtime.spawn(diagnose(client.clone(), login, servers, Arc::clone(&link)));
-        let (disconnects, last_list) = (Disconnects(watched), Mutex::default());
-        let (presence, runtime) = (Presence::start(&client, runtime.handle(), &settings), Some(runtime));
-        Ok(Arc::new(Self { settings, client, context, disconnects, link, presence, last_list, runtime }))
+    /// Whether this node replicates by Raft, and not through NATS.
+    #[must_use]
+    pub fn is_raft(&self) -> bool {
+        matches!(self.0, Backend::Raft(_))
     }
 
-    /// Waits briefly for a connection, if there is none. `action` completes "cannot …" in the error.
-    ///
-    /// # Errors
-    /// Returns [`Error::Refused`] if the login or a certificate is the cause, and otherwise [`Error::Nats`].
-    pub fn wait_for_connection(&self, action: &'static str) -> Result<(), Error> {
-        self.block_on(async || self.connected(action).await)
+    fn nats(&self) -> Option<&Nats> {
+        if let Backend::Nats(nats) = &self.0 { Some(nats) } else { None }
     }
 
-    /// Waits until the client is connected. Call this before sending a request. While disconnected, the
-    /// client would queue the request, which could then take effect long after it has timed out.
-    pub(crate) async fn connected(&self, action: &'static str) -> Result<(), Error> {
-        let deadline = Instant::now() + REQUEST_TIMEOUT;
-        while self.client.connection_state() != State::Connected {
-            if Instant::now() >= deadline {
-                return Err(match lock(&self.link).fault.clone() {
-                    Some((reason, Some(remedy))) => Error::Refused { action, reason, remedy },
-                    Some((reason, None)) => Error::nats(action, reason),
-                    None => Error::nats(action, "no NATS server answers"),
-                });
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-        Ok(())
-    }
-
-    /// Returns the error for a request that got no response.
-    pub(crate) fn unanswered(&self, action: &'static str, error: impl std::fmt::Display) -> Error {
-        match lock(&self.link).denial.clone().filter(|(_, time)| time.elapsed() < 2 * REQUEST_TIMEOUT) {
-            Some((reason, _)) => {
-                let remedy = "let the NATS user publish and subscribe to `disruptor.>`, `$JS.>`, `$KV.>` \
-                              and `_INBOX.>`";
-                Error::Refused { action, reason, remedy }
-            }
-            None => Error::nats(action, error),
-        }
+    fn raft(&self, action: &'static str) -> Result<&Embedded, Error> {
+        let Backend::Raft(raft) = &self.0 else {
+            let remedy = "move the cluster to Raft with `disruptor cluster migrate`";
+            return Err(Error::Refused { action, reason: "the cluster runs on NATS".to_owned(), remedy });
+        };
+        Ok(raft)
     }
 
     /// Returns the settings of this node.
     #[must_use]
     pub fn settings(&self) -> &Settings {
-        &self.settings
+        match &self.0 {
+            Backend::Raft(raft) => raft.settings(),
+            Backend::Nats(nats) => nats.settings(),
+        }
     }
 
-    /// Returns the number of NATS replicas for each stream. Send a request before calling this, because the
-    /// client only knows whether the server is clustered after the server has responded.
-    pub(crate) fn replicas(&self) -> usize {
-        let is_cluster = self.client.server_info().cluster.is_some();
-        self.settings.replicas.unwrap_or(if is_cluster { 3 } else { 1 })
+    /// Waits briefly until the list of pipelines can be reached. `action` completes "cannot …" in the error.
+    ///
+    /// # Errors
+    /// Returns [`Error::Unavailable`] if too few nodes respond. On NATS, returns [`Error::Refused`] if the
+    /// login or a certificate is the cause, and otherwise [`Error::Nats`].
+    pub fn wait_for_connection(&self, action: &'static str) -> Result<(), Error> {
+        match &self.0 {
+            Backend::Raft(raft) => raft.refresh_list(action),
+            Backend::Nats(nats) => nats.wait_for_connection(action),
+        }
     }
 
-    /// Returns the name of the first (local) server in the settings, if it has ever responded. The current
-    /// connection may go to another server.
-    pub(crate) fn nearest_server(&self) -> Option<String> {
-        lock(&self.link).nearest.clone()
+    /// Reads the whole list of pipelines, or only the slot of one name.
+    ///
+    /// # Errors
+    /// Fails like [`wait_for_connection`](Self::wait_for_connection), or with [`Error::NoRoom`].
+    pub fn list(&self, only: Option<&str>) -> Result<List, Error> {
+        match &self.0 {
+            Backend::Raft(raft) => raft.list(only),
+            Backend::Nats(nats) => nats.list(only),
+        }
     }
 
-    pub(crate) fn client(&self) -> &Client {
-        &self.client
+    /// Assigns a name to this pipeline. Returns false, and does nothing, if the slot has changed since it was
+    /// read.
+    ///
+    /// # Errors
+    /// As [`list`](Self::list). After an error, the listing may still have been stored.
+    pub fn put_listing(&self, name: &str, listing: &Listing, slot: &Slot) -> Result<bool, Error> {
+        match &self.0 {
+            Backend::Raft(raft) => raft.put_listing(name, listing, slot),
+            Backend::Nats(nats) => nats.put_listing(name, listing, slot),
+        }
     }
 
-    pub(crate) fn disconnects(&self) -> &Disconnects {
-        &self.disconnects
+    /// Deletes the pipeline with this id on all nodes. A pipeline with the same name but another id is kept.
+    ///
+    /// # Errors
+    /// As [`list`](Self::list). Repeating the call completes the deletion.
+    pub fn put_tombstone(&self, name: &str, id: u64) -> Result<(), Error> {
+        match &self.0 {
+            Backend::Raft(raft) => raft.put_tombstone(name, id),
+            Backend::Nats(nats) => nats.put_tombstone(name, id),
+        }
     }
 
-    pub(crate) fn context(&self) -> &jetstream::Context {
-        &self.context
+    /// Waits up to `limit` for any node to change the declared pipelines. Returns whether they changed.
+    pub fn wait_for_declarations(&self, limit: Duration) -> bool {
+        match &self.0 {
+            Backend::Raft(raft) => raft.wait_for_list(limit),
+            Backend::Nats(nats) => nats.wait_for_declarations(limit),
+        }
     }
 
-    /// Runs a future on the connection's runtime, and waits for it.
-    pub(crate) fn block_on<T: Send>(&self, call: impl AsyncFnOnce() -> T + Send) -> T {
-        outside_runtime(|| self.runtime().block_on(call()))
+    /// On NATS, creates the log of a pipeline that is about to be declared. This checks early whether NATS has
+    /// room for the log.
+    ///
+    /// # Errors
+    /// Returns [`Error::NoRoom`] if NATS has no room, and otherwise as [`list`](Self::list).
+    pub fn create_log(&self, pipeline: &str, id: u64) -> Result<(), Error> {
+        self.nats().map_or(Ok(()), |nats| nats.create_log(pipeline, id))
     }
 
-    pub(crate) fn runtime(&self) -> &Handle {
-        self.runtime.as_ref().expect("it ends with this value").handle()
+    /// On NATS, removes the log of a pipeline, if there is one.
+    ///
+    /// # Errors
+    /// As [`list`](Self::list).
+    pub fn remove_log(&self, pipeline: &str, id: u64) -> Result<(), Error> {
+        self.nats().map_or(Ok(()), |nats| nats.remove_log(pipeline, id))
     }
-}
 
-/// Signals when the connection to a NATS server is lost.
-#[derive(Clone, Debug)]
-pub(crate) struct Disconnects(watch::Receiver<u64>);
+    /// Returns warnings about the peers, or about the streams in NATS. There, it first corrects the replica
+    /// count and size limit of the list and of these pipelines' logs.
+    pub fn check_streams(&self, pipelines: &[(String, u64)]) -> Vec<String> {
+        match &self.0 {
+            Backend::Raft(raft) => raft.warnings(),
+            Backend::Nats(nats) => nats.check_streams(pipelines),
+        }
+    }
 
-impl Disconnects {
-    /// Waits until the current connection is lost. Requests in flight then get no response.
-    pub(crate) fn next(&self) -> impl Future<Output = ()> + Send + 'static {
-        let mut count = self.0.clone();
-        count.mark_unchanged();
-        async move {
-            if count.changed().await.is_err() {
-                std::future::pending().await
+    /// Responds to the [requests](Self::request) of other nodes, until the cluster is dropped. `respond` may
+    /// block, and several calls may run at once. Every peer can send a request, and so can anyone who may
+    /// publish to the cluster's subjects in NATS.
+    ///
+    /// # Errors
+    /// Returns [`Error::Nats`] if the connection is closed for good.
+    pub fn serve(&self, respond: impl Fn(&[u8]) -> Vec<u8> + Send + Sync + 'static) -> Result<(), Error> {
+        match &self.0 {
+            Backend::Raft(raft) => {
+                raft.serve(Arc::new(respond));
+                Ok(())
             }
+            Backend::Nats(nats) => nats.serve(respond),
         }
+    }
+
+    /// Sends a request to the node with this name, and waits for its response. Returns `None` if no such node
+    /// [serves](Self::serve) requests.
+    ///
+    /// # Errors
+    /// Returns [`Error::Unavailable`] or [`Error::Nats`] on timeout, or if NATS refuses a request that exceeds
+    /// [`max_request_bytes`](Self::max_request_bytes). The node may still have received the request.
+    pub fn request(&self, node: &str, request: Vec<u8>, timeout: Duration) -> Result<Option<Vec<u8>>, Error> {
+        match &self.0 {
+            Backend::Raft(raft) => raft.request(node, request, timeout),
+            Backend::Nats(nats) => nats.request(node, request, timeout),
+        }
+    }
+
+    /// Whether this node has no connection to the node with this name. On NATS, that is never known.
+    #[must_use]
+    pub fn has_lost(&self, node: &str) -> bool {
+        matches!(&self.0, Backend::Raft(raft) if !raft.is_connected(node))
+    }
+
+    /// Returns the size that a request or a response should not exceed.
+    #[must_use]
+    pub fn max_request_bytes(&self) -> usize {
+        self.nats().map_or(1 << 20, Nats::max_request_bytes)
+    }
+
+    /// Asks a stream's leader how many events are committed, and has a majority confirm that it still leads.
+    /// A read that waits for these events is linearizable. The future needs no particular executor.
+    ///
+    /// # Errors
+    /// Returns [`Error::Unavailable`] if no leader is confirmed within 2 s, and [`Error::Refused`] on NATS.
+    pub fn read_index(
+        &self,
+        name: &str,
+        id: u64,
+    ) -> impl Future<Output = Result<Sequence, Error>> + Send + use<> {
+        let reading = self.raft("read linearizably").map(|raft| raft.read_index(Key::new(name, id)));
+        async move { reading?.await }
+    }
+
+    /// After a majority of the nodes is lost for good, continues each stream that has no leader from the best
+    /// replica that responds. **Events that only the lost nodes had are dropped.** This covers the list of
+    /// pipelines, and the streams that this node replicates.
+    ///
+    /// # Errors
+    /// Returns [`Error::Unavailable`] if a chosen node doesn't respond, and [`Error::Refused`] on NATS.
+    pub fn recover(&self) -> Result<Vec<Recovered>, Error> {
+        self.raft("recover the cluster")?.recover()
+    }
+
+    /// Gives up this node's vote on the list of pipelines, for good. Call this after each stream has been
+    /// [left](Replication::leave). Returns false on timeout.
+    #[must_use]
+    pub fn leave(&self, limit: Duration) -> bool {
+        if let Backend::Raft(raft) = &self.0 { raft.leave(limit) } else { true }
     }
 }
 
-/// Identifies the server at the first URL, and reconnects to it after an outage. That server is preferred
-/// because it shares this node's machine.
-async fn stay_near(client: Client, login: ConnectOptions, address: ServerAddr, link: Arc<Mutex<Link>>) {
-    let mut backoff = Backoff::new(2 * NEAREST_SERVER_BACKOFF.0, NEAREST_SERVER_BACKOFF.1);
-    let mut pause = NEAREST_SERVER_BACKOFF.0;
-    loop {
-        let known = lock(&link).nearest.clone();
-        let present = client.server_info().server_name;
-        if known.as_ref() == Some(&present) {
-            backoff.reset();
-            pause = NEAREST_SERVER_BACKOFF.0;
-        } else if let Ok(first) = login.clone().connect(address.clone()).await {
-            let name = first.server_info().server_name;
-            lock(&link).nearest = Some(name.clone());
-            if name != present
-                && client.connection_state() == State::Connected
-                // A server that has just started isn't ready immediately.
-                && jetstream::new(first).query_account().await.is_ok()
-                && client.force_reconnect().await.is_ok()
-            {
-                // Back off before the next check. If the first URL is a load balancer, it may lead to a
-                // different server each time, and the node would otherwise reconnect constantly.
-                pause = backoff.next_delay();
+impl Replication {
+    /// Replicates the named stream into this directory. This node becomes the leader if no other node is.
+    /// `id` distinguishes the stream from an earlier stream with the same name; a replica of the earlier
+    /// stream is [moved aside](crate::replication::move_aside). A stream that wasn't replicated before keeps
+    /// its events if no other node has any.
+    ///
+    /// # Errors
+    /// Returns [`Error::Thread`] if the OS can't start a thread. All other problems are reported in the
+    /// [status](Self::status), while the node retries.
+    pub fn start(
+        cluster: &Arc<Cluster>,
+        (name, id): (&str, u64),
+        directory: &Path,
+        options: Options,
+        consistency: Consistency,
+        host: impl Host,
+    ) -> Result<Self, Error> {
+        let started = match &cluster.0 {
+            Backend::Raft(raft) => raft.replicate(Key::new(name, id), directory, options, Box::new(host)),
+            Backend::Nats(nats) => {
+                Self::on_nats(nats, (name, id), directory, options, consistency, Box::new(host))?
             }
-        }
-        tokio::time::sleep(pause).await;
-    }
-}
-
-/// Finds out why there is no connection. The client retries in the background, but reports almost nothing.
-async fn diagnose(client: Client, login: ConnectOptions, servers: Vec<ServerAddr>, link: Arc<Mutex<Link>>) {
-    loop {
-        tokio::time::sleep(DIAGNOSIS_INTERVAL).await;
-        let mut faults = Vec::new();
-        if client.connection_state() != State::Connected {
-            let attempts = servers.iter().map(|address| async {
-                let error = login.clone().connect(address.clone()).await.err()?;
-                Some((format!("{}: {error}", address.as_url_str()), hint(&error)))
-            });
-            faults.extend(futures_util::future::join_all(attempts).await.into_iter().flatten());
-        }
-        // Prefer to report a server that rejected us over a server that is down, because the rejection is
-        // more informative.
-        lock(&link).fault = faults.into_iter().min_by_key(|(_, remedy)| remedy.is_none());
-    }
-}
-
-/// Returns a hint if this error is permanent.
-fn hint(error: &ConnectError) -> Option<&'static str> {
-    match error.kind() {
-        ConnectErrorKind::AuthorizationViolation | ConnectErrorKind::Authentication => Some(
-            "provide a valid NATS login: in the address (`nats://user:password@host`), or with \
-             `nats_token_file`, `nats_credentials_file` or `nats_nkey_file` in `server.cluster`",
-        ),
-        // A failed handshake is reported as an I/O error.
-        kind if kind == ConnectErrorKind::Tls || error.to_string().to_lowercase().contains("certificate") => {
-            Some(
-                "check `nats_ca_file` in `server.cluster`, and `nats_certificate_file` and `nats_key_file` \
-                 if NATS verifies its clients",
-            )
-        }
-        _ => None,
-    }
-}
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        // The last handle may be dropped on one of the runtime's own threads, which must not block on the
-        // runtime's shutdown.
-        if let Some(runtime) = self.runtime.take() {
-            runtime.shutdown_background();
-        }
+        };
+        Ok(started.keeping(Arc::<Cluster>::clone(cluster)))
     }
 }

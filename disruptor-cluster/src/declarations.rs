@@ -1,9 +1,7 @@
 //! Declaring, changing and deleting cluster-wide pipelines.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
-use futures_util::StreamExt;
 use serde::{Deserialize, Serialize};
 
 use crate::{Cluster, Content, Error, Listing, Slot};
@@ -21,7 +19,7 @@ impl Cluster {
     /// Declares a pipeline for all nodes. Returns the declaration in effect, which may be an earlier one.
     ///
     /// # Errors
-    /// Returns [`Error::Nats`] if JetStream doesn't respond.
+    /// Fails like [`list`](Self::list).
     pub fn declare(&self, name: &str, definition: &str) -> Result<Declaration, Error> {
         loop {
             let slot = self.slot_of(name)?;
@@ -38,12 +36,14 @@ impl Cluster {
     /// Replaces the definition of a declared pipeline.
     ///
     /// # Errors
-    /// Returns [`Error::Nats`] if JetStream doesn't respond, or there is no such pipeline.
+    /// Fails like [`list`](Self::list), or if there is no such pipeline.
     pub fn declare_again(&self, name: &str, definition: &str) -> Result<Declaration, Error> {
         loop {
             let slot = self.slot_of(name)?;
-            let known =
-                slot.listing().ok_or_else(|| Error::nats("change the pipeline", "it isn't declared"))?;
+            let known = slot.listing().ok_or_else(|| Error::Unavailable {
+                action: "change the pipeline",
+                reason: "it isn't declared".to_owned(),
+            })?;
             let new = known.changed_to(definition);
             if self.put_listing(name, &new, &slot)? {
                 return Ok((&new).into());
@@ -54,7 +54,7 @@ impl Cluster {
     /// Deletes a pipeline on all nodes, with its log. Returns false if there is none.
     ///
     /// # Errors
-    /// Returns [`Error::Nats`] if JetStream doesn't respond.
+    /// Fails like [`list`](Self::list).
     pub fn withdraw(&self, name: &str) -> Result<bool, Error> {
         let slot = self.slot_of(name)?;
         slot.listing().map_or(Ok(false), |known| self.put_tombstone(name, known.id).map(|()| true))
@@ -63,7 +63,7 @@ impl Cluster {
     /// Returns all declared pipelines.
     ///
     /// # Errors
-    /// Returns [`Error::Nats`] if JetStream doesn't respond.
+    /// Fails like [`list`](Self::list).
     pub fn declarations(&self) -> Result<BTreeMap<String, Declaration>, Error> {
         let declared = |(name, slot): (String, Slot)| Some((name, slot.listing()?.into()));
         Ok(self.list(None)?.slots.into_iter().filter_map(declared).collect())
@@ -73,29 +73,9 @@ impl Cluster {
     /// deletion.
     ///
     /// # Errors
-    /// Returns [`Error::Nats`] if JetStream doesn't respond.
+    /// Fails like [`list`](Self::list).
     pub fn is_withdrawn(&self, name: &str) -> Result<bool, Error> {
         Ok(matches!(self.slot_of(name)?.content, Content::Deleted(_)))
-    }
-
-    /// Waits up to `limit` for any node to change the declared pipelines. Returns whether they changed.
-    pub fn wait_for_declarations(&self, limit: Duration) -> bool {
-        self.block_on(async || {
-            let Ok(mut changes) = self.client().subscribe(self.changes()).await else {
-                tokio::time::sleep(limit).await;
-                return false;
-            };
-            tokio::time::timeout(limit, changes.next()).await.is_ok()
-        })
-    }
-
-    fn changes(&self) -> String {
-        format!("disruptor.{}.declared", self.settings().cluster)
-    }
-
-    pub(crate) async fn announce(&self) {
-        // The other nodes also poll, so a lost notification is harmless.
-        let _ = self.client().publish(self.changes(), Default::default()).await;
     }
 
     fn slot_of(&self, name: &str) -> Result<Slot, Error> {

@@ -26,6 +26,14 @@ pub enum Error {
         /// What to change.
         remedy: &'static str,
     },
+    /// A node that replicates by Raft can't do this now.
+    #[error("cannot {action}: {reason}")]
+    Unavailable {
+        /// What the node tried to do.
+        action: &'static str,
+        /// What is wrong, and what to do.
+        reason: String,
+    },
     /// JetStream or the account has no room for another stream.
     #[error(
         "cannot {action}: NATS is out of storage ({reason}). It reserves `keep` bytes for each pipeline, \
@@ -65,7 +73,7 @@ pub enum Error {
     /// The log in NATS doesn't continue this replica's history.
     #[error(
         "the log in NATS was lost, rolled back or forked; the servers will rebuild it from their replicas. \
-         See docs/operating/replication.md, \"When all NATS data is lost\""
+         See docs/operating/nats.md, \"When all NATS data is lost\""
     )]
     Log,
     /// Too few replicas are responding, so events can't be acknowledged or the replica with the longest

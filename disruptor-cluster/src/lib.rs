@@ -1,8 +1,8 @@
 //! Event streams on more than one machine.
 //!
 //! [`membership`] discovers the other nodes by gossip, detects failures, and tracks which node runs which
-//! pipelines. [`replication`] replicates a stream to other nodes through NATS JetStream. One of those nodes
-//! takes over if the leader fails.
+//! pipelines. [`replication`] replicates a stream to other nodes, by Raft or through NATS JetStream. One of
+//! those nodes takes over if the leader fails.
 
 mod access;
 mod api;
@@ -12,9 +12,12 @@ mod declarations;
 mod error;
 mod list;
 mod listing;
+mod lock;
 pub mod membership;
+mod nats;
 mod presence;
 mod provision;
+mod raft;
 pub mod replication;
 mod requests;
 mod settings;
@@ -26,6 +29,7 @@ pub use cluster::Cluster;
 pub use declarations::Declaration;
 pub use error::Error;
 pub use listing::{Content, List, Listing, Slot};
+pub use raft::{RaftSettings, Recovered};
 #[cfg(feature = "_fuzzing")]
 #[doc(hidden)]
 pub use replication::record::check::check_record;

@@ -17,24 +17,20 @@ use async_nats::jetstream::{self, ErrorCode};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde_json::{Value, json};
 
+use crate::Error;
 use crate::api::explain;
-use crate::cluster::lock;
 use crate::listing::{Content, List, Listing, OPERATION, Slot};
+use crate::lock::lock;
+use crate::nats::Nats;
 use crate::provision::{PARALLEL_REQUESTS, list_name, list_subject};
-use crate::{Cluster, Error};
 
 /// The key prefix of tombstones.
 const TOMBSTONE: &str = "deleted/";
 
 const READ: &str = "read the list of pipelines";
 
-impl Cluster {
-    /// Reads the whole list, or only the slot of one name. Creates the list if it doesn't exist.
-    ///
-    /// # Errors
-    /// Returns [`Error::Nats`] if JetStream doesn't respond, and [`Error::Refused`] or [`Error::NoRoom`] if
-    /// it rejects the request.
-    pub fn list(&self, only: Option<&str>) -> Result<List, Error> {
+impl Nats {
+    pub(crate) fn list(&self, only: Option<&str>) -> Result<List, Error> {
         self.block_on(async || {
             let stream = list_name(self.settings());
             let Some(Info { created, state, .. }) = self.stream_info(READ, &stream).await? else {
@@ -72,24 +68,14 @@ impl Cluster {
         })
     }
 
-    /// Assigns a name to this pipeline. Returns false, and does nothing, if the slot has changed since it was
-    /// read.
-    ///
-    /// # Errors
-    /// As [`list`](Self::list). If JetStream doesn't respond, the listing may still have been stored.
-    pub fn put_listing(&self, name: &str, listing: &Listing, slot: &Slot) -> Result<bool, Error> {
+    pub(crate) fn put_listing(&self, name: &str, listing: &Listing, slot: &Slot) -> Result<bool, Error> {
         let payload = serde_json::to_vec(listing).expect("it has only texts as keys");
         let message = PublishMessage::build().payload(payload.into());
         let message = message.expected_last_subject_sequence(slot.revision);
         self.block_on(async || self.write("declare the pipeline", name, message).await)
     }
 
-    /// Deletes the pipeline with this id, and its log, on all nodes. A pipeline with the same name but
-    /// another id is kept.
-    ///
-    /// # Errors
-    /// As [`list`](Self::list). Repeating the call completes the deletion.
-    pub fn put_tombstone(&self, name: &str, id: u64) -> Result<(), Error> {
+    pub(crate) fn put_tombstone(&self, name: &str, id: u64) -> Result<(), Error> {
         const ACTION: &str = "delete the pipeline";
         let marker = || PublishMessage::build().header(OPERATION, "DEL");
         self.block_on(async || {

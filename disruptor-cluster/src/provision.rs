@@ -10,7 +10,8 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use crate::api::explain;
-use crate::{Cluster, Error, Settings};
+use crate::nats::Nats;
+use crate::{Error, Settings};
 
 /// The list's size limit, for accounts that require one: enough for thousands of definitions.
 const LIST_BYTES: i64 = 8 << 20;
@@ -21,7 +22,7 @@ const SILENCE_NANOS: u64 = 10_000_000_000;
 /// The maximum number of concurrent requests when many streams or keys are read.
 pub(crate) const PARALLEL_REQUESTS: usize = 16;
 
-impl Cluster {
+impl Nats {
     /// Opens a pipeline's log. Creates the log if it is missing, unless the pipeline list shows that the
     /// pipeline was deleted or replaced.
     pub(crate) async fn provision_log(&self, pipeline: &str, id: u64) -> Result<Stream, Error> {
@@ -61,12 +62,7 @@ impl Cluster {
         self.context().get_stream(name).await.map_err(|error| self.unanswered(ACTION, error))
     }
 
-    /// Creates the log of a pipeline that is about to be declared. This checks early whether NATS has room
-    /// for the log.
-    ///
-    /// # Errors
-    /// Returns [`Error::NoRoom`] if NATS has no room, and otherwise as [`list`](Self::list).
-    pub fn create_log(&self, pipeline: &str, id: u64) -> Result<(), Error> {
+    pub(crate) fn create_log(&self, pipeline: &str, id: u64) -> Result<(), Error> {
         self.block_on(async || {
             let name = log_name(self.settings(), pipeline, id);
             match self.stream_info::<IgnoredAny>("create the log", &name).await? {
@@ -76,17 +72,11 @@ impl Cluster {
         })
     }
 
-    /// Removes the log of a pipeline, if there is one.
-    ///
-    /// # Errors
-    /// As [`list`](Self::list).
-    pub fn remove_log(&self, pipeline: &str, id: u64) -> Result<(), Error> {
+    pub(crate) fn remove_log(&self, pipeline: &str, id: u64) -> Result<(), Error> {
         self.block_on(async || self.delete_log(pipeline, id).await)
     }
 
-    /// Corrects the replica count and size limit of the list and of these pipelines' logs. Returns a warning
-    /// for each problem that remains.
-    pub fn check_streams(&self, pipelines: &[(String, u64)]) -> Vec<String> {
+    pub(crate) fn check_streams(&self, pipelines: &[(String, u64)]) -> Vec<String> {
         let settings = self.settings();
         let list = ("the list of pipelines".to_owned(), list_name(settings), 0);
         let logs = pipelines.iter().map(|(name, id)| {

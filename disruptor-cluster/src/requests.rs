@@ -6,16 +6,14 @@ use std::time::Duration;
 use async_nats::{Request, RequestErrorKind};
 use futures_util::StreamExt;
 
-use crate::{Cluster, Error};
+use crate::Error;
+use crate::nats::Nats;
 
-impl Cluster {
-    /// Responds to the [requests](Self::request) of other nodes, until the cluster is dropped. `respond` may
-    /// block, and several calls may run at once. Anyone who may publish to the cluster's subjects in NATS can
-    /// send a request.
-    ///
-    /// # Errors
-    /// Returns [`Error::Nats`] if the connection is closed for good.
-    pub fn serve(&self, respond: impl Fn(&[u8]) -> Vec<u8> + Send + Sync + 'static) -> Result<(), Error> {
+impl Nats {
+    pub(crate) fn serve(
+        &self,
+        respond: impl Fn(&[u8]) -> Vec<u8> + Send + Sync + 'static,
+    ) -> Result<(), Error> {
         let (client, respond) = (self.client().clone(), Arc::new(respond));
         let subject = self.request_subject(&self.settings().node);
         let subscribed = self.block_on(async || client.subscribe(subject).await);
@@ -36,13 +34,12 @@ impl Cluster {
         Ok(())
     }
 
-    /// Sends a request to the node with this name, and waits for its response. Returns `None` if no such node
-    /// [serves](Self::serve) requests.
-    ///
-    /// # Errors
-    /// Returns [`Error::Nats`] on timeout, or if the request exceeds
-    /// [`max_request_bytes`](Self::max_request_bytes). The node may still have received the request.
-    pub fn request(&self, node: &str, request: Vec<u8>, timeout: Duration) -> Result<Option<Vec<u8>>, Error> {
+    pub(crate) fn request(
+        &self,
+        node: &str,
+        request: Vec<u8>,
+        timeout: Duration,
+    ) -> Result<Option<Vec<u8>>, Error> {
         let request = Request::new().payload(request.into()).timeout(None);
         // Add our own timeout, because the NATS client's timeout doesn't cover the time spent waiting for
         // space in its send queue.
@@ -57,9 +54,7 @@ impl Cluster {
         }
     }
 
-    /// Returns the size of the largest request or response that the NATS servers carry.
-    #[must_use]
-    pub fn max_request_bytes(&self) -> usize {
+    pub(crate) fn max_request_bytes(&self) -> usize {
         self.client().max_payload()
     }
 

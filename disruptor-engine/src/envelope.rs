@@ -137,15 +137,19 @@ impl<'a> Message<'a> {
     }
 
     /// Appends the envelope and the payload. `now` is the default timestamp, in the stored format.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn encode(&self, now: u64, into: &mut Vec<u8>) -> Result<(), PublishError> {
         let time = self.time.map_or(now, nanos);
-        if let Self { key: None, id: None, kind: None, version: None, correlation: None, .. } = self
+        if let Self { key: None, id: None, kind: None, version, correlation: None, .. } = self
             && let Self { causation: None, attributes: None, due: None, .. } = self
         {
-            let mut head = [VERSION, if self.is_json { JSON } else { 0 }, 0, 0, 0, 0, 0, 0, 0, 0];
+            let flags = if self.is_json { JSON } else { 0 } | version.map_or(0, |_| EVENT_VERSION);
+            let mut head = [VERSION, flags, 0, 0, 0, 0, 0, 0, 0, 0];
             head[2..].copy_from_slice(&time.to_le_bytes());
             into.extend_from_slice(&head);
+            if let Some(version) = version {
+                into.extend_from_slice(&version.to_le_bytes());
+            }
             into.extend_from_slice(self.payload);
             return Ok(());
         }
@@ -230,6 +234,7 @@ impl<'a> Event<'a> {
     pub fn decode(sequence: Sequence, stored: &'a [u8]) -> Option<Self> {
         let payload = match stored.split_at_checked(PLAIN_BYTES)? {
             ([VERSION, 0 | JSON, ..], payload) => payload,
+            ([VERSION, EVENT_VERSION, ..], rest) => rest.get(size_of::<u32>()..)?,
             _ => Fields(stored).message()?.payload,
         };
         Some(Self { sequence, stored, payload, is_json: stored[1] & JSON != 0 })
@@ -259,32 +264,39 @@ impl<'a> Event<'a> {
     /// Returns the time at which the event happened. The default is the time at which it was published.
     #[must_use]
     pub fn time(&self) -> SystemTime {
-        self.message().time.unwrap_or(UNIX_EPOCH)
+        time(self.time_nanos().to_le_bytes())
     }
 
-    /// Returns the [time](Self::time) in nanoseconds since 1970. This is faster than `time`.
+    /// Returns the [time](Self::time) in nanoseconds since 1970.
     #[must_use]
     #[inline]
     pub fn time_nanos(&self) -> u64 {
         self.stored[2..].first_chunk().map_or(0, |time| u64::from_le_bytes(*time))
     }
 
+    /// Parses the envelope only if it has the field with this flag.
+    #[inline(always)]
+    fn message_with(&self, flag: u8) -> Option<Message<'a>> {
+        (self.stored[1] & flag != 0).then(|| self.message())
+    }
+
     /// Returns the [key](Message::key), such as an account.
     #[must_use]
+    #[inline]
     pub fn key(&self) -> Option<&'a str> {
-        self.message().key
+        self.message_with(KEY)?.key
     }
 
     /// Returns the [id](Message::id), which makes publishing idempotent.
     #[must_use]
     pub fn id(&self) -> Option<&'a str> {
-        self.message().id
+        self.message_with(ID)?.id
     }
 
     /// Returns the kind of the event.
     #[must_use]
     pub fn kind(&self) -> Option<&'a str> {
-        self.message().kind
+        self.message_with(KIND)?.kind
     }
 
     /// Whether the event has a kind. This is faster than [`kind`](Self::kind).
@@ -296,25 +308,34 @@ impl<'a> Event<'a> {
     /// Returns the version of the payload's format.
     #[must_use]
     pub fn version(&self) -> Option<u32> {
-        self.message().version
+        self.message_with(EVENT_VERSION)?.version
+    }
+
+    /// Returns the version, if the event has no other field. This is faster than [`version`](Self::version).
+    #[doc(hidden)]
+    #[must_use]
+    #[inline]
+    pub fn only_version(&self) -> Option<u32> {
+        let version = self.stored[PLAIN_BYTES..].first_chunk().filter(|_| self.stored[1] == EVENT_VERSION)?;
+        Some(u32::from_le_bytes(*version))
     }
 
     /// Returns the correlation id, such as the id of a request.
     #[must_use]
     pub fn correlation(&self) -> Option<&'a str> {
-        self.message().correlation
+        self.message_with(CORRELATION)?.correlation
     }
 
     /// Returns the event that caused this one.
     #[must_use]
     pub fn causation(&self) -> Option<&'a str> {
-        self.message().causation
+        self.message_with(CAUSATION)?.causation
     }
 
     /// Returns the names and values of the [attributes](Message::attributes), in the order in which they were
     /// added.
     pub fn attributes(&self) -> impl Iterator<Item = (&'a str, &'a str)> + use<'a> {
-        let encoded = if self.stored[1] & CORRELATION == 0 { None } else { self.message().attributes };
+        let encoded = self.message_with(CORRELATION).and_then(|message| message.attributes);
         encoded.into_iter().flat_map(attributes::pairs)
     }
 
@@ -349,6 +370,12 @@ impl<'a> Event<'a> {
     pub(crate) fn time_of(stored: &[u8]) -> Option<u64> {
         let time = stored.get(2..)?.first_chunk().filter(|_| !Self::is_timer(stored))?;
         Some(u64::from_le_bytes(*time))
+    }
+
+    /// Changes the time of a stored event.
+    #[inline]
+    pub(crate) fn set_time(stored: &mut [u8], nanos: u64) {
+        stored[2..PLAIN_BYTES].copy_from_slice(&nanos.to_le_bytes());
     }
 
     /// Whether a stored event is a timer, whose event is published later.

@@ -40,6 +40,7 @@ mod history;
 mod idempotency;
 mod idle;
 mod index;
+mod latency;
 mod lock;
 pub mod memory;
 mod options;
@@ -73,5 +74,7 @@ pub use options::Options;
 pub use reader::Reader;
 pub use registry::{ConsumerInfo, HOLD_PREFIX, Outcome};
 pub use stream::{Condition, Position, Publisher, Receipt, Stream};
+#[doc(hidden)]
+pub use stream::{Cork, corked};
 pub use supervise::{AgentState, Latency, ProcessUsage, Status as AgentStatus, ThreadUsage};
 pub use wait::WaitStrategy;

@@ -27,6 +27,9 @@ pub struct Options {
     pub(crate) order: Option<String>,
     pub(crate) commit_after: Option<String>,
     pub(crate) is_standby: bool,
+    pub(crate) has_write_ahead: bool,
+    pub(crate) released: Sequence,
+    pub(crate) leave_free: u64,
     pub(crate) position_interval: Duration,
     pub(crate) wait: WaitStrategy,
     pub(crate) idle: Option<IdlePolicy>,
@@ -49,6 +52,9 @@ impl Default for Options {
             order: None,
             commit_after: None,
             is_standby: false,
+            has_write_ahead: false,
+            released: 0,
+            leave_free: Self::LEAVE_FREE_BYTES,
             position_interval: Duration::from_secs(1),
             wait: WaitStrategy::default(),
             idle: None,
@@ -58,6 +64,9 @@ impl Default for Options {
 }
 
 impl Options {
+    /// The default of [`leave_free`](Self::leave_free).
+    pub const LEAVE_FREE_BYTES: u64 = 16 << 20;
+
     /// Returns the defaults: a ring of 8,192 slots, events of at most 1 MiB, and all events kept.
     pub fn new() -> Self {
         Self::default()
@@ -69,10 +78,29 @@ impl Options {
         Self { ring: slots, ..self }
     }
 
+    /// Makes the stream stop writing events while this many bytes of its disk are still free, or a 32nd of a
+    /// smaller disk. Retention can free space only if consumers can go on storing their progress.
+    pub fn leave_free(self, bytes: u64) -> Self {
+        Self { leave_free: bytes, ..self }
+    }
+
+    /// Tells a [standby](Self::standby) that its leader has removed the events below this sequence. Groups,
+    /// and consumers without a saved state, then no longer keep retention from removing them here. Use this
+    /// if the standby's disk is too full to replicate the progress of those consumers.
+    pub fn release_before(self, sequence: Sequence) -> Self {
+        Self { released: sequence, ..self }
+    }
+
     /// Sets the maximum size of an event with its envelope, in bytes. It is capped to what fits into a
     /// segment.
     pub fn max_event(self, bytes: usize) -> Self {
         Self { max_event: bytes, ..self }
+    }
+
+    /// Returns the value of [`max_event`](Self::max_event).
+    #[must_use]
+    pub fn max_event_bytes(&self) -> usize {
+        self.max_event
     }
 
     /// Caps the maximum size of an event at this number of bytes.
@@ -141,6 +169,13 @@ impl Options {
         Self { is_standby: true, ..self }
     }
 
+    /// Opens the stream as a [standby](Self::standby) whose events a log outside it makes durable and commits,
+    /// through a [`WriteAhead`](crate::replica::WriteAhead). The position of the named consumer shows the
+    /// commit. The journal gets the events later, so a [`Reader`](crate::Reader) sees them later, too.
+    pub fn write_ahead(self, consumer: impl Into<String>) -> Self {
+        Self { has_write_ahead: true, ..self.standby().commit_after(consumer) }
+    }
+
     /// Sets how often the positions of named consumers are stored. The default is every second. After a
     /// crash, the events since a consumer's last stored position are redelivered.
     pub fn position_interval(self, interval: Duration) -> Self {
@@ -158,8 +193,8 @@ impl Options {
     /// it is read.
     ///
     /// Waking takes a few milliseconds, during which [`try_publish`](crate::Publisher::try_publish) returns
-    /// [`Full`](crate::PublishError::Full). This option has no effect on a [standby](Self::standby), with
-    /// [`commit_after`](Self::commit_after), or with a [wait strategy](Self::wait) that doesn't block.
+    /// [`Full`](crate::PublishError::Full). This option has no effect with a [wait strategy](Self::wait)
+    /// that doesn't block. A replica goes idle only if it has a [write-ahead log](Self::write_ahead).
     pub fn idle(self, policy: IdlePolicy) -> Self {
         Self { idle: Some(policy), ..self }
     }
@@ -177,6 +212,7 @@ impl Options {
     /// Returns the idle policy, if it applies to this stream.
     pub(crate) fn idle_policy(&self) -> Option<&IdlePolicy> {
         let blocks = matches!(self.wait, WaitStrategy::Blocking | WaitStrategy::LiteBlocking);
-        self.idle.as_ref().filter(|_| blocks && !self.is_standby && self.commit_after.is_none())
+        let is_local = !self.is_standby && self.commit_after.is_none();
+        self.idle.as_ref().filter(|_| blocks && (is_local || self.has_write_ahead))
     }
 }

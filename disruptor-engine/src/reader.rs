@@ -55,6 +55,15 @@ impl Reader {
         crate::registry::read_note(directory.as_ref(), name)
     }
 
+    /// Returns the stored [positions](crate::Stream::position) whose names begin with `prefix`, for the
+    /// stream in this directory.
+    ///
+    /// # Errors
+    /// Returns [`Error::Io`] if the positions can't be read.
+    pub fn positions(directory: impl AsRef<Path>, prefix: &str) -> Result<Vec<(String, Sequence)>, Error> {
+        crate::registry::read_positions(directory.as_ref(), prefix)
+    }
+
     /// Waits up to `limit` for the next event. Returns `None` on a timeout.
     ///
     /// # Errors

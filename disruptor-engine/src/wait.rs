@@ -1,7 +1,10 @@
 //! Wait strategies that a configuration can name.
 
+#[cfg(feature = "config")]
 use disruptor_runtime::dynamic::{Builder, Publication};
-use disruptor_runtime::wait::{Blocking, BusySpin, LiteBlocking, PhasedBackoff, Sleeping, Yielding};
+#[cfg(feature = "config")]
+use disruptor_runtime::wait::{Blocking, LiteBlocking};
+use disruptor_runtime::wait::{BusySpin, Idle, PhasedBackoff, Sleeping, Wait, Yielding};
 
 /// How a thread waits while it has nothing to do. `docs/library/waits.md` compares them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -28,7 +31,21 @@ pub enum WaitStrategy {
 }
 
 impl WaitStrategy {
+    /// Waits after this many polls that found nothing: see [`Wait::idle`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn idle(self, polls: u32) -> Idle {
+        match self {
+            Self::Blocking | Self::LiteBlocking => Idle::Park(None),
+            Self::PhasedBackoff => <PhasedBackoff>::default().idle(polls),
+            Self::Sleeping => Sleeping::default().idle(polls),
+            Self::Yielding => Yielding::default().idle(polls),
+            Self::BusySpin => BusySpin.idle(polls),
+        }
+    }
+
     /// Sets how the stages and producers of a pipeline wait.
+    #[cfg(feature = "config")]
     pub(crate) fn apply<E, P>(self, builder: &mut Builder<E, P>)
     where
         E: Send + Sync + 'static,

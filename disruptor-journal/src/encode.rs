@@ -6,7 +6,7 @@ mod postcard;
 use std::io;
 
 use disruptor_runtime::BoxError;
-use zerocopy::{FromBytes, Immutable, IntoBytes};
+use zerocopy::{Immutable, IntoBytes};
 
 #[cfg(feature = "postcard")]
 pub use self::postcard::{check_postcard, from_postcard, with_checked_postcard, with_postcard};
@@ -114,6 +114,21 @@ pub trait Decode {
     fn decode(&mut self, bytes: &[u8]) -> Result<(), BoxError>;
 }
 
+/// A value that can be decoded without an existing value to overwrite. Both types in a `Result` need this
+/// trait. So does a service's input or reply if it has no initial value.
+pub trait FromBytes: Sized {
+    /// Creates a value from the bytes that its [`Encode`] has written.
+    ///
+    /// # Errors
+    /// If the bytes are not a valid value.
+    fn decode_new(bytes: &[u8]) -> Result<Self, BoxError>;
+}
+
+fn decode_over<T: Decode>(mut value: T, bytes: &[u8]) -> Result<T, BoxError> {
+    value.decode(bytes)?;
+    Ok(value)
+}
+
 impl Encode for [u8] {
     #[inline(always)]
     fn encode(&self, into: &mut Encoder<'_>) -> Result<(), BoxError> {
@@ -138,6 +153,12 @@ impl<const N: usize> Decode for [u8; N] {
     }
 }
 
+impl<const N: usize> FromBytes for [u8; N] {
+    fn decode_new(bytes: &[u8]) -> Result<Self, BoxError> {
+        decode_over([0; N], bytes)
+    }
+}
+
 impl Encode for Vec<u8> {
     #[inline(always)]
     fn encode(&self, into: &mut Encoder<'_>) -> Result<(), BoxError> {
@@ -150,6 +171,12 @@ impl Decode for Vec<u8> {
         self.clear();
         self.extend_from_slice(bytes);
         Ok(())
+    }
+}
+
+impl FromBytes for Vec<u8> {
+    fn decode_new(bytes: &[u8]) -> Result<Self, BoxError> {
+        Ok(bytes.to_vec())
     }
 }
 
@@ -172,6 +199,60 @@ impl Decode for String {
         self.clear();
         self.push_str(str::from_utf8(bytes)?);
         Ok(())
+    }
+}
+
+impl FromBytes for String {
+    fn decode_new(bytes: &[u8]) -> Result<Self, BoxError> {
+        decode_over(Self::new(), bytes)
+    }
+}
+
+/// No bytes.
+impl Encode for () {
+    fn encode(&self, _: &mut Encoder<'_>) -> Result<(), BoxError> {
+        Ok(())
+    }
+}
+
+impl Decode for () {
+    fn decode(&mut self, bytes: &[u8]) -> Result<(), BoxError> {
+        [0_u8; 0].decode(bytes)
+    }
+}
+
+impl FromBytes for () {
+    fn decode_new(bytes: &[u8]) -> Result<Self, BoxError> {
+        ().decode(bytes)
+    }
+}
+
+/// The byte `+` for `Ok` or `-` for `Err`, followed by the value.
+impl<T: Encode, E: Encode> Encode for Result<T, E> {
+    #[inline]
+    fn encode(&self, into: &mut Encoder<'_>) -> Result<(), BoxError> {
+        into.put(if self.is_ok() { b"+" } else { b"-" });
+        match self {
+            Ok(value) => value.encode(into),
+            Err(error) => error.encode(into),
+        }
+    }
+}
+
+impl<T: FromBytes, E: FromBytes> Decode for Result<T, E> {
+    fn decode(&mut self, bytes: &[u8]) -> Result<(), BoxError> {
+        *self = Self::decode_new(bytes)?;
+        Ok(())
+    }
+}
+
+impl<T: FromBytes, E: FromBytes> FromBytes for Result<T, E> {
+    fn decode_new(bytes: &[u8]) -> Result<Self, BoxError> {
+        match bytes {
+            [b'+', value @ ..] => T::decode_new(value).map(Ok),
+            [b'-', error @ ..] => E::decode_new(error).map(Err),
+            _ => Err("a `Result` must begin with `+` or `-`".into()),
+        }
     }
 }
 
@@ -203,6 +284,13 @@ macro_rules! numbers {
                 Ok(())
             }
         }
+
+        /// Little-endian.
+        impl FromBytes for $number {
+            fn decode_new(bytes: &[u8]) -> Result<Self, BoxError> {
+                decode_over(Self::default(), bytes)
+            }
+        }
     )*};
 }
 
@@ -226,7 +314,7 @@ pub fn plain<T: IntoBytes + Immutable + ?Sized>(value: &T, into: &mut Encoder<'_
 /// # Errors
 /// If the length is wrong or the bytes are not a valid value.
 #[inline(always)]
-pub fn from_plain<T: FromBytes>(value: &mut T, bytes: &[u8]) -> Result<(), BoxError> {
+pub fn from_plain<T: zerocopy::FromBytes>(value: &mut T, bytes: &[u8]) -> Result<(), BoxError> {
     *value = T::read_from_bytes(bytes)
         .map_err(|_| format!("{} bytes, where {} are expected", bytes.len(), size_of::<T>()))?;
     Ok(())
@@ -252,6 +340,22 @@ mod tests {
         number.decode(&encoded(&0x0403_0201_u32)).expect("four bytes");
         assert_eq!((number, encoded(&number)), (0x0403_0201, vec![1, 2, 3, 4]));
         assert_eq!(number.decode(b"123").expect_err("three").to_string(), "3 bytes, where 4 are expected");
+    }
+
+    #[test]
+    fn a_result_is_a_sign_and_its_value() {
+        type Nested = Result<Result<(), u16>, String>;
+        let mut reused: Nested = Ok(Err(9));
+        for (value, bytes) in
+            [(Ok(Ok(())), &b"++"[..]), (Err("no".to_owned()), b"-no"), (Ok(Err(0x0201)), b"+-\x01\x02")]
+        {
+            assert_eq!(encoded::<Nested>(&value), bytes);
+            reused.decode(bytes).expect("a valid value");
+            assert_eq!(reused, value);
+        }
+        for invalid in [&b""[..], b"no", b"+", b"++x", b"+-1", b"-\xff"] {
+            assert!(Nested::decode_new(invalid).is_err(), "{invalid:?}");
+        }
     }
 
     #[test]

@@ -44,7 +44,7 @@ pub struct Journal {
     journal: u64,
     /// The first error. The journal rejects all operations after it.
     failed: Option<String>,
-    /// Whether the only failure is a panic in an encoder, which a new stage can continue after.
+    /// Whether the only failure is a panic, which a new stage can continue after.
     has_panicked: bool,
     closed: bool,
     torn: Option<Torn>,
@@ -263,6 +263,7 @@ impl Journal {
 
     /// Writes the batch.
     pub(crate) fn commit(&mut self) -> Result<(), Error> {
+        self.turn.thread = None;
         self.writer.commit().map_err(|error| self.fails(error))
     }
 
@@ -300,11 +301,22 @@ impl Journal {
         error
     }
 
-    /// Accepts events again after a panic in an encoder. Returns whether there was such a panic.
-    fn recover_from_panic(&mut self) -> bool {
+    /// A caller that catches the panic must not take the rest of the batch for stored, so the journal fails.
+    #[cold]
+    fn discard_after_panic(&mut self) {
+        self.writer.discard();
+        let taken_back = self.writer.take_back();
+        self.has_panicked = taken_back.is_ok();
+        self.failed = Some(match taken_back {
+            Ok(()) => "a panic has discarded the last batch; open the journal again".to_owned(),
+            Err(error) => error.to_string(),
+        });
+    }
+
+    /// Accepts events again after a panic.
+    fn recover_from_panic(&mut self) {
         let had_panicked = std::mem::take(&mut self.has_panicked);
         self.failed.take_if(|_| had_panicked);
-        had_panicked
     }
 
     /// Closes the journal: makes everything durable and marks the journal as closed. Events of an unfinished
@@ -337,21 +349,13 @@ impl Journal {
     }
 }
 
-/// Is dropped only if an encoder panics, and then removes the batch with its half-encoded event. A caller
-/// that catches the panic must not take the rest of the batch for stored, so the journal fails.
+/// Is dropped only if an encoder panics, and then removes the batch with its half-encoded event.
 struct PanicGuard<'a>(&'a mut Journal);
 
 impl Drop for PanicGuard<'_> {
     #[cold]
     fn drop(&mut self) {
-        let journal = &mut *self.0;
-        journal.writer.discard();
-        let taken_back = journal.writer.take_back();
-        journal.has_panicked = taken_back.is_ok();
-        journal.failed = Some(match taken_back {
-            Ok(()) => "an encoder panicked, and its batch was discarded; open the journal again".to_owned(),
-            Err(error) => error.to_string(),
-        });
+        self.0.discard_after_panic();
     }
 }
 
@@ -379,6 +383,9 @@ fn recover(options: Options, directory: &Path) -> Result<Recovered, Error> {
         // lack permission to sync it.
         let _ = sync_parent(directory.path());
         factory.journal = random();
+        if options.first_sequence > 0 {
+            Listing::of(directory)?.mark_expired(directory, options.first_sequence);
+        }
         let segment = begun.insert(factory.first(options.first_sequence)?);
         Survey::of_new(&segment.path, segment.id, options.first_sequence)?
     } else {

@@ -69,7 +69,7 @@ pub mod tools;
 mod writer;
 
 pub use disruptor_runtime::{BoxError, Sequence};
-pub use encode::{Decode, Encode, EncodeBuffer, Encoder, from_plain, plain};
+pub use encode::{Decode, Encode, EncodeBuffer, Encoder, FromBytes, from_plain, plain};
 #[cfg(feature = "postcard")]
 pub use encode::{check_postcard, from_postcard, with_checked_postcard, with_postcard};
 pub use error::{Damage, Error};

@@ -1,7 +1,9 @@
 //! The lock that keeps a second writer out of a journal.
 //!
 //! A writer locks both the file `lock` and the directory. The file is all that older releases and other hosts
-//! on NFS see. The directory's lock holds even if the file is removed or replaced.
+//! on NFS see. The directory's lock holds even if the file is removed or replaced. A suspended journal has
+//! only the file's descriptor, so the file gets a hidden second name, under which other writers still find
+//! its lock.
 
 use std::fs::{File, TryLockError};
 use std::os::unix::fs::MetadataExt;
@@ -11,7 +13,7 @@ use rustix::fs::OFlags;
 
 use crate::error::Error;
 use crate::format::names::LOCK;
-use crate::storage::Directory;
+use crate::storage::{Directory, Entry};
 
 /// Holds the lock until it is dropped, or until the process ends.
 #[derive(Debug)]
@@ -26,6 +28,11 @@ pub(crate) struct WriterLock {
 impl WriterLock {
     /// Locks the journal in this directory, or fails at once.
     pub(crate) fn take(directory: &Directory) -> Result<Self, Error> {
+        Self::take_after(directory, None)
+    }
+
+    /// Like [`take`](Self::take), for a writer that may still hold a lock file that was removed.
+    pub(crate) fn take_after(directory: &Directory, own: Option<&Self>) -> Result<Self, Error> {
         let path = directory.entry(LOCK);
         let file = path.open(OFlags::WRONLY | OFlags::CREATE).map_err(Error::io("lock", &path))?;
         // The file comes first, so that a refused writer never holds the directory of a suspended journal.
@@ -34,7 +41,22 @@ impl WriterLock {
             Err(TryLockError::WouldBlock) => return Err(locked(directory)),
             Err(TryLockError::Error(error)) => return Err(Error::io("lock", &path)(error)),
         };
+        let link = link_in(directory);
+        let linked = link.open(OFlags::WRONLY).ok();
+        let is_linked_to = |lock: &Self| linked.as_ref().is_some_and(|file| is_same(file, &lock.file));
+        let is_current = is_linked_to(&lock);
+        if let Some(former) = linked.as_ref().filter(|_| !is_current && !own.is_some_and(is_linked_to)) {
+            match former.try_lock() {
+                Err(TryLockError::WouldBlock) => return Err(locked(directory)),
+                _ => lock.unlock(former),
+            }
+        }
         lock.take_directory(directory)?;
+        if !is_current {
+            // Without hard links, a suspended journal still notices another writer before it writes again.
+            let _ = link.remove();
+            let _ = path.link(&link);
+        }
         Ok(lock)
     }
 
@@ -58,9 +80,7 @@ impl WriterLock {
     /// Whether the locked file is still the lock file of this directory. If it isn't, another writer may have
     /// locked the directory.
     pub(crate) fn is_in(&self, directory: &Directory) -> bool {
-        let identity = |file: &File| file.metadata().ok().map(|metadata| (metadata.dev(), metadata.ino()));
-        let found = directory.entry(LOCK).open(OFlags::RDONLY).ok().and_then(|file| identity(&file));
-        found.is_some() && found == identity(&self.file)
+        directory.entry(LOCK).open(OFlags::RDONLY).is_ok_and(|file| is_same(&file, &self.file))
     }
 
     fn unlock(&self, file: &File) {
@@ -70,6 +90,17 @@ impl WriterLock {
             let _ = file.unlock();
         }
     }
+}
+
+/// Returns the lock file's second name. It includes the directory's inode, so a copy made of hard links
+/// ignores the name that it shares with its original.
+fn link_in(directory: &Directory) -> Entry {
+    directory.entry(format!(".{LOCK}-{}", directory.file().metadata().map_or(0, |metadata| metadata.ino())))
+}
+
+fn is_same(first: &File, second: &File) -> bool {
+    let identity = |file: &File| file.metadata().ok().map(|metadata| (metadata.dev(), metadata.ino()));
+    identity(first).is_some_and(|own| identity(second) == Some(own))
 }
 
 fn locked(directory: &Directory) -> Error {

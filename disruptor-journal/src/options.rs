@@ -56,6 +56,7 @@ pub struct Options {
     pub(crate) piece: usize,
     pub(crate) starts_small: bool,
     pub(crate) leave_free: u64,
+    pub(crate) fills_disk_closely: bool,
 }
 
 impl Default for Options {
@@ -73,6 +74,7 @@ impl Default for Options {
             piece: 1 << 20,
             starts_small: false,
             leave_free: 0,
+            fills_disk_closely: false,
         }
     }
 }
@@ -121,6 +123,14 @@ impl Options {
     #[must_use]
     pub fn leave_free(mut self, bytes: u64) -> Self {
         self.leave_free = bytes;
+        self
+    }
+
+    /// Makes the journal allocate at most 1/256 of its disk at a time, instead of 4 MiB. It then gets close
+    /// to [`leave_free`](Self::leave_free) even on a small disk, at the cost of more syncs there.
+    #[must_use]
+    pub fn fill_disk_closely(mut self, is_on: bool) -> Self {
+        self.fills_disk_closely = is_on;
         self
     }
 

@@ -154,6 +154,7 @@ pub mod __private {
     };
     pub use crate::producer::{Claims, Overflow, Producer};
     pub use crate::publication::{Multi, Single};
+    pub use crate::stage::guests::{Guests, Host, HostWork};
     pub use crate::stage::launch::{Collect, Launch, collected, collected_beside};
     pub use crate::stage::{
         Apply, Bound, ByEvent, Copied, Elsewhere, EventKey, Events, GivenHandler, GivenHandlerMut, HandleMut,

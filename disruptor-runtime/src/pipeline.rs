@@ -18,6 +18,7 @@ use crate::publication::{Multi, Publication, Single};
 use crate::reports::Report;
 use crate::run_plan::RunPlan;
 use crate::running::Running;
+use crate::stage::guests::Host;
 use crate::stage::launch::{Collect, Launch, Start, Task};
 use crate::sync::{Arc, thread};
 use crate::type_tokens::Ring;
@@ -238,7 +239,33 @@ where
         E: 'static,
         P: 'static,
     {
-        let Prepared { producer, memory, tasks, collect, pollers, plan } = self.prepare()?;
+        self.spawn_all(None)
+    }
+
+    /// Like [`spawn`](Self::spawn), but one thread replaces some of the declared ones.
+    #[doc(hidden)]
+    pub fn spawn_hosted(
+        self,
+        host: Option<Host>,
+    ) -> Result<Started<S, RingMemory<E, P, N, COUNT>, W>, SpawnError>
+    where
+        S: StageSet<RingMemory<E, P, N, COUNT>, W, Pollers: NoPollers> + 'static,
+        E: 'static,
+        P: 'static,
+    {
+        self.spawn_all(host).map(|(producer, running, _)| (producer, running))
+    }
+
+    fn spawn_all(
+        self,
+        host: Option<Host>,
+    ) -> Result<WithPollers<S, RingMemory<E, P, N, COUNT>, W>, SpawnError>
+    where
+        S: 'static,
+        E: 'static,
+        P: 'static,
+    {
+        let Prepared { producer, memory, tasks, collect, pollers, plan } = self.prepare(host)?;
         let (threads, started) = spawn(&*memory, tasks, plan);
         let running = Running::new(memory, threads, collect);
         match started {
@@ -293,7 +320,7 @@ where
         self,
         feed: impl FnOnce(&mut ProducerOf<S, RingMemory<E, P, N, COUNT>, W>, S::Pollers) -> R,
     ) -> Result<(R, S::Handlers), RunError> {
-        let Prepared { producer, memory, tasks, collect, pollers, plan } = self.prepare()?;
+        let Prepared { producer, memory, tasks, collect, pollers, plan } = self.prepare(None)?;
         let fed = thread::scope(|scope| {
             // Closes the pipeline on every exit from the scope, so that the stages end even if `feed` has
             // leaked a clone of the producer.
@@ -315,7 +342,10 @@ where
         }
     }
 
-    fn prepare<'a>(self) -> Result<PreparedOf<'a, S, RingMemory<E, P, N, COUNT>, W>, SpawnError>
+    fn prepare<'a>(
+        self,
+        host: Option<Host>,
+    ) -> Result<PreparedOf<'a, S, RingMemory<E, P, N, COUNT>, W>, SpawnError>
     where
         S: 'a,
         E: 'a,
@@ -332,6 +362,7 @@ where
         let producer = unsafe { Producer::new(Arc::clone(&memory), S::Gates::default(), self.wait) };
         let producer = producer.with_overflow(self.overflow);
         let mut plan = Launch::new(Arc::clone(&memory));
+        plan.host = host;
         // SAFETY: the plan was created for these stages, and is empty.
         let (collect, pollers) = unsafe { self.stages.launch(&mut plan) };
         let (huge_bytes, mut warnings) = pages.made();

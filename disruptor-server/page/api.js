@@ -56,6 +56,7 @@
  * @property {{from: number, to: number, progress: number}} [recovery]
  * @property {{sequence: number, bytes: number, time: string, pause: number}} [snapshot]
  * @property {number[]} skips
+ * @property {string[]} [queries]
  *
  * What a pipeline reads by itself.
  * @typedef {object} InputStatus

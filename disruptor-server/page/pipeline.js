@@ -38,20 +38,22 @@ const MARKS = {
   dead_letters: "events failed",
 };
 
-/** The label for publishing in a pipeline of the embedding program, which may have a stage `journal`. */
+/** The label for publishing where `journal` may be a stage: in a service, or in the embedding program. */
 const PUBLISHED = "(published)";
 
 /** The kinds of the stages that a service declares. */
-const DECLARED = ["plain", "state", "effect"];
+const DECLARED = ["plain", "state", "effect", "replicate"];
 
 let name = "";
 /** The label under which publishing appears among the stages. */
 let entry = JOURNAL;
+/** Whether the server runs the pipeline, and so has its events. */
+let isServed = true;
 /** Where reading events starts, until the pipeline is known to have any. @type {string | undefined} */
 let unread;
 /** The stage that the charts have in front, or nothing before the first metrics. */
 let selected = "";
-/** The names of all stages but the journal, when they are known. @type {string[] | undefined} */
+/** The names of all stages apart from publishing, when they are known. @type {string[] | undefined} */
 let stages;
 /** The names of the groups in the history. @type {string[]} */
 let groups = [];
@@ -124,7 +126,7 @@ function open(pipeline = "", part = "", from = "") {
     openCharts(pipeline);
     closeEvents();
     unread = from;
-  } else if (part === "events" && from && entry === JOURNAL) {
+  } else if (part === "events" && from && isServed) {
     // A link to an event must show that event, whatever key the user has entered.
     find("events-key", HTMLInputElement).value = "";
     openEvents(pipeline, from);
@@ -208,7 +210,7 @@ function update({ pipelines, alerts, rates, cluster }) {
     find("edit", HTMLElement).hidden = true;
     return;
   }
-  const isServed = !pipeline.source;
+  isServed = !pipeline.source;
   for (const part of document.querySelectorAll("#pipeline .served")) {
     // Only the service writes to its log and its outputs, and its log has no dead letters.
     const isOwned = Boolean(pipeline.service || pipeline.outputs_of) && part.matches(".publishes");
@@ -216,7 +218,7 @@ function update({ pipelines, alerts, rates, cluster }) {
     part.toggleAttribute("hidden", !isServed || isOwned || isUnused);
   }
   updateService(pipeline);
-  entry = isServed ? JOURNAL : PUBLISHED;
+  entry = isServed && !pipeline.service ? JOURNAL : PUBLISHED;
   if (isServed && unread !== undefined) {
     openLetters(name);
     openPublish(name);

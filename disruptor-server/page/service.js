@@ -13,6 +13,7 @@ const outputs = find("service-outputs", HTMLAnchorElement);
 const snapshot = find("service-snapshot", HTMLButtonElement);
 const form = find("call", HTMLFormElement);
 const data = find("call-data", HTMLTextAreaElement);
+const query = find("call-name", HTMLSelectElement);
 const status = find("call-status", HTMLElement);
 
 let name = "";
@@ -38,6 +39,7 @@ export function updateService({ name: pipeline, service, outputs_of: owner }) {
   if (!service) {
     return;
   }
+  offerQueries(service.queries ?? []);
   const { phase, processed, committed, version, timers, recovery, skips } = service;
   const doing = recovery
     ? `The service is replaying the log from ${recovery.from} to ${recovery.to}, and is at ${processed}.`
@@ -52,6 +54,17 @@ export function updateService({ name: pipeline, service, outputs_of: owner }) {
   const pause = taken?.pause ? ` The stages paused for ${duration(taken.pause)}.` : "";
   const text = taken && `${count(taken.bytes)} bytes at sequence ${taken.sequence} (${moment(taken.time)}).`;
   setText(latest, `Latest snapshot: ${text ?? "none."}${pause}`);
+}
+
+/**
+ * Lists the named queries. An unchanged list keeps the user's choice.
+ * @param {string[]} names
+ */
+function offerQueries(names) {
+  find("call-names", HTMLElement).hidden = names.length === 0;
+  if ([...query.options].map((option) => option.value).join() !== ["", ...names].join()) {
+    query.replaceChildren(new Option("none", ""), ...names.map((it) => new Option(it)));
+  }
 }
 
 /**
@@ -75,7 +88,8 @@ async function send(route) {
     headers["Idempotency-Key"] = attempt;
   }
   const signal = AbortSignal.timeout(30_000);
-  const response = await request(`${address(name)}/${route}`, {
+  const named = route === "query" && query.value ? `/${encodeURIComponent(query.value)}` : "";
+  const response = await request(`${address(name)}/${route}${named}`, {
     method: "POST",
     body: data.value,
     headers,
@@ -86,7 +100,7 @@ async function send(route) {
   return text;
 }
 
-form.addEventListener("input", () => (attempt = ""));
+data.addEventListener("input", () => (attempt = ""));
 form.addEventListener("submit", (event) => {
   event.preventDefault();
   const button = /** @type {HTMLButtonElement} */ (event.submitter);

@@ -90,6 +90,14 @@ pub(crate) struct Counters {
     pub(crate) refused_for_memory: AtomicU64,
 }
 
+impl Counters {
+    /// Counts responses with this status.
+    pub(crate) fn count_answers(&self, status: u16, count: u64) {
+        // Relaxed: the counter guards no other data.
+        self.answers[usize::from(status / 100).min(5)].fetch_add(count, Ordering::Relaxed);
+    }
+}
+
 impl App {
     pub(crate) fn new(
         pipelines: Arc<Pipelines>,

@@ -1,5 +1,6 @@
 //! The command line of `disruptor serve`, and of programs that serve their own services.
 
+use std::collections::BTreeMap;
 use std::io::Write;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -15,6 +16,7 @@ use crate::{Builder, ClusterSettings, Error};
 /// to [`Builder::arguments`].
 #[derive(Clone, Debug, Args)]
 #[command(about = None, long_about = None)]
+#[command(group = clap::ArgGroup::new("clustered").args(["cluster", "peers"]).multiple(true))]
 pub struct Arguments {
     /// The address and port to listen on [default: from the configuration, or 127.0.0.1:8080]
     #[arg(long, value_name = "ADDRESS")]
@@ -25,18 +27,21 @@ pub struct Arguments {
     /// A file with settings and pipelines: see `disruptor config example`
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Join a cluster, so that pipelines can be replicated to its other servers. See
-    /// docs/operating/membership.md
+    /// This server's name in the cluster [default: the host name]
+    #[arg(long, value_name = "NAME")]
+    node: Option<String>,
+    /// The servers of the cluster, including this one. They replicate by Raft. See
+    /// docs/operating/replication.md
+    #[arg(long, value_name = "NAME=HOST:PORT,…", value_parser = parse_peers, conflicts_with = "nats")]
+    peers: Option<BTreeMap<String, String>>,
+    /// Listen for the other servers here [default: this server's address in --peers, or 127.0.0.1:7946]
+    #[arg(long, value_name = "ADDRESS", requires = "clustered")]
+    cluster_bind: Option<SocketAddr>,
+    /// Join a cluster that replicates through NATS. A cluster with --peers doesn't need this flag
     #[arg(long)]
     cluster: bool,
-    /// This server's name in the cluster [default: the host name]
-    #[arg(long, value_name = "NAME", requires = "cluster")]
-    node: Option<String>,
-    /// The address and port for gossip [default: from the configuration, or 127.0.0.1:7946]
-    #[arg(long, value_name = "ADDRESS", requires = "cluster")]
-    cluster_bind: Option<SocketAddr>,
-    /// The gossip address of another server in the cluster
-    #[arg(long, value_name = "ADDRESS", requires = "cluster")]
+    /// The gossip address of another server in a cluster on NATS
+    #[arg(long, value_name = "ADDRESS", requires = "clustered")]
     seed: Vec<String>,
     /// A NATS server with JetStream [default: from the configuration, or nats://127.0.0.1:4222]
     #[arg(long, value_name = "URL", requires = "cluster")]
@@ -47,6 +52,23 @@ pub struct Arguments {
     /// Send traces to this OpenTelemetry collector, such as http://127.0.0.1:4318
     #[arg(long, value_name = "URL", env = "OTEL_EXPORTER_OTLP_ENDPOINT")]
     traces: Option<String>,
+}
+
+fn parse_peers(text: &str) -> Result<BTreeMap<String, String>, String> {
+    let mut peers = BTreeMap::new();
+    for peer in text.split(',').map(str::trim).filter(|peer| !peer.is_empty()) {
+        let (name, address) = peer
+            .split_once('=')
+            .ok_or_else(|| format!("`{peer}` has no name; write each server like `n1=10.0.0.1:7946`"))?;
+        if peers.insert(name.trim().to_owned(), address.trim().to_owned()).is_some() {
+            return Err(format!("`{name}` is listed twice; give each server its own name"));
+        }
+    }
+    if peers.is_empty() {
+        Err("list the servers like `n1=10.0.0.1:7946,n2=10.0.0.2:7946`".to_owned())
+    } else {
+        Ok(peers)
+    }
 }
 
 /// Serve durable services and event streams over HTTP
@@ -83,11 +105,24 @@ struct ReplayArguments {
 impl Builder {
     /// Applies the flags of a command line. A flag that was given overrides the builder's setting.
     pub fn arguments(mut self, arguments: Arguments) -> Self {
-        let Arguments { bind, data, config, cluster, node, cluster_bind, seed, nats, log_requests, traces } =
-            arguments;
+        let Arguments {
+            bind,
+            data,
+            config,
+            node,
+            peers,
+            cluster_bind,
+            cluster,
+            seed,
+            nats,
+            log_requests,
+            traces,
+        } = arguments;
         (self.address, self.config) = (bind.or(self.address), config.or(self.config));
         (self.data, self.logs) = (data.unwrap_or(self.data), self.logs || log_requests);
-        if cluster {
+        self.cluster_options.peers = peers.or(self.cluster_options.peers);
+        self.needs_cluster |= node.is_some() && !cluster;
+        if cluster || node.is_some() || self.cluster_options.peers.is_some() {
             let given =
                 ClusterSettings { node, bind: cluster_bind, seeds: seed, nats, ..ClusterSettings::default() };
             self.cluster = Some(given.or(self.cluster.unwrap_or_default()));
@@ -111,7 +146,7 @@ impl Builder {
     }
 
     /// Runs the server as the program's `main` function. The program accepts the flags of `disruptor serve`,
-    /// such as `--bind`, `--data`, `--config` and `--cluster`, and runs until it gets SIGINT or SIGTERM.
+    /// such as `--bind`, `--data`, `--config` and `--peers`, and runs until it gets SIGINT or SIGTERM.
     /// The subcommand `replay` checks a stored log against this build instead.
     ///
     /// Errors are printed to standard error. The exit code is 2 for invalid flags or an invalid

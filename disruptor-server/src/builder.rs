@@ -29,6 +29,8 @@ pub struct Builder {
     pub(crate) embedded: Embedded,
     pub(crate) cluster: Option<ClusterSettings>,
     pub(crate) cluster_options: ClusterOptions,
+    /// Whether `--node` was given without `--cluster`, so that peers or the configuration must name a cluster.
+    pub(crate) needs_cluster: bool,
     pub(crate) logs: bool,
     pub(crate) traces: Option<String>,
     pub(crate) stop_within: Duration,
@@ -47,6 +49,7 @@ impl Default for Builder {
             embedded: Embedded::default(),
             cluster: None,
             cluster_options: ClusterOptions::default(),
+            needs_cluster: false,
             logs: false,
             traces: None,
             stop_within: Duration::from_secs(30),

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::util::lock;
 
@@ -57,25 +57,33 @@ impl Client {
     }
 
     fn has_called_at(&self, now: Instant) -> bool {
-        // Relaxed: as in `may_call`.
+        // Relaxed: as in `allow`.
         self.second.load(Ordering::Relaxed) == self.second_of(now)
     }
 
     /// Counts a request. Returns false if the client has exceeded its limit for the current second.
     pub(crate) fn may_call(&self, now: Instant, most: u32) -> bool {
+        self.allow(now, most, 1) == 1
+    }
+
+    /// Counts several requests, and returns how many of them the limit for the current second allows.
+    pub(crate) fn allow(&self, now: Instant, most: u32, requests: u32) -> u32 {
         let second = self.second_of(now);
         // Relaxed: a request that is counted for the wrong second does no harm.
         if self.second.fetch_max(second, Ordering::Relaxed) < second {
             self.requests.store(0, Ordering::Relaxed);
         }
-        self.requests.fetch_add(1, Ordering::Relaxed) < most
+        most.saturating_sub(self.requests.fetch_add(requests, Ordering::Relaxed)).min(requests)
+    }
+
+    /// Returns when the count starts again.
+    pub(crate) fn next_second(&self, now: Instant) -> Instant {
+        self.since + Duration::from_secs(u64::from(self.second_of(now)) + 1)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[test]
@@ -95,5 +103,6 @@ mod tests {
         let now = client.since;
         assert_eq!([0; 4].map(|_| client.may_call(now, 3)), [true, true, true, false]);
         assert!(client.may_call(now + Duration::from_secs(1), 3));
+        assert_eq!([0; 3].map(|_| client.allow(client.next_second(now), 8, 5)), [5, 2, 0]);
     }
 }

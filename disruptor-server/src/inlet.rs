@@ -43,6 +43,13 @@ impl Turns {
 #[must_use = "others can publish when this is dropped"]
 pub struct Turn(Option<Arc<AtomicBool>>);
 
+impl Turn {
+    /// Whether other publishers have to wait.
+    pub(crate) fn is_exclusive(&self) -> bool {
+        self.0.is_some()
+    }
+}
+
 impl Drop for Turn {
     fn drop(&mut self) {
         if let Some(is_taken) = &self.0 {

@@ -40,6 +40,7 @@ mod released;
 mod server;
 mod services;
 mod settings;
+mod signals;
 mod stages;
 mod tickets;
 mod tls;

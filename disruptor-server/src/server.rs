@@ -8,12 +8,12 @@ use std::{fmt, thread};
 use disruptor_api::{Definition, Problem, build};
 use disruptor_cluster::{outside_runtime, unblock};
 use disruptor_engine::IdlePolicy;
+use disruptor_engine::config::Document;
 use disruptor_engine::memory::Budget;
 use disruptor_runtime::Monitor;
 use sd_notify::NotifyState;
 use tokio::net::TcpListener;
 use tokio::runtime::{self, Runtime};
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
@@ -27,6 +27,7 @@ use crate::pipeline::{Pipeline, StageKinds, read_definition};
 use crate::pipelines::{Created, Opener, Pipelines, Refusal};
 use crate::services::{Services, outputs_name};
 use crate::settings::ADDRESS;
+use crate::signals::{Request, Signals};
 use crate::traces::Traces;
 use crate::util::log;
 use crate::{Error, http, memory, tls};
@@ -34,6 +35,10 @@ use crate::{Error, http, memory, tls};
 /// The cap on the default number of request threads. The default is half the CPUs, because journals and
 /// stages also have threads, and responses are delayed if all threads compete for the CPUs.
 const MAX_DEFAULT_THREADS: usize = 8;
+
+/// A busy thread runs this many tasks before it resumes those that have given way. tokio's default of 61 would
+/// end a batch of requests after about twenty.
+const TASKS_PER_SOCKET_POLL: u32 = 255;
 
 /// How long the server waits for its services to recover before it serves requests. A short recovery
 /// therefore raises no alert, and a long recovery can be monitored through the API.
@@ -129,6 +134,7 @@ impl Server {
         builder.kinds.idle = Some(IdlePolicy::new(config.options.idle_timeout()).map_err(Error::Start)?);
         kinds.idle.clone_from(&builder.kinds.idle);
         check_service_directories(&builder)?;
+        place_services(&builder, &config)?;
         if config.server.cluster.is_some() {
             kinds.services.set_clustered();
         }
@@ -141,6 +147,7 @@ impl Server {
         let runtime = runtime::Builder::new_multi_thread()
             .worker_threads(threads.max(1))
             .thread_name("http")
+            .event_interval(TASKS_PER_SOCKET_POLL)
             .thread_keep_alive(SPARE_THREAD_TIMEOUT)
             .enable_all()
             .build()
@@ -244,7 +251,8 @@ impl Server {
     }
 
     /// Waits for SIGINT or SIGTERM, and then stops. SIGHUP reloads the configuration. A second signal ends
-    /// the process at once.
+    /// the process at once. If the server is still stuck 5 s after [its limit](Builder::stop_within), for
+    /// example because its disk hangs, the process exits with the code 1.
     ///
     /// # Errors
     /// Returns [`Error::Start`] if signal handlers can't be installed, and [`Error::Busy`] as
@@ -254,38 +262,16 @@ impl Server {
     }
 
     fn run_until_signal(self) -> Result<(), Error> {
-        let Running { runtime, builder, .. } = self.running();
-        let context = runtime.enter();
-        let mut interrupt = signal(SignalKind::interrupt()).map_err(Error::Start)?;
-        let mut terminate = signal(SignalKind::terminate()).map_err(Error::Start)?;
-        let mut hang_up = signal(SignalKind::hangup()).map_err(Error::Start)?;
+        let limit = self.running().builder.stop_within;
+        let signals = Signals::listen(limit).map_err(Error::Start)?;
         notify(NotifyState::Ready);
-        loop {
-            let is_reload = runtime.block_on(async {
-                tokio::select! {
-                    _ = interrupt.recv() => false,
-                    _ = terminate.recv() => false,
-                    _ = hang_up.recv() => true,
-                }
-            });
-            if !is_reload {
-                break;
-            }
+        while signals.wait() == Request::Reload {
             match self.reload() {
                 Ok(()) => log(format_args!("reloaded the configuration")),
                 Err(error) => log(format_args!("kept the old configuration: {error}")),
             }
         }
         notify(NotifyState::Stopping);
-        runtime.spawn(async move {
-            tokio::select! {
-                _ = interrupt.recv() => {}
-                _ = terminate.recv() => {}
-            }
-            std::process::exit(130);
-        });
-        let limit = builder.stop_within;
-        drop(context);
         self.stop(limit)
     }
 
@@ -354,8 +340,15 @@ fn read_config(builder: &Builder) -> Result<(Config, StageKinds), Error> {
         Some(path) => Config::open(path, &mut kinds)?,
         None => Config::default(),
     };
-    if let Some(cluster) = &builder.cluster {
-        config.server.cluster = Some(cluster.clone().or(config.server.cluster.unwrap_or_default()));
+    let has_peers = builder.cluster_options.peers.is_some();
+    if builder.needs_cluster && !has_peers && config.server.cluster.is_none() {
+        let problem = disruptor_api::Problem::new("`--node` needs a cluster");
+        return Err(
+            vec![problem.help("add `--peers`, or `server.cluster.peers` in the configuration")].into()
+        );
+    }
+    if let Some(cluster) = builder.cluster.clone().or_else(|| has_peers.then(Default::default)) {
+        config.server.cluster = Some(cluster.or(config.server.cluster.unwrap_or_default()));
     }
     config.cluster_options = builder.cluster_options.clone().or(config.cluster_options);
     config.server.tokens.extend(builder.tokens.iter().map(Grant::token));
@@ -368,6 +361,15 @@ fn read_config(builder: &Builder) -> Result<(Config, StageKinds), Error> {
     let is_cluster = config.server.cluster.is_some();
     kinds.services.add_pipelines(&mut config.pipelines, is_cluster).map_err(|problem| vec![problem])?;
     Ok((config, kinds))
+}
+
+/// Only a start checks `server.services`, because other programs and machines may validate the same file.
+fn place_services(builder: &Builder, config: &Config) -> Result<(), Error> {
+    let problems = builder.kinds.services.place(&config.options.services);
+    match &builder.config {
+        Some(path) if !problems.is_empty() => Err(Document::open(path)?.place_all(problems).into()),
+        _ => Ok(()),
+    }
 }
 
 /// Refuses to start if a service's pipeline would use a directory that holds other data. Otherwise the

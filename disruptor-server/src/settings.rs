@@ -2,10 +2,11 @@
 
 mod cluster;
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use disruptor_api::{ByteSize, Secret, TimeSpan};
+use disruptor_api::{ByteSize, CoreList, Secret, TimeSpan, WaitStrategy};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -35,6 +36,7 @@ pub struct Settings {
     /// The origins whose pages may call the server from a browser, such as `https://example.com`.
     pub origins: Vec<String>,
     /// Limits on clients.
+    #[schemars(schema_with = "limits_schema")]
     pub limits: Limits,
     /// The cluster to which the server belongs. Without it, pipelines aren't replicated.
     #[schemars(with = "Option<ClusterTable>")]
@@ -55,6 +57,10 @@ pub(crate) struct ServerOptions {
     /// generates a secret.
     #[schemars(with = "Option<String>")]
     pub(crate) ticket_secret: Option<Secret>,
+    /// Where and how the program's services run on this machine, by the service's name. A change takes effect
+    /// at the next start.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) services: BTreeMap<String, ServiceOptions>,
     /// The tokens with their scopes.
     #[serde(skip)]
     pub(crate) grants: Vec<Grant>,
@@ -66,6 +72,18 @@ impl ServerOptions {
     }
 }
 
+/// The threads of a service. These keys override the service's builder, but not its declaration.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub(crate) struct ServiceOptions {
+    /// The cores that the service is pinned to. The first is for the thread that reads the log. If there is a
+    /// further core for each thread of the declaration, each gets its own. Otherwise the first thread runs
+    /// all stages except effects.
+    pub(crate) cores: Option<CoreList>,
+    /// How the service's stages wait for calls.
+    pub(crate) wait_strategy: Option<WaitStrategy>,
+}
+
 /// Adds the keys of [`ServerOptions`] to the schema of the `server` table.
 fn add_options(schema: &mut schemars::Schema) {
     let options = schemars::schema_for!(ServerOptions).to_value();
@@ -74,6 +92,12 @@ fn add_options(schema: &mut schemars::Schema) {
     {
         keys.extend(more.clone());
     }
+}
+
+/// Also defines the types that only [`ServerOptions`] refers to, because [`add_options`] gets no generator.
+fn limits_schema(generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
+    generator.subschema_for::<ServiceOptions>();
+    generator.subschema_for::<Limits>()
 }
 
 /// The `server` table of a file. It has the [`Settings`], the [`ServerOptions`] and the [`ClusterOptions`].
@@ -90,6 +114,7 @@ pub(crate) struct ServerTable {
     cluster: Option<ClusterTable>,
     memory: Option<ByteSize>,
     idle_timeout: Option<TimeSpan>,
+    services: BTreeMap<String, ServiceOptions>,
 }
 
 impl ServerTable {
@@ -105,13 +130,14 @@ impl ServerTable {
             cluster,
             memory,
             idle_timeout,
+            services,
         } = self;
         let (cluster, cluster_options) = cluster.map(ClusterTable::split).unzip();
         let tokens = grants.iter().map(Grant::token).collect();
         let settings = Settings { bind, threads, tokens, tls, origins, limits, cluster };
         (
             settings,
-            ServerOptions { memory, idle_timeout, ticket_secret, grants },
+            ServerOptions { memory, idle_timeout, ticket_secret, services, grants },
             cluster_options.unwrap_or_default(),
         )
     }
@@ -149,7 +175,7 @@ impl Default for Limits {
         Self {
             request: ByteSize(64 << 20),
             connections: 10_000,
-            requests: 200_000,
+            requests: 10_000_000,
             pause: TimeSpan(Duration::from_secs(60)),
         }
     }

@@ -128,6 +128,11 @@ pub(crate) fn request_span<B>(request: &Request<B>) -> Span {
     span
 }
 
+/// Whether anything records the spans of [`request_span`].
+pub(crate) fn has_request_spans() -> bool {
+    tracing::span_enabled!(tracing::Level::INFO)
+}
+
 /// Ends a request's span when the last byte of the response is sent.
 pub(crate) fn end_with(span: Span, response: Response<Body>) -> Response<Body> {
     if span.is_disabled() {

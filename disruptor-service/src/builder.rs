@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::Path;
 use std::time::Duration;
 
-use disruptor_engine::Options;
+use disruptor_engine::{Options, WaitStrategy};
 use disruptor_journal::Sequence;
 
 use crate::config::Config;
@@ -21,8 +21,8 @@ use crate::wiring::Recipe;
 pub struct Builder<D: Declaration> {
     pub(crate) recipe: Recipe<D>,
     pub(crate) config: Config,
-    log: Options,
-    outputs: Options,
+    pub(crate) log: Options,
+    pub(crate) outputs: Options,
 }
 
 impl<D: Declaration> Builder<D> {
@@ -47,6 +47,21 @@ impl<D: Declaration> Builder<D> {
     /// Sets the default timeout of calls, queries, commands and [`stop`](Service::stop). The default is 30 s.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.config.timeout = timeout;
+        self
+    }
+
+    /// Pins the service's threads. The first core is for the feeder, which decodes the log. If there is a
+    /// further core for each declared thread, these threads get them. Otherwise the feeder runs all stages
+    /// except effects itself. Cores in the declaration take precedence.
+    pub fn cores(mut self, cores: impl IntoIterator<Item = usize>) -> Self {
+        self.config.placement.cores = cores.into_iter().collect();
+        self
+    }
+
+    /// Sets how the feeder waits, and the stages whose declaration has no wait strategy. By default, an idle
+    /// service uses no CPU time.
+    pub fn wait(mut self, wait: WaitStrategy) -> Self {
+        self.config.placement.wait = Some(wait);
         self
     }
 
@@ -90,7 +105,8 @@ impl<D: Declaration> Builder<D> {
         self
     }
 
-    /// Replays the whole log instead of loading a snapshot. Effects and outputs aren't repeated.
+    /// Rebuilds the states from the whole log instead of loading a snapshot. Effects and outputs aren't
+    /// repeated. Later starts keep the rebuilt states.
     pub fn ignore_snapshots(mut self) -> Self {
         self.config.ignores_snapshots = true;
         self
@@ -111,10 +127,27 @@ impl<D: Declaration> Builder<D> {
         self
     }
 
+    /// Confirms that a stateful stage or an effect has a new name. It keeps its state, its timers, its ids
+    /// and its random numbers, or its position. Later builds don't need this setting, and neither does a
+    /// build that has the old name.
+    pub fn renamed_stage(mut self, old: impl Into<String>, new: impl Into<String>) -> Self {
+        self.config.renamed_stages.push((old.into(), new.into()));
+        self
+    }
+
+    /// Confirms that every call to this shard keeps its key, although the option `shard` no longer reads
+    /// `old`. The refusal of such a build quotes that text. If the keys do change, call
+    /// [`reshard`](Self::reshard).
+    pub fn renamed_shard_key(mut self, stage: impl Into<String>, old: impl Into<String>) -> Self {
+        self.config.renamed_shard_keys.push((stage.into(), old.into()));
+        self
+    }
+
     /// Opens the service's directory, or creates it, and returns once the recovery has finished.
     ///
     /// # Errors
-    /// Returns [`Error::Stream`] if the directory can't be opened, and [`Error::Failed`] if the recovery fails.
+    /// Returns [`Error::Stream`] if the directory can't be opened, and [`Error::Failed`] if the recovery
+    /// fails.
     pub fn start(self, directory: impl AsRef<Path>) -> Result<Service<D>, Error> {
         let service = self.spawn(directory)?;
         service.wait_until_recovered(Duration::MAX)?;

@@ -1,23 +1,29 @@
 //! The last stage of a service. It runs after every stage that isn't an effect, so it only sees entries that
 //! all those stages have handled. It answers callers, writes outputs, and compares hashes.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use disruptor_journal::{Decode, EncodeBuffer, Sequence};
+use disruptor_journal::{EncodeBuffer, Sequence};
 use disruptor_pipeline::HandlerResult;
 
+use crate::callers::{Callers, Connect, Waiting};
+use crate::clients::Clients;
+use crate::codec::encode_reply;
 use crate::declaration::Declaration;
 use crate::entry::Entry;
 use crate::error::CallError;
-use crate::failure::{Failure, FailureKind};
-use crate::gate::{Caller, Callers, Gate};
+use crate::failure::Failure;
+use crate::gate::Gate;
 use crate::hashes::{self, Hashes, MAX_RECORD_ENTRIES};
 use crate::outputs::{Output, OutputWriter};
+use crate::pending::{Answer, Outcome};
 use crate::ports::{Part, Ports};
 use crate::replies::Replies;
 use crate::slot::Header;
 use crate::stages::stop;
+use crate::status::Warning;
 use crate::sync::{catch, lock};
 
 /// What a collector starts with.
@@ -26,6 +32,7 @@ pub(crate) struct Setup<R> {
     /// The first sequence that the run reads.
     pub(crate) first: Sequence,
     pub(crate) replies: Replies,
+    pub(crate) clients: Clients<R>,
     /// A reply is stored until this many later entries have been processed.
     pub(crate) reply_window: Sequence,
     pub(crate) writer: OutputWriter,
@@ -40,6 +47,11 @@ pub struct Collector<D: Declaration> {
     setup: Setup<D::Reply>,
     ports: Arc<Ports>,
     callers: Callers<D::Reply>,
+    /// The replies of this batch that callers may wait for, and their sequences.
+    answers: Vec<D::Reply>,
+    answered: Vec<Range<Sequence>>,
+    /// No caller waits for a call below this sequence.
+    first_wanted: Sequence,
     hashes: Hashes,
     /// For each worker, its encoded outputs, and the offset of the first output that hasn't been collected.
     inboxes: Vec<(Vec<u8>, usize)>,
@@ -54,6 +66,9 @@ impl<D: Declaration> Collector<D> {
     pub(crate) fn new(setup: Setup<D::Reply>, ports: Arc<Ports>) -> Self {
         Self {
             callers: Callers::new(),
+            answers: Vec::new(),
+            answered: Vec::new(),
+            first_wanted: Sequence::MAX,
             hashes: Hashes::new(setup.first),
             inboxes: vec![(Vec::new(), 0); ports.workers.len()],
             next_output: Sequence::MAX,
@@ -67,13 +82,19 @@ impl<D: Declaration> Collector<D> {
 
     /// Handles a slot. `reply` is read only if the slot holds a call.
     #[inline(always)]
-    pub fn handle(&mut self, header: &Header, reply: &D::Reply, end_of_batch: bool) -> HandlerResult {
+    pub fn handle(&mut self, header: &Header, reply: Option<&D::Reply>, end_of_batch: bool) -> HandlerResult {
         if !self.is_in_batch {
             self.begin_batch();
         }
-        let handled = if header.is_call() { self.call(header, reply) } else { self.other(header) };
-        let handled = if end_of_batch && handled.is_ok() { self.end_batch(header) } else { handled };
-        handled.map_err(|failure| stop(&self.ports, failure))
+        if header.is_call() {
+            self.call(header, reply);
+        } else {
+            self.other(header).map_err(|failure| stop(&self.ports, failure))?;
+        }
+        if end_of_batch {
+            self.end_batch(header).map_err(|failure| stop(&self.ports, failure))?;
+        }
+        Ok(())
     }
 
     /// Takes the pending callers and outputs. The callers and outputs of every slot in the batch were added
@@ -82,7 +103,9 @@ impl<D: Declaration> Collector<D> {
     fn begin_batch(&mut self) {
         self.is_in_batch = true;
         self.ports.receive();
-        self.setup.gate.take_callers(&mut self.callers);
+        self.setup.gate.take_callers(&mut self.callers, self.ports.due().call);
+        self.callers.fail_lost();
+        self.first_wanted = self.callers.next();
         self.next_output = Sequence::MAX;
         for ((bytes, offset), port) in self.inboxes.iter_mut().zip(&self.ports.workers) {
             bytes.drain(..std::mem::take(offset));
@@ -99,32 +122,58 @@ impl<D: Declaration> Collector<D> {
     }
 
     #[inline(always)]
-    fn call(&mut self, header: &Header, reply: &D::Reply) -> Result<(), Failure> {
-        let sequence = header.sequence;
-        let bytes = match catch(|| self.buffer.encode(reply)) {
-            Ok(Ok(bytes)) => bytes,
-            Ok(Err(error)) => return Err(unencodable(sequence, &error)),
-            Err(panic) => return Err(unencodable(sequence, &panic)),
-        };
-        if header.has(Header::HAS_ID) {
-            self.setup.replies.push(sequence, bytes);
-        }
-        let hash = hashes::add(0, bytes);
+    fn call(&mut self, header: &Header, reply: Option<&D::Reply>) {
+        let (hash, bytes) = reply.map_or((0, 0), |reply| self.store_reply(header, reply));
         self.finish_entry(header, hash);
         self.work += 1;
-        while let Some(caller) = self.callers.new.front_mut().filter(|caller| caller.next <= sequence) {
-            if caller.next == sequence && caller.receipt.sequence() > sequence {
-                caller.push(reply.clone());
-                break;
+        if header.has(Header::FROM_CONNECTION) {
+            self.store_for_client(header, reply.map(|reply| (reply.clone(), bytes)));
+        }
+        if let Some(reply) = reply.filter(|_| header.sequence >= self.first_wanted) {
+            match self.answered.last_mut() {
+                Some(last) if last.end == header.sequence => last.end += 1,
+                _ => self.answered.push(header.sequence..header.sequence + 1),
             }
-            let caller = self.callers.new.pop_front().expect("the queue isn't empty");
-            if caller.next == sequence {
-                caller.complete(reply.clone())
-            } else {
-                caller.fail(CallError::lost())
+            self.answers.push(reply.clone());
+        }
+    }
+
+    #[inline]
+    fn store_for_client(&mut self, header: &Header, reply: Option<(D::Reply, usize)>) {
+        let call = header.has(Header::NAMES_CLIENT).then(|| lock(&self.ports.client_calls).pop_front());
+        self.setup.clients.push(call.flatten(), (header.sequence, header.time), reply);
+    }
+
+    /// Passes the collected replies to their callers.
+    #[inline(never)]
+    fn answer(&mut self) {
+        let mut answers = self.answers.drain(..);
+        for Range { start, end } in self.answered.drain(..) {
+            let mut replies = answers.by_ref().take((end - start) as usize);
+            self.callers.answer(start, &mut replies);
+            replies.for_each(drop);
+        }
+    }
+
+    /// Stores the reply if a retry may need it, and returns its hash and its size. The call has changed the states
+    /// already, so a reply that can't be stored only makes its retries fail.
+    #[inline(always)]
+    fn store_reply(&mut self, header: &Header, reply: &D::Reply) -> (u64, usize) {
+        let has_id = header.has(Header::HAS_ID);
+        match encode_reply(&mut self.buffer, reply, has_id) {
+            Ok(bytes) => {
+                if has_id {
+                    self.setup.replies.push(header.sequence, bytes);
+                }
+                (hashes::add(0, bytes), bytes.len())
+            }
+            Err(error) => {
+                let reason = format!("the reply at sequence {} can't be stored: {error}", header.sequence);
+                self.ports.warn(Warning { stage: None, reason, count: 1 });
+                encode_reply(&mut self.buffer, reply, false)
+                    .map_or((0, 0), |bytes| (hashes::add(0, bytes), bytes.len()))
             }
         }
-        Ok(())
     }
 
     /// Collects an entry's outputs, and stores the entry's hash.
@@ -158,8 +207,9 @@ impl<D: Declaration> Collector<D> {
         if header.has(Header::ENTRY) {
             self.finish_entry(header, 0);
             self.work += i64::from(header.has(Header::TICK));
-        } else {
-            self.callers.fail_lost();
+        }
+        if header.has(Header::FROM_CONNECTION) {
+            self.store_for_client(header, None);
         }
         if header.has(Header::HASHES) {
             let record = lock(&self.ports.hash_records).pop_front().unwrap_or_default();
@@ -173,9 +223,12 @@ impl<D: Declaration> Collector<D> {
         }
         if header.has(Header::SNAPSHOT) {
             self.flush_outputs()?;
-            let Setup { replies, writer, .. } = &self.setup;
+            let Setup { replies, clients, writer, .. } = &mut self.setup;
+            clients.forget(header.time);
+            let clients = clients.clone();
+            let clients = Box::new(move || Ok(clients.encode()));
             let (replies, produced, receipt) = (replies.clone(), writer.produced, writer.receipt.clone());
-            self.ports.contribute(Part::Collector { replies, produced, receipt });
+            self.ports.contribute(Part::Collector { replies, clients, produced, receipt });
         }
         Ok(())
     }
@@ -185,8 +238,13 @@ impl<D: Declaration> Collector<D> {
         let next = last.sequence + 1;
         self.is_in_batch = false;
         self.flush_outputs()?;
-        for caller in self.callers.retries.extract_if(.., |caller| caller.next < next) {
-            answer_retry::<D>(&self.setup, caller);
+        for Waiting { end, request, .. } in self.callers.retries.extract_if(.., |it| it.end <= next) {
+            request.complete(stored_reply::<D>(&self.setup, end - 1));
+        }
+        for Waiting { request, .. } in self.callers.connects.extract_if(.., |it| it.end <= next) {
+            let Connect { client, since, promise } = request;
+            promise
+                .complete(self.setup.clients.resume(client, since, next).map(|it| Answer::new(next - 1, it)));
         }
         self.setup.replies.forget_before(next - self.setup.reply_window);
         if self.ports.is_live.get() {
@@ -201,6 +259,8 @@ impl<D: Declaration> Collector<D> {
         if next >= ports.wake_at_sequence.get() || self.work >= ports.wake_at_work.get() {
             ports.signals.supervisor.wake();
         }
+        // This comes last, so that a caller finds the status and the outputs of its call.
+        self.answer();
         Ok(())
     }
 
@@ -229,28 +289,18 @@ impl<D: Declaration> Collector<D> {
     }
 }
 
-fn answer_retry<D: Declaration>(setup: &Setup<D::Reply>, caller: Caller<D::Reply>) {
-    let sequence = caller.next;
-    let unavailable = |reason: String| CallError::ReplyUnavailable { sequence, reason };
-    let Some(bytes) = setup.replies.get(sequence) else {
-        let error = match setup.skipped.contains(&sequence) {
-            _ if caller.receipt.is_lost() => CallError::lost(),
-            true => CallError::Skipped { sequence },
-            false => unavailable("the call is older than the `id_window` of the last snapshot".to_owned()),
-        };
-        return caller.fail(error);
+fn stored_reply<D: Declaration>(setup: &Setup<D::Reply>, sequence: Sequence) -> Outcome<D::Reply> {
+    let reason = match setup.replies.get(sequence).map(|bytes| catch(|| D::decode_reply(&bytes))) {
+        Some(Ok(Ok(reply))) => return Ok(Answer::new(sequence, reply)),
+        Some(Ok(Err(error))) => format!("this build can't decode it: {error}"),
+        Some(Err(panic)) => format!("its decoder {panic}"),
+        None if setup.skipped.contains(&sequence) => return Err(CallError::Skipped { sequence }),
+        None => {
+            "it couldn't be stored, as the service's warnings say, or the call is older than the `id_window`"
+                .to_owned()
+        }
     };
-    let mut reply = D::Reply::default();
-    match catch(|| reply.decode(&bytes)) {
-        Ok(Ok(())) => caller.complete(reply),
-        Ok(Err(error)) => caller.fail(unavailable(format!("this build can't decode it: {error}"))),
-        Err(panic) => caller.fail(unavailable(format!("its decoder {panic}"))),
-    }
-}
-
-#[cold]
-fn unencodable(sequence: Sequence, error: &dyn std::fmt::Display) -> Failure {
-    Failure::new(FailureKind::Input, format!("the reply can't be encoded: {error}")).at(sequence)
+    Err(CallError::ReplyUnavailable { sequence, reason })
 }
 
 impl<D: Declaration> Drop for Collector<D> {
@@ -261,6 +311,7 @@ impl<D: Declaration> Drop for Collector<D> {
             self.ports.wants_hashes.set(true);
             self.record_hashes();
         }
+        self.answer();
         self.setup.gate.abandon(&mut self.callers);
     }
 }

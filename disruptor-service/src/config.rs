@@ -1,9 +1,28 @@
 //! The settings of a service.
 
+use std::any::Any;
+use std::fmt;
+use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use disruptor_journal::Sequence;
+
+use crate::placement::Placement;
+
+/// Takes the initial state and what the old workers have saved, and returns the same for the new workers.
+type Convert = dyn Fn(&dyn Any, &[Vec<u8>]) -> Result<Vec<Vec<u8>>, String> + Send + Sync;
+
+/// A panic in the closure fails the start, so nothing sees what it has left half done.
+#[derive(Clone)]
+pub(crate) struct Reshard(pub(crate) Arc<AssertUnwindSafe<Box<Convert>>>);
+
+impl fmt::Debug for Reshard {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Reshard")
+    }
+}
 
 /// The values that the methods of [`Builder`](crate::Builder) set.
 #[derive(Clone, Debug)]
@@ -12,9 +31,17 @@ pub(crate) struct Config {
     pub(crate) snapshot_calls: u64,
     pub(crate) snapshot_interval: Duration,
     pub(crate) timeout: Duration,
+    pub(crate) placement: Placement,
     pub(crate) ignores_snapshots: bool,
     pub(crate) new_stages: Vec<String>,
     pub(crate) removed_stages: Vec<String>,
+    /// The old and the new name of each renamed stage.
+    pub(crate) renamed_stages: Vec<(String, String)>,
+    pub(crate) reshards: Vec<(&'static str, Reshard)>,
+    /// Each stage whose shard key is only written differently, and the key's former text.
+    pub(crate) renamed_shard_keys: Vec<(String, String)>,
+    /// Subtracted from an entry's time when it seeds a random number. Only the simulator sets it.
+    pub(crate) random_shift_nanos: i64,
     pub(crate) skips: Vec<Sequence>,
     pub(crate) forced_skips: Vec<Sequence>,
     /// The stages that this process may run, or `None` for all that have a handler.
@@ -34,9 +61,14 @@ impl Default for Config {
             snapshot_calls: 10_000_000,
             snapshot_interval: Duration::from_secs(300),
             timeout: Duration::from_secs(30),
+            placement: Placement::default(),
             ignores_snapshots: false,
             new_stages: Vec::new(),
             removed_stages: Vec::new(),
+            renamed_stages: Vec::new(),
+            reshards: Vec::new(),
+            renamed_shard_keys: Vec::new(),
+            random_shift_nanos: 0,
             skips: Vec::new(),
             forced_skips: Vec::new(),
             only_stages: None,

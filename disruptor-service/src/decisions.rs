@@ -8,8 +8,10 @@ use disruptor_journal::Sequence;
 use serde::{Deserialize, Serialize};
 
 use crate::failure::{Failure, FailureKind};
+use crate::manifest::Manifest;
+use crate::source::Source;
 
-pub(crate) const NOTE: &str = "decisions";
+const NOTE: &str = "decisions";
 const FORMAT: u32 = 1;
 
 /// An input, a timer or an effect that the operator has [skipped](crate::Service::skip).
@@ -33,19 +35,15 @@ pub(crate) struct Decisions {
     pub(crate) skips: Vec<Skip>,
     /// Hashes that were written to the log before this sequence aren't compared.
     pub(crate) accepted_below: Sequence,
-    /// For each stage that was added to an existing service, the first sequence that the stage handles.
+    /// For each stage that was added before there were manifests, the first sequence that the stage handles.
     #[serde(default)]
     pub(crate) new_stages: BTreeMap<String, Sequence>,
 }
 
 impl Decisions {
-    pub(crate) fn load(log: &Stream) -> Result<Self, Failure> {
-        Self::decode(log.note(NOTE).map_err(Failure::storage)?.as_deref())
-    }
-
-    pub(crate) fn decode(note: Option<&[u8]>) -> Result<Self, Failure> {
-        let Some(note) = note else { return Ok(Self::default()) };
-        let decisions = serde_json::from_slice::<Self>(note).ok().filter(|it| it.format == FORMAT);
+    pub(crate) fn load(log: &impl Source) -> Result<Self, Failure> {
+        let Some(note) = log.note(NOTE).map_err(Failure::storage)? else { return Ok(Self::default()) };
+        let decisions = serde_json::from_slice::<Self>(&note).ok().filter(|it| it.format == FORMAT);
         decisions
             .ok_or_else(|| Failure::new(FailureKind::Version, "the recorded skips have an unknown format"))
     }
@@ -63,7 +61,27 @@ impl Decisions {
         sequences
     }
 
-    /// Returns the skips that concern this stage.
+    /// Records the skip of a failure's cause, or the acceptance of a divergence. `end` is the end of the log.
+    pub(crate) fn allow(&mut self, failure: &Failure, manifest: Option<&Manifest>, end: Sequence) {
+        let Failure { kind, sequence, reason, .. } = failure.clone();
+        let stages = || manifest.into_iter().flat_map(|it| &it.stages);
+        // A skip names its stage by the id, which a rename doesn't change.
+        let id = |name: &String| stages().find(|it| it.name == *name).map_or(name, |it| &it.id).clone();
+        match sequence.filter(|_| kind != FailureKind::Diverged) {
+            Some(sequence) => {
+                self.skips.push(Skip { sequence, kind, stage: failure.stage.as_ref().map(id), reason })
+            }
+            None => self.accepted_below = end,
+        }
+    }
+
+    /// Records the skip of an input that hasn't been tried.
+    pub(crate) fn force_skip(&mut self, sequence: Sequence) {
+        let reason = "the operator forced the skip".to_owned();
+        self.skips.push(Skip { sequence, kind: FailureKind::Input, stage: None, reason });
+    }
+
+    /// Returns the skips that concern the stage with this id.
     pub(crate) fn of_stage(&self, stage: &str) -> Vec<(Sequence, FailureKind)> {
         let own = self.skips.iter().filter(|skip| skip.stage.as_deref() == Some(stage));
         own.map(|skip| (skip.sequence, skip.kind)).collect()

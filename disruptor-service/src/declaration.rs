@@ -1,6 +1,6 @@
 //! The traits that `disruptor!` implements for a service.
 
-use disruptor_journal::{Decode, Encode};
+use disruptor_journal::{BoxError, Decode, Encode};
 use disruptor_pipeline::Topology;
 
 /// The types and stages of a declared service. `disruptor!` implements this trait.
@@ -10,7 +10,7 @@ pub trait Declaration: 'static {
     /// The field that callers fill and the log stores.
     type Input: Encode + Decode + 'static;
     /// The field that callers receive.
-    type Reply: Encode + Decode + Default + Clone + Send + 'static;
+    type Reply: Encode + Decode + Clone + Send + 'static;
 
     /// The service's name.
     const NAME: &'static str;
@@ -22,14 +22,37 @@ pub trait Declaration: 'static {
     /// Creates the event of a slot.
     fn event() -> Self::Event;
 
-    /// Gives every field that a stage writes, except the input and the reply, its value in `initial`.
+    /// Gives every field that a stage writes, except the input, its value in `initial`. A reply whose type is
+    /// `Default` gets its default value instead.
     fn reset(event: &mut Self::Event, initial: &Self::Event);
 
-    /// Returns the input field.
+    /// Returns the input field. Panics if the field has no initial value, and no input has been decoded into
+    /// it.
     fn input(event: &mut Self::Event) -> &mut Self::Input;
 
-    /// Returns the reply field.
+    /// Returns the reply field. Panics if the field has no initial value, and no stage has returned it.
     fn reply(event: &mut Self::Event) -> &mut Self::Reply;
+
+    /// Decodes a stored input into the event. Call this before [`input`](Self::input).
+    #[doc(hidden)]
+    #[inline]
+    fn decode_input(event: &mut Self::Event, bytes: &[u8]) -> Result<(), BoxError> {
+        Self::input(event).decode(bytes)
+    }
+
+    /// Decodes a stored reply.
+    #[doc(hidden)]
+    fn decode_reply(bytes: &[u8]) -> Result<Self::Reply, BoxError> {
+        let mut reply = Self::reply(&mut Self::event()).clone();
+        reply.decode(bytes).map(|()| reply)
+    }
+
+    /// Returns the reply, or `None` if it has no initial value and no stage has returned it.
+    #[doc(hidden)]
+    #[inline]
+    fn written_reply(event: &mut Self::Event) -> Option<&Self::Reply> {
+        Some(Self::reply(event))
+    }
 }
 
 /// Says that the stage with the index `STAGE` keeps a state of type `S`, which queries can read.
@@ -49,13 +72,21 @@ pub struct StageInfo {
     pub kind: StageKind,
     /// The number of workers, which is 1 unless the stage is a shard.
     pub workers: usize,
+    /// For a stateful shard: the name of its key field, or the text of its key function without whitespace.
+    pub shard_key: Option<&'static str>,
 }
 
 impl StageInfo {
     /// Describes a stage.
     #[must_use]
     pub const fn new(name: &'static str, kind: StageKind, workers: usize) -> Self {
-        Self { name, kind, workers }
+        Self { name, kind, workers, shard_key: None }
+    }
+
+    /// Sets the [key](Self::shard_key) of a stateful shard.
+    #[must_use]
+    pub const fn with_shard_key(self, key: &'static str) -> Self {
+        Self { shard_key: Some(key), ..self }
     }
 }
 

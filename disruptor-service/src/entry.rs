@@ -1,5 +1,7 @@
 //! The entries of a service's log. `docs/reference/formats.md` specifies them.
 
+use std::fmt::Write;
+
 use disruptor_engine::Event;
 use disruptor_journal::Sequence;
 
@@ -11,6 +13,12 @@ const HASHES: &str = "service.hashes";
 const SNAPSHOT: &str = "service.snapshot";
 const SNAPSHOT_HASH: &str = "service.snapshot-hash";
 const VERSION: &str = "service.version";
+
+/// The `version` of a call without other fields that continues the calls of the previous entry's client.
+pub(crate) const SAME_CLIENT: u32 = 0xD15A_17C0;
+
+/// An upper bound for the size of the envelope of a call without an id.
+pub(crate) const ENVELOPE_BYTES: usize = 128;
 
 /// Returns true if an event of a service's log is one of the service's own entries, rather than a call.
 #[must_use]
@@ -24,6 +32,7 @@ pub(crate) enum Entry<'a> {
     Call {
         input: &'a [u8],
         has_id: bool,
+        origin: Origin,
     },
     /// Advances the time, so that timers fire while no calls arrive.
     Tick,
@@ -36,12 +45,85 @@ pub(crate) enum Entry<'a> {
     Version(u32),
 }
 
+/// Who made a call. It is stored as the event's `causation`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    Client,
+    /// A call over a connection. Without the details, its number follows that of the previous entry.
+    Connection(Option<ClientCall>),
+    /// A scheduled call.
+    Timer {
+        /// The timer's id, XORed with the seed of its worker.
+        timer: u64,
+        /// True if the call was logged together with earlier ones, which may cancel it or set an earlier
+        /// timer. It then counts only if its timer is still the first when they have run.
+        is_tentative: bool,
+    },
+    /// A follow-up: the hash of the effect's id, the call for which it ran, and the follow-up's index.
+    Effect(u64, (Sequence, u32)),
+}
+
+/// The first of the calls that a client has sent together over a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ClientCall {
+    pub(crate) client: u128,
+    pub(crate) number: u64,
+    /// The client needs no more replies below this number.
+    pub(crate) acknowledged: u64,
+}
+
+impl ClientCall {
+    pub(crate) fn encode(self, into: &mut String) {
+        // Writing to a string can't fail.
+        let _ = write!(into, "client:{:x}/{}/{}", self.client, self.number, self.acknowledged);
+    }
+
+    fn decode(causation: &str) -> Option<Self> {
+        let (client, numbers) = causation.strip_prefix("client:")?.split_once('/')?;
+        let (client, (number, acknowledged)) =
+            (u128::from_str_radix(client, 16).ok()?, numbers.split_once('/')?);
+        Some(Self { client, number: number.parse().ok()?, acknowledged: acknowledged.parse().ok()? })
+    }
+}
+
+impl Origin {
+    pub(crate) fn decode(causation: &str) -> Option<Self> {
+        let number = |digits| u64::from_str_radix(digits, 16).ok();
+        if let Some(timer) = causation.strip_prefix("timer:") {
+            let (timer, is_tentative) = timer.strip_suffix('?').map_or((timer, false), |timer| (timer, true));
+            return number(timer).map(|timer| Self::Timer { timer, is_tentative });
+        }
+        if let Some(call) = ClientCall::decode(causation) {
+            return Some(Self::Connection(Some(call)));
+        }
+        let (effect, cause) = causation.strip_prefix("effect:")?.split_once('/')?;
+        let (sequence, index) = cause.split_once('/')?;
+        Some(Self::Effect(number(effect)?, (sequence.parse().ok()?, index.parse().ok()?)))
+    }
+
+    pub(crate) fn encode(self) -> String {
+        match self {
+            Self::Client | Self::Connection(None) => String::new(),
+            Self::Connection(Some(call)) => {
+                let mut causation = String::new();
+                call.encode(&mut causation);
+                causation
+            }
+            Self::Timer { timer, is_tentative } => {
+                format!("timer:{timer:x}{}", if is_tentative { "?" } else { "" })
+            }
+            Self::Effect(effect, (sequence, index)) => format!("effect:{effect:x}/{sequence}/{index}"),
+        }
+    }
+}
+
 /// The hash of the states in a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SnapshotHash {
     /// The first sequence that the snapshot doesn't include.
     pub(crate) next: Sequence,
-    /// The version of the build that saved the states. Builds with different versions may save different bytes.
+    /// The version of the build that saved the states. Builds with different versions may save different
+    /// bytes.
     pub(crate) build: u32,
     pub(crate) hash: u64,
 }
@@ -50,23 +132,61 @@ impl<'a> Entry<'a> {
     /// Returns `None` for an entry that this build doesn't know.
     #[inline]
     pub(crate) fn decode(event: &Event<'a>) -> Option<Self> {
+        Self::decode_plain(event).or_else(|| Self::decode_fields(event))
+    }
+
+    /// Decodes only the most frequent entries: calls that have no id, and don't name their client.
+    #[inline(always)]
+    pub(crate) fn decode_plain(event: &Event<'a>) -> Option<Self> {
+        let origin = match event.has_fields() {
+            false => Origin::Client,
+            true if event.only_version() == Some(SAME_CLIENT) => Origin::Connection(None),
+            true => return None,
+        };
+        Some(Self::Call { input: event.payload(), has_id: false, origin })
+    }
+
+    #[inline(never)]
+    fn decode_fields(event: &Event<'a>) -> Option<Self> {
         let input = event.payload();
-        if !event.has_fields() {
-            return Some(Self::Call { input, has_id: false });
-        }
-        let mut fields = Fields(input);
         Some(match event.kind().filter(|kind| kind.starts_with(PREFIX)) {
-            None => Self::Call { input, has_id: event.id().is_some() },
-            Some(TICK) => Self::Tick,
-            Some(HASHES) => Self::Hashes(input),
-            Some(SNAPSHOT) => Self::Snapshot,
-            Some(SNAPSHOT_HASH) => Self::SnapshotHash(SnapshotHash {
+            None if event.id().is_some() => Self::Call { input, has_id: true, origin: Origin::Client },
+            None => {
+                let origin = event.causation().and_then(Origin::decode).unwrap_or(Origin::Client);
+                Self::Call { input, has_id: false, origin }
+            }
+            Some(kind) => Self::decode_internal(kind, input)?,
+        })
+    }
+
+    #[inline]
+    pub(crate) fn is_from_client(&self) -> bool {
+        matches!(self, Self::Call { origin: Origin::Client | Origin::Connection(_), .. })
+    }
+
+    /// Returns the timer of a tentative scheduled call.
+    #[inline]
+    pub(crate) fn tentative_timer(&self) -> Option<u64> {
+        match *self {
+            Self::Call { origin: Origin::Timer { timer, is_tentative: true }, .. } => Some(timer),
+            _ => None,
+        }
+    }
+
+    /// Decodes an entry that isn't a call.
+    pub(crate) fn decode_internal(kind: &str, payload: &'a [u8]) -> Option<Self> {
+        let mut fields = Fields(payload);
+        Some(match kind {
+            TICK => Self::Tick,
+            HASHES => Self::Hashes(payload),
+            SNAPSHOT => Self::Snapshot,
+            SNAPSHOT_HASH => Self::SnapshotHash(SnapshotHash {
                 next: fields.i64()?,
                 build: fields.u32()?,
                 hash: fields.u64()?,
             }),
-            Some(VERSION) => Self::Version(fields.u32()?),
-            Some(_) => return None,
+            VERSION => Self::Version(fields.u32()?),
+            _ => return None,
         })
     }
 

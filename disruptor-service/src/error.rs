@@ -35,13 +35,16 @@ pub enum CallError {
     #[error("the service isn't running")]
     Closed,
     /// The id belongs to an earlier call with a different input.
-    #[error("the id belongs to the call at sequence {sequence}, which has a different input: use a new id")]
+    #[error(
+        "the id belongs to the call at sequence {sequence}, which was accepted with a different input: to \
+         retry that call, send its input; use a new id only for an additional call"
+    )]
     IdReused {
         /// The sequence of the earlier call.
         sequence: Sequence,
     },
-    /// The id belongs to a call that the operator skipped.
-    #[error("the operator skipped this call (sequence {sequence}): use a new id to send it again")]
+    /// The id belongs to a call that the operator has skipped, or that the service has refused.
+    #[error("this call was skipped at sequence {sequence}: use a new id to send it again")]
     Skipped {
         /// The sequence of the skipped call.
         sequence: Sequence,

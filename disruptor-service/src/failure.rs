@@ -17,6 +17,9 @@ pub struct Failure {
     pub sequence: Option<Sequence>,
     /// The error or the panic message.
     pub reason: String,
+    /// True if a client's call has emitted an output that can't be stored. The leader skips such a call by
+    /// itself, unless the stored data shows that an earlier run has handled it.
+    pub(crate) is_refusal: bool,
 }
 
 /// The kinds of [`Failure`].
@@ -57,11 +60,16 @@ pub enum FailureKind {
 
 impl Failure {
     pub(crate) fn new(kind: FailureKind, reason: impl fmt::Display) -> Self {
-        Self { kind, stage: None, sequence: None, reason: reason.to_string() }
+        Self { kind, stage: None, sequence: None, reason: reason.to_string(), is_refusal: false }
     }
 
     pub(crate) fn storage(reason: impl fmt::Display) -> Self {
         Self::new(FailureKind::Storage, reason)
+    }
+
+    /// Ends a run whose plan is outdated. The supervisor starts the next run without reporting anything.
+    pub(crate) fn replan() -> Self {
+        Self::storage("the manifest has changed")
     }
 
     pub(crate) fn at(self, sequence: Sequence) -> Self {

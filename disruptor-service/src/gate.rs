@@ -3,100 +3,30 @@
 //! Publishing a call and registering its caller happen under the same lock. So when the collector takes that
 //! lock, the callers of all calls in its batch are already registered, in sequence order.
 
-use std::collections::VecDeque;
-use std::sync::Mutex;
+use std::collections::HashMap;
+use std::pin::Pin;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::time::SystemTime;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant, SystemTime};
 
-use disruptor_engine::{IdempotencyKey, Message, Publisher, Receipt, Stream};
+use disruptor_engine::{IdempotencyKey, Message, PublishError, Publisher, Receipt, Stream};
 use disruptor_journal::Sequence;
-use event_listener::Event;
+use event_listener::{Event, EventListener};
+use futures_timer::Delay;
 
-use crate::entry::Entry;
+use crate::callers::{Callers, Connect, Target, Waiting};
+use crate::clients::Mailbox;
+use crate::entry::{Entry, Origin, SAME_CLIENT};
 use crate::error::CallError;
-use crate::pending::{Answer, Promise};
-use crate::sync::lock;
+use crate::pending::{Deadline, Pending, Promise, promise};
+use crate::retry::Reader;
+use crate::sync::{self, duration_nanos, lock, nanos};
+use crate::timers::NEVER;
 
-/// A caller that is waiting for the replies to calls with consecutive sequences.
-pub(crate) struct Caller<R> {
-    /// The sequence of the next reply that this caller needs.
-    pub(crate) next: Sequence,
-    /// The receipt of the caller's last call.
-    pub(crate) receipt: Receipt,
-    promise: Promised<R>,
-}
-
-pub(crate) enum Promised<R> {
-    One(Promise<R>),
-    /// The promise, and the replies so far.
-    Batch(Promise<Vec<R>>, Vec<R>),
-}
-
-impl<R> Caller<R> {
-    /// Adds a reply that isn't the caller's last one.
-    #[inline]
-    pub(crate) fn push(&mut self, reply: R) {
-        if let Promised::Batch(_, replies) = &mut self.promise {
-            replies.push(reply);
-        }
-        self.next += 1;
-    }
-
-    /// Adds the last reply, and wakes the caller.
-    #[inline]
-    pub(crate) fn complete(self, reply: R) {
-        // After a disk failure, the log reuses the lost sequences, so the reply may belong to another call.
-        if self.receipt.is_lost() {
-            return self.fail(CallError::lost());
-        }
-        match self.promise {
-            Promised::One(promise) => promise.complete(Ok(Answer::new(self.next, reply))),
-            Promised::Batch(promise, mut replies) => {
-                let first = self.next - replies.len() as Sequence;
-                replies.push(reply);
-                promise.complete(Ok(Answer::new(first, replies)));
-            }
-        }
-    }
-
-    pub(crate) fn fail(self, error: CallError) {
-        match self.promise {
-            Promised::One(promise) => promise.complete(Err(error)),
-            Promised::Batch(promise, _) => promise.complete(Err(error)),
-        }
-    }
-}
-
-/// The callers that are waiting.
-pub(crate) struct Callers<R> {
-    /// The callers of new calls, by ascending sequence.
-    pub(crate) new: VecDeque<Caller<R>>,
-    /// The callers whose id was already in the log.
-    pub(crate) retries: Vec<Caller<R>>,
-}
-
-impl<R> Callers<R> {
-    pub(crate) fn new() -> Self {
-        Self { new: VecDeque::new(), retries: Vec::new() }
-    }
-
-    /// Returns an error to the callers whose calls were lost in a disk failure.
-    pub(crate) fn fail_lost(&mut self) {
-        while self.new.back().is_some_and(|last| last.receipt.is_lost()) {
-            self.new.pop_back().expect("the queue isn't empty").fail(CallError::lost());
-        }
-        self.retries.extract_if(.., |it| it.receipt.is_lost()).for_each(|it| it.fail(CallError::lost()));
-    }
-
-    fn push(&mut self, caller: Caller<R>) {
-        // The log reuses a sequence only if the call that first had it was lost in a disk failure. So fail
-        // any waiting caller with this sequence or a later one.
-        while self.new.back().is_some_and(|last| last.receipt.sequence() >= caller.next) {
-            self.new.pop_back().expect("the queue isn't empty").fail(CallError::lost());
-        }
-        self.new.push_back(caller);
-    }
-}
+/// How long a caller waits if the log itself has refused it. The log then waits for memory or is waking up,
+/// and the service hears of neither.
+const FULL_LOG_RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
 /// What happened to a call at the gate.
 pub(crate) enum Admission {
@@ -111,6 +41,7 @@ pub(crate) struct Gate<R> {
     processed: AtomicI64,
     /// Notified when `processed` or the service's phase changes.
     pub(crate) changed: Event,
+    pub(crate) reader: Arc<Reader>,
 }
 
 struct Inner<R> {
@@ -119,9 +50,93 @@ struct Inner<R> {
     accepts_calls: bool,
     /// The receipt of the last call that was published.
     last: Option<Receipt>,
+    /// The receipt of the entry for which the last new connection has waited.
+    fence: Option<Receipt>,
+    /// True if the log has refused the last attempt to publish a call.
+    is_log_full: bool,
+    /// The time of the last call that was published with the hash of its body.
+    hashed_at: SystemTime,
+    /// The receipt of the last entry that can change a state: a call of any origin, or a tick.
+    last_change: Option<Receipt>,
+    /// When the first scheduled call is due, as far as the collector has seen.
+    call_due: u64,
+    /// The due time and the receipt of the last scheduled call that was published.
+    scheduled: Option<(u64, Receipt)>,
     max_in_flight: usize,
     callers: Callers<R>,
-    abandoned: Vec<Caller<R>>,
+    /// The callers that a collector has left behind.
+    abandoned: Callers<R>,
+    /// Each client's only connection that may publish.
+    connections: HashMap<u128, Arc<Mailbox<R>>>,
+}
+
+impl<R> Inner<R> {
+    /// Returns true if a call that arrived at this time must wait for a scheduled call that was due by then.
+    #[inline]
+    fn is_overtaking(&mut self, arrived: Option<Instant>, processed: Sequence) -> bool {
+        self.scheduled.take_if(|(_, receipt)| receipt.sequence() < processed || receipt.is_lost());
+        let due = self.scheduled.as_ref().map_or(self.call_due, |(due, _)| self.call_due.min(*due));
+        let waited = || arrived.map_or(0, |arrived| duration_nanos(arrived.elapsed()));
+        due != NEVER && due <= nanos(SystemTime::now()).saturating_sub(waited())
+    }
+
+    /// Fails unless this many calls that arrived at this time may be published now.
+    #[inline]
+    fn check(
+        &mut self,
+        calls: usize,
+        arrived: Option<Instant>,
+        processed: Sequence,
+    ) -> Result<(), CallError> {
+        if !self.accepts_calls || self.log.is_none() {
+            return Err(CallError::Closed);
+        }
+        let Some(room) = self.max_in_flight.checked_sub(calls) else {
+            let reason =
+                format!("the batch has {calls} calls: split it into batches of {}", self.max_in_flight);
+            return Err(CallError::Invalid { reason });
+        };
+        // Without this limit, the log could get arbitrarily far ahead of a slow stage.
+        let is_full = |last: &Receipt| last.sequence() + 1 - processed > room as Sequence && !last.is_lost();
+        if self.last.as_ref().is_some_and(is_full) || self.is_overtaking(arrived, processed) {
+            return Err(CallError::Busy);
+        }
+        Ok(())
+    }
+
+    /// Publishes calls without ids, and returns the sequence of the first.
+    #[inline]
+    fn publish<'a>(
+        &mut self,
+        previous: Option<&Receipt>,
+        calls: impl ExactSizeIterator<Item = Message<'a>> + Clone,
+    ) -> Result<Sequence, CallError> {
+        let log = self.log.as_mut().ok_or(CallError::Closed)?;
+        let published = log.try_publish_in_place(previous, calls, &mut self.last);
+        self.note(published)
+    }
+
+    #[inline]
+    fn note<T>(&mut self, published: Result<T, PublishError>) -> Result<T, CallError> {
+        self.is_log_full = matches!(published, Err(PublishError::Full));
+        Ok(published?)
+    }
+
+    /// Returns the sequence after the last entry that can change a state.
+    fn changes_end(&self) -> Sequence {
+        let receipts = [&self.last, &self.last_change].into_iter().flatten();
+        receipts.filter(|it| !it.is_lost()).map(|it| it.sequence() + 1).max().unwrap_or(0)
+    }
+
+    /// Publishes calls with their origins and times.
+    fn publish_own(&mut self, calls: &[(Origin, u64, Vec<u8>)]) -> Result<Receipt, CallError> {
+        let causations: Vec<_> = calls.iter().map(|(origin, ..)| origin.encode()).collect();
+        let messages = calls.iter().zip(&causations).map(|((_, time, input), causation)| {
+            Message::new(input).causation(causation).time(sync::time(*time))
+        });
+        let receipt = self.log.as_mut().ok_or(CallError::Closed)?.try_publish_batch(messages)?;
+        Ok(self.last_change.insert(receipt).clone())
+    }
 }
 
 impl<R> Gate<R> {
@@ -130,13 +145,26 @@ impl<R> Gate<R> {
             log: None,
             accepts_calls: false,
             last: None,
+            fence: None,
+            is_log_full: false,
+            hashed_at: SystemTime::UNIX_EPOCH,
+            last_change: None,
+            call_due: NEVER,
+            scheduled: None,
             max_in_flight: 0,
             callers: Callers::new(),
-            abandoned: Vec::new(),
+            abandoned: Callers::new(),
+            connections: HashMap::new(),
         };
-        Self { inner: Mutex::new(inner), processed: AtomicI64::new(0), changed: Event::new() }
+        Self {
+            inner: Mutex::new(inner),
+            processed: AtomicI64::new(0),
+            changed: Event::new(),
+            reader: Arc::default(),
+        }
     }
 
+    #[inline]
     pub(crate) fn processed(&self) -> Sequence {
         // Acquire: pairs with the Release in `set_processed`, so that a later query sees those entries.
         self.processed.load(Ordering::Acquire)
@@ -149,8 +177,9 @@ impl<R> Gate<R> {
     }
 
     /// Lets the service write its own entries.
-    pub(crate) fn connect(&self, log: &Stream) {
+    pub(crate) fn connect(&self, log: &Stream, call_due: u64) {
         let mut inner = lock(&self.inner);
+        (inner.call_due, inner.scheduled, inner.last_change) = (call_due, None, None);
         (inner.log, inner.max_in_flight) = (Some(log.publisher()), log.ring_size());
     }
 
@@ -162,62 +191,160 @@ impl<R> Gate<R> {
     pub(crate) fn disconnect(&self) {
         let mut inner = lock(&self.inner);
         (inner.log, inner.last, inner.accepts_calls) = (None, None, false);
+        inner.connections.drain().for_each(|(_, mailbox)| mailbox.close());
     }
 
     /// Takes over the callers that the collector will never answer, so that [`interrupt`](Self::interrupt)
     /// can fail them.
     pub(crate) fn abandon(&self, callers: &mut Callers<R>) {
-        lock(&self.inner).abandoned.extend(callers.new.drain(..).chain(callers.retries.drain(..)));
+        lock(&self.inner).abandoned.append(callers);
     }
 
-    /// Fails all callers of a run that has ended.
-    pub(crate) fn interrupt(&self, reason: &dyn std::fmt::Display) {
+    /// Fails all callers of a run that has ended. `refused` is the call that the service has skipped by
+    /// itself.
+    pub(crate) fn interrupt(&self, reason: &dyn std::fmt::Display, refused: Option<Sequence>) {
         let mut inner = lock(&self.inner);
-        let Callers { new, retries } = std::mem::replace(&mut inner.callers, Callers::new());
-        let abandoned = std::mem::take(&mut inner.abandoned);
+        let mut callers = std::mem::replace(&mut inner.abandoned, Callers::new());
+        callers.append(&mut inner.callers);
         drop(inner);
-        let error = CallError::interrupted(reason);
-        abandoned.into_iter().chain(new).chain(retries).for_each(|caller| caller.fail(error.clone()));
+        callers.interrupt(reason, refused);
     }
 
-    /// Publishes calls without blocking, and registers their caller. An id may be given only with a single
-    /// call. Returns [`CallError::Closed`] if the gate isn't accepting calls.
-    pub(crate) fn admit<'a>(
+    /// Publishes a call without blocking, and registers its caller. Like the methods that follow, it returns
+    /// [`CallError::Closed`] if the gate isn't accepting calls.
+    #[inline]
+    pub(crate) fn admit(
         &self,
-        id: Option<&str>,
+        input: &[u8],
+        arrived: Option<Instant>,
+        deadline: Deadline,
+    ) -> Result<Pending<R>, CallError> {
+        let inner = &mut *lock(&self.inner);
+        inner.check(1, arrived, self.processed())?;
+        inner.publish(None, std::iter::once(input).map(Message::new))?;
+        Ok(inner.callers.push_single(inner.last.as_ref().expect("it was published"), deadline))
+    }
+
+    /// Like [`admit`](Self::admit), for a call with an id, and perhaps the hash of its body.
+    pub(crate) fn admit_once(
+        &self,
+        (id, body_hash): (&str, Option<u32>),
+        input: &[u8],
+        arrived: Option<Instant>,
+        deadline: Option<Instant>,
+    ) -> Result<(Pending<R>, Admission), CallError> {
+        let (inner, call) = (&mut *lock(&self.inner), std::iter::once(Message::new(input)));
+        inner.check(1, arrived, self.processed())?;
+        let log = inner.log.as_mut().ok_or(CallError::Closed)?;
+        let published = match body_hash {
+            Some(hash) => publish_with_hash(log, (id, hash), &mut inner.hashed_at, call),
+            None => log.try_publish_once(IdempotencyKey::new(id), call),
+        };
+        let receipt = inner.note(published)?;
+        if receipt.is_new() {
+            let pending = inner.callers.push_single(inner.last.insert(receipt), Deadline::At(deadline));
+            return Ok((pending, Admission::New));
+        }
+        let (request, pending) = promise(deadline);
+        inner.callers.retries.push(Waiting { end: receipt.sequence() + 1, receipt, request });
+        Ok((pending, Admission::Retry))
+    }
+
+    /// Publishes at least one call, and registers one caller for all replies.
+    pub(crate) fn admit_batch<'a>(
+        &self,
         inputs: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
-        promise: Promised<R>,
-    ) -> Result<Admission, CallError> {
-        let (count, messages) = (inputs.len(), inputs.map(Message::new));
+        arrived: Option<Instant>,
+        deadline: Option<Instant>,
+    ) -> Result<Pending<Vec<R>>, CallError> {
+        let (inner, count) = (&mut *lock(&self.inner), inputs.len());
+        inner.check(count, arrived, self.processed())?;
+        let (first, (promise, pending)) = (inner.publish(None, inputs.map(Message::new))?, promise(deadline));
+        let target = Target::Batch(promise, Vec::with_capacity(count));
+        inner.callers.push(first, inner.last.as_ref().expect("it was published"), target);
+        Ok(pending)
+    }
+
+    /// Publishes at least one call of a connection. `causation` describes the first, which has this number.
+    pub(crate) fn admit_from_connection<'a>(
+        &self,
+        (mailbox, number): (&Arc<Mailbox<R>>, u64),
+        causation: &str,
+        arrived: Instant,
+        inputs: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
+        previous: &mut Receipt,
+    ) -> Result<(), CallError> {
+        let inner = &mut *lock(&self.inner);
+        // Under this lock, because a new connection must find every call of the one that it closes.
+        if mailbox.is_closed() {
+            return Err(CallError::Recovering);
+        }
+        inner.check(inputs.len(), Some(arrived), self.processed())?;
+        let calls = inputs.enumerate().map(|(index, input)| match index {
+            0 => Message::new(input).causation(causation),
+            _ => Message::new(input).version(SAME_CLIENT),
+        });
+        let first = inner.publish(Some(previous), calls)?;
+        previous.clone_from(inner.last.as_ref().expect("it was published"));
+        inner.callers.push(first, previous, Target::Connection(Arc::clone(mailbox), number));
+        Ok(())
+    }
+
+    /// Replaces a client's connection. The collector answers the request once it has seen every entry that is
+    /// in the log now. Returns the receipt of the last of these entries.
+    pub(crate) fn add_connection(
+        &self,
+        mailbox: &Arc<Mailbox<R>>,
+        request: Connect<R>,
+    ) -> Result<Receipt, CallError> {
+        let inner = &mut *lock(&self.inner);
+        let last =
+            inner.log.as_mut().filter(|_| inner.accepts_calls).ok_or(CallError::Closed)?.last_receipt();
+        let receipt = inner.note(last)?;
+        inner.connections.insert(request.client, Arc::clone(mailbox)).inspect(|earlier| earlier.close());
+        inner.callers.connects.push(Waiting {
+            end: receipt.sequence() + 1,
+            receipt: receipt.clone(),
+            request,
+        });
+        Ok(inner.fence.insert(receipt).clone())
+    }
+
+    pub(crate) fn remove_connection(&self, client: u128, mailbox: &Arc<Mailbox<R>>) {
+        let connections = &mut lock(&self.inner).connections;
+        if connections.get(&client).is_some_and(|current| Arc::ptr_eq(current, mailbox)) {
+            connections.remove(&client);
+        }
+    }
+
+    /// Returns how long a caller that was refused may wait for a [change](Self::changed) before it tries again.
+    pub(crate) fn retry_interval(&self) -> Option<Duration> {
+        lock(&self.inner).is_log_full.then_some(FULL_LOG_RETRY_INTERVAL)
+    }
+
+    /// Returns a future that completes when a refused request may succeed.
+    pub(crate) fn changed(self: &Arc<Self>) -> Changed<R> {
+        Changed { gate: Arc::clone(self), listener: self.changed.listen(), delay: None }
+    }
+
+    /// Registers a caller for the reply to the call with this id, whatever its input was, and publishes
+    /// nothing. Returns that call's sequence, or `None` if the log doesn't know the id.
+    pub(crate) fn admit_retry(&self, id: &str, promise: Promise<R>) -> Result<Option<Sequence>, CallError> {
         let mut inner = lock(&self.inner);
-        let Inner { log: Some(log), accepts_calls: true, last, max_in_flight, callers, .. } = &mut *inner
-        else {
+        let Inner { log: Some(log), accepts_calls: true, last, callers, .. } = &mut *inner else {
             return Err(CallError::Closed);
         };
-        if count > *max_in_flight {
-            let reason = format!("the batch has {count} calls: split it into batches of {max_in_flight}");
-            return Err(CallError::Invalid { reason });
-        }
-        // Without this limit, the log could get arbitrarily far ahead of a slow stage.
-        let room = (*max_in_flight - count) as Sequence;
-        if last.as_ref().is_some_and(|last| last.sequence() + 1 - self.processed() > room && !last.is_lost())
-        {
-            return Err(CallError::Busy);
-        }
-        let receipt = match id {
-            Some(id) => log.try_publish_once(IdempotencyKey::new(id), messages)?,
-            None => log.try_publish_batch(messages)?,
+        // No call consists of zero events, so the log reports every id that it knows as reused.
+        let Err(PublishError::KeyReused { sequence }) = log.check_key(IdempotencyKey::new(id), []) else {
+            return Ok(None);
         };
-        let is_new = receipt.is_new();
-        let caller = Caller { next: receipt.sequence() + 1 - count as Sequence, receipt, promise };
-        if is_new {
-            *last = Some(caller.receipt.clone());
-            callers.push(caller);
-            Ok(Admission::New)
-        } else {
-            callers.retries.push(caller);
-            Ok(Admission::Retry)
-        }
+        // The receipt only has to show a loss of that call. If it is lost, then so is the last call.
+        let receipt = match last {
+            Some(last) if last.sequence() >= sequence && !last.is_lost() => last.clone(),
+            _ => log.try_publish_batch([])?,
+        };
+        callers.retries.push(Waiting { end: sequence + 1, receipt, request: promise });
+        Ok(Some(sequence))
     }
 
     /// Writes one of the service's own entries without blocking.
@@ -226,22 +353,104 @@ impl<R> Gate<R> {
         let message = Message::new(&payload).time(time);
         let mut inner = lock(&self.inner);
         let log = inner.log.as_mut().ok_or(CallError::Closed)?;
-        Ok(log.try_publish(kind.map_or(message, |kind| message.kind(kind)))?)
-    }
-
-    /// Returns true if the last call was lost in a disk failure. Each loss is reported only once.
-    pub(crate) fn take_loss(&self) -> bool {
-        lock(&self.inner).last.take_if(|last| last.is_lost()).is_some()
-    }
-
-    /// Moves all registered callers to the collector's list.
-    pub(crate) fn take_callers(&self, into: &mut Callers<R>) {
-        let callers = &mut lock(&self.inner).callers;
-        if into.new.is_empty() {
-            std::mem::swap(&mut into.new, &mut callers.new);
-        } else {
-            callers.new.drain(..).for_each(|caller| into.push(caller));
+        let receipt = log.try_publish(kind.map_or(message, |kind| message.kind(kind)))?;
+        if entry == Entry::Tick {
+            inner.last_change = Some(receipt.clone());
         }
-        into.retries.append(&mut callers.retries);
+        Ok(receipt)
     }
+
+    /// Returns the sequence after the last entry that can change a state, or 0 if this run has written none.
+    pub(crate) fn changes_end(&self) -> Sequence {
+        lock(&self.inner).changes_end()
+    }
+
+    /// Writes scheduled calls, unless an entry at or after `next` may have cancelled them.
+    pub(crate) fn append_scheduled(
+        &self,
+        calls: &[(Origin, u64, Vec<u8>)],
+        next: Sequence,
+        due: u64,
+    ) -> Result<(), CallError> {
+        let mut inner = lock(&self.inner);
+        if inner.changes_end() > next {
+            return Err(CallError::Busy);
+        }
+        inner.scheduled = Some((due, inner.publish_own(calls)?));
+        Ok(())
+    }
+
+    /// Writes follow-up calls. They don't wait for room among the calls in flight, because their effect may
+    /// be what holds those calls up.
+    pub(crate) fn append_follow_ups(
+        &self,
+        calls: &[(Origin, u64, Vec<u8>)],
+        arrived: Instant,
+    ) -> Result<Receipt, CallError> {
+        let mut inner = lock(&self.inner);
+        // A service that is stopping fires no more timers, so there is nothing to wait for.
+        if inner.accepts_calls && inner.is_overtaking(Some(arrived), self.processed()) {
+            return Err(CallError::Busy);
+        }
+        inner.publish_own(calls)
+    }
+
+    /// Starts the timeouts of the latest calls, in case the collector is stuck. Returns true if some caller may
+    /// wait for a call that was lost in a disk failure.
+    pub(crate) fn tend_callers(&self) -> bool {
+        let mut inner = lock(&self.inner);
+        inner.callers.seal();
+        inner.last.take_if(|last| last.is_lost()).is_some()
+            || inner.fence.take_if(|it| it.is_lost()).is_some()
+    }
+
+    /// Moves all registered callers to the collector's list. The gate learns of scheduled calls here, so
+    /// before the calls that scheduled them are answered.
+    pub(crate) fn take_callers(&self, into: &mut Callers<R>, call_due: u64) {
+        let mut inner = lock(&self.inner);
+        inner.call_due = call_due;
+        into.append(&mut inner.callers);
+    }
+}
+
+/// The future of [`Gate::changed`].
+pub(crate) struct Changed<R> {
+    gate: Arc<Gate<R>>,
+    listener: EventListener,
+    delay: Option<Delay>,
+}
+
+impl<R> Future for Changed<R> {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+        if Pin::new(&mut self.listener).poll(context).is_ready() {
+            return Poll::Ready(());
+        }
+        self.delay = self.delay.take().or_else(|| self.gate.retry_interval().map(Delay::new));
+        self.delay.as_mut().map_or(Poll::Pending, |delay| Pin::new(delay).poll(context))
+    }
+}
+
+/// Like `try_publish_once` for one call, and stores the hash as the envelope's `version`.
+///
+/// The log compares every other field when it sees an id again. So with the hash anywhere else, a leader of
+/// an earlier release would refuse an exact retry. An idempotency key occupies `version`, but a plain id
+/// doesn't.
+fn publish_with_hash<'a>(
+    log: &mut Publisher,
+    (id, hash): (&str, u32),
+    hashed_at: &mut SystemTime,
+    call: impl Iterator<Item = Message<'a>> + Clone,
+) -> Result<Receipt, PublishError> {
+    // The log would take the plain ids `a` and `a/1` for one batch if they had the same time.
+    let now = SystemTime::now();
+    let time = if now == *hashed_at { now + Duration::from_micros(1) } else { now };
+    let receipt = log.try_publish_batch(call.clone().map(|it| it.id(id).version(hash).time(time)))?;
+    if receipt.is_new() {
+        *hashed_at = time;
+    } else {
+        log.check_key(IdempotencyKey::new(id), call)?;
+    }
+    Ok(receipt)
 }

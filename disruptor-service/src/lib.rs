@@ -7,44 +7,62 @@
 //! | modules | contents |
 //! |---|---|
 //! | `builder`, `service`, `request`, `pending`, `status` | what programs call |
-//! | `state`, `context`, `timers` | what a stage with state implements and uses |
+//! | `state`, `context`, `timers`, `follow_up` | what stateful stages and effects implement and use |
 //! | `declaration`, `expansion`, `wiring`, `slot`, `stages`, `ports` | how the declared stages connect to the service |
 //! | `entry`, `sequencer`, `decisions`, `snapshot` | what is stored, and how it becomes slots and states |
-//! | `gate` | admits calls to the log, and remembers who waits for each reply |
+//! | `manifest`, `source`, `startup`, `plan`, `watch`, `reshard` | whether a build may run on the stored data, and how it changes that data |
+//! | `queries` | how queries reach the states |
+//! | `codec` | the stored formats, and the check that a value reads back the same |
+//! | `gate`, `callers` | admit calls to the log, and remember who waits for each reply |
+//! | `clients` | numbered calls over a connection, and the replies that their clients haven't acknowledged |
+//! | `retry` | recognises a retry whose bytes differ from those of the first call |
 //! | `collector`, `replies`, `hashes`, `outputs` | the last stage, which delivers replies and outputs |
-//! | `run`, `shared` | the threads that recover, feed and supervise the ring |
+//! | `run`, `shared`, `threads` | the threads that recover, feed and supervise the ring |
 //! | `isolation`, `abort` | handlers that crash the process |
 //! | [`simulation`], `replay`, `machine` | the same stages on one thread, for tests and for checking a stored log |
 //! | `places`, `link`, `processes` | stages in other processes, with the feature `processes` |
 
 mod abort;
 mod builder;
+mod callers;
+mod clients;
+mod codec;
 mod collector;
 mod config;
+mod connection;
 mod context;
 mod decisions;
 mod declaration;
+mod effect_names;
 mod entry;
 mod error;
 mod expansion;
 mod failure;
 mod fields;
+mod follow_up;
 mod gate;
 mod hashes;
 mod isolation;
-mod json;
+mod limits;
 #[cfg(all(feature = "processes", target_os = "linux"))]
 mod link;
 mod machine;
+mod manifest;
+mod on_timer;
 mod outputs;
 mod pending;
+mod placement;
 mod places;
+mod plan;
 mod ports;
 #[cfg(all(feature = "processes", target_os = "linux"))]
 mod processes;
+mod queries;
 mod replay;
 mod replies;
 mod request;
+mod reshard;
+mod retry;
 mod run;
 mod sequencer;
 mod service;
@@ -52,34 +70,40 @@ mod shared;
 pub mod simulation;
 mod slot;
 mod snapshot;
+mod source;
 mod stages;
+mod startup;
 mod state;
 mod status;
 mod sync;
+mod threads;
 mod timers;
+mod watch;
 mod wiring;
 
 pub use builder::Builder;
 pub use context::Context;
 pub use decisions::Skip;
 pub use declaration::{Declaration, Keeps, StageInfo, StageKind};
-pub use disruptor_engine::{Options, Retention, Start, Stream};
-pub use disruptor_journal::{BoxError, Decode, Encode, Encoder, Sequence};
+pub use disruptor_engine::{Options, Retention, Start, Stream, WaitStrategy};
+pub use disruptor_journal::{BoxError, Decode, Encode, Encoder, FromBytes, Sequence};
 pub use disruptor_pipeline::Elsewhere;
 pub use entry::is_internal;
 pub use error::{CallError, Error};
 pub use failure::{Failure, FailureKind};
+pub use follow_up::FollowUp;
 pub use isolation::Isolation;
 pub use pending::{Answer, Pending};
 #[cfg(all(feature = "processes", target_os = "linux"))]
 pub use processes::Query;
 pub use replay::{Difference, Replay, StateAt, Verification};
 pub use request::Request;
+pub use reshard::Workers;
 pub use service::Service;
 pub use simulation::Simulation;
 pub use snapshot::{first_output, first_output_for};
 pub use state::State;
-pub use status::{Phase, SnapshotStatus, Status};
+pub use status::{EffectStatus, Phase, SnapshotStatus, Status, Warning};
 
 /// Declares a service or a pipeline. `docs/reference/language.md` describes the language.
 #[macro_export]
@@ -94,13 +118,24 @@ macro_rules! disruptor {
 pub mod __private {
     pub use disruptor_pipeline::__private::*;
 
-    pub use crate::json::{from_json, to_json};
+    pub use crate::connection::Connection;
+    pub use crate::retry::Body;
 
     #[cfg(all(feature = "processes", target_os = "linux"))]
     pub use crate::__disruptor_with_services as if_processes;
     pub use crate::__disruptor_with_services as if_services;
     #[cfg(not(all(feature = "processes", target_os = "linux")))]
     pub use disruptor_pipeline::__private::if_services as if_processes;
+
+    /// What the expansions of `stored_as_json!` and its siblings need.
+    pub mod codec {
+        pub use crate::codec::{Binary, Format, Json, Trace, encode, save};
+
+        /// Finds a state's `on_timer`.
+        pub mod timer {
+            pub use crate::on_timer::*;
+        }
+    }
 
     /// What the expansion of a service needs.
     pub mod service {

@@ -6,27 +6,32 @@ use std::sync::mpsc::{Receiver, channel};
 
 use disruptor_journal::{EncodeBuffer, Sequence};
 
+use crate::codec::encode_reply;
 use crate::config::Config;
 use crate::decisions::Decisions;
 use crate::declaration::{Declaration, StageKind};
-use crate::entry::Entry;
+use crate::effect_names::origin_of;
+use crate::entry::{Entry, Origin};
 use crate::failure::{Failure, FailureKind};
 use crate::hashes;
+use crate::limits::Limits;
+use crate::manifest::Manifest;
 use crate::outputs::{Output, Produced};
+use crate::plan::{Basis, Plan};
 use crate::ports::{EffectPort, Part, Ports};
 use crate::replies::Replies;
-use crate::sequencer::{Cursor, Sequencer, check_version};
+use crate::sequencer::{Cursor, Sequencer};
 use crate::slot::{Header, Slot};
 use crate::snapshot::{Saved, Snapshot};
 use crate::state::State;
 use crate::sync::{catch, lock};
-use crate::timers::NEVER;
+use crate::timers::Due;
 use crate::wiring::{Inline, Recipe, Wiring};
 
 /// What an entry has produced.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Results {
-    /// The encoded reply, if the entry is a call.
+    /// The encoded reply, if the entry is a call whose reply can be encoded.
     pub(crate) reply: Option<Vec<u8>>,
     /// The outputs, one after another, as [`Output::encode`] writes them.
     outputs: Vec<u8>,
@@ -59,29 +64,61 @@ pub(crate) struct Machine<D: Declaration> {
     slot: Slot<D::Event>,
     sequencer: Sequencer<D>,
     buffer: EncodeBuffer,
+    pub(crate) manifest: Manifest,
 }
 
 impl<D: Declaration> Machine<D> {
     /// Creates fresh stages, and loads the snapshot. Effects don't run until [`lead`](Self::lead) is called.
     pub(crate) fn new(
-        recipe: &Recipe<D>,
-        config: &Config,
-        snapshot: Option<Snapshot>,
+        (recipe, config): (&Recipe<D>, &Config),
+        Plan { manifest, snapshot, resharded, .. }: Plan,
         decisions: Decisions,
-        max_output_bytes: usize,
+        limits: Limits,
     ) -> Result<Self, Failure> {
-        let (cursor, states) = snapshot.map_or((Cursor::START, None), |it| (it.cursor, Some(it.states)));
-        check_version(cursor.version, config.version)?;
+        let snapshot = snapshot.map(|(snapshot, _)| Arc::unwrap_or_clone(snapshot));
+        let (cursor, states) = snapshot.map_or((Cursor::START, Vec::new()), |it| (it.cursor, it.states));
+        let basis = Basis { first: cursor.next, manifest, resharded, decisions, limits };
+        Self::wire((recipe, config), cursor, basis, states, Vec::new())
+    }
+
+    /// Returns a machine that only [routes](Self::route) calls, with these stages. Returns `None` if there
+    /// are none, or if another process has one of them.
+    pub(crate) fn router(recipe: &Recipe<D>, stages: &[usize]) -> Option<Self> {
+        stages.first()?;
+        let (manifest, decisions) = (Manifest::unstarted(D::STAGES), Decisions::default());
+        let basis = Basis { first: 0, manifest, resharded: Vec::new(), decisions, limits: Limits::NONE };
+        let others = (0..D::STAGES.len()).filter(|stage| !stages.contains(stage)).collect();
+        catch(|| Self::wire((recipe, &Config::default()), Cursor::START, basis, Vec::new(), others))
+            .ok()?
+            .ok()
+    }
+
+    fn wire(
+        (recipe, config): (&Recipe<D>, &Config),
+        cursor: Cursor,
+        basis: Basis,
+        states: Vec<Saved>,
+        left_out: Vec<usize>,
+    ) -> Result<Self, Failure> {
         let effects = D::STAGES.iter().enumerate().filter(|(_, info)| info.kind == StageKind::Effect);
         let effects = effects.map(|(stage, _)| EffectPort::new(stage, None)).collect();
         let (sender, parts) = channel();
         let ports = Arc::new(Ports::new(D::STAGES, effects, Arc::default(), sender));
-        let sequencer =
-            Sequencer::new(cursor, config.version, decisions.skipped_inputs(), ports.signals.guard(""));
-        let mut wiring =
-            Wiring::new(Arc::clone(&ports), cursor.next, states, config, decisions, max_output_bytes);
-        let inline = recipe.inline(&mut wiring)?;
-        Ok(Self { ports, parts, inline, slot: Slot::new(D::event()), sequencer, buffer: EncodeBuffer::new() })
+        let (skipped, manifest) = (basis.decisions.skipped_inputs(), basis.manifest.clone());
+        let mut sequencer = Sequencer::new(cursor, config.version, skipped, ports.signals.guard(""));
+        sequencer.strict_from = manifest.strict_from;
+        let mut wiring = Wiring::new(Arc::clone(&ports), basis, states, config);
+        wiring.elsewhere = left_out;
+        let (inline, slot) = (recipe.inline(&mut wiring)?, Slot::new(D::event()));
+        Ok(Self { ports, parts, inline, slot, sequencer, buffer: EncodeBuffer::new(), manifest })
+    }
+
+    /// Returns the name and the worker of each shard that this input reaches, unless a stage fails.
+    pub(crate) fn route(&mut self, input: &[u8]) -> Vec<(&'static str, u32)> {
+        let call = Entry::Call { input, has_id: false, origin: Origin::Client };
+        let is_routed = self.sequencer.fill(&mut self.slot, (0, 0), call).is_ok() && self.run_slot().is_ok();
+        let reached = self.ports.workers.iter().filter(|port| port.has_ignored_call.set(false) && is_routed);
+        reached.map(|port| (D::STAGES[port.stage].name, port.worker as u32)).collect()
     }
 
     /// Returns the sequence of the next entry.
@@ -99,24 +136,48 @@ impl<D: Declaration> Machine<D> {
         self.ports.signals.leads.set(true);
     }
 
-    /// Returns the due time of the first timer.
-    pub(crate) fn next_due(&self) -> Option<u64> {
-        Some(self.ports.next_due(0)).filter(|due| *due != NEVER)
+    /// Returns when the first timers are due.
+    pub(crate) fn due(&self) -> Due {
+        self.ports.due()
     }
 
-    /// Runs an entry, with its sequence and time, through all stages. After an error, the machine is unusable.
+    /// Returns the origin, the time and the input of the entries for the scheduled calls that are due.
+    pub(crate) fn due_calls(
+        &mut self,
+        now: u64,
+        max_calls: usize,
+    ) -> Result<Vec<(Origin, u64, Vec<u8>)>, Failure> {
+        self.slot.header = Header { timer: now, flags: Header::ASKS_FOR_CALLS, ..self.sequencer.marker() };
+        self.run_slot().map(|()| self.ports.take_due_calls((now, self.next()), max_calls).unwrap_or_default())
+    }
+
+    /// Takes the effects' follow-up calls.
+    pub(crate) fn take_follow_ups(&self) -> Vec<(Origin, Vec<u8>)> {
+        let mut calls = Vec::new();
+        for (port, effect) in self.ports.effects.iter().zip(self.manifest.effects()) {
+            let taken = port.update_outbox(0, |outbox| std::mem::take(&mut outbox.calls));
+            calls.extend(
+                taken.into_iter().map(|it| (Origin::Effect(origin_of(&effect.id), it.cause), it.input)),
+            );
+        }
+        calls
+    }
+
+    /// Returns why the reply of the last call wouldn't read back, if it wouldn't.
+    pub(crate) fn check_reply(&mut self) -> Result<(), String> {
+        let reply = D::written_reply(&mut self.slot.event).filter(|_| self.slot.header.is_call());
+        reply.map_or(Ok(()), |reply| encode_reply(&mut self.buffer, reply, true).map(drop))
+    }
+
+    /// Runs an entry, with its sequence and time, through all stages. After an error, the machine is
+    /// unusable.
     pub(crate) fn apply(&mut self, at: (Sequence, u64), entry: Entry<'_>) -> Result<Results, Failure> {
-        self.sequencer.fill(&mut self.slot, at, entry)?;
+        self.sequencer.fill(&mut self.slot, at, self.ports.confirm(entry))?;
         self.slot.header.flags |= Header::ENDS_BATCH;
         self.run_slot()?;
         let mut results = Results::default();
-        if self.slot.header.is_call() {
-            let reply = &*D::reply(&mut self.slot.event);
-            let encoded =
-                catch(|| self.buffer.encode(reply).map(<[u8]>::to_vec).map_err(|it| it.to_string()));
-            results.reply = Some(encoded.flatten().map_err(|reason| {
-                Failure::new(FailureKind::Input, format!("the reply can't be encoded: {reason}")).at(at.0)
-            })?);
+        if let Some(reply) = D::written_reply(&mut self.slot.event).filter(|_| self.slot.header.is_call()) {
+            results.reply = encode_reply(&mut self.buffer, reply, false).ok().map(<[u8]>::to_vec);
         }
         self.ports.workers.iter().for_each(|port| results.outputs.append(&mut lock(&port.outputs)));
         Ok(results)
@@ -129,14 +190,10 @@ impl<D: Declaration> Machine<D> {
         })
     }
 
-    fn run_marker(&mut self, flags: u32) -> Result<(), Failure> {
-        self.slot.header = Header { flags, ..self.sequencer.marker() };
-        self.run_slot()
-    }
-
     /// Saves the states. The snapshot has neither stored replies nor a count of outputs.
     pub(crate) fn snapshot(&mut self) -> Result<Snapshot, Failure> {
-        self.run_marker(Header::SNAPSHOT)?;
+        self.slot.header = Header { flags: Header::SNAPSHOT, ..self.sequencer.marker() };
+        self.run_slot()?;
         let mut saved: Vec<_> = (self.parts.try_iter())
             .filter_map(|part| {
                 if let Part::State { worker, frozen, .. } = part { Some((worker, frozen)) } else { None }
@@ -144,30 +201,38 @@ impl<D: Declaration> Machine<D> {
             .collect();
         saved.sort_by_key(|(worker, _)| *worker);
         let states = saved.into_iter().map(|(worker, frozen)| {
-            let stage = D::STAGES[self.ports.workers[worker].stage].name.to_owned();
+            let stage = self.manifest.stage(D::STAGES[self.ports.workers[worker].stage].name).id.clone();
             Ok(Saved {
                 stage,
                 bytes: frozen().map_err(|reason| Failure::new(FailureKind::Snapshot, reason))?,
             })
         });
         let states = states.collect::<Result<_, Failure>>()?;
-        Ok(Snapshot::new(self.sequencer.cursor, Produced::NONE, Replies::default(), states))
+        Ok(Snapshot::new(self.sequencer.cursor, (Produced::NONE, Replies::default()), states, &self.manifest))
     }
 
     /// Returns a clone of the state of each worker of a stage.
-    pub(crate) fn states<S: State>(&mut self, stage: usize) -> Vec<S> {
+    pub(crate) fn states<S: State>(&self, stage: usize) -> Vec<S> {
         let (sender, states) = channel();
         for port in self.ports.workers.iter().filter(|port| port.stage == stage) {
-            let (sender, worker) = (sender.clone(), port.worker);
-            lock(&port.queries).push(Box::new(move |state, _| {
+            let sender = sender.clone();
+            port.desk.push(Box::new(move |state, _| {
                 let state: &S = state.downcast_ref().expect("the declaration names this type");
-                drop(sender.send((worker, state.clone())));
+                drop(sender.send(state.clone()));
             }));
+            port.desk.serve();
         }
-        self.run_marker(0).expect("a marker runs no handler");
-        let mut states: Vec<_> = states.try_iter().collect();
-        states.sort_by_key(|(worker, _)| *worker);
-        states.into_iter().map(|(_, state)| state).collect()
+        states.try_iter().collect()
+    }
+
+    /// Drops the stages, and returns the ports, in which queries find the states.
+    pub(crate) fn into_ports(self) -> Arc<Ports> {
+        self.ports
+    }
+
+    /// Returns the name of the stage with this id.
+    pub(crate) fn name_of<'a>(&'a self, id: &'a str) -> &'a str {
+        self.manifest.stages.iter().find(|stage| stage.id == id).map_or(id, |stage| &stage.name)
     }
 }
 

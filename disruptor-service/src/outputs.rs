@@ -19,6 +19,9 @@ use crate::sync;
 
 const CAUSATION_PREFIX: &str = "input:";
 
+/// How long outputs may wait for their sync while nobody reads them. A recovery rewrites those that are lost.
+pub(crate) const LINGER: Duration = Duration::from_millis(50);
+
 /// An upper bound for the size of an output's envelope, without its key.
 pub(crate) const ENVELOPE_BYTES: usize = 64;
 
@@ -84,6 +87,7 @@ impl Written {
     /// messages of agents.
     pub(crate) fn find(stream: &Stream) -> Result<Self, Failure> {
         // The previous run in this process may have published outputs that aren't on the disk yet.
+        drop(stream.flush());
         while stream.committed() < stream.next_sequence() {
             thread::sleep(Duration::from_millis(1));
         }

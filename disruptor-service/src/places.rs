@@ -51,9 +51,10 @@ impl Places {
     pub(crate) fn require_shareable(&self) -> Result<(), String> {
         match self.is_shareable {
             Some(true) => Ok(()),
-            Some(false) => {
-                Err("processes can't share the event: derive `disruptor_ipc::Shareable` for it".into())
-            }
+            Some(false) => Err(
+                "processes can't share the event: declare its struct, and derive `disruptor_ipc::Shareable`"
+                    .into(),
+            ),
             None => {
                 Err("several processes need Linux, and the feature `processes` of `disruptor-service`".into())
             }

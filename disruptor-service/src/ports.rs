@@ -2,6 +2,7 @@
 
 use std::any::Any;
 use std::collections::VecDeque;
+use std::io::{self, Write};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -12,18 +13,19 @@ use disruptor_journal::Sequence;
 use disruptor_pipeline::HandlerResult;
 
 use crate::declaration::{StageInfo, StageKind};
+use crate::entry::{ClientCall, Entry, Origin};
 use crate::failure::Failure;
+use crate::follow_up::FollowUpCall;
 use crate::isolation::{Guard, Isolation};
 use crate::outputs::Produced;
+use crate::queries::Desk;
 use crate::replies::Replies;
 use crate::sequencer::Cursor;
+use crate::status::Warning;
 use crate::sync::{Waker, lock};
-use crate::timers::NEVER;
+use crate::timers::{self, Due, NEVER, Offer};
 
-/// A query, which takes the state and the last sequence that the state includes.
-pub(crate) type Query = Box<dyn FnOnce(&dyn Any, Sequence) + Send>;
-
-/// Encodes a frozen copy of a worker's state.
+/// Encodes a frozen copy of a state.
 pub(crate) type Frozen = Box<dyn FnOnce() -> Result<Vec<u8>, String> + Send>;
 
 /// A message to the thread that writes snapshots. Only one snapshot is in progress at a time.
@@ -32,10 +34,10 @@ pub(crate) enum Part {
     Begin { cursor: Cursor, is_logged: bool },
     /// The state of the worker with this index in [`Ports::workers`].
     State { worker: usize, frozen: Frozen, pause: Duration },
-    /// An effect has handled every call before the snapshot.
-    Effect,
+    /// The effect with this index in [`Ports::effects`] has seen every call before the snapshot.
+    Effect { effect: usize, is_in_batch: bool },
     /// The collector's state, and the receipt of the last output before the snapshot.
-    Collector { replies: Replies, produced: Produced, receipt: Option<Receipt> },
+    Collector { replies: Replies, clients: Frozen, produced: Produced, receipt: Option<Receipt> },
     /// The run is over.
     End,
 }
@@ -48,18 +50,36 @@ pub(crate) struct Port {
     /// Encoded outputs that the collector hasn't taken yet. The worker adds an entry's outputs before it
     /// releases the entry's slot to downstream stages.
     pub(crate) outputs: Mutex<Vec<u8>>,
-    pub(crate) queries: Mutex<Vec<Query>>,
-    /// The due time of the worker's first timer.
-    due: AtomicU64,
+    pub(crate) desk: Desk,
+    /// The worker's answer to the last marker that asked for scheduled calls.
+    pub(crate) offer: Mutex<Option<Offer>>,
+    /// The timer of the worker's first scheduled call. It is written before the worker releases a slot.
+    pub(crate) first_timer: Number,
+    /// Set by a worker that gets a call before its stage has started.
+    pub(crate) has_ignored_call: Flag,
+    /// The due times of the worker's first plain timer, and of its first scheduled call.
+    due: [AtomicU64; 2],
     timers: AtomicUsize,
 }
 
 impl Port {
-    /// Returns the due time of the worker's first timer, and the number of its timers.
-    pub(crate) fn timers(&self) -> (u64, usize) {
-        // Relaxed: the numbers guard no other data.
-        (self.due.load(Ordering::Relaxed), self.timers.load(Ordering::Relaxed))
+    /// Returns when the worker's first timers are due, and the number of its timers.
+    pub(crate) fn timers(&self) -> (Due, usize) {
+        // SeqCst: pairs with `set_timers`.
+        let [plain, call] = self.due.each_ref().map(|due| due.load(Ordering::SeqCst));
+        // Relaxed: the count guards no other data.
+        (Due { plain, call }, self.timers.load(Ordering::Relaxed))
     }
+}
+
+/// The follow-up calls of an effect that aren't committed yet.
+#[derive(Default)]
+pub(crate) struct Outbox {
+    pub(crate) calls: VecDeque<FollowUpCall>,
+    /// The effect has run for every call below this sequence.
+    finished: Sequence,
+    /// The cause of the last follow-up that the log has. Earlier ones come from a repeated effect.
+    pub(crate) logged: Option<(Sequence, u32)>,
 }
 
 /// Connects a stage with an effect.
@@ -73,18 +93,30 @@ pub(crate) struct EffectPort {
     pub(crate) is_unknown_to_leader: Flag,
     /// The effect's last error. The error stops the service only if the stage's `on_error` policy says so.
     pub(crate) error: Mutex<Option<Failure>>,
+    pub(crate) outbox: Mutex<Outbox>,
 }
 
 impl EffectPort {
     pub(crate) fn new(stage: usize, position: Option<Position>) -> Self {
-        let (unstored, is_unknown_to_leader, error) = Default::default();
-        Self { stage, position, unstored, is_unknown_to_leader, error }
+        let (unstored, is_unknown_to_leader, error, outbox) = Default::default();
+        Self { stage, position, unstored, is_unknown_to_leader, error, outbox }
     }
 
     /// Returns the sequence below which the effect has handled every entry.
     pub(crate) fn next(&self) -> Sequence {
         // Relaxed: the position guards no other data.
         self.position.as_ref().map_or_else(|| self.unstored.load(Ordering::Relaxed), Position::get)
+    }
+
+    /// Changes the outbox, and moves the position as far as the outbox allows. The position stops at the
+    /// cause of the first follow-up that isn't committed, so that a crash repeats the effect instead of
+    /// losing it.
+    pub(crate) fn update_outbox<T>(&self, finished: Sequence, change: impl FnOnce(&mut Outbox) -> T) -> T {
+        let mut outbox = lock(&self.outbox);
+        let result = change(&mut outbox);
+        outbox.finished = outbox.finished.max(finished);
+        self.advance(outbox.calls.front().map_or(outbox.finished, |call| call.cause.0));
+        result
     }
 
     /// Moves the position forward, in memory only.
@@ -192,6 +224,8 @@ pub(crate) struct Ports {
     pub(crate) parts: Sender<Part>,
     /// The hash records whose slots haven't reached the collector yet.
     pub(crate) hash_records: Mutex<VecDeque<Vec<u8>>>,
+    /// The same for the calls that name their client.
+    pub(crate) client_calls: Mutex<VecDeque<ClientCall>>,
     /// The receipt of the last published output.
     pub(crate) last_output: Mutex<Option<Receipt>>,
     /// True once this replica is the leader and has replayed its log.
@@ -206,6 +240,14 @@ pub(crate) struct Ports {
     /// The first entry whose outputs differ from the stored outputs, among the entries that have no hash in
     /// the log.
     pub(crate) mismatch: Number,
+    /// See [`Manifest::strict_from`](crate::manifest::Manifest::strict_from). It is set before that entry
+    /// reaches the log.
+    pub(crate) strict_from: Number,
+    /// The number of tentative calls that didn't count.
+    pub(crate) void_calls: Number,
+    /// Wakes the thread that runs queries.
+    pub(crate) queries: Waker,
+    pub(crate) warnings: Mutex<Vec<Warning>>,
     /// The version that applies to the latest entry.
     pub(crate) version: Number,
     /// The collector wakes the supervisor once it has processed the log up to this sequence.
@@ -230,8 +272,11 @@ impl Ports {
                 stage,
                 worker,
                 outputs: Mutex::default(),
-                queries: Mutex::default(),
-                due: AtomicU64::new(NEVER),
+                desk: Desk::default(),
+                offer: Mutex::default(),
+                first_timer: Number::default(),
+                has_ignored_call: Flag::default(),
+                due: [NEVER; 2].map(AtomicU64::new),
                 timers: AtomicUsize::new(0),
             })
         });
@@ -242,6 +287,7 @@ impl Ports {
             peers: OnceLock::new(),
             parts,
             hash_records: Mutex::default(),
+            client_calls: Mutex::default(),
             last_output: Mutex::default(),
             is_live: Flag::default(),
             is_stopping: Flag::default(),
@@ -250,6 +296,10 @@ impl Ports {
             work: Number::default(),
             outputs: Number::default(),
             mismatch: Number(Sequence::MAX.into()),
+            strict_from: Number(Sequence::MAX.into()),
+            void_calls: Number::default(),
+            queries: Waker::default(),
+            warnings: Mutex::default(),
             version: Number::default(),
             wake_at_sequence: Number(Sequence::MAX.into()),
             wake_at_work: Number(i64::MAX.into()),
@@ -290,33 +340,94 @@ impl Ports {
         lock(&self.failure).clone()
     }
 
+    /// The thread that runs queries while their workers are idle. It returns when the run ends.
+    pub(crate) fn serve_queries(&self) {
+        while !self.is_stopping.get() {
+            self.workers.iter().for_each(|port| port.desk.serve());
+            self.queries.wait(Duration::MAX);
+        }
+    }
+
+    /// Counts a fault that doesn't stop the service. Only the first reason of each stage is kept and printed.
+    #[cold]
+    pub(crate) fn warn(&self, warning: Warning) {
+        let mut warnings = lock(&self.warnings);
+        if let Some(known) = warnings.iter_mut().find(|known| known.stage == warning.stage) {
+            known.count += warning.count;
+            return;
+        }
+        if !self.is_stage_process() {
+            // Don't panic if stderr is closed.
+            drop(writeln!(io::stderr(), "warning: {}", warning.reason));
+        }
+        warnings.push(warning);
+    }
+
     /// Sends a part of a snapshot. If the run has ended, the part is discarded.
     pub(crate) fn contribute(&self, part: Part) {
         let _ = self.parts.send(part);
     }
 
-    /// Publishes the number of a worker's timers, and the time at which the first timer is due.
-    pub(crate) fn set_timers(&self, worker: usize, due: u64, count: usize) {
+    /// Publishes the number of a worker's timers, and when the first ones are due.
+    pub(crate) fn set_timers(&self, worker: usize, due: Due, count: usize) {
         let port = &self.workers[worker];
-        // Relaxed: the count is only for the status, and only this worker writes `due`.
+        // Relaxed: the count is only for the status.
         port.timers.store(count, Ordering::Relaxed);
-        if port.due.load(Ordering::Relaxed) == due {
+        if port.timers().0 == due {
             return;
         }
-        // SeqCst: pairs with `next_due`. Either the supervisor sees this due time, or this worker sees that the
-        // supervisor would sleep past it.
-        port.due.store(due, Ordering::SeqCst);
-        if due < self.sleeps_until.load(Ordering::SeqCst) {
+        // SeqCst: pairs with `sleep_until` and `Port::timers`. Either the supervisor sees these due times, or
+        // this worker sees that the supervisor would sleep past them.
+        port.due.iter().zip([due.plain, due.call]).for_each(|(it, due)| it.store(due, Ordering::SeqCst));
+        if due.first() < self.sleeps_until.load(Ordering::SeqCst) {
             self.signals.supervisor.wake();
         }
     }
 
-    /// Returns the due time of the first timer. If a timer is set after this call and is due before
-    /// `sleeps_until`, setting it wakes the supervisor.
-    pub(crate) fn next_due(&self, sleeps_until: u64) -> u64 {
+    /// From now on, setting a timer that is due before this time wakes the supervisor.
+    pub(crate) fn sleep_until(&self, time: u64) {
         // SeqCst: pairs with `set_timers`.
-        self.sleeps_until.store(sleeps_until, Ordering::SeqCst);
-        self.workers.iter().map(|port| port.due.load(Ordering::SeqCst)).min().unwrap_or(NEVER)
+        self.sleeps_until.store(time, Ordering::SeqCst);
+    }
+
+    /// Returns when the first timers of all workers are due.
+    pub(crate) fn due(&self) -> Due {
+        self.workers.iter().map(|port| port.timers().0).fold(Due::NEVER, Due::earliest)
+    }
+
+    /// Returns the entries for the scheduled calls that are due by `until`, once every worker that has such
+    /// calls has offered them, after it handled the entries below `next`.
+    pub(crate) fn take_due_calls(
+        &self,
+        (until, next): (u64, Sequence),
+        max_calls: usize,
+    ) -> Option<Vec<(Origin, u64, Vec<u8>)>> {
+        let has_due_calls = |port: &&Port| port.timers().0.call <= until;
+        let has_offered =
+            |port: &Port| lock(&port.offer).as_ref().is_some_and(|it| it.until == until && it.next >= next);
+        self.workers.iter().filter(has_due_calls).all(has_offered).then_some(())?;
+        let (mut calls, mut others) = (Vec::new(), self.due().plain);
+        for port in &self.workers {
+            let offer = lock(&port.offer).take().filter(|_| has_due_calls(&port));
+            others = others.min(offer.as_ref().map_or(port.timers().0.call, |offer| offer.later));
+            calls.extend(offer.into_iter().flat_map(|offer| offer.calls));
+        }
+        Some(timers::entries(calls, others, (until, max_calls))).filter(|entries| !entries.is_empty())
+    }
+
+    /// Turns a tentative call into a tick unless its timer is the first of all. The stages must have handled
+    /// every earlier entry, so that every replica decides the same.
+    #[inline]
+    pub(crate) fn confirm<'a>(&self, entry: Entry<'a>) -> Entry<'a> {
+        let Some(timer) = entry.tentative_timer() else { return entry };
+        let first = self.due().first();
+        let is_first =
+            |port: &Port| port.timers().0.call == first && port.first_timer.get() == timer.cast_signed();
+        if first != NEVER && self.workers.iter().any(is_first) {
+            return entry;
+        }
+        self.void_calls.set(self.void_calls.get() + 1);
+        Entry::Tick
     }
 
     pub(crate) fn timers(&self) -> usize {

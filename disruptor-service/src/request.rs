@@ -1,23 +1,28 @@
 //! Calls and queries.
 
 use std::cell::RefCell;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use disruptor_journal::{Decode, EncodeBuffer, Sequence};
+use disruptor_journal::{EncodeBuffer, Sequence};
+use event_listener::Listener;
 use futures_timer::Delay;
 
+use crate::codec::{InputChecker, encode_input, is_same_input};
 use crate::declaration::{Declaration, Keeps};
 use crate::error::CallError;
-use crate::gate::{Admission, Promised};
-use crate::json;
-use crate::pending::{Answer, Pending, promise};
-use crate::shared::{RunHandle, Shared};
+use crate::gate::{Admission, Changed};
+use crate::pending::{Answer, Deadline, Pending, promise};
+use crate::ports::Ports;
+use crate::retry::{Body, Claim, Doubt, Sent};
+use crate::shared::Shared;
+use crate::stages::acting_effect;
 use crate::state::State;
 use crate::sync::{catch, lock};
 
-/// The retry interval for a request that can't be sent yet, unless the request is woken earlier.
-const RETRY_INTERVAL: Duration = Duration::from_millis(2);
+/// How often an effect that waits for its own service checks whether it is what holds the service up.
+const EFFECT_CHECK_INTERVAL: Duration = Duration::from_millis(2);
 
 thread_local! {
     static BUFFER: RefCell<EncodeBuffer> = RefCell::new(EncodeBuffer::new());
@@ -33,6 +38,7 @@ pub struct Request<'a, D: Declaration> {
     id: Option<&'a str>,
     timeout: Duration,
     after: Sequence,
+    arrived: Option<Instant>,
 }
 
 /// The encoded inputs of a batch.
@@ -44,11 +50,12 @@ struct Inputs {
 
 impl<'a, D: Declaration> Request<'a, D> {
     pub(crate) fn new(shared: &'a Shared<D>) -> Self {
-        Self { shared, id: None, timeout: shared.config.timeout, after: -1 }
+        Self { shared, id: None, timeout: shared.config.timeout, after: -1, arrived: None }
     }
 
     /// Makes a single call safe to retry. A later call with the same id and input gets the same answer and
-    /// changes nothing, even after a crash or a failover. The log remembers the ids of its last
+    /// changes nothing, even after a crash or a failover. Inputs are the same if they decode to the same
+    /// value, in any order of their maps and hash sets. The log remembers the ids of its last
     /// [`id_window`](crate::Options::id_window) entries.
     pub fn id(self, id: &'a str) -> Self {
         Self { id: Some(id), ..self }
@@ -65,34 +72,69 @@ impl<'a, D: Declaration> Request<'a, D> {
         Self { after: sequence, ..self }
     }
 
+    /// Sets when the call was first tried. It then waits only for the scheduled calls that were due by then.
+    #[doc(hidden)]
+    pub fn arrived(self, at: Instant) -> Self {
+        Self { arrived: Some(at), ..self }
+    }
+
     /// Calls the service, and waits for the reply. The reply arrives only after the input is durable.
     pub fn call(self, input: &D::Input) -> Result<Answer<D::Reply>, CallError> {
+        self.check_own_effect()?;
         self.send(input)?.wait()
     }
 
     /// Starts a call without waiting for the reply. The calls of one thread are applied in order.
     pub fn send(self, input: &D::Input) -> Result<Pending<D::Reply>, CallError> {
         BUFFER.with_borrow_mut(|buffer| {
-            let input = encode::<D>(buffer, input)?;
-            self.retry(|deadline| self.try_send(input, deadline))
+            let input = encode_input::<D>(buffer, input).map_err(invalid)?;
+            // The first attempt reads no clock. The next one finds the reason if it fails.
+            if self.id.is_none()
+                && let Ok(pending) =
+                    self.shared.gate.admit(input, self.arrived, Deadline::After(self.timeout))
+            {
+                return Ok(pending);
+            }
+            self.retry(|deadline| self.try_send(Ok(input), None, deadline))?.verified()
         })
     }
 
     /// Like [`call`](Self::call), for a task on any executor.
     pub async fn call_async(self, input: &D::Input) -> Result<Answer<D::Reply>, CallError> {
-        let input = BUFFER.with_borrow_mut(|buffer| encode::<D>(buffer, input).map(<[u8]>::to_vec))?;
-        self.call_encoded_async(&input).await
+        let input = BUFFER.with_borrow_mut(|buffer| encode_input::<D>(buffer, input).map(<[u8]>::to_vec));
+        self.call_checked_async(&input.map_err(invalid)?).await
     }
 
-    /// Like [`call_async`](Self::call_async), for an input that is already encoded. Check the bytes first:
-    /// an input that can't be decoded stops the service.
+    /// Like [`call_async`](Self::call_async), for an input that is already encoded.
     pub async fn call_encoded_async(self, input: &[u8]) -> Result<Answer<D::Reply>, CallError> {
-        self.retry_async(|deadline| self.try_send(input, deadline)).await?.await
+        InputChecker::<D>::new().check(input).map_err(invalid)?;
+        self.call_checked_async(input).await
     }
 
-    /// Makes several calls with consecutive sequences, and waits for all replies. A batch isn't a transaction:
-    /// after a crash, the log may hold only its first calls.
+    async fn call_checked_async(self, input: &[u8]) -> Result<Answer<D::Reply>, CallError> {
+        self.check_own_effect()?;
+        self.retry_async(|deadline| self.try_send(Ok(input), None, deadline)).await?.answer().await
+    }
+
+    /// Tries once to send the input that a server has parsed from a body, without blocking. The returned
+    /// future has no timeout. If the body is invalid, the call can still be a retry.
+    #[doc(hidden)]
+    pub fn send_parsed(
+        self,
+        body: Body<'_>,
+        input: Result<&D::Input, &str>,
+    ) -> Result<impl Future<Output = Result<Answer<D::Reply>, CallError>> + Send + use<D>, CallError> {
+        let sent = BUFFER.with_borrow_mut(|buffer| {
+            let input = input.map_err(str::to_owned).and_then(|input| encode_input::<D>(buffer, input));
+            self.try_send(input.as_deref().map_err(String::as_str), Some(body), None)
+        });
+        sent.map(Sent::answer)
+    }
+
+    /// Makes several calls with consecutive sequences, and waits for all replies. A batch isn't a
+    /// transaction: after a crash, the log may hold only its first calls.
     pub fn call_batch(self, inputs: &[D::Input]) -> Result<Answer<Vec<D::Reply>>, CallError> {
+        self.check_own_effect()?;
         self.send_batch(inputs)?.wait()
     }
 
@@ -105,10 +147,11 @@ impl<'a, D: Declaration> Request<'a, D> {
     /// Like [`call_batch`](Self::call_batch), for a task on any executor.
     pub async fn call_batch_async(self, inputs: &[D::Input]) -> Result<Answer<Vec<D::Reply>>, CallError> {
         let inputs = self.encode_batch(inputs)?;
+        self.check_own_effect()?;
         self.retry_async(|deadline| self.try_send_batch(&inputs, deadline)).await?.await
     }
 
-    /// Reads a stage's state, on that stage's thread. The query isn't written to the log. On the leader, the
+    /// Reads a stage's state between two calls. The query isn't written to the log. On the leader, the
     /// query sees every call that was answered before the query was sent. Calls wait while the query runs, so
     /// keep it short.
     pub fn query<S: State, T: Send + 'static, const STAGE: usize>(
@@ -172,9 +215,10 @@ impl<'a, D: Declaration> Request<'a, D> {
         }
         let mut encoded = Inputs { bytes: Vec::new(), ends: Vec::with_capacity(inputs.len() + 1) };
         encoded.ends.push(0);
+        let mut checker = InputChecker::<D>::new();
         BUFFER.with_borrow_mut(|buffer| {
             for input in inputs {
-                let input = encode::<D>(buffer, input)?;
+                let input = checker.encode(buffer, input).map_err(invalid)?;
                 if encoded.bytes.is_empty() {
                     // Use the size of the first input to estimate the size of the other inputs.
                     encoded.bytes.reserve(input.len().min(256) * inputs.len());
@@ -186,14 +230,64 @@ impl<'a, D: Declaration> Request<'a, D> {
         })
     }
 
-    fn try_send(&self, input: &[u8], deadline: Option<Instant>) -> Result<Pending<D::Reply>, CallError> {
+    /// `input` is the encoded input, or the reason why there is none.
+    fn try_send(
+        &self,
+        input: Result<&[u8], &str>,
+        body: Option<Body<'_>>,
+        deadline: Option<Instant>,
+    ) -> Result<Sent<D::Reply>, CallError> {
         if self.id == Some("") {
-            return Err(CallError::Invalid {
-                reason: "the id is empty: use a unique id, or none".to_owned(),
-            });
+            return Err(invalid("the id is empty: use a unique id, or none".to_owned()));
         }
-        let (promise, pending) = promise(deadline);
-        self.admit(std::iter::once(input), Promised::One(promise)).map(|()| pending)
+        let (gate, arrived) = (&self.shared.gate, self.arrival(deadline));
+        let refusal = match input {
+            Ok(input) => {
+                let admitted = match self.id {
+                    None => gate.admit(input, arrived, Deadline::At(deadline)).map(|it| (it, Admission::New)),
+                    Some(id) => gate.admit_once((id, body.map(Body::hash)), input, arrived, deadline),
+                };
+                match admitted {
+                    Ok((pending, admission)) => {
+                        if let Admission::Retry = admission {
+                            self.shared.send_marker();
+                        }
+                        return Ok(Sent { pending, doubt: None });
+                    }
+                    // If the log forgets the id before the next step, the next attempt is a new call.
+                    Err(CallError::IdReused { .. }) => CallError::Busy,
+                    Err(error) => return Err(self.shared.explain(error)),
+                }
+            }
+            Err(reason) => invalid(reason.to_owned()),
+        };
+        self.try_send_again(input, body, deadline)?.ok_or(refusal)
+    }
+
+    /// Admits a call as a possible retry. Returns `None` unless the log knows its id.
+    #[cold]
+    fn try_send_again(
+        &self,
+        input: Result<&[u8], &str>,
+        body: Option<Body<'_>>,
+        deadline: Option<Instant>,
+    ) -> Result<Option<Sent<D::Reply>>, CallError> {
+        let (Some(id), (promise, pending)) = (self.id, promise(deadline)) else { return Ok(None) };
+        let (gate, refusal) = (&self.shared.gate, || self.shared.refusal());
+        let admitted = gate.admit_retry(id, promise).map_err(|error| self.shared.explain(error))?;
+        let Some(sequence) = admitted else { return Ok(None) };
+        self.shared.send_marker();
+        let log = lock(&self.shared.current).streams.as_ref().map(|streams| streams.log.clone());
+        let claim = Claim {
+            id: id.to_owned(),
+            sequence,
+            input: input.map(<[u8]>::to_vec).map_err(str::to_owned),
+            body: body.map(|body| body.bytes().to_vec()),
+            is_same_input: is_same_input::<D>,
+        };
+        let doubt =
+            Doubt { claim, log: log.ok_or_else(refusal)?, reader: Arc::clone(&gate.reader), deadline };
+        Ok(Some(Sent { pending, doubt: Some(Box::new(doubt)) }))
     }
 
     fn try_send_batch(
@@ -201,33 +295,39 @@ impl<'a, D: Declaration> Request<'a, D> {
         Inputs { bytes, ends }: &Inputs,
         deadline: Option<Instant>,
     ) -> Result<Pending<Vec<D::Reply>>, CallError> {
-        let (promise, pending) = promise(deadline);
-        let inputs = ends.windows(2).map(|ends| &bytes[ends[0]..ends[1]]);
-        match inputs.len() {
-            0 => promise.complete(Ok(Answer::new(self.shared.gate.processed(), Vec::new()))),
-            count => self.admit(inputs, Promised::Batch(promise, Vec::with_capacity(count)))?,
+        let (gate, inputs) = (&self.shared.gate, ends.windows(2).map(|ends| &bytes[ends[0]..ends[1]]));
+        if inputs.len() == 0 {
+            let (promise, pending) = promise(deadline);
+            promise.complete(Ok(Answer::new(gate.processed(), Vec::new())));
+            return Ok(pending);
         }
-        Ok(pending)
+        gate.admit_batch(inputs, self.arrival(deadline), deadline).map_err(|error| self.shared.explain(error))
     }
 
-    fn admit<'i>(
-        &self,
-        inputs: impl ExactSizeIterator<Item = &'i [u8]> + Clone,
-        promise: Promised<D::Reply>,
-    ) -> Result<(), CallError> {
-        match self.shared.gate.admit(self.id, inputs, promise) {
-            Ok(Admission::New) => {}
-            Ok(Admission::Retry) => lock(&self.shared.current).run.iter().for_each(|run| run.send_marker()),
-            Err(CallError::Closed) => return Err(self.shared.refusal()),
-            Err(error) => return Err(error),
-        }
-        Ok(())
+    /// Returns when the request was first tried.
+    fn arrival(&self, deadline: Option<Instant>) -> Option<Instant> {
+        self.arrived.or_else(|| deadline?.checked_sub(self.timeout))
     }
 
-    /// Returns the current run, if its state is recent enough for this request.
-    pub(crate) fn queried_run(&self) -> Result<Arc<RunHandle>, CallError> {
-        let run = self.shared.readable_run()?;
-        if self.shared.gate.processed() > self.after { Ok(run) } else { Err(CallError::Recovering) }
+    /// Fails if this thread runs an effect of the service, and the ring may be too full for the service to
+    /// reach a new call before that effect returns.
+    fn check_own_effect(&self) -> Result<(), CallError> {
+        let Some(held_from) = acting_effect(&self.shared.signals) else { return Ok(()) };
+        let current = lock(&self.shared.current);
+        let backlog = current.streams.as_ref().map_or(0, |streams| streams.log.next_sequence() - held_from);
+        // The feeder waits until up to half of the ring is free.
+        if current.run.as_ref().is_none_or(|run| backlog < (run.monitor.ring_size() / 2) as Sequence) {
+            return Ok(());
+        }
+        Err(invalid(
+            "an effect can't wait for its own service while calls wait for the effect: use `follow_up`"
+                .into(),
+        ))
+    }
+
+    /// Returns the ports of states that are recent enough for this request.
+    pub(crate) fn queried_ports(&self) -> Result<Arc<Ports>, CallError> {
+        self.shared.queried_ports(self.after)
     }
 
     /// Takes the closure out of `read` only if the query is sent.
@@ -237,21 +337,19 @@ impl<'a, D: Declaration> Request<'a, D> {
         read: &mut Option<impl FnOnce(&S) -> T + Send + 'static>,
         deadline: Option<Instant>,
     ) -> Result<Pending<T>, CallError> {
-        let run = self.queried_run()?;
-        if run.ports.peers.get().is_some_and(|peers| peers.runs(stage)) {
+        let ports = self.queried_ports()?;
+        if ports.peers.get().is_some_and(|peers| peers.runs(stage)) {
             let name = D::STAGES[stage].name;
             let reason = format!("a closure can't be sent to the process that runs `{name}`: use `ask`");
             return Err(CallError::Invalid { reason });
         }
         let (read, (promise, pending)) = (read.take().expect("a query is sent once"), promise(deadline));
-        lock(&run.ports.workers[run.ports.worker(stage, worker)].queries).push(Box::new(
-            |state, sequence| {
-                let state = state.downcast_ref().expect("the declaration names this type");
-                let value = catch(|| read(state)).map_err(|reason| CallError::QueryPanicked { reason });
-                promise.complete(value.map(|value| Answer::new(sequence, value)));
-            },
-        ));
-        run.send_marker();
+        ports.workers[ports.worker(stage, worker)].desk.push(Box::new(|state, sequence| {
+            let state = state.downcast_ref().expect("the declaration names this type");
+            let value = catch(|| read(state)).map_err(|reason| CallError::QueryPanicked { reason });
+            promise.complete(value.map(|value| Answer::new(sequence, value)));
+        }));
+        ports.queries.wake();
         Ok(pending)
     }
 
@@ -276,10 +374,21 @@ impl<'a, D: Declaration> Request<'a, D> {
         let deadline = Instant::now().checked_add(self.timeout);
         let mut result = attempt(deadline);
         while must_wait(&result, deadline) {
-            self.shared.wait(Some(Instant::now() + RETRY_INTERVAL), || {
+            if matches!(result, Err(CallError::Busy)) {
+                self.check_own_effect()?;
+            }
+            let changed = self.shared.gate.changed.listen();
+            result = attempt(deadline);
+            if must_wait(&result, deadline) {
+                let effect_check = acting_effect(&self.shared.signals).map(|_| EFFECT_CHECK_INTERVAL);
+                let retry_at =
+                    self.shared.gate.retry_interval().or(effect_check).map(|it| Instant::now() + it);
+                match retry_at.into_iter().chain(deadline).min() {
+                    Some(time) => drop(changed.wait_deadline(time)),
+                    None => changed.wait(),
+                }
                 result = attempt(deadline);
-                (!must_wait(&result, deadline)).then_some(())
-            });
+            }
         }
         result
     }
@@ -289,15 +398,23 @@ impl<'a, D: Declaration> Request<'a, D> {
         mut attempt: impl FnMut(Option<Instant>) -> Result<T, CallError>,
     ) -> Result<T, CallError> {
         let deadline = Instant::now().checked_add(self.timeout);
-        let mut delay = RETRY_INTERVAL;
+        let (mut changed, mut timeout) = (None::<Changed<D::Reply>>, None::<Delay>);
         loop {
             match attempt(deadline) {
                 result if !must_wait(&result, deadline) => return result,
                 _ => {}
             }
-            Delay::new(delay).await;
-            // Back off, because thousands of tasks may be polling during a long recovery.
-            delay = (delay + RETRY_INTERVAL).min(10 * RETRY_INTERVAL);
+            // Listening costs an allocation, so it begins only after the first refusal.
+            if let Some(mut changed) = changed.take() {
+                let left = |deadline: Instant| Delay::new(deadline.saturating_duration_since(Instant::now()));
+                timeout = timeout.or_else(|| deadline.map(left));
+                std::future::poll_fn(|context| match timeout.as_mut().map(|it| Pin::new(it).poll(context)) {
+                    Some(ready @ std::task::Poll::Ready(())) => ready,
+                    _ => Pin::new(&mut changed).poll(context),
+                })
+                .await;
+            }
+            changed = Some(self.shared.gate.changed());
         }
     }
 }
@@ -307,15 +424,8 @@ fn must_wait<T>(result: &Result<T, CallError>, deadline: Option<Instant>) -> boo
         && deadline.is_none_or(|it| Instant::now() < it)
 }
 
-fn encode<'b, D: Declaration>(buffer: &'b mut EncodeBuffer, input: &D::Input) -> Result<&'b [u8], CallError> {
-    let invalid = |error| CallError::Invalid { reason: format!("the input can't be encoded: {error}") };
-    let encoded = buffer.encode(input).map_err(invalid)?;
-    if json::may_be_lossy(encoded) {
-        // Check that the input can be decoded again. Once it is in the log, an undecodable input would stop
-        // the service for all callers.
-        D::input(&mut D::event()).decode(encoded).map_err(invalid)?;
-    }
-    Ok(encoded)
+fn invalid(reason: String) -> CallError {
+    CallError::Invalid { reason }
 }
 
 pub(crate) fn combine<T>(answers: Vec<Answer<T>>) -> Answer<Vec<T>> {

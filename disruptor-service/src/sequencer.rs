@@ -1,11 +1,12 @@
 //! Converts log entries to slots. The result depends only on the log and the operator's decisions.
 
-use disruptor_journal::{Decode, Sequence};
+use disruptor_journal::Sequence;
 
 use crate::declaration::Declaration;
-use crate::entry::Entry;
+use crate::entry::{Entry, Origin};
 use crate::failure::{Failure, FailureKind};
 use crate::isolation::Guard;
+use crate::manifest::UNRECORDED;
 use crate::slot::{Header, Slot};
 
 /// A position in the log, with the time and the version that apply there.
@@ -24,6 +25,8 @@ impl Cursor {
 
 pub(crate) struct Sequencer<D: Declaration> {
     pub(crate) cursor: Cursor,
+    /// See [`Manifest::strict_from`](crate::manifest::Manifest::strict_from).
+    pub(crate) strict_from: Sequence,
     /// The highest version that this build implements.
     build: u32,
     /// The skipped inputs, in ascending order.
@@ -36,17 +39,17 @@ pub(crate) struct Sequencer<D: Declaration> {
 
 impl<D: Declaration> Sequencer<D> {
     pub(crate) fn new(cursor: Cursor, build: u32, skipped: Vec<Sequence>, guard: Guard) -> Self {
-        Self { cursor, build, skipped, initial: D::event(), guard }
+        Self { cursor, strict_from: UNRECORDED, build, skipped, initial: D::event(), guard }
     }
 
     /// Returns the header of a slot that isn't in the log.
     pub(crate) fn marker(&self) -> Header {
         let Cursor { next, time, version } = self.cursor;
-        Header { sequence: next - 1, time, version, flags: 0 }
+        Header { sequence: next - 1, time, timer: 0, version, flags: 0 }
     }
 
     /// Fills a slot with the entry that was written at `time`. After an error, the slot's header is stale.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn fill(
         &mut self,
         slot: &mut Slot<D::Event>,
@@ -54,16 +57,17 @@ impl<D: Declaration> Sequencer<D> {
         entry: Entry<'_>,
     ) -> Result<(), Failure> {
         let flags = match entry {
-            Entry::Call { input, has_id } if self.skipped.binary_search(&sequence).is_err() => {
+            Entry::Call { input, has_id, .. } if self.skipped.binary_search(&sequence).is_err() => {
                 let decoded = self.guard.run(sequence, FailureKind::Input, || {
                     // In a replay, the call may land in a different slot, so no data from the slot's previous
                     // call may remain.
                     D::reset(&mut slot.event, &self.initial);
-                    *D::reply(&mut slot.event) = D::Reply::default();
-                    D::input(&mut slot.event).decode(input)
+                    D::decode_input(&mut slot.event, input)
                 });
                 match decoded {
-                    Ok(Ok(())) => Header::CALL | if has_id { Header::HAS_ID } else { 0 },
+                    Ok(Ok(())) if has_id => Header::CALL | Header::FROM_CLIENT | Header::HAS_ID,
+                    Ok(Ok(())) if entry.is_from_client() => Header::CALL | Header::FROM_CLIENT,
+                    Ok(Ok(())) => Header::CALL,
                     Ok(Err(error)) => return Err(undecodable(sequence, &error)),
                     Err(panic) => return Err(undecodable(sequence, &panic)),
                 }
@@ -78,7 +82,19 @@ impl<D: Declaration> Sequencer<D> {
         };
         self.cursor.next = sequence + 1;
         self.cursor.time = self.cursor.time.max(time);
-        slot.header = Header { flags: flags | Header::ENTRY, ..self.marker() };
+        let rules = match self.strict_from {
+            0 => Header::STRICT | Header::ALL_STRICT,
+            from if sequence >= from => Header::STRICT,
+            _ => 0,
+        };
+        slot.header = Header { flags: flags | rules | Header::ENTRY, ..self.marker() };
+        match entry {
+            Entry::Call { origin: Origin::Timer { timer, .. }, .. } => {
+                (slot.header.timer, slot.header.flags) = (timer, slot.header.flags | Header::SCHEDULED);
+            }
+            Entry::Call { origin: Origin::Connection(_), .. } => slot.header.flags |= Header::FROM_CONNECTION,
+            _ => {}
+        }
         Ok(())
     }
 }

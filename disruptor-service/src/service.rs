@@ -6,17 +6,19 @@ use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant, SystemTime};
 
-use disruptor_engine::Stream;
+use disruptor_engine::{Stream, WaitStrategy};
 use disruptor_journal::Sequence;
 use disruptor_pipeline::__private::background;
 use disruptor_pipeline::Monitor;
 
+use crate::connection::Connection;
 use crate::declaration::{Declaration, Keeps};
 use crate::entry::Entry;
 use crate::error::{CallError, Error};
 use crate::failure::{Failure, FailureKind};
 use crate::isolation::Isolation;
 use crate::pending::{Answer, Pending};
+use crate::placement::Placement;
 use crate::replay::Replay;
 use crate::request::Request;
 use crate::run;
@@ -142,11 +144,19 @@ impl<D: Declaration> Service<D> {
         self.0.shared.status()
     }
 
-    /// Returns the phase, and the kind of the failure if there is one. This is cheaper than [`status`](Self::status).
+    /// Returns the phase, and the kind of the failure if there is one. This is cheaper than
+    /// [`status`](Self::status).
     #[must_use]
     pub fn phase(&self) -> (Phase, Option<FailureKind>) {
         let status = &lock(&self.0.shared.current).status;
         (status.phase, status.failure.as_ref().map(|failure| failure.kind))
+    }
+
+    /// Returns true if a query would have to wait for the recovery.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn delays_queries(&self) -> bool {
+        matches!(self.0.shared.queried_ports(-1), Err(CallError::Recovering))
     }
 
     /// Returns the monitor of the declared stages, while they run. Its cursors count the ring's slots rather
@@ -187,9 +197,17 @@ impl<D: Declaration> Service<D> {
     /// skip is stored, so every later replay and every replica skips the same thing.
     ///
     /// # Errors
-    /// Returns [`Error::Rejected`] unless the service has stopped at this sequence. On a standby, it returns
-    /// [`Error::Unavailable`].
+    /// Returns [`Error::Rejected`] unless the service has stopped at this sequence, and for an input on which
+    /// an effect has acted. On a standby, it returns [`Error::Unavailable`].
     pub fn skip(&self, sequence: Sequence) -> Result<(), Error> {
+        let is_input = |it: Failure| (it.kind, it.sequence) == (FailureKind::Input, Some(sequence));
+        if let Some(log) = self.log().filter(|_| self.status().failure.is_some_and(is_input))
+            && let Some(effect) = run::checks::effect_beyond(&log, sequence)?
+        {
+            let reason =
+                format!("the effect `{effect}` has acted on call {sequence}, so it can't be skipped");
+            return Err(Error::Rejected { reason: reason + ": deploy a build that handles the call" });
+        }
         self.decide(sequence, "skip", Failure::can_be_skipped, |commands| commands.skips.push(sequence))
     }
 
@@ -329,7 +347,10 @@ impl<D: Declaration> Service<D> {
         lock(&shared.recipe)
             .places
             .check(D::STAGES, &shared.config)
+            .and_then(|()| lock(&shared.placement).check())
             .map_err(|reason| Error::Rejected { reason })?;
+        // The first call starts the measuring.
+        drop(streams.log.latencies());
         shared.update(|it| (it.streams, it.status.phase) = (Some(streams.clone()), Phase::Recovering));
         let thread = thread::Builder::new().name(format!("{}/supervisor", D::NAME));
         let spawned =
@@ -338,6 +359,39 @@ impl<D: Declaration> Service<D> {
             });
         *supervisor = Some(spawned.map_err(disruptor_engine::Error::Thread)?);
         Ok(())
+    }
+
+    /// Replaces the builder's [`cores`](crate::Builder::cores) unless the list is empty, and its
+    /// [`wait`](crate::Builder::wait) unless that is `None`. Call this before [`attach`](Self::attach).
+    ///
+    /// # Errors
+    /// Returns [`Error::Rejected`] if a core is listed twice, or if this process can't use it.
+    pub fn place(&self, cores: Vec<usize>, wait: Option<WaitStrategy>) -> Result<(), Error> {
+        let mut placement = lock(&self.0.shared.placement);
+        let cores = if cores.is_empty() { placement.cores.clone() } else { cores };
+        let new = Placement { cores, wait: wait.or(placement.wait) };
+        new.check().map_err(|reason| Error::Rejected { reason })?;
+        *placement = new;
+        Ok(())
+    }
+
+    /// Ends a client's earlier connection, and returns a new one once the earlier calls are processed. It has
+    /// no timeout. `since` is a sequence that the client had seen before it first sent its oldest unanswered
+    /// call, or `None` if it has sent no such call.
+    ///
+    /// # Errors
+    /// Returns [`CallError::Interrupted`] if the service has forgotten the client. The outcomes of its sent
+    /// calls then stay unknown, and it must connect without them. Otherwise it fails like a call.
+    #[doc(hidden)]
+    pub async fn connect(&self, client: u128, since: Option<Sequence>) -> Result<Connection<D>, CallError> {
+        Connection::open(&self.0.shared, client, since).await
+    }
+
+    /// Returns a future that completes at the service's next progress or change of phase. Create it before
+    /// the attempt that may fail with [`CallError::Busy`] or [`CallError::Recovering`].
+    #[doc(hidden)]
+    pub fn changed(&self) -> impl Future<Output = ()> + Send + Unpin + use<D> {
+        self.0.shared.gate.changed()
     }
 
     /// Reports every run of a handler to `isolation`, which can then keep a handler from crashing the process

@@ -1,7 +1,7 @@
 //! What a service's handles share with its threads. These values outlive a run.
 
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use disruptor_engine::{Stopper, Stream};
 use disruptor_journal::Sequence;
@@ -12,9 +12,12 @@ use crate::config::Config;
 use crate::declaration::Declaration;
 use crate::error::CallError;
 use crate::gate::Gate;
+use crate::manifest::Manifest;
+use crate::placement::Placement;
 use crate::ports::{Ports, Signals};
-use crate::status::{Phase, Status};
+use crate::status::{EffectStatus, Phase, Status};
 use crate::sync::lock;
+use crate::watch::Watch;
 use crate::wiring::Recipe;
 
 pub(crate) struct Shared<D: Declaration> {
@@ -22,6 +25,7 @@ pub(crate) struct Shared<D: Declaration> {
     pub(crate) recipe: Mutex<Recipe<D>>,
     pub(crate) gate: Arc<Gate<D::Reply>>,
     pub(crate) signals: Arc<Signals>,
+    pub(crate) placement: Mutex<Placement>,
     pub(crate) commands: Mutex<Commands>,
     pub(crate) current: Mutex<Current>,
 }
@@ -38,6 +42,8 @@ pub(crate) struct Current {
     pub(crate) status: Status,
     pub(crate) streams: Option<Streams>,
     pub(crate) run: Option<Arc<RunHandle>>,
+    /// The manifest with which the latest run started.
+    pub(crate) manifest: Option<Manifest>,
 }
 
 /// What the handles have asked the supervisor to do.
@@ -66,13 +72,20 @@ pub(crate) struct RunHandle {
     pub(crate) monitor: Monitor,
     pub(crate) stopper: Stopper,
     pub(crate) requests: Mutex<Requests>,
+    pub(crate) watch: Mutex<Watch>,
+    /// The states that queries read while a stuck effect holds up the recovery.
+    pub(crate) stand_in: Mutex<Option<Arc<Ports>>>,
+    /// For each effect that has work: its position, and since when it has been there.
+    pub(crate) stalls: Mutex<Vec<Option<(Sequence, Instant)>>>,
 }
 
 /// What the feeder has been asked to do.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Requests {
-    /// Send a marker through the ring, so that the stages run queries and the collector answers retries.
+    /// Send a marker through the ring, so that the collector runs and answers retries.
     pub(crate) marker: bool,
+    /// Send a marker that asks for the scheduled calls that are due by this time.
+    pub(crate) due_calls: Option<u64>,
     /// Take a snapshot that isn't in the log.
     pub(crate) snapshot: bool,
     pub(crate) stop: bool,
@@ -94,6 +107,7 @@ impl<D: Declaration> Shared<D> {
         let (skips, accepted_divergences) = (config.skips.clone(), config.accepted_divergences.clone());
         let status = Status { build_version: config.version, ..Status::default() };
         Self {
+            placement: Mutex::new(config.placement.clone()),
             config,
             recipe: Mutex::new(recipe),
             gate: Arc::new(Gate::new()),
@@ -122,6 +136,14 @@ impl<D: Declaration> Shared<D> {
         if let Some(run) = &current.run {
             status.version = run.ports.version.get() as u32;
             (status.timers, status.outputs) = (run.ports.timers(), run.ports.outputs.get() as u64);
+            status.warnings.clone_from(&lock(&run.ports.warnings));
+            let stalls = lock(&run.stalls);
+            let effects = run.ports.effects.iter().zip(&*stalls).map(|(port, stall)| {
+                let stall = stall.filter(|(next, _)| *next == port.next());
+                let stalled = stall.map_or(Duration::ZERO, |(_, since)| since.elapsed());
+                EffectStatus { stage: D::STAGES[port.stage].name, next: port.next(), stalled }
+            });
+            status.effects = effects.collect();
         }
         status
     }
@@ -137,6 +159,32 @@ impl<D: Declaration> Shared<D> {
             (Phase::Detached, _) => Err(CallError::Closed),
             _ => Err(current.status.failure.clone().map_or(CallError::Recovering, CallError::Failed)),
         }
+    }
+
+    /// Returns the ports in which a query finds states that include the entry with the sequence `after`.
+    pub(crate) fn queried_ports(&self, after: Sequence) -> Result<Arc<Ports>, CallError> {
+        match self.readable_run() {
+            Ok(run) if self.gate.processed() > after => Ok(Arc::clone(&run.ports)),
+            Ok(_) => Err(CallError::Recovering),
+            Err(CallError::Recovering) => {
+                let current = lock(&self.current);
+                let run = current.run.as_ref().filter(|run| !run.ports.is_live.get());
+                let stand_in = run.and_then(|run| lock(&run.stand_in).clone());
+                stand_in.filter(|_| current.status.recovery_to > after).ok_or(CallError::Recovering)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Makes the collector run, so that it answers retries and new connections.
+    pub(crate) fn send_marker(&self) {
+        lock(&self.current).run.iter().for_each(|run| run.send_marker());
+    }
+
+    /// Replaces the error of a closed gate with its reason.
+    #[cold]
+    pub(crate) fn explain(&self, error: CallError) -> CallError {
+        if error == CallError::Closed { self.refusal() } else { error }
     }
 
     /// Returns the reason why the gate doesn't accept calls.

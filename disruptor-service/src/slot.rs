@@ -28,6 +28,8 @@ pub struct Header {
     pub(crate) sequence: Sequence,
     /// Nanoseconds since 1970. The time never decreases from one slot to the next.
     pub(crate) time: u64,
+    /// The timer of a scheduled call.
+    pub(crate) timer: u64,
     pub(crate) version: u32,
     pub(crate) flags: u32,
 }
@@ -45,6 +47,20 @@ impl Header {
     pub(crate) const HASHES: u32 = 1 << 5;
     /// Every stage contributes to a snapshot after it has handled this slot.
     pub(crate) const SNAPSHOT: u32 = 1 << 6;
+    /// The entry is a scheduled call. It has this flag even if it is skipped, so that its timer ends.
+    pub(crate) const SCHEDULED: u32 = 1 << 7;
+    /// A client made the call, so a refusal reaches someone.
+    pub(crate) const FROM_CLIENT: u32 = 1 << 8;
+    /// The entry isn't before [`strict_from`](crate::manifest::Manifest::strict_from).
+    pub(crate) const STRICT: u32 = 1 << 9;
+    /// No entry of the log is before `strict_from`.
+    pub(crate) const ALL_STRICT: u32 = 1 << 10;
+    /// The marker asks every worker for the scheduled calls that are due by the marker's `timer`.
+    pub(crate) const ASKS_FOR_CALLS: u32 = 1 << 11;
+    /// The entry is a call over a connection. It has this flag even if it is skipped.
+    pub(crate) const FROM_CONNECTION: u32 = 1 << 12;
+    /// The entry names its client and its number. They are queued in the ports until the collector takes them.
+    pub(crate) const NAMES_CLIENT: u32 = 1 << 13;
 
     #[inline(always)]
     pub(crate) fn has(&self, flags: u32) -> bool {

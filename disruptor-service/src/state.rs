@@ -16,11 +16,16 @@ use crate::context::Context;
     note = "implement `State` for it, so that snapshots can `save` and `load` it"
 )]
 pub trait State: Clone + Send + 'static {
+    /// False if the state has no [`on_timer`](Self::on_timer). A closure in the declaration then can't set a
+    /// timer. `state_as_json!` and `state_as_binary!` set this for you.
+    const MAY_HANDLE_TIMERS: bool = true;
+
     /// Appends the whole state. Equal states must produce equal bytes, because replicas compare hashes of
     /// these bytes.
     ///
     /// # Errors
-    /// After an error, the service keeps running without the new snapshot, and reports the error in its status.
+    /// After an error, the service keeps running without the new snapshot, and reports the error in its
+    /// status.
     fn save(&self, into: &mut Vec<u8>) -> Result<(), BoxError>;
 
     /// Restores the state from bytes that this build or an older build has saved. `self` is a clone of the
@@ -30,8 +35,10 @@ pub trait State: Clone + Send + 'static {
     /// An error stops the service.
     fn load(&mut self, bytes: &[u8]) -> Result<(), BoxError>;
 
-    /// Called when a [timer](Context::set_timer) of this stage is due.
+    /// Called when a [timer](Context::set_timer) of this stage is due. Without this method, such a timer
+    /// stops the service. A [scheduled call](Context::schedule) doesn't need it.
     fn on_timer(&mut self, id: u64, context: &mut Context) {
-        let _ = (id, context);
+        let _ = id;
+        context.report_unhandled_timer();
     }
 }

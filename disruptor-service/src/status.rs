@@ -3,6 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use disruptor_journal::Sequence;
+use serde::{Deserialize, Serialize};
 
 use crate::decisions::Skip;
 use crate::failure::Failure;
@@ -56,14 +57,42 @@ pub struct Status {
     pub snapshots: u64,
     /// Why the latest snapshot couldn't be written, or why recovery ignored a snapshot.
     pub snapshot_problem: Option<String>,
-    /// What the operator has skipped.
+    /// What the operator has skipped, and the calls that the service has refused.
     pub skips: Vec<Skip>,
+    /// The progress of each effect.
+    pub effects: Vec<EffectStatus>,
+    /// Faults since the latest recovery that haven't stopped the service.
+    pub warnings: Vec<Warning>,
     /// The stages that are [`Elsewhere`](crate::Elsewhere) and have no process. The recovery waits for them.
     pub missing_stages: Vec<&'static str>,
     /// The most recent death of a process that ran stages.
     pub lost_process: Option<Failure>,
     /// Why the service has stopped.
     pub failure: Option<Failure>,
+}
+
+/// How far an effect has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct EffectStatus {
+    /// The effect's name.
+    pub stage: &'static str,
+    /// The first entry that the effect hasn't finished.
+    pub next: Sequence,
+    /// How long the effect has had work without making progress. It is zero on a standby.
+    pub stalled: Duration,
+}
+
+/// A fault that hasn't stopped the service: a timer that nothing handled, or a reply that wasn't stored.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Warning {
+    /// The stage, if the fault belongs to one.
+    pub stage: Option<String>,
+    /// The first fault, and its fix.
+    pub reason: String,
+    /// How often it has occurred.
+    pub count: u64,
 }
 
 /// Describes a snapshot.

@@ -1,21 +1,26 @@
 //! Connects the stages of a declaration to one run of a service.
 
+use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use disruptor_pipeline::__private::HostWork;
 use disruptor_pipeline::producers::{Producer, ProducerTypes};
 use disruptor_pipeline::{Batch, HandlerResult, JoinError, Monitor, Running, SpawnError};
 
+use crate::codec;
 use crate::collector::{Collector, Setup};
-use crate::config::Config;
-use crate::context::Context;
-use crate::decisions::Decisions;
+use crate::config::{Config, Reshard};
+use crate::context::{Context, input_type};
 use crate::declaration::Declaration;
 use crate::failure::{Failure, FailureKind};
+use crate::follow_up::FollowUp;
+use crate::placement::Placement;
 use crate::places::Places;
+use crate::plan::Basis;
 use crate::ports::Ports;
 use crate::slot::Slot;
-use crate::snapshot::Saved;
+use crate::snapshot::{Saved, fingerprint};
 use crate::stages::{Effect, Plain, Stateful};
 use crate::state::State;
 
@@ -48,14 +53,11 @@ impl<D: Declaration> Recipe<D> {
 /// Creates the wrappers of a run's stages.
 pub struct Wiring<D: Declaration> {
     pub(crate) ports: Arc<Ports>,
-    /// The first sequence that the run reads.
-    pub(crate) first: i64,
-    /// The states in the snapshot, or `None` if the run replays the whole log.
-    pub(crate) states: Option<Vec<Saved>>,
-    /// The stages that may be missing from the snapshot.
-    pub(crate) new_stages: Vec<String>,
-    pub(crate) decisions: Decisions,
-    pub(crate) max_output_bytes: usize,
+    pub(crate) basis: Basis,
+    /// The states in the snapshot. A stage without one starts from its initial state.
+    pub(crate) states: Vec<Saved>,
+    config: Config,
+    pub(crate) placement: Placement,
     pub(crate) collector: Option<Setup<D::Reply>>,
     /// The stages that other processes run.
     pub(crate) elsewhere: Vec<usize>,
@@ -65,23 +67,14 @@ pub struct Wiring<D: Declaration> {
 }
 
 impl<D: Declaration> Wiring<D> {
-    pub(crate) fn new(
-        ports: Arc<Ports>,
-        first: i64,
-        states: Option<Vec<Saved>>,
-        config: &Config,
-        decisions: Decisions,
-        max_output_bytes: usize,
-    ) -> Self {
+    pub(crate) fn new(ports: Arc<Ports>, basis: Basis, states: Vec<Saved>, config: &Config) -> Self {
         crate::abort::install_hook();
-        let new_stages = config.new_stages.clone();
         Self {
             ports,
-            first,
+            basis,
             states,
-            new_stages,
-            decisions,
-            max_output_bytes,
+            placement: config.placement.clone(),
+            config: config.clone(),
             collector: None,
             elsewhere: Vec::new(),
             #[cfg(all(feature = "processes", target_os = "linux"))]
@@ -105,51 +98,71 @@ impl<D: Declaration> Wiring<D> {
     /// Creates a worker of a stage with state, and loads the worker's part of the snapshot.
     pub fn state<S: State>(&mut self, stage: usize, worker: usize, state: S) -> Result<Stateful<S>, Failure> {
         let (name, workers) = (D::STAGES[stage].name, D::STAGES[stage].workers);
-        let is_saved = self.states.iter().flatten().any(|saved| saved.stage == name);
-        let is_new = !is_saved && self.new_stages.iter().any(|new| new == name);
-        let first = self.decisions.new_stages.get(name).copied().unwrap_or(if is_new { i64::MAX } else { 0 });
+        let (recorded, first) = (self.basis.manifest.stage(name).clone(), self.basis.first);
+        let unloadable = |reason| {
+            let reason = format!("the snapshot can't be loaded: {reason}");
+            Failure::new(FailureKind::Snapshot, reason).at(first).in_stage(name)
+        };
+        let guard = self.ports.signals.guard(name);
+        let pristine = guard.save(|| fingerprint(&state)).ok().flatten();
+        if worker == 0 && self.basis.resharded.iter().any(|resharded| resharded == name) {
+            self.reshard(name, &recorded.id, &state).map_err(unloadable)?;
+        }
         let mut stateful = Stateful {
             name,
-            guard: self.ports.signals.guard(name),
-            first,
+            guard,
+            first: recorded.first,
             initial: Arc::new(Mutex::new(state.clone())),
-            state,
-            context: Context::new(name, worker, workers, self.max_output_bytes),
+            pristine,
+            state: Some(Box::new(state)),
+            context: Context::new(&recorded, (worker, workers), self.basis.limits, input_type::<D>()),
             ports: Arc::clone(&self.ports),
             port: self.ports.worker(stage, worker),
-            skips: self.decisions.of_stage(name),
+            skips: self.basis.decisions.of_stage(&recorded.id),
         };
-        let Some(states) = &mut self.states else { return Ok(stateful) };
-        let mut saved: Vec<_> = states.iter_mut().filter(|saved| saved.stage == name).collect();
-        let reason = match saved.len() {
-            0 if first > 0 && first >= self.first => return Ok(stateful),
-            0 => "the snapshot has no state for this stage; `new_stage` lets a new stage start empty"
-                .to_owned(),
-            found if found != workers => {
-                format!("the snapshot has {found} workers, and this build has {workers}")
-            }
-            _ => match stateful.restore(&std::mem::take(&mut saved[worker].bytes)) {
-                Ok(()) => return Ok(stateful),
-                Err(reason) => format!("the snapshot can't be loaded: {reason}"),
-            },
-        };
-        Err(Failure::new(FailureKind::Snapshot, reason).at(self.first).in_stage(name))
+        stateful.context.random_shift_nanos = self.config.random_shift_nanos;
+        if let Some(saved) = self.states.iter_mut().filter(|saved| saved.stage == recorded.id).nth(worker) {
+            stateful.restore(&std::mem::take(&mut saved.bytes)).map_err(unloadable)?;
+        }
+        // Otherwise, such a call would stop the service only when it is due.
+        let mut checker = codec::InputChecker::<D>::new();
+        for (_, id, input) in stateful.context.timers.calls() {
+            checker
+                .check(input)
+                .map_err(|reason| unloadable(format!("in its scheduled call {id}, {reason}")))?;
+        }
+        stateful.park(first - 1);
+        Ok(stateful)
+    }
+
+    /// Replaces a stage's saved states with those of its new workers.
+    fn reshard<S: State>(&mut self, name: &str, id: &str, initial: &S) -> Result<(), String> {
+        let found = self.config.reshards.iter().rfind(|(stage, _)| *stage == name);
+        let (_, Reshard(convert)) =
+            found.ok_or("the process that runs this stage must call `reshard` too")?;
+        let old: Vec<_> = self.states.extract_if(.., |saved| saved.stage == id).map(|it| it.bytes).collect();
+        let new = (convert.0)(initial, &old)?;
+        self.states.extend(new.into_iter().map(|bytes| Saved { stage: id.to_owned(), bytes }));
+        Ok(())
     }
 
     /// Creates the wrapper of a stage with an effect.
-    pub fn effect(&mut self, stage: usize, takes_end_of_batch: bool) -> Effect {
-        let name = D::STAGES[stage].name;
+    pub fn effect(&mut self, stage: usize, takes_end_of_batch: bool) -> Effect<D> {
+        let (name, Basis { first, manifest, decisions, limits, .. }) = (D::STAGES[stage].name, &self.basis);
         let port = self.ports.effects.iter().position(|port| port.stage == stage);
         Effect {
             name,
             guard: self.ports.signals.guard(name),
             ports: Arc::clone(&self.ports),
             port: port.expect("the declaration lists this effect"),
-            next: self.first,
+            next: *first,
+            released: *first,
             works_in_batches: takes_end_of_batch,
             is_in_batch: false,
             leads: false,
-            skips: self.decisions.of_stage(name),
+            skips: decisions.of_stage(&manifest.stage(name).id),
+            follow_up: FollowUp::new(codec::encode_input::<D>, limits.max_input_bytes),
+            has_followed_up: false,
         }
     }
 
@@ -183,6 +196,10 @@ pub struct Launched<D: Declaration> {
     pub(crate) monitor: Monitor,
     /// Waits for the stages to finish, and drops them. After the timeout, it halts the stages instead.
     pub(crate) join: Box<dyn FnOnce(Duration)>,
+    /// Gives the feeder to the ring's thread that waits for it, if the feeder runs any stage.
+    pub(crate) host: Option<Sender<HostWork>>,
+    /// The progress word of the stage `replicate`.
+    pub(crate) replicate: Option<usize>,
 }
 
 impl<D: Declaration> Launched<D> {
@@ -202,7 +219,7 @@ impl<D: Declaration> Launched<D> {
                 drop(overdue.running.halt_within(timeout));
             }
         });
-        Ok(Self { feed: Box::new(producer), monitor, join })
+        Ok(Self { feed: Box::new(producer), monitor, join, host: None, replicate: None })
     }
 }
 

@@ -178,6 +178,9 @@ pub mod arguments {
     /// In a stateful stage of a service: a `&mut Context`, which has the time, ids, random numbers, timers
     /// and outputs. A replay gets the same values.
     pub const context: super::Word = super::Word;
+    /// In an effect of a service: a `&mut FollowUp<Input>`, which hands the effect's result back to the
+    /// service as a call. The call is logged once, and the effect doesn't wait for it.
+    pub const follow_up: super::Word = super::Word;
 }
 
 /// The words of the setting `producers`.

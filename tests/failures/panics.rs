@@ -174,7 +174,9 @@ fn the_first_of_two_failures_is_reported() {
         let monitor = running.monitor();
         gate_c.open();
         until("c has failed", || monitor.failure().is_some());
-        let closed = producer.publish(|_| {}).expect_err("the pipeline is closed");
+        // The monitor can show the failure just before the producer learns of it.
+        let closed = std::iter::repeat_with(|| producer.publish(|_| {})).find_map(Result::err);
+        let closed = closed.expect("the pipeline is closed");
         gate_b.open();
         let failure = running.join().map(drop).expect_err("failed");
         for told in [closed.failure().expect("failed"), &failure, &monitor.failure().expect("failed")] {

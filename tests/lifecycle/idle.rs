@@ -360,8 +360,9 @@ fn a_panic_in_on_timeout_fails_the_stage() {
             let monitor = running.monitor();
             let _ = producer.publish(|_| {});
             until("it fails", || monitor.failure().is_some());
-            let closed = producer.publish(|_| {}).expect_err("the pipeline is closed");
-            assert_eq!(closed.stage(), Some(panics));
+            // The monitor can show the failure just before the producer learns of it.
+            let closed = std::iter::repeat_with(|| producer.publish(|_| {})).find_map(Result::err);
+            assert_eq!(closed.expect("the pipeline is closed").stage(), Some(panics));
             let failure = running.join().map(drop).expect_err("it has failed");
             assert!(failure.is_panic());
         });

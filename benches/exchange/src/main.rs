@@ -127,6 +127,8 @@ fn order_path(commands: &[Command], packs: bool, trades: u64, directory: &Path) 
     }
     let (outputs, begun) = (orders.outputs().ok_or("the order path has stopped")?, Instant::now());
     assert_eq!(gate.call_all(commands)?, 0, "refused commands");
+    // Like any reader, this asks for the last outputs at once.
+    drop(outputs.flush());
     while (outputs.committed() as u64) < trades {
         thread::sleep(Duration::from_micros(100));
     }

@@ -1,55 +1,91 @@
-//! The load, which is the same for both sides. Each caller is a thread that makes one call at a time.
+//! Puts a load on a side. Each caller is a thread that starts a new call for each reply.
 
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Barrier, OnceLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::Outcome;
+use crate::plan::Load;
 use crate::process::{Process, retry};
+use crate::usage::Usage;
 
-/// Transfers 1 from the bank to the payee exactly once, and returns whether the ledger booked the transfer.
-pub(crate) type Caller = Box<dyn FnMut() -> Outcome<bool> + Send>;
+/// Starts the given number of calls, and waits until at least the oldest call in flight has its reply.
+/// Returns the number of replies. Each call transfers 1 from the bank to the payee, exactly once.
+pub(crate) type Caller = Box<dyn FnMut(usize) -> Outcome<usize> + Send>;
+
+/// Counts a reply, which must say that the transfer was booked.
+pub(crate) fn booked(is_booked: bool) -> Outcome<usize> {
+    if is_booked { Ok(1) } else { Err("the ledger refused a transfer from the bank".into()) }
+}
 
 /// The running servers of one side.
 pub(crate) trait Cluster {
-    fn callers(&mut self, count: usize) -> Outcome<Vec<Caller>>;
+    fn callers(&self, load: Load) -> Outcome<Vec<Caller>>;
 
     /// Reads the payee's balance from the leader.
     fn balance(&self) -> Outcome<i128>;
 
     fn leader(&mut self) -> Outcome<&mut Process>;
+
+    /// Returns the ids of all processes that serve calls.
+    fn processes(&self) -> Vec<u32>;
 }
 
-/// When a call began, and when its reply arrived.
-type Call = (Instant, Instant);
+/// Calls that began together, and whose replies arrived together.
+#[derive(Clone, Copy)]
+struct Calls {
+    began: Instant,
+    answered: Instant,
+    count: usize,
+}
+
+/// Keeps `depth` calls in flight until `stops` is set, and then waits for their replies.
+fn call_until(
+    stops: &AtomicBool,
+    mut caller: Caller,
+    depth: usize,
+    on_reply: impl Fn(Instant),
+) -> Outcome<Vec<Calls>> {
+    let (mut in_flight, mut done, mut now) = (VecDeque::with_capacity(depth), Vec::new(), Instant::now());
+    loop {
+        // Relaxed: the flag guards no data.
+        let new = if stops.load(Ordering::Relaxed) { 0 } else { depth - in_flight.len() };
+        in_flight.extend(std::iter::repeat_n(now, new));
+        if in_flight.is_empty() {
+            return Ok(done);
+        }
+        let replies = caller(new)?;
+        now = Instant::now();
+        for began in in_flight.drain(..replies) {
+            match done.last_mut() {
+                Some(Calls { began: same, answered, count }) if (*same, *answered) == (began, now) => {
+                    *count += 1
+                }
+                _ => done.push(Calls { began, answered: now, count: 1 }),
+            }
+            on_reply(began);
+        }
+    }
+}
 
 /// Keeps the callers busy while `meanwhile` runs, and then checks that every call was applied exactly once.
 /// Each caller reports the start of its completed calls to `on_reply`.
 fn run<T>(
     cluster: &mut dyn Cluster,
-    callers: Vec<Caller>,
+    load: Load,
     on_reply: impl Fn(Instant) + Sync,
     meanwhile: impl FnOnce(&mut dyn Cluster) -> Outcome<T>,
-) -> Outcome<(Vec<Call>, T)> {
-    let (before, stops) = (cluster.balance()?, AtomicBool::new(false));
-    let started = Barrier::new(callers.len() + 1);
-    let call_until_stopped = |mut caller: Caller| {
-        let mut calls = Vec::new();
+) -> Outcome<(Vec<Calls>, T)> {
+    let (before, callers) = (cluster.balance()?, cluster.callers(load)?);
+    let (started, stops) = (Barrier::new(callers.len() + 1), AtomicBool::new(false));
+    let call = |caller| {
         started.wait();
-        // Relaxed: the flag guards no data.
-        while !stops.load(Ordering::Relaxed) {
-            let began = Instant::now();
-            if !caller()? {
-                return Err("the ledger refused a transfer from the bank".into());
-            }
-            calls.push((began, Instant::now()));
-            on_reply(began);
-        }
-        Ok(calls)
+        call_until(&stops, caller, load.depth, &on_reply)
     };
     let (calls, result) = thread::scope(|scope| {
-        let threads: Vec<_> = callers.into_iter().map(|it| scope.spawn(|| call_until_stopped(it))).collect();
+        let threads: Vec<_> = callers.into_iter().map(|it| scope.spawn(|| call(it))).collect();
         started.wait();
         let result = meanwhile(cluster);
         stops.store(true, Ordering::Relaxed);
@@ -57,33 +93,56 @@ fn run<T>(
         (calls.collect::<Outcome<Vec<_>>>(), result)
     });
     let (calls, booked) = (calls?.concat(), cluster.balance()? - before);
-    if booked != calls.len() as i128 {
-        return Err(format!("{} calls were answered, but {booked} were booked", calls.len()).into());
+    let answered: usize = calls.iter().map(|calls| calls.count).sum();
+    if booked != answered as i128 {
+        return Err(format!("{answered} calls were answered, but {booked} were booked").into());
     }
     Ok((calls, result?))
 }
 
-/// Returns the calls per second, and the p50 and the p99 of their latency in milliseconds.
-pub(crate) fn speed(cluster: &mut dyn Cluster, callers: Vec<Caller>, length: Duration) -> Outcome<[f64; 3]> {
-    let measure = |_: &mut dyn Cluster| {
-        thread::sleep(length / 4);
-        let warm = Instant::now();
-        thread::sleep(length);
-        Ok(warm..warm + length)
-    };
-    let (calls, period) = run(cluster, callers, |_| {}, measure)?;
-    let measured = calls.iter().filter(|(_, answered)| period.contains(answered));
-    let mut latencies: Vec<_> = measured.map(|(began, answered)| *answered - *began).collect();
-    latencies.sort();
-    let [p50, p99] = [50, 99].map(|percent| {
-        latencies.get(latencies.len() * percent / 100).map_or(f64::NAN, |it| it.as_secs_f64() * 1e3)
-    });
-    Ok([latencies.len() as f64 / length.as_secs_f64(), p50, p99])
+/// The figures of one run.
+#[derive(Clone, Copy)]
+pub(crate) struct Speed {
+    pub(crate) calls_per_second: f64,
+    pub(crate) p50_millis: f64,
+    pub(crate) p99_millis: f64,
+    pub(crate) steal_percent: f64,
+    /// The processor time of all servers for each call.
+    pub(crate) processor_micros: f64,
 }
 
-/// Kills the leader under load. Returns the milliseconds from the SIGKILL to the first reply to a call that
-/// began after the leader had exited.
-pub(crate) fn failover(cluster: &mut dyn Cluster, callers: Vec<Caller>) -> Outcome<f64> {
+/// Measures for `length`, after a warm-up.
+pub(crate) fn speed(cluster: &mut dyn Cluster, load: Load, length: Duration) -> Outcome<Speed> {
+    let measure = |cluster: &mut dyn Cluster| {
+        let processes = cluster.processes();
+        thread::sleep(length / 4);
+        let warm = Usage::of(&processes)?;
+        thread::sleep(length);
+        Ok((warm, Usage::of(&processes)?))
+    };
+    let (calls, (start, end)) = run(cluster, load, |_| {}, measure)?;
+    let measured = calls.iter().filter(|calls| (start.at..end.at).contains(&calls.answered));
+    let mut latencies: Vec<_> =
+        measured.flat_map(|it| std::iter::repeat_n(it.answered - it.began, it.count)).collect();
+    if latencies.is_empty() {
+        return Err("no call was answered in the measured time".into());
+    }
+    latencies.sort_unstable();
+    let count = latencies.len();
+    let [p50_millis, p99_millis] =
+        [50, 99].map(|percent| latencies[count * percent / 100].as_secs_f64() * 1e3);
+    Ok(Speed {
+        calls_per_second: count as f64 / (end.at - start.at).as_secs_f64(),
+        p50_millis,
+        p99_millis,
+        steal_percent: end.steal_percent(&start),
+        processor_micros: (end.servers - start.servers).as_secs_f64() * 1e6 / count as f64,
+    })
+}
+
+/// Kills the leader under load. Returns the time from the SIGKILL to the first reply to a call that began
+/// after the leader had exited.
+pub(crate) fn failover(cluster: &mut dyn Cluster, load: Load) -> Outcome<Duration> {
     let (exited, replied) = (OnceLock::<Instant>::new(), OnceLock::new());
     let on_reply = |began| {
         if exited.get().is_some_and(|exited| began > *exited) {
@@ -98,5 +157,5 @@ pub(crate) fn failover(cluster: &mut dyn Cluster, callers: Vec<Caller>) -> Outco
         exited.get_or_init(Instant::now);
         retry("failover", || Ok(*replied.get().ok_or("no call was answered")? - killed))
     };
-    Ok(run(cluster, callers, on_reply, kill)?.1.as_secs_f64() * 1e3)
+    Ok(run(cluster, load, on_reply, kill)?.1)
 }

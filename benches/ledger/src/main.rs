@@ -1,132 +1,81 @@
-//! Compares `examples/ledger` with the same ledger on ultima_cluster, on one node and on three, in
-//! interleaved rounds. Both sides sync before they reply, and apply a retried call only once.
+//! Compares `examples/ledger` with the same ledger on ultima_cluster, and with a floor, in interleaved
+//! rounds. On every side, a majority of the nodes has synced a call before its reply. `--help` lists the
+//! options.
 //!
 //! ```text
 //! cargo build --release -p ledger
-//! ci/nats cargo run --release --manifest-path benches/ledger/Cargo.toml -- \
-//!   target/release/ledger [DIRECTORY [ROUNDS [SECONDS]]]
+//! cargo run --release --manifest-path benches/ledger/Cargo.toml -- target/release/ledger
 //! ```
 
+mod floor;
 mod load;
+mod options;
 mod ours;
 mod peer;
+mod plan;
 mod process;
+mod report;
+mod usage;
 
 use std::error::Error;
-use std::path::{Path, PathBuf};
-use std::time::Duration;
-
-use testkit::median;
+use std::fs::File;
+use std::path::Path;
 
 use load::Cluster;
+use options::Options;
+use plan::{Case, Load, Side};
+use report::{Figures, Report};
 
 type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
 /// The account that receives every transfer.
 const PAYEE: &str = "ben";
 
-/// The number of callers while the leader is killed.
-const FAILOVER_CALLERS: usize = 16;
-
-/// The results of all rounds. Each row has a name, and the figures of our side and of the peer.
-#[derive(Default)]
-struct Table(Vec<(String, [Vec<f64>; 2])>);
-
-impl Table {
-    fn add(&mut self, name: String, is_peer: bool, figure: f64) {
-        let row = self.0.iter().position(|(known, _)| *known == name).unwrap_or_else(|| {
-            self.0.push((name, Default::default()));
-            self.0.len() - 1
-        });
-        self.0[row].1[usize::from(is_peer)].push(figure);
-    }
-
-    fn print(self) {
-        println!("{:52} {:>32} {:>32}", "median (lowest to highest)", "disruptor", "ultima_cluster");
-        for (name, sides) in self.0 {
-            let [ours, peer] = sides.map(|mut figures| {
-                figures.sort_by(f64::total_cmp);
-                let Some((lowest, highest)) = figures.first().zip(figures.last()) else {
-                    return String::new();
-                };
-                let digits = if *highest < 50.0 { 2 } else { 0 };
-                format!("{:.digits$} ({lowest:.digits$} to {highest:.digits$})", median(figures.clone()))
-            });
-            println!("{name:52} {ours:>32} {peer:>32}");
+fn main() -> Outcome<()> {
+    match std::env::args().skip(1).collect::<Vec<_>>().as_slice() {
+        [role, config, gateways @ ..] if role == peer::SERVE => peer::serve(config.as_ref(), gateways),
+        [role, log, address, followers @ ..] if role == floor::SERVE => {
+            floor::serve(log.as_ref(), address, followers)
         }
+        _ => compare(&Options::parse()?),
     }
 }
 
-fn main() -> Outcome<()> {
-    let arguments: Vec<_> = std::env::args().skip(1).collect();
-    let program = match arguments.as_slice() {
-        [] => return Err("the first argument is the path of the program `ledger`".into()),
-        [serve, config, gateways @ ..] if serve == peer::SERVE => {
-            return peer::serve(config.as_ref(), gateways);
-        }
-        [program, ..] => Path::new(program).canonicalize().map_err(|error| format!("{program}: {error}"))?,
-    };
-    let parent = PathBuf::from(arguments.get(1).map_or(".", String::as_str)).canonicalize()?;
-    let rounds: usize = arguments.get(2).map_or(Ok(5), |rounds| rounds.parse())?;
-    let length = Duration::try_from_secs_f64(arguments.get(3).map_or(Ok(1.5), |seconds| seconds.parse())?)?;
-    let (mut table, mut failures) = (Table::default(), 0);
-    for round in 0..rounds {
-        for nodes in [1, 3] {
-            for is_peer in [round % 2 == 1, round % 2 == 0] {
-                let directory = tempfile::tempdir_in(&parent)?;
-                let program = (!is_peer).then_some(program.as_path());
-                if let Err(error) = measure(program, directory.path(), nodes, length, &mut table) {
-                    let (side, logs) = (if is_peer { "the peer" } else { "our side" }, directory.keep());
-                    eprintln!("{side} failed on {nodes} nodes: {error}; the logs are in {}", logs.display());
+fn compare(options: &Options) -> Outcome<()> {
+    let (mut report, mut failures) = (Report::default(), 0);
+    for round in 0..options.rounds {
+        eprintln!("round {} of {}", round + 1, options.rounds);
+        for case in plan::round(&options.nodes, &options.loads, &options.sides, round) {
+            let directory = tempfile::tempdir_in(&options.directory)?;
+            // Otherwise this run would pay for writing back and deleting the files of the previous one.
+            rustix::fs::syncfs(File::open(directory.path())?)?;
+            match measure(case, directory.path(), options) {
+                Ok(figures) => report.add(case, round, figures),
+                Err(error) => {
+                    eprintln!("{case} failed: {error}; the logs are in {}", directory.keep().display());
                     failures += 1;
                 }
             }
         }
     }
-    table.print();
-    let [ours, peer] = [ours::USER_CODE, peer::USER_CODE].map(lines_of_code);
-    println!("{:52} {ours:>32} {peer:>32}", "lines of user code");
+    report.print();
     if failures == 0 { Ok(()) } else { Err(format!("{failures} runs failed").into()) }
 }
 
-/// Runs one round of one side. `program` is our ledger, or `None` for the peer.
-fn measure(
-    program: Option<&Path>,
-    directory: &Path,
-    nodes: usize,
-    length: Duration,
-    table: &mut Table,
-) -> Outcome<()> {
-    let (size, is_peer) = (if nodes == 1 { "one node" } else { "three nodes" }, program.is_none());
-    let mut cluster: Box<dyn Cluster> = match program {
-        Some(program) => Box::new(ours::Ours::start(program, directory, nodes)?),
-        None => Box::new(peer::Peer::start(directory, nodes, nodes > 1)?),
+/// Runs one case on new servers, so that no case inherits the log or the stored replies of another.
+fn measure(Case { nodes, load, side }: Case, directory: &Path, options: &Options) -> Outcome<Figures> {
+    let mut cluster: Box<dyn Cluster> = match side {
+        Side::Floor => Box::new(floor::Floor::start(directory, nodes)?),
+        Side::Ours => Box::new(ours::Ours::start(&options.program, directory, nodes)?),
+        Side::Other => {
+            let program = options.other.as_ref().ok_or("the side `other` needs --other PROGRAM")?;
+            Box::new(ours::Ours::start(program, directory, nodes)?)
+        }
+        // The peer fails over fastest with its default election timeout.
+        Side::Peer => Box::new(peer::Peer::start(directory, nodes, nodes > 1 && !load.kills_leader)?),
     };
-    for (load, count) in [("1 caller", 1), ("64 callers", 64)] {
-        let callers = cluster.callers(count)?;
-        let figures = load::speed(&mut *cluster, callers, length)?;
-        for (unit, figure) in ["calls/s", "p50, ms", "p99, ms"].into_iter().zip(figures) {
-            table.add(format!("{size}, {load}: {unit}"), is_peer, figure);
-        }
+    match load {
+        Load { kills_leader: true, .. } => load::failover(&mut *cluster, load).map(Figures::Failover),
+        _ => load::speed(&mut *cluster, load, options.length).map(Figures::Speed),
     }
-    if nodes > 1 {
-        if is_peer {
-            // The peer fails over fastest with its default election timeout.
-            drop(cluster);
-            cluster = Box::new(peer::Peer::start(&directory.join("failover"), nodes, false)?);
-        }
-        let callers = cluster.callers(FAILOVER_CALLERS)?;
-        table.add(
-            format!("{size}: SIGKILL to the next reply, ms"),
-            is_peer,
-            load::failover(&mut *cluster, callers)?,
-        );
-    }
-    Ok(())
-}
-
-/// Counts the lines before a file's tests, without comments and empty lines.
-fn lines_of_code(source: &str) -> usize {
-    let lines = source.lines().map(str::trim).take_while(|line| *line != "#[cfg(test)]");
-    lines.filter(|line| !line.is_empty() && !line.starts_with("//")).count()
 }

@@ -21,6 +21,11 @@ impl Process {
         Ok(Self(command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn()?))
     }
 
+    /// `setpriv` replaces itself with the server, so this is the server's id.
+    pub(crate) fn id(&self) -> u32 {
+        self.0.id()
+    }
+
     /// Sends SIGKILL, and waits until the process has exited.
     pub(crate) fn kill(&mut self) {
         // The process may have exited already.

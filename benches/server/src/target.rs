@@ -15,7 +15,7 @@ use crate::Outcome;
 const EVENT: usize = 128;
 
 /// Precedes the timestamp in each event, and appears nowhere else in a server's responses.
-pub(crate) const MARK: u8 = b'~';
+pub(crate) const MARK: u8 = b'^';
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {

@@ -26,10 +26,7 @@ impl Drop for Ledger {
 
 pub(crate) fn compare(directory: &Path, rounds: usize, scale: f64) -> Outcome<()> {
     let config = directory.join("server.toml");
-    std::fs::write(
-        &config,
-        "server.limits.requests_per_second = 10_000_000\n[[pipelines]]\nname = \"plain\"\n",
-    )?;
+    std::fs::write(&config, "[[pipelines]]\nname = \"plain\"\n")?;
     let mut command = Command::new(std::env::current_exe()?.with_file_name("ledger"));
     command.args(["--bind", "127.0.0.1:0", "--data"]).arg(directory.join("data")).arg("--config").arg(config);
     let mut ledger = Ledger(command.stderr(Stdio::piped()).spawn()?);

@@ -25,6 +25,7 @@ const FIELDS: &[&str] = &[
     "missing_stages",
     "skips",
     "outputs",
+    "queries",
 ];
 
 #[derive(Debug, Subcommand)]
@@ -44,14 +45,21 @@ pub(crate) enum Service {
         binary: bool,
     },
     /// Read the state of a service, and print the reply
-    #[command(after_help = r#"Example:
-  disruptor service query ledger '{"account": "ben"}'"#)]
+    #[command(after_help = r#"Examples:
+  disruptor service query ledger '{"account": "ben"}'
+  disruptor service query auction --name best '{"lot": 7}'"#)]
     Query {
         #[command(flatten)]
         request: Request,
+        /// Run the query with this name; `disruptor service status` lists the names
+        #[arg(long = "name", value_name = "QUERY")]
+        query: Option<String>,
         /// Wait until the state includes the call with this sequence
         #[arg(long, value_name = "SEQUENCE")]
         after: Option<i64>,
+        /// See every call that was answered before, on any server
+        #[arg(long)]
+        linearizable: bool,
     },
     /// List the services with their phase
     #[command(visible_alias = "ls", after_help = "Example:\n  disruptor service list")]
@@ -141,9 +149,11 @@ impl Service {
                 let media = if binary { "application/octet-stream" } else { "text/plain" };
                 return print(call.call_bytes(media, &body)?);
             }
-            Self::Query { request, after } => {
+            Self::Query { request, query, after, linearizable } => {
                 let (service, body) = (client.service(&request.name), request.body()?);
-                let query = after.into_iter().fold(request.to(&service), ServiceRequest::after);
+                let query = query.into_iter().fold(request.to(&service), ServiceRequest::named);
+                let query = after.into_iter().fold(query, ServiceRequest::after);
+                let query = if linearizable { query.linearizable() } else { query };
                 return print(query.query_bytes(&body)?);
             }
             Self::List => {
@@ -177,6 +187,18 @@ impl Service {
             let pause = duration(it.pause);
             let row = json!({"snapshot_at": it.sequence, "bytes": it.bytes, "time": it.time, "pause": pause});
             show(shared.output, &row, &["snapshot_at", "bytes", "time", "pause"])?;
+        }
+        if !status.effects.is_empty() && !shared.output.is_data() {
+            println!();
+            let rows = status.effects.iter().map(|it| {
+                let stalled = (it.stalled > 0.0).then(|| duration(it.stalled));
+                json!({"effect": it.stage, "next": it.next, "stalled": stalled})
+            });
+            show(shared.output, &rows.collect(), &["effect", "next", "stalled"])?;
+        }
+        for it in &status.warnings {
+            let stage = it.stage.as_ref().map(|stage| format!("stage `{stage}`: ")).unwrap_or_default();
+            anstream::eprintln!("warning: {}{} (count: {})", plain(&stage), plain(&it.reason), it.count);
         }
         if let Some(problem) = &status.snapshot_problem {
             anstream::eprintln!("warning: {}", plain(problem));

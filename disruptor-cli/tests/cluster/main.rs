@@ -7,6 +7,7 @@ mod backup;
 mod common;
 #[path = "../common/counter.rs"]
 mod counter;
+mod demo;
 mod list;
 mod rig;
 mod steering;

@@ -1,14 +1,10 @@
-//! Tests what an administrator does: replicating a local pipeline, choosing leaders, and running the demo.
+//! Tests what an administrator does: replicating a local pipeline, and choosing leaders.
 
 use std::fs;
-use std::io::{BufRead, BufReader};
-use std::net::TcpStream;
-use std::process::{Child, Stdio};
 
-use serde_json::{Value, json};
+use serde_json::json;
 use testkit::{until, within};
 
-use crate::common::Server;
 use crate::rig::{Nats, Node};
 
 #[test]
@@ -94,42 +90,5 @@ fn resolve_goes_on_without_a_server_that_is_lost_with_all_of_nats() {
         b.run(&["event", "publish", "trades", "2"]);
         assert_eq!(b.data("trades"), ["1", "2"]);
         b.fail(&["cluster", "resolve", "orders"], 5);
-    });
-}
-
-/// The demo process, which is killed when the test ends.
-struct Trial(Child);
-
-impl Drop for Trial {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
-#[test]
-#[ignore = "needs nats-server: ci/nats sets NATS_SERVER"]
-fn a_trial_starts_a_cluster_that_ends_with_it() {
-    within("a trial starts a cluster", || {
-        let shell = Server::start();
-        let data = shell.directory.path().join("my trial");
-        let trial = ["cluster", "demo", "--port", "0", "--data", data.to_str().expect("UTF-8")];
-        let error = shell.fail(&[&trial[..], &["--nats-server", "./missing"]].concat(), 1);
-        assert!(error.contains("install nats-server"), "{error}");
-
-        let mut running = Trial(shell.command(&trial).stdout(Stdio::piped()).spawn().expect("the program"));
-        let lines = BufReader::new(running.0.stdout.take().expect("its output")).lines().take(6);
-        let url = |line: String| line.split_whitespace().nth(1).expect("an address").to_owned();
-        let urls: Vec<_> = lines.map(|line| url(line.expect("a line"))).collect();
-        assert!(shell.fail(&trial, 1).contains("another demo"));
-        shell.run(&["--url", &urls[3], "event", "publish", "orders", "1"]);
-        until("the third server has the event", || {
-            let details = shell.run(&["--url", &urls[5], "pipeline", "get", "orders", "-o", "json"]);
-            serde_json::from_str::<Value>(&details).expect("JSON")["next"] == 1
-        });
-
-        drop(running);
-        let listens = |url: &String| TcpStream::connect(url.split_once("://").expect("a scheme").1).is_ok();
-        until("all processes have ended", || !urls.iter().any(listens));
     });
 }

@@ -40,6 +40,7 @@ impl Total {
 fn an_operator_calls_a_service_finds_its_failure_and_skips_the_input() {
     let scratch = tempfile::tempdir().expect("a directory");
     let counter = Served::new(Counter { add: Total(0) }.service()).query(|total: &Total, (): ()| total.0);
+    let counter = counter.named_query("times", |total: &Total, factor: u64| total.0 * factor);
     let server = Server::builder().bind("127.0.0.1:0").data(scratch.path().join("data"));
     let server = server.service("counter", counter).start().expect("started");
     let run = |line: &str| {
@@ -70,7 +71,10 @@ fn an_operator_calls_a_service_finds_its_failure_and_skips_the_input() {
     assert_eq!(run(&format!("{skip} --yes")).0, Some(0));
 
     let (code, text) = run("snapshot counter");
-    assert!(code == Some(0) && text.contains("SNAPSHOT AT"), "{text}");
+    assert!(code == Some(0) && text.contains("SNAPSHOT AT") && text.contains("times"), "{text}");
     assert!(run("query counter null").1.ends_with("\"reply\":5}\n"));
+    assert!(run("query counter --name times 3").1.ends_with("\"reply\":15}\n"));
+    let (code, text) = run("query counter --name plus 3");
+    assert!(code == Some(5) && text.contains("times"), "{text}");
     assert_eq!(run("status counter-outputs").0, Some(5));
 }

@@ -192,7 +192,7 @@ impl Directory {
     }
 
     /// Removes all but the newest backups. Unless `removes_deleted` is set, this keeps every backup that has
-    /// the last copy of a pipeline, or of events or dead letters that a pipeline has lost. Returns a warning
+    /// the last copy of a pipeline, or of anything that a pipeline has lost. Returns a warning
     /// for each old backup that is kept.
     pub(super) fn keep_newest(&self, count: usize, removes_deleted: bool) -> Result<Vec<String>, Error> {
         let readers = File::open(&self.path).map_err(failed("open", &self.path))?;

@@ -5,6 +5,9 @@ use std::time::{Duration, SystemTime};
 use disruptor_api::backup::Bounds;
 use serde::{Deserialize, Serialize};
 
+/// How many of a pipeline's earlier definitions a manifest remembers.
+const MAX_EARLIER_DEFINITIONS: usize = 100;
+
 /// The content of a manifest file.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Manifest {
@@ -31,6 +34,9 @@ pub struct BackedUpPipeline {
     /// Whether the pipeline's retention removed events at that time.
     #[serde(default)]
     pub(super) has_retention: bool,
+    /// The CRC-32C of the definition, after those of the earlier definitions that backups have seen.
+    #[serde(default)]
+    pub(super) definitions: Vec<u32>,
     /// The bounds, the definition, and all other records except events and dead letters.
     pub(super) state: Chunk,
     pub(super) events: Track,
@@ -122,6 +128,28 @@ impl BackedUpPipeline {
         self.intact_since == earlier.intact_since
             && self.bounds.next >= earlier.bounds.next
             && self.bounds.dead_letters >= earlier.bounds.dead_letters
+    }
+
+    /// Whether the pipeline still has the oldest events of an earlier copy, or retention has removed them.
+    pub(super) fn accounts_for_start_of(&self, earlier: &Self) -> bool {
+        let missing = earlier.bounds.first..self.bounds.first.min(earlier.bounds.next);
+        // Earlier servers don't say what retention has removed.
+        let may_have_expired = (earlier.has_retention || self.has_retention)
+            && earlier.bounds.expired.and(self.bounds.expired).is_none();
+        missing.is_empty() || self.bounds.expired >= Some(missing.end) || may_have_expired
+    }
+
+    /// Records the definition of this copy. Returns whether it is older than the definition of the previous
+    /// copy: either an earlier backup has seen it, or it was stored before that definition.
+    pub(super) fn set_definition(&mut self, checksum: u32, previous: Option<&Self>) -> bool {
+        self.definitions = previous.map(|it| it.definitions.clone()).unwrap_or_default();
+        let is_changed = self.definitions.last().is_some_and(|last| *last != checksum);
+        let times = self.bounds.defined_micros.zip(previous.and_then(|it| it.bounds.defined_micros));
+        let is_older = self.definitions.contains(&checksum) || times.is_some_and(|(own, its)| own < its);
+        self.definitions.retain(|it| *it != checksum);
+        self.definitions.drain(..self.definitions.len().saturating_sub(MAX_EARLIER_DEFINITIONS));
+        self.definitions.push(checksum);
+        is_changed && is_older
     }
 
     /// Returns when the pipeline was copied. A backup keeps the previous copy of a pipeline that it skips or

@@ -99,7 +99,7 @@ impl BackupRequest {
     }
 
     /// Sets whether [`keep`](Self::keep) also removes the last backup of a pipeline that was deleted, was
-    /// replaced, or has lost events or dead letters. By default, that backup is kept.
+    /// replaced, or has lost events, dead letters or a definition. By default, that backup is kept.
     pub fn remove_deleted(self, removes_deleted: bool) -> Self {
         Self { removes_deleted, ..self }
     }
@@ -327,11 +327,14 @@ impl Run<'_> {
             copy.has_retention =
                 setting(&states[index], "retention").is_some_and(|it: Retention| it != Retention::All);
             let previous = self.previous.get(copy.name.as_str());
-            let Some(previous) = previous.filter(|it| it.identity() == copy.identity()) else { continue };
-            match self.find_loss(previous, copy)? {
+            let previous = previous.copied().filter(|it| it.identity() == copy.identity());
+            let checksum = crc32c::crc32c(definition(&states[index]).unwrap_or_default());
+            let is_rolled_back = copy.set_definition(checksum, previous);
+            let Some(previous) = previous else { continue };
+            match self.find_loss(previous, copy)?.or(is_rolled_back.then_some("the definition")) {
                 Some(lost) => losses.push(format!(
                     "the server has lost {lost} of `{}` that backup {} has, for example in a truncation or \
-                     because its disk was rolled back",
+                     a rollback",
                     copy.name,
                     self.report.number - 1
                 )),
@@ -356,7 +359,7 @@ impl Run<'_> {
         };
         let (old, new) = (previous.sequences(), copy.sequences());
         let has_events = old.is_empty()
-            || (new.start <= old.start || previous.has_retention || copy.has_retention)
+            || copy.accounts_for_start_of(previous)
                 && (new.start >= old.end || has(Kind::Events, &previous.events, &copy.events)?);
         let has_letters = has(Kind::DeadLetters, &previous.dead_letters, &copy.dead_letters)?;
         Ok(match (has_events, has_letters) {
@@ -412,10 +415,14 @@ impl Run<'_> {
     }
 }
 
-/// Returns a key of a pipeline's definition, which is the first of these records.
-fn setting<T: DeserializeOwned>(records: &[u8], key: &str) -> Option<T> {
+/// Returns a pipeline's definition, which is the first of these records.
+fn definition(records: &[u8]) -> Option<&[u8]> {
     let size = Record::size(records.first_chunk()?) as usize;
-    let mut definition: serde_json::Value =
-        serde_json::from_slice(Record::decode(records.get(..size)?).ok()?.data).ok()?;
+    Some(Record::decode(records.get(..size)?).ok()?.data)
+}
+
+/// Returns a key of that definition.
+fn setting<T: DeserializeOwned>(records: &[u8], key: &str) -> Option<T> {
+    let mut definition: serde_json::Value = serde_json::from_slice(definition(records)?).ok()?;
     serde_json::from_value(definition.get_mut(key)?.take()).ok()
 }

@@ -319,12 +319,55 @@ fn retention_between_and_during_backups_leaves_no_gap() {
         assert_eq!(other.data("orders"), numbers(events));
     }
 
-    // Missing oldest events are explained only by a retention that one of the two backups saw.
+    // Retention explains all missing events. The last definition is new, so it is no rollback either.
     let orders = site.client.pipeline("orders");
     orders.change_to(definition("1 ms")).expect("changed");
     until("all events expire", || orders.get().is_ok_and(|it| it.first == it.next));
     site.client.backup(site.path("backups")).keep(1).run().expect("a backup");
-    assert_eq!(Backup::list(site.path("backups")).expect("listed"), [1, 2, 3, 5]);
+    assert_eq!(Backup::list(site.path("backups")).expect("listed"), [5]);
+}
+
+#[test]
+fn keep_spares_a_definition_that_was_rolled_back_and_segments_that_were_removed_by_hand() {
+    let site = Site::new();
+    let definition = |retention| json!({"name": "orders", "retention": retention});
+    let change = |site: &Site, retention| {
+        site.client.pipeline("orders").change_to(definition(retention).to_string()).expect("changed");
+    };
+    let prune = |site: &Site| {
+        site.client.backup(site.path("backups")).keep(1).run().expect("a backup");
+        Backup::list(site.path("backups")).expect("listed")
+    };
+    let restart = |Site { server, scratch, .. }, act: &dyn Fn(&Path)| {
+        server.stop(testkit::LONG).expect("stopped");
+        act(&scratch.path().join("data/orders"));
+        Site::with(scratch, json!({}))
+    };
+    site.create(definition("1 h"));
+    assert_eq!(prune(&site), [1]);
+    change(&site, "2 h");
+    assert_eq!(prune(&site), [2], "an edit replaces the definition");
+    change(&site, "1 h");
+    assert_eq!(prune(&site), [2, 3]);
+
+    // The disk goes back to a definition that no backup has seen.
+    let site = restart(site, &|directory| {
+        let path = directory.join("pipeline.json");
+        let text = fs::read_to_string(&path).expect("read");
+        fs::write(&path, text.replace("\"1", "\"3")).expect("written");
+        let file = fs::File::open(&path).expect("opened");
+        file.set_modified(std::time::UNIX_EPOCH).expect("set");
+    });
+    assert_eq!(prune(&site), [2, 3, 4]);
+
+    (0..3).for_each(|_| _ = site.client.pipeline("orders").publish(&"x".repeat(200_000)).expect("published"));
+    assert_eq!(prune(&site), [2, 3, 5]);
+    let site = restart(site, &|directory| {
+        for number in [1, 2] {
+            fs::remove_file(directory.join(format!("stream/journal/{number:020}.segment"))).expect("removed");
+        }
+    });
+    assert_eq!(prune(&site), [2, 3, 5, 6]);
 }
 
 #[test]

@@ -5,6 +5,7 @@ mod backup;
 mod history;
 mod released;
 mod routes;
+mod service;
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};

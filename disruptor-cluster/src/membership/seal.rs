@@ -40,6 +40,13 @@ impl Secret {
         Ok(Self(key))
     }
 
+    /// Derives a key for another purpose than gossip.
+    pub(crate) fn derive(&self, purpose: &[u8]) -> [u8; 32] {
+        let mut key = [0; 32];
+        Hkdf::<Sha256>::new(None, &self.0).expand(purpose, &mut key).expect("32 bytes are a valid length");
+        key
+    }
+
     /// Returns a text that is the same for equal secrets, and from which the key can't be computed.
     #[must_use]
     pub fn fingerprint(&self) -> String {

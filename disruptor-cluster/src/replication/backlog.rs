@@ -15,7 +15,7 @@ const MAX_PROGRESS_BYTES: usize = 32;
 
 /// The queue of consumer records that haven't been sent to the log yet.
 #[derive(Debug, Default)]
-pub(super) struct Backlog {
+pub(crate) struct Backlog {
     records: VecDeque<Record>,
     /// The records that wait until the remaining dead letters have been read from the disk and sent. `None`
     /// if no dead letters remain.
@@ -28,12 +28,12 @@ pub(super) struct Backlog {
 
 impl Backlog {
     /// Creates the backlog, given how many of the leader's dead letters are already in the log.
-    pub(super) fn new(dead_letters: Sequence) -> Self {
+    pub(crate) fn new(dead_letters: Sequence) -> Self {
         Self { dead_letters, ..Self::default() }
     }
 
     /// Queues new changes as records of at most about `size` bytes. `keep` is the log's retention in bytes.
-    pub(super) fn gather(&mut self, source: &mut Source, size: usize, keep: u64) -> Result<(), Error> {
+    pub(crate) fn gather(&mut self, source: &mut Source, size: usize, keep: u64) -> Result<(), Error> {
         for consumer in source.removed_consumers() {
             self.too_large.remove(&consumer);
             self.queue().push_back(Record::Extension(Extension::Removed(consumer)));
@@ -56,7 +56,7 @@ impl Backlog {
     }
 
     /// Queues the next page of dead letters, once the previous page has been sent.
-    pub(super) fn refill(&mut self, source: &Source, size: usize) -> Result<(), Error> {
+    pub(crate) fn refill(&mut self, source: &Source, size: usize) -> Result<(), Error> {
         if self.after_letters.is_some() && self.records.is_empty() && !self.add_letters(source, size)? {
             self.records.extend(self.after_letters.take().into_iter().flatten());
         }
@@ -86,10 +86,11 @@ impl Backlog {
         size: usize,
         keep: u64,
     ) {
-        // A large state would push events out of the log before standbys have read them.
+        // A large state would push events out of the log before standbys have read them. They would have to
+        // catch up from the leader, which is worth it only if clients wait for the state.
         states.retain(|SavedState { consumer, bytes, .. }| {
             self.too_large.remove(consumer);
-            let fits = bytes.len() as u64 <= keep / 4;
+            let fits = bytes.len() as u64 <= keep / 4 || is_awaited(consumer);
             self.too_large.extend((!fits).then(|| (consumer.clone(), bytes.len() as u64)));
             fits
         });
@@ -97,6 +98,8 @@ impl Backlog {
         // before it, so their retention must keep those events.
         progress.retain(|it| self.too_large.is_empty() || !it.consumer.starts_with(HOLD_PREFIX));
         self.add_progress(progress.into_iter().flat_map(|it| it.split(size / 2)).collect(), size);
+        // The log rejects a record that exceeds its retention.
+        let size = size.min(usize::try_from(keep / 4).unwrap_or(size).max(1));
         for state in states {
             self.queue().extend(split(&whole(state), size).map(Record::State));
         }
@@ -117,12 +120,12 @@ impl Backlog {
         }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.records.is_empty() && self.after_letters.is_none()
     }
 
     /// Returns the size of the queued states and dead letters. All other records are small.
-    pub(super) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         let bytes = |record: &Record| match record {
             Record::State(part) | Record::Extension(Extension::DeadLetter(part)) => part.bytes.len(),
             _ => 0,
@@ -132,13 +135,13 @@ impl Backlog {
 
     /// Removes the first record, unless it refers to events at or after `sent`. Those events must reach the
     /// log first.
-    pub(super) fn take(&mut self, sent: Sequence) -> Option<Record> {
+    pub(crate) fn take(&mut self, sent: Sequence) -> Option<Record> {
         if self.records.front()?.needs() <= sent { self.records.pop_front() } else { None }
     }
 
     /// Returns a lost record to the front of the backlog. It is split if it exceeds about `size` bytes, which
     /// happens when NATS has lowered its limit.
-    pub(super) fn put_back(&mut self, record: Record, size: usize) {
+    pub(crate) fn put_back(&mut self, record: Record, size: usize) {
         let smaller: Vec<_> = match record {
             Record::State(part) => split(&part, size).map(Record::State).collect(),
             Record::Extension(Extension::DeadLetter(part)) => split(&part, size).map(dead_letter).collect(),
@@ -153,18 +156,26 @@ impl Backlog {
         smaller.into_iter().rev().for_each(|record| self.records.push_front(record));
     }
 
-    /// Whether a group or a note is too large for the log. Its changes must then not be acknowledged. A
-    /// service's snapshot is the exception, because a standby can compute it from the events.
-    pub(super) fn lacks_note(&self) -> bool {
-        let is_note = |name: &String| name.starts_with("_group-") || name.starts_with("_note-");
-        self.too_large.keys().any(|name| is_note(name) && !name.starts_with(SNAPSHOT_NOTE_PREFIX))
-    }
-
     /// Returns why a state isn't replicated.
-    pub(super) fn problem(&self) -> Option<Error> {
+    pub(crate) fn problem(&self) -> Option<Error> {
         let (consumer, bytes) = self.too_large.first_key_value()?;
         Some(Error::State { consumer: consumer.clone(), bytes: *bytes })
     }
+}
+
+/// Whether this consumer is a group or a note, whose changes are acknowledged only once they are replicated.
+/// A service's snapshot is the exception, because a standby can compute it from the events.
+pub(crate) fn is_awaited(consumer: &str) -> bool {
+    consumer.starts_with("_group-")
+        || consumer.starts_with("_note-") && !consumer.starts_with(SNAPSHOT_NOTE_PREFIX)
+}
+
+/// Returns the records that carry the message of a [large record](Extension::Events) with the events below
+/// `end`.
+pub(crate) fn split_events(message: Vec<u8>, end: Sequence, size: usize) -> VecDeque<Record> {
+    let all = whole(SavedState { consumer: String::new(), next: end, bytes: message });
+    let last = Record::Events { first: end, lengths: Vec::new(), bytes: Default::default() };
+    split(&all, size).map(|part| Record::Extension(Extension::Events(part))).chain([last]).collect()
 }
 
 fn whole(SavedState { consumer, next, bytes }: SavedState) -> StatePart {

@@ -3,6 +3,7 @@
 use disruptor_engine::replica::{Batch, Replica, SavedState, Source};
 use disruptor_engine::{Sequence, Stream};
 
+use super::backlog::is_awaited;
 use super::node::Next;
 use super::place::Place;
 use super::record::{Extension, Leader, Record, StatePart, fill};
@@ -22,6 +23,9 @@ pub(super) struct StreamCopy<'a> {
     pub(super) snapshot: Option<Snapshot>,
     /// The parts of a saved state or dead letter that have arrived so far.
     parts: SavedState,
+    /// The same for a [large record of events](Extension::Events), and that record once it is complete.
+    event_parts: SavedState,
+    large_events: Option<Record>,
     batch: Batch,
 }
 
@@ -52,8 +56,19 @@ impl<'a> StreamCopy<'a> {
         // A stream that has events but has never had a leader was local until now. Its events aren't in the
         // log, so it also needs a snapshot.
         place.needs_snapshot |= place.leader.is_none() && replica.next_sequence() > 0;
-        let (parts, batch) = Default::default();
-        Ok(Self { stream, source, replica, place, is_quorum, snapshot: None, parts, batch })
+        let (parts, event_parts, large_events, batch) = Default::default();
+        Ok(Self {
+            stream,
+            source,
+            replica,
+            place,
+            is_quorum,
+            snapshot: None,
+            parts,
+            event_parts,
+            large_events,
+            batch,
+        })
     }
 
     /// Whether the term's leader had everything that this replica has.
@@ -69,14 +84,20 @@ impl<'a> StreamCopy<'a> {
 
     /// Applies the next record, which must [count](Place::counts).
     pub(super) fn take(&mut self, record: &Record, stamp: &Stamp) -> Result<Taken, Error> {
+        let ends_large = matches!(record, Record::Events { lengths, .. } if lengths.is_empty());
+        let large = self.large_events.take().filter(|_| ends_large);
+        let record = large.as_ref().unwrap_or(record);
         let is_own = match record {
             Record::Leader(leader) => leader.instance == self.place.instance,
             _ => self.place.is_leader(),
         };
-        // The log can have gaps. The leader skips events that are too large for the log, and events that
-        // retention removed before they were sent.
+        // The log can have gaps. The leader skips events that retention removed before they were sent, and
+        // this replica may have missed a chunk of a large record.
         let has_gap = record.needs() > if is_own { self.replica.next_sequence() } else { self.place.next };
-        if has_gap || !self.place.is_continued_by(stamp) {
+        // After a restart, this replica lacks the first chunks of a note. It must not confirm that note.
+        let lacks_chunk = matches!(record, Record::State(part)
+            if !is_own && is_awaited(&part.consumer) && part.offset > 0 && !continues(&self.parts, part));
+        if has_gap || lacks_chunk || !self.place.is_continued_by(stamp) {
             return Ok(Taken::Foreign);
         }
         let taken = match record {
@@ -128,7 +149,7 @@ impl<'a> StreamCopy<'a> {
         }
         fill(&mut self.batch, first, lengths, bytes, next);
         if !self.batch.ends().is_empty() {
-            self.replica.append(&self.batch)?;
+            self.replica.append_whole(&self.batch)?;
         }
         Ok(Taken::Yes)
     }
@@ -179,14 +200,18 @@ impl<'a> StreamCopy<'a> {
             }
             Record::State(part) if self.keeps_own(&part.consumer, part.next) => {}
             Record::State(part) => {
-                if let Some(state) = self.assemble(part) {
+                if let Some(state) = assemble(&mut self.parts, part) {
                     self.replica.save_state(&state)?;
                 }
             }
             Record::Extension(Extension::DeadLetter(part)) => {
-                if let Some(letter) = self.assemble(part) {
+                if let Some(letter) = assemble(&mut self.parts, part) {
                     self.add_dead_letter(&letter.bytes)?;
                 }
+            }
+            Record::Extension(Extension::Events(part)) => {
+                let message = assemble(&mut self.event_parts, part);
+                self.large_events = message.map(|it| Record::decode(&it.bytes)).transpose()?;
             }
             Record::Extension(Extension::Removed(consumer)) if !self.trusts_own_disk() => {
                 self.replica.remove_consumer(consumer)?;
@@ -204,19 +229,22 @@ impl<'a> StreamCopy<'a> {
         }
         Ok(())
     }
+}
 
-    /// Adds a part, and returns the complete value after the last part.
-    fn assemble(&mut self, part: &StatePart) -> Option<SavedState> {
-        if part.offset == 0 {
-            self.parts = SavedState { consumer: part.consumer.clone(), next: part.next, bytes: Vec::new() };
-        }
-        // Ignore a chunk that doesn't continue the chunks received so far. The replica then keeps the
-        // consumer's previous state, and all events since that state.
-        let SavedState { consumer, next, bytes } = &mut self.parts;
-        if (&*consumer, *next, bytes.len()) != (&part.consumer, part.next, part.offset) {
-            return None;
-        }
-        bytes.extend_from_slice(&part.bytes);
-        (bytes.len() == part.total).then(|| std::mem::take(&mut self.parts))
+fn continues(parts: &SavedState, part: &StatePart) -> bool {
+    (&parts.consumer, parts.next, parts.bytes.len()) == (&part.consumer, part.next, part.offset)
+}
+
+/// Adds a part to those that have arrived so far, and returns the complete value after the last part.
+fn assemble(parts: &mut SavedState, part: &StatePart) -> Option<SavedState> {
+    if part.offset == 0 {
+        *parts = SavedState { consumer: part.consumer.clone(), next: part.next, bytes: Vec::new() };
     }
+    // Ignore a chunk that doesn't continue the chunks received so far. The replica then keeps the consumer's
+    // previous state, and all events since that state.
+    if !continues(parts, part) {
+        return None;
+    }
+    parts.bytes.extend_from_slice(&part.bytes);
+    (parts.bytes.len() == part.total).then(|| std::mem::take(parts))
 }

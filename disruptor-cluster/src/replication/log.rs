@@ -28,8 +28,9 @@ use super::place::Place;
 use super::record::Record;
 use super::stamp::Stamp;
 use super::term::majority;
+use crate::Error;
+use crate::nats::Nats;
 use crate::provision::log_subject;
-use crate::{Cluster, Error};
 
 /// The timeout for JetStream requests.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -53,7 +54,7 @@ pub(crate) type PendingAck = Pin<Box<dyn Future<Output = Result<PublishAck, Publ
 /// The log of one replicated stream.
 #[derive(Clone, Debug)]
 pub(crate) struct Log {
-    cluster: Arc<Cluster>,
+    cluster: Arc<Nats>,
     pipeline: String,
     id: u64,
     stream: Stream,
@@ -95,7 +96,7 @@ pub(crate) enum Entry {
 
 impl Log {
     /// Opens the log of a pipeline, or creates it.
-    pub(crate) async fn open(cluster: &Arc<Cluster>, pipeline: &str, id: u64) -> Result<Self, Error> {
+    pub(crate) async fn open(cluster: &Arc<Nats>, pipeline: &str, id: u64) -> Result<Self, Error> {
         let stream = cluster.provision_log(pipeline, id).await?;
         let subject = log_subject(cluster.settings(), pipeline, id);
         Ok(Self { cluster: Arc::clone(cluster), pipeline: pipeline.to_owned(), id, stream, subject })

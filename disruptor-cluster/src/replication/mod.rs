@@ -1,5 +1,7 @@
 //! A stream on several machines: one node leads, and the others keep replicas and can take over.
 //!
+//! The modules here replicate through NATS. Those for Raft are in `raft`, and share the [`Host`].
+//!
 //! | module | purpose |
 //! |---|---|
 //! | `log`, `record`, `stamp` | the replicated log in JetStream, its records, and their checksums |
@@ -15,16 +17,17 @@
 //! | `talk` | what nodes tell each other beside the log |
 
 mod aside;
-mod backlog;
+pub(crate) mod backlog;
 mod copy;
 mod election;
 mod join;
 mod leader;
 mod log;
 mod node;
-mod place;
+pub(crate) mod place;
 mod recent;
 pub(crate) mod record;
+mod room;
 mod roster;
 mod snapshot;
 mod stage;
@@ -34,16 +37,19 @@ mod talk;
 mod term;
 mod voters;
 
+use std::fmt::Debug;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use disruptor_engine::{Options, Sequence, Stream};
+use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 
-use crate::blocking::unblock;
-use crate::cluster::lock;
-use crate::{Cluster, Error};
+use crate::Error;
+use crate::blocking::{outside_runtime, unblock};
+use crate::lock::lock;
+use crate::nats::Nats;
 pub use aside::{move_aside, moved_aside};
 use node::Node;
 pub use stage::Replicate;
@@ -58,8 +64,8 @@ const MIN_STATUS_LIFETIME: Duration = Duration::from_secs(5);
 /// When an event of a replicated stream is committed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Consistency {
-    /// An event is committed once it is on the leader's disk. Replication is asynchronous, so a failover can
-    /// lose the latest events.
+    /// On NATS, an event is committed once it is on the leader's disk, so a failover can lose the latest
+    /// events. On Raft, this is the same as [`Quorum`](Self::Quorum).
     Async,
     /// An event is committed once it is in the log and on the disks of a majority of the
     /// [voters](Details::voters). A failover loses no committed events.
@@ -206,7 +212,7 @@ pub struct Details {
     pub is_available: bool,
     /// A problem that needs an operator's attention, although events are accepted.
     pub warning: Option<String>,
-    is_resolving: bool,
+    pub(crate) is_resolving: bool,
 }
 
 /// A replicated stream on this node. Dropping it stops replication immediately, without a handover.
@@ -215,13 +221,57 @@ pub struct Replication {
     commands: mpsc::Sender<Command>,
     status: watch::Receiver<Status>,
     details: watch::Sender<Details>,
-    told: Arc<Mutex<tokio::time::Instant>>,
-    cluster: Arc<Cluster>,
+    /// For a node whose thread can block: when it last renewed its status, and how long that counts.
+    told: Option<Told>,
+    runtime: Handle,
+    /// Owns the runtime, and is dropped last.
+    _cluster: Option<Arc<dyn Debug + Send + Sync>>,
+}
+
+type Told = (Arc<Mutex<tokio::time::Instant>>, Duration);
+
+/// Publishes a node's status.
+pub(crate) struct Teller {
+    status: watch::Sender<Status>,
+    pub(crate) details: watch::Sender<Details>,
+    /// The last node that was seen to lead.
+    last_leader: Option<String>,
+}
+
+impl Teller {
+    /// Updates the status, and returns the lines that log a change of role or leader.
+    pub(crate) fn tell(&mut self, is_available: bool, change: impl FnOnce(&mut Status)) -> Vec<String> {
+        let (before, mut lines) = (self.status.borrow().clone(), Vec::new());
+        let mut status = before.clone();
+        change(&mut status);
+        let (epoch, cause) = (status.epoch, status.problem.as_ref().map(|it| format!(": {it}")));
+        if status.role == Role::Leader && before.role != Role::Leader {
+            lines.push(format!("this server is the leader, in epoch {epoch}"));
+        } else if status.role != before.role {
+            lines.push(format!("this server steps down as leader{}", cause.unwrap_or_default()));
+        }
+        let is_new = is_available && status.leader != self.last_leader;
+        let is_failover = is_new && self.last_leader.is_some();
+        if let Some(leader) = status.leader.as_ref().filter(|_| is_new) {
+            self.last_leader = Some(leader.clone());
+            if status.role == Role::Standby {
+                lines.push(format!("this server is a standby of `{leader}`, in epoch {epoch}"));
+            }
+        }
+        self.details.send_modify(|details| {
+            details.is_available = is_available;
+            details.failovers += u64::from(is_failover);
+        });
+        if status != before {
+            self.status.send_replace(status);
+        }
+        lines
+    }
 }
 
 /// What the node's thread is asked to do.
 #[derive(Clone, Copy, Debug)]
-enum Command {
+pub(crate) enum Command {
     /// Take over from the leader, within this time.
     Promote(Duration),
     /// Hand over, and stop within this time.
@@ -234,42 +284,52 @@ enum Command {
 
 /// A task that is aborted when this is dropped.
 #[derive(Debug)]
-struct Task(tokio::task::JoinHandle<()>);
+pub(crate) struct Task<T = ()>(pub(crate) tokio::task::JoinHandle<T>);
 
-impl Drop for Task {
+impl<T> Drop for Task<T> {
     fn drop(&mut self) {
         self.0.abort();
     }
 }
 
 impl Replication {
-    /// Replicates the named stream into this directory. This node becomes the leader if no other node is.
-    /// `id` distinguishes the stream from an earlier stream with the same name; a replica of the earlier
-    /// stream is [moved aside](move_aside). A stream that wasn't replicated before keeps its events if no
-    /// other node has any.
-    ///
-    /// # Errors
-    /// Returns [`Error::Thread`] if the OS can't start a thread. All other problems are reported in the
-    /// [status](Self::status), while the node retries.
-    pub fn start(
-        cluster: &Arc<Cluster>,
+    /// Returns the handle of a node that runs on this runtime, and the node's ends of its channels.
+    pub(crate) fn new(runtime: Handle, told: Option<Told>) -> (Self, mpsc::Receiver<Command>, Teller) {
+        let ((commands, received), (sender, status)) = (mpsc::channel(16), watch::channel(Status::default()));
+        let teller = Teller { status: sender, details: watch::Sender::default(), last_leader: None };
+        (
+            Self { commands, status, details: teller.details.clone(), told, runtime, _cluster: None },
+            received,
+            teller,
+        )
+    }
+
+    pub(crate) fn keeping(self, cluster: Arc<dyn Debug + Send + Sync>) -> Self {
+        Self { _cluster: Some(cluster), ..self }
+    }
+
+    pub(crate) fn on_nats(
+        nats: &Arc<Nats>,
         (name, id): (&str, u64),
         directory: &Path,
         options: Options,
         consistency: Consistency,
-        host: impl Host,
+        host: Box<dyn Host>,
     ) -> Result<Self, Error> {
-        let (commands, received) = mpsc::channel(16);
-        let (sender, status) = watch::channel(Status::default());
+        let (told, runtime) = (Arc::new(Mutex::new(tokio::time::Instant::now())), nats.runtime().clone());
+        let lifetime = MIN_STATUS_LIFETIME.max(nats.settings().lease * 3);
+        let (this, commands, teller) = Self::new(runtime.clone(), Some((Arc::clone(&told), lifetime)));
         let node =
-            Node::new(cluster, (name, id), directory, options, consistency, Box::new(host), received, sender);
-        let (runtime, details, told) =
-            (cluster.runtime().clone(), node.details.clone(), Arc::clone(&node.told));
+            Node::new(nats, (name, id), directory, options, consistency, host, commands, (teller, told));
         std::thread::Builder::new()
             .name(format!("replicate-{name}"))
             .spawn(move || runtime.block_on(node.run()))
             .map_err(Error::Thread)?;
-        Ok(Self { commands, status, details, told, cluster: Arc::clone(cluster) })
+        Ok(this)
+    }
+
+    fn block_on<T: Send>(&self, call: impl AsyncFnOnce() -> T + Send) -> T {
+        outside_runtime(|| self.runtime.block_on(call()))
     }
 
     /// Returns the current status. A node that is blocked, usually by its disk, reports that as a problem and
@@ -287,9 +347,8 @@ impl Replication {
 
     /// Whether the node's thread has stopped renewing a status that says that all is well.
     fn is_blocked(&self) -> bool {
-        let lifetime = MIN_STATUS_LIFETIME.max(self.cluster.settings().lease * 3);
-        let age = lock(&self.told).elapsed();
-        age > lifetime && self.details.borrow().is_available
+        let is_stale = self.told.as_ref().is_some_and(|(told, lifetime)| lock(told).elapsed() > *lifetime);
+        is_stale && self.details.borrow().is_available
     }
 
     /// Returns further details of the current status.
@@ -333,7 +392,7 @@ impl Replication {
             if check(&status) || left.is_zero() {
                 return status;
             }
-            let changed = self.cluster.block_on(async || tokio::time::timeout(left, changes.changed()).await);
+            let changed = self.block_on(async || tokio::time::timeout(left, changes.changed()).await);
             // On timeout, or if the thread has exited, return the last status.
             if !matches!(changed, Ok(Ok(()))) {
                 return self.status();
@@ -389,6 +448,6 @@ impl Replication {
             while status.changed().await.is_ok() {}
         };
         let limit = limit + Duration::from_secs(1);
-        self.cluster.block_on(async || tokio::time::timeout(limit, ended).await.is_ok())
+        self.block_on(async || tokio::time::timeout(limit, ended).await.is_ok())
     }
 }

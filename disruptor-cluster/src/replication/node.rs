@@ -12,12 +12,14 @@ use tokio::time::Instant;
 
 use super::election::{self, Standing};
 use super::log::Log;
-use super::place::Place;
+use super::place::{Place, RAFT_DIRECTORY};
+use super::room::Room;
 use super::talk::Talk;
 use super::term::History;
-use super::{Command, Consistency, Details, Host, REPLICATE, Readiness, Role, Status, Task, move_aside};
-use crate::cluster::lock;
-use crate::{Cluster, Error};
+use super::{Command, Consistency, Host, REPLICATE, Readiness, Role, Status, Task, Teller, move_aside};
+use crate::Error;
+use crate::lock::lock;
+use crate::nats::Nats;
 
 /// The delay before a retry.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -34,7 +36,7 @@ const UNFIT_LEASES: u32 = 2;
 
 /// One node's part in a replicated stream.
 pub(super) struct Node {
-    pub(super) cluster: Arc<Cluster>,
+    pub(super) cluster: Arc<Nats>,
     pub(super) name: String,
     id: u64,
     directory: PathBuf,
@@ -42,8 +44,7 @@ pub(super) struct Node {
     consistency: Consistency,
     pub(super) host: Box<dyn Host>,
     pub(super) commands: mpsc::Receiver<Command>,
-    status: watch::Sender<Status>,
-    pub(super) details: watch::Sender<Details>,
+    teller: Teller,
     /// When the status was last updated.
     pub(super) told: Arc<Mutex<Instant>>,
     /// What needs attention while this node leads.
@@ -51,8 +52,7 @@ pub(super) struct Node {
     /// This replica's response to polls.
     standing: watch::Sender<Standing>,
     pub(super) talk: Talk,
-    /// The last node that was seen to lead.
-    last_leader: Option<String>,
+    pub(super) room: Room,
     /// The time until which this node won't lead, because of a recent failure.
     unfit_until: Instant,
     /// Set when this node leaves permanently: the deadline for being removed from the voters.
@@ -86,22 +86,21 @@ pub(super) enum Next {
 impl Node {
     #[expect(clippy::too_many_arguments, reason = "it is called once, with what the user gave")]
     pub(super) fn new(
-        cluster: &Arc<Cluster>,
+        cluster: &Arc<Nats>,
         (name, id): (&str, u64),
         directory: &Path,
         options: Options,
         consistency: Consistency,
         host: Box<dyn Host>,
         commands: mpsc::Receiver<Command>,
-        status: watch::Sender<Status>,
+        (teller, told): (Teller, Arc<Mutex<Instant>>),
     ) -> Self {
         Self {
             talk: Talk::new(cluster, name, id),
-            details: watch::Sender::default(),
-            told: Arc::new(Mutex::new(Instant::now())),
+            room: Room::default(),
+            told,
             warnings: Vec::new(),
             standing: watch::Sender::default(),
-            last_leader: None,
             unfit_until: Instant::now(),
             leaves_until: None,
             resolves_until: None,
@@ -113,7 +112,7 @@ impl Node {
             consistency,
             host,
             commands,
-            status,
+            teller,
             is_given: false,
             is_restored: false,
             asks_until: Instant::now(),
@@ -140,30 +139,7 @@ impl Node {
     /// Updates the published status, and logs a change of role or leader.
     pub(super) fn tell(&mut self, is_available: bool, change: impl FnOnce(&mut Status)) {
         *lock(&self.told) = Instant::now();
-        let before = self.status.borrow().clone();
-        let mut status = before.clone();
-        change(&mut status);
-        let (epoch, cause) = (status.epoch, status.problem.as_ref().map(|it| format!(": {it}")));
-        if status.role == Role::Leader && before.role != Role::Leader {
-            self.host.log(&format!("this server is the leader, in epoch {epoch}"));
-        } else if status.role != before.role {
-            self.host.log(&format!("this server steps down as leader{}", cause.unwrap_or_default()));
-        }
-        let is_new = is_available && status.leader != self.last_leader;
-        let is_failover = is_new && self.last_leader.is_some();
-        if let Some(leader) = status.leader.as_ref().filter(|_| is_new) {
-            self.last_leader = Some(leader.clone());
-            if status.role == Role::Standby {
-                self.host.log(&format!("this server is a standby of `{leader}`, in epoch {epoch}"));
-            }
-        }
-        self.details.send_modify(|details| {
-            details.is_available = is_available;
-            details.failovers += u64::from(is_failover);
-        });
-        if status != before {
-            self.status.send_replace(status);
-        }
+        self.teller.tell(is_available, change).iter().for_each(|line| self.host.log(line));
     }
 
     /// Publishes this replica's history to other replicas, and the voters to operators.
@@ -191,10 +167,12 @@ impl Node {
         );
         let warnings: Vec<_> = shrunk.into_iter().chain(self.warnings.iter().map(String::as_str)).collect();
         let warning = (!warnings.is_empty()).then(|| warnings.join("; "));
-        if place.is_leader() && voters.len() > 0 && self.details.borrow().voters != voters.names {
+        if place.is_leader() && voters.len() > 0 && self.teller.details.borrow().voters != voters.names {
             self.host.log(&format!("the voters are {}", voters.names.join(", ")));
         }
-        self.details.send_modify(|details| (details.voters, details.warning) = (voters.names, warning));
+        self.teller
+            .details
+            .send_modify(|details| (details.voters, details.warning) = (voters.names, warning));
         standing
     }
 
@@ -210,7 +188,7 @@ impl Node {
     /// Whether this node could serve immediately. Other nodes defer to a node, or hand over to it, only if it
     /// is ready.
     pub(super) fn is_ready(&self) -> bool {
-        self.is_fit() && self.host.readiness() == Readiness::Ready
+        self.is_fit() && !self.room.uses_reserve && self.host.readiness() == Readiness::Ready
     }
 
     /// Notifies the host that the replica is restored, unless the host has already been notified.
@@ -252,7 +230,7 @@ impl Node {
 
     pub(super) fn end_resolving(&mut self) {
         if self.resolves_until.take().is_some() {
-            self.details.send_modify(|details| details.is_resolving = false);
+            self.teller.details.send_modify(|details| details.is_resolving = false);
         }
     }
 
@@ -287,6 +265,10 @@ impl Node {
 
     /// Opens the stream, and uses it until its files must be changed.
     async fn serve(&mut self, first: &mut Next) -> Result<Next, Error> {
+        if self.directory.join(RAFT_DIRECTORY).exists() {
+            let reason = "its replica belongs to a cluster on Raft; start the server with `peers`".to_owned();
+            return Err(Error::Unfit { reason });
+        }
         let log = Log::open(&self.cluster, &self.name, self.id).await?;
         if Place::read(&self.directory, self.id)?.id != self.id {
             self.set_aside("it belongs to another pipeline with the same name")?;
@@ -319,6 +301,10 @@ impl Node {
         self.warnings.clear();
         let problem = result.as_ref().err().map(ToString::to_string);
         self.tell(false, |status| (status.role, status.problem) = (Role::Standby, problem));
+        if matches!(result, Err(Error::Write(_) | Error::Unfit { .. })) && self.host.problem().is_none() {
+            self.set_unfit();
+            self.seek_room().await;
+        }
         // The stream can't close while it is waiting for the source to confirm its events.
         drop(source);
         self.host.release();
@@ -327,8 +313,8 @@ impl Node {
         result
     }
 
-    fn open(&self) -> Result<Stream, Error> {
-        let mut options = self.options.clone().standby();
+    fn open(&mut self) -> Result<Stream, Error> {
+        let mut options = self.room.apply(self.options.clone().standby(), &self.directory);
         if self.is_quorum() {
             options = options.commit_after(REPLICATE);
         }

@@ -17,6 +17,26 @@ use crate::Error;
 /// The file, in the stream's directory.
 const FILE: &str = "replica.json";
 
+/// The directory of a replica on Raft, in the stream's directory.
+pub(crate) const RAFT_DIRECTORY: &str = "raft";
+
+/// Orders the replicas of a cluster on NATS. The highest of them has everything that was acknowledged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct NatsRank {
+    ballot: (u64, u64),
+    end: Sequence,
+    was_leader: bool,
+    record: u64,
+    pub(crate) epoch: u64,
+}
+
+impl NatsRank {
+    /// Adds the end of the replica's events, which only its journal knows.
+    pub(crate) fn ending_at(self, end: Sequence) -> Self {
+        Self { end, ..self }
+    }
+}
+
 /// A saved state of at least this size is assumed to be unchanged as long as its sequence is the same.
 /// Smaller states are always resent, because notes often change without a new sequence.
 const LARGE_STATE_BYTES: usize = 256 << 10;
@@ -93,6 +113,19 @@ impl Place {
     /// Returns the ballot of this replica's [`History`](super::term::History).
     pub(crate) fn rank(&self) -> Ballot {
         if self.term.is_some() { self.rank } else { self.ballot() }
+    }
+
+    /// Returns `None` if the replica has never had a leader on NATS.
+    pub(crate) fn nats_rank(&self) -> Option<NatsRank> {
+        let (Ballot { generation, epoch }, was_leader) = (self.rank(), self.is_leader() && self.is_ranked());
+        let rank = NatsRank {
+            ballot: (generation, epoch),
+            end: 0,
+            was_leader,
+            record: self.record(),
+            epoch: self.epoch(),
+        };
+        self.leader.as_ref().map(|_| rank)
     }
 
     /// Whether the last term is established, and this replica has all the events that the term's leader had
@@ -192,7 +225,7 @@ impl Place {
                     self.dead_letters = self.dead_letters.max(part.next + 1);
                 }
             }
-            Record::Handover { .. } | Record::State(_) => {}
+            Record::Handover { .. } | Record::State(_) | Record::Extension(Extension::Events(_)) => {}
         }
         (self.log, self.checksum) = (self.log + 1, stamp.checksum());
     }

@@ -59,6 +59,10 @@ pub(crate) enum Extension {
     /// A chunk of a dead letter, in its storage format. `consumer` is empty, and `next` is the dead letter's
     /// number on the leader.
     DeadLetter(StatePart),
+    /// A chunk of the message of a [`Record::Events`] that is too large for the log, but must be applied as a
+    /// whole. An empty `Record::Events` that begins after those events follows the last chunk, and applies
+    /// them. A replica that lacks a chunk sees a gap there, and fetches the events from the leader.
+    Events(StatePart),
 }
 
 /// A chunk of a saved state, starting at byte `offset`. The chunks of a state are sent in order.
@@ -95,6 +99,12 @@ pub(crate) struct ConsumerProgress {
     outcomes: Vec<u8>,
 }
 
+impl ConsumerProgress {
+    pub(crate) fn bytes(&self) -> usize {
+        size_of::<Self>() + self.consumer.len() + self.outcomes.len()
+    }
+}
+
 impl From<Progress> for ConsumerProgress {
     fn from(progress: Progress) -> Self {
         let Progress { consumer, from, position, outcomes } = progress;
@@ -125,7 +135,7 @@ impl Record {
     pub(crate) fn is_awaited(&self) -> bool {
         match self {
             Self::State(part) => part.offset + part.bytes.len() == part.total,
-            Self::Extension(extension) => !matches!(extension, Extension::DeadLetter(_)),
+            Self::Extension(extension) => matches!(extension, Extension::Removed(_)),
             _ => false,
         }
     }

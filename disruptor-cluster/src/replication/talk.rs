@@ -10,7 +10,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::term::{Ballot, Divergence};
-use crate::{Cluster, Error};
+use crate::Error;
+use crate::nats::Nats;
 
 /// The header with the id of the log. It keeps two pipelines with the same name apart on shared subjects.
 const LOG_ID: &str = "Disruptor-Log";
@@ -64,13 +65,16 @@ pub(super) struct Ack {
     pub(super) is_incomplete: bool,
     #[serde(skip)]
     pub(super) divergence: Option<Divergence>,
+    /// Whether its disk is full, apart from the [reserve](super::room).
+    #[serde(skip)]
+    pub(super) uses_reserve: bool,
 }
 
 impl Ack {
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let (ack, rest) = decode_both(bytes)?;
-        let (instance, is_incomplete, divergence) = rest.unwrap_or_default();
-        Some(Self { instance, is_incomplete, divergence, ..ack })
+        let (instance, is_incomplete, divergence, uses_reserve) = rest.unwrap_or_default();
+        Some(Self { instance, is_incomplete, divergence, uses_reserve, ..ack })
     }
 }
 
@@ -105,7 +109,7 @@ pub(super) struct Talk {
 }
 
 impl Talk {
-    pub(super) fn new(cluster: &Cluster, pipeline: &str, id: u64) -> Self {
+    pub(super) fn new(cluster: &Nats, pipeline: &str, id: u64) -> Self {
         let prefix = format!("disruptor.{}.{pipeline}", cluster.settings().cluster);
         Self { client: cluster.client().clone(), prefix, id: id.to_string() }
     }
@@ -176,7 +180,11 @@ impl Talk {
     }
 
     pub(super) async fn ack(&self, ack: &Ack) {
-        self.send(self.own("ack"), &(ack, ack.instance, ack.is_incomplete, &ack.divergence)).await;
+        self.send(
+            self.own("ack"),
+            &(ack, ack.instance, ack.is_incomplete, &ack.divergence, ack.uses_reserve),
+        )
+        .await;
     }
 
     /// Polls all replicas for their histories. Returns the inbox for their responses.

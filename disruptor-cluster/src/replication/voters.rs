@@ -107,6 +107,25 @@ impl Voters {
         (voters.len() - lapsed.len() < majority(voters.len())).then_some(lapsed)
     }
 
+    /// Returns the voters that use their disk's reserve, if the other voters that keep up don't form a
+    /// majority. `own` says whether the leader uses its reserve.
+    pub(super) fn needed_full(
+        &self,
+        voters: &Roster,
+        own: bool,
+        timeout: Duration,
+        now: Instant,
+    ) -> Vec<String> {
+        let is_full = |node: &&String| match self.holder(voters, node) {
+            Some(peer) => peer.ack.uses_reserve,
+            None => own && **node == self.own,
+        };
+        let able =
+            voters.names.iter().filter(|it| !is_full(it) && !self.has_lapsed(voters, it, timeout, now));
+        let is_needed = able.count() < majority(voters.len());
+        voters.names.iter().filter(|node| is_needed && is_full(node)).cloned().collect()
+    }
+
     fn present(&self, timeout: Duration, now: Instant) -> impl Iterator<Item = &Ack> {
         let is_present = move |peer: &&Peer| peer.ack.node != self.own && now - peer.heard <= timeout;
         self.peers.values().filter(is_present).map(|peer| &peer.ack)

@@ -1,6 +1,7 @@
 //! Tests when a standby takes over, and which standby is chosen.
 
 use disruptor_cluster::replication::{Consistency, Readiness, Role};
+use disruptor_engine::{Condition, Message};
 use testkit::{LONG, until, within};
 
 use crate::nodes::{Node, random};
@@ -84,5 +85,36 @@ fn a_new_leader_does_not_send_a_large_note_again() {
         second.stream().save_note("small", b"1").expect("saved");
         assert!(second.stream().wait_for_notes(LONG));
         assert!(server.log_info().state.bytes < 3 << 19);
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn a_failover_keeps_all_events_of_a_conditional_append_or_none() {
+    within("a failover keeps a conditional append whole", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let mut server = crate::recovery::start_nats(&scratch);
+        server.keep = 64 << 20;
+        let mut first = Node::start(&server, &scratch, "a", Consistency::Quorum);
+        first.wait_to_lead();
+        // Each append is larger than a NATS message.
+        let texts: Vec<_> = (0..30).map(|_| random(40 << 10)).collect();
+        let messages: Vec<_> = texts.iter().map(Message::new).collect();
+        let append = |last| first.stream().publisher().publish_if(Condition::stream(last), &messages);
+        append(None).expect("published").wait().expect("committed");
+
+        let logged = server.log_info().state.bytes;
+        server.limit_log(logged.cast_signed() + (800 << 10));
+        let unanswered = append(Some(29)).expect("published");
+        until("the log has a part", || server.log_info().state.bytes > logged + (400 << 10));
+        drop(unanswered);
+        first.kill();
+        server.limit_log(server.keep.cast_signed());
+
+        // This node has only the log.
+        let second = Node::start(&server, &scratch, "b", Consistency::Quorum);
+        second.wait_to_lead();
+        let events = second.events();
+        assert!(matches!(events.len(), 30 | 60) && events[..30] == texts, "{} events", events.len());
     });
 }

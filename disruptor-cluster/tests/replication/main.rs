@@ -2,6 +2,7 @@
 //! replication -- --include-ignored`.
 
 mod failover;
+mod full_disk;
 mod nodes;
 mod recovery;
 mod servers;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use async_nats::jetstream::Context;
 use async_nats::jetstream::message::PublishMessage;
-use async_nats::jetstream::stream::{Info, Stream};
+use async_nats::jetstream::stream::{Config, DiscardPolicy, Info, Stream};
 use futures_util::StreamExt;
 use rustix::process::{Pid, Signal, kill_process};
 use testkit::Nats;
@@ -68,6 +68,17 @@ impl Server {
     pub(crate) fn log_info(&self) -> Info {
         let runtime = tokio::runtime::Runtime::new().expect("a runtime");
         runtime.block_on(self.open_log()).1.cached_info().clone()
+    }
+
+    /// Makes the log of `orders` reject the records that would take it beyond this size.
+    pub(crate) fn limit_log(&self, max_bytes: i64) {
+        let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+        runtime.block_on(async {
+            let (context, log) = self.open_log().await;
+            let config =
+                Config { max_bytes, discard: DiscardPolicy::New, ..log.cached_info().config.clone() };
+            context.update_stream(config).await.expect("changed");
+        });
     }
 
     async fn open_log(&self) -> (Context, Stream) {

@@ -4,9 +4,10 @@ use std::fs;
 use std::process::Command;
 
 use disruptor_cluster::replication::{Consistency, Role};
+use disruptor_engine::Start;
 use testkit::{LONG, until, within};
 
-use crate::nodes::Node;
+use crate::nodes::{Node, random};
 use crate::recovery::{copy, start_nats, three, wait_for_problem};
 
 /// Checks that two replicas elect no leader while only `a`, which is down, has the acknowledged events.
@@ -123,17 +124,26 @@ fn a_leader_whose_disk_was_rolled_back_gets_its_notes_from_the_log() {
 
 #[test]
 #[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
-fn a_note_that_is_too_large_for_the_log_is_not_confirmed() {
-    within("a note that is too large for the log is not confirmed", || {
+fn a_note_that_is_larger_than_the_log_is_replicated_and_blocks_no_ack() {
+    within("a note that is larger than the log is replicated", || {
         let scratch = tempfile::tempdir().expect("a directory");
         let server = start_nats(&scratch);
-        let [a, _b, _c] = three(&server, &scratch);
-        a.stream().save_note("acks", &[0; 20_000]).expect("saved");
-        until("it warns", || a.replication().details().warning.is_some_and(|it| it.contains("`keep`")));
-        a.publish(&["1"]);
-        assert!(a.replication().is_available() && !a.stream().wait_for_notes(std::time::Duration::ZERO));
-        a.stream().save_note("acks", b"few").expect("saved");
-        assert!(a.stream().wait_for_notes(LONG));
+        let [mut a, b, c] = three(&server, &scratch);
+        let note = random(2 * server.keep as usize);
+        a.publish(&["1", "2"]);
+        let group = a.stream().create_group("work", &Default::default(), Start::First).expect("created");
+        let lease = group.pull(1).expect("pulled").lease();
+        a.stream().save_note("large", note.as_bytes()).expect("saved");
+        // A service's snapshot is left out instead, and holds nothing back either.
+        a.stream().save_note("snapshot-0", note.as_bytes()).expect("saved");
+        until("the ack is confirmed", || group.ack(&[0], Some(lease)).is_ok());
+        drop(group);
+        a.kill();
+        let leader = || [&b, &c].into_iter().find(|node| node.replication().status().role == Role::Leader);
+        until("a standby leads", || leader().is_some());
+        let stream = leader().expect("it still leads").stream();
+        assert!(stream.note("large").expect("readable") == Some(note.into_bytes()), "the note differs");
+        assert_eq!(stream.group("work").expect("replicated").info().position, 1);
     });
 }
 
@@ -174,5 +184,35 @@ fn a_blocked_leader_stops_calling_itself_the_leader() {
             wait_for_problem(&a, "blocked");
         });
         a.wait_to_lead();
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn a_standby_that_restarts_between_the_chunks_of_a_note_gets_the_note() {
+    within("a restarted standby gets the note", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let mut server = start_nats(&scratch);
+        (server.keep, server.lease) = (64 << 20, std::time::Duration::from_secs(10));
+        let a = Node::start(&server, &scratch, "a", Consistency::Quorum);
+        a.wait_to_lead();
+        let mut b = Node::start(&server, &scratch, "b", Consistency::Quorum);
+        // The log has room for only one of the two chunks.
+        server.limit_log(800 << 10);
+        let note = random(1 << 20);
+        a.stream().save_note("large", note.as_bytes()).expect("saved");
+        until("the log has a chunk", || server.log_info().state.bytes > 400 << 10);
+        let last = server.log_info().state.last_sequence;
+        until("the checkpoint is past the chunk", || {
+            let place = fs::read(scratch.path().join("b/replica.json")).unwrap_or_default();
+            serde_json::from_slice::<serde_json::Value>(&place)
+                .is_ok_and(|it| it["log"].as_u64() >= Some(last))
+        });
+        b.kill();
+        b.resume(&server);
+        server.limit_log(server.keep.cast_signed());
+        until("the standby has the note", || {
+            b.stream().note("large").is_ok_and(|it| it.as_deref() == Some(note.as_bytes()))
+        });
     });
 }

@@ -197,6 +197,13 @@ impl<M: MessageType> TypedPublisher<M> {
         envelope: Message<'_>,
     ) -> Result<Receipt, PublishError> {
         let Self { target, lanes, lane, .. } = self;
+        if !lanes.are_used()
+            && !lanes.is_closed()
+            && let Target::Durable(StreamPublisher { publisher, codec, buffer }) = target
+        {
+            let payload = (codec.encode)(buffer, &message).map_err(not_encoded)?;
+            return publisher.publish_async(Message { payload, ..envelope }).await;
+        }
         let mut message = Some(message);
         lanes.publish_async(*lane, || target.attempt(lanes, &mut message, envelope)).await
     }

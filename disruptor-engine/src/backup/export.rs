@@ -164,6 +164,15 @@ impl Events {
 }
 
 impl Stream {
+    /// Returns the sequence below which retention has removed the events. Anything else that removes the
+    /// oldest events raises only the [first sequence](Self::first_sequence).
+    ///
+    /// # Errors
+    /// Fails like [`first_sequence`](Self::first_sequence).
+    pub fn expired_sequence(&self) -> Result<Sequence, Error> {
+        Ok(self.core().tail().expired_sequence()?)
+    }
+
     /// Returns the number of dead letters. Unlike [`dead_letters`](Self::dead_letters), this never creates
     /// the dead-letter stream.
     ///

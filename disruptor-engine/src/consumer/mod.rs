@@ -1,5 +1,6 @@
 //! Consumers: they read a stream from any sequence, and then follow it live.
 
+mod ahead;
 mod keyed;
 mod memory;
 mod stopper;
@@ -129,6 +130,7 @@ impl Stream {
 
 impl Consumer {
     pub(crate) fn new(core: Arc<StreamCore>, start: Start) -> Self {
+        core.hurry();
         Self {
             takes_batches: !core.has_confirmer(),
             core,
@@ -219,6 +221,17 @@ impl Consumer {
     /// Fails like [`next`](Self::next).
     pub fn try_next(&mut self) -> Result<Option<Event<'_>>, ConsumeError> {
         self.take(|consumer| consumer.limit() > consumer.next)
+    }
+
+    /// Takes the next event if it is in memory already, and `parse` accepts it. Unlike
+    /// [`try_next`](Self::try_next), this is small enough to keep the event in registers.
+    #[doc(hidden)]
+    #[inline(always)]
+    pub fn next_if<'a, T>(&'a mut self, parse: impl FnOnce(Event<'a>) -> Option<T>) -> Option<T> {
+        let stored = self.batch.get(self.next).filter(|it| self.takes_batches && !Event::is_timer(it))?;
+        let parsed = parse(Event::decode(self.next, stored)?)?;
+        self.next += 1;
+        Some(parsed)
     }
 
     /// Waits for the next event in an async task. It blocks only to read older events from files.
@@ -461,12 +474,18 @@ impl Consumer {
         self.core.signal.wait(deadline, || self.is_available(self.next)).unwrap_or(false)
     }
 
-    /// Asks the journal's stage to keep a copy of new batches in memory.
+    /// Asks the journal's thread to keep new batches in memory, and to sync them at once.
     pub(crate) fn go_live(&mut self) {
         if !std::mem::replace(&mut self.is_live, true) {
             self.core.live_consumers.fetch_add(1, Ordering::Relaxed);
+            self.core.hurry();
         }
         self.follow = None;
+    }
+
+    /// Whether the last batch came from the journal's files, which are still open.
+    pub(crate) fn reads_files(&self) -> bool {
+        self.follow.is_some()
     }
 
     /// Loads the next event into `batch`. It must be readable.
@@ -475,7 +494,9 @@ impl Consumer {
         if self.batch.get(sequence).is_some() {
             return Ok(());
         }
-        if let Some(batch) = self.core.window.find(sequence) {
+        // A batch moves from the unwritten ones to the window and the journal, so look in that order.
+        let unwritten = self.core.unwritten.as_ref().and_then(|unwritten| unwritten.find(sequence));
+        if let Some(batch) = unwritten.or_else(|| self.core.window.find(sequence)) {
             (self.batch, self.follow) = (batch, None);
             return Ok(());
         }
@@ -555,6 +576,8 @@ impl Consumer {
             && let Some(event) = follow.next_event()?
         {
             batch.push(event.bytes);
+            // A frame doesn't say whether it is a conditional append, so each frame counts as one.
+            batch.join(batch.end() - 1..follow.frame_end());
         }
         self.batch = Arc::new(batch);
         Ok(())

@@ -15,6 +15,9 @@ use crate::stream::window::Batch;
 /// Beyond this size, an event that is redelivered or was queued behind its key is read from the journal again.
 const MAX_CACHE_BYTES: usize = 16 << 20;
 
+/// Each call opens the journal and searches it again, so a group with a backlog reads this much at once.
+const READ_AHEAD_BYTES: usize = 4 << 20;
+
 /// The cache's reservation is a multiple of this size, so that most batches don't change it.
 const RESERVATION_STEP_BYTES: usize = 256 << 10;
 
@@ -103,6 +106,9 @@ impl Events {
         }
         let cached = self.cache.range(sequence + 1..).next().filter(|(_, batch)| batch.first() <= sequence);
         if let Some(end) = cached.map(|(end, _)| *end) {
+            if is_new {
+                (self.ahead.batch, self.ahead.next) = (Arc::clone(&self.cache[&end]), sequence);
+            }
             return Ok(&self.cache[&end]);
         }
         let consumer = if is_new { &mut self.ahead } else { &mut self.behind };
@@ -114,7 +120,25 @@ impl Events {
         }
         let batch = Arc::clone(&consumer.batch);
         self.keep(batch);
+        if is_new {
+            self.read_ahead();
+        }
         Ok(if is_new { &self.ahead.batch } else { &self.behind.batch })
+    }
+
+    /// Caches the batches after that of `ahead`, as long as its file is open and the cache has room.
+    fn read_ahead(&mut self) {
+        let (wanted, mut bytes) = ((Arc::clone(&self.ahead.batch), self.ahead.next), 0);
+        while bytes < READ_AHEAD_BYTES && self.ahead.reads_files() && self.is_cached(&self.ahead.batch) {
+            let next = self.ahead.batch.end();
+            // An error is met again when the group reaches that event.
+            if next >= self.ahead.limit() || load(&mut self.ahead, next, true).is_err() {
+                break;
+            }
+            bytes += self.ahead.batch.held_bytes();
+            self.keep(Arc::clone(&self.ahead.batch));
+        }
+        (self.ahead.batch, self.ahead.next) = wanted;
     }
 
     pub(super) fn is_cached(&self, batch: &Batch) -> bool {

@@ -45,11 +45,11 @@ const MAX_PULL_TIME: Duration = Duration::from_millis(100);
 /// # }
 /// ```
 ///
-/// [`ack`](Self::ack), [`extend`](Self::extend), [`nack`](Self::nack) and [`reject`](Self::reject) return once
-/// the change is on disk and replicated. They return the sequences that they ignored, because those events
-/// are finished or are with another worker. Pass them the [lease](Pulled::lease) of the pull. A worker whose
-/// time has run out then can't release an event that another worker has. Nor can it finish a new event that
-/// has got the same sequence after a truncation, a restore or a failover.
+/// [`ack`](Self::ack), [`extend`](Self::extend), [`nack`](Self::nack) and [`reject`](Self::reject) return
+/// once the change is on disk and replicated. They return the sequences that they ignored, because those
+/// events are finished or are with another worker. Pass them the [lease](Pulled::lease) of the pull. A worker
+/// whose time has run out then can't release an event that another worker has. Nor can it finish a new event
+/// that has got the same sequence after a truncation, a restore or a failover.
 #[derive(Clone, Debug)]
 pub struct Group(pub(super) Arc<Shared>);
 
@@ -110,8 +110,8 @@ impl Group {
     /// available, for example if the events are large.
     ///
     /// # Errors
-    /// Returns a [`GroupError`] if the group was removed, if the stream is closed or is a standby, or if a file
-    /// can't be used.
+    /// Returns a [`GroupError`] if the group was removed, if the stream is closed or is a standby, or if a
+    /// file can't be used.
     pub fn pull(&self, max: usize) -> Result<Pulled, GroupError> {
         self.pull_with(max, &mut |_, _| PullChoice::Take)
     }
@@ -170,11 +170,11 @@ impl Group {
             }
         };
         result?;
-        let pulled = Pulled { lease: lease.unwrap_or(0), offers: taken };
-        // A key must stay with its worker through a crash or a failover, so its lease must be durable.
-        let last = pulled.offers.iter().map(|offer| offer.sequence).max();
-        let has_keys = pulled.offers.iter().any(|it| it.has_key);
-        if has_keys || last.is_some_and(|last| !self.0.may_skip_record(pulled.lease, last)) {
+        let counted = lease.unwrap_or(0);
+        let range = self.0.lease_range(counted, &taken);
+        let pulled = Pulled { lease: range.unwrap_or(counted), offers: taken };
+        // Only the saved state shows what any other lease has delivered, and which worker has a key.
+        if range.is_none() && !pulled.is_empty() {
             self.0.commit().inspect_err(|_| self.undo(&pulled))?;
         }
         Ok(pulled)

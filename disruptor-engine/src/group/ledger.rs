@@ -7,13 +7,14 @@
 //! - Among events with the same key, an event is leased only together with all earlier open events.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::hash::{BuildHasherDefault, Hasher};
+use std::ops::Range;
 
 use disruptor_runtime::Sequence;
 
 use super::GroupCounts;
-
-/// Milliseconds since the group was loaded.
-pub(super) type Millis = u64;
+use super::deadlines::Deadlines;
+pub(super) use super::deadlines::Millis;
 
 /// An event that is returned without a delay waits this long after its first failure, and four times as long
 /// after each further failure. The default of five attempts then outlasts an outage of 85 seconds.
@@ -67,6 +68,24 @@ struct Entry {
     state: State,
 }
 
+/// Passes on the hash of a key, which already comes from a randomly seeded hasher.
+#[derive(Default)]
+struct AlreadyHashed(u64);
+
+impl Hasher for AlreadyHashed {
+    fn finish(&self) -> u64 {
+        self.0
+    }
+
+    fn write(&mut self, _: &[u8]) {
+        unreachable!("only a `u64` is hashed")
+    }
+
+    fn write_u64(&mut self, hash: u64) {
+        self.0 = hash;
+    }
+}
+
 /// The open events of a key.
 #[derive(Debug, Default)]
 struct Key {
@@ -104,12 +123,12 @@ pub(super) struct Ledger {
     /// The events in the phase [`Phase::Failed`], with the reasons.
     pub(super) failed: Vec<(Sequence, String)>,
     open: BTreeMap<Sequence, Entry>,
-    keys: HashMap<u64, Key>,
+    keys: HashMap<u64, Key, BuildHasherDefault<AlreadyHashed>>,
     /// The waiting events that have no key, and the first event of each free key.
     ready: BTreeSet<Sequence>,
     tally: Tally,
     /// When each lease and each delay ends.
-    deadlines: BTreeSet<(Millis, Sequence)>,
+    deadlines: Deadlines,
     /// What has changed since [`track_changes`](Self::track_changes). A rewind ends the tracking.
     pub(super) changes: Option<Changes>,
 }
@@ -142,6 +161,10 @@ impl Tally {
     }
 }
 
+fn deadline_of(open: &BTreeMap<Sequence, Entry>, sequence: Sequence) -> Option<Millis> {
+    open.get(&sequence)?.state.phase.deadline()
+}
+
 impl Ledger {
     pub(super) fn new(frontier: Sequence, counts: GroupCounts, attempts: u32) -> Self {
         Self { frontier, counts, attempts, ..Self::default() }
@@ -161,7 +184,7 @@ impl Ledger {
     }
 
     pub(super) fn next_due(&self) -> Option<Millis> {
-        self.deadlines.first().map(|(until, _)| *until)
+        self.deadlines.first()
     }
 
     /// Returns the oldest event that any worker may get.
@@ -190,7 +213,7 @@ impl Ledger {
 
     /// Opens an event. A retried event goes ahead of its key's later events, once no worker has the key.
     pub(super) fn add(&mut self, sequence: Sequence, key: Option<u64>, state: State) {
-        let replaced = self.open.insert(sequence, Entry { key, state: State::default() });
+        let replaced = self.open.insert(sequence, Entry { key, state });
         assert!(replaced.is_none(), "event {sequence} is open already");
         if let Some(key) = key {
             let queue = &mut self.keys.entry(key).or_default().queue;
@@ -203,11 +226,10 @@ impl Ledger {
                 sequence,
             );
         }
-        self.set(sequence, Some(state));
+        self.update_indexes(sequence, key, Phase::Waiting, Some(state.phase));
     }
 
-    /// Changes the state of an open event, or finishes the event. Every change goes through this method, which
-    /// keeps the indexes consistent.
+    /// Changes the state of an open event, or finishes the event.
     fn set(&mut self, sequence: Sequence, new: Option<State>) {
         let (key, old) = match new {
             Some(new) => {
@@ -218,13 +240,22 @@ impl Ledger {
                 self.open.remove(&sequence).map(|it| (it.key, it.state.phase)).expect("the event is open")
             }
         };
-        let new = new.map(|state| state.phase);
+        self.update_indexes(sequence, key, old, new.map(|state| state.phase));
+    }
+
+    /// Every change of `open` ends with this method, which keeps the indexes consistent.
+    #[inline(always)]
+    fn update_indexes(&mut self, sequence: Sequence, key: Option<u64>, old: Phase, new: Option<Phase>) {
         self.tally.of(old).into_iter().for_each(|count| *count -= 1);
         new.and_then(|new| self.tally.of(new)).into_iter().for_each(|count| *count += 1);
-        if let Some(until) = old.deadline() {
-            self.deadlines.remove(&(until, sequence));
+        if old.deadline() != new.and_then(Phase::deadline) {
+            if let Some(until) = old.deadline() {
+                self.deadlines.remove(until, |sequence| deadline_of(&self.open, sequence));
+            }
+            if let Some(until) = new.and_then(Phase::deadline) {
+                self.deadlines.insert(until, sequence);
+            }
         }
-        self.deadlines.extend(new.and_then(Phase::deadline).map(|until| (until, sequence)));
         if let Some(changes) = self.changes.as_mut().filter(|changes| sequence < changes.frontier) {
             changes.sequences.insert(sequence);
         }
@@ -257,11 +288,12 @@ impl Ledger {
 
     /// Gives a waiting event to a worker. Returns the number of this delivery, and the event's key.
     pub(super) fn lease(&mut self, sequence: Sequence, lease: u64, until: Millis) -> (u32, Option<u64>) {
-        let Entry { key, state } = self.open[&sequence];
-        let deliveries = state.deliveries.saturating_add(1);
+        let Entry { key, state } = self.open.get_mut(&sequence).expect("the event is open");
+        let (key, deliveries) = (*key, state.deliveries.saturating_add(1));
         self.counts.redeliveries += u64::from(deliveries > 1);
         let phase = Phase::Leased { lease, until, is_acked: false };
-        self.set(sequence, Some(State { phase, deliveries, ..state }));
+        let old = std::mem::replace(state, State { phase, deliveries, ..*state }).phase;
+        self.update_indexes(sequence, key, old, Some(phase));
         (deliveries, key)
     }
 
@@ -269,8 +301,14 @@ impl Ledger {
     pub(super) fn follower(&self, key: u64, lease: u64) -> Option<Sequence> {
         let key = self.keys.get(&key).filter(|key| key.leased > 0 && key.holder == lease)?;
         let (last, next) = (key.queue[key.leased - 1], *key.queue.get(key.leased)?);
-        let is_next = matches!(self.open[&last].state.phase, Phase::Leased { .. });
-        (is_next && self.open[&next].state.phase == Phase::Waiting).then_some(next)
+        // Most keys' events are neighbours, so one search finds both.
+        let mut later = self.open.range(last..);
+        let is_next = matches!(later.next()?.1.state.phase, Phase::Leased { .. });
+        let entry = later
+            .next()
+            .filter(|(sequence, _)| **sequence == next)
+            .map_or_else(|| &self.open[&next], |it| it.1);
+        (is_next && entry.state.phase == Phase::Waiting).then_some(next)
     }
 
     /// Undoes [`lease`](Self::lease) for an event that no worker has received. With `is_filtered`, the event
@@ -286,9 +324,26 @@ impl Ledger {
         }
     }
 
-    /// Whether this event has no key, and the ledger knows of no delivery.
-    pub(super) fn is_undelivered_without_key(&self, sequence: Sequence) -> bool {
-        self.open.get(&sequence).is_some_and(|entry| entry.key.is_none() && entry.state.deliveries == 0)
+    /// Whether this event has no key and isn't a retry, and the ledger knows of no delivery.
+    pub(super) fn is_new_without_key(&self, sequence: Sequence) -> bool {
+        self.open.get(&sequence).is_some_and(|Entry { key, state }| {
+            key.is_none() && state.deliveries == 0 && state.retry_of.is_none()
+        })
+    }
+
+    /// Moves the events without keys in this range from one lease to another.
+    pub(super) fn replace_lease(&mut self, events: Range<Sequence>, old: u64, new: u64) {
+        for (sequence, entry) in self.open.range_mut(events).filter(|(_, entry)| entry.key.is_none()) {
+            // No index has the lease of such an event, so this needn't go through `set`.
+            if let Phase::Leased { lease, .. } = &mut entry.state.phase
+                && *lease == old
+            {
+                *lease = new;
+                if let Some(changes) = self.changes.as_mut().filter(|changes| *sequence < changes.frontier) {
+                    changes.sequences.insert(*sequence);
+                }
+            }
+        }
     }
 
     /// Applies a worker's report, and returns whether it was accepted. Without a lease, the report is assumed
@@ -376,8 +431,7 @@ impl Ledger {
 
     /// Ends the leases and delays whose time is up. Returns whether there were any.
     pub(super) fn expire(&mut self, now: Millis) -> bool {
-        let mut due: Vec<_> = self.deadlines.range(..=(now, Sequence::MAX)).map(|(_, it)| *it).collect();
-        due.sort_unstable();
+        let due = self.deadlines.due(now, |sequence| deadline_of(&self.open, sequence));
         for &sequence in &due {
             let state = self.open[&sequence].state;
             match state.phase {

@@ -1,7 +1,7 @@
 //! Consumer groups: workers that share a stream's events.
 //!
-//! A group is stored as the named consumer `_group-NAME`. That consumer's saved state holds the whole group, and
-//! its position tells retention which events to keep. Replication therefore needs no records for groups.
+//! A group is stored as the named consumer `_group-NAME`. That consumer's saved state holds the whole group,
+//! and its position tells retention which events to keep. Replication therefore needs no records for groups.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -9,12 +9,15 @@
 //! | `shared` | locking, saving and waking |
 //! | `state` | connects the ledger to the stream, the dead letters and the clock |
 //! | `ledger` | decides which event goes to which worker |
+//! | `lease` | the number that identifies a pull |
 //! | `events` | reads and caches events |
 //! | `saved` | saves and loads the state with its changes |
 //! | `stored` | the stored format |
 
+mod deadlines;
 mod events;
 mod handle;
+mod lease;
 mod ledger;
 mod options;
 pub(crate) mod saved;
@@ -197,8 +200,8 @@ impl Stream {
     /// Returns an existing consumer group.
     ///
     /// # Errors
-    /// Returns [`GroupError::Unknown`] if there is no such group, and [`GroupError::Stream`] if its files can't
-    /// be read.
+    /// Returns [`GroupError::Unknown`] if there is no such group, and [`GroupError::Stream`] if its files
+    /// can't be read.
     pub fn group(&self, name: &str) -> Result<Group, GroupError> {
         let shared = load(self.core(), &mut lock(&self.core().groups), name, None)?;
         shared.map(Group).ok_or_else(|| GroupError::Unknown { name: name.to_owned() })
@@ -234,9 +237,9 @@ impl Stream {
         exists.then_some(()).ok_or_else(|| GroupError::Unknown { name: name.to_owned() })
     }
 
-    /// Ends the expired leases of all groups, writes their dead letters, and frees the memory of unused groups.
-    /// Pulls and acknowledgements do the same for their own group, so call this about once a second only if
-    /// workers may be absent. A failure appears as the group's [problem](GroupInfo::problem).
+    /// Ends the expired leases of all groups, writes their dead letters, and frees the memory of unused
+    /// groups. Pulls and acknowledgements do the same for their own group, so call this about once a second
+    /// only if workers may be absent. A failure appears as the group's [problem](GroupInfo::problem).
     pub fn maintain_groups(&self) {
         if check_writable(self.core()).is_ok() {
             let groups = self.group_names().into_iter().filter_map(|name| self.group(&name).ok());

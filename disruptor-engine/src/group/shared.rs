@@ -10,9 +10,8 @@ use disruptor_runtime::Sequence;
 use futures_timer::Delay;
 
 use super::ledger::{Phase, Report};
-use super::state::{GroupState, MAX_UNRECORDED_EVENTS};
-use super::stored::Run;
-use super::{GroupError, GroupInfo, limit, wait_for_replicas};
+use super::state::{GroupState, MAX_UNRECORDED_EVENTS, Offer};
+use super::{GroupError, GroupInfo, lease, limit, wait_for_replicas};
 use crate::lock::lock;
 use crate::registry::Named;
 use crate::stream::StreamCore;
@@ -250,11 +249,20 @@ impl Shared {
         .await;
     }
 
-    /// Whether an event without a key may be delivered before its lease is saved.
-    pub(super) fn may_skip_record(&self, lease: u64, sequence: Sequence) -> bool {
-        lock(&self.saving).confirmed.is_some_and(|(run, frontier)| {
-            lease >> Run::COUNTER_BITS == run && sequence < frontier + MAX_UNRECORDED_EVENTS
-        })
+    /// Replaces a pull's lease with a [range lease](lease), so that its events can be delivered before they
+    /// are saved. Returns `None` if no such lease can describe the pull.
+    pub(super) fn lease_range(&self, counted: u64, offers: &[Offer]) -> Option<u64> {
+        let (run, frontier) = lock(&self.saving).confirmed?;
+        let first = offers.first()?.sequence;
+        let events = first..first + offers.len() as Sequence;
+        let is_range = offers.iter().zip(events.clone()).all(|(it, own)| it.is_plain && it.sequence == own);
+        let is_near = lease::run_of(counted) == run && events.end <= frontier + MAX_UNRECORDED_EVENTS;
+        let range = lease::of_range(run, events.clone()).filter(|_| is_range && is_near)?;
+        let mut state = lock(&self.state);
+        state.ledger.replace_lease(events, counted, range);
+        state.version += 1;
+        self.summarize(&state, None);
+        Some(range)
     }
 
     /// Waits until all earlier changes are on disk and replicated.
@@ -266,8 +274,8 @@ impl Shared {
         Ok(())
     }
 
-    /// Waits until all earlier changes are on disk. One thread saves at a time, and its sync covers the changes
-    /// of all threads that were waiting.
+    /// Waits until all earlier changes are on disk. One thread saves at a time, and its sync covers the
+    /// changes of all threads that were waiting.
     fn save(&self) -> Result<(), GroupError> {
         let wanted = lock(&self.summary).version;
         let must_wait = |saving: &mut Saving| saving.is_busy && saving.version < wanted;

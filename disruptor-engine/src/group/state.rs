@@ -10,7 +10,7 @@ use super::events::Events;
 use super::ledger::{Ledger, Millis, Report, State};
 use super::saved::Save;
 use super::stored::{self, Head, Run};
-use super::{GROUP_STAGE_PREFIX, GroupError, GroupOptions};
+use super::{GROUP_STAGE_PREFIX, GroupError, GroupOptions, lease};
 use crate::dead::{DeadLetter, DeadLetters};
 use crate::envelope::Event;
 use crate::memory::{Reservation, Use};
@@ -24,8 +24,8 @@ use crate::{ConsumeError, Error};
 const MAX_ROUND_EVENTS: usize = 1 << 15;
 const MAX_ROUND_BYTES: usize = 4 << 20;
 
-/// A pull needn't wait for the disk if its events have no keys, and are less than this far beyond the saved
-/// frontier. After a crash, the group accepts a sealed run's lease in that range as proof of a delivery.
+/// A pull with a [range lease](lease) needn't wait for the disk if its events are less than this far beyond
+/// the saved frontier. That bounds how far the group reads ahead for such a lease after a crash.
 /// A group that follows a consumer always waits, because that consumer may resume before the pulled events.
 pub(super) const MAX_UNRECORDED_EVENTS: Sequence = 1 << 14;
 
@@ -47,7 +47,8 @@ const RESERVATION_STEP_EVENTS: usize = 512;
 pub(super) struct Offer {
     pub(super) sequence: Sequence,
     pub(super) attempt: u32,
-    pub(super) has_key: bool,
+    /// Whether this is the first delivery of a new event without a key.
+    pub(super) is_plain: bool,
     batch: Arc<Batch>,
 }
 
@@ -57,6 +58,7 @@ impl Offer {
     }
 }
 
+#[inline(always)]
 fn decode(batch: &Batch, sequence: Sequence) -> Result<Event<'_>, ConsumeError> {
     let event = batch.get(sequence).and_then(|stored| Event::decode(sequence, stored));
     event.ok_or(ConsumeError::Envelope { sequence })
@@ -74,8 +76,8 @@ pub(super) struct GroupState {
     sealed: Vec<(u64, Sequence)>,
     /// Whether the run was loaded from the files. Its leases are then unknown, so it must hand out no more.
     pub(super) is_inherited: bool,
-    /// Stored open events that aren't in the ledger yet, the newest first. Keys aren't stored, so these events
-    /// must be read again. A standby never does that.
+    /// Stored open events that aren't in the ledger yet, the newest first. Keys aren't stored, so these
+    /// events must be read again. A standby never does that.
     pub(super) unresolved: Vec<(Sequence, State)>,
     /// The hash of the state that was last saved as a whole, and how many bytes of changes may still be
     /// saved. Once the changes have cost as much as the whole state, it is saved again.
@@ -160,8 +162,8 @@ impl GroupState {
             }
             (self.is_inherited, self.version) = (false, self.version + 1);
         }
-        self.last_lease = (self.last_lease + 1) % (1 << Run::COUNTER_BITS);
-        self.run.id << Run::COUNTER_BITS | self.last_lease
+        self.last_lease += 1;
+        lease::counted(self.run.id, self.last_lease)
     }
 
     pub(super) fn position(&self) -> Sequence {
@@ -251,7 +253,8 @@ impl GroupState {
                 let all = letters.iter().map(|(sequence, reason, stored)| (*sequence, &**reason, &**stored));
                 let written = DeadLetters::of(&this.core).and_then(|it| it.add_all(&this.stage, all));
                 if matches!(written, Err(Error::Io { .. } | Error::Journal(_))) {
-                    // The disk may be full. Only acknowledgements let retention free it, so the group goes on.
+                    // The disk may be full. Only acknowledgements let retention free it, so the group goes
+                    // on.
                     this.ledger.postpone_failed(this.now());
                     this.version += 1;
                 }
@@ -295,7 +298,7 @@ impl GroupState {
         let limit = super::limit(&self.core, upstream.as_deref());
         let (mut events, mut bytes, mut offered_bytes) = (0, 0, 0);
         self.reading(|this| {
-            let mut key = None;
+            let (mut key, mut just_read) = (None, None);
             while offers.len() < max && offered_bytes < MAX_ROUND_BYTES {
                 let follower = key.and_then(|key| this.ledger.follower(key, lease));
                 if let Some(sequence) = follower.or_else(|| this.ledger.first_ready()) {
@@ -306,14 +309,19 @@ impl GroupState {
                         true => batch.get(sequence).map_or(0, <[u8]>::len),
                         false => batch.size(),
                     };
+                    let is_plain = match just_read.take() {
+                        Some(read) if read == sequence => key.is_none(),
+                        _ => this.ledger.is_new_without_key(sequence),
+                    };
                     let attempt;
                     (attempt, key) = this.ledger.lease(sequence, lease, until);
-                    offers.push(Offer { sequence, attempt, has_key: key.is_some(), batch });
+                    offers.push(Offer { sequence, attempt, is_plain, batch });
                     this.version += 1;
                 } else if this.ledger.frontier >= limit {
                     this.events.follow();
                     break;
                 } else if events < MAX_ROUND_EVENTS && bytes < 4 * MAX_ROUND_BYTES && this.make_room() {
+                    just_read = Some(this.ledger.frontier);
                     let size;
                     (key, size) = this.read_next(upstream.as_deref())?;
                     (events, bytes) = (events + 1, bytes + size);
@@ -337,7 +345,7 @@ impl GroupState {
     ) -> Result<Vec<Sequence>, GroupError> {
         self.refresh()?;
         // A lease says which history its sequences belong to. It counts only where that history is this one.
-        let run = lease.map(|lease| lease >> Run::COUNTER_BITS);
+        let run = lease.map(lease::run_of);
         let sealed_end = run.and_then(|run| self.sealed_end(run));
         let end =
             sealed_end.unwrap_or(if run.is_none_or(|run| run == self.run.id) { Sequence::MAX } else { 0 });
@@ -360,7 +368,7 @@ impl GroupState {
     /// Records a delivery of a sealed run, if the ledger has missed it: see [`MAX_UNRECORDED_EVENTS`].
     fn record_delivery(&mut self, sequence: Sequence, lease: u64) -> Result<(), GroupError> {
         let end = self.core.signal.committed().min(self.ledger.frontier + MAX_UNRECORDED_EVENTS);
-        if self.options.after.is_some() || sequence >= end {
+        if self.options.after.is_some() || sequence >= end || !lease::covers(lease, sequence) {
             return Ok(());
         }
         self.reading(|this| {
@@ -369,7 +377,7 @@ impl GroupState {
             }
             Ok(())
         })?;
-        if self.ledger.is_undelivered_without_key(sequence) {
+        if self.ledger.is_new_without_key(sequence) {
             self.ledger.lease(sequence, lease, self.after(self.options.ack_wait));
         }
         Ok(())

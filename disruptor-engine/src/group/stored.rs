@@ -7,7 +7,7 @@ use disruptor_runtime::Sequence;
 use twox_hash::XxHash64;
 
 use super::ledger::{Millis, Phase, State};
-use super::{GroupCounts, GroupOptions};
+use super::{GroupCounts, GroupOptions, lease};
 
 const FORMAT: u64 = 1;
 
@@ -30,12 +30,8 @@ pub(super) struct Run {
 }
 
 impl Run {
-    /// A lease has 53 bits, which JavaScript reads exactly: the run's id, and a counter.
-    const ID_BITS: u32 = 24;
-    pub(super) const COUNTER_BITS: u32 = 53 - Self::ID_BITS;
-
     pub(super) fn new(is_rerun: bool) -> Self {
-        Self { id: fastrand::u64(1..1 << Self::ID_BITS), is_rerun }
+        Self { id: fastrand::u64(1..1 << lease::RUN_BITS), is_rerun }
     }
 }
 

@@ -101,11 +101,6 @@ impl Account {
         Self { owners: [self.owners[0], Some(hash(("client", client)))], ..self }
     }
 
-    /// Returns a separate account for a numbered part of this pipeline.
-    pub(crate) fn part(&self, number: usize) -> Self {
-        Self { budget: self.budget.clone(), owners: [Some(hash((self.owners, number))), None] }
-    }
-
     /// Whether the account belongs to a budget with a limit.
     #[inline]
     #[must_use]

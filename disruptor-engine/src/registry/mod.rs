@@ -211,6 +211,15 @@ impl Named {
         Ok(())
     }
 
+    /// Like [`store`](Self::store), but doesn't write a position that is stored already.
+    pub(crate) fn store_if_moved(&self) -> Result<(), Error> {
+        // Relaxed: the value only decides whether to write.
+        if self.position().is_some_and(|position| position != self.stored_position.load(Ordering::Relaxed)) {
+            return self.store();
+        }
+        self.fence.guard(|| lock(&self.exceptions).sync())
+    }
+
     /// Closes the consumer's files until the next write.
     pub(crate) fn close_files(&self) {
         lock(&self.stored).file.close();
@@ -282,11 +291,15 @@ impl Named {
         self.name.starts_with(NOTE_PREFIX) && self.position().is_none()
     }
 
-    /// Returns the first event that the consumer may need after a restart.
-    fn needed(&self) -> Option<Sequence> {
+    /// Returns the first event that the consumer may need after a restart. For `released`, see
+    /// [`Options::release_before`](crate::Options::release_before).
+    fn needed(&self, released: Sequence) -> Option<Sequence> {
         // Acquire: pairs with the Release in `store`.
         let stored = Some(self.stored_position.load(Ordering::Acquire)).filter(|position| *position >= 0)?;
-        Some(stored.min(self.snapshot.load(Ordering::Relaxed)))
+        let snapshot = self.snapshot.load(Ordering::Relaxed);
+        // Any other state, like the state behind a hold, can be brought up to date only from the events.
+        let can_skip = self.is_group() || snapshot == Sequence::MAX && !self.name.starts_with(HOLD_PREFIX);
+        Some(stored.min(snapshot).max(if can_skip { released } else { 0 }))
     }
 
     /// Returns the upstream consumer, direct or indirect, that withholds this event.
@@ -352,6 +365,20 @@ pub(crate) fn read_note(stream: &Path, name: &str) -> Result<Option<Vec<u8>>, Er
     let name = format!("{NOTE_PREFIX}{name}");
     check_name(&name)?;
     Ok(load_snapshot(stream.join("consumers").join(name).join(SNAPSHOT))?.map(|(_, note)| note))
+}
+
+/// Reads the positions whose names begin with `prefix`, without opening their stream.
+pub(crate) fn read_positions(stream: &Path, prefix: &str) -> Result<Vec<(String, Sequence)>, Error> {
+    let (directory, mut positions) = (&stream.join("consumers"), Vec::new());
+    for entry in fs::read_dir(directory).map_err(Error::io("list", directory))? {
+        let entry = entry.map_err(Error::io("list", directory))?;
+        let (name, path) = (entry.file_name().into_string(), entry.path().join("position"));
+        if let Some(name) = name.ok().filter(|name| name.starts_with(prefix) && path.is_file()) {
+            let bytes = fs::read(&path).map_err(Error::io("read", &path))?;
+            positions.extend(record::current(&bytes).1.map(|position| (name, position)));
+        }
+    }
+    Ok(positions)
 }
 
 type ByName = BTreeMap<String, Arc<Named>>;
@@ -442,9 +469,9 @@ impl Consumers {
     }
 
     /// Returns the first event that any consumer may need, now or after a restart.
-    pub(crate) fn needed(&self) -> Option<Sequence> {
+    pub(crate) fn needed(&self, released: Sequence) -> Option<Sequence> {
         let by_name = self.by_name.read().unwrap_or_else(PoisonError::into_inner);
-        by_name.values().filter_map(|consumer| consumer.needed()).min()
+        by_name.values().filter_map(|consumer| consumer.needed(released)).min()
     }
 
     /// Whether a consumer is so far behind that the journal must wait for it.

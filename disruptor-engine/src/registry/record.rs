@@ -38,11 +38,7 @@ impl Record {
     /// consistent with that sequence.
     pub(super) fn open(path: &Path) -> Result<(Self, Option<Sequence>, Counts), Error> {
         let (file, bytes) = LazyFile::read(path)?;
-        let read = |offset: u64| decode(bytes.get(offset as usize..)?.first_chunk()?);
-        let synced = [0, BLOCK].into_iter().filter_map(read).max();
-        let writes = synced.map_or(0, |(writes, _)| writes);
-        let unsynced = read(unsynced_offset(writes)).filter(|(after, _)| *after == writes);
-        let sequence = unsynced.or(synced).map(|(_, sequence)| sequence);
+        let (writes, sequence) = current(&bytes);
         let read_counts = |block: u64| {
             let stored = bytes.get((block % 2 * BLOCK + RECORD_BYTES) as usize..)?.get(..Counts::BYTES)?;
             Counts::decode(stored).filter(|counts| counts.total() <= sequence.unwrap_or(0).unsigned_abs())
@@ -68,6 +64,15 @@ impl Record {
         self.writes = writes;
         self.file.sync()
     }
+}
+
+/// Returns the counter and the sequence of a file's current record.
+pub(super) fn current(bytes: &[u8]) -> (u64, Option<Sequence>) {
+    let read = |offset: u64| decode(bytes.get(offset as usize..)?.first_chunk()?);
+    let synced = [0, BLOCK].into_iter().filter_map(read).max();
+    let writes = synced.map_or(0, |(writes, _)| writes);
+    let unsynced = read(unsynced_offset(writes)).filter(|(after, _)| *after == writes);
+    (writes, unsynced.or(synced).map(|(_, sequence)| sequence))
 }
 
 fn unsynced_offset(writes: u64) -> u64 {

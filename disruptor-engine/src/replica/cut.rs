@@ -52,10 +52,12 @@ pub fn cut(directory: &Path, options: &Options, to: Sequence) -> Result<(), Cons
     let mut journal = open_journal(options, &directory)?;
     let last = kept.len().saturating_sub(1);
     for (index, event) in kept.iter().enumerate() {
-        journal.append_with(index == last, |into: &mut Encoder<'_>| {
+        let encode = |into: &mut Encoder<'_>| {
             into.put(event);
             Ok(())
-        })?;
+        };
+        // The events share a frame again, because they may include a conditional append.
+        if index == last { journal.append_with(true, encode) } else { journal.append_joined_with(encode) }?;
     }
     journal.close()?;
     Ok(())

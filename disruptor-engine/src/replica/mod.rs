@@ -39,6 +39,7 @@ mod target;
 
 pub use crate::stream::notes::NoteWatch;
 pub use crate::stream::window::Batch;
+pub use crate::stream::write_ahead::WriteAhead;
 pub use cut::cut;
 pub use mirror::Mirror;
 pub use progress::{Progress, SavedState};

@@ -86,6 +86,17 @@ impl Source {
         read(&mut self.consumer, Sequence::MAX, into, most)
     }
 
+    /// Like [`read`](Self::read), but never ends within a [conditional append](crate::Publisher::publish_if).
+    /// The batch may therefore exceed `most` with several events. Store it with
+    /// [`Replica::append_whole`](super::Replica::append_whole), so that a failover keeps all events of an
+    /// append or none.
+    ///
+    /// # Errors
+    /// Fails like [`Consumer::next`].
+    pub fn read_whole(&mut self, into: &mut Batch, most: usize) -> Result<(), ConsumeError> {
+        read_units(&mut self.consumer, Sequence::MAX, into, most, Batch::is_joined)
+    }
+
     /// Reads the committed events in this range, up to `most` bytes, regardless of this source's position. If
     /// retention has removed the start of the range, the batch begins with the oldest remaining event.
     ///
@@ -110,9 +121,26 @@ impl Source {
         into: &mut Batch,
         most: usize,
     ) -> Result<(), ConsumeError> {
-        let mut reader = reader(&self.consumer.core, events.start)?;
+        read(&mut self.stored_reader(events.start)?, events.end, into, most)
+    }
+
+    /// Like [`read_stored`](Self::read_stored), but splits events like [`read_whole`](Self::read_whole).
+    ///
+    /// # Errors
+    /// Fails like [`Consumer::next`].
+    pub fn read_stored_whole(
+        &self,
+        events: Range<Sequence>,
+        into: &mut Batch,
+        most: usize,
+    ) -> Result<(), ConsumeError> {
+        read_units(&mut self.stored_reader(events.start)?, events.end, into, most, Batch::is_joined)
+    }
+
+    fn stored_reader(&self, from: Sequence) -> Result<Consumer, Error> {
+        let mut reader = reader(&self.consumer.core, from)?;
         reader.reads_uncommitted = true;
-        read(&mut reader, events.end, into, most)
+        Ok(reader)
     }
 
     /// Makes publishers reject events larger than this, replacing any limit from an earlier call.
@@ -121,6 +149,15 @@ impl Source {
         let core = &self.consumer.core;
         // Relaxed: the limit guards no other data.
         core.max_event_bytes.store(bytes.min(core.options.max_event), Ordering::Relaxed);
+    }
+
+    /// Makes publishers reject all events with this reason, until a call with `None`.
+    pub fn refuse_events(&self, reason: Option<String>) {
+        let core = &self.consumer.core;
+        let mut refusal = crate::lock::lock(&core.refusal);
+        // Relaxed: the flag only says whether to take the lock.
+        core.has_refusal.store(reason.is_some(), Ordering::Relaxed);
+        *refusal = reason;
     }
 
     /// Returns a handle that signals when [notes](Stream::save_note) are saved. Saved notes appear among the
@@ -230,6 +267,12 @@ impl Source {
         removed
     }
 
+    /// Returns the names of all consumers, including those that hold notes and groups.
+    #[must_use]
+    pub fn consumers(&self) -> Vec<String> {
+        self.consumer.core.consumers.all().iter().map(|named| named.name.clone()).collect()
+    }
+
     /// Returns the saved states of all consumers.
     ///
     /// # Errors
@@ -297,17 +340,34 @@ pub(super) fn read(
     into: &mut Batch,
     most: usize,
 ) -> Result<(), ConsumeError> {
-    let limit = consumer.limit().min(end);
+    read_units(consumer, end, into, most, |_, _| false)
+}
+
+/// Reads whole units of events, up to `most` bytes but at least one unit. `is_joined` says whether an event's
+/// unit continues after it.
+fn read_units(
+    consumer: &mut Consumer,
+    end: Sequence,
+    into: &mut Batch,
+    most: usize,
+    is_joined: impl Fn(&Batch, Sequence) -> bool,
+) -> Result<(), ConsumeError> {
+    let (limit, mut unit) = (consumer.limit().min(end), consumer.next);
     into.begin(consumer.next);
     while consumer.next < limit {
         consumer.load()?;
         while consumer.next < limit
             && let Some(event) = consumer.batch.get(consumer.next)
         {
-            if into.size() > 0 && into.size() + event.len() > most {
+            if unit > into.first() && into.size() + event.len() > most {
+                into.truncate(unit);
+                consumer.next = unit;
                 return Ok(());
             }
             into.push(event);
+            if !is_joined(&consumer.batch, consumer.next) {
+                unit = consumer.next + 1;
+            }
             consumer.next += 1;
         }
     }

@@ -3,21 +3,23 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use disruptor_runtime::{Sequence, TryPublishError};
+use disruptor_runtime::Sequence;
 
 use super::{Batch, Progress, SavedState};
 use crate::dead::DeadLetters;
 use crate::envelope::Event;
 use crate::lock::lock;
 use crate::registry::Outcome;
-use crate::stream::StreamCore;
-use crate::stream::ring::OwnRing;
+use crate::stream::inlet::Encoded;
+use crate::stream::queue::Queue;
+use crate::stream::{State, StreamCore};
 use crate::{CommitError, Error, PublishError, Stream, group};
 
 /// Writes replicated events to a stream that was opened as a [standby](crate::Options::standby).
 pub struct Replica {
     core: Arc<StreamCore>,
-    ring: OwnRing,
+    /// `None` if the stream has a write-ahead log, and so may stay idle.
+    queue: Option<Arc<Queue>>,
     /// The sequence of the next event.
     next: Sequence,
 }
@@ -35,8 +37,8 @@ impl Replica {
     /// Returns a [`PublishError`] if the stream is closed, or its journal can't be written now.
     pub fn new(stream: &Stream) -> Result<Self, PublishError> {
         let core = Arc::clone(stream.core());
-        let ring = OwnRing::join_any(&core)?;
-        Ok(Self { next: stream.next_sequence(), core, ring })
+        let queue = core.unwritten.is_none().then(|| core.join_any()).transpose()?;
+        Ok(Self { next: stream.next_sequence(), core, queue })
     }
 
     /// Returns the sequence of the next event.
@@ -52,15 +54,41 @@ impl Replica {
     /// Returns [`PublishError::Unavailable`] if the journal has failed or the sequence doesn't match. In that
     /// case, create a new replica and continue at its next sequence.
     pub fn append(&mut self, batch: &Batch) -> Result<(), PublishError> {
+        self.write(batch, false)
+    }
+
+    /// Like [`append`](Self::append), but a crash or a full disk keeps all of these events or none. A batch
+    /// can have up to nearly 1 GiB.
+    ///
+    /// # Errors
+    /// Fails like [`append`](Self::append).
+    pub fn append_whole(&mut self, batch: &Batch) -> Result<(), PublishError> {
+        self.write(batch, batch.ends().len() > 1)
+    }
+
+    fn write(&mut self, batch: &Batch, is_atomic: bool) -> Result<(), PublishError> {
         let first = batch.first();
         if first != self.next {
             let reason =
                 format!("cannot replicate event {first}, because the next sequence is {}", self.next);
             return Err(PublishError::Unavailable { reason });
         }
-        self.ring.publish(batch.bytes(), batch.ends(), true).map_err(|error| match error {
-            TryPublishError::Full => PublishError::Full,
-            TryPublishError::Closed(closed) => PublishError::Unavailable { reason: closed.to_string() },
+        let Some(queue) = &self.queue else {
+            return self.core.append_committed(&Arc::new(batch.clone())).map(|()| self.next = batch.end());
+        };
+        let events = Encoded::new(batch.bytes(), batch.ends());
+        let appended = match is_atomic {
+            true => self.core.append_copy(queue, events, true).map(drop),
+            false => self.core.append_in_parts(queue, events).map(drop),
+        };
+        appended.map_err(|_| {
+            let reason = "the stream is closed, or its journal has failed";
+            let reason = if let State::Unavailable(reason) = &*self.core.state() {
+                reason.clone()
+            } else {
+                reason.to_owned()
+            };
+            PublishError::Unavailable { reason }
         })?;
         self.next = batch.end();
         let mut ids = None;
@@ -82,7 +110,8 @@ impl Replica {
         let check = || {
             if self.core.synced() >= next {
                 Some(Ok(()))
-            } else if self.core.signal.is_lost(self.ring.epoch, next - 1) {
+            } else if self.queue.as_ref().is_some_and(|queue| self.core.signal.is_lost(queue.epoch, next - 1))
+            {
                 Some(Err(CommitError::Lost))
             } else {
                 self.core.signal.has_ended().then_some(Err(CommitError::Closed))

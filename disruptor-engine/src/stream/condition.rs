@@ -1,17 +1,18 @@
 //! Conditional appends.
 //!
 //! A check has two steps. First it finds the last committed event in the index, without blocking other
-//! publishers. Then it locks the records of [uncommitted events](super::in_flight), and claims its slots
-//! unless one of those events affects the condition. In that case the check is repeated after the commit, so
+//! publishers. Then it locks the queue, and appends its events unless an
+//! [uncommitted event](super::in_flight) affects the condition. In that case the check is repeated after the commit, so
 //! a conflict always names a committed event.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use disruptor_runtime::{Sequence, TryPublishError};
+use disruptor_runtime::Sequence;
 
 use super::StreamCore;
-use super::in_flight::key_hashes;
-use super::ring::OwnRing;
+use super::inlet::{Encoded, Inlet};
+use super::queue::Queue;
 use crate::PublishError;
 
 /// The longest time before a blocked conditional append checks again. A commit ends the wait earlier.
@@ -52,6 +53,7 @@ impl<'a> Condition<'a> {
 /// A condition, with the committed state that it is compared with.
 pub(super) struct Check<'a> {
     core: &'a StreamCore,
+    queue: Arc<Queue>,
     condition: Condition<'a>,
     /// The check has looked at the events below this sequence.
     committed: Sequence,
@@ -63,26 +65,23 @@ pub(super) struct Check<'a> {
 }
 
 impl<'a> Check<'a> {
-    /// Joins the ring, and finds the last committed event.
+    /// Joins the queue, and finds the last committed event.
     pub(super) fn begin(
         core: &'a StreamCore,
-        ring: &mut Option<OwnRing>,
+        inlet: &mut Inlet,
         condition: Condition<'a>,
     ) -> Result<Self, PublishError> {
-        ring.take_if(|own| !own.is_open());
-        let own = match ring {
-            Some(own) => own,
-            None => ring.insert(OwnRing::join(core, false)?),
-        };
-        let tracked_from = core.in_flight.track(|| core.next_sequence()).ok_or(PublishError::Full)?;
+        let queue = Arc::clone(inlet.open_queue(core)?);
+        let tracked_from = core.in_flight.track(|| queue.next_sequence());
+        core.hurry();
         let mut records = core.in_flight.records();
         let committed = core.signal.committed();
         records.begin_check(committed);
         drop(records);
-        // A journal failure may have lost untracked events, and then the next ring begins below them.
-        let has_untracked = committed < tracked_from.min(own.next_sequence()).max(own.base);
+        // A journal failure may have lost untracked events, and then the next queue begins below them.
+        let has_untracked = committed < tracked_from.min(queue.next_sequence()).max(queue.base);
         let actual = (committed > 0).then_some(committed - 1);
-        let mut check = Self { core, condition, committed, actual, first: 0, has_untracked };
+        let mut check = Self { core, queue, condition, committed, actual, first: 0, has_untracked };
         if let Some(key) = condition.key {
             let found = core.find_last(key, committed, 1);
             (check.actual, check.first) =
@@ -97,11 +96,10 @@ impl<'a> Check<'a> {
         self
     }
 
-    /// Copies encoded events into the ring if the condition holds. Returns the ring's epoch, and the sequence
+    /// Appends encoded events if the condition holds. Returns the queue's epoch, and the sequence
     /// of the first event.
     pub(super) fn send(
         self,
-        ring: &mut Option<OwnRing>,
         stored: &mut Vec<u8>,
         ends: &[usize],
     ) -> Result<(usize, Option<Sequence>), PublishError> {
@@ -110,9 +108,9 @@ impl<'a> Check<'a> {
         if bytes > MAX_APPEND_BYTES {
             return Err(PublishError::TooLarge { bytes, most: MAX_APPEND_BYTES });
         }
-        let own = ring.as_mut().expect("`begin` has joined the ring");
+        let (core, queue) = (self.core, &*self.queue);
         let Condition { key, last, ignores_removed } = self.condition;
-        if last.is_some_and(|last| (self.committed..own.next_sequence()).contains(&last)) {
+        if last.is_some_and(|last| (self.committed..queue.next_sequence()).contains(&last)) {
             // The expected event isn't committed yet.
             return Err(PublishError::Full);
         }
@@ -122,25 +120,23 @@ impl<'a> Check<'a> {
         if self.actual != last {
             return Err(PublishError::Conflict { actual: self.actual });
         }
-        let hashes = key_hashes(stored, ends).collect();
-        let mut records = self.core.in_flight.records();
+        // If the queue has closed, the next attempt joins the new queue, or reports the journal's failure.
+        let mut appender =
+            core.make_room_for(queue, Encoded::new(stored, ends), false).or(Err(PublishError::Full))?;
         let is_undecided = match key {
-            Some(key) => self.has_untracked || records.has_key(key, own.epoch, self.committed),
-            None => records.has_claims() || own.next_sequence() != self.committed,
+            Some(key) => {
+                self.has_untracked || core.in_flight.records().has_key(key, queue.epoch, self.committed)
+            }
+            None => appender.next_sequence() != self.committed,
         };
         if is_undecided {
             return Err(PublishError::Full);
         }
-        match own.publish_atomically(stored, ends) {
-            Ok(first) => {
-                if let Some(first) = first {
-                    records.add_claimed(hashes, own.epoch, first + ends.len() as Sequence);
-                }
-                Ok((own.epoch, first))
-            }
-            // If the ring has stopped, the next attempt joins the new ring, or reports the journal's failure.
-            Err(TryPublishError::Full | TryPublishError::Closed(_)) => Err(PublishError::Full),
+        if ends.is_empty() {
+            return Ok((queue.epoch, None));
         }
+        core.fill(&mut appender, queue.epoch, (stored, ends), true);
+        Ok((queue.epoch, Some(appender.finish(ends.len(), Duration::ZERO))))
     }
 }
 

@@ -5,8 +5,7 @@
 //! ```
 //!
 //! Each transition locks the stream's state, and the stream's own thread does the I/O between transitions.
-//! Going idle loses no events: a draining ring rejects new claims, and still writes all events that were
-//! already claimed. A rejected publisher rejoins the stream, which wakes the stream.
+//! Going idle loses no events: the queue closes only while it is empty. A rejected publisher rejoins the stream, which wakes the stream.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,11 +13,10 @@ use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::task::{Wake, Waker};
 use std::time::{Duration, Instant, SystemTime};
 
-use disruptor_journal::Suspended;
-use disruptor_runtime::dynamic::Handlers;
-use disruptor_runtime::{Monitor, Running, Sequence};
+use disruptor_journal::{Journal, Suspended};
+use disruptor_runtime::Sequence;
 
-use super::writer::{Parked, Stopped};
+use super::writer::Stopped;
 use super::{State, Stream, StreamCore};
 use crate::idle::{CROWDED_TIMEOUT, Permit};
 use crate::lock::lock;
@@ -46,7 +44,7 @@ const MAX_ALARM_DELAY: Duration = Duration::from_secs(3600);
 /// The state of an idle stream.
 pub(crate) struct Idle {
     journal: Suspended,
-    /// The epoch of the last ring. Going idle loses no event, so the next ring has the same epoch.
+    /// The epoch of the last queue. Going idle loses no event, so the next queue has the same epoch.
     epoch: usize,
     since: Instant,
     /// False if the stream has been idle since it was opened.
@@ -117,16 +115,6 @@ impl Activity {
     }
 }
 
-/// The values that a stream needs to finish going idle after its ring has started to drain.
-pub(super) struct Suspension<'a> {
-    /// Keeps the timer thread from publishing, and from writing its file.
-    _timers: MutexGuard<'a, ()>,
-    journal: Arc<Mutex<Parked>>,
-    monitor: Monitor,
-    base: Sequence,
-    epoch: usize,
-}
-
 /// Wakes a stream when its timers or its retention are due.
 struct WakeWhenDue(Weak<StreamCore>);
 
@@ -157,57 +145,45 @@ impl StreamCore {
         self.options.idle_policy().expect("only a stream with a policy goes idle")
     }
 
-    /// Keeps the current ring open until the result is dropped.
+    /// Keeps the current queue open until the result is dropped.
     pub(super) fn hold_active(&self) -> Arc<()> {
         // Take the state lock so that this can't race with going idle. Either the stream sees the hold and
-        // stays active, or it has already drained its ring.
+        // stays active, or it has already closed its queue.
         let _state = self.state();
         Arc::clone(&self.idleness.holds)
     }
 
-    /// Drains the ring if the stream can go idle now.
-    pub(super) fn begin_suspension(&self, activity: &mut Activity) -> Option<Suspension<'_>> {
+    /// Closes the queue if the stream can go idle now. The result keeps the timer thread from publishing, and
+    /// from writing its file.
+    pub(super) fn begin_suspension(
+        &self,
+        activity: &mut Activity,
+        journal: &Journal,
+    ) -> Option<MutexGuard<'_, ()>> {
         let next = self.next_sequence();
-        if !activity.is_quiet(next) || self.synced() != next || self.consumers.must_wait(next) {
+        if !activity.is_quiet(next) || self.written() != next || self.consumers.must_wait(next) {
             return None;
         }
         if self.timers.next_due().is_some_and(|due| time_until(due) <= activity.timeout()) {
             return None;
         }
-        let timers = self.timers.try_pause()?;
-        let journal =
-            if let State::Open(ring) = &*self.state() { ring.journal.upgrade()? } else { return None };
-        if lock(&journal).journal.as_ref()?.is_preparing() {
+        let timers = self.timers.try_pause().filter(|_| !journal.is_preparing())?;
+        let mut state = self.state();
+        let State::Open(queue) = &*state else { return None };
+        if Arc::strong_count(&self.idleness.holds) > 1 || !queue.close_at(next) {
             return None;
         }
-        let mut state = self.state();
-        let is_held = Arc::strong_count(&self.idleness.holds) > 1;
-        match std::mem::replace(&mut *state, State::Waking) {
-            State::Open(ring) if !is_held && ring.next_sequence() == next => {
-                let (monitor, base, epoch) = (ring.monitor.clone(), ring.base, ring.epoch);
-                monitor.drain();
-                *state = State::Suspending(ring);
-                Some(Suspension { _timers: timers, journal, monitor, base, epoch })
-            }
-            unchanged => {
-                *state = unchanged;
-                None
-            }
-        }
+        *state = State::Suspending(Arc::clone(queue));
+        Some(timers)
     }
 
-    /// Waits for the draining ring, suspends the journal, and frees what the stream doesn't need while idle.
+    /// Suspends the journal, and frees what the stream doesn't need while idle.
     pub(super) fn suspend(
         &self,
-        suspension: Suspension<'_>,
-        running: Running<Handlers>,
+        _timers: MutexGuard<'_, ()>,
+        journal: Journal,
+        epoch: usize,
     ) -> Result<Stopped, String> {
-        running.join().map_err(|failure| failure.to_string())?;
-        let claimed = suspension.base + suspension.monitor.published();
-        let journal = lock(&suspension.journal).journal.take().filter(|it| it.next_sequence() == claimed);
-        // A drained ring has written all its events, so this check should never fail. If it does, the journal
-        // is reopened and the unwritten events are reported as lost.
-        let journal = journal.ok_or("the ring stopped before all its events were written")?;
         let journal = journal.suspend().map_err(|error| error.to_string())?;
         *lock(&self.tail) = journal.tail();
         self.timers.save_if_useful();
@@ -223,8 +199,7 @@ impl StreamCore {
         self.timers.retire_thread();
         // This detaches the threads. A thread that has exited keeps its stack until it is joined or detached.
         lock(&self.threads).clear();
-        let idle =
-            Idle { journal, epoch: suspension.epoch, since: Instant::now(), was_active: true, alarm: None };
+        let idle = Idle { journal, epoch, since: Instant::now(), was_active: true, alarm: None };
         self.enter_idle(state, idle);
         self.release_index();
         Ok(Stopped::Idle)
@@ -239,11 +214,10 @@ impl StreamCore {
         if self.options.is_nested {
             idle.journal.unlock();
         }
-        let before = std::mem::replace(&mut *state, State::Idle(Box::new(idle)));
+        *state = State::Idle(Box::new(idle));
         self.set_idle(true);
         self.set_alarm(&mut state, Duration::ZERO);
-        // Freeing the ring takes a while, so release the lock first.
-        drop((state, before));
+        drop(state);
         self.signal.wake();
     }
 
@@ -255,7 +229,7 @@ impl StreamCore {
         self.end();
     }
 
-    /// Starts the threads of an idle stream. They reopen the journal, and then open a new ring.
+    /// Starts the threads of an idle stream. They reopen the journal, and then open a new queue.
     pub(super) fn wake(&self, state: &mut State, is_for_publisher: bool) -> Result<(), PublishError> {
         let State::Idle(idle) = state else { return Ok(()) };
         let permit = self.policy().admit(idle.was_active.then_some(idle.since), &self.options.memory)?;
@@ -266,8 +240,7 @@ impl StreamCore {
         let spawned = this.spawn_threads(move |core| {
             let Idle { journal, epoch, .. } = *receiver.recv().expect("it is sent right after the start");
             let first = journal.next_sequence();
-            let started = journal.reopen().map_err(Into::into).and_then(|journal| core.run(journal, epoch));
-            core.signal.wake();
+            let started = journal.reopen().map(|journal| core.open_queue(journal, epoch));
             let now = Instant::now();
             let (last, settles_at) = ((first, now), Some(now + SETTLING_TIME));
             let activity = Activity { permit, awaits_event: is_for_publisher, first, last, settles_at };
@@ -283,7 +256,7 @@ impl StreamCore {
     }
 
     /// Waits briefly for the stream to wake.
-    pub(super) fn wait_for_ring(&self) {
+    pub(super) fn wait_for_queue(&self) {
         let is_over = || !matches!(*self.state(), State::Suspending(_) | State::Idle(_) | State::Waking);
         self.signal.wait(Some(Instant::now() + PUBLISHER_RETRY_INTERVAL), || is_over().then_some(()));
     }
@@ -335,7 +308,7 @@ impl Stream {
 
     /// Calls `hook` on the stream's thread whenever the stream goes [idle](crate::Options::idle). This
     /// replaces any earlier hook. Use the hook to drop or [detach](crate::Publisher::detach) publishers,
-    /// which would otherwise keep the old ring in memory. The hook must not publish.
+    /// which frees their buffers. The hook must not publish.
     pub fn on_idle(&self, hook: impl Fn() + Send + 'static) {
         *lock(&self.core.idleness.hook) = Some(Box::new(hook));
     }

@@ -15,7 +15,7 @@ use disruptor_journal::Tail;
 use disruptor_runtime::__private::background;
 use disruptor_runtime::Sequence;
 
-use super::writer::STACK_BYTES;
+use super::open::STACK_BYTES;
 use super::{Stream, StreamCore};
 use crate::envelope::{Event, nanos};
 use crate::index::{self, Direction, Hit, HitReader, Index};
@@ -96,7 +96,8 @@ impl StreamCore {
     }
 
     fn index_in_background(&self) {
-        let mut target = self.signal.committed();
+        let readable = || self.signal.committed().min(self.written());
+        let mut target = readable();
         loop {
             let (started, before) = (Instant::now(), self.next_sequence());
             let progress = self.extend_index(&mut lock(&self.indexer.index), &self.tail(), target);
@@ -106,9 +107,7 @@ impl StreamCore {
             match progress {
                 Ok(Progress::Behind) => {}
                 // A few new events are left to the next start, so that the thread doesn't run forever.
-                Ok(Progress::Complete) if self.signal.committed() - target > MAX_HITS as Sequence => {
-                    target = self.signal.committed();
-                }
+                Ok(Progress::Complete) if readable() - target > MAX_HITS as Sequence => target = readable(),
                 // The next lookup reports an error of the journal.
                 _ => break,
             }
@@ -207,7 +206,7 @@ impl StreamCore {
         find: &dyn Fn(&Index) -> io::Result<T>,
         is_early: Option<fn(&T) -> bool>,
     ) -> Result<Lookup<T>, Error> {
-        let mut failures = 0;
+        let (target, mut failures) = (self.write_through(target), 0);
         while failures < MAX_REBUILDS {
             let (tail, mut slot) = (self.tail(), lock(&self.indexer.index));
             let is_behind = matches!(self.extend_index(&mut slot, &tail, target)?, Progress::Behind);
@@ -268,6 +267,7 @@ impl StreamCore {
         mut end: Sequence,
         mut left: u64,
     ) -> Result<(Option<Sequence>, Sequence), ConsumeError> {
+        end = self.write_through(end);
         let (tail, mut reader, mut oldest) = (self.tail(), HitReader::default(), None);
         loop {
             let max_hits = left.min(MAX_HITS as u64) as usize;

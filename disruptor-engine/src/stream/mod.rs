@@ -1,20 +1,25 @@
 //! The stream: the public handle, and its shared state.
 
 mod condition;
+mod cork;
 mod idle;
 mod ids;
 mod in_flight;
+pub(crate) mod inlet;
+mod latency;
 mod lookup;
 pub(crate) mod notes;
+mod open;
 mod position;
 mod publisher;
+pub(crate) mod queue;
 mod receipt;
 mod recovery;
-pub(crate) mod ring;
 mod signal;
-mod slot;
 pub(crate) mod timer;
+mod waits;
 pub(crate) mod window;
+pub(crate) mod write_ahead;
 mod writer;
 
 use std::any::Any;
@@ -23,21 +28,23 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::thread::{self, JoinHandle};
+use std::time::Instant;
 
 use disruptor_journal::Tail;
 use disruptor_runtime::Sequence;
 
 pub use condition::Condition;
+pub use cork::{Cork, corked};
 pub(crate) use ids::Ids;
 use notes::Notes;
+pub(crate) use open::{State, open_journal};
 pub use position::Position;
 pub use publisher::Publisher;
 pub use receipt::Receipt;
 pub(crate) use signal::{Signal, wait};
-pub(crate) use slot::Slot;
 use timer::Timers;
 use window::Window;
-pub(crate) use writer::{State, open_journal};
+use write_ahead::Unwritten;
 
 use crate::lock::lock;
 use crate::registry::{ConsumerInfo, Consumers, Named};
@@ -82,21 +89,27 @@ pub(crate) struct StreamCore {
     pub(crate) options: Options,
     pub(crate) signal: Signal,
     pub(crate) window: Window,
-    /// The number of consumers that read new events from memory. While there are none, batches aren't copied
-    /// into the window.
+    /// The number of consumers that read new events from memory. While there are none, batches aren't kept
+    /// in the window.
     pub(crate) live_consumers: AtomicUsize,
     pub(crate) ids: Mutex<Ids>,
     pub(crate) consumers: Consumers,
     pub(crate) timers: Timers,
     pub(crate) notes: Notes,
-    /// The consumer groups that are loaded, by the names of their consumers. The module `group` knows the type.
+    /// The consumer groups that are loaded, by the names of their consumers. The module `group` knows the
+    /// type.
     pub(crate) groups: Mutex<LoadedGroups>,
     /// The stream of dead letters, once it is opened.
     pub(crate) dead: Mutex<Option<Stream>>,
     /// The maximum size of an event. Replication can lower it below the value in the options.
     pub(crate) max_event_bytes: AtomicUsize,
+    /// Why replication makes publishers reject all events, and whether there is such a reason.
+    pub(crate) refusal: Mutex<Option<String>>,
+    pub(crate) has_refusal: AtomicBool,
     /// The consumer that must have handled an event before it is committed.
     confirmer: Option<Arc<Named>>,
+    /// Set if the stream has a [write-ahead log](Options::write_ahead).
+    pub(crate) unwritten: Option<Unwritten>,
     /// Every event below this sequence is on the disk.
     synced: AtomicI64,
     /// Whether the journal's thread has exited, so that no more events will be written to disk.
@@ -110,6 +123,8 @@ pub(crate) struct StreamCore {
     idleness: idle::Idleness,
     indexer: lookup::Indexer,
     in_flight: in_flight::InFlight,
+    may_linger: waits::MayLinger,
+    latencies: latency::Latencies,
     /// A weak reference to `self`, so that any method can spawn threads that share ownership of the stream's
     /// state.
     this: Weak<Self>,
@@ -127,7 +142,9 @@ impl StreamCore {
 
     /// Tells the journal which events consumers and timers still need.
     pub(crate) fn update_retention(&self) {
-        let consumers = self.consumers.needed().unwrap_or(Sequence::MAX);
+        let released = self.options.released.max(self.unwritten.as_ref().map_or(0, Unwritten::released));
+        let released = if self.is_standby() { released } else { 0 };
+        let consumers = self.consumers.needed(released).unwrap_or(Sequence::MAX);
         self.tail().keep_from(consumers.min(self.timers.needed()));
         self.update_alarm();
     }
@@ -152,7 +169,7 @@ impl StreamCore {
         // Release: pairs with the Acquire in `has_written`.
         self.has_written.store(true, Ordering::Release);
         self.signal.wake_readers();
-        if let Some(confirmer) = &self.confirmer {
+        if let Some(confirmer) = self.confirmer.as_ref().filter(|_| self.unwritten.is_none()) {
             let has_all = || self.signal.committed() >= self.synced() || !confirmer.is_read();
             self.signal.wait(None, || has_all().then_some(()));
         }
@@ -190,6 +207,7 @@ impl StreamCore {
     /// outcome, and a journal that is blocked by `hold`.
     pub(crate) fn has_moved(&self, consumer: &Arc<Named>, position: Sequence) {
         if self.is_confirmer(consumer) {
+            self.latencies.commit(position);
             self.commit(position);
         }
         self.signal.wake();
@@ -203,7 +221,7 @@ impl StreamCore {
     /// Returns the sequence that the next event gets.
     pub(crate) fn next_sequence(&self) -> Sequence {
         match &*self.state() {
-            State::Open(ring) | State::Suspending(ring) => ring.next_sequence(),
+            State::Open(queue) | State::Suspending(queue) => queue.next_sequence(),
             State::Idle(_) | State::Waking | State::Unavailable(_) | State::Closed => self.signal.committed(),
         }
     }
@@ -217,11 +235,11 @@ impl StreamCore {
         matches!(*self.state(), State::Closed)
     }
 
-    /// Waits while a consumer is further behind than its [`hold`](crate::Consumer::hold) allows.
-    fn wait_for_consumers(&self, next: Sequence) {
-        if self.consumers.must_wait(next) {
-            self.signal.wait(None, || (!self.consumers.must_wait(next) || self.is_closed()).then_some(()));
-        }
+    /// Waits while a consumer is further behind than its [`hold`](crate::Consumer::hold) allows. Returns false
+    /// if the deadline passes first.
+    fn wait_for_consumers(&self, next: Sequence, deadline: Option<Instant>) -> bool {
+        let may_write = || (!self.consumers.must_wait(next) || self.is_closed()).then_some(());
+        self.signal.wait(deadline, may_write).is_some()
     }
 
     /// Whether any consumer reads new batches from memory.
@@ -278,7 +296,7 @@ impl Stream {
     }
 
     pub(crate) fn open_with(options: Options, directory: &Path) -> Result<Self, Error> {
-        let core = writer::start(options, directory)?;
+        let core = open::start(options, directory)?;
         let owner = Owner { core: Arc::clone(&core) };
         Ok(Self { core, _owner: Arc::new(owner) })
     }
@@ -331,6 +349,7 @@ impl Stream {
         }
         // Relaxed: the flag guards no other data, and `wake` orders it before the timers' next check.
         self.core.is_standby.store(false, Ordering::Relaxed);
+        self.core.update_retention();
         self.core.timers.wake();
     }
 
@@ -345,6 +364,13 @@ impl Stream {
     #[must_use]
     pub fn committed(&self) -> Sequence {
         self.core.signal.committed()
+    }
+
+    /// Returns the sequence below which every event is on the disk. With [`Options::commit_after`], the
+    /// events from [`committed`](Self::committed) on are still waiting for their commit.
+    #[must_use]
+    pub fn synced(&self) -> Sequence {
+        self.core.synced()
     }
 
     /// Returns the sequence that will be assigned to the next event. The events between

@@ -3,25 +3,28 @@
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use disruptor_runtime::Sequence;
 
 use super::condition::{Check, Condition};
-use super::ring::{MAX_KEPT_BYTES, OwnRing, send};
+use super::inlet::{Encoded, Inlet};
+use super::queue::{FULL_BATCH_BYTES, Queue};
+use super::waits::Room;
 use super::{Receipt, StreamCore};
 use crate::envelope::nanos;
 use crate::idempotency::IdempotencyKey;
 use crate::lock::lock;
 use crate::memory::Account;
-use crate::room::{unless_full, wait_for_room};
 use crate::{Message, PublishError};
+
+const MAX_LINGER: Duration = Duration::from_secs(60);
 
 /// Publishes events to a stream, in the order of its calls. Each thread needs its own; clone
 /// one to get another.
 pub struct Publisher {
     core: Arc<StreamCore>,
-    ring: Option<OwnRing>,
+    inlet: Inlet,
     /// The encoded events of the current call, and the end offset of each event.
     stored: Vec<u8>,
     ends: Vec<usize>,
@@ -31,7 +34,7 @@ pub struct Publisher {
 
 impl Clone for Publisher {
     fn clone(&self) -> Self {
-        Self::new(Arc::clone(&self.core))
+        Self::new(Arc::clone(&self.core)).linger(self.inlet.linger)
     }
 }
 
@@ -43,7 +46,7 @@ impl fmt::Debug for Publisher {
 
 impl Publisher {
     pub(crate) fn new(core: Arc<StreamCore>) -> Self {
-        Self { core, ring: None, stored: Vec::new(), ends: Vec::new(), digests: Vec::new() }
+        Self { core, inlet: Inlet::default(), stored: Vec::new(), ends: Vec::new(), digests: Vec::new() }
     }
 
     /// Returns the stream's [memory account](crate::Options::memory).
@@ -55,16 +58,25 @@ impl Publisher {
     /// Frees the buffer if a large publish call has failed. A successful call moves its buffer into the ring
     /// instead.
     fn shrink<T>(&mut self, result: T) -> T {
-        if self.stored.capacity() > MAX_KEPT_BYTES && self.memory().is_limited() {
+        if self.stored.capacity() > FULL_BATCH_BYTES && self.memory().is_limited() {
             self.stored = Vec::new();
         }
         result
     }
 
-    /// Releases this publisher's reference to the ring until its next event. When a stream goes
-    /// [idle](crate::Options::idle), its ring is freed only after all publishers have released it.
+    /// Frees this publisher's buffers, for a stream that goes [idle](crate::Options::idle).
     pub fn detach(&mut self) {
-        self.ring = None;
+        self.inlet.leave();
+        (self.stored, self.ends, self.digests) = Default::default();
+    }
+
+    /// Lets this publisher's events wait for up to this long, or a minute at most, so that they share a sync
+    /// with later events. They are synced at once if anyone waits for a receipt, follows the stream, or calls
+    /// [`flush`](crate::Stream::flush).
+    #[must_use]
+    pub fn linger(mut self, linger: Duration) -> Self {
+        self.inlet.linger = linger.min(MAX_LINGER);
+        self
     }
 
     /// Publishes an event, and returns its receipt. The event is committed once [`Receipt::wait`] returns. If
@@ -94,7 +106,17 @@ impl Publisher {
         message: impl Into<Message<'a>>,
     ) -> Result<Receipt, PublishError> {
         let message = message.into();
-        wait_for_room(|| unless_full(self.try_publish(message))).await
+        let mut room = None;
+        loop {
+            match self.try_publish(message) {
+                // Listening costs an allocation, so it begins only once the ring is full.
+                Err(PublishError::Full) => match room.take() {
+                    Some(room) => room.await,
+                    None => room = Some(Room::new(&self.core)),
+                },
+                published => return published,
+            }
+        }
     }
 
     /// Publishes events with consecutive sequences, and returns the receipt of the last event. Once that
@@ -172,6 +194,62 @@ impl Publisher {
         self.shrink(result)
     }
 
+    /// Returns the receipt of the last event that anyone has published.
+    ///
+    /// # Errors
+    /// Fails like [`try_publish`](Self::try_publish).
+    #[doc(hidden)]
+    pub fn last_receipt(&mut self) -> Result<Receipt, PublishError> {
+        let queue = self.inlet.open_queue(&self.core)?;
+        Ok(Receipt::new(&self.core, queue.epoch, None, 0, Some(queue.next_sequence() - 1)))
+    }
+
+    /// The cheapest way to publish: it encodes the messages straight into the open batch, and they get the
+    /// time at which that batch goes to the disk. The iterator runs under the batch's lock, so it must be
+    /// quick and not panic. There must be at least one message, and none may have an id or a time.
+    ///
+    /// It works like [`try_publish_after`](Self::try_publish_after), but updates `receipt` instead of returning
+    /// a new one. Returns the sequence of the first event.
+    ///
+    /// # Errors
+    /// Returns a [`PublishError`] and publishes nothing.
+    #[doc(hidden)]
+    #[inline]
+    pub fn try_publish_in_place<'a>(
+        &mut self,
+        previous: Option<&Receipt>,
+        messages: impl ExactSizeIterator<Item = Message<'a>> + Clone,
+        receipt: &mut Option<Receipt>,
+    ) -> Result<Sequence, PublishError> {
+        let Self { core, inlet, .. } = self;
+        let (max_bytes, events) = (core.admit()?, messages.len());
+        assert!(events > 0, "an empty batch has no first event");
+        let (epoch, first) = inlet.with_queue(core, (false, previous), |queue: &Queue| {
+            let mut appender = queue.try_append(events)?;
+            let (first, batch) = (appender.next_sequence(), appender.batch());
+            let (begin, known) = (batch.size(), batch.ends().len());
+            let encoded = messages.clone().try_for_each(|message| {
+                debug_assert!(message.id.is_none() && message.time.is_none());
+                batch.push_with(|stored| append(&message, 0, max_bytes, stored))
+            });
+            let new = Encoded { stored: batch.bytes(), begin, ends: &batch.ends()[known..] };
+            match encoded.and_then(|()| core.reserve(queue, new, false).map_err(|_| PublishError::Full)) {
+                Ok(reservation) => {
+                    core.in_flight.add(new, (queue.epoch, first), &core.signal);
+                    appender.reservation = reservation;
+                    appender.leave_unstamped(events);
+                    Ok(Ok(appender.finish(events, Duration::ZERO)))
+                }
+                Err(error) => {
+                    batch.truncate(first);
+                    Ok(Err(error))
+                }
+            }
+        })?;
+        Receipt::replace(receipt, core, (epoch, *first.as_ref().map_err(Clone::clone)?), events);
+        first
+    }
+
     /// Publishes events only if a condition holds. No other event of the condition's key, or of the stream,
     /// can get in between the check and these events. Messages without a key get the condition's key. If all
     /// messages are duplicates, the condition isn't checked. The journal stores all of the events or
@@ -183,7 +261,8 @@ impl Publisher {
     /// # let scratch = tempfile::tempdir()?;
     /// let stream = Stream::open(scratch.path())?;
     /// let mut publisher = stream.publisher();
-    /// let opened = publisher.publish_if(Condition::key("account-7", None), &[Message::new("open")])?.wait()?;
+    /// let opened = publisher.publish_if(Condition::key("account-7", None),
+    /// &[Message::new("open")])?.wait()?;
     ///
     /// let again = publisher.publish_if(Condition::key("account-7", None), &[Message::new("open")]);
     /// assert_eq!(again.unwrap_err(), PublishError::Conflict { actual: Some(opened) });
@@ -225,7 +304,7 @@ impl Publisher {
         if messages.len() > most {
             return Err(PublishError::TooManyEvents { events: messages.len(), most });
         }
-        let check = Check::begin(&core, &mut self.ring, condition)?;
+        let check = Check::begin(&core, &mut self.inlet, condition)?;
         let messages = messages.iter().map(|it| Message { key: it.key.or(condition.key), ..*it });
         let result = match key {
             Some(key) => self.send_once(key, messages, None, Some(check)),
@@ -241,12 +320,12 @@ impl Publisher {
         previous: Option<&Receipt>,
         check: Option<Check<'_>>,
     ) -> Result<Receipt, PublishError> {
-        let Self { core, ring, stored, ends, digests } = self;
+        let Self { core, inlet, stored, ends, digests } = self;
         stored.clear();
         ends.clear();
         digests.clear();
         digests.extend(messages.clone().map(|message| message.digest()));
-        let (now, max_bytes) = (nanos(SystemTime::now()), core.max_event_bytes());
+        let (now, max_bytes) = (nanos(SystemTime::now()), core.admit()?);
         // Held until the events are in the ring, so that only one of two racing requests gets the key.
         let mut ids = lock(&core.ids);
         let (known, last_known) = ids.compare(key, digests)?;
@@ -260,8 +339,8 @@ impl Publisher {
             ends.push(append(&Message { id, version, ..message }, now, max_bytes, stored)?);
         }
         let (epoch, first) = match check.filter(|_| known == 0 || !ends.is_empty()) {
-            Some(check) => check.continuing(last_known).send(ring, stored, ends)?,
-            None => send(core, ring, stored, ends, false, previous)?,
+            Some(check) => check.continuing(last_known).send(stored, ends)?,
+            None => inlet.send(core, (stored, ends), false, previous)?,
         };
         if let Some(first) = first {
             ids.add_to_key(key.of_event(known, 0), first, &digests[known..]);
@@ -313,7 +392,7 @@ impl Publisher {
         previous: Option<&Receipt>,
         check: Option<Check<'_>>,
     ) -> Result<Receipt, PublishError> {
-        let Self { core, ring, stored, ends, .. } = self;
+        let Self { core, inlet, stored, ends, .. } = self;
         stored.clear();
         ends.clear();
         let now = nanos(SystemTime::now());
@@ -322,7 +401,7 @@ impl Publisher {
         let mut ids = None;
         let mut new_ids: Vec<(&str, usize, u64)> = Vec::new();
         let mut known = None;
-        let max_bytes = core.max_event_bytes();
+        let max_bytes = core.admit()?;
         for mut message in messages {
             if let Some(id) = message.id {
                 let found = ids.get_or_insert_with(|| lock(&core.ids)).find(id);
@@ -339,8 +418,8 @@ impl Publisher {
             ids.make_room(|| core.end_of_id_window())?;
         }
         let (epoch, first) = match check.filter(|_| known.is_none() || !ends.is_empty()) {
-            Some(check) => check.send(ring, stored, ends)?,
-            None => send(core, ring, stored, ends, waits, previous)?,
+            Some(check) => check.send(stored, ends)?,
+            None => inlet.send(core, (stored, ends), waits, previous)?,
         };
         if let (Some(mut ids), Some(first)) = (ids, first) {
             for (id, index, digest) in new_ids {
@@ -360,15 +439,22 @@ impl StreamCore {
         self.next_sequence().max(first - 1 + self.options.id_window)
     }
 
+    /// Returns the maximum size of an event, unless replication refuses all events.
     #[inline]
-    fn max_event_bytes(&self) -> usize {
+    fn admit(&self) -> Result<usize, PublishError> {
+        // Relaxed: the flag only says whether to take the lock.
+        if self.has_refusal.load(Ordering::Relaxed)
+            && let Some(reason) = lock(&self.refusal).clone()
+        {
+            return Err(PublishError::Unavailable { reason });
+        }
         // Relaxed: the limit guards no other data.
-        self.max_event_bytes.load(Ordering::Relaxed)
+        Ok(self.max_event_bytes.load(Ordering::Relaxed))
     }
 }
 
 /// Appends an encoded event, and returns where it ends.
-#[inline]
+#[inline(always)]
 fn append(
     message: &Message<'_>,
     now: u64,

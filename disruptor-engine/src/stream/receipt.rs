@@ -46,6 +46,22 @@ impl Receipt {
         }
     }
 
+    /// Like [`new`](Self::new), but avoids changing the stream's reference count, which other threads share.
+    #[inline]
+    pub(super) fn replace(
+        old: &mut Option<Self>,
+        core: &Arc<StreamCore>,
+        (epoch, first): (usize, Sequence),
+        events: usize,
+    ) {
+        match old {
+            Some(old) if old.core.as_ref().is_some_and(|known| Arc::ptr_eq(known, core)) => {
+                (old.epoch, old.sequence, old.events) = (epoch, first + events as Sequence - 1, events);
+            }
+            _ => *old = Some(Self::new(core, epoch, Some(first), events, None)),
+        }
+    }
+
     pub(crate) fn in_memory(sequence: Sequence) -> Self {
         Self { core: None, epoch: 0, sequence, events: 1 }
     }
@@ -77,13 +93,25 @@ impl Receipt {
     /// Whether the event was lost in a journal failure. If so, its sequence may have been reused for another
     /// event.
     #[must_use]
+    #[inline]
     pub fn is_lost(&self) -> bool {
-        self.core.as_ref().is_some_and(|core| core.signal.is_lost(self.epoch, self.sequence))
+        self.lost_from().is_some_and(|lost| lost <= self.sequence)
+    }
+
+    /// Returns the first sequence that was lost, if the journal that took this event has failed since.
+    #[doc(hidden)]
+    #[must_use]
+    #[inline]
+    pub fn lost_from(&self) -> Option<Sequence> {
+        self.core.as_ref()?.signal.lost_from(self.epoch)
     }
 
     /// Whether the journal was reopened between the two events. If so, the earlier one may be lost even
     /// though the later one is committed.
-    pub(crate) fn is_of_other_journal(&self, other: &Self) -> bool {
+    #[doc(hidden)]
+    #[must_use]
+    #[inline]
+    pub fn is_of_other_journal(&self, other: &Self) -> bool {
         self.epoch != other.epoch
     }
 
@@ -164,6 +192,7 @@ impl Receipt {
         if is_committed {
             return Some(Ok(self.sequence));
         }
+        core.hurry();
         ended.then_some(Err(CommitError::Closed))
     }
 }

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use disruptor_journal::Suspended;
-use disruptor_runtime::Running;
-use disruptor_runtime::dynamic::Handlers;
 
-use super::writer::open_suspended;
+use super::open::open_suspended;
+use super::write_ahead::Unwritten;
+use super::writer::Writer;
 use super::{State, StreamCore};
 use crate::backoff::Backoff;
 use crate::lock::lock;
@@ -24,19 +24,19 @@ const REOPEN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration
 const MAX_PAUSE_FOR_ROOM: Duration = Duration::from_millis(500);
 
 impl StreamCore {
-    /// Tries to start the ring of this epoch until that succeeds. Returns `None` if the stream is closed
-    /// first. `journal` is given if the stream has never had a ring.
+    /// Tries to start the writer of this epoch until that succeeds. Returns `None` if the stream is closed
+    /// first. `journal` is given if the stream has never had a writer.
     pub(super) fn recover(
         self: &Arc<Self>,
         epoch: usize,
         reason: String,
         journal: Option<Suspended>,
-    ) -> Option<Running<Handlers>> {
+    ) -> Option<Writer> {
         self.set_unavailable(&reason);
         if journal.is_some() {
             self.signal.record_loss(epoch - 1, self.synced());
         }
-        // This may fail only because the old ring still has the journal. The loop reports lasting errors.
+        // The loop reports lasting errors.
         let mut journal = journal.or_else(|| self.settle(epoch).ok());
         let (mut backoff, mut needs_room) = (REOPEN_BACKOFF, false);
         loop {
@@ -54,7 +54,7 @@ impl StreamCore {
                 continue;
             }
             match settled.and_then(|journal| self.resume(journal, epoch)) {
-                Ok(running) => return Some(running),
+                Ok(writer) => return Some(writer),
                 Err(error) => {
                     if was_settled {
                         // Take the lock again at once, so that no other writer gets in during the pause.
@@ -84,21 +84,29 @@ impl StreamCore {
         let path = self.directory.join("journal");
         let exists = path.try_exists().unwrap_or(true);
         let journal = exists.then(|| open_suspended(&self.options, &self.directory)).transpose()?;
-        let Some(journal) = journal.filter(|journal| journal.next_sequence() >= self.synced()) else {
-            self.signal.record_loss(epoch - 1, self.synced());
+        // A write-ahead log keeps all events that it has taken.
+        let logged = self.unwritten.as_ref().map(Unwritten::end);
+        let Some(journal) = journal.filter(|journal| journal.next_sequence() >= self.written()) else {
+            self.signal.record_loss(epoch - 1, logged.unwrap_or(self.synced()));
             let reason =
                 "its files were removed or replaced while the stream was open; restore them, and restart";
             return Err(Error::io("reopen", &path)(std::io::Error::other(reason)));
         };
-        let next = journal.next_sequence();
-        // Events from `next` on never reached the disk, and their sequences will be reused for new events.
-        lock(&self.ids).forget_from(next);
+        let next = logged.unwrap_or(journal.next_sequence());
+        // Events from `next` on never reached the disk, and their sequences will be reused for new events. A
+        // standby's log goes on adding events meanwhile.
+        if logged.is_none() || !self.is_standby() {
+            lock(&self.ids).forget_from(next);
+            self.timers.forget_from(next);
+        }
         self.window.clear();
-        self.timers.forget_from(next);
         *lock(&self.tail) = journal.tail();
         // Commit first, so that a publisher that learns of the loss can count its stored events. The loss is
-        // recorded before the next ring exists, whose events reuse the lost sequences.
-        self.sync_to(next);
+        // recorded before the next queue exists, whose events reuse the lost sequences.
+        match &self.unwritten {
+            Some(unwritten) => unwritten.set_written(journal.next_sequence()),
+            None => self.sync_to(next),
+        }
         self.signal.record_loss(epoch - 1, next);
         Ok(journal)
     }
@@ -112,10 +120,10 @@ impl StreamCore {
         Ok(journal)
     }
 
-    fn resume(self: &Arc<Self>, journal: Suspended, epoch: usize) -> Result<Running<Handlers>, Error> {
+    fn resume(self: &Arc<Self>, journal: Suspended, epoch: usize) -> Result<Writer, Error> {
         let mut journal = journal.reopen()?;
         // Only a writer can remove the current segment, and the next event may need its space.
         journal.apply_retention()?;
-        self.run(journal, epoch)
+        Ok(self.open_queue(journal, epoch))
     }
 }

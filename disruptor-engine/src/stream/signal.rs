@@ -20,6 +20,8 @@ pub(crate) struct Signal {
     /// For each failure of the journal, the first sequence that it lost. The index is the epoch of the
     /// journal that failed.
     losses: Mutex<Vec<Sequence>>,
+    /// Whether `losses` has any entry, so that a healthy stream needs no lock.
+    has_losses: AtomicBool,
     /// Whether the journal has failed, and can't be read to find out which events it has lost.
     is_in_doubt: AtomicBool,
     moved: Event,
@@ -42,6 +44,7 @@ impl Signal {
             committed: committed.into(),
             ended: AtomicBool::new(false),
             losses: Mutex::default(),
+            has_losses: AtomicBool::new(false),
             is_in_doubt: AtomicBool::new(false),
             moved: Event::new(),
             commits: Mutex::default(),
@@ -49,6 +52,7 @@ impl Signal {
     }
 
     /// Returns the sequence below which every event is committed.
+    #[inline]
     pub(crate) fn committed(&self) -> Sequence {
         // Acquire: pairs with the Release in `commit`, so this thread finds the batch in the window.
         self.committed.load(Ordering::Acquire)
@@ -68,10 +72,12 @@ impl Signal {
     /// publishers.
     pub(crate) fn record_loss(&self, epoch: usize, next: Sequence) {
         let mut losses = lock(&self.losses);
-        // Replace any earlier entry for this epoch. There is one if the journal was reopened but its ring
-        // then failed to start.
+        // Replace any earlier entry for this epoch. There is one if the journal was reopened but then failed
+        // again before it had a queue.
         losses.truncate(epoch);
         losses.push(next);
+        // Relaxed: whatever must follow the loss, such as the next queue or a commit, is ordered after this.
+        self.has_losses.store(true, Ordering::Relaxed);
         drop(losses);
         // Relaxed: the flag guards no other data, and `wake` orders it before a waiter's next check.
         self.is_in_doubt.store(false, Ordering::Relaxed);
@@ -91,8 +97,10 @@ impl Signal {
     }
 
     /// Returns the first sequence that the journal of this epoch has lost, if it has failed.
+    #[inline]
     pub(crate) fn lost_from(&self, epoch: usize) -> Option<Sequence> {
-        lock(&self.losses).get(epoch).copied()
+        // Relaxed: as in `record_loss`.
+        self.has_losses.load(Ordering::Relaxed).then(|| lock(&self.losses).get(epoch).copied())?
     }
 
     /// Whether a failure lost the event that was published as `sequence` in this epoch.

@@ -13,7 +13,6 @@
 
 mod batch;
 mod checkpoint;
-mod latency;
 mod park;
 mod progress;
 mod retry;
@@ -23,7 +22,7 @@ mod task;
 mod usage;
 mod window;
 
-pub use latency::{Latency, LatencyHistogram};
+pub use crate::latency::{Latency, LatencyHistogram};
 pub use park::Parking;
 pub use progress::Progress;
 pub(crate) use retry::catch;

@@ -88,6 +88,23 @@ fn an_acknowledgement_counts_although_a_restart_has_forgotten_the_pull() {
 }
 
 #[test]
+fn after_a_restart_a_lease_finishes_no_event_that_was_never_delivered() {
+    // The second pull has too many events for a range lease.
+    for count in [2, 300] {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let both = open(scratch.path(), &"-".repeat(count + 3), &patient());
+        let (first, second) = (both.1.pull(1).expect("pulled"), both.1.pull(count).expect("pulled"));
+        let (_stream, group) = reopen(scratch.path(), both);
+        let (end, mut all) = (count as Sequence + 1, second.sequences());
+        all.extend([end, end + 1]);
+        assert_eq!(group.ack(&all, Some(second.lease())).expect("answered"), [end, end + 1]);
+        assert_eq!(group.reject(&[end], Some(first.lease()), "no").expect("answered"), [end]);
+        assert_eq!(group.ack(&[0, end], Some(first.lease())).expect("answered"), [end]);
+        assert_eq!(pull(&group, 9), [end, end + 1]);
+    }
+}
+
+#[test]
 fn a_late_worker_finishes_its_events_but_cannot_release_their_key() {
     within("a late worker cannot release a key", || {
         let scratch = tempfile::tempdir().expect("a directory");

@@ -5,8 +5,9 @@ use std::time::{Duration, SystemTime};
 
 use disruptor_engine::replica::{Batch, Replica, Source, cut};
 use disruptor_engine::{
-    CommitError, Consumer, Message, Options, Outcome, PublishError, Sequence, Start, Stream,
+    CommitError, Condition, Consumer, Message, Options, Outcome, PublishError, Sequence, Start, Stream,
 };
+use disruptor_journal::tools::Truncation;
 use testkit::{LONG, within};
 
 const COPY: &str = "replicate";
@@ -230,4 +231,43 @@ fn a_reader_of_a_stream_that_was_closed_and_cut_gets_an_error() {
         let error = reader.next().expect_err("the event is gone");
         assert!(error.to_string().contains("the stream was closed"), "{error}");
     });
+}
+
+#[test]
+fn a_conditional_append_is_read_and_replicated_whole() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let (here, there) = (scratch.path().join("here"), scratch.path().join("there"));
+    let leader = Options::new().open(&here).expect("opened");
+    let mut source = Source::new(&leader, COPY).expect("created");
+    // While a consumer waits, the source finds new events in memory.
+    let mut live = leader.consumer(Start::Live);
+    assert!(live.next_within(Duration::ZERO).expect("readable").is_none());
+    let text = "x".repeat(1_000);
+    publish(&leader, 0..1);
+    let receipt = leader.publisher().publish_if(Condition::stream(Some(0)), &[Message::new(&text); 100]);
+    receipt.expect("published").wait().expect("committed");
+    publish(&leader, 101..102);
+    let read_all = |source: &mut Source| {
+        source.seek(0);
+        let batches = [(); 3].map(|()| {
+            let mut batch = Batch::default();
+            source.read_whole(&mut batch, 80_000).expect("readable");
+            batch
+        });
+        assert_eq!(batches.each_ref().map(Batch::end), [1, 101, 102]);
+        batches
+    };
+    let batches = read_all(&mut source);
+
+    // The append has more events than this ring has slots.
+    let standby = small().standby().open(&there).expect("opened");
+    let mut replica = Replica::new(&standby).expect("created");
+    batches.iter().for_each(|batch| replica.append_whole(batch).expect("appended"));
+    replica.wait(102).expect("synced");
+    drop((replica, standby, source, live, leader));
+    assert_eq!(Truncation::plan(&there.join("journal"), Some(100)).expect("planned").end(), 1);
+    for directory in [here, there] {
+        let reopened = Stream::open(directory).expect("opened");
+        assert!(read_all(&mut Source::new(&reopened, COPY).expect("created")) == batches);
+    }
 }

@@ -125,6 +125,14 @@ impl Follow {
         self.replay.next_sequence()
     }
 
+    /// The sequence after the frame of the event that was returned last. Events that were
+    /// [joined](crate::Journal::append_joined_with) share a frame.
+    #[inline]
+    #[must_use]
+    pub fn frame_end(&self) -> Sequence {
+        self.replay.frame_end()
+    }
+
     /// The size of the read buffer in bytes.
     #[must_use]
     pub fn held_bytes(&self) -> usize {
@@ -236,6 +244,17 @@ impl Tail {
     /// [`Error::Io`], [`Error::Damaged`].
     pub fn first_sequence(&self) -> Result<Sequence, Error> {
         locate::first_sequence(&self.location.directory()?)
+    }
+
+    /// The sequence below which retention has removed the events. If it is less than the
+    /// [first sequence](Self::first_sequence), something else has removed the events in between, or an
+    /// earlier release did.
+    ///
+    /// # Errors
+    /// [`Error::Io`]
+    pub fn expired_sequence(&self) -> Result<Sequence, Error> {
+        let markers = crate::recover::Listing::of(&self.location.directory()?)?.expired;
+        Ok(markers.last().map_or(0, |(sequence, _)| sequence.cast_signed()))
     }
 
     /// Makes retention keep all events starting at this sequence, up to a total of

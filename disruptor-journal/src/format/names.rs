@@ -19,6 +19,8 @@ pub(crate) enum Name {
     Index(u64),
     /// A snapshot, with its sequence.
     Snapshot(u64),
+    /// An empty file whose number is the sequence below which retention has removed the events.
+    Expired(u64),
     /// A file that a crash left incomplete. It can be removed.
     Unfinished,
 }
@@ -36,6 +38,7 @@ impl Name {
             "spare" => number().map(Self::Spare),
             "index" => number().map(Self::Index),
             "snapshot" => number().map(Self::Snapshot),
+            "expired" => number().map(Self::Expired),
             // Opening a journal removes these files, so match only names that a journal itself generates.
             "unfinished" if stem == "next" => Some(Self::Unfinished),
             "unfinished" => match Self::of(Path::new(stem))? {
@@ -59,6 +62,7 @@ impl fmt::Display for Name {
             Self::Spare(id) => write!(f, "{id:020}.spare"),
             Self::Index(id) => write!(f, "{id:020}.index"),
             Self::Snapshot(sequence) => write!(f, "{sequence:020}.snapshot"),
+            Self::Expired(sequence) => write!(f, "{sequence:020}.expired"),
             Self::Unfinished => f.write_str(UNFINISHED),
         }
     }

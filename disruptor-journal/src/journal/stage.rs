@@ -5,6 +5,8 @@
 //! stages therefore see an event only once it is as durable as the [`SyncPolicy`](crate::SyncPolicy)
 //! promises.
 
+use std::thread::{self, ThreadId};
+
 use disruptor_runtime::{BoxError, Fatal, Handler, HandlerResult, Sequence};
 
 use crate::encode::{Encode, Encoder};
@@ -22,6 +24,26 @@ pub(crate) struct Turn {
     begins: bool,
     /// For a closure stage: it has received an event of a batch, but not yet the last one.
     is_in_batch: bool,
+    /// The thread on which a closure stage has begun the journal's unfinished batch.
+    pub(super) thread: Option<ThreadId>,
+}
+
+/// The journal of a closure stage. If a panic drops the closure, its unfinished batch goes with it.
+struct Borrowed<'a>(&'a mut Journal);
+
+impl Borrowed<'_> {
+    #[inline(always)]
+    fn journal(&mut self) -> &mut Journal {
+        self.0
+    }
+}
+
+impl Drop for Borrowed<'_> {
+    fn drop(&mut self) {
+        if thread::panicking() && self.0.turn.thread.is_some() && self.0.failed.is_none() {
+            self.0.discard_after_panic();
+        }
+    }
 }
 
 impl Journal {
@@ -44,7 +66,8 @@ impl Journal {
     /// ```
     pub fn stage<T: Encode + ?Sized>(&mut self) -> impl FnMut(&T, bool) -> Result<(), Fatal> + Send {
         self.start_closure();
-        |event: &T, end_of_batch| self.argument(end_of_batch, |into| event.encode(into))
+        let mut own = Borrowed(self);
+        move |event: &T, end_of_batch| own.journal().argument(end_of_batch, |into| event.encode(into))
     }
 
     /// Like [`stage`](Self::stage), with a function that encodes the stage's argument.
@@ -53,7 +76,8 @@ impl Journal {
         mut encode: impl FnMut(&T, &mut Encoder<'_>) -> Result<(), BoxError> + Send,
     ) -> impl FnMut(&T, bool) -> Result<(), Fatal> + Send {
         self.start_closure();
-        move |event: &T, end_of_batch| self.argument(end_of_batch, |into| encode(event, into))
+        let mut own = Borrowed(self);
+        move |event: &T, end_of_batch| own.journal().argument(end_of_batch, |into| encode(event, into))
     }
 
     /// Like [`stage`](Self::stage), but owns the journal. The journal closes when the pipeline drops its
@@ -77,6 +101,7 @@ impl Journal {
         encode: impl FnOnce(&mut Encoder<'_>) -> Result<(), BoxError>,
     ) -> Result<(), Fatal> {
         if !std::mem::replace(&mut self.turn.is_in_batch, !end_of_batch) {
+            self.turn.thread = (!end_of_batch).then(|| thread::current().id());
             self.begin_shared_batch().map_err(|error| self.fails(error))?;
         }
         Ok(self.append_with(end_of_batch, encode)?)
@@ -132,10 +157,12 @@ impl Journal {
         let _ = self.apply_retention();
     }
 
-    /// A closure may continue a batch that `append` has begun, so it starts afresh only after a panic.
+    /// A closure may continue a batch that `append` has begun, or an earlier closure on this thread. A batch
+    /// from another thread belongs to a pipeline that has failed. That pipeline has caught any panic in its
+    /// stage, so the journal can't have seen it.
     fn start_closure(&mut self) {
-        if self.recover_from_panic() {
-            self.turn = Turn::default();
+        if self.has_panicked || self.turn.thread.is_some_and(|id| id != thread::current().id()) {
+            self.start();
         }
     }
 

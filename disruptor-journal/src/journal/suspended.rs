@@ -220,7 +220,9 @@ impl Suspended {
         let was_locked = locked.lock.as_ref().is_some_and(|lock| lock.is_in(&directory));
         match &mut locked.lock {
             Some(lock) if was_locked => lock.take_directory(&directory)?,
-            Some(lock) => *lock = WriterLock::take(&directory).map_err(|_| replaced(path))?,
+            Some(lock) => {
+                *lock = WriterLock::take_after(&directory, Some(lock)).map_err(|_| replaced(path))?
+            }
             none => *none = Some(WriterLock::take(&directory)?),
         }
         let factory = SegmentFactory::new(&locked.options, &directory, locked.journal);

@@ -2,6 +2,9 @@
 
 use std::path::Path;
 
+use disruptor_runtime::Sequence;
+use rustix::fs::OFlags;
+
 use crate::error::Error;
 use crate::format::names::Name;
 use crate::storage::{Directory, Entry};
@@ -13,6 +16,7 @@ pub(crate) struct Listing {
     pub(crate) spares: Vec<(u64, Entry)>,
     pub(crate) snapshots: Vec<(u64, Entry)>,
     pub(crate) indexes: Vec<(u64, Entry)>,
+    pub(crate) expired: Vec<(u64, Entry)>,
     pub(crate) unfinished: Vec<Entry>,
 }
 
@@ -30,14 +34,27 @@ impl Listing {
                 Some(Name::Spare(id)) => listing.spares.push((id, path)),
                 Some(Name::Snapshot(sequence)) => listing.snapshots.push((sequence, path)),
                 Some(Name::Index(id)) => listing.indexes.push((id, path)),
+                Some(Name::Expired(sequence)) => listing.expired.push((sequence, path)),
                 Some(Name::Unfinished) => listing.unfinished.push(path),
                 None => {}
             }
         }
-        for numbered in [&mut listing.segments, &mut listing.spares, &mut listing.snapshots] {
+        for numbered in
+            [&mut listing.segments, &mut listing.spares, &mut listing.snapshots, &mut listing.expired]
+        {
             numbered.sort_by_key(|(number, _)| *number);
         }
         Ok(listing)
+    }
+
+    /// Records that retention accounts for the events below `end`. This needs no free block. After a failure,
+    /// those events only seem to have been removed by hand, so a backup keeps its copy.
+    pub(crate) fn mark_expired(&self, directory: &Directory, end: Sequence) {
+        let marker = Name::Expired(end.cast_unsigned()).within(directory);
+        if marker.open(OFlags::WRONLY | OFlags::CREATE).is_ok() {
+            let others = self.expired.iter().filter(|(sequence, _)| sequence.cast_signed() != end);
+            others.for_each(|(_, path)| _ = path.remove());
+        }
     }
 
     /// Fails if the preceding segment is missing.

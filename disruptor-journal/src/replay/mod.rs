@@ -146,6 +146,12 @@ impl Replay {
         Ok(())
     }
 
+    /// The sequence after the frame of the event that was returned last.
+    #[inline]
+    pub(crate) fn frame_end(&self) -> Sequence {
+        self.next + self.open.as_ref().map_or(0, |open| Sequence::from(open.left))
+    }
+
     /// The size of the read buffer in bytes.
     pub(crate) fn held_bytes(&self) -> usize {
         self.open.as_ref().map_or(0, |open| open.reader.held_bytes())

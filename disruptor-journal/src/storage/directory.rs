@@ -131,6 +131,12 @@ impl Entry {
         Ok(rustix::fs::renameat(from_directory, self.name(), to_directory, to.name())?)
     }
 
+    /// Gives the file another name.
+    pub(crate) fn link(&self, to: &Self) -> io::Result<()> {
+        let (from_directory, to_directory) = (&*self.directory.file, &*to.directory.file);
+        Ok(rustix::fs::linkat(from_directory, self.name(), to_directory, to.name(), AtFlags::empty())?)
+    }
+
     pub(crate) fn remove(&self) -> io::Result<()> {
         Ok(rustix::fs::unlinkat(&*self.directory.file, self.name(), AtFlags::empty())?)
     }

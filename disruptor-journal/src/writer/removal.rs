@@ -62,7 +62,11 @@ impl Removal<'_> {
         }
         let oldest = listing.snapshots.get(kept).and_then(|(sequence, _)| Sequence::try_from(*sequence).ok());
         let mut spares = listing.spares.len();
-        for _ in 0..self.count(full, oldest) {
+        let count = self.count(full, oldest);
+        if let Some(last) = full[..count].last() {
+            listing.mark_expired(directory, last.end);
+        }
+        for _ in 0..count {
             let segment = full[0];
             // A replay may have begun since the segments were counted.
             if !self.shared.is_free(segment.id) {

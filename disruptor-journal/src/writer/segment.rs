@@ -46,14 +46,14 @@ impl ClosedSegment {
 
     /// Returns how many bytes the disk must have free for a writer at this offset to make progress.
     pub(crate) fn needed_bytes(self, at: u64, has_next: bool, factory: &SegmentFactory) -> u64 {
-        if self.filled.saturating_sub(at) >= PIECE {
+        if self.filled.saturating_sub(at) >= factory.piece {
             0
         } else if self.filled < self.size {
-            PIECE.min(self.size - self.filled)
+            factory.piece.min(self.size - self.filled)
         } else if has_next {
             0
         } else {
-            PIECE.min(factory.size_after(self.size))
+            factory.piece.min(factory.size_after(self.size))
         }
     }
 
@@ -113,8 +113,8 @@ impl Segment {
     }
 
     /// Zeroes the next piece of the file, which contains no frames yet.
-    pub(super) fn fill_piece(&mut self) -> Result<(), Error> {
-        let to = (self.filled + PIECE).min(self.size);
+    pub(super) fn fill_piece(&mut self, piece: u64) -> Result<(), Error> {
+        let to = (self.filled + piece).min(self.size);
         zeroes::fill(self, self.filled..to)?;
         self.filled = to;
         Ok(())
@@ -140,6 +140,9 @@ pub(super) const FIRST_SEGMENT_BYTES: u64 = 256 << 10;
 /// The size of the first segment with [`Options::start_small`].
 const SMALL_SEGMENT_BYTES: u64 = 64 << 10;
 
+/// The least that is zeroed at a time with [`Options::fill_disk_closely`].
+const MIN_PIECE_BYTES: u64 = 64 << 10;
+
 /// Creates the segments of a journal: each is twice as large as the previous one, up to the maximum.
 #[derive(Clone, Debug)]
 pub(crate) struct SegmentFactory {
@@ -151,6 +154,8 @@ pub(crate) struct SegmentFactory {
     retention: Retention,
     /// See [`Options::leave_free`].
     leave_free: u64,
+    /// How many bytes are zeroed at a time.
+    pub(super) piece: u64,
     /// Every block is written and synced in advance, so that syncing frames doesn't have to write file
     /// metadata.
     pub(crate) filled: bool,
@@ -161,7 +166,10 @@ pub(crate) struct SegmentFactory {
 
 impl SegmentFactory {
     pub(crate) fn new(options: &Options, directory: &Directory, journal: u64) -> Self {
+        let disk = options.fills_disk_closely.then(|| directory.space()).flatten();
+        let piece = disk.map_or(PIECE, |(_, size)| (size / 256).clamp(MIN_PIECE_BYTES, PIECE));
         Self {
+            piece: piece / BLOCK as u64 * BLOCK as u64,
             directory: directory.clone(),
             journal,
             largest: options.segment_size,
@@ -219,7 +227,7 @@ impl SegmentFactory {
     pub(super) fn complete(&self, id: u64, size: u64) -> Result<Segment, Error> {
         let mut draft = self.create(id, size)?;
         while !draft.is_filled() {
-            draft.fill_piece()?;
+            draft.fill_piece(self.piece)?;
         }
         draft.finish(self)
     }
@@ -285,10 +293,10 @@ impl Draft {
 
     /// Zeroes the next piece, unless the whole file is already zeroed. The last piece is synced together with
     /// the head.
-    pub(super) fn fill_piece(&mut self) -> Result<(), Error> {
+    pub(super) fn fill_piece(&mut self, piece: u64) -> Result<(), Error> {
         let Segment { filled, size, .. } = self.segment;
-        if size - filled > PIECE {
-            return self.segment.fill_piece();
+        if size - filled > piece {
+            return self.segment.fill_piece(piece);
         }
         zeroes::write(&self.segment, filled..size)?;
         self.segment.filled = size;

@@ -7,7 +7,6 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::segment::{Draft, FIRST_SEGMENT_BYTES, Segment, SegmentFactory};
-use super::zeroes::PIECE;
 use crate::error::Error;
 use crate::options::Options;
 use crate::storage;
@@ -101,8 +100,8 @@ impl Supply {
     pub(super) fn fill(&mut self, to: u64) -> Result<u64, Error> {
         let Some(segment) = &mut self.filling else { return Ok(u64::MAX) };
         while segment.filled < to {
-            self.factory.check_room(segment.unfilled().min(PIECE))?;
-            segment.fill_piece()?;
+            self.factory.check_room(segment.unfilled().min(self.factory.piece))?;
+            segment.fill_piece(self.factory.piece)?;
         }
         self.is_stuck = false;
         let (filled, size) = (segment.filled, segment.size);
@@ -124,7 +123,7 @@ impl Supply {
         // disk may not have space for it.
         let draft = match std::mem::replace(&mut self.next, Next::Done) {
             Next::Begun(draft) => draft,
-            Next::Due | Next::Done => self.make(PIECE)?,
+            Next::Due | Next::Done => self.make(self.factory.piece)?,
         };
         let segment = draft.finish(&self.factory)?;
         self.fill_behind(&segment)?;
@@ -155,7 +154,7 @@ impl Supply {
             Next::Due | Next::Done => self.factory.begin(self.id, self.size)?,
         };
         self.factory.check_room(draft.unfilled().min(enough))?;
-        draft.fill_piece()?;
+        draft.fill_piece(self.factory.piece)?;
         Ok(draft)
     }
 
@@ -173,6 +172,7 @@ impl Supply {
 mod tests {
     use super::*;
     use crate::storage::Directory;
+    use crate::writer::zeroes::PIECE;
 
     #[test]
     fn the_writer_gets_a_begun_segment_without_another_piece() {

@@ -27,12 +27,19 @@ fn a_second_writer_is_refused_without_the_lock_file() {
     assert_eq!(small().open(scratch.path()).expect("a tail holds no lock").next_sequence(), tail.durable());
 }
 
+/// Removes the second name of the lock file, which earlier releases don't check.
+fn remove_hidden_lock(directory: &Path) {
+    let inode = std::os::unix::fs::MetadataExt::ino(&fs::metadata(directory).expect("there"));
+    fs::remove_file(directory.join(format!(".lock-{inode}"))).expect("removed");
+}
+
 #[test]
 fn a_suspended_journal_without_its_lock_file_continues_only_if_it_was_alone() {
     let scratch = common::scratch();
     let without_lock = |journal: Journal| {
         let suspended = journal.suspend().expect("suspended");
         fs::remove_file(scratch.path().join("lock")).expect("removed");
+        remove_hidden_lock(scratch.path());
         suspended
     };
     let journal = without_lock(small().open(scratch.path()).expect("created")).reopen().expect("unchanged");
@@ -48,6 +55,7 @@ fn a_suspended_journal_notices_a_writer_that_came_while_its_lock_file_was_away()
     let (lock, away) = (scratch.path().join("lock"), scratch.path().join("away"));
     let suspended = small().open_suspended(scratch.path()).expect("created");
     fs::rename(&lock, &away).expect("moved");
+    remove_hidden_lock(scratch.path());
     append(&mut small().open(scratch.path()).expect("nobody is writing"), 0..5).expect("appended");
     fs::rename(&away, &lock).expect("moved back");
     assert!(suspended.reopen().is_err());

@@ -338,6 +338,45 @@ fn a_caller_that_catches_the_panic_of_an_encoder_cannot_end_the_batch() {
     assert_eq!(read(scratch.path()), [b"kept"]);
 }
 
+#[test]
+fn a_panic_in_a_closure_around_the_stage_discards_its_batch() {
+    within("a panic around the stage", || {
+        let scratch = crate::common::scratch();
+        let mut journal = Journal::open(scratch.path()).expect("opened");
+        // The third batch is so large that some of it is written before the panic.
+        for numbers in [11..15_u8, 20..22, 0..15, 30..32] {
+            let mut stage = journal.stage();
+            let pipeline = disruptor! {
+                event: u8;
+                ring: 64;
+                store(&*, end_of_batch) = move |number: &u8, end_of_batch: bool| {
+                    assert_ne!(*number, 13, "the closure has a bug");
+                    stage(&vec![*number; 100_000][..], end_of_batch)
+                };
+                < store >
+            };
+            let (count, has_bug) = (numbers.len(), numbers.contains(&13));
+            let ran = pipeline.run(|producer| {
+                producer.publish_batch(count, |slots| slots.zip(numbers).for_each(|(slot, it)| *slot = it))
+            });
+            assert_eq!(ran.is_err(), has_bug);
+        }
+        let unwinds = std::panic::AssertUnwindSafe(|| {
+            let mut stage = journal.stage();
+            stage(&[40_u8][..], false).expect("appended");
+            panic!("the caller has a bug");
+        });
+        assert!(std::panic::catch_unwind::<_, ()>(unwinds).is_err());
+        // Without a panic, a batch can span several closures.
+        for (number, end_of_batch) in [(50_u8, false), (51, true)] {
+            journal.stage()(&[number][..], end_of_batch).expect("appended");
+        }
+        journal.close().expect("closed");
+        let numbers: Vec<_> = read(scratch.path()).iter().map(|event| event[0]).collect();
+        assert_eq!(numbers, [20, 21, 30, 31, 50, 51]);
+    });
+}
+
 #[cfg(target_os = "linux")]
 #[test]
 fn background_threads_leave_the_core_and_the_priority_of_a_stage() {

@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::Path;
 
+use disruptor_journal::tools::Truncation;
 use disruptor_journal::{Error, Journal, Options, Tail};
 
 fn read(tail: &Tail) -> Vec<Vec<u8>> {
@@ -115,4 +116,22 @@ fn an_unlocked_journal_reopens_only_if_no_other_writer_came() {
     drop(other);
     assert!(suspended.reopen().is_err());
     assert_eq!(read(&Journal::open(scratch.path()).expect("intact").tail()), [b"sell"]);
+}
+
+#[test]
+fn a_suspended_journal_keeps_other_writers_out_without_its_lock_file() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let mut suspended = Options::new().open_suspended(scratch.path()).expect("created");
+    for _ in 0..2 {
+        fs::remove_file(scratch.path().join("lock")).expect("removed");
+        // The first attempt leaves a new lock file for the second.
+        assert!(matches!(Truncation::plan(scratch.path(), Some(0)), Err(Error::Locked { .. })));
+        assert!(matches!(Journal::open(scratch.path()), Err(Error::Locked { .. })));
+        let mut journal = suspended.reopen().expect("reopened");
+        journal.append(&b"sell"[..], true).expect("written");
+        suspended = journal.suspend().expect("suspended");
+    }
+    fs::remove_file(scratch.path().join("lock")).expect("removed");
+    drop(suspended);
+    assert_eq!(Journal::open(scratch.path()).expect("the lock is free").next_sequence(), 2);
 }

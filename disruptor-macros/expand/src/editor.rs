@@ -14,7 +14,7 @@ mod code;
 mod stage;
 mod tail;
 
-use disruptor_syntax::service::{Service, is_log_stage};
+use disruptor_syntax::service::{GENERATED_EVENT, Service, is_log_stage};
 use disruptor_syntax::settings::{self, SETTINGS};
 use disruptor_syntax::{
     Body, Declaration, ExpansionPlan, Expr, Report, clauses, is_joint, is_punct, position,
@@ -109,8 +109,9 @@ impl Context<'_> {
         }
         // Every clause needs the event type, even clauses that come before the `event` setting. The variable
         // of that type is therefore generated right after the first word of the declaration.
-        let mut slot =
-            Some(slot(written.iter().find(|clause| is_event(clause)).map_or(&[], |event| &event[2..])));
+        let generated = self.service.map(|_| Ident::new(GENERATED_EVENT, Span::call_site()).into());
+        let event = written.iter().find(|clause| is_event(clause));
+        let mut slot = Some(slot(event.map_or(generated.as_slice(), |event| &event[2..])));
         let mut tokens = TokenStream::new();
         for clause in written {
             let (word, rest) = match &clause[..] {

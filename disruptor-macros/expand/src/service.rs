@@ -5,8 +5,10 @@
 //! the recipe again for each recovery.
 
 mod declaration;
+mod event;
 mod recipe;
 mod step;
+mod timers;
 
 use disruptor_syntax::service::{Service, WRONG_MACRO, is_log_stage};
 use disruptor_syntax::{Body, Declaration, ExpansionPlan, Expr, NamedPipeline, Report, clauses};
@@ -77,7 +79,7 @@ pub fn expansion(crate_path: &TokenStream, declaration: Declaration, service: &S
     let Some(ring) = &service.ring else { return refused(crate_path, &body, service, &plan, &report) };
     let settings = &mut body.settings;
     for wait in [&mut settings.wait, &mut settings.producer_wait] {
-        *wait = wait.take().or_else(|| Expr::new(quote!(__service::default_wait())));
+        *wait = wait.take().or_else(|| Expr::new(quote_mixed!(__service::default_wait(__wiring))));
     }
     settings.name = settings.name.take().or_else(|| Expr::new(quote!(#name)));
     let Some(named) = &body.named else { return TokenStream::new() };
@@ -167,7 +169,10 @@ fn refused(
 ) -> TokenStream {
     let settings = &body.settings;
     let mut exprs: Vec<&Expr> = body.unused_exprs.iter().collect();
-    let mut types: Vec<&Expr> = settings.event.iter().map(|event| &event.kind).collect();
+    let mut types: Vec<&Expr> = match &service.generated_fields {
+        Some(fields) => fields.iter().map(|(_, kind)| kind).collect(),
+        None => settings.event.iter().map(|event| &event.kind).collect(),
+    };
     types.extend(&service.input_type);
     types.extend(service.reply.iter().map(|(_, kind)| kind));
     for clause in &body.stages {

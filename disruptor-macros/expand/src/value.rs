@@ -70,7 +70,7 @@ pub(super) fn pipeline(body: &Body, plan: &ExpansionPlan) -> TokenStream {
         let refused = format_ident!("refused_{head}");
         quote!(__disruptor::#refused(#ring, #declared, #fill, #producers_wait))
     };
-    let calls = calls(settings);
+    let calls = calls(settings, &TokenStream::clone);
     let start = if calls.is_empty() {
         pipeline
     } else {
@@ -104,8 +104,12 @@ pub(super) fn shared_wait(settings: &Settings) -> Option<TokenStream> {
     Some(quote!(let #waits = #wait;))
 }
 
-/// Generates a method call for each setting that is applied by a method.
-pub(super) fn calls(settings: &Settings) -> Vec<TokenStream> {
+/// Generates a method call for each setting that is applied by a method. `core_list` generates the argument
+/// of `cores` from the user's list.
+pub(super) fn calls(
+    settings: &Settings,
+    core_list: &dyn Fn(&TokenStream) -> TokenStream,
+) -> Vec<TokenStream> {
     // This pattern names every setting, so a new one can't be forgotten here.
     let Settings {
         // For the ring and its producers.
@@ -136,7 +140,8 @@ pub(super) fn calls(settings: &Settings) -> Vec<TokenStream> {
         calls.push(if is_name(cores) && tokens.to_string() == "auto" {
             quote!(.auto_cores())
         } else {
-            quote!(.cores(#tokens))
+            let list = core_list(tokens);
+            quote!(.cores(#list))
         });
     }
     if let Some(priority) = priority {
@@ -329,7 +334,7 @@ fn default_of(kind: &TokenStream) -> TokenStream {
 }
 
 /// Generates a wait strategy. The runtime's own strategies need no path.
-fn wait(expr: &Expr) -> TokenStream {
+pub(super) fn wait(expr: &Expr) -> TokenStream {
     let untyped = expr.value();
     let value = with_suggestion(&untyped, WAITS).unwrap_or_else(|| with_runtime_paths(&untyped, WAITS));
     let value = quote_spanned!(call_site_at(expr.span)=> __disruptor::wait(#value));

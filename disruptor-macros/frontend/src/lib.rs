@@ -38,7 +38,7 @@ pub fn read_any(input: TokenStream) -> (Declaration, Option<Service>) {
     let mut body = parse::parse_any(input, &mut words, &mut report);
     lower::correct_typos(&mut body, &mut words, &mut report);
     let mut service = words.word().is_some().then_some(words);
-    match &service {
+    match &mut service {
         Some(service) => lower::prepare_service(&mut body, service, &mut report),
         None => lower::clear(&mut body, &mut report),
     }

@@ -28,7 +28,9 @@ pub use expr::{Closure, Expr, is_type};
 pub use number::integer;
 pub use plan::{Declaration, ExpansionPlan, PlannedStage, Workers};
 pub use report::{Location, Report};
-pub use tokens::{bars, field_name, find, is_joint, is_punct, normalize_spacing, position};
+pub use tokens::{
+    bars, field_name, find, is_joint, is_punct, normalize_spacing, position, without_whitespace,
+};
 pub use tree::{
     Arg, Body, Clauses, EventSetting, NamedPipeline, Options, Settings, ShardKey, StageClause, Subject,
     WrittenOption, clauses, is_mut_reference,

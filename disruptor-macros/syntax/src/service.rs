@@ -1,11 +1,14 @@
 //! The parts of a declaration that only a service has.
 
-use proc_macro2::{Ident, Span, TokenTree};
+use proc_macro2::{Delimiter, Ident, Span, TokenTree};
 
-use crate::{Arg, ExpansionPlan, Expr, Location, StageClause};
+use crate::{Arg, ExpansionPlan, Expr, Location, StageClause, is_joint, is_punct};
 
 /// The stages that a service gets from the runtime. They have no handlers.
 pub const LOG_STAGES: [&str; 2] = ["journal", "replicate"];
+
+/// The name of the event struct that the macro generates for a service without the setting `event`.
+pub const GENERATED_EVENT: &str = "DisruptorEvent";
 
 /// The error message and help text for a service that is declared with a macro that doesn't support services.
 pub const WRONG_MACRO: (&str, &str) = (
@@ -27,6 +30,8 @@ pub struct Service {
     pub unsupported: Vec<Ident>,
     /// The stages whose clauses contain a service-specific keyword.
     pub stages: Vec<(Ident, ServiceStage)>,
+    /// The names and types of the event's fields, if the macro generates the event struct.
+    pub generated_fields: Option<Vec<(Ident, Expr)>>,
     /// The stages that run on the ring, if the declaration has no errors.
     pub ring: Option<ServiceRing>,
 }
@@ -41,12 +46,18 @@ pub struct ServiceStage {
     pub effect: Option<Span>,
     /// The position of `context` in the list as it is written, and its location.
     pub context: Option<(usize, Span)>,
+    /// The position of `follow_up` in the list as it is written, and its location.
+    pub follow_up: Option<(usize, Span)>,
+    /// Where the arrow of `-> field` is written. The stage writes that field, so it is the last entry of the
+    /// clause's argument list, although it is no parameter of the handler.
+    pub returns: Option<Span>,
 }
 
 /// A parameter of a handler.
 ///
-/// The argument list of a [`StageClause`] has an entry for each parameter. For the state and the context,
-/// that entry is the placeholder [`Arg::Sequence`]. Like a sequence, they access no part of the event.
+/// The argument list of a [`StageClause`] has an entry for each parameter. For the state, `context` and
+/// `follow_up`, that entry is the placeholder [`Arg::Sequence`]. Like a sequence, they access no part of the
+/// event.
 #[derive(Clone, Copy)]
 #[doc(hidden)]
 pub enum Parameter<'a> {
@@ -54,6 +65,8 @@ pub enum Parameter<'a> {
     State(&'a Expr),
     /// `context`, and where it is written.
     Context(Span),
+    /// `follow_up`, and where it is written.
+    FollowUp(Span),
     /// Any other entry of the list.
     Listed(&'a Arg),
 }
@@ -62,16 +75,29 @@ pub enum Parameter<'a> {
 /// published to the ring only after the log has committed it.
 #[doc(hidden)]
 pub struct ServiceRing {
-    /// The stages with handlers, then the collector, then `clear` if the service has that setting.
+    /// The stages with handlers, then the collector, then `clear` if the service has that setting, and
+    /// last [`replicate`](Self::replicate).
     pub plan: ExpansionPlan,
     /// The same stages, planned for a service that runs in several processes. The collector and `clear` must
-    /// stay in the process that owns the log, so this plan gives them their own threads.
+    /// stay in the process that owns the log, so this plan gives them their own threads. It lacks
+    /// `replicate`, because only committed entries enter a shared ring.
     pub shared: ExpansionPlan,
     /// The index of the collector, the stage that returns the replies to the callers. It follows the stages
     /// with handlers, so this is also their number.
     pub collector: usize,
-    /// The stages with handlers, each after its upstream stages.
+    /// The stages with handlers, each after its upstream stages. The effects come last.
     pub order: Vec<usize>,
+    /// For each stage of `plan`, the first stage of the thread that the declaration gives it. Such a thread
+    /// is split if an effect on it has to wait for another thread.
+    pub declared_heads: Vec<usize>,
+    /// The same for the stages of `shared`.
+    pub shared_declared_heads: Vec<usize>,
+    /// The index of the stage that passes a slot once its entry is committed. It exists only if some stage
+    /// doesn't wait for `replicate`.
+    pub replicate: Option<usize>,
+    /// The first stage of each thread that the feeder can run itself. It is empty if the declaration asks for
+    /// threads.
+    pub fusable: Vec<usize>,
 }
 
 impl Service {
@@ -89,8 +115,28 @@ impl Service {
     /// Returns what the clause of this stage declares.
     #[must_use]
     pub fn stage(&self, name: &Ident) -> &ServiceStage {
-        const PLAIN: &ServiceStage = &ServiceStage { state: None, effect: None, context: None };
+        const PLAIN: &ServiceStage =
+            &ServiceStage { state: None, effect: None, context: None, follow_up: None, returns: None };
         self.stages.iter().find(|(known, _)| known == name).map_or(PLAIN, |(_, stage)| stage)
+    }
+
+    /// Returns the entry for the field that a stage's handler returns.
+    #[must_use]
+    pub fn returned<'a>(&self, clause: &'a StageClause) -> Option<&'a Arg> {
+        self.stage(&clause.name).returns.and(clause.args().last())
+    }
+
+    /// Like [`StageClause::arity`], but doesn't count a returned field.
+    #[must_use]
+    pub fn arity(&self, clause: &StageClause) -> usize {
+        clause.arity() - usize::from(self.returned(clause).is_some())
+    }
+
+    /// Like [`StageClause::arity_fits`], but doesn't count a returned field.
+    #[must_use]
+    pub fn arity_fits(&self, clause: &StageClause) -> bool {
+        let takes = clause.handler.as_ref().and_then(Expr::parameters);
+        takes.is_none_or(|takes| takes == self.arity(clause) || takes == 0)
     }
 
     /// Returns the parameters of a stage's handler.
@@ -98,10 +144,11 @@ impl Service {
     pub fn parameters<'a>(&'a self, clause: &'a StageClause) -> Vec<Parameter<'a>> {
         let (stage, mut parameters) = (self.stage(&clause.name), vec![]);
         let first_listed = usize::from(stage.state.is_some());
-        for (at, arg) in clause.args().iter().enumerate() {
-            parameters.push(match (&stage.state, stage.context) {
-                (Some(state), _) if at == 0 => Parameter::State(state),
-                (_, Some((listed, span))) if at == first_listed + listed => Parameter::Context(span),
+        for (at, arg) in clause.args().iter().enumerate().take(self.arity(clause)) {
+            parameters.push(match (&stage.state, stage.context, stage.follow_up) {
+                (Some(state), ..) if at == 0 => Parameter::State(state),
+                (_, Some((listed, span)), _) if at == first_listed + listed => Parameter::Context(span),
+                (.., Some((listed, span))) if at == first_listed + listed => Parameter::FollowUp(span),
                 _ => Parameter::Listed(arg),
             });
         }
@@ -115,7 +162,9 @@ impl ServiceStage {
     pub fn word(&self) -> Option<(&'static str, Location)> {
         let state = self.state.as_ref().map(|state| ("state", state.place()));
         let effect = self.effect.map(|effect| ("effect", effect.into()));
-        state.or(effect).or(self.context.map(|(_, context)| ("context", context.into())))
+        let context = self.context.map(|(_, context)| ("context", context.into()));
+        let follow_up = self.follow_up.map(|(_, follow_up)| ("follow_up", follow_up.into()));
+        state.or(effect).or(context).or(follow_up).or(self.returns.map(|arrow| ("->", arrow.into())))
     }
 }
 
@@ -123,4 +172,24 @@ impl ServiceStage {
 #[must_use]
 pub fn is_log_stage(name: &Ident) -> bool {
     LOG_STAGES.iter().any(|stage| name == stage)
+}
+
+/// If the tokens after a stage's list begin with `->`, splits the others into `field: Type` and the rest of
+/// the clause.
+#[must_use]
+pub fn split_returned(tokens: &[TokenTree]) -> Option<(&[TokenTree], &[TokenTree])> {
+    let [dash, head, rest @ ..] = tokens else { return None };
+    if !is_joint(dash, "-") || !is_punct(head, '>') {
+        return None;
+    }
+    let mut depth = 0_i32;
+    for (at, token) in rest.iter().enumerate() {
+        let is_arrow = at > 0 && is_punct(&rest[at - 1], '-');
+        depth += i32::from(is_punct(token, '<')) - i32::from(is_punct(token, '>') && !is_arrow);
+        let is_options = matches!(token, TokenTree::Group(group) if group.delimiter() == Delimiter::Brace);
+        if depth <= 0 && (is_options || is_punct(token, '=')) {
+            return Some(rest.split_at(at));
+        }
+    }
+    Some((rest, &[]))
 }

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use proc_macro2::{Punct, Spacing, TokenStream, TokenTree};
+use proc_macro2::{Delimiter, Punct, Spacing, TokenStream, TokenTree};
 
 /// Returns true if the token is this punctuation character.
 #[must_use]
@@ -62,4 +62,25 @@ pub fn bars(tokens: &[TokenTree]) -> Option<(usize, usize)> {
 pub fn field_name(field: &TokenTree) -> String {
     let name = field.to_string();
     name.strip_prefix("r#").unwrap_or(&name).to_owned()
+}
+
+/// Returns the tokens as text without whitespace. It joins them one by one, because the way in which a whole
+/// stream is printed depends on the compiler.
+#[must_use]
+pub fn without_whitespace(tokens: TokenStream) -> String {
+    let mut text = String::new();
+    for token in tokens {
+        let TokenTree::Group(group) = token else {
+            text.extend(token.to_string().split_whitespace());
+            continue;
+        };
+        let (open, close) = match group.delimiter() {
+            Delimiter::Parenthesis => ("(", ")"),
+            Delimiter::Bracket => ("[", "]"),
+            Delimiter::Brace => ("{", "}"),
+            Delimiter::None => ("", ""),
+        };
+        text.extend([open, &without_whitespace(group.stream()), close]);
+    }
+    text
 }

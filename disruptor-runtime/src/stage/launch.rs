@@ -13,8 +13,9 @@ use crate::placement::{self, Cores, PRIORITIES, Placed, Placement, STACK_SIZES, 
 use crate::progress::END;
 use crate::run_plan::{RunPlan, Scheduling, ThreadPlan, Warning};
 use crate::self_publish::OwnThread;
+use crate::stage::guests::{self, Driven, Guest, Host};
 use crate::stage::places::Places;
-use crate::stage::{self, Apply, At, HandlerSlot, OnError, Options, Stage, Tail};
+use crate::stage::{self, Apply, At, Fused, HandlerSlot, OnError, Options, Stage, Tail};
 use crate::stage_list::StageList;
 use crate::sync::{Arc, Cell, Condvar, Mutex, Ordering, PoisonError, lock, thread};
 use crate::wait::{self, Wait, Waiters, Wake};
@@ -25,6 +26,9 @@ pub struct Launch<'a, M: 'a, S: 'a> {
     stages: PhantomData<&'a S>,
     tasks: Vec<Task<'a>>,
     places: Cell<Places>,
+    pub(crate) host: Option<Host>,
+    /// The host's guests, each with its progress words.
+    guests: Vec<(Vec<usize>, Box<dyn Guest + 'a>)>,
 }
 
 /// Collects the handlers once every thread has ended.
@@ -110,7 +114,8 @@ impl<'a, M: Memory, All> Launch<'a, M, All> {
 
     /// Creates a plan for a process that runs only some of the stages.
     pub(crate) fn with_places(memory: Arc<M>, places: Places) -> Self {
-        Self { memory, stages: PhantomData, tasks: Vec::new(), places: Cell::new(places) }
+        let (tasks, host, guests) = Default::default();
+        Self { memory, stages: PhantomData, tasks, places: Cell::new(places), host, guests }
     }
 
     /// Adds the poller with this word. Returns true if this process owns the poller.
@@ -175,6 +180,14 @@ impl<'a, M: Memory, All> Launch<'a, M, All> {
         let (options, wait) = (stage.options.clone(), stage.wait.name());
         let (at, memory) = (self.at(word), Arc::clone(&self.memory));
         stage.find_earlier_stages(&*memory, word);
+        if W::MAY_BE_GUEST && self.host.as_ref().is_some_and(|host| host.words.contains(&word)) {
+            // SAFETY: the stage gets only the events that `barrier` has let through, as on its own thread.
+            let guest = unsafe {
+                Driven::new(memory, barrier, Fused::<A, W, X, _, F, T>::new(at, stage, handler, tail))
+            };
+            self.guests.push((words, Box::new(guest)));
+            return slot;
+        }
         let work = Box::new(move |begins: bool| {
             if begins {
                 // SAFETY: the caller upholds the same contract.
@@ -223,7 +236,8 @@ impl<'a, M: Memory, All> Launch<'a, M, All> {
     ) -> Result<Vec<Task<'a>>, SpawnError> {
         let (cold, places) = (self.memory.cold(), self.places.into_inner());
         places.check(&cold.control.stage_list, cold.segment.is_some())?;
-        place(&*self.memory, self.tasks, &places.elsewhere, settings, warnings)
+        let host = self.host.map(|host| Task::of_host(Arc::clone(&self.memory) as _, host, self.guests));
+        place(&*self.memory, (self.tasks, host), &places.elsewhere, settings, warnings)
     }
 }
 
@@ -232,7 +246,7 @@ impl<'a, M: Memory, All> Launch<'a, M, All> {
 // The functions below aren't generic over a pipeline's types, so they are compiled only once.
 fn place<'a>(
     memory: &dyn AnyMemory,
-    mut tasks: Vec<Task<'a>>,
+    (mut tasks, host): (Vec<Task<'a>>, Option<Task<'a>>),
     elsewhere: &[usize],
     settings: &SystemSettings,
     warnings: &mut Vec<Warning>,
@@ -246,8 +260,9 @@ fn place<'a>(
     if let Some(bytes) = settings.stack_size.filter(|bytes| !STACK_SIZES.contains(bytes)) {
         return Err(SpawnError::StackSize { bytes });
     }
-    tasks.iter_mut().for_each(|task| task.stack_size = settings.stack_size);
     let has_cores = share_cores(memory, &mut tasks, &settings.cores, warnings)?;
+    tasks.extend(host);
+    tasks.iter_mut().for_each(|task| task.stack_size = settings.stack_size);
     tasks.retain(|task| !elsewhere.contains(&task.words[0]));
     let mut threads = placements(&mut tasks);
     if !has_cores {
@@ -346,6 +361,20 @@ impl<'a> Task<'a> {
             batch,
             wait,
         }
+    }
+
+    fn of_host(
+        memory: Arc<dyn AnyMemory + 'a>,
+        host: Host,
+        list: Vec<(Vec<usize>, Box<dyn Guest + 'a>)>,
+    ) -> Self {
+        assert!(!list.is_empty() && list.len() == host.words.len(), "each word of a host names a guest");
+        let words = list.iter().flat_map(|(words, _)| words).copied().collect();
+        let list = list.into_iter().map(|(words, guest)| (words[0], guest)).collect();
+        let (options, own) =
+            (Options { core: host.core, name: Some(host.name), ..Options::default() }, Arc::clone(&memory));
+        let work = Box::new(move |begins| guests::host(&*own, list, host.work, begins));
+        Self::new(memory, words, options, "-".to_owned(), work)
     }
 
     /// Returns a builder for the thread, with its name and its stack size.

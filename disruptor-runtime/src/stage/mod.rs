@@ -10,6 +10,7 @@ mod config;
 mod diagnostics;
 mod elsewhere;
 mod fused;
+pub(crate) mod guests;
 mod handler;
 mod handler_slot;
 mod hooks;

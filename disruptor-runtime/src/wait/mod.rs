@@ -134,6 +134,11 @@ pub trait Wait: Send + 'static {
     #[doc(hidden)]
     const ONLY_SLEEPS: bool = false;
 
+    /// True if a stage with this strategy may run on a host's thread instead of its own. The code for that
+    /// is compiled only for such stages.
+    #[doc(hidden)]
+    const MAY_BE_GUEST: bool = false;
+
     /// Returns [`DOZES`](Self::DOZES). A type-erased strategy, which can't know this from its type, delegates
     /// to the inner strategy.
     #[doc(hidden)]

@@ -9,6 +9,7 @@ use disruptor_engine::replica::Batch;
 use disruptor_engine::{ConsumeError, Error, Sequence, Stream};
 
 use crate::inputs::{self, POSITIONS_NOTE_PREFIX};
+use crate::pipeline::defined_micros;
 use crate::pipelines::Hosted;
 use crate::{services, stages};
 
@@ -97,7 +98,8 @@ pub(crate) fn end(hosted: &Hosted, history: Bounds) -> Result<Records, Error> {
         (inputs, next) = (later, stream.committed());
     }
     let inputs = inputs.into_iter().map(|(name, text)| encode(Kind::Input, &name, 0, &text));
-    let bounds = build!(Bounds { next, dead_letters, ..history });
+    let (expired, defined_micros) = (Some(stream.expired_sequence()?), defined_micros(pipeline.directory()));
+    let bounds = build!(Bounds { next, dead_letters, expired, defined_micros, ..history });
     Ok(Box::new(inputs.chain([encode_bounds(&bounds)]).map(Ok)))
 }
 

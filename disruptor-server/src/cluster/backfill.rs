@@ -161,7 +161,7 @@ impl Cluster {
 
     /// Returns `None` if the server runs an earlier release.
     fn ask(&self, node: &str, request: &Request<'_>, timeout: Duration) -> Option<Response> {
-        match self.nats.request(node, encode(request, vec![FORMAT]), timeout).ok().flatten().as_deref() {
+        match self.backend().request(node, encode(request, vec![FORMAT]), timeout).ok().flatten().as_deref() {
             Some([FORMAT, response @ ..]) => Some(postcard::from_bytes(response).unwrap_or(Response::Later)),
             Some(_) => None,
             None => Some(Response::Later),
@@ -188,7 +188,8 @@ impl Cluster {
         if let Some((from, offset)) = request.wanted {
             // A list of several outputs fills only half a part, so it is never split. A list that is split
             // has one output, and is therefore the same for each part.
-            let (size, mut batch) = (MAX_PART_BYTES.min(self.nats.max_request_bytes() / 2), Batch::default());
+            let (size, mut batch) =
+                (MAX_PART_BYTES.min(self.backend().max_request_bytes() / 2), Batch::default());
             Mirror::new(outputs).read(from..next, &mut batch, size / 2).ok()?;
             let events: Vec<_> = (batch.first()..batch.end()).filter_map(|it| batch.get(it)).collect();
             let list = encode(&(batch.first(), events), Vec::new());

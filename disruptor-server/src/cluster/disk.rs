@@ -1,5 +1,5 @@
-//! A server's on-disk copy of the pipeline list. The server uses the copy to restore entries that NATS has
-//! lost.
+//! A server's on-disk copy of the pipeline list. The server uses the copy to restore entries that the list
+//! has lost.
 //!
 //! | in the data directory | content |
 //! |---|---|
@@ -19,8 +19,9 @@ use serde::{Deserialize, Serialize};
 use crate::pipeline::{Pipeline, STREAM, read_definition};
 use crate::pipelines::{RECORD, is_replica};
 
-/// The file that marks a stream's directory as a replica.
+/// What marks a stream's directory as a replica, on NATS and on Raft.
 const POSITION_FILE: &str = "replica.json";
+const RAFT_DIRECTORY: &str = "raft";
 
 const TOMBSTONES: &str = "deleted.json";
 
@@ -28,7 +29,7 @@ const TOMBSTONES: &str = "deleted.json";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Record {
     pub(super) listing: Listing,
-    /// When NATS wrote the last list entry in which this server saw the pipeline's id. The value is in
+    /// When the last list entry was written in which this server saw the pipeline's id. The value is in
     /// microseconds since 1970, or 0 if unknown.
     #[serde(default)]
     pub(super) seen_micros: u64,
@@ -90,6 +91,10 @@ fn was_never_led(directory: &Path) -> bool {
 
 /// Removes the files that mark a directory as a replica. The events are kept.
 pub(super) fn unmark(directory: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(directory.join(STREAM).join(RAFT_DIRECTORY)) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
     for path in [directory.join(STREAM).join(POSITION_FILE), directory.join(RECORD)] {
         match fs::remove_file(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),

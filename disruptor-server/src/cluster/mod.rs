@@ -3,7 +3,8 @@
 //! | module | purpose |
 //! |---|---|
 //! | `requests` | creating, changing and deleting pipelines |
-//! | `reconcile`, `step` | keeps the list in NATS and this server alike |
+//! | `backend` | Raft or NATS, migration and recovery |
+//! | `reconcile`, `step` | keeps the cluster's pipeline list and this server alike |
 //! | `bootstrap` | whether this server may create a pipeline that the list lacks |
 //! | `disk` | what the server keeps of that list |
 //! | `host` | a replicated stream as a pipeline |
@@ -13,6 +14,7 @@
 //! | `relay` | events for pipelines that other servers lead |
 //! | `balance` | spreads the leaders |
 
+mod backend;
 mod backfill;
 mod balance;
 mod bootstrap;
@@ -51,7 +53,7 @@ use service::Keeper;
 /// How often this server gossips its roles, and reconciles its replicas with the list.
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// How often the streams in NATS are checked.
+/// How often the peers, or the streams in NATS, are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long a starting server waits for its seeds before it declares pipelines. The seeds may already have
@@ -66,11 +68,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// This server's part in a cluster.
 pub(crate) struct Cluster {
-    nats: Arc<disruptor_cluster::Cluster>,
+    /// A migration replaces it.
+    backend: Mutex<Arc<disruptor_cluster::Cluster>>,
+    node: String,
+    url: String,
+    settings: ClusterSettings,
     pub(crate) membership: Membership,
     pipelines: Arc<Pipelines>,
     options: ClusterOptions,
-    seeds: Vec<String>,
     /// The fingerprints of the gossip secrets.
     fingerprints: BTreeSet<String>,
     disk: Arc<DiskProbe>,
@@ -96,7 +101,7 @@ struct State {
     has_reconciled: bool,
     /// The names that the last round failed to reconcile. `None` until the list has been read.
     unsettled: Option<BTreeSet<String>>,
-    /// What is wrong with the streams in NATS.
+    /// What is wrong with the peers, or with the streams in NATS.
     warnings: Vec<String>,
     /// Why this server can't be reconciled with the list right now.
     problem: Option<String>,
@@ -141,24 +146,38 @@ impl Cluster {
         let unreadable = |error| crate::Error::Data { path: pipelines.directory().to_owned(), error };
         let records = Record::read_all(pipelines.directory()).map_err(unreadable)?;
         let tombstones = Tombstones::read(pipelines.directory()).map_err(unreadable)?;
-        let nats = disruptor_cluster::Cluster::connect_with(settings.for_replication(url), &options.access());
+        let mut settings = settings.clone();
+        let backend = match backend::find_peers(options, pipelines.directory()).map_err(unreadable)? {
+            Some(peers) => {
+                let directory = pipelines.directory().join(backend::DIRECTORY);
+                let raft = settings.for_raft(options, &peers, url, &directory).map_err(|it| failed(&it))?;
+                settings.gossip_with_peers(&raft).and_then(|()| disruptor_cluster::Cluster::start(raft))
+            }
+            None => disruptor_cluster::Cluster::connect_with(settings.for_nats(url), &options.access()),
+        };
+        let backend = backend.map_err(|error| failed(&error))?;
+        // On Raft, the list itself waits for the other servers.
+        let is_alone = settings.seeds.is_empty() || backend.is_raft();
         let cluster = Arc::new(Self {
-            nats: nats.map_err(|error| failed(&error))?,
+            node: backend.settings().node.clone(),
+            url: url.to_owned(),
+            backend: Mutex::new(backend),
             membership: settings
                 .for_gossip(url)
                 .and_then(Membership::start)
                 .map_err(|error| failed(&error))?,
             pipelines,
             options: options.clone(),
-            seeds: settings.seeds.clone(),
             fingerprints: settings.fingerprints().map_err(|error| failed(&error))?,
+            settings,
             disk: Arc::default(),
             replicas: Mutex::default(),
             tombstones: Mutex::new(tombstones),
             state: Mutex::default(),
         });
         cluster.pipelines.join(Arc::<Self>::downgrade(&cluster));
-        relay::start(&cluster).map_err(|error| crate::Error::Cluster(error.to_string()))?;
+        cluster.pipelines.kinds().relay_through(Box::new(Arc::downgrade(&cluster)));
+        relay::serve(&cluster).map_err(|error| failed(&error))?;
         for name in cluster.pipelines.failures().into_keys() {
             if is_replica(&cluster.pipelines.directory().join(&name)) {
                 cluster.pipelines.fail(&name, vec![unopened(records.contains_key(&name))]);
@@ -187,8 +206,7 @@ impl Cluster {
             let mut keeper = Keeper::new(Arc::clone(host));
             cluster.repeat("cluster-service", move |cluster| keeper.turn(cluster))?;
         }
-        let alone_until =
-            Instant::now() + if settings.seeds.is_empty() { Duration::ZERO } else { JOIN_TIMEOUT };
+        let alone_until = Instant::now() + if is_alone { Duration::ZERO } else { JOIN_TIMEOUT };
         cluster.repeat("cluster-pipelines", move |cluster| cluster.keep_up(alone_until, &mut checked))?;
         Ok(cluster)
     }
@@ -208,18 +226,20 @@ impl Cluster {
         thread::Builder::new().name(name.to_owned()).spawn(run).map(drop).map_err(crate::Error::Start)
     }
 
-    /// Reconciles this server with NATS once, and waits for the next round.
+    /// Reconciles this server with the list once, and waits for the next round.
     fn keep_up(&self, alone_until: Instant, checked: &mut Option<Instant>) {
         let mut result = self.reconcile();
         if result.is_ok() && checked.is_none_or(|last| last.elapsed() >= CHECK_INTERVAL) {
             let id = |(name, it): (&String, &Replica)| (name.clone(), it.record.listing.id);
             let ids: Vec<_> = lock(&self.replicas).iter().map(id).collect();
-            let warnings = self.nats.check_streams(&ids);
+            let warnings = self.backend().check_streams(&ids);
             (lock(&self.state).warnings, *checked) = (warnings, Some(Instant::now()));
         }
         self.find_strangers();
         let has_joined = self.count_servers() > 1;
-        if (has_joined || Instant::now() >= alone_until) && (result.is_ok() || self.nats.list(None).is_ok()) {
+        if (has_joined || Instant::now() >= alone_until)
+            && (result.is_ok() || self.backend().list(None).is_ok())
+        {
             result = result.and(self.declare_wanted());
         }
         let problem = result.err().map(|refusal| describe(&refusal.problems()));
@@ -231,16 +251,21 @@ impl Cluster {
             lock(&self.state).problem = problem;
         }
         lock(&self.state).has_reconciled = true;
-        self.nats.wait_for_declarations(INTERVAL);
+        self.backend().wait_for_declarations(INTERVAL);
     }
 
     /// Notes the voters that aren't members. Without secrets, only this reveals that two clusters share a
     /// name. A server without seeds may not use gossip at all.
     fn find_strangers(&self) {
+        if self.is_raft() {
+            return lock(&self.state).strangers.clear();
+        }
         let details = |it: &Replica| Some(it.replication.as_ref()?.details().voters);
         let mut voters: BTreeSet<_> = lock(&self.replicas).values().filter_map(details).flatten().collect();
         let members = self.membership.members();
-        voters.retain(|voter| !self.seeds.is_empty() && members.iter().all(|member| member.name != *voter));
+        voters.retain(|voter| {
+            !self.settings.seeds.is_empty() && members.iter().all(|member| member.name != *voter)
+        });
         let strangers = &mut lock(&self.state).strangers;
         strangers.retain(|name, _| voters.remove(name));
         strangers.extend(voters.into_iter().map(|name| (name, Instant::now())));
@@ -256,7 +281,7 @@ impl Cluster {
 
     /// Returns this server's name in the cluster.
     pub(crate) fn node(&self) -> &str {
-        &self.nats.settings().node
+        &self.node
     }
 
     /// Whether a standby redirects requests to the leader instead of forwarding them.
@@ -352,7 +377,7 @@ impl Cluster {
         lock(&self.replicas).get(name)?.replication.as_ref().map(call)
     }
 
-    /// Declares this pipeline as soon as NATS is reachable.
+    /// Declares this pipeline as soon as the list is reachable.
     pub(crate) fn want(&self, definition: Definition) {
         lock(&self.state).wanted.push(definition);
     }
@@ -413,12 +438,19 @@ impl Cluster {
     /// Hands over all pipelines that this server leads, and stops replicating the remaining pipelines.
     /// Returns the names of the pipelines that didn't finish in time.
     pub(crate) fn stop(&self, limit: Duration) -> Vec<String> {
-        self.end(limit, Replication::stop)
+        let busy = self.end(limit, Replication::stop);
+        self.membership.leave();
+        busy
     }
 
     /// Like [`stop`](Self::stop), but the other servers also stop relying on this server's replicas.
     pub(crate) fn leave(&self, limit: Duration) -> Vec<String> {
-        self.end(limit, Replication::leave)
+        let mut busy = self.end(limit, Replication::leave);
+        if !self.backend().leave(limit) {
+            busy.push("the pipeline list".to_owned());
+        }
+        self.membership.leave();
+        busy
     }
 
     fn end(&self, limit: Duration, end: fn(Replication, Duration) -> bool) -> Vec<String> {
@@ -429,9 +461,7 @@ impl Cluster {
             Some(thread::spawn(move || (!end(replication, limit)).then_some(name)))
         };
         let ending: Vec<_> = lock(&self.replicas).iter_mut().filter_map(start).collect();
-        let busy = ending.into_iter().filter_map(|thread| thread.join().ok().flatten()).collect();
-        self.membership.leave();
-        busy
+        ending.into_iter().filter_map(|thread| thread.join().ok().flatten()).collect()
     }
 }
 

@@ -1,4 +1,4 @@
-//! Reconciles the pipeline list in NATS with this server's replicas.
+//! Reconciles the cluster's pipeline list with this server's replicas.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -62,14 +62,14 @@ impl Cluster {
         // Copy the tombstones before reading the list. Otherwise a tombstone that arrives in between would
         // seem to be missing from the list.
         let known = lock(&self.tombstones).all.clone();
-        let list = self.nats.list(only)?;
+        let list = self.backend().list(only)?;
         lock(&self.tombstones).add(list.tombstones.difference(&known).cloned());
         let mut lost = known.difference(&list.tombstones).peekable();
         if lost.peek().is_none() {
             return Ok(list);
         }
-        lost.try_for_each(|(name, id)| self.nats.put_tombstone(name, *id))?;
-        Ok(self.nats.list(only)?)
+        lost.try_for_each(|(name, id)| self.backend().put_tombstone(name, *id))?;
+        Ok(self.backend().list(only)?)
     }
 
     /// Reconciles the list and this server for one pipeline name, and returns the name's slot in the list.
@@ -94,9 +94,10 @@ impl Cluster {
                 Step::Foreign => return Err(Refusal::Conflict(foreign(name))),
             }
         }
-        let text = format!("the pipeline list in NATS didn't store the entry for `{name}`");
+        let text = format!("the pipeline list didn't store the entry for `{name}`");
         Err(Refusal::Later(
-            Problem::new(text).help("check that a majority of the NATS servers are running, and retry"),
+            Problem::new(text)
+                .help("check that a majority of the servers that store it are running, and retry"),
         ))
     }
 
@@ -160,12 +161,14 @@ impl Cluster {
     }
 
     fn restore(&self, name: &str, listing: &Listing, slot: &Slot) -> Result<(), Refusal> {
-        if !self.nats.put_listing(name, listing, slot)? {
+        if !self.backend().put_listing(name, listing, slot)? {
             return Ok(());
         }
         let listed = slot.listing();
         if listed.is_none_or(|it| (it.id, &it.definition) != (listing.id, &listing.definition)) {
-            log(format_args!("pipeline `{name}`: restored its entry in NATS from this server's disk"));
+            log(format_args!(
+                "pipeline `{name}`: restored its entry in the pipeline list from this server's disk"
+            ));
         }
         if let Some(empty) = listed.filter(|listed| listed.id != listing.id) {
             lock(&self.state).unused_logs.insert((name.to_owned(), empty.id));
@@ -223,10 +226,8 @@ impl Cluster {
         let document = Document::parse("", listing.definition.as_bytes());
         let definition: Definition = document.map_err(ConfigError::into_syntax_problems)?.read()?;
         if definition.name != name {
-            let text = format!(
-                "the pipeline list in NATS has the definition of `{}` under this name",
-                definition.name
-            );
+            let text =
+                format!("the pipeline list has the definition of `{}` under this name", definition.name);
             return Err(vec![Problem::new(text).help("delete the pipeline")]);
         }
         let options = self.pipelines.prepare(&definition)?;
@@ -250,7 +251,7 @@ impl Cluster {
             problem: None,
             _alive: alive,
         };
-        Replication::start(&self.nats, (name, listing.id), &directory, options, consistency, program)
+        Replication::start(&self.backend(), (name, listing.id), &directory, options, consistency, program)
             .map_err(|error| vec![Problem::new(error.to_string())])
     }
 
@@ -274,7 +275,7 @@ impl Cluster {
     /// Deletes the pipeline with this id. This is the only function that removes a replica. The caller holds
     /// the change lock.
     pub(super) fn erase(&self, name: &str, id: u64) -> Result<(), Refusal> {
-        self.nats.put_tombstone(name, id)?;
+        self.backend().put_tombstone(name, id)?;
         lock(&self.tombstones).add([(name.to_owned(), id)]);
         if self.record(name).is_some_and(|own| own.listing.id == id) {
             self.pipelines.get(name).inspect(|hosted| hosted.deletion.begin());
@@ -297,7 +298,7 @@ impl Cluster {
                 Refusal::Failed(Problem::new(format!("cannot move {} aside: {error}", directory.display())))
             })?;
             log(format_args!(
-                "pipeline `{name}`: moved this server's replica to {}, because NATS either lists a \
+                "pipeline `{name}`: moved this server's replica to {}, because the cluster either lists a \
                  different pipeline under this name, or records a deletion without saying of which pipeline",
                 moved.display()
             ));
@@ -323,9 +324,9 @@ impl Cluster {
             let _one_at_a_time = self.pipelines.lock_changes();
             // Check the list before removing the log. A declaration that seemed to fail may have been stored,
             // if only the response from NATS was lost.
-            let list = self.nats.list(Some(&name))?;
+            let list = self.backend().list(Some(&name))?;
             if list.slots.get(&name).and_then(Slot::listing).is_none_or(|listed| listed.id != id) {
-                self.nats.remove_log(&name, id)?;
+                self.backend().remove_log(&name, id)?;
             }
             lock(&self.state).unused_logs.remove(&(name, id));
         }

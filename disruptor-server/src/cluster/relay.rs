@@ -1,14 +1,14 @@
 //! Relays the events of `route` and `exec` stages to the server that leads the target pipeline.
 //!
-//! The events travel over NATS rather than HTTP, because there is no client token to authorize them. Anyone
-//! who may publish to NATS can change pipelines anyway.
+//! The events travel over the cluster's own connections rather than HTTP, because there is no client token to
+//! authorize them. Any peer, and anyone who may publish to NATS, can change pipelines anyway.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use disruptor_engine::Sequence;
 
-use super::{Cluster, backfill};
+use super::{Cluster, backfill, bootstrap};
 use crate::inlet::InletError;
 use crate::pipeline::{Delivery, Relay};
 
@@ -22,14 +22,16 @@ const FORMAT: u8 = 1;
 /// The sequence of the last event, or an error and whether it is permanent.
 type Response = Result<Sequence, (String, bool)>;
 
-/// Starts the relay. This server's stages can then publish to pipelines that other servers lead, and other
-/// servers' stages can publish to pipelines that this server leads. Requests for outputs arrive here, too.
-pub(super) fn start(cluster: &Arc<Cluster>) -> Result<(), disruptor_cluster::Error> {
-    cluster.pipelines.kinds().relay_through(Box::new(Arc::downgrade(cluster)));
+/// Lets other servers' stages publish to pipelines that this server leads. Requests for outputs arrive here,
+/// too.
+pub(super) fn serve(cluster: &Arc<Cluster>) -> Result<(), disruptor_cluster::Error> {
     let (pipelines, this) = (Arc::downgrade(&cluster.pipelines), Arc::downgrade(cluster));
-    cluster.nats.serve(move |request| {
+    cluster.backend().serve(move |request| {
         if let [backfill::FORMAT, request @ ..] = request {
             return this.upgrade().map_or(vec![backfill::FORMAT], |cluster| cluster.share_outputs(request));
+        }
+        if let [bootstrap::FORMAT, name @ ..] = request {
+            return this.upgrade().map_or(Vec::new(), |cluster| cluster.tell_peer(name));
         }
         let publish = || -> Response {
             let unknown = || {
@@ -52,8 +54,8 @@ impl Relay for Weak<Cluster> {
         let leader = cluster.status(pipeline).and_then(|status| status.leader);
         let leader = leader.ok_or_else(|| retry("no server leads it now".to_owned()))?;
         let mut last = -1;
-        for request in requests(pipeline, events, cluster.nats.max_request_bytes()) {
-            let response = cluster.nats.request(&leader, request, TIMEOUT);
+        for request in requests(pipeline, events, cluster.backend().max_request_bytes()) {
+            let response = cluster.backend().request(&leader, request, TIMEOUT);
             let response = response.map_err(|error| retry(error.to_string()))?.ok_or_else(|| {
                 retry(format!("its leader `{leader}` is down, or has an older version that must be upgraded"))
             })?;

@@ -35,8 +35,8 @@ impl Cluster {
     pub(crate) fn create(&self, definition: &Definition) -> Result<Created, Refusal> {
         let name = &definition.name;
         Pipeline::validate(definition, &self.pipelines.kinds())?;
-        // Wait before taking the lock, so that concurrent requests wait for NATS in parallel.
-        self.nats.wait_for_connection("create the pipeline")?;
+        // Wait before taking the lock, so that concurrent requests wait in parallel.
+        self.backend().wait_for_connection("create the pipeline")?;
         let one_at_a_time = self.pipelines.lock_changes();
         if self.has_local(name) {
             let problem =
@@ -59,7 +59,7 @@ impl Cluster {
     pub(super) fn declare(&self, definition: &Definition) -> Result<(Listing, bool), Refusal> {
         let (name, new) = (&definition.name, self.new_listing(&stored(definition)?));
         loop {
-            // Reconcile the name first. If this server has a replica whose entry is missing from NATS, that
+            // Reconcile the name first. If this server has a replica whose entry is missing from the list, that
             // restores the entry.
             let slot = self.settle(name)?;
             if let Some(known) = slot.listing() {
@@ -68,8 +68,8 @@ impl Cluster {
             self.ensure_bootstrapped(definition)?;
             self.ensure_unused(name, &slot)?;
             // Create the log first, so that nothing is declared if NATS has no room for the log.
-            let created = self.nats.create_log(name, new.id);
-            let declared = created.and_then(|()| self.nats.put_listing(name, &new, &slot));
+            let created = self.backend().create_log(name, new.id);
+            let declared = created.and_then(|()| self.backend().put_listing(name, &new, &slot));
             if !matches!(declared, Ok(true)) {
                 lock(&self.state).unused_logs.insert((name.clone(), new.id));
             }
@@ -93,9 +93,8 @@ impl Cluster {
             Some(member) => &member.name,
             None => return Ok(()),
         };
-        let text = format!(
-            "`{holder}` has a pipeline `{name}` that is currently missing from the pipeline list in NATS"
-        );
+        let text =
+            format!("`{holder}` has a pipeline `{name}` that is currently missing from the pipeline list");
         let help = "retry once that server has restored the list entry; if the server runs an earlier \
                     release, upgrade it first";
         Err(Refusal::Later(Problem::new(text).help(help)))
@@ -106,7 +105,7 @@ impl Cluster {
     pub(crate) fn change(&self, definition: &Definition, limit: Duration) -> Result<Arc<Hosted>, Refusal> {
         let (name, text) = (&definition.name, stored(definition)?);
         Pipeline::validate(definition, &self.pipelines.kinds())?;
-        self.nats.wait_for_connection("change the pipeline")?;
+        self.backend().wait_for_connection("change the pipeline")?;
         let one_at_a_time = self.pipelines.lock_changes();
         if self.has_local(name) {
             self.convert(name, &text, limit)?;
@@ -114,7 +113,9 @@ impl Cluster {
             loop {
                 let slot = self.settle(name)?;
                 let known = slot.listing().ok_or_else(Refusal::deleted_meanwhile)?;
-                if known.definition == text || self.nats.put_listing(name, &known.changed_to(&text), &slot)? {
+                if known.definition == text
+                    || self.backend().put_listing(name, &known.changed_to(&text), &slot)?
+                {
                     break;
                 }
             }
@@ -130,9 +131,9 @@ impl Cluster {
         let slot = self.settle(name)?;
         let taken = || {
             let help = if self.has_service(name) {
-                "to continue from this server's data, stop all servers, and empty the NATS stores and the \
-                 other servers' data directories; to join the cluster instead, empty this server's data \
-                 directory"
+                "to continue from this server's data, stop all servers, and empty the other servers' data \
+                 directories, and remove `cluster.raft` from this server's, or empty the NATS stores; to join \
+                 the cluster instead, empty this server's data directory"
             } else {
                 "delete that pipeline through a server that has it, and retry"
             };
@@ -150,12 +151,12 @@ impl Cluster {
             lock(&self.state).unused_logs.insert((name.to_owned(), listing.id));
             refusal
         };
-        self.nats.create_log(name, listing.id).map_err(Refusal::from).map_err(give_up)?;
+        self.backend().create_log(name, listing.id).map_err(Refusal::from).map_err(give_up)?;
         self.pipelines.close_local(local, limit).map_err(give_up)?;
         let refusal = match self.lead_alone(name, &listing) {
-            // If NATS didn't respond, the pipeline may have been declared anyway, so the conversion can't be
+            // If the list didn't respond, the pipeline may have been declared anyway, so the conversion can't be
             // rolled back. The next round completes the conversion.
-            Ok(()) if self.nats.put_listing(name, &listing, &slot)? => return Ok(()),
+            Ok(()) if self.backend().put_listing(name, &listing, &slot)? => return Ok(()),
             Ok(()) => taken(),
             Err(refusal) => refusal,
         };
@@ -188,15 +189,15 @@ impl Cluster {
 
     /// Deletes a pipeline on all servers. Returns false if the pipeline doesn't exist.
     pub(crate) fn delete(&self, name: &str) -> Result<bool, Refusal> {
-        self.nats.wait_for_connection("delete the pipeline")?;
+        self.backend().wait_for_connection("delete the pipeline")?;
         let _one_at_a_time = self.pipelines.lock_changes();
         // Delete by the id of this server's replica rather than by name, because another server may have
         // created a new pipeline with the same name in the meantime.
         let Some(own) = self.record(name) else { return Ok(false) };
-        // Check with a read that NATS responds. A deletion that is sent to an unresponsive NATS could take
+        // Check with a read that the list responds. A deletion that is sent to an unresponsive list could take
         // effect later, after the client was told that it failed.
         self.ensure_running()?;
-        self.nats.list(Some(name))?;
+        self.backend().list(Some(name))?;
         self.erase(name, own.listing.id).map(|()| true)
     }
 
@@ -238,6 +239,6 @@ pub(super) fn stored(definition: &Definition) -> Result<String, Refusal> {
     crate::stages::to_stored(definition).map_err(|error| vec![Problem::new(error.to_string())].into())
 }
 
-fn failed(directory: &std::path::Path, error: &std::io::Error) -> Refusal {
+pub(super) fn failed(directory: &std::path::Path, error: &std::io::Error) -> Refusal {
     Refusal::Failed(Problem::new(format!("cannot write to {}: {error}", directory.display())))
 }

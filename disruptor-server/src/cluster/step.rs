@@ -1,4 +1,4 @@
-//! Decides what a server does when the pipeline list in NATS differs from the server's disk. Either side may
+//! Decides what a server does when the cluster's pipeline list differs from the server's disk. Either side may
 //! be out of date.
 
 use std::collections::BTreeSet;
@@ -12,11 +12,11 @@ use super::disk::Record;
 pub(super) struct Facts<'a> {
     /// This server's replica.
     pub(super) own: Option<&'a Record>,
-    /// The list's entry, when NATS stored it, and whether an earlier release wrote it.
+    /// The list's entry, when it was stored, and whether an earlier release wrote it.
     pub(super) listed: &'a Content,
     pub(super) written_micros: u64,
     pub(super) is_legacy: bool,
-    /// When NATS created the list.
+    /// When the list was created.
     pub(super) created_micros: u64,
     /// The fingerprints of this server's secrets.
     pub(super) fingerprints: &'a BTreeSet<String>,

@@ -1,7 +1,6 @@
 //! The steps that apply to every request, both on the fast path and in hyper: access checks, forwarding to
 //! the leader, tracing, counting and logging.
 
-use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use axum::body::Body;
@@ -82,8 +81,7 @@ where
         response = Box::pin(body::reserve_response(app, caller, response)).await;
     }
     let status = response.status().as_u16();
-    // Relaxed: the counter guards no other data.
-    app.counters.answers[usize::from(status / 100).min(5)].fetch_add(1, Ordering::Relaxed);
+    app.counters.count_answers(status, 1);
     if let Some(line) = line {
         let by = access.0.as_ref().map_or("-", |grant| &grant.name);
         let ms = started.elapsed().as_secs_f64() * 1e3;

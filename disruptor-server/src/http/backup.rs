@@ -184,6 +184,7 @@ async fn respond(app: Shared, name: &str, request: Request, export: Export) -> R
     if !hosted.pipeline.runs_stages() {
         return Err(Failure::later(format!("the service `{owner}` is still taking over its outputs")));
     }
+    hosted.flush().await;
     if matches!(export, Export::State) {
         wait_for_commit(&hosted).await?;
     }

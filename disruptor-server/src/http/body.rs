@@ -19,7 +19,7 @@ use super::problem::Failure;
 use crate::app::App;
 
 /// Requests up to this size need no reservation, because the connection's own reservation covers them.
-const FREE_BYTES: usize = 8 << 10;
+pub(super) const FREE_BYTES: usize = 8 << 10;
 
 /// The largest reservation that counts as a small request.
 const MAX_SMALL_BYTES: usize = 128 << 10;

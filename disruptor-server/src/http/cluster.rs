@@ -7,7 +7,8 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
 use disruptor_api::{
-    ClusterDetails, Code, MemberDetails, MemberState, Replica, ReplicaRole, ReplicatedPipeline, Seed, build,
+    ClusterDetails, ClusterRecovery, Code, MemberDetails, MemberState, Migration, RecoveredPipeline, Replica,
+    ReplicaRole, ReplicatedPipeline, Seed, build,
 };
 use disruptor_cluster::membership;
 use disruptor_cluster::replication::Role;
@@ -77,6 +78,7 @@ fn details(app: &App, access: &Access, cluster: &Cluster) -> ClusterDetails {
     };
     build!(ClusterDetails {
         node: cluster.node().to_owned(),
+        raft: cluster.is_raft(),
         members: members.iter().map(|it| member(it, &is_visible)).collect(),
         pipelines: cluster.statuses().into_iter().filter(|(name, _)| is_visible(name)).map(copy).collect(),
         problems,
@@ -105,7 +107,7 @@ fn cluster(app: &App) -> Result<Arc<Cluster>, Failure> {
     app.cluster.clone().ok_or_else(|| {
         Failure::new(StatusCode::NOT_FOUND, "this server isn't part of a cluster")
             .code(Code::NoCluster)
-            .help("start it with `disruptor serve --cluster`")
+            .help("start it with `--node` and `--peers`")
     })
 }
 
@@ -233,4 +235,61 @@ pub(super) async fn leave(State(app): State<Shared>, access: Access) -> Result<R
         return Err(Failure::later(format!("these pipelines aren't handed over yet: {}", busy.join(", "))));
     }
     Ok(json(StatusCode::OK, &details(&app, &access, &cluster)))
+}
+
+/// Move this server from NATS to Raft
+///
+/// Send the same request to every server. Replicated pipelines pause until the last one has moved. Repeating
+/// the request is harmless.
+#[utoipa::path(
+    post,
+    path = "/api/v1/cluster/migrate",
+    tag = "cluster",
+    request_body(content = Migration),
+    responses(
+        (status = 200, description = "This server runs on Raft, or could", body = ClusterDetails),
+        OtherResponses,
+    ),
+)]
+pub(super) async fn migrate(
+    State(app): State<Shared>,
+    access: Access,
+    Payload(body): Payload,
+) -> Result<Response, Failure> {
+    let cluster = cluster(&app)?;
+    let migration: Migration = super::object::parse(&body, r#"{"peers": {"n1": "10.0.0.1:7946"}}"#)?;
+    let it = Arc::clone(&cluster);
+    blocking(move || it.migrate(&migration.peers, migration.dry_run)).await??;
+    Ok(json(StatusCode::OK, &details(&app, &access, &cluster)))
+}
+
+/// Recover from the loss of a majority
+///
+/// Each pipeline without a leader continues from its best replica that responds. Acknowledged events that only
+/// the lost servers had are dropped. Pipelines that have a leader are left alone.
+#[utoipa::path(
+    post,
+    path = "/api/v1/cluster/recover",
+    tag = "cluster",
+    responses(
+        (status = 200, description = "What was recovered", body = ClusterRecovery),
+        OtherResponses,
+    ),
+)]
+pub(super) async fn recover(State(app): State<Shared>) -> Result<Response, Failure> {
+    let cluster = cluster(&app)?;
+    if !cluster.is_raft() {
+        let failure = Failure::new(StatusCode::CONFLICT, "this cluster runs on NATS");
+        return Err(failure.help("run `disruptor cluster resolve` for each pipeline"));
+    }
+    let (list, pipelines): (Vec<_>, Vec<_>) =
+        blocking(move || cluster.recover()).await??.into_iter().partition(|it| it.name.is_empty());
+    let pipelines = pipelines
+        .into_iter()
+        .map(|it| build!(RecoveredPipeline { name: it.name, node: it.node, next: it.next }));
+    let recovery = build!(ClusterRecovery {
+        list: list.into_iter().next_back().map(|it| it.node),
+        pipelines: pipelines.collect()
+    });
+    Ok(json(StatusCode::OK, &recovery))
 }

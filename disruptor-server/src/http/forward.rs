@@ -8,21 +8,24 @@ use std::time::{Duration, Instant};
 
 use axum::body::{Body, Bytes, HttpBody};
 use axum::http::header::{
-    ACCEPT, ALLOW, AUTHORIZATION, CONTENT_ENCODING, CONTENT_TYPE, ETAG, IF_MATCH, LOCATION, RETRY_AFTER,
-    WWW_AUTHENTICATE,
+    ACCEPT, ALLOW, AUTHORIZATION, CONTENT_ENCODING, CONTENT_TYPE, ETAG, IF_MATCH, LOCATION, ORIGIN,
+    RETRY_AFTER, WWW_AUTHENTICATE,
 };
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use disruptor_cluster::replication::{Role, Status};
+use disruptor_engine::memory::Use;
 use futures_util::StreamExt;
 use http_body_util::BodyExt;
+use hyper::upgrade::OnUpgrade;
 
-use super::Shared;
+use super::body::refuse;
 use super::connection::Connection;
 use super::headers::{
     ACCEL_BUFFERING, CLOUD_EVENT_PREFIX, DRY_RUN, IDEMPOTENCY_KEY, IDEMPOTENCY_PART, LAST_EVENT_ID,
 };
 use super::problem::Failure;
+use super::{Shared, upgrade};
 use crate::app::App;
 use crate::cluster::Cluster;
 
@@ -51,7 +54,7 @@ const RESPONSE_HEADERS: [HeaderName; 6] =
     [ACCEL_BUFFERING, ALLOW, CONTENT_TYPE, ETAG, RETRY_AFTER, WWW_AUTHENTICATE];
 
 /// How often a waiting request checks that its target is still the leader.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long a former leader has to respond to the requests that it accepted.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -103,12 +106,15 @@ pub(super) async fn detour(app: &App, method: &Method, uri: &Uri, headers: &Head
     let reads = matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS);
     // A standby doesn't know about all pending events of a group.
     let is_group = rest == "groups" || rest.starts_with("groups/");
+    let connects = rest == "connect" && *method == Method::GET;
+    let reads = reads && !connects;
     if reads && !is_letter && !is_group {
         return None;
     }
     let owner = match rest {
         // Every replica of a service answers queries, and restarts by itself.
         "query" | "service/restart" => return None,
+        _ if rest.starts_with("query/") => return None,
         // Every server issues tickets.
         "tickets" => return None,
         // If every replica has diverged, there is no leader to forward to. The operator chooses the new
@@ -120,10 +126,12 @@ pub(super) async fn detour(app: &App, method: &Method, uri: &Uri, headers: &Head
         }
         _ => None,
     };
+    // A browser's WebSocket can't follow a redirect.
+    let can_redirect = !(is_letter || reads || connects && headers.contains_key(ORIGIN));
     Some(match Leader::find(app, owner.as_deref().unwrap_or(name), headers).await.transpose()? {
         Err(_) if reads => return None,
         Err(failure) => Detour::Respond(failure.into_response()),
-        Ok(leader) if leader.cluster.redirects() && !is_letter && !reads => {
+        Ok(leader) if leader.cluster.redirects() && can_redirect => {
             Detour::Respond(leader.redirect(uri).unwrap_or_else(IntoResponse::into_response))
         }
         Ok(leader) => Detour::Forward(leader),
@@ -217,10 +225,16 @@ impl Leader {
         let (node, address) = (self.node.clone(), self.address(request.uri())?);
         let connection = request.extensions_mut().remove::<Connection>();
         if is_pull(request.uri()) && request.uri().query().is_some_and(|query| query.contains("wait=")) {
-            // Closing the connection to the leader cancels the pull, so a worker that has gone gets no events.
+            // Closing the connection to the leader cancels the pull, so a worker that has gone gets no
+            // events.
             connection.iter().for_each(Connection::end_when_closed);
         }
         let mut headers = only(request.headers(), &REQUEST_HEADERS);
+        let upgrade = request.extensions_mut().remove::<OnUpgrade>();
+        let upgrade = upgrade.filter(|_| request.uri().path().ends_with("/connect"));
+        if upgrade.is_some() {
+            headers.extend(only(request.headers(), &upgrade::HEADERS));
+        }
         let is_downgrade = app.settings().tls.is_some() && address.scheme_str() != Some("https");
         if is_downgrade && headers.contains_key(AUTHORIZATION) {
             let detail = format!("the leader `{node}` doesn't use HTTPS, so your token can't be forwarded");
@@ -250,12 +264,26 @@ impl Leader {
                     return Err(leader.after_failover(failure).await);
                 }
             },
-            reason = &mut abandoned => return Err(unanswered(&node, reason)),
+            reason = &mut abandoned => return Err(leader.after_failover(unanswered(&node, reason)).await),
         };
         if response.status() == StatusCode::TEMPORARY_REDIRECT {
             // A redirect means that the other server has just handed over the leadership, and runs an older
             // version that redirects instead of forwarding.
             return Err(Failure::later(format!("`{node}` no longer leads the pipeline")));
+        }
+        if let Some(upgrade) = upgrade.filter(|_| response.status() == StatusCode::SWITCHING_PROTOCOLS) {
+            let memory = app.memory.client(caller.0).try_reserve(Use::Connections, upgrade::RELAY_BYTES);
+            let memory =
+                memory.ok_or_else(|| refuse(app, "the server has no memory to relay a connection now"))?;
+            let headers = only(response.headers(), &upgrade::HEADERS);
+            tokio::spawn(async move {
+                let _held = (connection, memory);
+                tokio::select! {
+                    () = upgrade::relay(upgrade, hyper::upgrade::on(response)) => {}
+                    _ = abandoned => {}
+                }
+            });
+            return Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response());
         }
         let (status, headers) = (response.status(), only(response.headers(), &RESPONSE_HEADERS));
         let body = response.into_body();
@@ -311,7 +339,11 @@ impl Leader {
                 break "it no longer leads the pipeline";
             }
         };
-        tokio::time::sleep(DRAIN_TIMEOUT).await;
+        let deadline = Instant::now() + DRAIN_TIMEOUT;
+        // A leader that is gone won't respond, unlike one that has handed over.
+        while Instant::now() < deadline && !self.cluster.has_lost(&self.node) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
         reason
     }
 }

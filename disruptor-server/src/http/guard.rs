@@ -11,7 +11,7 @@ use super::access::{Access, Reach};
 use super::problem::Failure;
 use super::{RULES, Shared, page, publish, tickets, unknown_route, wrong_method};
 use crate::app::{App, Policy};
-use crate::auth::{Grant, digest};
+use crate::auth::{Grant, Role, digest};
 use crate::clients::Client;
 use crate::settings::Settings;
 use crate::tickets::Rejection;
@@ -49,6 +49,8 @@ pub(super) fn check<B>(
     };
     if !method.is_safe()
         && let Some(name) = [IF_MATCH, IF_NONE_MATCH].iter().find(is_unsupported)
+        // An unknown route or method comes first: RFC 9110, section 13.2.1.
+        && RULES.find(method, path).is_ok()
     {
         let detail = format!("this route doesn't support the header `{name}`");
         return Err(Failure::new(StatusCode::PRECONDITION_FAILED, detail).help("send it without the header"));
@@ -72,7 +74,8 @@ fn authorize(
         }
     };
     let ticket_for = pipeline.as_deref().filter(|_| rule.reach == Reach::PipelineOrTicket);
-    match identify(policy, headers, ticket_for) {
+    let ticket_for = ticket_for.map(|name| tickets::subject(name, path.ends_with("/connect")));
+    match identify(policy, headers, ticket_for.as_deref()) {
         Ok(grant) => access.0 = Some(grant),
         Err(_) if rule.reach == Reach::Public => {}
         Err(failure) => return Err(failure),
@@ -93,7 +96,7 @@ pub(super) fn allowed_methods(path: &str) -> Option<HeaderValue> {
     names.join(",").try_into().ok()
 }
 
-/// Returns a request's token. `ticket_for` is the pipeline whose ticket the route accepts.
+/// Returns a request's token. `ticket_for` is the subject of the tickets that the route accepts.
 fn identify(policy: &Policy, headers: &HeaderMap, ticket_for: Option<&str>) -> Result<Arc<Grant>, Failure> {
     const SEND_TOKEN: &str = "send the header `Authorization: Bearer TOKEN`";
     const RENEW: &str = "create a new ticket, and reconnect with `last_event_id`";
@@ -110,13 +113,15 @@ fn identify(policy: &Policy, headers: &HeaderMap, ticket_for: Option<&str>) -> R
             verified.map_err(|rejection| match rejection {
                 Rejection::Expired => ("the ticket has expired", RENEW),
                 Rejection::Invalid => (
-                    "the ticket is invalid: it is for another pipeline, its token was removed, or a \
-                     server with another `ticket_secret` issued it",
+                    "the ticket is invalid: it is for another pipeline or route, its token was removed, or \
+                     a server with another `ticket_secret` issued it",
                     RENEW,
                 ),
             })
         }
-        (Some((tickets::SCHEME, _)), None) => Err(("a ticket allows only reading events", SEND_TOKEN)),
+        (Some((tickets::SCHEME, _)), None) => {
+            Err(("a ticket allows only reading events, or connecting to a service", SEND_TOKEN))
+        }
         (_, Some(_)) => Err((
             "the request has no token",
             "send the header `Authorization: Bearer TOKEN`; in a browser, use a ticket from POST …/tickets",
@@ -135,17 +140,26 @@ pub(super) fn revocation<B>(
 ) -> Option<impl Future<Output = ()> + use<B>> {
     let grant = access.0.clone()?;
     let (rule, pipeline) = RULES.find(request.method(), request.uri().path()).ok()?;
-    let pipeline = pipeline?.into_owned();
+    Some(loss_of_role(app, grant, rule.role, pipeline?.into_owned()))
+}
+
+/// Returns a future that completes when a token no longer has this role for a pipeline.
+pub(super) fn loss_of_role(
+    app: &Shared,
+    grant: Arc<Grant>,
+    role: Role,
+    pipeline: String,
+) -> impl Future<Output = ()> + use<> {
     let (app, mut reloads) = (Arc::clone(app), app.reloads());
-    Some(async move {
+    async move {
         let is_allowed = || {
             let policy = app.settings();
             let current = Access(policy.grant(&grant.sha256).cloned());
             let is_known = current.0.is_some() || policy.grants.is_empty();
-            is_known && current.role() >= rule.role && current.allows(&app, &pipeline)
+            is_known && current.role() >= role && current.allows(&app, &pipeline)
         };
         while is_allowed() && reloads.changed().await.is_ok() {}
-    })
+    }
 }
 
 /// Returns a header as a string. A value that isn't valid text is replaced by a string that can't match any

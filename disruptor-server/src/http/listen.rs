@@ -199,7 +199,12 @@ where
     poll_fn(|context| Poll::Ready(_ = stopped.as_mut().poll(context))).await;
 
     // The fast path's future is boxed, so that its memory is freed when a connection switches to hyper.
-    let Some(begun) = Box::pin(quick::serve(&mut stream, &app, &client)).await else { return };
+    let rest = Box::pin(quick::serve(&mut stream, &app, &client)).await;
+    let begun = match rest {
+        quick::Rest::Request(begun) => begun,
+        quick::Rest::Unread => return Box::pin(linger::discard_input(socket, &app)).await,
+        quick::Rest::Nothing => return,
+    };
     let (connection, ended) = Connection::new(socket.clone());
     if serve_with_hyper(begun, stream, &app, &client, router, connection).await {
         // Box this future, so that the task of every other connection stays small.

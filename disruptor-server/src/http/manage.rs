@@ -182,7 +182,9 @@ pub(super) async fn get(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
 ) -> Result<Response, Failure> {
-    let mut details = details(&*find(&app, &pipeline)?)?;
+    let hosted = find(&app, &pipeline)?;
+    hosted.flush().await;
+    let mut details = details(&hosted)?;
     details.status = app.outages().apply(details.status);
     Ok(json(StatusCode::OK, &details))
 }

@@ -30,6 +30,7 @@ mod service;
 mod socket;
 mod tickets;
 mod unused;
+mod upgrade;
 mod watch;
 
 use std::sync::{Arc, LazyLock};
@@ -57,6 +58,9 @@ pub(crate) use listen::serve;
 use problem::Failure;
 
 type Shared = Arc<App>;
+
+/// Tells a connection that its request has its place in the log, so that the next request may start.
+type OnLogged<'a> = &'a (dyn Fn() + Sync);
 
 /// The OpenAPI description, which is generated from the routes.
 const DESCRIPTION: &str = include_str!("../../openapi.json");
@@ -86,7 +90,7 @@ impl utoipa::Modify for Token {
         {
             let operation = api.paths.paths.get_mut(*path).and_then(|path| path.get.as_mut());
             operation
-                .expect("tickets only read")
+                .expect("tickets are only for GET")
                 .parameters
                 .get_or_insert_default()
                 .push(ticket.clone().into());
@@ -126,8 +130,8 @@ impl utoipa::Modify for RenamedKeys {
     }
 }
 
-/// Declares an `Accept` header on the routes that respond with NDJSON unless a client asks for JSON. Generated
-/// clients can parse only JSON, and most of them send only the headers that are declared.
+/// Declares an `Accept` header on the routes that respond with NDJSON unless a client asks for JSON.
+/// Generated clients can parse only JSON, and most of them send only the headers that are declared.
 struct AcceptJson;
 
 impl utoipa::Modify for AcceptJson {
@@ -219,6 +223,8 @@ routes! {
     post "/api/v1/disruptor/{pipeline}/groups/{group}/rewind" => groups::rewind_group [Admin, Pipeline],
     post "/api/v1/disruptor/{pipeline}/call" => service::call [Write, Pipeline],
     post "/api/v1/disruptor/{pipeline}/query" => service::query [Read, Pipeline],
+    post "/api/v1/disruptor/{pipeline}/query/{name}" => service::named_query [Read, Pipeline],
+    get "/api/v1/disruptor/{pipeline}/connect" => service::connect [Read, PipelineOrTicket],
     get "/api/v1/disruptor/{pipeline}/service" => service::service_status [Read, Pipeline],
     post "/api/v1/disruptor/{pipeline}/service/skip" => service::skip_input [Admin, Pipeline],
     post "/api/v1/disruptor/{pipeline}/service/accept-divergence" => service::accept_divergence [Admin, Pipeline],
@@ -250,6 +256,8 @@ routes! {
     post "/api/v1/cluster/pipelines/{pipeline}/resolve" => cluster::resolve [Admin, Pipeline],
     post "/api/v1/cluster/join" => cluster::join [Admin, Server],
     post "/api/v1/cluster/leave" => cluster::leave [Admin, Server],
+    post "/api/v1/cluster/migrate" => cluster::migrate [Admin, Server],
+    post "/api/v1/cluster/recover" => cluster::recover [Admin, Server],
     get "/api/v1/disruptor/{pipeline}/health" => health::pipeline_health [Read, Pipeline],
     get "/api/v1/disruptor/{pipeline}/metrics" => health::pipeline_metrics [Read, Pipeline],
     get "/api/v1/disruptor/{pipeline}/history" => watch::pipeline_history [Read, Pipeline],
@@ -399,7 +407,8 @@ struct Payload(Bytes);
 
 const MAX_PAYLOAD_BYTES: u64 = 2 << 20;
 
-/// Each of these characters can add a node to the tree of a parsed definition. A TOML table is the largest node.
+/// Each of these characters can add a node to the tree of a parsed definition. A TOML table is the largest
+/// node.
 const NODE_MARKS: &[u8] = b"{[,.=:\n";
 const NODE_BYTES: usize = 1536;
 

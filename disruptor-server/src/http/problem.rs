@@ -85,6 +85,10 @@ impl Failure {
         self.0.help.into_iter().fold(Problem::new(self.0.detail).code(self.0.code), Problem::help)
     }
 
+    pub(crate) fn status(&self) -> u16 {
+        self.0.status
+    }
+
     pub(crate) fn has_code(&self, code: Code) -> bool {
         self.0.code == code
     }

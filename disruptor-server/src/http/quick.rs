@@ -4,116 +4,255 @@
 
 #[cfg(any(test, feature = "_fuzzing"))]
 pub(crate) mod check;
+mod gather;
+mod output;
+mod queue;
+mod repeat;
 
 use std::future::poll_fn;
 use std::mem::MaybeUninit;
 use std::pin::pin;
-use std::task::Poll;
-use std::time::{Duration, Instant, SystemTime};
+use std::task::{Context, Poll};
+use std::time::Instant;
 
 use axum::body::Bytes;
 use axum::http::header::{
-    CONNECTION, CONTENT_LENGTH, EXPECT, HeaderName, ORIGIN, TRANSFER_ENCODING, UPGRADE,
+    CONNECTION, CONTENT_ENCODING, CONTENT_LENGTH, EXPECT, HeaderName, IF_MATCH, ORIGIN, TRANSFER_ENCODING,
+    UPGRADE,
 };
 use axum::http::{HeaderMap, HeaderValue, Method, Request, Uri};
 use axum::response::{IntoResponse, Response};
 use bytes::{Buf, BytesMut};
-use disruptor_engine::memory::Use;
-use http_body_util::BodyExt;
+use disruptor_engine::memory::{Account, Reservation, Use};
+use futures_util::future::BoxFuture;
 use httparse::Status;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::answer::answer;
 use super::forward::Caller;
-use super::headers::wants_lines;
+use super::headers::{IDEMPOTENCY_KEY, wants_lines};
 use super::publish::{self, PublishQuery};
-use super::{Shared, service};
+use super::service::{self, Route};
+use super::{OnLogged, Shared};
 use crate::clients::Client;
+use gather::Gather;
+use output::{Answer, Output, collect};
+use queue::{Logged, Queue};
+use repeat::Repeats;
 
 /// The maximum size of a request on the fast path, including its head.
 const MAX_REQUEST_BYTES: usize = 32 << 10;
 
 /// The number of bytes that are read at a time.
 const READ_BYTES: usize = 4 << 10;
+const MIN_READ_BYTES: usize = 512;
 
 const MAX_HEADERS: usize = 32;
 
-/// Serves requests until a request arrives that the fast path can't handle. Returns the bytes of that request
-/// that were already read, or `None` if the connection has closed. The caller must ensure that a server
-/// shutdown wakes this task.
-pub(super) async fn serve<S>(stream: &mut S, app: &Shared, client: &Client) -> Option<Bytes>
+/// What the fast path leaves behind.
+pub(super) enum Rest {
+    /// The bytes that were already read of a request that the fast path can't handle.
+    Request(Bytes),
+    /// The server stops, and the client may have sent further requests.
+    Unread,
+    Nothing,
+}
+
+/// Serves requests as long as they suit the fast path. The caller must ensure that a server shutdown wakes
+/// this task.
+pub(super) async fn serve<S>(stream: &mut S, app: &Shared, client: &Client) -> Rest
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let pause = app.settings().limits.pause.0;
+    let (logged, pause) = (Logged::default(), app.settings().limits.pause.0);
+    let on_logged = &|| logged.set(true);
+    let start = |request, now| -> BoxFuture<'_, Answer> {
+        let route = move |request, caller, _| route(app, caller, request, on_logged);
+        // The future has several KiB. This way, it is built in its box instead of being copied there.
+        let answer = async move { collect(answer(app, client, request, now, route).await).await };
+        let boxed = Box::write(Box::new_uninit(), answer);
+        Box::into_pin(boxed) as _
+    };
+    let account = || app.memory.client(client.address);
+    let (mut queue, mut input, mut output) = (Queue::new(&logged), Input::new(), Output::default());
+    let (mut gather, mut repeats) = (Gather::default(), Repeats::default());
     let mut last_request = Instant::now();
     let mut timer = pin!(tokio::time::sleep(pause));
-    let (mut read, mut written) = (BytesMut::new(), Vec::new());
-    let (mut date, mut enlarged) = (Date::default(), None);
-    loop {
-        let request = match take_request(&mut read) {
-            Ok(Some(request)) => request,
-            // Copy the bytes instead of passing on the buffer. Hyper's connection keeps what it is given, and
-            // the bytes are usually much smaller than the buffer.
-            Err(Unusual) => return Some(Bytes::copy_from_slice(&read)),
-            Ok(None) => {
-                if read.len() >= READ_BYTES && enlarged.is_none() {
-                    enlarged =
-                        app.memory.client(client.address).try_reserve(Use::Buffers, 2 * MAX_REQUEST_BYTES);
-                    if enlarged.is_none() {
-                        // The budget has no room for a larger buffer. Hand the request to hyper, where it
-                        // waits for memory like any large request.
-                        return Some(Bytes::copy_from_slice(&read));
+    let mut advance = |gather: &mut Gather, context: &mut Context<'_>| {
+        loop {
+            while !output.is_last && queue.poll_turn(context) && (queue.is_empty() || !app.is_stopping()) {
+                if input.next.is_none() {
+                    // Each request that was parsed has been started, so the flag belongs to the last one.
+                    if logged.get() {
+                        repeats.confirm();
                     }
+                    if input.needs_more && !input.poll_read(stream, queue.is_empty(), account, context) {
+                        break;
+                    }
+                    let now = Instant::now();
+                    if (queue.is_empty() || queue.may_overlap(account))
+                        && let Some((answer, bytes)) = repeats.try_call((app, client), &input.read, now)
+                    {
+                        last_request = now;
+                        input.skip(bytes);
+                        queue.push(answer, bytes, true);
+                        gather.count_request();
+                        continue;
+                    }
+                    let head = Repeats::head_of(app, &input.read);
+                    input.parse();
+                    repeats.propose(head.filter(|_| input.next.is_some()));
                 }
-                read.reserve(READ_BYTES);
-                let mut reading = pin!(stream.read_buf(&mut read));
-                let bytes = poll_fn(|context| {
-                    if let Poll::Ready(bytes) = reading.as_mut().poll(context) {
-                        return Poll::Ready(bytes.unwrap_or(0));
-                    }
-                    // Resetting the timer for each request would cost more than checking the deadline when it
-                    // fires.
-                    while timer.as_mut().poll(context).is_ready() {
-                        if last_request.elapsed() >= pause {
-                            return Poll::Ready(0);
-                        }
-                        timer.as_mut().reset((last_request + pause).into());
-                    }
-                    if app.is_stopping() { Poll::Ready(0) } else { Poll::Pending }
-                });
-                if bytes.await == 0 {
-                    // Let hyper respond to an incomplete request.
-                    return (!read.is_empty()).then(|| read.freeze());
+                let Some((request, bytes)) = input.next.take() else { continue };
+                if !queue.is_empty() && (needs_earlier_results(&request) || !queue.may_overlap(account)) {
+                    input.next = Some((request, bytes));
+                    break;
                 }
+                last_request = Instant::now();
+                queue.push(start(request, last_request), bytes, false);
+                gather.count_request();
+            }
+            let mut has_responses = false;
+            while output.has_room()
+                && let Some(response) = queue.poll_response(context)
+            {
+                output.is_last = queue.is_empty() && app.is_stopping();
+                output.push(response, last_request);
+                has_responses = true;
+            }
+            if has_responses && queue.is_empty() && !output.is_last && gather.gives_way(context) {
+                return Poll::Pending;
+            }
+            let was_full = !output.has_room();
+            let is_sent = match output.poll_send(stream, context) {
+                Poll::Ready(Ok(())) if !output.is_last => true,
+                Poll::Pending => false,
+                // A write error means that the client has disconnected.
+                Poll::Ready(_) => return Poll::Ready(Ending::Close),
+            };
+            if has_responses || was_full && is_sent {
                 continue;
             }
-        };
-        last_request = Instant::now();
-        let response =
-            answer(app, client, request, last_request, |request, caller, _| route(app, caller, request));
-        let response = response.await;
-        let ends = app.is_stopping();
-        written.clear();
-        write(response, date.at(last_request), ends, &mut written).await;
-        // A write error means that the client has disconnected.
-        if stream.write_all(&written).await.is_err() || stream.flush().await.is_err() || ends {
-            let _ = stream.shutdown().await;
-            return None;
+            if is_sent && !queue.is_empty() {
+                return Poll::Pending;
+            }
+            if is_sent && (input.has_ended || app.is_stopping()) {
+                return Poll::Ready(Ending::HandOver);
+            }
+            // Resetting the timer for each request would cost more than checking the deadline when it fires.
+            while timer.as_mut().poll(context).is_ready() {
+                if last_request.elapsed() >= pause {
+                    return Poll::Ready(if is_sent { Ending::HandOver } else { Ending::Drop });
+                }
+                timer.as_mut().reset((last_request + pause).into());
+            }
+            return Poll::Pending;
         }
+    };
+    match poll_fn(|context| gather.poll(context, &mut advance)).await {
+        // Copy the bytes instead of passing on the buffer. Hyper's connection keeps what it is given, and the
+        // bytes are usually much smaller than the buffer.
+        Ending::HandOver if !input.read.is_empty() => {
+            return Rest::Request(Bytes::copy_from_slice(&input.read));
+        }
+        Ending::HandOver => {}
+        // An error means that the client has disconnected.
+        Ending::Close => drop(stream.shutdown().await),
+        Ending::Drop => return Rest::Nothing,
     }
+    if app.is_stopping() && queue.has_overlapped() { Rest::Unread } else { Rest::Nothing }
 }
 
-async fn route(app: &Shared, caller: Caller, request: Request<Bytes>) -> Response {
+/// Why the fast path ends.
+enum Ending {
+    /// All responses are sent. Hyper responds to any remaining bytes, even to an incomplete request.
+    HandOver,
+    Close,
+    /// The client doesn't read.
+    Drop,
+}
+
+/// Whether a request reads what the requests before it have written.
+fn needs_earlier_results(request: &Request<Bytes>) -> bool {
+    let is_query = matches!(service::find_route(request.uri().path()), Some((_, Route::Query(_))));
+    // The response to a request without events names the last committed event.
+    let may_be_empty = !request.body().iter().any(|byte| byte.is_ascii_graphic() && !b"[]".contains(byte));
+    is_query
+        || may_be_empty
+        || [IF_MATCH, CONTENT_ENCODING].iter().any(|it| request.headers().contains_key(it))
+}
+
+async fn route(app: &Shared, caller: Caller, request: Request<Bytes>, on_logged: OnLogged<'_>) -> Response {
     let (parts, body) = request.into_parts();
-    if let Some(found) = service::find_route(parts.uri.path()) {
-        let replied = service::respond(app, found, Default::default(), caller, &parts.headers, body.into());
-        return replied.await.unwrap_or_else(IntoResponse::into_response);
+    let (path, headers) = (parts.uri.path(), &parts.headers);
+    if let Some(found) = service::find_route(path) {
+        return service::respond(app, found, Default::default(), caller, headers, body.into(), on_logged)
+            .await
+            .unwrap_or_else(IntoResponse::into_response);
     }
-    let pipeline = publish::find_pipeline(parts.uri.path()).unwrap_or_default();
-    let published =
-        publish::publish_to(app, pipeline, caller, PublishQuery::default(), &parts.headers, body.into());
-    published.await.unwrap_or_else(IntoResponse::into_response)
+    let (pipeline, query) = (publish::find_pipeline(path).unwrap_or_default(), PublishQuery::default());
+    publish::publish_to(app, pipeline, caller, query, headers, body.into(), on_logged)
+        .await
+        .unwrap_or_else(IntoResponse::into_response)
+}
+
+/// The receiving side of a connection.
+struct Input {
+    read: BytesMut,
+    /// Whether `read` has no complete request.
+    needs_more: bool,
+    /// A request with its size, which waits for the requests before it.
+    next: Option<(Request<Bytes>, usize)>,
+    enlarged: Option<Reservation>,
+    /// Whether no more requests for the fast path will arrive.
+    has_ended: bool,
+}
+
+impl Input {
+    fn new() -> Self {
+        Self { read: BytesMut::new(), needs_more: true, next: None, enlarged: None, has_ended: false }
+    }
+
+    /// Returns true if more bytes have arrived. `is_idle` says that no request is in flight.
+    fn poll_read<S: AsyncRead + Unpin>(
+        &mut self,
+        stream: &mut S,
+        is_idle: bool,
+        account: impl Fn() -> Account,
+        context: &mut Context<'_>,
+    ) -> bool {
+        // Without memory for a larger buffer, the request waits for memory in hyper, like any large one.
+        self.has_ended = self.has_ended || self.read.len() >= READ_BYTES && !self.enlarge(account);
+        if self.has_ended {
+            return false;
+        }
+        // A request in flight shares the buffer, so more room would take a new allocation.
+        self.read.reserve(if is_idle { READ_BYTES } else { MIN_READ_BYTES });
+        let Poll::Ready(bytes) = pin!(stream.read_buf(&mut self.read)).poll(context) else { return false };
+        self.has_ended = bytes.unwrap_or(0) == 0;
+        !self.has_ended
+    }
+
+    /// Moves the first request to `next`, if it is complete.
+    fn parse(&mut self) {
+        let before = self.read.len();
+        let taken = take_request(&mut self.read);
+        self.has_ended = taken.is_err();
+        self.next = taken.ok().flatten().map(|request| (request, before - self.read.len()));
+        self.needs_more = self.next.is_none() || self.read.is_empty();
+    }
+
+    fn skip(&mut self, bytes: usize) {
+        self.read.advance(bytes);
+        self.needs_more = self.read.is_empty();
+    }
+
+    fn enlarge(&mut self, account: impl Fn() -> Account) -> bool {
+        if self.enlarged.is_none() {
+            self.enlarged = account().try_reserve(Use::Buffers, 2 * MAX_REQUEST_BYTES);
+        }
+        self.enlarged.is_some()
+    }
 }
 
 /// The fast path can't handle this request.
@@ -137,15 +276,25 @@ fn take_request(read: &mut BytesMut) -> Result<Option<Request<Bytes>>, Unusual> 
     if head.method != Some("POST") || head.version != Some(1) || !is_known {
         return Err(Unusual);
     }
-    let (headers, length) = read_headers(head.headers).ok_or(Unusual)?;
+    let length = body_length(head.headers).ok_or(Unusual)?;
+    if begin.saturating_add(length) > MAX_REQUEST_BYTES {
+        return Err(Unusual);
+    }
+    // The target and the values of the headers share one copy of the head.
+    let copy = Bytes::copy_from_slice(&read[..begin]);
+    let share = |part: &[u8]| {
+        let start = part.as_ptr().addr().wrapping_sub(read.as_ptr().addr());
+        if part.is_empty() { Bytes::new() } else { copy.slice(start..start + part.len()) }
+    };
+    let headers = to_map(head.headers, share).ok_or(Unusual)?;
     // Acks for NDJSON lines are streamed, which the fast path doesn't support.
-    if begin.saturating_add(length) > MAX_REQUEST_BYTES || wants_lines(&headers) {
+    if wants_lines(&headers) {
         return Err(Unusual);
     }
     if read.len() < begin + length {
         return Ok(None);
     }
-    let uri = Uri::try_from(path).map_err(|_| Unusual)?;
+    let uri = Uri::from_maybe_shared(share(path.as_bytes())).map_err(|_| Unusual)?;
     read.advance(begin);
     let mut request = Request::new(read.split_to(length).freeze());
     *request.method_mut() = Method::POST;
@@ -154,71 +303,29 @@ fn take_request(read: &mut BytesMut) -> Result<Option<Request<Bytes>>, Unusual> 
     Ok(Some(request))
 }
 
-/// Returns the headers and the length of the body, unless a header requires something that the fast path
-/// doesn't support.
-fn read_headers(headers: &[httparse::Header<'_>]) -> Option<(HeaderMap, usize)> {
-    let (mut map, mut length) = (HeaderMap::with_capacity(headers.len()), None);
+/// Returns the length of the body, if exactly one header states it.
+fn body_length(headers: &[httparse::Header<'_>]) -> Option<usize> {
+    let mut lengths =
+        headers.iter().filter(|header| header.name.eq_ignore_ascii_case(CONTENT_LENGTH.as_str()));
+    let digits = lengths.next().map(|header| header.value).filter(|it| it.iter().all(u8::is_ascii_digit))?;
+    str::from_utf8(digits).ok()?.parse().ok().filter(|_| lengths.next().is_none())
+}
+
+/// Returns the headers, unless one requires something that the fast path doesn't support.
+fn to_map(headers: &[httparse::Header<'_>], share: impl Fn(&[u8]) -> Bytes) -> Option<HeaderMap> {
+    let mut map = HeaderMap::with_capacity(headers.len());
     for header in headers {
-        let name = HeaderName::from_bytes(header.name.as_bytes()).ok()?;
-        if name == CONTENT_LENGTH {
-            let digits = str::from_utf8(header.value).ok()?;
-            if length.is_some() || !digits.bytes().all(|digit| digit.is_ascii_digit()) {
-                return None;
-            }
-            length = Some(digits.parse().ok()?);
-        }
+        // Parsing a name that the `http` crate doesn't know would allocate.
+        let is_key = header.name.eq_ignore_ascii_case(IDEMPOTENCY_KEY.as_str());
+        let name =
+            if is_key { IDEMPOTENCY_KEY } else { HeaderName::from_bytes(header.name.as_bytes()).ok()? };
         let keeps = name == CONNECTION && header.value.eq_ignore_ascii_case(b"keep-alive");
         if !keeps && [CONNECTION, EXPECT, ORIGIN, TRANSFER_ENCODING, UPGRADE].contains(&name) {
             return None;
         }
-        map.append(name, HeaderValue::from_bytes(header.value).ok()?);
+        map.append(name, HeaderValue::from_maybe_shared(share(header.value)).ok()?);
     }
-    Some((map, length?))
-}
-
-/// Writes a response. If `ends` is true, the connection closes after the response.
-async fn write(response: Response, date: &str, ends: bool, into: &mut Vec<u8>) {
-    let (parts, mut body) = response.into_parts();
-    let mut text = Bytes::new();
-    while let Some(Ok(frame)) = body.frame().await {
-        if let Ok(data) = frame.into_data() {
-            text = if text.is_empty() { data } else { [text, data].concat().into() };
-        }
-    }
-    let reason = parts.status.canonical_reason().unwrap_or_default();
-    into.extend_from_slice(b"HTTP/1.1 ");
-    for part in [parts.status.as_str(), " ", reason, "\r\n"] {
-        into.extend_from_slice(part.as_bytes());
-    }
-    let mut length = itoa::Buffer::new();
-    let own = [("content-length", length.format(text.len())), ("date", date), ("connection", "close")];
-    let own = own.iter().take(if ends { 3 } else { 2 }).map(|(name, value)| (*name, value.as_bytes()));
-    for (name, value) in
-        parts.headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes())).chain(own)
-    {
-        for part in [name.as_bytes(), b": ", value, b"\r\n"] {
-            into.extend_from_slice(part);
-        }
-    }
-    into.extend_from_slice(b"\r\n");
-    into.extend_from_slice(&text);
-}
-
-/// The current time in HTTP date format. It changes once per second.
-#[derive(Default)]
-struct Date {
-    text: String,
-    until: Option<Instant>,
-}
-
-impl Date {
-    fn at(&mut self, now: Instant) -> &str {
-        if self.until.is_none_or(|until| until <= now) {
-            self.text = httpdate::fmt_http_date(SystemTime::now());
-            self.until = Some(now + Duration::from_secs(1));
-        }
-        &self.text
-    }
+    Some(map)
 }
 
 #[cfg(test)]

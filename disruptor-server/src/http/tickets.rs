@@ -21,7 +21,13 @@ const MAX_TTL_SECONDS: u64 = 24 * 3_600;
 /// The scheme of an `Authorization` header that carries a ticket.
 pub(super) const SCHEME: &str = "Ticket";
 
-/// The lifetime of a ticket.
+/// Returns what a ticket is signed for. A ticket for reading must not open a service's connection, which can
+/// write.
+pub(super) fn subject(pipeline: &str, connects: bool) -> String {
+    if connects { format!("{pipeline}/connect") } else { pipeline.to_owned() }
+}
+
+/// The lifetime and the purpose of a ticket.
 #[derive(Clone, Debug, Default, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields, default)]
 #[into_params(parameter_in = Query)]
@@ -29,12 +35,17 @@ pub(super) struct TicketQuery {
     /// For how many seconds the ticket can open connections. The default is 300.
     #[param(required = false, value_type = i64, minimum = 1, maximum = 86400)]
     ttl: Option<Count>,
+    /// Create a ticket for `GET …/connect` instead of the events. Its holder can query the service, and can
+    /// call it if your token can.
+    #[param(required = false)]
+    connect: Option<bool>,
 }
 
 /// Create a ticket for a browser
 ///
 /// `EventSource` and `WebSocket` can't send a token. They add `?ticket=TICKET` to the URL of the pipeline's
-/// events instead. A ticket allows only reading these events, and only while its token is configured.
+/// events instead. A ticket allows only reading these events, or with `connect` only connecting to the
+/// service. It works only while its token is configured.
 #[utoipa::path(
     post,
     path = "/api/v1/disruptor/{pipeline}/tickets",
@@ -70,7 +81,8 @@ pub(super) async fn create_ticket(
     let expiry = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() + ttl + 1;
     let ticket = match access.0 {
         Some(grant) => {
-            blocking(move || app.settings().ticket_keys.issue(&grant, &pipeline, expiry)).await?.map_err(
+            let subject = subject(&pipeline, query.connect == Some(true));
+            blocking(move || app.settings().ticket_keys.issue(&grant, &subject, expiry)).await?.map_err(
                 |error| Failure::later(format!("cannot store the secret that signs tickets: {error}")),
             )?
         }

@@ -134,7 +134,7 @@ impl<M: MessageType> Source for Engine<M> {
                 latency: agent.last_latency.map(|latency| latency.as_secs_f64()),
                 ..stage_status(&agent.name, "agent", after, &reading)
             }));
-            sample.stages.push(StageSample { reading, supervised: Some(agent), target: None });
+            sample.stages.push(StageSample { reading, supervised: Some(agent), ..StageSample::default() });
         }
         sample
     }

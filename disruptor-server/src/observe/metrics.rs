@@ -285,7 +285,7 @@ impl Scrape {
         let help = "Time from an event's publication until the stage handled it";
         let mut metric = out.encode_descriptor("stage_latency_seconds", help, None, MetricType::Histogram)?;
         for (labels, _, stage, _) in &stages {
-            let Some(histogram) = stage.supervised.as_ref().map(|it| &it.histogram) else { continue };
+            let Some(histogram) = stage.histogram() else { continue };
             let (sum, count) = (histogram.sum().as_secs_f64(), histogram.count());
             metric.encode_family(labels)?.encode_histogram::<NoLabelSet>(
                 sum,

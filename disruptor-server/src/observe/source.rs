@@ -7,9 +7,10 @@ use std::time::{Duration, Instant};
 use disruptor_api::{PipelineStatus, StageDefinition};
 use disruptor_engine::AlertLimits;
 use disruptor_engine::health::Reading;
-use disruptor_engine::supervise::Status;
+use disruptor_engine::supervise::{LatencyHistogram, Status};
 
 use crate::pipelines::Hosted;
+use crate::services::log_latencies;
 
 /// Something that takes events and has stages.
 pub(crate) trait Source: Send + Sync {
@@ -48,6 +49,15 @@ pub(super) struct StageSample {
     pub(super) supervised: Option<Status>,
     /// Where the stage sends events.
     pub(super) target: Option<String>,
+    /// The latencies of a service's `journal` or `replicate`.
+    pub(super) log_latencies: Option<LatencyHistogram>,
+}
+
+impl StageSample {
+    /// Returns all latencies since the stage started, if they are measured.
+    pub(super) fn histogram(&self) -> Option<&LatencyHistogram> {
+        self.supervised.as_ref().map(|status| &status.histogram).or(self.log_latencies.as_ref())
+    }
 }
 
 impl Sample {
@@ -80,7 +90,9 @@ impl Source for Hosted {
                 is_paused: false,
                 ..supervised.as_ref().map(Reading::from).unwrap_or_default()
             };
-            StageSample { reading, supervised, target }
+            let log_latencies =
+                status.service.as_ref().and_then(|_| log_latencies(stage, self.pipeline.stream()));
+            StageSample { reading, supervised, target, log_latencies }
         });
         // Disable the alert for restarts. Each retry counts as a restart, so even a short outage of a stage's
         // target would trigger it.

@@ -406,7 +406,7 @@ impl Pipeline {
             problem: unavailable,
             outputs_of: self.definition.service.clone().filter(|_| !services::is_log(&self.definition)),
         });
-        self.service().inspect(|service| service.complete(&mut status));
+        self.service().inspect(|service| service.complete(&mut status, &self.stream));
         status
     }
 
@@ -569,6 +569,12 @@ pub(crate) fn read_definition(directory: &Path) -> Result<api::Definition, Vec<a
         };
         error.problems.into_iter().map(named).collect()
     })
+}
+
+/// Returns when the stored definition last changed, in microseconds since 1970.
+pub(crate) fn defined_micros(directory: &Path) -> Option<u64> {
+    let modified = fs::metadata(directory.join(DEFINITION)).and_then(|it| it.modified()).ok()?;
+    modified.duration_since(std::time::UNIX_EPOCH).ok()?.as_micros().try_into().ok()
 }
 
 pub(crate) fn write_definition(directory: &Path, definition: &api::Definition) -> std::io::Result<()> {

@@ -9,7 +9,8 @@ use std::time::{Duration, Instant, SystemTime};
 use disruptor_engine::{
     Condition, IdempotencyKey, Message, PublishError, Publisher, Receipt, Sequence, Start,
 };
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
+use tokio::time::{timeout, timeout_at};
 
 use super::Instance;
 use crate::letters::Settled;
@@ -19,11 +20,8 @@ use crate::util::lock;
 /// The longest time that a request waits for room in a full ring.
 const FULL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often a request retries while the ring is full or its key is claimed.
-const POLL_INTERVAL: Duration = Duration::from_millis(1);
-
-/// The longest delay between two attempts to publish a small request.
-const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The longest time that a reader waits for a sync.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The maximum number of idle publishers that a pipeline keeps for later requests.
 const MAX_IDLE_PUBLISHERS: usize = 64;
@@ -42,6 +40,8 @@ pub(crate) struct Hosted {
     publishers: Arc<Mutex<Vec<Publisher>>>,
     /// The hashes of the idempotency keys with a [`Claim`].
     claimed: Mutex<HashSet<u64>>,
+    /// Notified when a claim is dropped.
+    released: Notify,
     /// Caches the last result of [`time_of`](Self::time_of), because all followers of an idle pipeline ask
     /// for the same event.
     last_time: Mutex<Option<(Sequence, SystemTime)>>,
@@ -62,6 +62,7 @@ impl Hosted {
             group_threads: Arc::new(Semaphore::new(MAX_GROUP_THREADS)),
             publishers,
             claimed: Mutex::default(),
+            released: Notify::new(),
             last_time: Mutex::default(),
         }
     }
@@ -114,31 +115,46 @@ impl Hosted {
         &self,
         mut publish: impl FnMut(&mut Publisher) -> Result<Receipt, PublishError>,
     ) -> Result<Receipt, PublishError> {
-        let (mut began, mut retried) = (None, None::<Instant>);
-        loop {
+        // Most requests succeed at once, so only a second attempt listens for room.
+        match self.with_publisher(&mut publish) {
+            // Box this future, so that the futures of all other requests stay small.
+            Err(PublishError::Full) => Box::pin(self.wait_for_room(publish)).await,
+            published => published,
+        }
+    }
+
+    async fn wait_for_room(
+        &self,
+        mut publish: impl FnMut(&mut Publisher) -> Result<Receipt, PublishError>,
+    ) -> Result<Receipt, PublishError> {
+        let (stream, deadline) = (self.pipeline.stream(), Instant::now() + FULL_TIMEOUT);
+        while Instant::now() < deadline {
+            let room = stream.room();
             match self.with_publisher(&mut publish) {
-                Err(PublishError::Full) => {}
+                // After the timeout, the loop ends.
+                Err(PublishError::Full) => drop(timeout_at(deadline.into(), room).await),
                 published => return published,
             }
-            let waited = began.get_or_insert_with(Instant::now).elapsed();
-            if waited >= FULL_TIMEOUT {
-                let reason = "the pipeline is idle, and too many other pipelines are waking".to_owned();
-                let is_idle = self.pipeline.stream().idle_since().is_some();
-                return Err(if is_idle { PublishError::Unavailable { reason } } else { PublishError::Full });
-            }
-            // Each attempt encodes the events again, so a large request retries less often. A request that
-            // has waited a long time also retries less often, because thousands of requests may be waiting
-            // for idle pipelines.
-            let spent = retried.map_or(Duration::ZERO, |retried| retried.elapsed());
-            tokio::time::sleep((waited / 16).clamp(POLL_INTERVAL, MAX_POLL_INTERVAL).max(4 * spent)).await;
-            retried = Some(Instant::now());
         }
+        let reason = "the pipeline is idle, and too many other pipelines are waking".to_owned();
+        Err(if stream.idle_since().is_some() {
+            PublishError::Unavailable { reason }
+        } else {
+            PublishError::Full
+        })
+    }
+
+    /// Makes the events that wait for a later sync readable, so that a client finds the outputs of a call whose
+    /// reply it has. If the disk stalls, the client reads what is committed.
+    pub(crate) async fn flush(&self) {
+        let _ = timeout(FLUSH_TIMEOUT, self.pipeline.stream().flush()).await;
     }
 
     /// Waits until no other request is publishing with this idempotency key. Other requests with the key then
     /// wait until the claim is dropped.
     pub(crate) async fn claim(&self, key: &str) -> Claim<'_> {
         loop {
+            let released = self.released.notified();
             {
                 let mut claimed = lock(&self.claimed);
                 let hash = claimed.hasher().hash_one(key);
@@ -146,7 +162,7 @@ impl Hosted {
                     return Claim { hosted: self, hash };
                 }
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            released.await;
         }
     }
 
@@ -183,6 +199,7 @@ pub(crate) struct Claim<'a> {
 impl Drop for Claim<'_> {
     fn drop(&mut self) {
         lock(&self.hosted.claimed).remove(&self.hash);
+        self.hosted.released.notify_waiters();
     }
 }
 

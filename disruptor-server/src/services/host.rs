@@ -7,6 +7,7 @@ use disruptor_api::Definition;
 use disruptor_engine::{Options, Sequence, Stream};
 use disruptor_service::Isolation;
 
+use super::log_stages::LogStages;
 use super::replica::ReplicaState;
 use super::{Backend, is_log, outputs_name};
 use crate::util::{lock, log};
@@ -21,6 +22,7 @@ pub(crate) struct ServiceHost {
     pub(crate) replica: ReplicaState,
     /// The last failure that was written to the server's log.
     pub(super) logged: Mutex<String>,
+    pub(super) log_stages: LogStages,
 }
 
 /// The service is attached if and only if both streams are present and the log is usable.
@@ -54,8 +56,8 @@ impl Streams {
 
 impl ServiceHost {
     pub(super) fn new(name: &str, backend: Arc<dyn Backend>) -> Self {
-        let (streams, replica, logged) = Default::default();
-        Self { name: name.to_owned(), backend, streams, replica, logged }
+        let (streams, replica, logged, log_stages) = Default::default();
+        Self { name: name.to_owned(), backend, streams, replica, logged, log_stages }
     }
 
     /// Adjusts the options of the outputs stream. If the stream is new and the log's snapshot covers earlier
@@ -83,6 +85,10 @@ impl ServiceHost {
         isolation: Option<Arc<dyn Isolation>>,
     ) -> Link {
         let (is_log, mut streams) = (is_log(definition), lock(&self.streams));
+        if is_log {
+            // The stream measures only once it has been asked, and the first calls should count too.
+            drop(stream.latencies());
+        }
         *if is_log { &mut streams.log } else { &mut streams.outputs } = Some(stream);
         if is_log {
             self.replica.set_unconverted(self.replica.needs_replication() && !definition.is_replicated());

@@ -7,11 +7,17 @@
 //! | module | purpose |
 //! |---|---|
 //! | `served` | what users pass to the builder; converts between HTTP bodies and the service's types |
+//! | `calls` | the calls in flight on one client's connection |
 //! | `host` | runs a service while both of its pipelines are open |
+//! | `placement` | applies the configured cores and wait strategies |
 //! | `replica` | whether this server's replica may lead |
 //! | `report` | the service's status, stages and topology as the API shows them |
+//! | `log_stages` | the lag and latency of `journal` and `replicate` |
 
+mod calls;
 mod host;
+mod log_stages;
+mod placement;
 mod replica;
 mod report;
 mod served;
@@ -24,10 +30,12 @@ use disruptor_api::{Consistency, Definition, Problem};
 use disruptor_engine::{ConsumeError, Sequence, Start, Stream};
 use disruptor_service::{Phase, is_internal};
 
+pub(crate) use calls::Calls;
 pub(crate) use host::{Link, LogState, ServiceHost};
+pub(crate) use log_stages::log_latencies;
 pub(crate) use replica::OutputsState;
 pub use served::Served;
-pub(crate) use served::{Action, Backend, QueryLimits, RequestError};
+pub(crate) use served::{Action, Backend, Changed, QueryLimits, Replied, RequestError, Responding};
 
 /// The outputs pipeline has the name of its service with this suffix.
 pub(crate) const OUTPUTS_SUFFIX: &str = "-outputs";
@@ -41,6 +49,26 @@ const MAX_SEARCHED_ENTRIES: Sequence = 1 << 18;
 /// Returns the name of the pipeline that receives a service's output events.
 pub(crate) fn outputs_name(service: &str) -> String {
     format!("{service}{OUTPUTS_SUFFIX}")
+}
+
+/// Whether a name can be a segment of a URL's path as it is.
+pub(crate) fn is_plain_name(name: &str) -> bool {
+    !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
+}
+
+fn check_query_names(service: &str, names: &[String]) -> Vec<Problem> {
+    let check = |(index, name): (usize, &String)| {
+        let (fault, help) = if !is_plain_name(name) {
+            ("a query with the invalid name", "use one or more ASCII letters, digits, `-` and `_`")
+        } else if names[..index].contains(name) {
+            ("two queries with the name", "rename one of the queries")
+        } else {
+            return None;
+        };
+        let text = format!("the service `{}` has {fault} `{}`", service.escape_debug(), name.escape_debug());
+        Some(Problem::new(text).help(help))
+    };
+    names.iter().enumerate().filter_map(check).collect()
 }
 
 /// Whether the definition describes the log of a service.
@@ -89,8 +117,8 @@ impl Services {
     pub(crate) fn new(added: &[(String, Arc<dyn Backend>)]) -> Result<Self, Vec<Problem>> {
         let (mut hosts, mut problems) = (BTreeMap::new(), Vec::new());
         for (name, backend) in added {
-            let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
-            if !(1..=MAX_NAME_BYTES).contains(&name.len()) || !name.bytes().all(is_plain) {
+            problems.extend(check_query_names(name, &backend.query_names()));
+            if name.len() > MAX_NAME_BYTES || !is_plain_name(name) {
                 let text = format!("`{}` isn't a valid name for a service", name.escape_debug());
                 let help = format!("use 1 to {MAX_NAME_BYTES} ASCII letters, digits, `-` and `_`");
                 problems.push(Problem::new(text).help(help));

@@ -1,11 +1,12 @@
 //! A service's status, stages and topology, as the API shows them.
 
 use disruptor_api::{
-    PipelineState, PipelineStatus, Recovery, ServiceFailure, ServicePhase, ServiceSnapshot, ServiceStatus,
-    StageStatus, Topology, TopologyStage, build,
+    PipelineState, PipelineStatus, Recovery, ServiceEffect, ServiceFailure, ServicePhase, ServiceSnapshot,
+    ServiceStatus, ServiceWarning, StageStatus, Topology, TopologyStage, build,
 };
+use disruptor_engine::Stream;
 use disruptor_runtime::Sequence;
-use disruptor_service::{Failure, FailureKind, Phase, StageInfo, StageKind, Status};
+use disruptor_service::{EffectStatus, Failure, FailureKind, Phase, StageInfo, StageKind, Status, Warning};
 use disruptor_topology::Drawing;
 
 use super::{ServiceHost, outputs_name};
@@ -27,7 +28,7 @@ impl ServiceHost {
     }
 
     /// Adds the service and its declared stages to the status of the service's log.
-    pub(crate) fn complete(&self, pipeline: &mut PipelineStatus) {
+    pub(crate) fn complete(&self, pipeline: &mut PipelineStatus, log: &Stream) {
         let status = self.backend.status();
         let service = self.describe(&status);
         self.log_failure(&service);
@@ -35,7 +36,7 @@ impl ServiceHost {
             pipeline.state = PipelineState::Unavailable;
             pipeline.problem.get_or_insert(reason);
         }
-        pipeline.stages.extend(self.stages(&status));
+        pipeline.stages.extend(self.stages(&status, log));
         pipeline.service = Some(service);
     }
 
@@ -73,19 +74,27 @@ impl ServiceHost {
         order.into_iter().map(|index| (rows[index].name, after(index))).collect()
     }
 
-    /// Returns the status of the user's stages.
+    /// Returns the status of the declared stages.
     ///
     /// The ring counts its own slots, not log sequences. A stage's position is therefore derived from the
     /// service's position and from the distance between the stages in the ring. Queries also occupy slots, so
     /// the position of a busy stage is approximate.
-    fn stages(&self, status: &Status) -> Vec<StageStatus> {
+    fn stages(&self, status: &Status, log: &Stream) -> Vec<StageStatus> {
         let infos = self.backend.declaration().1;
         let ring = self.backend.monitor().map(|monitor| monitor.snapshot().stages).unwrap_or_default();
         let is_effect = |name: &str| infos.iter().any(|it| it.name == name && it.kind == StageKind::Effect);
         let slowest = ring.iter().filter(|it| !is_effect(&it.stage)).map(|it| it.cursor).min().unwrap_or(0);
         let (committed, mut stages) = (status.committed.unsigned_abs(), Vec::<StageStatus>::new());
+        let log_stages = self.log_stages.status(log);
+        let handled = |position: u64| position.saturating_sub(status.recovery_from.unsigned_abs());
         for (name, after) in self.ordered_stages() {
-            let Some(info) = infos.iter().find(|info| info.name == name) else { continue };
+            let Some(info) = infos.iter().find(|info| info.name == name) else {
+                let stage = log_stages.iter().find(|it| it.name == name).cloned();
+                stages.extend(
+                    stage.map(|it| build!(StageStatus { handled: handled(it.position), after, ..it })),
+                );
+                continue;
+            };
             let own = ring.iter().find(|it| it.stage == name);
             let position = status.processed + own.map_or(0, |it| it.cursor - slowest);
             let position = position.max(0).unsigned_abs().min(committed);
@@ -96,8 +105,9 @@ impl ServiceHost {
                 kind: kind(info).to_owned(),
                 position,
                 lag: committed - position,
-                waiting: upstream.unwrap_or(committed).saturating_sub(position),
-                handled: position.saturating_sub(status.recovery_from.unsigned_abs()),
+                // Entries that aren't committed count for `replicate` alone.
+                waiting: upstream.unwrap_or(committed).min(committed).saturating_sub(position),
+                handled: handled(position),
                 failed: own.map_or(0, |it| it.counters.skipped),
                 last_error: failure.map(|failure| failure.reason.clone()),
                 after,
@@ -138,6 +148,9 @@ impl ServiceHost {
             snapshot_problem: status.snapshot_problem.clone(),
             skips: status.skips.iter().map(|skip| skip.sequence).collect::<Vec<Sequence>>(),
             failure: status.failure.as_ref().map(|failure| self.describe_failure(failure)),
+            queries: self.backend.query_names(),
+            effects: status.effects.iter().map(describe_effect).collect::<Vec<_>>(),
+            warnings: status.warnings.iter().map(describe_warning).collect::<Vec<_>>(),
         })
     }
 
@@ -201,6 +214,14 @@ impl ServiceHost {
             _ => {}
         }
     }
+}
+
+fn describe_effect(EffectStatus { stage, next, stalled, .. }: &EffectStatus) -> ServiceEffect {
+    build!(ServiceEffect { stage: (*stage).to_owned(), next: *next, stalled: stalled.as_secs_f64() })
+}
+
+fn describe_warning(Warning { stage, reason, count, .. }: &Warning) -> ServiceWarning {
+    build!(ServiceWarning { stage: stage.clone(), reason: reason.clone(), count: *count })
 }
 
 fn outage(status: &ServiceStatus) -> Option<String> {

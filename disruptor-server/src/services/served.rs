@@ -1,32 +1,40 @@
 //! A service with the conversions between HTTP bodies and its own types.
 
 use std::any::{Any, TypeId};
-use std::cell::RefCell;
 use std::fmt;
+use std::ops::Range;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use disruptor_engine::Stream;
-use disruptor_journal::EncodeBuffer;
+use disruptor_engine::{Stream, WaitStrategy};
 use disruptor_runtime::{Monitor, Sequence};
+use disruptor_service::__private::Body;
 use disruptor_service::{
-    Answer, BoxError, CallError, Declaration, Decode, Error, FailureKind, Isolation, Keeps, Phase, Service,
-    StageInfo, State, Status,
+    BoxError, CallError, Declaration, Error, FailureKind, Isolation, Keeps, Phase, Service, StageInfo, State,
+    Status,
 };
 use disruptor_topology::Topology;
 use futures_util::future::BoxFuture;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-type Parse<T> = Box<dyn Fn(&[u8]) -> Result<T, BoxError> + Send + Sync>;
-type Respond<T> = Box<dyn Fn(Answer<T>) -> Result<Vec<u8>, RequestError> + Send + Sync>;
-type Query<D> =
-    Box<dyn Fn(Service<D>, &[u8], QueryLimits) -> Result<Responding<'static>, RequestError> + Send + Sync>;
+use super::calls::{Calls, TypedCalls};
 
-/// A request that the service has accepted. It resolves to the body of the response.
-pub(crate) type Responding<'a> = BoxFuture<'a, Result<Vec<u8>, RequestError>>;
+type Parse<T> = Box<dyn Fn(&[u8]) -> Result<T, BoxError> + Send + Sync>;
+/// Appends a reply as JSON.
+type Show<T> = Box<dyn Fn(T, &mut Vec<u8>) -> serde_json::Result<()> + Send + Sync>;
+/// Returns an error if the body isn't of the query's type.
+type Query<D> = Box<dyn Fn(Service<D>, &[u8], QueryLimits) -> Result<Responding, String> + Send + Sync>;
+
+/// A request that the service has accepted.
+pub(crate) type Responding = BoxFuture<'static, Result<Replied, RequestError>>;
+
+pub(crate) type Connecting<'a> = BoxFuture<'a, Result<Box<dyn Calls>, CallError>>;
+
+/// Completes at the service's next progress or change of phase.
+pub(crate) type Changed = BoxFuture<'static, ()>;
 
 /// A service, prepared for [`Builder::service`](crate::Builder::service).
 ///
@@ -68,9 +76,33 @@ pub(crate) type Responding<'a> = BoxFuture<'a, Result<Vec<u8>, RequestError>>;
 #[must_use = "pass it to `Builder::service`"]
 pub struct Served<D: Declaration> {
     service: Service<D>,
+    formats: Arc<Formats<D>>,
+    /// The queries in the order in which they were added, with their names.
+    queries: Vec<(Option<String>, Query<D>)>,
+}
+
+/// Converts between what clients send and receive, and the service's own types.
+pub(super) struct Formats<D: Declaration> {
     parse: Parse<D::Input>,
-    respond: Respond<D::Reply>,
-    query: Option<Query<D>>,
+    pub(super) syntax: Syntax,
+    pub(super) show: Show<D::Reply>,
+}
+
+/// What a request's body is to the service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Syntax {
+    /// JSON, so whitespace and the order of keys mean nothing.
+    Json,
+    /// The input itself, as the log stores it.
+    Encoded,
+    /// Whatever the user's function makes of it.
+    Custom,
+}
+
+impl<D: Declaration> Formats<D> {
+    pub(super) fn parse(&self, body: &[u8]) -> Result<D::Input, String> {
+        (self.parse)(body).map_err(|error| format!("the input is invalid: {error}"))
+    }
 }
 
 impl<D: Declaration> Served<D> {
@@ -96,11 +128,16 @@ impl<D: Declaration> Served<D> {
             }
             Ok(input.map_or_else(|| serde_json::from_slice(body), Ok)?)
         };
-        let respond = |answer: Answer<D::Reply>| match (&answer.value as &dyn Any).downcast_ref::<Vec<u8>>() {
-            Some(bytes) => to_json(answer.sequence, &crate::lines::data_as_json(bytes)),
-            None => to_json(answer.sequence, &answer.value),
+        let show = |reply: D::Reply, into: &mut Vec<u8>| match (&reply as &dyn Any).downcast_ref::<Vec<u8>>()
+        {
+            Some(bytes) => serde_json::to_writer(into, &crate::lines::data_as_json(bytes)),
+            None => serde_json::to_writer(into, &reply),
         };
-        Self { service: service.into(), parse: Box::new(parse), respond: Box::new(respond), query: None }
+        let is_encoded =
+            [TypeId::of::<Vec<u8>>(), TypeId::of::<String>()].contains(&TypeId::of::<D::Input>());
+        let syntax = if is_encoded { Syntax::Encoded } else { Syntax::Json };
+        let formats = Arc::new(Formats { parse: Box::new(parse), syntax, show: Box::new(show) });
+        Self { service: service.into(), formats, queries: Vec::new() }
     }
 
     /// Like [`new`](Self::new), for inputs and replies that don't implement the `serde` traits. `parse`
@@ -111,13 +148,16 @@ impl<D: Declaration> Served<D> {
         parse: impl Fn(&[u8]) -> Result<D::Input, BoxError> + Send + Sync + 'static,
         show: impl Fn(D::Reply) -> R + Send + Sync + 'static,
     ) -> Self {
-        let respond = move |answer: Answer<D::Reply>| to_json(answer.sequence, &show(answer.value));
-        Self { service: service.into(), parse: Box::new(parse), respond: Box::new(respond), query: None }
+        let show = Box::new(move |reply, into: &mut Vec<u8>| serde_json::to_writer(into, &show(reply)));
+        let formats = Arc::new(Formats { parse: Box::new(parse), syntax: Syntax::Custom, show });
+        Self { service: service.into(), formats, queries: Vec::new() }
     }
 
     /// Answers `POST …/query` with this function, which receives a stage's state and the request's JSON. The
-    /// function runs on that stage's thread, so it delays calls while it runs. To support several kinds of
-    /// query, use an enum.
+    /// stage waits for the function, so it delays calls while it runs.
+    ///
+    /// For several queries, use [`named_query`](Self::named_query). If you add several without a name, the
+    /// last one whose type can be parsed from the body answers.
     pub fn query<S, Q, R, const STAGE: usize>(self, read: impl Fn(&S, Q) -> R + Send + Sync + 'static) -> Self
     where
         D: Keeps<S, STAGE>,
@@ -125,16 +165,48 @@ impl<D: Declaration> Served<D> {
         Q: DeserializeOwned + Send + 'static,
         R: Serialize + Send + 'static,
     {
+        self.add_query::<S, Q, R, STAGE>(None, read)
+    }
+
+    /// Like [`query`](Self::query), for `POST …/query/NAME`. Each stateful stage can have any number of
+    /// named queries. A name consists of ASCII letters, digits, `-` and `_`. The server refuses to start if a
+    /// name is invalid or is used twice.
+    pub fn named_query<S, Q, R, const STAGE: usize>(
+        self,
+        name: impl Into<String>,
+        read: impl Fn(&S, Q) -> R + Send + Sync + 'static,
+    ) -> Self
+    where
+        D: Keeps<S, STAGE>,
+        S: State,
+        Q: DeserializeOwned + Send + 'static,
+        R: Serialize + Send + 'static,
+    {
+        self.add_query::<S, Q, R, STAGE>(Some(name.into()), read)
+    }
+
+    fn add_query<S, Q, R, const STAGE: usize>(
+        mut self,
+        name: Option<String>,
+        read: impl Fn(&S, Q) -> R + Send + Sync + 'static,
+    ) -> Self
+    where
+        D: Keeps<S, STAGE>,
+        S: State,
+        Q: DeserializeOwned + Send + 'static,
+        R: Serialize + Send + 'static,
+    {
         let read = Arc::new(read);
-        let query: Query<D> = Box::new(move |service, body, QueryLimits { after, timeout }| {
+        let query: Query<D> = Box::new(move |service, body, QueryLimits { after, timeout, arrived }| {
             let (read, query) = (Arc::clone(&read), parse_query::<Q>(body)?);
             Ok(Box::pin(async move {
-                let request = service.request().after(after).timeout(timeout);
+                let request = service.request().arrived(arrived).after(after).timeout(timeout);
                 let answer = request.query_async::<S, R, STAGE>(move |state| read(state, query)).await?;
                 to_json(answer.sequence, &answer.value)
             }))
         });
-        Self { query: Some(query), ..self }
+        self.queries.push((name, query));
+        self
     }
 
     /// Like [`query`](Self::query), for a stage with several workers. `read` runs on every worker, and
@@ -151,17 +223,52 @@ impl<D: Declaration> Served<D> {
         P: Send + 'static,
         R: Serialize,
     {
+        self.add_workers_query::<S, Q, P, R, STAGE>(None, read, combine)
+    }
+
+    /// Like [`named_query`](Self::named_query), for a stage with several workers: see
+    /// [`query_workers`](Self::query_workers).
+    pub fn named_query_workers<S, Q, P, R, const STAGE: usize>(
+        self,
+        name: impl Into<String>,
+        read: impl Fn(&S, &Q) -> P + Send + Sync + 'static,
+        combine: impl Fn(Vec<P>) -> R + Send + Sync + 'static,
+    ) -> Self
+    where
+        D: Keeps<S, STAGE>,
+        S: State,
+        Q: DeserializeOwned + Send + Sync + 'static,
+        P: Send + 'static,
+        R: Serialize,
+    {
+        self.add_workers_query::<S, Q, P, R, STAGE>(Some(name.into()), read, combine)
+    }
+
+    fn add_workers_query<S, Q, P, R, const STAGE: usize>(
+        mut self,
+        name: Option<String>,
+        read: impl Fn(&S, &Q) -> P + Send + Sync + 'static,
+        combine: impl Fn(Vec<P>) -> R + Send + Sync + 'static,
+    ) -> Self
+    where
+        D: Keeps<S, STAGE>,
+        S: State,
+        Q: DeserializeOwned + Send + Sync + 'static,
+        P: Send + 'static,
+        R: Serialize,
+    {
         let (read, combine) = (Arc::new(read), Arc::new(combine));
-        let query: Query<D> = Box::new(move |service, body, QueryLimits { after, timeout }| {
+        let query: Query<D> = Box::new(move |service, body, QueryLimits { after, timeout, arrived }| {
             let (read, combine, query) = (Arc::clone(&read), Arc::clone(&combine), parse_query::<Q>(body)?);
             Ok(Box::pin(async move {
-                let request = service.request().after(after).timeout(timeout);
+                let request = service.request().arrived(arrived).after(after).timeout(timeout);
                 let parts =
                     request.query_workers_async::<S, P, STAGE>(move |state| read(state, &query)).await?;
                 to_json(parts.sequence, &combine(parts.value))
             }))
         });
-        Self { query: Some(query), ..self }
+        self.queries.push((name, query));
+        self
     }
 }
 
@@ -171,38 +278,47 @@ impl<D: Declaration> fmt::Debug for Served<D> {
     }
 }
 
-fn parse_query<Q: DeserializeOwned>(body: &[u8]) -> Result<Q, RequestError> {
-    let parsed = match body.trim_ascii() {
+fn parse_query<Q: DeserializeOwned>(body: &[u8]) -> Result<Q, String> {
+    match body.trim_ascii() {
         // Parse an empty body as `null`, so that a query without parameters needs no body.
         [] => serde_json::from_slice(b"null").map_err(|_| "the request has no body".to_owned()),
         _ => serde_json::from_slice(body).map_err(|error| error.to_string()),
-    };
-    parsed.map_err(|reason| RequestError::Invalid(format!("the query is invalid: {reason}")))
+    }
 }
 
-fn to_json(sequence: Sequence, reply: &impl Serialize) -> Result<Vec<u8>, RequestError> {
-    let mut text = Vec::with_capacity(128);
-    text.extend_from_slice(b"{\"sequence\":");
-    text.extend_from_slice(itoa::Buffer::new().format(sequence).as_bytes());
-    text.extend_from_slice(b",\"reply\":");
-    serde_json::to_writer(&mut text, reply).map_err(|error| RequestError::Reply(sequence, error))?;
-    text.extend_from_slice(b"}\n");
-    Ok(text)
+fn to_json(sequence: Sequence, reply: &impl Serialize) -> Result<Replied, RequestError> {
+    Replied::new(sequence, |text| serde_json::to_writer(text, reply))
 }
 
-/// Checks that the input can be decoded again after it has been encoded for the log. For example, JSON stores
-/// an infinite number as `null`. An input that can't be decoded would stop the service.
-fn check_round_trip<D: Declaration>(input: &mut D::Input) -> Result<(), BoxError> {
-    thread_local! {
-        static BUFFER: RefCell<EncodeBuffer> = RefCell::new(EncodeBuffer::new());
+/// The reply to a call or a query.
+#[derive(Debug)]
+pub(crate) struct Replied {
+    pub(crate) sequence: Sequence,
+    /// The body of an HTTP response.
+    pub(crate) text: Vec<u8>,
+    value: Range<usize>,
+}
+
+impl Replied {
+    fn new(
+        sequence: Sequence,
+        show: impl FnOnce(&mut Vec<u8>) -> serde_json::Result<()>,
+    ) -> Result<Self, RequestError> {
+        let mut text = Vec::with_capacity(128);
+        text.extend_from_slice(b"{\"sequence\":");
+        text.extend_from_slice(itoa::Buffer::new().format(sequence).as_bytes());
+        text.extend_from_slice(b",\"reply\":");
+        let start = text.len();
+        show(&mut text).map_err(|error| RequestError::Reply(sequence, error))?;
+        let value = start..text.len();
+        text.extend_from_slice(b"}\n");
+        Ok(Self { sequence, text, value })
     }
-    if [TypeId::of::<Vec<u8>>(), TypeId::of::<String>()].contains(&TypeId::of::<D::Input>()) {
-        return Ok(());
+
+    /// Returns the JSON of the service's reply alone.
+    pub(crate) fn value(&self) -> &[u8] {
+        &self.text[self.value.clone()]
     }
-    BUFFER.with_borrow_mut(|buffer| {
-        let bytes = buffer.encode(&*input)?;
-        input.decode(bytes).map_err(|error| format!("a value is out of range for storage: {error}").into())
-    })
 }
 
 /// What a query waits for, and for how long.
@@ -210,6 +326,8 @@ fn check_round_trip<D: Declaration>(input: &mut D::Input) -> Result<(), BoxError
 pub(crate) struct QueryLimits {
     pub(crate) after: Sequence,
     pub(crate) timeout: Duration,
+    /// When the request made its first attempt.
+    pub(crate) arrived: Instant,
 }
 
 /// Why a call or a query has no reply.
@@ -217,7 +335,10 @@ pub(crate) struct QueryLimits {
 pub(crate) enum RequestError {
     /// The body can't be parsed.
     Invalid(String),
-    NoQueries,
+    /// The service has no query with the requested name, or none without a name.
+    NoQuery,
+    /// The server stops before the entry for which a query waits.
+    Stopping,
     Service(CallError),
     /// The reply for this sequence can't be serialized.
     Reply(Sequence, serde_json::Error),
@@ -257,6 +378,7 @@ pub(crate) trait Backend: fmt::Debug + Send + Sync {
     fn declaration(&self) -> (&'static Topology, &'static [StageInfo]);
     fn attach(&self, log: Stream, outputs: Stream) -> Result<(), Error>;
     fn isolate(&self, isolation: Arc<dyn Isolation>);
+    fn place(&self, cores: Vec<usize>, wait: Option<WaitStrategy>) -> Result<(), Error>;
     fn may_lead(&self) -> bool;
     fn lead(&self);
     fn detach(&self);
@@ -270,8 +392,14 @@ pub(crate) trait Backend: fmt::Debug + Send + Sync {
     /// Blocks until the action is complete.
     fn operate(&self, action: Action) -> Result<(), Error>;
     /// Tries once to append a call to the log, without blocking. The returned future has no timeout.
-    fn call(&self, body: &[u8], id: Option<&str>) -> Result<Responding<'_>, RequestError>;
-    fn query(&self, body: &[u8], limits: QueryLimits) -> Result<Responding<'_>, RequestError>;
+    fn call(&self, body: &[u8], id: Option<&str>, arrived: Instant) -> Result<Responding, RequestError>;
+    /// Opens a client's connection, once the calls of its earlier connection are processed or lost.
+    fn connect(&self, client: u128, since: Option<Sequence>) -> Connecting<'_>;
+    /// Call this before the attempt that may have to be repeated.
+    fn changed(&self) -> Changed;
+    fn query_names(&self) -> Vec<String>;
+    fn query(&self, name: Option<&str>, body: &[u8], limits: QueryLimits)
+    -> Result<Responding, RequestError>;
 }
 
 impl<D: Declaration> Backend for Served<D> {
@@ -289,6 +417,10 @@ impl<D: Declaration> Backend for Served<D> {
 
     fn isolate(&self, isolation: Arc<dyn Isolation>) {
         self.service.isolate(isolation);
+    }
+
+    fn place(&self, cores: Vec<usize>, wait: Option<WaitStrategy>) -> Result<(), Error> {
+        self.service.place(cores, wait)
     }
 
     fn may_lead(&self) -> bool {
@@ -331,25 +463,59 @@ impl<D: Declaration> Backend for Served<D> {
         }
     }
 
-    fn call(&self, body: &[u8], id: Option<&str>) -> Result<Responding<'_>, RequestError> {
-        let invalid = |error| RequestError::Invalid(format!("the input is invalid: {error}"));
-        let mut input = (self.parse)(body).map_err(invalid)?;
-        check_round_trip::<D>(&mut input).map_err(invalid)?;
-        let request = id.into_iter().fold(self.service.request(), |request, id| request.id(id));
+    fn call(&self, body: &[u8], id: Option<&str>, arrived: Instant) -> Result<Responding, RequestError> {
+        let input = self.formats.parse(body);
+        let request =
+            id.into_iter().fold(self.service.request().arrived(arrived), |request, id| request.id(id));
         // The caller applies the timeout with tokio's timer, which avoids waking another thread for each
         // call.
-        let pending = request.timeout(Duration::ZERO).send(&input)?.without_deadline();
-        Ok(Box::pin(async move { (self.respond)(pending.await?) }))
+        let body = Body::new(body, self.formats.syntax == Syntax::Json);
+        let answer = request.send_parsed(body, input.as_ref().map_err(String::as_str))?;
+        let formats = Arc::clone(&self.formats);
+        Ok(Box::pin(async move {
+            let answer = answer.await?;
+            Replied::new(answer.sequence, |text| (formats.show)(answer.value, text))
+        }))
     }
 
-    fn query(&self, body: &[u8], limits: QueryLimits) -> Result<Responding<'_>, RequestError> {
-        let query = self.query.as_ref().ok_or(RequestError::NoQueries)?;
-        let responding = query(self.service.clone(), body, limits)?;
+    fn connect(&self, client: u128, since: Option<Sequence>) -> Connecting<'_> {
+        Box::pin(async move {
+            let connection = self.service.connect(client, since).await?;
+            Ok(Box::new(TypedCalls::new(connection, Arc::clone(&self.formats))) as Box<dyn Calls>)
+        })
+    }
+
+    fn changed(&self) -> Changed {
+        Box::pin(self.service.changed())
+    }
+
+    fn query_names(&self) -> Vec<String> {
+        self.queries.iter().filter_map(|(name, _)| name.clone()).collect()
+    }
+
+    fn query(
+        &self,
+        name: Option<&str>,
+        body: &[u8],
+        limits: QueryLimits,
+    ) -> Result<Responding, RequestError> {
+        // The last query comes first, because earlier releases kept only that one.
+        let mut queries = self.queries.iter().rev().filter(|(known, _)| known.as_deref() == name);
+        let mut reasons = Vec::new();
+        let responding = loop {
+            match queries.next().map(|(_, query)| query(self.service.clone(), body, limits)) {
+                Some(Ok(responding)) => break responding,
+                Some(Err(reason)) => reasons.push(reason),
+                None if reasons.is_empty() => return Err(RequestError::NoQuery),
+                None => {
+                    return Err(RequestError::Invalid(format!(
+                        "the query is invalid: {}",
+                        reasons.join("; or ")
+                    )));
+                }
+            }
+        };
         // Fail immediately during a recovery, instead of letting the query block until its timeout.
-        if self.service.phase().0 == Phase::Recovering {
-            Err(CallError::Recovering.into())
-        } else {
-            Ok(responding)
-        }
+        if self.service.delays_queries() { Err(CallError::Recovering.into()) } else { Ok(responding) }
     }
 }

@@ -1,12 +1,12 @@
 //! The settings of a server that belongs to a cluster.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use disruptor_api::{ByteSize, Secret, TimeSpan};
-use disruptor_cluster::{Access, hide_login, membership};
+use disruptor_cluster::{Access, RaftSettings, hide_login, membership};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -63,11 +63,12 @@ macro_rules! keys {
 
 keys! {
     settings {
-        /// The cluster's name. Several clusters can use the same NATS servers. The default is `disruptor`.
+        /// The cluster's name. Servers of different clusters refuse each other. The default is `disruptor`.
         name: Option<String>,
         /// This server's name in the cluster. The default is the host name.
         node: Option<String>,
-        /// The address and port for gossip. The default is `127.0.0.1:7946`.
+        /// The address and port on which this server listens for the other servers. The default is its address
+        /// in `peers`, or `127.0.0.1:7946`.
         #[schemars(with = "Option<String>")]
         bind: Option<SocketAddr>,
         /// The address at which other servers reach this server for gossip. The default is the value of
@@ -75,10 +76,11 @@ keys! {
         #[schemars(with = "Option<String>")]
         advertise: Option<SocketAddr>,
         /// The gossip addresses (`host:port`) of other servers in the cluster. One running server is enough.
+        /// `peers` replaces this.
         seeds: Vec<String>,
-        /// The secrets that encrypt gossip, at least 16 bytes each. The server encrypts with the first secret
-        /// and decrypts with any of them, so a secret can be rotated without downtime. Required for gossip
-        /// with other machines.
+        /// The secrets with which the servers authenticate each other and encrypt, at least 16 bytes each. The
+        /// server presents the first secret and accepts any of them, so a secret can be rotated without
+        /// downtime. Required beyond loopback.
         secrets: Vec<Secret>,
         /// How often this server probes another server for liveness. The default is 1 s.
         probe_interval: Option<TimeSpan>,
@@ -88,13 +90,14 @@ keys! {
         /// The default is 5 s.
         #[serde(alias = "suspicion_timeout")]
         suspicion: Option<TimeSpan>,
-        /// The URLs of NATS servers with JetStream. The default is `nats://127.0.0.1:4222`. A URL can include
-        /// credentials: `nats://user:password@host` or `nats://token@host`.
+        /// For a cluster without `peers`, the URLs of NATS servers with JetStream. The default is
+        /// `nats://127.0.0.1:4222`. A URL can include credentials: `nats://user:password@host` or `nats://token@host`.
         nats: Vec<String>,
         /// The URL at which clients and other servers reach this server. The default is derived from
         /// `server.bind`.
         url: Option<String>,
-        /// How long a pipeline's leader may be silent before another server takes over. The default is 1.5 s.
+        /// How long a pipeline's leader may be silent before another server takes over. The default is
+        /// 400 ms, and 1.5 s on NATS.
         lease: Option<TimeSpan>,
         /// The number of NATS servers that store each stream. The default is 3 if NATS is clustered, and
         /// otherwise 1.
@@ -103,14 +106,18 @@ keys! {
         keep: Option<ByteSize>,
     }
     options {
+        /// The `HOST:PORT` of each server by its name, including this one. The servers then replicate by Raft.
+        /// They use the port for both TCP and UDP.
+        peers: Option<BTreeMap<String, String>>,
         /// Whether a standby redirects requests to the leader (307) instead of forwarding them. The default
         /// is false.
         redirect: Option<bool>,
         /// Whether this server takes part in balancing, so that all servers lead about the same number of
         /// pipelines. The default is true.
         balance: Option<bool>,
-        /// How many servers, including this one, must have joined before this server creates a replicated
-        /// pipeline. The default is 1. For a service, the default is a majority of the servers in `seeds`.
+        /// How many servers, including this one, must be up to found a new cluster. The default is all `peers`.
+        /// On NATS, it applies to creating a pipeline, and the default is 1, or for a service a majority of
+        /// `seeds`.
         bootstrap_expect: Option<usize>,
         /// The CA certificates for verifying the other servers, in PEM format.
         ca_file: Option<PathBuf>,
@@ -211,8 +218,37 @@ impl ClusterSettings {
         self.secrets.iter().map(of).chain(self.secrets.is_empty().then(|| Ok("none".to_owned()))).collect()
     }
 
-    /// Returns the settings for replication, for a server that clients reach at `url`.
-    pub(crate) fn for_replication(&self, url: &str) -> disruptor_cluster::Settings {
+    /// Returns the settings for Raft, for a server that clients reach at `url`.
+    pub(crate) fn for_raft(
+        &self,
+        options: &ClusterOptions,
+        peers: &BTreeMap<String, String>,
+        url: &str,
+        directory: &Path,
+    ) -> Result<RaftSettings, membership::Error> {
+        let mut raft = RaftSettings::new(self.node(), peers.clone(), directory);
+        raft.cluster = self.name.clone().unwrap_or(raft.cluster);
+        raft.lease = self.lease.map_or(raft.lease, |lease| lease.0);
+        (raft.bind, raft.url) = (self.bind.filter(|it| it.port() != 0), url.to_owned());
+        raft.bootstrap_expect = options.bootstrap_expect.filter(|_| options.peers.is_some());
+        raft.secrets =
+            self.secrets.iter().map(|it| membership::Secret::new(it.reveal())).collect::<Result<_, _>>()?;
+        Ok(raft)
+    }
+
+    /// Makes gossip use the addresses that Raft uses.
+    pub(crate) fn gossip_with_peers(&mut self, raft: &RaftSettings) -> Result<(), disruptor_cluster::Error> {
+        let own = raft.address()?;
+        (self.bind, self.advertise) = (raft.bind.or(Some(own)), self.advertise.or(Some(own)));
+        let others = raft.peers.iter().filter(|(name, _)| **name != raft.node);
+        self.seeds.extend(others.map(|(_, address)| address.clone()));
+        self.seeds.sort();
+        self.seeds.dedup();
+        Ok(())
+    }
+
+    /// Returns the settings for NATS, for a server that clients reach at `url`.
+    pub(crate) fn for_nats(&self, url: &str) -> disruptor_cluster::Settings {
         let default = disruptor_cluster::Settings::default();
         disruptor_cluster::Settings {
             cluster: self.name.clone().unwrap_or(default.cluster),

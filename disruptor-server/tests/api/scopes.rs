@@ -129,6 +129,7 @@ fn every_route_needs_a_token_with_the_role_for_what_it_does() {
         for route in routes() {
             let needed = match (route.split(' ').next(), route.rsplit('/').next()) {
                 (Some("GET"), _) | (_, Some("query" | "tickets")) => Role::Read,
+                _ if route.ends_with("/query/{name}") => Role::Read,
                 (_, Some("events" | "batch" | "call" | "pull" | "ack" | "extend" | "nack" | "reject"))
                 | (Some("PUT"), Some("{group}")) => Role::Write,
                 _ => Role::Admin,

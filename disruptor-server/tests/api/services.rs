@@ -1,5 +1,8 @@
 //! A declared service behind the server's routes.
 
+mod connect;
+mod pipelined;
+
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -84,6 +87,8 @@ fn plain(data: &Path) -> Builder {
 
 fn builder(data: &Path, build: &Arc<Build>, version: u32) -> Builder {
     let till = Served::new(Till { sum: Sum(0, Arc::clone(build)) }.service().version(version));
+    let till = till.named_query("double", |sum: &Sum, (): ()| 2 * sum.0);
+    let till = till.query(|sum: &Sum, [factor]: [i64; 1]| sum.0 * factor).query(|_: &Sum, _: i64| "hidden");
     plain(data).service("till", till.query(|sum: &Sum, divisor: Option<i64>| sum.0 / divisor.unwrap_or(1)))
 }
 
@@ -159,6 +164,60 @@ fn calls_queries_and_retries_work_on_both_paths_and_after_a_restart() {
     assert!(status(server.address())["snapshot"].is_object(), "a graceful stop writes a snapshot");
     assert_eq!(sell_once(server.address(), "a", 5, "").text(), first.text());
     assert_eq!(total(server.address()), 8);
+}
+
+#[test]
+fn a_retry_gets_its_reply_from_a_build_that_parses_its_body_differently() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let send = |server: &Server, key: &str, body: &str| {
+        let key = format!("Idempotency-Key: {key}");
+        call(server.address(), &format!("POST {TILL}/call"), &[&key], body.as_bytes())
+    };
+    let server = start(scratch.path(), &Arc::default());
+    let first = send(&server, "a", r#"{"amount": 5, "weight": 1}"#).expect(200);
+    assert_eq!(send(&server, "a", r#"{"amount": 5, "weight": 1.0}"#).text(), first.text());
+    server.stop(Duration::from_secs(60)).expect("stopped");
+
+    type Parse = fn(&[u8]) -> Result<Sale, BoxError>;
+    let in_cents: Parse = |body| {
+        let sale: Sale = serde_json::from_slice(body)?;
+        Ok(Sale { amount: 100 * sale.amount, ..sale })
+    };
+    for (parse, other) in [(in_cents, 422), (|_| Err("a field is missing".into()), 400)] {
+        let till = Served::with_formats(Till { sum: Sum(0, Arc::default()) }.service(), parse, |total| total);
+        let server = plain(scratch.path()).service("till", till).start().expect("started");
+        wait_for(server.address(), "live");
+        assert_eq!(send(&server, "a", "{\"weight\":1,\n\"amount\":5}").text(), first.text());
+        assert_eq!(send(&server, "a", r#"{"amount": 6, "weight": 1}"#).status, other);
+        assert_eq!(code(send(&server, "b", "{")), (400, "invalid_input".into()));
+        assert_eq!(amounts(server.address(), "till", "&from=0"), [5]);
+        server.stop(Duration::from_secs(60)).expect("stopped");
+    }
+}
+
+#[test]
+fn a_query_is_chosen_by_its_name_or_else_by_its_type() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let server = start(scratch.path(), &Arc::default());
+    let address = server.address();
+    sell(address, 6);
+    let queries = [("query/double", ""), ("query/double?after=0", ""), ("query", "3"), ("query", "[3]")];
+    let replies = queries.map(|(route, body)| post(address, route, body).expect(200).json()["reply"].take());
+    assert_eq!(replies, [12, 12, 2, 18]);
+    assert_eq!(code(post(address, "query/double", 1)), (400, "invalid_input".into()));
+    for route in ["query/triple", "query/%C3%A9"] {
+        assert_eq!(post(address, route, "").expect(404).json()["known"], json!(["double"]));
+    }
+    assert_eq!(status(address)["queries"], json!(["double"]));
+    drop(server);
+
+    for (name, words) in [("a", "two queries with the name `a`"), ("a/b", "invalid name `a/b`")] {
+        let till = Served::new(Till { sum: Sum(0, Arc::default()) }.service());
+        let till =
+            ["a", name].into_iter().fold(till, |till, it| till.named_query(it, |it: &Sum, (): ()| it.0));
+        let error = plain(scratch.path()).service("till", till).start().expect_err("refused").to_string();
+        assert!(error.contains(words), "{error}");
+    }
 }
 
 #[test]
@@ -434,6 +493,30 @@ fn monitoring_shows_the_declared_stages_and_the_snapshot() {
     );
     assert_eq!(metric(address, "service_phase{pipeline=\"till\",phase=\"live\"}"), Some(1.0));
     until("the stage to catch up", || lag("sum") == Some(0.0));
+}
+
+#[test]
+fn journal_and_replicate_are_stages_with_their_own_lag_and_latency() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let server = start(scratch.path(), &Arc::default());
+    let address = server.address();
+    let sequence = sell(address, 5)["sequence"].as_u64();
+    let stage = |name: &str| {
+        let stages = get(address, TILL).expect(200).json()["status"]["stages"].take();
+        stages.as_array().into_iter().flatten().find(|it| it["name"] == name).expect("it is listed").clone()
+    };
+    let of =
+        |name: &str, stage: &str| metric(address, &format!("{name}{{pipeline=\"till\",stage=\"{stage}\"}}"));
+    until("the sync to be measured", || stage("journal")["latency"].as_f64() > Some(0.0));
+    assert!(stage("journal")["latency"].is_f64(), "the latency stays until the next batch");
+    assert!(of("stage_latency_seconds_count", "journal") >= Some(1.0));
+    for name in ["journal", "replicate"] {
+        assert!(stage(name)["position"].as_u64() > sequence, "{}", stage(name));
+        until("the service's own entries to pass", || of("stage_lag", name) == Some(0.0));
+    }
+    assert_eq!(stage("replicate")["after"], json!(["journal"]));
+    assert_eq!(stage("replicate")["latency"], Value::Null, "a single server replicates nothing");
+    assert_eq!(of("stage_latency_seconds_count", "replicate"), Some(0.0));
 }
 
 #[test]

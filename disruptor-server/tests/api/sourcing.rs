@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Barrier;
 use std::thread;
 
+use disruptor_journal::tools::Truncation;
 use serde_json::{Value, json};
 
 use crate::client::{Answer, EVENTS, begin, call, curl, get, start};
@@ -159,4 +160,30 @@ fn exactly_one_of_several_racing_appends_succeeds() {
         winner.expect(200);
         losers.into_iter().for_each(|answer| assert_conflict(answer, last + 1));
     }
+}
+
+#[test]
+fn a_strict_tag_does_not_match_another_event_with_the_same_sequence() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let strict = format!("{EVENTS}?strict_etag=true");
+    let tag_of = |address| get(address, &strict).header("etag").expect("a tag").to_owned();
+    let server = start(scratch.path());
+    post(server.address(), "key=a", &[], "1").expect(200);
+    let kept = tag_of(server.address());
+    let appended = post(server.address(), "key=a", &[&format!("If-Match: {kept}")], "2").expect(200);
+    let lost = tag_of(server.address());
+    assert!(appended.header("etag") == Some(&lost) && lost.starts_with("\"1@"), "{lost}");
+    server.stop(testkit::LONG).expect("stopped");
+    let plan = Truncation::plan(&scratch.path().join("orders/stream/journal"), Some(1));
+    plan.and_then(Truncation::apply).expect("truncated");
+
+    let server = start(scratch.path());
+    let address = server.address();
+    post(address, &format!("key=a&expect={}", kept.trim_matches('"')), &[], "3").expect(200);
+    let read = |header: String| call(address, &format!("GET {strict}"), &[&header], b"").status;
+    assert_eq!([read(format!("If-None-Match: {lost}")), read(format!("If-Match: {lost}"))], [200, 412]);
+    assert_eq!(read(format!("If-None-Match: {}", tag_of(address))), 304);
+    post(address, "key=a", &[&format!("If-Match: {lost}")], "4").expect(412);
+    post(address, &format!("key=a&expect={}", lost.trim_matches('"')), &[], "4").expect(412);
+    post(address, "key=a", &["If-Match: \"1\""], "4").expect(200);
 }

@@ -60,9 +60,24 @@ describe("dashboard", { concurrency: 4 }, () => {
         await tab.fill("#call-data", '{"from": "bank", "to": "ben", "amount": 5}');
         await tab.click("#call button", "Call");
         await tab.see("#call-status", '"ok":true');
+        await tab.see("#stage-rows", "journal");
+        await tab.see("#stage-rows", "replicate");
+        await tab.see("#charts-stage", "(published)");
         await tab.fill("#call-data", '{"account": "ben"}');
         await tab.click("#call button", "Query");
         await tab.see("#call-status", '"balance":5');
+        // The ledger has no such query, so the server's answer shows which name the page has sent.
+        await tab.page.evaluate(() => {
+          const parse = Response.prototype.text;
+          Response.prototype.json = async function () {
+            const text = await parse.call(this);
+            return JSON.parse(text.replace('"outputs":"ledger-outputs"', '$&,"queries":["best"]'));
+          };
+        });
+        await tab.see("#call-name", "best");
+        await tab.page.select("#call-name", "best");
+        await tab.click("#call button", "Query");
+        await tab.see("#call-status", "no query `best`");
         await tab.click("#service-snapshot");
         await tab.see("#service-latest", "bytes at sequence");
         await tab.click("#service-outputs");

@@ -107,14 +107,18 @@ export class Tab {
    * @param {string} [text]
    */
   async click(selector, text = "") {
-    // A refresh of the page may replace the element between finding it and clicking it.
-    do {
+    // A refresh of the page may replace or move the element between finding it and clicking it.
+    for (let tries = 0; tries < PATIENCE; tries++) {
       await this.see(selector, text);
-    } while (!(await this.#tryClick(selector, text)));
+      if (await this.#tryClick(selector, text)) {
+        return;
+      }
+    }
+    throw new Error(`no click reaches ${selector} with “${text}”`);
   }
 
   /**
-   * Returns false if the element is no longer in the page.
+   * Returns false if the click didn't reach the element. Such a click has no effect.
    * @param {string} selector
    * @param {string} text
    */
@@ -125,14 +129,31 @@ export class Tab {
         text,
       );
       if (isWanted) {
+        const guard = await element.evaluateHandle((element) => {
+          const guard = { isHit: false, done: new AbortController() };
+          const check = (/** @type {Event} */ event) => {
+            guard.isHit = event.composedPath().includes(element);
+            if (!guard.isHit) {
+              event.preventDefault();
+              event.stopImmediatePropagation();
+            }
+          };
+          addEventListener("click", check, { capture: true, once: true, signal: guard.done.signal });
+          return guard;
+        });
         try {
           await element.click();
-          return true;
         } catch (error) {
           if (await element.evaluate((element) => element.isConnected)) {
             throw error;
           }
         }
+        const isHit = guard.evaluate((guard) => {
+          guard.done.abort();
+          return guard.isHit;
+        });
+        // The guard is gone if the click has loaded another page.
+        return isHit.catch(() => true);
       }
     }
     return false;

@@ -2,9 +2,11 @@
 
 mod rig;
 
+use std::collections::VecDeque;
 use std::fs;
 use std::io::Write;
 use std::net::{Shutdown, TcpStream};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::SeqCst};
 
 use disruptor_service::{Options, Retention};
 use rig::{BONUS, OUTPUTS, POISON, SERVICE, Sum, TIMER, Total, Trio};
@@ -20,6 +22,10 @@ fn a_standby_takes_over_without_a_replay_and_continues_everything_once() {
         assert_eq!(first["reply"], 5, "a standby forwards a call");
         assert_eq!([0, 1, 2].map(|node| trio.total(node, &first)), [5, 5, 5]);
         trio.wait_for_positions(1, 1, &first);
+        trio.wait(0, SERVICE, |it| {
+            let mut stages = it["status"]["stages"].as_array().into_iter().flatten();
+            stages.any(|stage| stage["name"] == "replicate" && stage["latency"].as_f64() > Some(0.0))
+        });
         // From now on, this replica would compute a different total if it replayed the log. The test would
         // therefore notice a replay.
         trio.set_error(1, 100);
@@ -252,6 +258,7 @@ fn a_diverged_replica_raises_an_alert_and_does_not_lead_until_it_is_repaired() {
             it["alerts"].as_array().is_some_and(|all| all.iter().any(is_alert))
         });
         trio.post(1, &format!("{SERVICE}/query"), "").expect(503);
+        trio.post(1, &format!("{SERVICE}/query/total"), "").expect(503);
         let accept = json!({"sequence": wrong["sequence"]}).to_string();
         trio.post(1, &format!("{SERVICE}/service/accept-divergence"), &accept).expect(409);
 
@@ -342,5 +349,50 @@ fn groups_of_the_log_and_of_the_outputs_continue_on_each_next_leader() {
         }
         trio.promote(1);
         groups.iter().for_each(|group| _ = trio.wait(1, group, |error| error["code"] == "group_not_found"));
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn calls_in_flight_through_a_standby_are_applied_once_across_failovers() {
+    within("calls in flight through a standby are applied once across failovers", || {
+        const IN_FLIGHT: usize = 200;
+        let mut trio = Trio::new();
+        (0..2).for_each(|node| trio.start(node));
+        let mut redirecting = trio.cluster(2);
+        redirecting["redirect"] = true.into();
+        trio.start_with(2, json!({"cluster": redirecting}));
+        trio.promote(0);
+        // The first server relays the connection, and the other one redirects it.
+        let client = disruptor_client::Client::builder(trio.address(1).to_string()).retry_for(testkit::LONG);
+        let sum = client.other_servers([trio.address(2).to_string()]).build().expect("URLs").service("sum");
+        let (answered, is_done) = (AtomicI64::new(0), AtomicBool::new(false));
+        std::thread::scope(|scope| {
+            let caller = scope.spawn(|| {
+                let send = || sum.send::<i64>(&1).expect("JSON");
+                let mut pending: VecDeque<_> = (0..IN_FLIGHT).map(|_| send()).collect();
+                while let Some(oldest) = pending.pop_front() {
+                    assert_eq!(oldest.wait().expect("a reply").reply, answered.fetch_add(1, SeqCst) + 1);
+                    pending.extend((!is_done.load(SeqCst)).then(send));
+                }
+            });
+            let make_progress = || {
+                let wanted = answered.load(SeqCst) + 2 * IN_FLIGHT as i64;
+                until("more calls are answered", || answered.load(SeqCst) > wanted || caller.is_finished());
+            };
+            make_progress();
+            trio.promote(1);
+            make_progress();
+            trio.promote(0);
+            make_progress();
+            trio.stop(1);
+            make_progress();
+            trio.start(1);
+            trio.promote(0);
+            trio.stop(0);
+            make_progress();
+            is_done.store(true, SeqCst);
+        });
+        assert_eq!(trio.add(2, 0)["reply"], answered.into_inner());
     });
 }

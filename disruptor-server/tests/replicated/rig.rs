@@ -163,6 +163,7 @@ impl Trio {
             }
         };
         let served = Served::new(sum.service()).query(|total: &Total, (): ()| total.0);
+        let served = served.named_query("total", |total: &Total, (): ()| total.0);
         let builder = Server::builder().bind("127.0.0.1:0").data(self.data(node)).config(path);
         self.servers[node] =
             Some(builder.stage("deliver", deliver).service("sum", served).start().expect("started"));

@@ -1,6 +1,7 @@
 //! Creates, resets and type-checks the user's events.
 
 use disruptor_pipeline::__private::{Kind, ReadTogether, kind};
+use disruptor_pipeline::HandlerResult;
 
 use crate::declaration::Declaration;
 
@@ -37,6 +38,34 @@ pub fn lend_mut<'call, T>(_: &'call (), part: &'call mut T) -> &'call mut T {
 #[must_use]
 pub fn kind_of<T>(_: &T) -> Kind<T> {
     kind()
+}
+
+/// Returns the type of a field of a generated event.
+#[must_use]
+pub fn kind_in<T>(_: &Option<T>) -> Kind<T> {
+    kind()
+}
+
+/// Returns the value of a field of a generated event.
+///
+/// # Panics
+/// Panics if the field has no value yet.
+#[inline]
+pub fn filled<T>(field: &mut Option<T>) -> &mut T {
+    field.as_mut().expect("the field has no initial value, and hasn't been written")
+}
+
+/// Returns the error for a field of a generated event that has no value.
+///
+/// # Errors
+/// Always fails.
+#[cold]
+pub fn not_returned(field: &str) -> HandlerResult {
+    Err(format!(
+        "the field `{field}` has no value, because the stage that returns it was added after this call: \
+         give the field's type a `Default`"
+    )
+    .into())
 }
 
 /// Requires that several threads may read the value at the same time.

@@ -1,8 +1,10 @@
 //! What the expansion of a service calls. `docs/internals/expansion.md` describes that code.
 
+mod checks;
 mod events;
 mod keys;
 mod steps;
+mod values;
 mod wrappers;
 
 // The expansion takes these items from here, because the user's scope may have other items with their names.
@@ -17,14 +19,21 @@ pub use crate::places::Places;
 pub use crate::processes::{NotShareable, Starter};
 pub use crate::slot::{Header, Slot};
 pub use crate::stages::{Effect, Plain, Returns, Stateful};
+pub use crate::threads::{Layout, default_wait, launch};
 pub use crate::wiring::{Inline, Launched, Recipe, Wiring};
-pub use crate::{Builder, Context, Declaration, Failure, Keeps, StageInfo, StageKind};
-pub use events::{NotClone, Stale, default_event, kind_of, lend, lend_mut, read_together, reset_all};
+pub use crate::{Builder, Context, Declaration, Failure, FollowUp, Keeps, StageInfo, StageKind};
+pub use checks::{
+    Checked, CopiedToCaller, DeclaredState, HasInitialValue, MovesToStage, Stored, may_handle_timers,
+};
+pub use events::{
+    NotClone, Stale, default_event, filled, kind_in, kind_of, lend, lend_mut, not_returned, read_together,
+    reset_all,
+};
 pub use keys::{ShardKey, in_turn, key_function, worker_of};
 pub use steps::{
-    Run, Shard, ShardConfig, Step, clearing, committing_stage, default_wait, one, shard, stage, step, wired,
-    workers,
+    Run, Shard, ShardConfig, Step, clearing, committing_stage, cores, one, shard, stage, step, wired, workers,
 };
+pub use values::{ByDefault, ByFromBytes, Decoded, NotDecode, NotDefault, decode_input, decode_reply, probe};
 pub use wrappers::{InitialState, collector, effect, plain, state};
 
 /// Takes two groups of items, and expands to the first. The macro's counterpart in `disruptor-pipeline`

@@ -5,8 +5,8 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 
 use disruptor_pipeline::__private::{
-    Apply, Barrier, Blocking, Collect, Launch, Memory, PhasedBackoff, Ready, Stage, StageConfig, Wait,
-    Waiters, each, each_committing, event, given,
+    Apply, Barrier, Collect, Launch, Memory, Ready, Stage, StageConfig, Wait, Waiters, each, each_committing,
+    event, given,
 };
 use disruptor_pipeline::HandlerResult;
 
@@ -64,11 +64,15 @@ pub fn wired<T>(steps: T) -> Result<T, Failure> {
     Ok(steps)
 }
 
-/// Returns the wait strategy of a service that declares none. It parks without a timeout, so an idle service
-/// uses no CPU.
-#[must_use]
-pub fn default_wait() -> PhasedBackoff<Blocking> {
-    PhasedBackoff::before(Blocking::default()).phases(100, 20)
+/// Returns a core for each thread, from a list that has one for each declared thread. `threads` has the first
+/// stage of each thread's declared thread, in the order in which the threads are launched. If the list is too
+/// short, so is the result.
+pub fn cores<D: Declaration>(list: impl IntoIterator<Item = usize>, threads: &[usize]) -> Vec<usize> {
+    let list: Vec<_> = list.into_iter().collect();
+    // The collector and `clear` follow the user's stages.
+    let workers = |stage: usize| D::STAGES.get(stage).map_or(1, |info| info.workers);
+    let first = |head: usize| (0..head).filter(|stage| threads.contains(stage)).map(workers).sum();
+    threads.iter().flat_map(|head| list.iter().skip(first(*head)).take(workers(*head))).copied().collect()
 }
 
 /// Turns a step into a stage whose work is done after each slot. If the stage fails, later stages
@@ -128,7 +132,8 @@ pub fn shard<T, S, const WORKERS: usize>(
     Shard(steps.0.into_iter().map(stage).collect())
 }
 
-/// A step or a stage for each of `WORKERS` workers. Each worker sees every slot, because it needs the markers.
+/// A step or a stage for each of `WORKERS` workers. Each worker sees every slot, because it needs the
+/// markers.
 pub struct Shard<T, const WORKERS: usize>(Vec<T>);
 
 impl<A, W, X, const WORKERS: usize> Shard<Stage<A, W, X>, WORKERS> {
@@ -199,7 +204,7 @@ pub trait Run<E> {
 impl<E, H, C: FnMut(&mut H, *mut Slot<E>, bool) -> HandlerResult> Run<E> for Step<E, H, C> {
     #[inline(always)]
     fn run(&mut self, slot: &mut Slot<E>) -> HandlerResult {
-        (self.call)(&mut self.handler, slot, false)
+        (self.call)(&mut self.handler, slot, true)
     }
 }
 

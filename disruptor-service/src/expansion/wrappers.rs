@@ -9,31 +9,27 @@ use crate::stages::{Effect, Plain, Stateful};
 use crate::state::State;
 use crate::wiring::Wiring;
 
-/// What the field of a stateful stage accepts: the initial state, or [`Elsewhere`].
+/// What the field of a stateful stage accepts: the initial state, or [`Elsewhere`]. `Place` only keeps
+/// the two implementations apart.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` isn't the state of this stage, which is `{S}`",
     note = "pass the initial `{S}`, or `Elsewhere` if another process runs the stage"
 )]
-pub trait InitialState<S>: Clone + Send + 'static {
-    /// False for `Elsewhere`.
-    const IS_HERE: bool = true;
-
+pub trait InitialState<S, Place> {
     /// Returns the state, unless the stage runs in another process.
-    fn get(&self) -> Option<&S>;
+    fn into_state(self) -> Option<S>;
 }
 
 #[diagnostic::do_not_recommend]
-impl<S: State> InitialState<S> for S {
-    fn get(&self) -> Option<&S> {
+impl<S> InitialState<S, ()> for S {
+    fn into_state(self) -> Option<S> {
         Some(self)
     }
 }
 
 #[diagnostic::do_not_recommend]
-impl<S> InitialState<S> for Elsewhere {
-    const IS_HERE: bool = false;
-
-    fn get(&self) -> Option<&S> {
+impl<S> InitialState<S, Elsewhere> for Elsewhere {
+    fn into_state(self) -> Option<S> {
         None
     }
 }
@@ -82,7 +78,7 @@ pub fn effect<D: Declaration>(
     stage: usize,
     has_handler: bool,
     takes_end_of_batch: bool,
-) -> Result<Option<Effect>, Failure> {
+) -> Result<Option<Effect<D>>, Failure> {
     Ok(runs_here(wiring, stage, has_handler)?.then(|| wiring.effect(stage, takes_end_of_batch)))
 }
 

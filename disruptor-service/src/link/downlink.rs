@@ -23,12 +23,6 @@ const STATUS_INTERVAL: Duration = Duration::from_millis(5);
 /// Takes a query's outcome, and its encoded result.
 pub(crate) type Complete = Box<dyn FnOnce(Result<Sequence, QueryError>, &[u8]) + Send>;
 
-/// A query that a stage process hasn't answered yet.
-pub(crate) struct Asked {
-    pub(crate) send_marker: Box<dyn Fn() + Send>,
-    pub(crate) complete: Complete,
-}
-
 /// The links to all stage processes of a run.
 pub(crate) struct Links(pub(crate) Vec<Arc<Link>>);
 
@@ -70,7 +64,7 @@ pub(crate) struct Link {
     /// this lock and finds the socket empty, everything that was sent is already in the ports.
     inbox: Mutex<Inbox>,
     /// The next id and the open queries, or `None` once the link is closed.
-    queries: Mutex<Option<(u64, HashMap<u64, Asked>)>>,
+    queries: Mutex<Option<(u64, HashMap<u64, Complete>)>>,
     pub(crate) is_ready: Flag,
     /// True once a message couldn't be sent.
     is_broken: Flag,
@@ -123,11 +117,11 @@ impl Link {
         })
     }
 
-    /// Sends a query. If the link closes first, `asked` is dropped.
-    pub(crate) fn ask(&self, worker: usize, name: &str, query: &[u8], asked: Asked) {
+    /// Sends a query. If the link closes first, `complete` is dropped.
+    pub(crate) fn ask(&self, worker: usize, name: &str, query: &[u8], complete: Complete) {
         let id = lock(&self.queries).as_mut().map(|(id, open)| {
             *id += 1;
-            open.insert(*id, asked);
+            open.insert(*id, complete);
             *id
         });
         // Ignore a send error. It closes the connection, and the link's thread then ends the run.
@@ -209,12 +203,23 @@ impl Link {
             }
             Up::Failed(failure) => ports.fail(failure),
             Up::Outputs { worker } => lock(&ports.workers[worker].outputs).extend_from_slice(payload),
-            Up::Timers { worker, due, count } => ports.set_timers(worker, due, count),
-            Up::Position { effect, next } => {
-                let port = &ports.effects[effect];
+            Up::Timers { worker, due, first_timer, count } => {
+                ports.workers[worker].first_timer.set(first_timer);
+                ports.set_timers(worker, due, count);
+            }
+            Up::Offer { worker, offer } => {
+                *lock(&ports.workers[worker].offer) = Some(offer);
+                ports.signals.supervisor.wake();
+            }
+            Up::Warning(warning) => ports.warn(warning),
+            Up::Position { effect, next, follow_ups } => {
+                let (port, has_follow_ups) = (&ports.effects[effect], !follow_ups.is_empty());
                 // Only the leader writes the position to disk. A standby receives it through replication.
-                if next > port.next() {
-                    port.advance(next);
+                if next > port.next() || has_follow_ups {
+                    port.update_outbox(next, |outbox| outbox.calls.extend(follow_ups));
+                    if has_follow_ups {
+                        ports.signals.supervisor.wake();
+                    }
                     if let Some(position) = port.position.as_ref().filter(|_| ports.signals.leads.get()) {
                         position.write().unwrap_or_else(|error| ports.fail(Failure::storage(error)));
                     }
@@ -230,16 +235,11 @@ impl Link {
                     pause,
                 });
             }
-            Up::Effect => ports.contribute(Part::Effect),
-            Up::NeedsMarker { id } => {
-                if let Some(asked) = lock(&self.queries).as_ref().and_then(|(_, open)| open.get(&id)) {
-                    (asked.send_marker)();
-                }
-            }
+            Up::Effect { effect, is_in_batch } => ports.contribute(Part::Effect { effect, is_in_batch }),
             Up::Answer { id, outcome } => {
-                let asked = lock(&self.queries).as_mut().and_then(|(_, open)| open.remove(&id));
-                if let Some(asked) = asked {
-                    (asked.complete)(outcome, payload);
+                let complete = lock(&self.queries).as_mut().and_then(|(_, open)| open.remove(&id));
+                if let Some(complete) = complete {
+                    complete(outcome, payload);
                 }
             }
         }

@@ -10,13 +10,16 @@ use disruptor_journal::Sequence;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::decisions::Decisions;
-use crate::declaration::Declaration;
+use crate::declaration::{Declaration, StageInfo};
 use crate::failure::{Failure, FailureKind};
 use crate::fields::Fields;
+use crate::follow_up::FollowUpCall;
+use crate::plan::Basis;
+use crate::status::Warning;
+use crate::timers::{Due, Offer};
 
 /// Changes whenever a message or the header of a slot changes.
-const PROTOCOL: u32 = 1;
+const PROTOCOL: u32 = 2;
 
 const LENGTHS_BYTES: usize = 16;
 
@@ -31,7 +34,9 @@ pub(crate) struct Hello {
 
 /// Describes what all processes must agree on. `disruptor-ipc` compares the graph and the event's layout.
 pub(crate) fn build<D: Declaration>(version: u32) -> String {
-    let stages: Vec<_> = D::STAGES.iter().map(|stage| format!("{} ({:?})", stage.name, stage.kind)).collect();
+    let key = |stage: &StageInfo| stage.shard_key.map_or(String::new(), |key| format!(", by {key}"));
+    let stages: Vec<_> =
+        D::STAGES.iter().map(|it| format!("{} ({:?}{})", it.name, it.kind, key(it))).collect();
     format!("`{}` version {version} with the stages {} (protocol {PROTOCOL})", D::NAME, stages.join(", "))
 }
 
@@ -47,7 +52,7 @@ pub(crate) enum Down {
         stage: String,
     },
     /// The ring exists, and all parts of the snapshot have been sent.
-    Start(Start),
+    Start(Box<Start>),
     Status(Status),
     /// The payload is an encoded query.
     Ask {
@@ -62,11 +67,7 @@ pub(crate) enum Down {
 pub(crate) struct Start {
     pub(crate) ring: String,
     pub(crate) stages: Vec<usize>,
-    pub(crate) first: Sequence,
-    pub(crate) has_snapshot: bool,
-    pub(crate) new_stages: Vec<String>,
-    pub(crate) decisions: Decisions,
-    pub(crate) max_output_bytes: usize,
+    pub(crate) basis: Basis,
     pub(crate) status: Status,
 }
 
@@ -92,12 +93,20 @@ pub(crate) enum Up {
     },
     Timers {
         worker: usize,
-        due: u64,
+        due: Due,
+        first_timer: i64,
         count: usize,
     },
+    Offer {
+        worker: usize,
+        offer: Offer,
+    },
+    Warning(Warning),
+    /// The effect has run for the calls below `next`, and has made these follow-up calls.
     Position {
         effect: usize,
         next: Sequence,
+        follow_ups: Vec<FollowUpCall>,
     },
     EffectError {
         effect: usize,
@@ -114,11 +123,10 @@ pub(crate) enum Up {
         pause: Duration,
         error: Option<String>,
     },
-    /// An effect has handled every call before the snapshot.
-    Effect,
-    /// A query is queued, and runs when the next marker arrives.
-    NeedsMarker {
-        id: u64,
+    /// An effect has seen every call before the snapshot.
+    Effect {
+        effect: usize,
+        is_in_batch: bool,
     },
     /// The payload is the query's encoded result.
     Answer {
@@ -143,6 +151,7 @@ struct FailureFields {
     stage: Option<String>,
     sequence: Option<Sequence>,
     reason: String,
+    is_refusal: bool,
 }
 
 /// Appends a frame.

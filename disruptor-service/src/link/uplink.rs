@@ -10,7 +10,7 @@ use disruptor_pipeline::{Fatal, HandlerResult};
 use super::message::{Up, put};
 use crate::ports::{Peers, Ports};
 use crate::sync::lock;
-use crate::timers::NEVER;
+use crate::timers::Due;
 
 pub(crate) struct Uplink(Mutex<Writer>);
 
@@ -18,15 +18,16 @@ pub(crate) struct Uplink(Mutex<Writer>);
 struct Writer {
     stream: UnixStream,
     frames: Vec<u8>,
-    /// For each worker: the first due time, and the number of timers.
-    timers: Vec<(u64, usize)>,
+    /// For each worker: the first due times, the number of timers, and the first scheduled call.
+    timers: Vec<((Due, usize), i64)>,
     /// For each effect: its position.
     positions: Vec<Sequence>,
 }
 
 impl Uplink {
     pub(crate) fn new(stream: UnixStream, ports: &Ports) -> Self {
-        let (timers, positions) = (vec![(NEVER, 0); ports.workers.len()], vec![0; ports.effects.len()]);
+        let (timers, positions) =
+            (vec![((Due::NEVER, 0), 0); ports.workers.len()], vec![0; ports.effects.len()]);
         Self(Mutex::new(Writer { stream, frames: Vec::new(), timers, positions }))
     }
 
@@ -62,19 +63,28 @@ impl Writer {
                 put(&mut self.frames, &Up::Outputs { worker }, &outputs);
                 outputs.clear();
             }
-            let (due, count) = port.timers();
-            if std::mem::replace(sent, (due, count)) != (due, count) {
-                put(&mut self.frames, &Up::Timers { worker, due, count }, &[]);
+            let now @ ((due, count), first_timer) = (port.timers(), port.first_timer.get());
+            if std::mem::replace(sent, now) != now {
+                put(&mut self.frames, &Up::Timers { worker, due, first_timer, count }, &[]);
+            }
+            if let Some(offer) = lock(&port.offer).take() {
+                put(&mut self.frames, &Up::Offer { worker, offer }, &[]);
             }
         }
         for (effect, (port, sent)) in ports.effects.iter().zip(&mut self.positions).enumerate() {
+            // The position never passes the cause of a follow-up that is still in the outbox.
+            let follow_ups = Vec::from(port.update_outbox(0, |outbox| std::mem::take(&mut outbox.calls)));
             let next = port.next();
-            if std::mem::replace(sent, next) != next {
-                put(&mut self.frames, &Up::Position { effect, next }, &[]);
+            if next > *sent || !follow_ups.is_empty() {
+                *sent = next;
+                put(&mut self.frames, &Up::Position { effect, next, follow_ups }, &[]);
             }
             if let Some(failure) = lock(&port.error).take() {
                 put(&mut self.frames, &Up::EffectError { effect, failure }, &[]);
             }
+        }
+        for warning in lock(&ports.warnings).drain(..) {
+            put(&mut self.frames, &Up::Warning(warning), &[]);
         }
         // The main process keeps the failure with the lowest sequence, so repeating a failure does no harm.
         if let Some(failure) = ports.failure() {

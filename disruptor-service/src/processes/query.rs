@@ -13,7 +13,7 @@ use crate::builder::Builder;
 use crate::config::Config;
 use crate::declaration::{Declaration, Keeps};
 use crate::error::CallError;
-use crate::link::downlink::{Asked, Links};
+use crate::link::downlink::Links;
 use crate::link::message::{QueryError, Up};
 use crate::link::uplink::Uplink;
 use crate::pending::{Answer, Pending, promise};
@@ -21,7 +21,7 @@ use crate::ports::Ports;
 use crate::request::{Request, combine};
 use crate::service::Service;
 use crate::state::State;
-use crate::sync::{catch, lock};
+use crate::sync::catch;
 
 /// A query that works no matter which process holds the state. Send it with [`Service::ask`]. In the process
 /// that holds the state, register it with [`Builder::answers`].
@@ -57,7 +57,7 @@ fn differs<Q>(error: &dyn fmt::Display) -> String {
     format!("the two processes don't agree on the query `{}`: {error}", name::<Q>())
 }
 
-/// In a stage process, queues a query for a worker, which runs the query at the next marker.
+/// In a stage process, runs a query, or leaves it to the worker if that is in a batch.
 pub(super) fn queue(
     config: &Config,
     (uplink, ports): (&Arc<Uplink>, &Arc<Ports>),
@@ -71,14 +71,14 @@ pub(super) fn queue(
     };
     // The ports own the query, so a strong reference from the query to the ports would create a cycle.
     let (answers, weak) = (Arc::clone(uplink), Arc::downgrade(ports));
-    lock(&ports.workers[worker].queries).push(Box::new(move |state, sequence| {
+    ports.workers[worker].desk.push(Box::new(move |state, sequence| {
         let Some(ports) = weak.upgrade() else { return };
         match run(state, &query) {
             Ok(result) => answers.tell(&ports, &Up::Answer { id, outcome: Ok(sequence) }, &result),
             Err(error) => answers.tell(&ports, &Up::Answer { id, outcome: Err(error) }, &[]),
         }
     }));
-    uplink.tell(ports, &Up::NeedsMarker { id }, &[]);
+    ports.workers[worker].desk.serve();
 }
 
 impl<D: Declaration> Builder<D> {
@@ -154,8 +154,8 @@ impl<D: Declaration> Request<'_, D> {
         query: &Arc<Q>,
         deadline: Option<Instant>,
     ) -> Result<Pending<Q::Output>, CallError> {
-        let (run, query) = (self.queried_run()?, Arc::clone(query));
-        let links = run.ports.peers.get().and_then(|peers| (&**peers as &dyn Any).downcast_ref::<Links>());
+        let (ports, query) = (self.queried_ports()?, Arc::clone(query));
+        let links = ports.peers.get().and_then(|peers| (&**peers as &dyn Any).downcast_ref::<Links>());
         let Some(link) = links.and_then(|links| links.of(stage)).cloned() else {
             return self.try_query(
                 (stage, worker),
@@ -177,13 +177,8 @@ impl<D: Declaration> Request<'_, D> {
                 Err(QueryError::Panicked(reason)) => Err(CallError::QueryPanicked { reason }),
             });
         });
-        let port = run.ports.worker(stage, worker);
-        link.ask(
-            port,
-            &name::<Q>(),
-            &encoded,
-            Asked { send_marker: Box::new(move || run.send_marker()), complete },
-        );
+        let port = ports.worker(stage, worker);
+        link.ask(port, &name::<Q>(), &encoded, complete);
         Ok(pending)
     }
 }

@@ -7,7 +7,7 @@ use std::thread;
 use std::time::Duration;
 
 use disruptor_ipc::{OnDeath, Options, Processes, Shape, Shareable};
-use disruptor_pipeline::__private::{Pipeline, RingMemory, Single, StageSet, Wait};
+use disruptor_pipeline::__private::{Pipeline, Single, StageSet, Wait};
 use disruptor_pipeline::producers::Producer;
 use disruptor_pipeline::{Batch, Topology};
 
@@ -17,6 +17,7 @@ use crate::link::downlink::{Link, Links, lost, status};
 use crate::link::message::{Down, Start};
 use crate::link::{Role, STOP_POLL_INTERVAL, stopping};
 use crate::slot::{Header, Slot};
+use crate::threads::MemoryOf;
 use crate::wiring::{Feed, Launched, Wiring};
 
 // SAFETY: the header contains only numbers, and the rest of the slot is the event, which is `Shareable`.
@@ -37,10 +38,8 @@ unsafe impl<E: Shareable> Shareable for Slot<E> {
 }
 
 /// The memory of a service's ring.
-type MemoryOf<E, const N: usize, const COUNT: usize> = RingMemory<Slot<E>, Single, N, COUNT>;
-
-/// Starts the pipeline of a service whose events have the type `E`. If `E` isn't [`Shareable`], rustc finds the
-/// methods of [`NotShareable`] instead of the inherent methods.
+/// Starts the pipeline of a service whose events have the type `E`. If `E` isn't [`Shareable`], rustc finds
+/// the methods of [`NotShareable`] instead of the inherent methods.
 #[doc(hidden)]
 pub struct Starter<E>(pub PhantomData<E>);
 
@@ -91,7 +90,7 @@ impl<E: Shareable> Starter<E> {
                 let running = pipeline.attach(options).map_err(not_attached)?;
                 let monitor = running.monitor();
                 let join = Box::new(move |timeout| drop(running.halt_within(timeout)));
-                Ok(Launched { feed: Box::new(NoProducer), monitor, join })
+                Ok(Launched { feed: Box::new(NoProducer), monitor, join, host: None, replicate: None })
             }
         }
     }
@@ -127,7 +126,7 @@ fn not_attached(error: disruptor_ipc::Error) -> Failure {
 
 /// Starts the stage processes on the new ring, and waits until they are ready.
 fn connect<D: Declaration>(
-    Launched { feed, monitor, join }: Launched<D>,
+    Launched { feed, monitor, join, .. }: Launched<D>,
     wiring: &Wiring<D>,
     ring: &str,
     links: Vec<Arc<Link>>,
@@ -162,7 +161,9 @@ fn connect<D: Declaration>(
         // A thread that panicked has already printed its message.
         threads.into_iter().for_each(|thread| drop(thread.join()));
     });
-    let Some(failure) = failure else { return Ok(Launched { feed, monitor, join }) };
+    let Some(failure) = failure else {
+        return Ok(Launched { feed, monitor, join, host: None, replicate: None });
+    };
     // Halt the stages without waiting. No slot has been published yet, and a stage whose process is missing
     // would never finish.
     join(Duration::ZERO);
@@ -171,21 +172,19 @@ fn connect<D: Declaration>(
 
 /// Sends a stage process its parts of the snapshot, and tells it to attach to the ring.
 fn start<D: Declaration>(link: &Link, ring: &str, wiring: &Wiring<D>) -> Result<(), Failure> {
-    let is_its = |name: &str| link.stages.iter().any(|stage| D::STAGES[*stage].name == name);
-    for saved in wiring.states.iter().flatten().filter(|saved| is_its(&saved.stage)) {
+    let runs = |name: &str| link.stages.iter().any(|stage| D::STAGES[*stage].name == name);
+    let is_its =
+        |id: &str| wiring.basis.manifest.stages.iter().any(|stage| stage.id == id && runs(&stage.name));
+    for saved in wiring.states.iter().filter(|saved| is_its(&saved.stage)) {
         link.send(&Down::Saved { stage: saved.stage.clone() }, &saved.bytes).map_err(|it| lost(link, &it))?;
     }
     let start = Start {
         ring: ring.to_owned(),
         stages: link.stages.clone(),
-        first: wiring.first,
-        has_snapshot: wiring.states.is_some(),
-        new_stages: wiring.new_stages.clone(),
-        decisions: wiring.decisions.clone(),
-        max_output_bytes: wiring.max_output_bytes,
+        basis: wiring.basis.clone(),
         status: status(&wiring.ports),
     };
-    link.send(&Down::Start(start), &[]).map_err(|error| lost(link, &error))
+    link.send(&Down::Start(Box::new(start)), &[]).map_err(|error| lost(link, &error))
 }
 
 /// A stage process publishes nothing.

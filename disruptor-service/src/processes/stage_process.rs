@@ -92,7 +92,7 @@ impl<D: Declaration> Builder<D> {
         loop {
             match message::read(&mut reader) {
                 Ok((Down::Saved { stage }, bytes)) => states.push(Saved { stage, bytes }),
-                Ok((Down::Start(start), _)) => return self.run(reader, start, states),
+                Ok((Down::Start(start), _)) => return self.run(reader, *start, states),
                 Ok((Down::Refused { build }, _)) => {
                     let own = &hello.build;
                     return Err(format!(
@@ -118,11 +118,7 @@ impl<D: Declaration> Builder<D> {
         let uplink = &Arc::new(Uplink::new(writer, &ports));
         ports.peers.get_or_init(|| Arc::clone(uplink) as _);
         apply(&start.status, &ports);
-        let Start { first, decisions, max_output_bytes, .. } = start;
-        let states = start.has_snapshot.then_some(states);
-        let mut wiring =
-            Wiring::new(Arc::clone(&ports), first, states, &self.config, decisions, max_output_bytes);
-        wiring.new_stages = start.new_stages;
+        let mut wiring = Wiring::new(Arc::clone(&ports), start.basis, states, &self.config);
         wiring.elsewhere = (0..D::STAGES.len()).filter(|stage| !start.stages.contains(stage)).collect();
         wiring.role = Some(Role::Stages { ring: start.ring });
         let launched = catch(|| (self.recipe.launch)(&mut wiring));
@@ -190,7 +186,9 @@ fn send_parts(parts: &Receiver<Part>, uplink: &Uplink, ports: &Ports) {
                 }
                 uplink.tell(ports, &Up::State { worker, pause, error: saved.err() }, &[]);
             }
-            Part::Effect => uplink.tell(ports, &Up::Effect, &[]),
+            Part::Effect { effect, is_in_batch } => {
+                uplink.tell(ports, &Up::Effect { effect, is_in_batch }, &[])
+            }
             _ => return,
         }
     }

@@ -6,32 +6,34 @@
 use disruptor_engine::Stream;
 
 use crate::declaration::{Declaration, StageKind};
+use crate::effect_names::{NOTE, position_name};
 use crate::failure::Failure;
+use crate::manifest::Manifest;
 use crate::ports::{EffectPort, Ports};
+use crate::source::Source;
 
-pub(super) const EFFECT_PREFIX: &str = "effect-";
-
-/// The note with the names of the leader's effects, one on each line.
-const NOTE: &str = "effects";
-
-/// Records the names of this build's effects. Called when this replica is the leader.
-pub(super) fn announce<D: Declaration>(log: &Stream) -> Result<(), Failure> {
-    let effects = D::STAGES.iter().filter(|info| info.kind == StageKind::Effect);
-    let names: String = effects.flat_map(|info| [info.name, "\n"]).collect();
-    if log.note(NOTE).is_ok_and(|note| note.as_deref() == Some(names.as_bytes())) {
+/// Records this build's effects, and removes the positions of others, which would block retention forever.
+/// Called when this replica is the leader.
+pub(super) fn announce(log: &Stream, manifest: &Manifest) -> Result<(), Failure> {
+    for (name, _) in log.effect_positions()? {
+        if !manifest.effects().any(|effect| position_name(&effect.id) == name) {
+            log.remove_consumer(&name).map_err(Failure::storage)?;
+        }
+    }
+    let ids: String = manifest.effects().flat_map(|effect| [&effect.id, "\n"]).collect();
+    if log.note(NOTE).is_ok_and(|note| note.as_deref() == Some(ids.as_bytes())) {
         return Ok(());
     }
-    log.save_note(NOTE, names.as_bytes()).map_err(Failure::storage)
+    log.save_note(NOTE, ids.as_bytes()).map_err(Failure::storage)
 }
 
 /// Marks the effects that the leader doesn't have.
-pub(super) fn compare<D: Declaration>(log: &Stream, ports: &Ports) {
+pub(super) fn compare(log: &Stream, ports: &Ports, manifest: &Manifest) {
     if !ports.effects.is_empty()
-        && let Ok(Some(note)) = log.note(NOTE)
+        && let Ok(Some(ids)) = log.listed_effects()
     {
-        for effect in &ports.effects {
-            let name = D::STAGES[effect.stage].name.as_bytes();
-            effect.is_unknown_to_leader.set(!note.split(|byte| *byte == b'\n').any(|line| line == name));
+        for (port, effect) in ports.effects.iter().zip(manifest.effects()) {
+            port.is_unknown_to_leader.set(!ids.contains(&effect.id));
         }
     }
 }
@@ -39,28 +41,15 @@ pub(super) fn compare<D: Declaration>(log: &Stream, ports: &Ports) {
 /// Opens the positions of the effects. An effect that is new to the log starts at the end of the log, so that
 /// adding an effect doesn't run it for old calls. If a known effect has lost its position, it starts again at
 /// the snapshot.
-pub(super) fn open<D: Declaration>(log: &Stream) -> Result<Vec<EffectPort>, Failure> {
-    let is_new = |name: &str| match log.note(NOTE) {
-        Ok(note) => {
-            !note.unwrap_or_default().split(|byte| *byte == b'\n').any(|line| line == name.as_bytes())
-        }
-        Err(_) => false,
-    };
+pub(super) fn open<D: Declaration>(log: &Stream, manifest: &Manifest) -> Result<Vec<EffectPort>, Failure> {
+    let is_new = |id: &String| log.listed_effects().is_ok_and(|ids| !ids.unwrap_or_default().contains(id));
     let effects = D::STAGES.iter().enumerate().filter(|(_, info)| info.kind == StageKind::Effect);
     effects
         .map(|(stage, info)| {
-            let start = if is_new(info.name) { log.next_sequence() } else { 0 };
-            let position = log.position(&position_name(info.name), start).map_err(Failure::storage)?;
+            let id = &manifest.stage(info.name).id;
+            let start = if is_new(id) { log.next_sequence() } else { 0 };
+            let position = log.position(&position_name(id), start).map_err(Failure::storage)?;
             Ok(EffectPort::new(stage, Some(position)))
         })
         .collect()
-}
-
-/// Returns the name of an effect's position. Names of positions are ASCII, but names of stages may not be.
-pub(super) fn position_name(stage: &str) -> String {
-    let escape = |letter: char| match letter {
-        'a'..='z' | 'A'..='Z' | '0'..='9' | '_' => letter.to_string(),
-        _ => format!("-{:x}", u32::from(letter)),
-    };
-    EFFECT_PREFIX.to_owned() + &stage.chars().map(escape).collect::<String>()
 }

@@ -1,19 +1,25 @@
-//! Reads committed entries from the log into the ring. Recovery, standbys and the live leader all use this
-//! code path, so the stages can't behave differently in a replay.
+//! Reads entries from the log into the ring. Recovery, standbys and the live leader all use this code path,
+//! so the stages can't behave differently in a replay.
+//!
+//! The feeder also moves the ring's stage `replicate`, which passes a slot once its entry is committed. So on
+//! the live leader, calls can enter the ring as soon as they are synced, for the stages that don't wait for it.
 
+use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
-use disruptor_engine::{ConsumeError, Consumer, Stream};
+use disruptor_engine::{ConsumeError, Consumer, WaitStrategy};
 use disruptor_journal::Sequence;
+use disruptor_pipeline::__private::Guests;
 use disruptor_pipeline::Batch;
 
 use crate::declaration::Declaration;
-use crate::entry::Entry;
+use crate::entry::{Entry, Origin};
 use crate::failure::{Failure, FailureKind};
 use crate::hashes::SnapshotHashes;
 use crate::ports::Part;
 use crate::sequencer::Sequencer;
-use crate::shared::RunHandle;
+use crate::shared::{Requests, RunHandle, Shared};
 use crate::slot::{Header, Slot};
 use crate::sync::lock;
 use crate::wiring::Feed;
@@ -21,94 +27,280 @@ use crate::wiring::Feed;
 /// The maximum number of entries that are published together. Smaller batches let the stages start sooner.
 const MAX_BATCH_ENTRIES: usize = 1_024;
 
+/// How often a feeder that waits for the stages checks whether the run is ending.
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// It has no handle that keeps the log open, because a handler that never returns would keep its thread.
 pub(super) struct Feeder<D: Declaration> {
-    pub(super) log: Stream,
+    pub(super) shared: Arc<Shared<D>>,
+    /// True if the consumer's current entry isn't in the ring yet.
+    pub(super) holds_entry: bool,
     pub(super) consumer: Consumer,
+    pub(super) wait: WaitStrategy,
+    pub(super) replicate: Replicate,
     pub(super) sequencer: Sequencer<D>,
     pub(super) handle: Arc<RunHandle>,
     pub(super) snapshot_hashes: Arc<Mutex<SnapshotHashes>>,
     pub(super) accepted_below: Sequence,
+    /// The calls that some effect skips.
+    pub(super) skipped_effects: Vec<Sequence>,
+    /// For each effect, the number by which its follow-up calls name it.
+    pub(super) effect_origins: Vec<u64>,
+}
+
+/// Where the stage `replicate` stands.
+#[derive(Default)]
+pub(super) struct Replicate {
+    /// Its progress word. Without the stage, only committed entries enter the ring.
+    word: Option<usize>,
+    /// The number of slots that were published.
+    published: Sequence,
+    /// The sequence in the log of each slot that it hasn't passed.
+    ahead: VecDeque<Sequence>,
+    /// The log's committed sequence when the stage last moved.
+    committed: Sequence,
+}
+
+impl Replicate {
+    pub(super) fn new(word: Option<usize>) -> Self {
+        Self { word, ..Self::default() }
+    }
+
+    /// Passes the slots whose entries are committed, and runs the stages of this thread.
+    fn advance(&mut self, committed: Sequence, guests: &mut Option<&mut Guests<'_>>) {
+        self.committed = committed;
+        self.ahead.drain(..self.ahead.partition_point(|sequence| *sequence < committed));
+        assert!(self.ahead.is_empty() || self.word.is_some(), "only `replicate` can hold a slot back");
+        if let Some(guests) = guests {
+            guests.run(self.word.map(|word| (word, self.published - self.ahead.len() as Sequence)));
+        }
+    }
 }
 
 impl<D: Declaration> Feeder<D> {
-    pub(super) fn run(mut self, mut feed: Box<dyn Feed<D::Event>>) {
-        if let Err(failure) = self.feed(&mut *feed) {
-            self.handle.ports.fail(failure);
+    pub(super) fn run(mut self, mut feed: Box<dyn Feed<D::Event>>, mut guests: Option<&mut Guests<'_>>) {
+        self.consumer.read_ahead();
+        let fed = self.feed(&mut *feed, &mut guests);
+        drop(feed);
+        // After a failure, the stages still get every slot before it.
+        loop {
+            self.handle.stopper.resume();
+            self.replicate.advance(self.consumer.ends().0, &mut guests);
+            let Some(&first) = self.replicate.ahead.front().filter(|_| !lock(&self.handle.requests).stop)
+            else {
+                break;
+            };
+            let is_committed = |(committed, _)| committed > first;
+            if !self.consumer.wait_until(self.wait, is_committed) && !self.handle.stopper.is_stopped() {
+                break;
+            }
+        }
+        match fed {
+            Ok(()) => self.handle.ports.signals.supervisor.wake(),
+            Err(failure) => self.handle.ports.fail(failure),
         }
     }
 
-    fn feed(&mut self, feed: &mut dyn Feed<D::Event>) -> Result<(), Failure> {
-        let max_batch = (self.handle.monitor.ring_size() / 2).clamp(1, MAX_BATCH_ENTRIES);
+    fn feed(
+        &mut self,
+        feed: &mut dyn Feed<D::Event>,
+        guests: &mut Option<&mut Guests<'_>>,
+    ) -> Result<(), Failure> {
+        let half_ring = (self.handle.monitor.ring_size() / 2).max(1);
         loop {
             // Reset the stopper before taking the requests. A request that arrives later sets it again, and
             // so interrupts the wait below.
             self.handle.stopper.resume();
-            let requests = std::mem::take(&mut *lock(&self.handle.requests));
+            let (committed, synced) = self.consumer.ends();
+            self.replicate.advance(committed, guests);
+            let mut requests = lock(&self.handle.requests);
             if requests.stop {
                 return Ok(());
             }
-            if requests.marker || requests.snapshot {
-                // Catch up with the consumer, which may have skipped sequences. It skips timer events that
-                // someone has published directly to the log.
-                self.sequencer.cursor.next = self.sequencer.cursor.next.max(self.consumer.next_sequence());
-                let mut header = self.sequencer.marker();
-                if requests.snapshot {
-                    header.flags |= self.begin_snapshot(false);
-                }
-                if !feed.publish(1, &mut |slots| slots.for_each(|slot| slot.header = header)) {
-                    return Ok(());
-                }
-            }
-            if self.consumer.next().map_err(unreadable)?.is_none() {
-                if self.handle.stopper.is_stopped() {
-                    continue;
-                }
-                return Err(Failure::storage("the log was closed"));
-            }
-            let more = usize::try_from(self.log.committed() - self.consumer.next_sequence()).unwrap_or(0);
-            let mut filled = Ok(());
-            if !feed.publish(max_batch.min(more + 1), &mut |slots| filled = self.fill(slots)) {
+            // A marker waits until all earlier slots are committed, so that markers can't fill the ring.
+            let wants_marker = requests.marker || requests.snapshot || requests.due_calls.is_some();
+            let marker =
+                (wants_marker && self.replicate.ahead.is_empty()).then(|| std::mem::take(&mut *requests));
+            drop(requests);
+            if marker.is_some_and(|requests| !self.publish_marker(feed, requests)) {
                 return Ok(());
             }
-            filled?;
+            self.holds_entry = self.holds_entry || self.consumer.try_next().map_err(unreadable)?.is_some();
+            let next = self.consumer.next_sequence() - Sequence::from(self.holds_entry);
+            let mut count = if self.holds_entry { usize::try_from(committed - next).unwrap_or(0) } else { 0 };
+            if count == 0 && self.holds_entry && !wants_marker && self.may_run_ahead()? {
+                // The feeder must never wait for slots that only it can release.
+                count = ((synced - next).max(1) as usize).min(half_ring - self.replicate.ahead.len());
+            }
+            if count > 0 {
+                if marker.is_some() {
+                    self.replicate.advance(committed, guests);
+                }
+                if !self.publish(feed, count.min(half_ring).min(MAX_BATCH_ENTRIES))? {
+                    return Ok(());
+                }
+            } else if marker.is_none() {
+                let reads_ahead = !self.holds_entry && self.replicate.word.is_some();
+                let has_moved =
+                    |ends: (Sequence, Sequence)| ends.0 > committed || reads_ahead && ends.1 > next;
+                if !self.consumer.wait_until(self.wait, has_moved) && !self.handle.stopper.is_stopped() {
+                    return Err(Failure::storage("the log was closed"));
+                }
+            }
         }
+    }
+
+    /// Returns true if the consumer's current entry may enter the ring before it is committed. Only the calls
+    /// of clients do, because other entries act when they are read. In a recovery none does, so that no
+    /// crash is blamed on an entry that a new leader may replace.
+    fn may_run_ahead(&self) -> Result<bool, Failure> {
+        if self.replicate.word.is_none() || !self.handle.ports.is_live.get() {
+            return Ok(false);
+        }
+        Ok(Entry::decode(&self.consumer.current().map_err(unreadable)?).is_some_and(|it| it.is_from_client()))
+    }
+
+    /// Returns false if the run is ending.
+    fn publish_marker(&mut self, feed: &mut dyn Feed<D::Event>, requests: Requests) -> bool {
+        // Catch up with the consumer, which may have skipped sequences. It skips timer events that someone
+        // has published directly to the log.
+        let next = self.consumer.next_sequence() - Sequence::from(self.holds_entry);
+        self.sequencer.cursor.next = self.sequencer.cursor.next.max(next.min(self.replicate.committed));
+        let mut header = self.sequencer.marker();
+        if requests.snapshot {
+            header.flags |= self.begin_snapshot(false);
+        }
+        if let Some(due) = requests.due_calls {
+            (header.timer, header.flags) = (due, header.flags | Header::ASKS_FOR_CALLS);
+        }
+        let is_open = feed.publish(1, &mut |slots| slots.for_each(|slot| slot.header = header));
+        self.replicate.published += Sequence::from(is_open);
+        is_open
+    }
+
+    /// Publishes a batch that begins with the consumer's current entry. Returns false if the run is ending.
+    fn publish(&mut self, feed: &mut dyn Feed<D::Event>, count: usize) -> Result<bool, Failure> {
+        let (ports, next) = (&self.handle.ports, self.sequencer.cursor.next);
+        if !ports.is_live.get() {
+            let log = lock(&self.shared.current).streams.as_ref().map(|streams| streams.log.clone());
+            let Some(log) = log else { return Ok(false) };
+            lock(&self.handle.watch).follow(&log, ports, next)?;
+        }
+        self.sequencer.strict_from = ports.strict_from.get();
+        let entry = Entry::decode(&self.consumer.current().map_err(unreadable)?);
+        let is_scheduled = matches!(entry, Some(Entry::Call { origin: Origin::Timer { .. }, .. }));
+        // Whether a tentative call counts depends on the timers that all earlier entries leave.
+        while entry.is_some_and(|entry| entry.tentative_timer().is_some())
+            && self.shared.gate.processed() < next
+        {
+            if ports.is_stopping.get() {
+                return Ok(false);
+            }
+            let is_processed = || (self.shared.gate.processed() >= next).then_some(());
+            self.shared.wait(Some(Instant::now() + STOP_POLL_INTERVAL), is_processed);
+        }
+        let mut filled = Ok(());
+        let is_open =
+            feed.publish(if is_scheduled { 1 } else { count }, &mut |slots| filled = self.fill(slots));
+        filled.map(|()| is_open)
     }
 
     /// Fills the slots, starting with the consumer's current entry. Unused slots become markers.
     fn fill(&mut self, mut slots: Batch<'_, Slot<D::Event>>) -> Result<(), Failure> {
         let mut last_call: Option<&mut Header> = None;
         let (mut filled, mut is_first) = (Ok(()), true);
+        self.holds_entry = false;
+        self.replicate.published += slots.len() as Sequence;
         for slot in slots.by_ref() {
-            match self.fill_slot(slot, std::mem::take(&mut is_first)) {
-                Ok(true) if slot.header.is_call() => last_call = Some(&mut slot.header),
+            let is_first = std::mem::take(&mut is_first);
+            let mut fail = |failure| {
+                filled = Err(failure);
+                false
+            };
+            let has_entry = match self.fill_plain_call(slot, is_first) {
+                Ok(true) => true,
+                Ok(false) => self.fill_slot(slot, is_first).unwrap_or_else(fail),
+                Err(failure) => fail(failure),
+            };
+            if !has_entry {
+                slot.header = self.sequencer.marker();
+                self.note_slot();
+                break;
+            }
+            self.note_slot();
+            if slot.header.is_call() {
+                let previous = last_call.replace(&mut slot.header);
+                // An effect that skips this call must see the end of its batch at the call before.
+                if self.skipped_effects.contains(&(self.sequencer.cursor.next - 1)) {
+                    end_batch(previous);
+                }
+            } else if slot.header.has(Header::SNAPSHOT) {
                 // End the batch before a snapshot, so that effects complete their work. A recovery from the
                 // snapshot won't replay the earlier calls.
-                Ok(true) if slot.header.has(Header::SNAPSHOT) => end_batch(last_call.take()),
-                Ok(true) => {}
-                nothing => {
-                    (slot.header, filled) = (self.sequencer.marker(), nothing.map(drop));
-                    break;
-                }
+                end_batch(last_call.take());
             }
         }
-        slots.for_each(|slot| slot.header = self.sequencer.marker());
+        for slot in slots {
+            slot.header = self.sequencer.marker();
+            self.note_slot();
+        }
         end_batch(last_call);
         filled
     }
 
-    /// Returns false if the log has no further entry.
+    /// Makes `replicate` hold back the slot that was just filled, unless its entry is committed.
     #[inline(always)]
+    fn note_slot(&mut self) {
+        if self.sequencer.cursor.next > self.replicate.committed {
+            self.replicate.ahead.push_back(self.sequencer.cursor.next - 1);
+        }
+    }
+
+    /// The fast path of [`fill_slot`](Self::fill_slot). Returns false if the next entry needs the slow one.
+    #[inline(always)]
+    fn fill_plain_call(&mut self, slot: &mut Slot<D::Event>, is_first: bool) -> Result<bool, Failure> {
+        let Replicate { committed, ahead, .. } = &self.replicate;
+        let call = self.consumer.next_if(|event| {
+            let may_enter = !is_first && (event.sequence < *committed || !ahead.is_empty());
+            Some((Entry::decode_plain(&event).filter(|_| may_enter)?, event.sequence, event.time_nanos()))
+        });
+        let Some((call, sequence, time)) = call else { return Ok(false) };
+        self.sequencer.fill(slot, (sequence, time), call)?;
+        Ok(true)
+    }
+
+    /// Returns false if the log has no further entry for this batch.
+    #[inline(never)]
     fn fill_slot(&mut self, slot: &mut Slot<D::Event>, is_first: bool) -> Result<bool, Failure> {
         let event = if is_first { self.consumer.current().map(Some) } else { self.consumer.try_next() };
         let Some(event) = event.map_err(unreadable)? else { return Ok(false) };
-        let Some(entry) = Entry::decode(&event) else {
+        let entry = Entry::decode(&event);
+        let is_ahead = event.sequence >= self.replicate.committed;
+        let must_wait = |entry: Entry<'_>| match is_ahead {
+            true => self.replicate.ahead.is_empty() || !entry.is_from_client(),
+            false => entry.tentative_timer().is_some(),
+        };
+        if !is_first && entry.map_or(is_ahead, must_wait) {
+            self.holds_entry = true;
+            return Ok(false);
+        }
+        let Some(entry) = entry else {
             return Err(
                 Failure::new(FailureKind::Version, "the entry has an unknown format").at(event.sequence)
             );
         };
-        self.sequencer.fill(slot, (event.sequence, event.time_nanos()), entry)?;
         let ports = &self.handle.ports;
+        self.sequencer.fill(slot, (event.sequence, event.time_nanos()), ports.confirm(entry))?;
         match entry {
+            Entry::Call { origin: Origin::Connection(Some(call)), .. } => {
+                lock(&ports.client_calls).push_back(call);
+                slot.header.flags |= Header::NAMES_CLIENT;
+            }
+            Entry::Call { origin: Origin::Effect(effect, cause), .. } => {
+                if let Some(index) = self.effect_origins.iter().position(|known| *known == effect) {
+                    lock(&ports.effects[index].outbox).logged = Some(cause);
+                }
+            }
             Entry::Hashes(record) => {
                 lock(&ports.hash_records).push_back(record.to_vec());
                 slot.header.flags |= Header::HASHES;
@@ -118,7 +310,10 @@ impl<D: Declaration> Feeder<D> {
             Entry::Snapshot if ports.is_live.get() || !ports.signals.leads.get() => {
                 slot.header.flags |= self.begin_snapshot(true);
             }
-            Entry::SnapshotHash(hash) if event.sequence >= self.accepted_below => {
+            Entry::SnapshotHash(hash)
+                if event.sequence >= self.accepted_below
+                    && hash.next > lock(&self.handle.watch).planned.hashes_from =>
+            {
                 lock(&self.snapshot_hashes).verify(hash)?;
             }
             _ => {}

@@ -8,19 +8,24 @@ use disruptor_engine::supervise::Backoff;
 use disruptor_engine::{Receipt, Stream};
 use disruptor_journal::Sequence;
 
-use super::{checks, effects};
-use crate::decisions::Decisions;
+use super::own_calls::OwnCalls;
+use super::{effects, stand_in};
 use crate::declaration::Declaration;
 use crate::entry::Entry;
 use crate::failure::{Failure, FailureKind};
 use crate::outputs;
 use crate::ports::Part;
 use crate::shared::{RunHandle, Shared, Stop};
+use crate::source::Source;
+use crate::startup::pending_effect;
 use crate::status::Phase;
-use crate::sync::{duration_nanos, lock, nanos};
+use crate::sync::lock;
 
 /// The longest time for which the supervisor sleeps. A failed effect is noticed within this time.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How often a run that is ending checks its effects.
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// How often the leader writes its hashes to the log, and syncs the positions of the effects.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
@@ -29,13 +34,19 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 /// after the wait for the calls in flight.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How long a run that has ended waits for its last follow-up calls. A leader that was replaced waits in
+/// vain.
+const FOLLOW_UP_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// The conditions that must hold before a run may go live.
 pub(super) struct Preconditions {
     /// The log must reach this sequence, because an output or a snapshot shows that the entries below it were
     /// handled.
     pub(super) handled_below: Sequence,
-    /// The new stages whose first sequence isn't recorded yet. They ignore all entries in this run.
-    pub(super) unstarted: Vec<String>,
+    /// True if no stored snapshot has the states with which the run goes live.
+    pub(super) needs_snapshot: bool,
+    /// True if only this build's `reshard` can compute those states again.
+    pub(super) has_resharded: bool,
 }
 
 pub(super) struct Run<D: Declaration> {
@@ -45,8 +56,8 @@ pub(super) struct Run<D: Declaration> {
     handle: Arc<RunHandle>,
     threads: Vec<JoinHandle<()>>,
     join: Box<dyn FnOnce(Duration)>,
-    /// The time and the receipt of the last tick.
-    tick: Option<(u64, Receipt)>,
+    own_calls: OwnCalls,
+    has_stand_in: bool,
     /// The last snapshot request. `None` once that request has passed through the ring.
     snapshot_request: Option<Receipt>,
     /// When the last snapshot was requested, and how much work had been done by then.
@@ -67,7 +78,7 @@ impl<D: Declaration> Run<D> {
         preconditions: Preconditions,
     ) -> Self {
         let (snapshot, checkpoint) = ((Instant::now(), 0), (Instant::now(), 0));
-        let (tick, snapshot_request) = (None, None);
+        let (own_calls, snapshot_request) = (OwnCalls::default(), None);
         Self {
             preconditions,
             shared,
@@ -75,7 +86,8 @@ impl<D: Declaration> Run<D> {
             handle,
             threads,
             join,
-            tick,
+            own_calls,
+            has_stand_in: false,
             snapshot_request,
             snapshot,
             checkpoint,
@@ -93,6 +105,7 @@ impl<D: Declaration> Run<D> {
             if self.has_failed() {
                 break None;
             }
+            self.observe_effects();
             let sleep = if self.handle.ports.is_live.get() {
                 self.lead(backoff).unwrap_or_else(|failure| {
                     self.handle.ports.fail(failure);
@@ -108,6 +121,27 @@ impl<D: Declaration> Run<D> {
             self.finish_calls(stop);
         }
         self.end()
+    }
+
+    /// Notes since when each effect has had work without making progress.
+    fn observe_effects(&mut self) {
+        let (ports, processed) = (&self.handle.ports, self.shared.gate.processed());
+        for (port, stall) in ports.effects.iter().zip(&mut *lock(&self.handle.stalls)) {
+            let (next, known) = (port.next(), *stall);
+            let since = || known.filter(|(at, _)| *at == next).unwrap_or_else(|| (next, Instant::now()));
+            *stall = (ports.signals.leads.get() && next < processed).then(since);
+        }
+        let is_stuck = |(_, since): &(Sequence, Instant)| since.elapsed() >= stand_in::STAND_IN_DELAY;
+        if !ports.is_live.get()
+            && !self.has_stand_in
+            && lock(&self.handle.stalls).iter().flatten().any(is_stuck)
+        {
+            let (shared, handle, log) =
+                (Arc::clone(&self.shared), Arc::clone(&self.handle), self.log.clone());
+            let thread = std::thread::Builder::new().name(format!("{}/stand-in", D::NAME));
+            let spawned = thread.spawn(move || stand_in::run(&shared, &handle, log));
+            self.has_stand_in = spawned.is_ok();
+        }
     }
 
     fn has_failed(&self) -> bool {
@@ -129,7 +163,11 @@ impl<D: Declaration> Run<D> {
             let other = || Failure::new(kind, stopped.cause()).in_stage(stopped.stage());
             ports.fail(error.unwrap_or_else(other));
         }
-        ports.failure().is_some()
+        // A new leader may replace a call that isn't committed, so nobody may learn of its failure, or skip it.
+        let is_committed = |sequence| sequence < self.log.committed();
+        ports
+            .failure()
+            .is_some_and(|it| it.kind != FailureKind::Input || it.sequence.is_none_or(is_committed))
     }
 
     /// Waits for the replay to reach its target, which is the end of the log when the run started, or when
@@ -140,11 +178,13 @@ impl<D: Declaration> Run<D> {
             (*leads, *target) = (true, self.log.next_sequence());
             self.shared.update(|it| (it.status.phase, it.status.recovery_to) = (Phase::Recovering, *target));
         }
-        effects::compare::<D>(&self.log, ports);
-        let unstarted = &self.preconditions.unstarted;
-        let is_started = |it: Decisions| unstarted.iter().any(|stage| it.new_stages.contains_key(stage));
-        if !unstarted.is_empty() && Decisions::load(&self.log).is_ok_and(is_started) {
-            ports.fail(new_stages_start());
+        let mut watch = lock(&self.handle.watch);
+        effects::compare(&self.log, ports, &watch.planned);
+        let followed = watch.follow(&self.log, ports, self.log.committed());
+        drop(watch);
+        if let Err(failure) = followed {
+            ports.fail(failure);
+            return Duration::ZERO;
         }
         // If the log's disk has failed since the target was set, the log may now be shorter.
         *target = self.log.next_sequence().min(*target);
@@ -157,7 +197,7 @@ impl<D: Declaration> Run<D> {
         ports.wake_at_sequence.set(Sequence::MAX);
         ports.signals.with_isolation(|it| it.end_recovery());
         if *leads {
-            self.go_live().unwrap_or_else(|failure| ports.fail(failure));
+            self.go_live().unwrap_or_else(|failure| self.handle.ports.fail(failure));
             return Duration::ZERO;
         }
         if lock(&self.shared.current).status.phase != Phase::Standby {
@@ -166,11 +206,10 @@ impl<D: Declaration> Run<D> {
         POLL_INTERVAL
     }
 
-    fn go_live(&self) -> Result<(), Failure> {
+    fn go_live(&mut self) -> Result<(), Failure> {
         let (gate, ports, version) = (&self.shared.gate, &self.handle.ports, self.shared.config.version);
-        let (Preconditions { handled_below, unstarted }, end) =
-            (&self.preconditions, self.log.next_sequence());
-        if end < *handled_below {
+        let (handled_below, end) = (self.preconditions.handled_below, self.log.next_sequence());
+        if end < handled_below {
             let reason =
                 format!("the log ends here, but the outputs or a snapshot reach sequence {handled_below}");
             return Err(Failure::new(FailureKind::LogBehind, reason).at(end));
@@ -179,30 +218,53 @@ impl<D: Declaration> Run<D> {
             let reason = "the outputs differ from those in the output stream";
             return Err(Failure::new(FailureKind::Diverged, reason).at(ports.mismatch.get()));
         }
-        if !unstarted.is_empty() {
-            let mut decisions = Decisions::load(&self.log)?;
-            unstarted.iter().for_each(|stage| _ = decisions.new_stages.entry(stage.clone()).or_insert(end));
-            decisions.save(&self.log)?;
-            super::wait_for_standbys(&self.shared, &self.log);
-            return Err(new_stages_start());
-        }
-        checks::remove_old_effects::<D>(&self.log, &self.shared.config)?;
-        effects::announce::<D>(&self.log)?;
-        gate.connect(&self.log);
+        self.record_manifest(end)?;
+        ports.receive();
+        gate.connect(&self.log, ports.due().call);
         ports.is_live.set(true);
+        if self.preconditions.has_resharded {
+            self.write_snapshot(Instant::now().checked_add(self.shared.config.timeout));
+        } else if self.preconditions.needs_snapshot {
+            lock(&self.shared.commands).snapshot = true;
+        }
+        // The marker moves the effects past the entries that aren't calls.
+        self.handle.send_marker();
+        let gate = &self.shared.gate;
         // A new log starts at the build's version, because it has no old entries to stay compatible with. If
         // this entry is lost, the operator can call `upgrade` to write it again.
         if version > 1 && self.log.next_sequence() == 0 {
             drop(gate.append(Entry::Version(version), SystemTime::now()));
         }
+        // Overdue timers of all workers fire before the first call.
+        self.own_calls.write::<D>((gate, &self.handle, &self.log), POLL_INTERVAL)?;
         gate.accept_calls(true);
         self.shared.update(|current| current.status.phase = Phase::Live);
         Ok(())
     }
 
+    /// Stores the manifest, and waits until the standbys have it. No call depends on it before then.
+    fn record_manifest(&self, end: Sequence) -> Result<(), Failure> {
+        let mut watch = lock(&self.handle.watch);
+        if watch.is_premature(end) {
+            return Err(Failure::replan());
+        }
+        if watch.planned_at.is_none() {
+            pending_effect(&watch.stored, &watch.planned, &self.log.pending_effects()?, &self.shared.config)?;
+        }
+        let generation = watch.stored.generation;
+        watch.record(&self.log, &self.handle.ports)?;
+        effects::announce(&self.log, &watch.planned)?;
+        let has_changed = watch.stored.generation != generation;
+        drop(watch);
+        if has_changed {
+            super::wait_for_standbys(&self.shared, &self.log);
+        }
+        Ok(())
+    }
+
     /// Does the leader's periodic work. Returns how long to sleep.
     fn lead(&mut self, backoff: &mut Backoff) -> Result<Duration, Failure> {
-        if self.shared.gate.take_loss() {
+        if self.shared.gate.tend_callers() {
             // The marker makes the collector fail the lost calls, even if no further entry arrives.
             self.handle.send_marker();
         }
@@ -211,22 +273,7 @@ impl<D: Declaration> Run<D> {
             self.make_checkpoint()?;
             backoff.reset();
         }
-        Ok(self.tick())
-    }
-
-    /// Writes a tick if a timer is due, unless a tick that will fire the timer is already in flight. Returns
-    /// the time until the next timer is due.
-    fn tick(&mut self) -> Duration {
-        let time = SystemTime::now();
-        let now = nanos(time);
-        let due = self.handle.ports.next_due(now.saturating_add(duration_nanos(POLL_INTERVAL)));
-        if due > now {
-            return Duration::from_nanos(due - now).min(POLL_INTERVAL);
-        }
-        if self.tick.as_ref().is_none_or(|(ticked, receipt)| *ticked < due || receipt.is_lost()) {
-            self.tick = self.shared.gate.append(Entry::Tick, time).ok().map(|receipt| (now, receipt));
-        }
-        POLL_INTERVAL
+        self.own_calls.write::<D>((&self.shared.gate, &self.handle, &self.log), POLL_INTERVAL)
     }
 
     fn request_snapshot(&mut self) {
@@ -269,10 +316,10 @@ impl<D: Declaration> Run<D> {
         Ok(())
     }
 
-    /// Answers the calls in flight before the leader stops. A graceful stop also writes a snapshot, so that the
-    /// next start has nothing to replay.
-    fn finish_calls(&self, stop: Stop) {
-        let (shared, ports) = (&self.shared, &self.handle.ports);
+    /// Answers the calls in flight before the leader stops. A graceful stop also writes a snapshot, so that
+    /// the next start has nothing to replay.
+    fn finish_calls(&mut self, stop: Stop) {
+        let (shared, ports) = (Arc::clone(&self.shared), Arc::clone(&self.handle.ports));
         // When detaching, wait only for the calls that are already committed. If this leader was replaced,
         // its other calls will never be committed.
         let (end, timeout) = match stop {
@@ -280,35 +327,76 @@ impl<D: Declaration> Run<D> {
             Stop::Graceful => (self.log.next_sequence(), shared.config.timeout),
         };
         let deadline = Instant::now().checked_add(timeout);
-        let wait = |is_done: &dyn Fn() -> bool| {
-            while !is_done() && !self.has_failed() && deadline.is_none_or(|it| Instant::now() < it) {
-                shared.wait(Some(Instant::now() + POLL_INTERVAL), || is_done().then_some(()));
-            }
-        };
-        wait(&|| shared.gate.processed() >= end);
         if stop == Stop::Detach {
-            return;
+            return self.wait(deadline, false, &|| shared.gate.processed() >= end);
         }
+        let is_idle_at =
+            |end| shared.gate.processed() >= end && ports.effects.iter().all(|it| it.next() >= end);
+        self.wait(deadline, true, &|| shared.gate.processed() >= end);
+        // The marker moves the effects past the entries that aren't calls.
+        self.handle.send_marker();
+        self.wait(deadline, true, &|| is_idle_at(end));
+        // The snapshot should include the follow-up calls too, but a chain of them may never end.
+        self.wait(deadline.into_iter().chain([Instant::now() + DRAIN_TIMEOUT]).min(), true, &|| {
+            is_idle_at(shared.gate.changes_end())
+        });
         ports.wants_hashes.set(ports.work.get() > self.checkpoint.1 || ports.wants_hashes.get());
-        wait(&|| !ports.is_snapshotting.get());
-        let snapshots = || lock(&shared.current).status.snapshots;
-        let has_problem = || lock(&shared.current).status.snapshot_problem.is_some();
-        let (before, needs_snapshot) = (snapshots(), ports.work.get() > 0);
+        self.wait(deadline, true, &|| !ports.is_snapshotting.get());
+        if ports.work.get() > 0 {
+            self.write_snapshot(deadline);
+        }
+        self.handle.send_marker();
+        self.wait(deadline, true, &|| !ports.wants_hashes.get());
+    }
+
+    /// Takes a snapshot that isn't in the log, and waits until it is written or has failed.
+    fn write_snapshot(&mut self, deadline: Option<Instant>) {
+        let shared = Arc::clone(&self.shared);
+        let before = lock(&shared.current).status.snapshots;
         shared.update(|current| current.status.snapshot_problem = None);
-        self.handle.ask(|requests| (requests.marker, requests.snapshot) = (true, needs_snapshot));
-        wait(&|| (!needs_snapshot || snapshots() > before || has_problem()) && !ports.wants_hashes.get());
+        self.handle.ask(|requests| requests.snapshot = true);
+        self.wait(deadline, true, &|| {
+            let status = &lock(&shared.current).status;
+            status.snapshots > before || status.snapshot_problem.is_some()
+        });
+    }
+
+    /// Waits until `is_done`, the deadline or a failure. Effects and snapshots wait for follow-up calls, so
+    /// these are still written if `writes` is true.
+    fn wait(&mut self, deadline: Option<Instant>, writes: bool, is_done: &dyn Fn() -> bool) {
+        while !is_done() && !self.has_failed() && deadline.is_none_or(|it| Instant::now() < it) {
+            let (shared, handle) = (&self.shared, &self.handle);
+            if writes
+                && let Err(failure) = self.own_calls.write_follow_ups::<D>((&shared.gate, handle, &self.log))
+            {
+                handle.ports.fail(failure);
+            }
+            shared.wait(Some(Instant::now() + STOP_POLL_INTERVAL), || is_done().then_some(()));
+        }
     }
 
     /// Stops the run's threads, and returns the run's failure.
     fn end(self) -> Result<(), Failure> {
-        let Self { shared, handle, threads, join, .. } = self;
+        let Self { shared, handle, threads, join, log, mut own_calls, .. } = self;
         let ports = &handle.ports;
         ports.is_stopping.set(true);
         handle.ask(|requests| requests.stop = true);
         join(DRAIN_TIMEOUT);
         ports.contribute(Part::End);
+        ports.queries.wake();
+        ports.workers.iter().for_each(|port| port.desk.close());
         // A thread that panicked has already printed its message.
         threads.into_iter().for_each(|thread| drop(thread.join()));
+        // Effects have acted until now. Without their follow-up calls in the log, the next run would repeat
+        // them.
+        let deadline = Instant::now() + FOLLOW_UP_TIMEOUT;
+        while ports.is_live.get()
+            && own_calls.write_follow_ups::<D>((&shared.gate, &handle, &log)).is_ok()
+            && ports.effects.iter().any(|effect| !lock(&effect.outbox).calls.is_empty())
+            && Instant::now() < deadline
+        {
+            std::thread::sleep(STOP_POLL_INTERVAL);
+        }
         if ports.signals.leads.get() {
             // If a position can't be stored, the next run repeats the effect for the last calls.
             ports.effects.iter().filter_map(|it| it.position.as_ref()).for_each(|it| drop(it.store()));
@@ -319,10 +407,4 @@ impl<D: Declaration> Run<D> {
         shared.gate.disconnect();
         failure.map_or(Ok(()), Err)
     }
-}
-
-/// Ends a run after its new stages have been assigned their first sequence. Because the decisions have
-/// changed, the supervisor starts the next run without reporting this failure.
-fn new_stages_start() -> Failure {
-    Failure::storage("the new stages start in the next recovery")
 }

@@ -5,18 +5,21 @@
 //!
 //! | thread | job |
 //! |---|---|
-//! | supervisor | starts and ends runs; on the leader, writes ticks and requests snapshots |
-//! | feeder | reads committed entries from the log into the ring |
+//! | supervisor | starts and ends runs; on the leader, writes the service's own entries and calls |
+//! | feeder | reads entries from the log into the ring; with few cores, it also runs the stages |
 //! | snapshots | saves the frozen states |
+//! | queries | runs queries while their stage is idle |
 
-mod checks;
+pub(crate) mod checks;
 mod effects;
 mod feeder;
 #[cfg(all(feature = "processes", target_os = "linux"))]
 mod gather;
 mod live;
+mod own_calls;
 mod recover;
 mod snapshots;
+mod stand_in;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -24,10 +27,12 @@ use std::time::{Duration, Instant};
 use disruptor_engine::Stream;
 use disruptor_engine::supervise::Backoff;
 
-use crate::decisions::{Decisions, Skip};
+use crate::decisions::Decisions;
 use crate::declaration::Declaration;
 use crate::failure::{Failure, FailureKind};
+use crate::manifest;
 use crate::shared::{Shared, Streams};
+use crate::snapshot::NOTES;
 use crate::status::Phase;
 use crate::sync::lock;
 
@@ -45,7 +50,14 @@ pub(crate) fn supervise<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Strea
 
 fn run_until_stopped<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Streams) {
     let mut backoff = RETRY_BACKOFF;
+    let inputs = || {
+        (
+            shared.signals.leads.get(),
+            [manifest::NOTE, NOTES[0], NOTES[1]].map(|it| streams.log.note_version(it)),
+        )
+    };
     loop {
+        let judged = inputs();
         lock(&shared.commands).restart = false;
         shared.update(|current| {
             (current.status.phase, current.status.failure) = (Phase::Recovering, None);
@@ -59,10 +71,16 @@ fn run_until_stopped<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Streams)
         let ended = started.and_then(|run| run.supervise(&mut backoff));
         shared.signals.with_isolation(|it| it.end_recovery());
         let Err(failure) = ended else {
-            return shared.gate.interrupt(&"the service stopped");
+            return shared.gate.interrupt(&"the service stopped", None);
         };
+        if failure == Failure::replan() {
+            if lock(&shared.commands).stop.is_some() {
+                return;
+            }
+            continue;
+        }
         if failure.kind == FailureKind::Process {
-            shared.gate.interrupt(&failure);
+            shared.gate.interrupt(&failure, None);
             if lock(&shared.commands).stop.is_some() {
                 return;
             }
@@ -74,26 +92,40 @@ fn run_until_stopped<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Streams)
         // A standby retries if it has no usable snapshot, because the leader may still replicate one.
         let awaits_snapshot = failure.kind == FailureKind::Snapshot && failure.stage.is_none();
         let retries = failure.kind == FailureKind::Storage || awaits_snapshot && !shared.signals.leads.get();
+        let refused =
+            failure.sequence.filter(|at| failure.is_refusal && checks::is_handled(streams, *at) == Ok(false));
         let retry_at = retries.then(|| Instant::now() + backoff.next_delay());
         loop {
             let (stops, restarts) = {
                 let commands = lock(&shared.commands);
                 (commands.stop.is_some(), commands.restart)
             };
-            if !stops && let Err(error) = decide(shared, streams, &failure) {
+            if (!stops || refused.is_some())
+                && let Err(error) = decide(shared, streams, &failure, refused.is_some())
+            {
                 report(shared, &error);
             } else if !stops && Decisions::load(&streams.log) != decisions {
-                shared.gate.interrupt(&failure);
+                match refused {
+                    Some(at) => {
+                        shared.gate.interrupt(&format!("call {at} was refused: {}", failure.reason), refused)
+                    }
+                    None => shared.gate.interrupt(&failure, None),
+                }
                 break;
             } else {
                 report(shared, &failure);
             }
             // Notify callers only now, so that the status already shows the failure when they check it.
-            shared.gate.interrupt(&failure);
+            shared.gate.interrupt(&failure, None);
             if stops {
                 return;
             }
-            if restarts || retry_at.is_some_and(|at| Instant::now() >= at) {
+            // A standby's build may fit the data that the leader has stored since.
+            let is_verdict = matches!(failure.kind, FailureKind::Settings | FailureKind::Snapshot);
+            if restarts
+                || is_verdict && !judged.0 && inputs() != judged
+                || retry_at.is_some_and(|at| Instant::now() >= at)
+            {
                 break;
             }
             shared.signals.supervisor.wait(DECISION_POLL_INTERVAL);
@@ -105,8 +137,14 @@ fn report<D: Declaration>(shared: &Shared<D>, failure: &Failure) {
     shared.update(|it| (it.status.phase, it.status.failure) = (Phase::Failed, Some(failure.clone())));
 }
 
-/// Records a skip or an accepted divergence, if the operator has allowed one for this failure.
-fn decide<D: Declaration>(shared: &Shared<D>, streams: &Streams, failure: &Failure) -> Result<(), Failure> {
+/// Records a skip or an accepted divergence, if the operator has allowed one for this failure, or if the
+/// service refuses the call.
+fn decide<D: Declaration>(
+    shared: &Shared<D>,
+    streams: &Streams,
+    failure: &Failure,
+    is_refused: bool,
+) -> Result<(), Failure> {
     let Some(sequence) = failure.sequence.filter(|_| shared.signals.leads.get()) else { return Ok(()) };
     let is_allowed = match &*lock(&shared.commands) {
         commands if failure.kind == FailureKind::Diverged => {
@@ -114,16 +152,19 @@ fn decide<D: Declaration>(shared: &Shared<D>, streams: &Streams, failure: &Failu
         }
         commands => failure.can_be_skipped() && commands.skips.contains(&sequence),
     };
-    if !is_allowed {
+    if !is_allowed && !is_refused {
         return Ok(());
     }
     let mut decisions = Decisions::load(&streams.log)?;
-    let Failure { kind, stage, reason, .. } = failure.clone();
-    if kind == FailureKind::Diverged {
-        decisions.accepted_below = streams.log.next_sequence();
-    } else {
-        decisions.skips.push(Skip { sequence, kind, stage, reason });
+    if failure.kind == FailureKind::Input
+        && let Some(effect) = checks::effect_beyond(&streams.log, sequence)?
+    {
+        let reason =
+            format!("{}, and it can't be skipped, because `{effect}` has acted on it", failure.reason);
+        return Err(Failure { kind: FailureKind::Settings, reason, ..failure.clone() });
     }
+    let planned = lock(&shared.current).manifest.clone();
+    decisions.allow(failure, planned.as_ref(), streams.log.next_sequence());
     decisions.save(&streams.log)?;
     // Each permission from the operator is used only once, even if the service fails again at the same
     // sequence.
@@ -135,7 +176,7 @@ fn decide<D: Declaration>(shared: &Shared<D>, streams: &Streams, failure: &Failu
     Ok(())
 }
 
-/// Waits until the decisions are replicated. A standby that took over without them would compute a different
+/// Waits until the notes are replicated. A standby that took over without them would compute a different
 /// state.
 fn wait_for_standbys<D: Declaration>(shared: &Shared<D>, log: &Stream) {
     while !log.wait_for_notes(DECISION_POLL_INTERVAL) && lock(&shared.commands).stop.is_none() {

@@ -7,22 +7,30 @@ use std::time::Duration;
 
 use disruptor_engine::{HOLD_PREFIX, Start};
 
-use super::feeder::Feeder;
+use super::effects;
+use super::feeder::{Feeder, Replicate};
 use super::live::{Preconditions, Run};
 use super::snapshots::SnapshotWriter;
-use super::{checks, effects};
+use crate::clients::Clients;
 use crate::collector::Setup;
 use crate::decisions::Decisions;
-use crate::declaration::{Declaration, StageKind};
+use crate::declaration::Declaration;
+use crate::effect_names::origin_of;
 use crate::failure::{Failure, FailureKind};
-use crate::outputs::{self, ENVELOPE_BYTES, OutputWriter, Produced, Written};
+use crate::limits::Limits;
+use crate::manifest;
+use crate::outputs::{self, OutputWriter, Produced, Written};
+use crate::placement::pin;
+use crate::plan::{Basis, Plan};
 use crate::ports::Ports;
 use crate::replies::Replies;
-use crate::sequencer::{Cursor, Sequencer, check_version};
+use crate::sequencer::{Cursor, Sequencer};
 use crate::shared::{RunHandle, Shared, Streams};
 use crate::snapshot::{Snapshot, Store};
+use crate::startup::{judge, survey};
 use crate::status::SnapshotStatus;
 use crate::sync::{catch, lock, time};
+use crate::watch::Watch;
 use crate::wiring::{Launched, Wiring};
 
 pub(super) fn start<D: Declaration>(
@@ -38,36 +46,30 @@ pub(super) fn start<D: Declaration>(
     let first_output = outputs.first_sequence().map_err(outputs::unavailable)?;
     let hold =
         outputs.position(&format!("{HOLD_PREFIX}service"), first_output).map_err(outputs::unavailable)?;
-    let (written, mut problem) = (Written::find(outputs)?, None);
-    let mut has_newer_snapshot = config.ignores_snapshots;
-    let loaded = store.load(written, config.ignores_snapshots, (&mut problem, &mut has_newer_snapshot))?;
+    let (written, leads) = (Written::find(outputs)?, shared.signals.leads.get());
+    let note_version = log.note_version(manifest::NOTE);
+    let found = survey(log, (&*lock(&shared.recipe), config), &decisions, Some(written))?;
+    let (stored, problem, end) = (found.manifest.clone(), found.problem.clone(), found.log.end);
+    let samples = found.snapshots.first().map_or_else(Vec::new, |it| it.snapshot.samples.clone());
+    let newest_snapshot = found.snapshots.first().map_or(0, |it| it.snapshot.cursor.next);
+    let Plan { manifest, snapshot: loaded, resharded, needs_snapshot } =
+        judge(D::STAGES, config, found, leads)?;
+    let loaded = loaded.map(|(snapshot, bytes)| (Arc::unwrap_or_clone(snapshot), bytes));
     let snapshot = loaded.as_ref().map(|(Snapshot { cursor, .. }, bytes)| SnapshotStatus {
         next: cursor.next,
         time: time(cursor.time),
         bytes: *bytes,
         pause: Duration::ZERO,
     });
-    let (cursor, produced, replies, states) = match loaded {
-        Some((it, _)) => (it.cursor, it.produced, it.replies, Some(it.states)),
-        None => (Cursor::START, Produced::NONE, Replies::default(), None),
+    let (cursor, produced, replies, states, clients) = match loaded {
+        Some((it, _)) => (it.cursor, it.produced, it.replies, it.states, it.clients),
+        None => (Cursor::START, Produced::NONE, Replies::default(), Vec::new(), Vec::new()),
     };
-    check_version(cursor.version, config.version)?;
-    checks::states_are_declared::<D>(states.as_deref().unwrap_or_default(), config)?;
-    let is_unstarted = |name: &&String| {
-        D::STAGES.iter().any(|info| info.name == *name && info.kind == StageKind::State)
-            && !decisions.new_stages.contains_key(*name)
-            && !states.iter().flatten().any(|saved| saved.stage == **name)
-    };
-    let preconditions = Preconditions {
-        // The last output normally shows how far the log was handled. Read the snapshots for this purpose
-        // only if recovery has skipped a newer snapshot.
-        handled_below: match written {
-            _ if has_newer_snapshot => checks::handled_below(log, written)?,
-            Written::UpTo(sequence, _) => sequence + 1,
-            Written::Count(_) => 0,
-        },
-        unstarted: config.new_stages.iter().filter(is_unstarted).cloned().collect(),
-    };
+    // An older build has forgotten all clients when it wrote its snapshot.
+    let clients = Clients::decode(&clients, D::decode_reply).unwrap_or_else(|| Clients::new(cursor.next - 1));
+    let last_output = if let Written::UpTo(sequence, _) = written { sequence } else { -1 };
+    let handled_below = newest_snapshot.max(last_output + 1);
+    let preconditions = Preconditions { handled_below, needs_snapshot, has_resharded: !resharded.is_empty() };
     let tail = outputs::read_tail(outputs, cursor.next.max(decisions.accepted_below))?;
     shared.gate.set_processed(cursor.next);
     shared.update(|current| {
@@ -75,11 +77,20 @@ pub(super) fn start<D: Declaration>(
         (status.recovery_from, status.recovery_to) = (cursor.next, log.committed().max(cursor.next));
         (status.snapshot, status.snapshot_problem) = (snapshot, problem);
         status.skips.clone_from(&decisions.skips);
+        for stage in status.skips.iter_mut().filter_map(|skip| skip.stage.as_mut()) {
+            manifest.stages.iter().find(|it| it.id == *stage).inspect(|it| stage.clone_from(&it.name));
+        }
+        current.manifest = Some(manifest.clone());
     });
 
     let (sender, parts) = channel();
-    let ports =
-        Arc::new(Ports::new(D::STAGES, effects::open::<D>(log)?, Arc::clone(&shared.signals), sender));
+    let ports = Arc::new(Ports::new(
+        D::STAGES,
+        effects::open::<D>(log, &manifest)?,
+        Arc::clone(&shared.signals),
+        sender,
+    ));
+    ports.strict_from.set(manifest.strict_from);
     ports.version.set(cursor.version.into());
     ports.outputs.set(produced.count as i64);
     let (skipped, accepted_below) = (decisions.skipped_inputs(), decisions.accepted_below);
@@ -87,55 +98,92 @@ pub(super) fn start<D: Declaration>(
         gate: Arc::clone(&shared.gate),
         first: cursor.next,
         replies,
+        clients,
         // Keep replies longer than the log keeps ids. After the log has recognized a retry, the calls in
         // flight may still be processed before the collector looks up the reply.
         reply_window: log.id_window() + 2 * log.ring_size() as i64,
-        writer: OutputWriter::new(outputs.publisher(), written, tail, produced),
+        writer: OutputWriter::new(outputs.publisher().linger(outputs::LINGER), written, tail, produced),
         skipped: skipped.clone(),
         accepted_below,
         max_entry_bytes: log.max_event_bytes(),
     };
-    let max_output_bytes = outputs.max_event_bytes().saturating_sub(ENVELOPE_BYTES);
-    let mut wiring =
-        Wiring::new(Arc::clone(&ports), cursor.next, states, config, decisions, max_output_bytes);
+    let skipped_effects = decisions.skips.iter().filter(|skip| skip.kind == FailureKind::Effect);
+    let skipped_effects = skipped_effects.map(|skip| skip.sequence).collect();
+    let effect_origins = manifest.effects().map(|effect| origin_of(&effect.id)).collect();
+    let watch = Watch { planned: manifest.clone(), stored, note_version, planned_at: leads.then_some(end) };
+    let limits = Limits::new(log.max_event_bytes(), outputs.max_event_bytes());
+    let basis = Basis { first: cursor.next, manifest, resharded, decisions, limits };
+    let mut wiring = Wiring::new(Arc::clone(&ports), basis, states, config);
     wiring.collector = Some(collector);
+    wiring.placement = lock(&shared.placement).clone();
     wiring.elsewhere = lock(&shared.recipe).places.elsewhere(D::STAGES, config).map_err(Failure::storage)?;
     #[cfg(all(feature = "processes", target_os = "linux"))]
     super::gather::gather(shared, &mut wiring)?;
     let launched = catch(|| (lock(&shared.recipe).launch)(&mut wiring));
-    let Launched { feed, monitor, join } =
+    let Launched { feed, monitor, join, host, replicate } =
         launched.map_err(|panic| Failure::storage(format!("creating the stages {panic}")))??;
 
     let consumer = log.consumer(Start::At(cursor.next));
-    let handle =
-        Arc::new(RunHandle { ports, monitor, stopper: consumer.stopper(), requests: Mutex::default() });
+    let (requests, watch, stalls) = (Mutex::default(), watch.into(), vec![None; ports.effects.len()].into());
+    let handle = Arc::new(RunHandle {
+        ports,
+        monitor,
+        stopper: consumer.stopper(),
+        requests,
+        watch,
+        stand_in: Mutex::default(),
+        stalls,
+    });
     let snapshot_hashes = Arc::default();
     let feeder = Feeder::<D> {
-        log: log.clone(),
+        shared: Arc::clone(shared),
+        holds_entry: false,
         consumer,
-        sequencer: Sequencer::new(cursor, config.version, skipped, shared.signals.guard("")),
+        wait: wiring.placement.wait.unwrap_or_default(),
+        replicate: Replicate::new(replicate),
+        sequencer: Sequencer::new(cursor, config.version, skipped.clone(), shared.signals.guard("")),
         handle: Arc::clone(&handle),
         snapshot_hashes: Arc::clone(&snapshot_hashes),
         accepted_below,
+        skipped_effects,
+        effect_origins,
     };
     let writer = SnapshotWriter {
         shared: Arc::clone(shared),
-        ports: Arc::clone(&handle.ports),
+        handle: Arc::clone(&handle),
+        log: log.clone(),
+        skipped,
+        samples,
         store,
         outputs_hold: hold,
         snapshot_hashes,
     };
     let named = |job: &str| thread::Builder::new().name(format!("{}/{job}", D::NAME));
-    let spawned = [
-        named("feeder").spawn(move || feeder.run(feed)),
-        named("snapshots").spawn(move || writer.run(&parts)),
-    ];
+    let mut spawned = vec![named("snapshots").spawn(move || writer.run(&parts))];
+    match (host, wiring.placement.cores.first().copied()) {
+        // If that thread has ended, the ring has failed, which the supervisor notices.
+        (Some(host), _) => drop(host.send(Box::new(move |guests| feeder.run(feed, Some(guests))))),
+        (None, core) => spawned.push(named("feeder").spawn(move || {
+            let _pinned = core
+                .map(pin)
+                .transpose()
+                .inspect_err(|error| feeder.handle.ports.fail(Failure::storage(error)));
+            feeder.run(feed, None);
+        })),
+    }
     let mut threads = Vec::new();
     for thread in spawned {
         match thread {
             Ok(thread) => threads.push(thread),
             Err(error) => handle.ports.fail(Failure::storage(format!("cannot start a thread: {error}"))),
         }
+    }
+    // Nobody joins this thread, because a query may never return.
+    let ports = Arc::clone(&handle.ports);
+    if !ports.workers.is_empty()
+        && let Err(error) = named("queries").spawn(move || ports.serve_queries())
+    {
+        handle.ports.fail(Failure::storage(format!("cannot start a thread: {error}")));
     }
     shared.update(|current| current.run = Some(Arc::clone(&handle)));
     Ok(Run::new(Arc::clone(shared), log.clone(), handle, threads, join, preconditions))

@@ -2,26 +2,36 @@
 
 use std::sync::mpsc::Receiver;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
-use disruptor_engine::Position;
+use disruptor_engine::{Position, Stream};
+use disruptor_journal::Sequence;
 
 use crate::declaration::Declaration;
 use crate::entry::{Entry, SnapshotHash};
 use crate::failure::Failure;
 use crate::hashes::SnapshotHashes;
 use crate::outputs::{self, Produced};
-use crate::ports::{Part, Ports};
+use crate::ports::{EffectPort, Part};
 use crate::replies::Replies;
 use crate::sequencer::Cursor;
-use crate::shared::Shared;
-use crate::snapshot::{Saved, Snapshot, Store};
+use crate::shared::{RunHandle, Shared};
+use crate::snapshot::{Sample, Saved, Snapshot, Store};
+use crate::startup::{recent_inputs, sample};
 use crate::status::SnapshotStatus;
 use crate::sync::{lock, time};
 
+/// How often a snapshot checks whether the follow-up calls before it are committed.
+const FOLLOW_UP_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
 pub(super) struct SnapshotWriter<D: Declaration> {
     pub(super) shared: Arc<Shared<D>>,
-    pub(super) ports: Arc<Ports>,
+    pub(super) handle: Arc<RunHandle>,
+    pub(super) log: Stream,
+    /// The skipped inputs.
+    pub(super) skipped: Vec<Sequence>,
+    /// The samples of the previous snapshot.
+    pub(super) samples: Vec<Sample>,
     pub(super) store: Store,
     /// Makes retention keep at least one output in the output stream. Recovery reads that output to determine
     /// where to resume.
@@ -32,11 +42,11 @@ pub(super) struct SnapshotWriter<D: Declaration> {
 impl<D: Declaration> SnapshotWriter<D> {
     pub(super) fn run(mut self, parts: &Receiver<Part>) {
         while let Ok(Part::Begin { cursor, is_logged }) = parts.recv() {
-            let is_live = self.ports.is_live.get();
+            let is_live = self.handle.ports.is_live.get();
             let Some(collected) = self.collect(parts, cursor) else { return };
             let saved =
-                collected.and_then(|(snapshot, pause)| self.save(&snapshot, pause, is_logged, is_live));
-            self.ports.is_snapshotting.set(false);
+                collected.and_then(|(snapshot, pause)| self.save(snapshot, pause, is_logged, is_live));
+            self.handle.ports.is_snapshotting.set(false);
             self.shared.update(|current| match saved {
                 Ok(None) => {}
                 Ok(Some(snapshot)) => {
@@ -45,7 +55,7 @@ impl<D: Declaration> SnapshotWriter<D> {
                 }
                 Err(failure) => current.status.snapshot_problem = Some(failure.reason),
             });
-            self.ports.signals.supervisor.wake();
+            self.handle.ports.signals.supervisor.wake();
         }
     }
 
@@ -56,21 +66,44 @@ impl<D: Declaration> SnapshotWriter<D> {
         parts: &Receiver<Part>,
         cursor: Cursor,
     ) -> Option<Result<(Snapshot, Duration), Failure>> {
-        let ports = &self.ports;
+        let ports = &self.handle.ports;
+        let mut unfinished = None;
         let mut states = vec![Ok(Vec::new()); ports.workers.len()];
         let (mut collected, mut longest) = ((Replies::default(), Produced::NONE, None), Duration::ZERO);
+        let mut encoded_clients = Ok(Vec::new());
         for _ in 0..ports.workers.len() + ports.effects.len() + 1 {
             match parts.recv().ok()? {
                 Part::State { worker, frozen, pause } => {
                     (states[worker], longest) = (frozen(), longest.max(pause))
                 }
-                Part::Collector { replies, produced, receipt } => collected = (replies, produced, receipt),
-                Part::Effect => {}
+                Part::Collector { replies, clients, produced, receipt } => {
+                    (collected, encoded_clients) = ((replies, produced, receipt), clients())
+                }
+                Part::Effect { effect, is_in_batch } => {
+                    unfinished = unfinished.or(is_in_batch.then_some(effect))
+                }
                 Part::Begin { .. } | Part::End => return None,
             }
         }
         let (replies, produced, receipt) = collected;
+        // A recovery from this snapshot won't run the effects for earlier calls, so their work must be
+        // complete.
+        let is_pending =
+            |port: &EffectPort| lock(&port.outbox).calls.front().is_some_and(|it| it.cause.0 < cursor.next);
+        while ports.effects.iter().any(is_pending) {
+            if ports.is_stopping.get() {
+                return None;
+            }
+            self.shared.wait(Some(Instant::now() + FOLLOW_UP_POLL_INTERVAL), || None::<()>);
+        }
+        let manifest = lock(&self.handle.watch).planned.clone();
         let finish = || {
+            if let Some(effect) = unfinished {
+                let name = D::STAGES[ports.effects[effect].stage].name;
+                let reason =
+                    format!("the effect `{name}` hasn't finished its batch; the next call finishes it");
+                return Err(Failure::storage(reason));
+            }
             // Wait for the earlier outputs, because a recovery from this snapshot won't produce them again.
             if let Some(receipt) = receipt {
                 self.outputs_hold.advance(receipt.wait().map_err(outputs::unavailable)?);
@@ -78,11 +111,13 @@ impl<D: Declaration> SnapshotWriter<D> {
             }
             let states = ports.workers.iter().zip(states).map(|(port, bytes)| {
                 Ok(Saved {
-                    stage: D::STAGES[port.stage].name.to_owned(),
+                    stage: manifest.stage(D::STAGES[port.stage].name).id.clone(),
                     bytes: bytes.map_err(Failure::storage)?,
                 })
             });
-            Ok((Snapshot::new(cursor, produced, replies, states.collect::<Result<_, _>>()?), longest))
+            let snapshot =
+                Snapshot::new(cursor, (produced, replies), states.collect::<Result<_, _>>()?, &manifest);
+            Ok((Snapshot { clients: encoded_clients.map_err(Failure::storage)?, ..snapshot }, longest))
         };
         Some(finish())
     }
@@ -91,7 +126,7 @@ impl<D: Declaration> SnapshotWriter<D> {
     /// because it receives the leader's snapshot.
     fn save(
         &mut self,
-        snapshot: &Snapshot,
+        mut snapshot: Snapshot,
         pause: Duration,
         is_logged: bool,
         is_live: bool,
@@ -99,14 +134,20 @@ impl<D: Declaration> SnapshotWriter<D> {
         let next = snapshot.cursor.next;
         let hash = SnapshotHash { next, build: self.shared.config.version, hash: snapshot.hash() };
         if !is_live {
-            lock(&self.snapshot_hashes).verify(hash).unwrap_or_else(|failure| self.ports.fail(failure));
+            lock(&self.snapshot_hashes)
+                .verify(hash)
+                .unwrap_or_else(|failure| self.handle.ports.fail(failure));
             return Ok(None);
         }
         // Store the effects' positions first, so that the effects aren't repeated even if a recovery falls
         // back to an older snapshot.
-        for position in self.ports.effects.iter().filter_map(|effect| effect.position.as_ref()) {
+        for position in self.handle.ports.effects.iter().filter_map(|effect| effect.position.as_ref()) {
             position.store().map_err(Failure::storage)?;
         }
+        let manifest = snapshot.manifest.as_ref().expect("a new snapshot has a manifest");
+        let inputs = recent_inputs::<D>(&self.log, (next, &self.skipped), &self.samples)?;
+        self.samples = sample(&lock(&self.shared.recipe), manifest, inputs);
+        snapshot.samples.clone_from(&self.samples);
         let bytes = snapshot.encode();
         self.store.save(next, &bytes)?;
         if is_logged {

@@ -6,6 +6,7 @@ use std::str::FromStr;
 use disruptor_journal::EncodeBuffer;
 
 use super::{Counterexample, Fault, Generator, Random};
+use crate::codec;
 use crate::declaration::Declaration;
 use crate::machine::{parse_shown, show};
 
@@ -23,6 +24,8 @@ use crate::machine::{parse_shown, show};
 /// | `failover N` | the standby takes over. Its clock is `N` milliseconds behind, and a new standby joins |
 /// | `upgrade` | the log switches to the next version, if the build has one |
 /// | `pause` | one second of real time passes, and then a new replica replays the whole log |
+/// | `clock` | the log is replayed at several dates, to find a comparison with the real clock |
+/// | `process` | a new process recovers from the middle of the log, to find state in a `static` |
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Case(pub(super) Vec<Step>);
 
@@ -38,6 +41,14 @@ pub(super) enum Step {
     Failover(u64),
     Upgrade,
     Pause,
+    Clock,
+    Process,
+}
+
+impl Step {
+    pub(super) fn is_slow(&self) -> bool {
+        matches!(self, Self::Pause | Self::Clock | Self::Process)
+    }
 }
 
 impl Case {
@@ -47,33 +58,35 @@ impl Case {
         self.0.len()
     }
 
+    /// Returns true if the case has a step that takes real time.
     pub(super) fn pauses(&self) -> bool {
-        self.0.contains(&Step::Pause)
+        self.0.iter().any(Step::is_slow)
     }
 
     pub(super) fn generate<D: Declaration>(
         random: &mut Random,
         steps: usize,
-        pauses: bool,
         generate: &mut Generator<D>,
     ) -> Result<Self, Counterexample> {
         let (mut case, mut buffer) = (Vec::new(), EncodeBuffer::new());
-        // Each case has its own time scale, from milliseconds to weeks, so that timers of any length both fire
-        // and get cancelled.
+        // Each case has its own time scale, from milliseconds to weeks, so that timers of any length both
+        // fire and get cancelled.
         let max_millis = 10_u64.pow(random.number(1..10) as u32);
         for _ in 0..steps {
             case.push(match random.number(0..100) {
-                0..70 => {
-                    Step::Call(buffer.encode(&generate(random)).map(<[u8]>::to_vec).map_err(|error| {
-                        let description = format!("A generated input can't be encoded: {error}");
-                        Counterexample {
-                            fault: Fault::Encoding,
-                            description,
-                            seed: None,
-                            case: Self::default(),
-                        }
-                    })?)
-                }
+                0..70 => Step::Call(
+                    codec::encode_input::<D>(&mut buffer, &generate(random)).map(<[u8]>::to_vec).map_err(
+                        |error| {
+                            let description = format!("The service would refuse a generated input: {error}");
+                            Counterexample {
+                                fault: Fault::Encoding,
+                                description,
+                                seed: None,
+                                case: Self::default(),
+                            }
+                        },
+                    )?,
+                ),
                 70..74 => Step::Retry(random.number(0..20)),
                 74..82 => Step::Wait(random.number(1..max_millis)),
                 82..84 => Step::Outage(random.number(1..max_millis)),
@@ -84,7 +97,6 @@ impl Case {
                 _ => Step::Upgrade,
             });
         }
-        case.extend(pauses.then_some(Step::Pause));
         Ok(Self(case))
     }
 }
@@ -102,6 +114,8 @@ impl fmt::Display for Case {
             Step::Failover(millis) => writeln!(f, "failover {millis}"),
             Step::Upgrade => writeln!(f, "upgrade"),
             Step::Pause => writeln!(f, "pause"),
+            Step::Clock => writeln!(f, "clock"),
+            Step::Process => writeln!(f, "process"),
         })
     }
 }
@@ -124,6 +138,8 @@ impl FromStr for Case {
                 ("follow", _) => Step::Follow,
                 ("upgrade", _) => Step::Upgrade,
                 ("pause", _) => Step::Pause,
+                ("clock", _) => Step::Clock,
+                ("process", _) => Step::Process,
                 _ => return None,
             })
         };

@@ -1,18 +1,25 @@
 //! Tests a service's determinism and invariants on one thread, with virtual time and without I/O.
 
 mod case;
+mod clock;
+mod process;
 mod random;
+mod replica;
 mod shrink;
 mod view;
 mod world;
 
+use std::cell::Cell;
 use std::fmt;
 use std::ops::Range;
 
 pub use case::Case;
+use case::Step;
+use process::SecondProcess;
 pub use random::Random;
+use replica::Checks;
 pub use view::View;
-use world::{Checks, World};
+use world::World;
 
 use crate::builder::Builder;
 use crate::declaration::{Declaration, Keeps};
@@ -22,13 +29,16 @@ use crate::state::State;
 /// doesn't appear in every run.
 const REPLAY_RUNS: usize = 64;
 
+/// The maximum number of upgrades at the start of a case, in case versions are numbered like dates.
+const MAX_UPGRADES: usize = 64;
+
 type Generator<D> = dyn FnMut(&mut Random) -> <D as Declaration>::Input;
 
 /// Runs generated calls through a service's stages, with crashes, snapshots, failovers and retries.
 ///
-/// Several replicas apply the same log. One replica never stops, and all others must produce the same replies,
-/// outputs and states. The first failure is shrunk to a short [`Case`]. `docs/library/testing-services.md` is
-/// the guide.
+/// Several replicas apply the same log. One replica never stops, and all others must produce the same
+/// replies, outputs and states. The first failure is shrunk to a short [`Case`].
+/// `docs/library/testing-services.md` is the guide.
 #[must_use = "a simulation does nothing until you call `assert` or `run`"]
 pub struct Simulation<D: Declaration> {
     checks: Checks<D>,
@@ -36,6 +46,8 @@ pub struct Simulation<D: Declaration> {
     seeds: Range<u64>,
     steps: usize,
     checks_clock: bool,
+    /// `None` means that a second process runs if this is a test.
+    has_second_process: Option<bool>,
 }
 
 /// What a simulation has done.
@@ -54,6 +66,10 @@ pub struct Report {
     pub restarts: u64,
     /// The number of times that the standby took over.
     pub failovers: u64,
+    /// The number of scheduled calls and follow-up calls.
+    pub own_calls: u64,
+    /// The number of times that a [second process](Simulation::second_process) has repeated a case.
+    pub processes: u64,
 }
 
 /// The kinds of fault that a simulation finds.
@@ -68,7 +84,7 @@ pub enum Fault {
     Invariant,
     /// A stage panicked or returned an error, or a state can't be saved or loaded.
     Failure,
-    /// An input or a reply changes when it is encoded and decoded.
+    /// The service would refuse an input, or an input or a reply changes when it is encoded and decoded.
     Encoding,
 }
 
@@ -93,8 +109,20 @@ impl<D: Declaration> Simulation<D> {
         service: impl Fn() -> Builder<D> + 'static,
         generate: impl FnMut(&mut Random) -> D::Input + 'static,
     ) -> Self {
-        let checks = Checks { service: Box::new(service), invariants: Vec::new(), probes: Vec::new() };
-        Self { checks, generate: Box::new(generate), seeds: 0..50, steps: 200, checks_clock: true }
+        let checks = Checks {
+            service: Box::new(service),
+            invariants: Vec::new(),
+            probes: Vec::new(),
+            process: Cell::new(None),
+        };
+        Self {
+            checks,
+            generate: Box::new(generate),
+            seeds: 0..50,
+            steps: 200,
+            checks_clock: true,
+            has_second_process: None,
+        }
     }
 
     /// Sets the seeds. Each seed generates one case. The default is `0..50`.
@@ -107,10 +135,19 @@ impl<D: Declaration> Simulation<D> {
         Self { steps, ..self }
     }
 
-    /// Disables the clock check, which saves one second of real time. By default, one case waits a second and
-    /// then replays its log, to detect stages that read the clock in whole seconds.
+    /// Disables the checks for stages that read the real clock, which saves one second of real time. By
+    /// default, the last case replays its log at several dates, and again a second later.
     pub fn without_clock_check(self) -> Self {
         Self { checks_clock: false, ..self }
+    }
+
+    /// Sets whether a second process repeats the last case, to find state in a `static`. That process is this
+    /// program again, and runs until it reaches this simulation.
+    ///
+    /// By default, the first four simulations of a `#[test]` do this, and only that test runs again. Turn it
+    /// on in a `main` function if the code before the simulation may run twice.
+    pub fn second_process(self, runs: bool) -> Self {
+        Self { has_second_process: Some(runs), ..self }
     }
 
     /// Adds a condition on a stage's state. It must hold after every entry and after every restart.
@@ -125,8 +162,8 @@ impl<D: Declaration> Simulation<D> {
         self.check(name, move |view| holds(&view.state()))
     }
 
-    /// Like [`invariant`](Self::invariant), for a condition that needs several states, or the latest call with
-    /// its reply and outputs.
+    /// Like [`invariant`](Self::invariant), for a condition that needs several states, or the latest call
+    /// with its reply and outputs.
     pub fn check(mut self, name: &str, holds: impl Fn(&mut View<'_, D>) -> bool + 'static) -> Self {
         self.checks.invariants.push((name.to_owned(), Box::new(holds)));
         self
@@ -166,18 +203,32 @@ impl<D: Declaration> Simulation<D> {
     /// # Errors
     /// Returns the first fault, with a shrunk case.
     pub fn run(mut self) -> Result<Report, Counterexample> {
-        let mut report = Report::default();
+        let (mut report, mut last) = (Report::default(), None);
+        self.prepare_second_process();
+        let run = |seed, case: Result<&Case, Counterexample>, report: &mut Report| {
+            let found = case.and_then(|case| World::run(&self.checks, case, report));
+            found.map_err(|found| Counterexample { seed: Some(seed), ..shrink::shrink(&self.checks, found) })
+        };
         for seed in self.seeds.clone() {
-            // Only the last case includes the slow clock check. Other faults are then found in earlier cases,
-            // which are faster to shrink.
-            let pauses = self.checks_clock && seed + 1 == self.seeds.end;
-            let generated =
-                Case::generate::<D>(&mut Random::new(seed), self.steps, pauses, &mut self.generate);
-            let found = generated.and_then(|case| World::run(&self.checks, &case, &mut report));
-            if let Err(found) = found {
-                return Err(Counterexample { seed: Some(seed), ..shrink::shrink(&self.checks, found) });
-            }
+            let case = Case::generate::<D>(&mut Random::new(seed), self.steps, &mut self.generate);
+            // A new log begins at the build's version. Every other case begins at 1 instead, as an old log
+            // does.
+            let upgrades =
+                if seed % 2 == 0 { (self.checks.service)().config.version as usize - 1 } else { 0 };
+            let case = case
+                .map(|Case(steps)| Case([vec![Step::Upgrade; upgrades.min(MAX_UPGRADES)], steps].concat()));
+            run(seed, case.as_ref().map_err(Clone::clone), &mut report)?;
+            last = case.ok().map(|case| (seed, case));
         }
+        // Only the last case gets the slow checks. Other faults are found before, and are faster to shrink.
+        let Some((seed, Case(mut steps))) = last else { return Ok(report) };
+        steps.extend([Step::Clock, Step::Pause].into_iter().filter(|_| self.checks_clock));
+        steps.extend(self.checks.process.get().map(|_| Step::Process));
+        let (case, mut again) = (Case(steps), Report::default());
+        if case.pauses() {
+            run(seed, Ok(&case), &mut again)?;
+        }
+        report.processes = again.processes;
         Ok(report)
     }
 
@@ -194,8 +245,13 @@ impl<D: Declaration> Simulation<D> {
             Ok(case) => case,
             Err(error) => panic!("{error}"),
         };
+        self.prepare_second_process();
         let runs = if case.pauses() { 1 } else { REPLAY_RUNS };
         (0..runs).try_for_each(|_| World::run(&self.checks, &case, &mut Report::default()))
+    }
+
+    fn prepare_second_process(&self) {
+        self.checks.process.set(SecondProcess::for_next_simulation(&self.checks, self.has_second_process));
     }
 }
 

@@ -1,6 +1,7 @@
 //! Removes the steps that aren't needed to reproduce a fault.
 
-use super::world::{Checks, World};
+use super::replica::Checks;
+use super::world::World;
 use super::{Case, Counterexample, Report};
 use crate::declaration::Declaration;
 
@@ -17,10 +18,14 @@ const PAUSE_COST: usize = MAX_RUNS / 12;
 /// Tries to remove ranges of steps, from large to small. A removal is kept if the same kind of fault still
 /// occurs.
 pub(super) fn shrink<D: Declaration>(checks: &Checks<D>, mut found: Counterexample) -> Counterexample {
+    // The slow checks before the last one have passed, and would slow down every run.
+    let last = found.case.0.pop();
+    found.case.0.retain(|step| !step.is_slow());
+    found.case.0.extend(last);
     let (mut length, mut cost) = (found.case.steps().div_ceil(2), 0);
     while length > 0 {
         let (before, mut end) = (found.case.steps(), found.case.steps());
-        // If the case ends with a real-time pause, never remove that step, because the fault depends on it.
+        // If the case ends with a slow check, never remove that step, because the fault depends on it.
         end = end.saturating_sub(usize::from(found.case.pauses()));
         while end > 0 && cost < MAX_RUNS {
             let start = end.saturating_sub(length);

@@ -1,19 +1,18 @@
 //! Runs one case on simulated replicas.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use disruptor_journal::{Decode, EncodeBuffer, Sequence};
+use disruptor_journal::{BoxError, EncodeBuffer, Sequence};
 
 use super::case::Step;
-use super::{Case, Counterexample, Fault, Report, View};
-use crate::builder::Builder;
-use crate::decisions::Decisions;
+use super::replica::{Checks, Disk, Found, Logged, Replica, Written};
+use super::{Case, Counterexample, Fault, Report, View, clock};
 use crate::declaration::Declaration;
-use crate::entry::Entry;
-use crate::failure::Failure;
-use crate::machine::{Machine, Results, show, show_all};
-use crate::snapshot::Snapshot;
+use crate::entry::{Entry, Origin};
+use crate::machine::{Machine, Results, show};
 use crate::sync::catch;
+use crate::timers::{Firing, NEVER};
 
 /// The virtual time at the start of a case: 1 January 2030, in nanoseconds since 1970.
 const START_NANOS: u64 = 1_893_456_000_000_000_000;
@@ -21,52 +20,26 @@ const START_NANOS: u64 = 1_893_456_000_000_000_000;
 /// The virtual time that each call takes.
 const CALL_NANOS: u64 = 1_000;
 
-/// The maximum number of ticks in one wait. A short periodic timer would otherwise fill a long wait with ticks.
+/// The maximum number of ticks in one wait. A short periodic timer would otherwise fill a long wait with
+/// ticks.
 const MAX_TICKS: usize = 20;
+
+/// The maximum number of rounds of scheduled calls and of follow-ups before a call, because a chain of them
+/// may be as long as a wait, or endless.
+const MAX_OWN_CALL_ROUNDS: usize = 20;
+
+/// The maximum number of scheduled calls in one round.
+const MAX_SCHEDULED_CALLS: usize = 16;
+
+/// The maximum number of follow-up calls after one step. The rest is dropped.
+const MAX_FOLLOW_UPS: Sequence = 10_000;
 
 /// A little more than a second, so that the clock's seconds have changed afterwards.
 const PAUSE: Duration = Duration::from_millis(1_010);
 
-/// The maximum number of characters of a value in a description.
-const MAX_SHOWN_CHARS: usize = 400;
-
-type Named<F> = (String, Box<F>);
-type Invariant<D> = dyn Fn(&mut View<'_, D>) -> bool;
-type Probe<D> = dyn Fn(&mut View<'_, D>) -> String;
-
-/// What the user has given to the simulation.
-pub(super) struct Checks<D: Declaration> {
-    pub(super) service: Box<dyn Fn() -> Builder<D>>,
-    pub(super) invariants: Vec<Named<Invariant<D>>>,
-    pub(super) probes: Vec<Named<Probe<D>>>,
-}
-
-struct Found(Fault, String);
-
-impl From<Failure> for Found {
-    fn from(failure: Failure) -> Self {
-        let stage = failure.stage.map_or("The service".to_owned(), |stage| format!("Stage `{stage}`"));
-        let at = failure.sequence.map_or(String::new(), |sequence| format!(" at sequence {sequence}"));
-        Self(Fault::Failure, format!("{stage} failed{at}: {}", failure.reason))
-    }
-}
-
-/// An entry of the simulated log, and the results that the reference has produced for it.
-struct Logged<'a> {
-    time: u64,
-    entry: Entry<'a>,
-    results: Results,
-}
-
-struct Replica<D: Declaration> {
-    machine: Machine<D>,
-    /// The end sequence of the snapshot from which this replica started.
-    restored_at: Option<Sequence>,
-}
-
 pub(super) struct World<'a, D: Declaration> {
     checks: &'a Checks<D>,
-    log: Vec<Logged<'a>>,
+    disk: Disk,
     /// Applies every entry first, and never stops.
     reference: Machine<D>,
     /// A second replica that never stops. It applies each entry right after the reference, so that
@@ -74,110 +47,20 @@ pub(super) struct World<'a, D: Declaration> {
     twin: Replica<D>,
     leader: Replica<D>,
     standby: Replica<D>,
-    snapshot: Option<Snapshot>,
+    snapshot: Option<Vec<u8>>,
     /// The leader has definitely run the effects of all entries below this sequence.
     effects_done: Sequence,
     clock: u64,
     version: u32,
     max_version: u32,
-}
-
-impl<D: Declaration> Checks<D> {
-    fn start(&self, snapshot: Option<&Snapshot>) -> Result<Replica<D>, Found> {
-        let service = (self.service)();
-        // Encode and decode the snapshot, as if it had been stored.
-        let decoded = snapshot.map(|snapshot| Snapshot::decode(&snapshot.encode())).transpose()?;
-        let machine =
-            Machine::new(&service.recipe, &service.config, decoded, Decisions::default(), usize::MAX)?;
-        Ok(Replica { machine, restored_at: snapshot.map(|snapshot| snapshot.cursor.next) })
-    }
-
-    fn check_invariants(&self, mut view: View<'_, D>, when: &str) -> Result<(), Found> {
-        for (name, holds) in &self.invariants {
-            let detail = match catch(|| holds(&mut view)) {
-                Ok(true) => continue,
-                Ok(false) => String::new(),
-                Err(panic) => format!(" It {panic}"),
-            };
-            let text =
-                format!("The invariant \"{name}\" doesn't hold {when} sequence {}.{detail}", view.sequence());
-            return Err(Found(Fault::Invariant, text));
-        }
-        Ok(())
-    }
-
-    /// Returns all the values that are compared between two replicas at the same sequence.
-    fn observe(&self, machine: &mut Machine<D>) -> Result<Vec<(String, String)>, Found> {
-        let mut observed = Vec::new();
-        for saved in machine.snapshot()?.states {
-            let (timers, state) = saved.split().unwrap_or_default();
-            observed.push((format!("the saved state of `{}`", saved.stage), show(state)));
-            observed.push((format!("the timers of `{}`", saved.stage), format!("{:?}", timers.list())));
-        }
-        let mut view = View { machine, call: None, results: &Results::default() };
-        for (name, probe) in &self.probes {
-            observed
-                .push((format!("the query \"{name}\""), catch(|| probe(&mut view)).unwrap_or_else(|it| it)));
-        }
-        Ok(observed)
-    }
-}
-
-impl<D: Declaration> Replica<D> {
-    /// Applies the log up to `end`, and compares the results with those of the reference.
-    fn follow(&mut self, log: &[Logged<'_>], end: Sequence) -> Result<(), Found> {
-        for sequence in self.machine.next()..end {
-            let Logged { time, entry, results: expected } = &log[sequence as usize];
-            let results = self.machine.apply((sequence, *time), *entry)?;
-            if results.reply != expected.reply {
-                let [one, other] =
-                    [expected, &results].map(|it| show(it.reply.as_deref().unwrap_or_default()));
-                return Err(self.differs("the reply", sequence, &one, &other));
-            }
-            if results != *expected {
-                let [one, other] = [expected, &results].map(|it| show_all(&it.payloads()));
-                return Err(self.differs("the outputs or their keys", sequence, &one, &other));
-            }
-        }
-        Ok(())
-    }
-
-    fn differs(&self, what: &str, sequence: Sequence, expected: &str, found: &str) -> Found {
-        let (fault, replica, causes) = match self.restored_at {
-            None => (
-                Fault::Nondeterminism,
-                "another replica that applied the same log".to_owned(),
-                "A stage or `save` probably iterates over a `HashMap` or `HashSet`, reads the clock, draws its \
-                 own random numbers, or uses a static. Use `BTreeMap`, and the stage's `context`.",
-            ),
-            Some(next) => (
-                Fault::LostState,
-                format!("a replica that restarted from a snapshot of the entries before sequence {next}"),
-                "Probably `save` or `load` leaves out a field, or a stage without `{ state: … }` keeps state.",
-            ),
-        };
-        // Show long values starting shortly before their first difference.
-        let same = expected.chars().zip(found.chars()).take_while(|(one, other)| one == other).count();
-        let skipped = same.saturating_sub(MAX_SHOWN_CHARS / 2);
-        let [expected, found] = [expected, found].map(|text| {
-            let start = if skipped > 0 { "…" } else { "" };
-            start.chars().chain(text.chars().skip(skipped).take(MAX_SHOWN_CHARS)).collect::<String>()
-        });
-        let text = format!(
-            "Replicas disagree on {what} at sequence {sequence}.\n  a replica that never stopped: {expected}\n  \
-             {replica}: {found}\n{causes}"
-        );
-        Found(fault, text)
-    }
+    max_input_bytes: usize,
+    /// The cause of the last follow-up call that each effect has in the log.
+    followed_up: BTreeMap<u64, (Sequence, u32)>,
 }
 
 impl<'a, D: Declaration> World<'a, D> {
     /// Runs a case. A counterexample ends with the step that showed the fault.
-    pub(super) fn run(
-        checks: &'a Checks<D>,
-        case: &'a Case,
-        report: &mut Report,
-    ) -> Result<(), Counterexample> {
+    pub(super) fn run(checks: &'a Checks<D>, case: &Case, report: &mut Report) -> Result<(), Counterexample> {
         let mut steps = 0;
         let result = Self::new(checks).and_then(|mut world| {
             for step in &case.0 {
@@ -195,37 +78,53 @@ impl<'a, D: Declaration> World<'a, D> {
     }
 
     fn new(checks: &'a Checks<D>) -> Result<Self, Found> {
-        let (reference, leader) = (checks.start(None)?.machine, checks.start(None)?);
+        let (mut disk, service) = (Disk::default(), (checks.service)());
+        let leader = checks.start(&disk, None)?;
         leader.machine.lead();
+        disk.manifest = Some(leader.machine.manifest.encode());
         Ok(Self {
             checks,
-            log: Vec::new(),
-            reference,
-            twin: checks.start(None)?,
+            reference: checks.start(&disk, None)?.machine,
+            twin: checks.start(&disk, None)?,
             leader,
-            standby: checks.start(None)?,
+            standby: checks.start(&disk, None)?,
+            disk,
             snapshot: None,
             effects_done: 0,
             clock: START_NANOS,
             version: 1,
-            max_version: (checks.service)().config.version,
+            max_version: service.config.version,
+            max_input_bytes: service.log.max_event_bytes(),
+            followed_up: BTreeMap::new(),
         })
     }
 
     fn end(&self) -> Sequence {
-        self.log.len() as Sequence
+        self.disk.log.len() as Sequence
     }
 
-    fn step(&mut self, step: &'a Step, report: &mut Report) -> Result<(), Found> {
+    fn step(&mut self, step: &Step, report: &mut Report) -> Result<(), Found> {
         let nanos = |millis: &u64| millis.saturating_mul(1_000_000);
         match step {
             Step::Call(input) => {
                 report.calls += 1;
                 self.clock = self.clock.saturating_add(CALL_NANOS);
-                self.append(Entry::Call { input, has_id: true })?;
+                if input.len() > self.max_input_bytes {
+                    let (bytes, max) = (input.len(), self.max_input_bytes);
+                    let text = format!("An input has {bytes} bytes, and the log's `max_event` allows {max}.");
+                    return Err(Found(Fault::Encoding, text));
+                }
+                for _ in 0..MAX_OWN_CALL_ROUNDS {
+                    // Plain timers need no tick here, because the call itself fires them.
+                    if self.leader.machine.due().call <= self.clock {
+                        self.fire(report)?;
+                    }
+                }
+                self.append(Written::Call(Origin::Client, input.clone()), self.clock)?;
             }
             Step::Retry(calls) => {
-                let mut replies = self.log.iter().rev().filter_map(|logged| logged.results.reply.as_deref());
+                let mut replies =
+                    self.disk.log.iter().rev().filter_map(|logged| logged.results.reply.as_deref());
                 if let Some(stored) = replies.nth(*calls as usize) {
                     report.retries += 1;
                     check_stored_reply::<D>(stored)?;
@@ -234,19 +133,22 @@ impl<'a, D: Declaration> World<'a, D> {
             Step::Wait(millis) => {
                 let until = self.clock.saturating_add(nanos(millis));
                 for _ in 0..MAX_TICKS {
-                    let Some(due) = self.leader.machine.next_due().filter(|due| *due <= until) else { break };
-                    report.ticks += 1;
+                    let due = self.leader.machine.due().first();
+                    if due > until || due == NEVER {
+                        break;
+                    }
                     self.clock = self.clock.max(due);
-                    self.append(Entry::Tick)?;
+                    self.fire(report)?;
                 }
                 self.clock = until;
             }
             Step::Outage(millis) => self.clock = self.clock.saturating_add(nanos(millis)),
             Step::Snapshot => {
                 report.snapshots += 1;
-                self.append(Entry::Snapshot)?;
+                self.append(Written::Other(Entry::Snapshot), self.clock)?;
                 self.compare_states()?;
-                (self.snapshot, self.effects_done) = (Some(self.leader.machine.snapshot()?), self.end());
+                (self.snapshot, self.effects_done) =
+                    (Some(self.leader.machine.snapshot()?.encode()), self.end());
             }
             Step::Crash(entries) => {
                 report.restarts += 1;
@@ -255,7 +157,7 @@ impl<'a, D: Declaration> World<'a, D> {
             }
             Step::Follow => {
                 self.effects_done = self.end();
-                self.standby.follow(&self.log, self.effects_done)?;
+                self.standby.follow(&self.disk.log, self.effects_done)?;
             }
             Step::Failover(millis) => {
                 (report.failovers, report.restarts) = (report.failovers + 1, report.restarts + 1);
@@ -266,14 +168,51 @@ impl<'a, D: Declaration> World<'a, D> {
             }
             Step::Upgrade if self.version < self.max_version => {
                 self.version += 1;
-                self.append(Entry::Version(self.version))?;
+                self.append(Written::Other(Entry::Version(self.version)), self.clock)?;
             }
             Step::Upgrade => {}
             Step::Pause => {
                 std::thread::sleep(PAUSE);
-                self.twin = self.checks.start(None)?;
-                self.twin.follow(&self.log, self.log.len() as Sequence)?;
+                self.twin = self.checks.start(&self.disk, None)?;
+                self.twin.follow(&self.disk.log, self.disk.log.len() as Sequence)?;
                 self.compare_states()?;
+            }
+            Step::Clock => clock::check(self.checks, &self.disk)?,
+            Step::Process => {
+                if let Some(process) = self.checks.process.get() {
+                    report.processes += u64::from(process.check(self.checks, &self.disk)?);
+                }
+            }
+        }
+        self.log_follow_ups(report)
+    }
+
+    /// Writes what fires the first timer.
+    fn fire(&mut self, report: &mut Report) -> Result<(), Found> {
+        if let Some(Firing::Tick(time)) = self.leader.machine.due().firing(self.clock) {
+            report.ticks += 1;
+            return self.append(Written::Other(Entry::Tick), time);
+        }
+        let calls = self.leader.machine.due_calls(self.clock, MAX_SCHEDULED_CALLS)?;
+        report.own_calls += calls.len() as u64;
+        calls
+            .into_iter()
+            .try_for_each(|(origin, time, input)| self.append(Written::Call(origin, input), time))
+    }
+
+    /// Writes the follow-up calls of the leader's effects, apart from those that a repeated effect has made.
+    fn log_follow_ups(&mut self, report: &mut Report) -> Result<(), Found> {
+        let max_end = self.end() + MAX_FOLLOW_UPS;
+        for _ in 0..MAX_OWN_CALL_ROUNDS {
+            for (origin, input) in self.leader.machine.take_follow_ups() {
+                let Origin::Effect(effect, cause) = origin else {
+                    unreachable!("an effect has made the call")
+                };
+                if self.followed_up.get(&effect).is_none_or(|last| cause > *last) && self.end() < max_end {
+                    self.followed_up.insert(effect, cause);
+                    report.own_calls += 1;
+                    self.append(Written::Call(origin, input), self.clock)?;
+                }
             }
         }
         Ok(())
@@ -281,7 +220,7 @@ impl<'a, D: Declaration> World<'a, D> {
 
     /// Starts a replica from the last snapshot.
     fn restart(&self) -> Result<Replica<D>, Found> {
-        let mut replica = self.checks.start(self.snapshot.as_ref())?;
+        let mut replica = self.checks.start(&self.disk, self.snapshot.as_deref())?;
         let view = View { machine: &mut replica.machine, call: None, results: &Results::default() };
         self.checks.check_invariants(view, "after a restart from the snapshot at")?;
         Ok(replica)
@@ -291,28 +230,29 @@ impl<'a, D: Declaration> World<'a, D> {
     /// `from` on, except for effects that are known to be done.
     fn take_over(&mut self, from: Sequence) -> Result<(), Found> {
         self.effects_done = self.effects_done.max(from);
-        self.leader.follow(&self.log, self.effects_done)?;
+        self.leader.follow(&self.disk.log, self.effects_done)?;
         self.leader.machine.lead();
-        self.leader.follow(&self.log, self.log.len() as Sequence)
+        self.leader.follow(&self.disk.log, self.disk.log.len() as Sequence)
     }
 
-    fn append(&mut self, entry: Entry<'a>) -> Result<(), Found> {
-        let results = self.reference.apply((self.end(), self.clock), entry)?;
-        let (mut event, mut reply) = (D::event(), D::Reply::default());
-        let call = match (entry, &results.reply) {
-            (Entry::Call { input, .. }, Some(encoded)) => {
-                decode(D::input(&mut event), input, "An input")?;
-                decode(&mut reply, encoded, "A reply")?;
-                Some((&*D::input(&mut event), &reply))
+    fn append(&mut self, written: Written, time: u64) -> Result<(), Found> {
+        let results = self.reference.apply((self.end(), time), written.entry())?;
+        let unstorable = |reason| Found(Fault::Encoding, format!("A reply can't be stored: {reason}"));
+        self.reference.check_reply().map_err(unstorable)?;
+        let (mut event, reply) = (D::event(), results.reply.as_deref().map(decode_reply::<D>).transpose()?);
+        let call = match (&written, &reply) {
+            (Written::Call(_, input), Some(reply)) => {
+                decode("An input", input, || D::decode_input(&mut event, input))?;
+                Some((&*D::input(&mut event), reply))
             }
             _ => None,
         };
         self.checks
             .check_invariants(View { machine: &mut self.reference, call, results: &results }, "after")?;
-        self.log.push(Logged { time: self.clock, entry, results });
+        self.disk.log.push(Logged { time, written, results });
         let end = self.end();
-        self.twin.follow(&self.log, end)?;
-        self.leader.follow(&self.log, end)
+        self.twin.follow(&self.disk.log, end)?;
+        self.leader.follow(&self.disk.log, end)
     }
 
     /// Compares the states of the twin and the leader with the state of the reference.
@@ -330,8 +270,12 @@ impl<'a, D: Declaration> World<'a, D> {
     }
 }
 
-fn decode(value: &mut impl Decode, bytes: &[u8], what: &str) -> Result<(), Found> {
-    let decoded = catch(|| value.decode(bytes).map_err(|error| error.to_string())).flatten();
+fn decode_reply<D: Declaration>(bytes: &[u8]) -> Result<D::Reply, Found> {
+    decode("A reply", bytes, || D::decode_reply(bytes))
+}
+
+fn decode<T>(what: &str, bytes: &[u8], decode: impl FnOnce() -> Result<T, BoxError>) -> Result<T, Found> {
+    let decoded = catch(|| decode().map_err(|error| error.to_string())).flatten();
     decoded.map_err(|reason| {
         Found(Fault::Encoding, format!("{what} can't be decoded: {reason}\n  {}", show(bytes)))
     })
@@ -339,8 +283,7 @@ fn decode(value: &mut impl Decode, bytes: &[u8], what: &str) -> Result<(), Found
 
 /// A retry gets the decoded form of the stored reply, which must be the same reply.
 fn check_stored_reply<D: Declaration>(stored: &[u8]) -> Result<(), Found> {
-    let (mut reply, mut buffer) = (D::Reply::default(), EncodeBuffer::new());
-    decode(&mut reply, stored, "A reply")?;
+    let (reply, mut buffer) = (decode_reply::<D>(stored)?, EncodeBuffer::new());
     let again = buffer.encode(&reply).unwrap_or_default();
     if again == stored {
         return Ok(());

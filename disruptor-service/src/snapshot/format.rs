@@ -1,12 +1,14 @@
 //! The stored format of a snapshot. `docs/reference/formats.md` specifies it.
 
+use disruptor_journal::Sequence;
+
 use crate::failure::{Failure, FailureKind};
 use crate::fields::{Fields, put_bytes};
 use crate::hashes;
+use crate::manifest::Manifest;
 use crate::outputs::Produced;
 use crate::replies::Replies;
 use crate::sequencer::Cursor;
-use crate::timers::Timers;
 
 const FORMAT: u32 = 1;
 
@@ -16,29 +18,52 @@ pub(crate) struct Snapshot {
     pub(crate) produced: Produced,
     pub(crate) replies: Replies,
     pub(crate) states: Vec<Saved>,
+    /// The manifest under which the states were saved. Older builds neither write nor read it and the
+    /// samples.
+    pub(crate) manifest: Option<Manifest>,
+    pub(crate) samples: Vec<Sample>,
+    /// The encoded [clients](crate::clients::Clients). It is empty if an older build wrote the snapshot.
+    pub(crate) clients: Vec<u8>,
 }
 
 /// The ids, timers and state of one worker. A stage's workers are stored in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Saved {
+    /// The stage's [id](crate::manifest::Stage::id).
     pub(crate) stage: String,
     pub(crate) bytes: Vec<u8>,
 }
 
-impl Saved {
-    /// Returns the timers, and the bytes that [`State::save`](crate::State::save) has written.
-    pub(crate) fn split(&self) -> Option<(Timers, &[u8])> {
-        let mut fields = Fields(&self.bytes);
-        fields.u64()?;
-        Some((Timers::decode(&mut fields)?, fields.0))
-    }
+/// An input, and the id and the worker of each shard that it reaches.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Sample {
+    pub(crate) input: Vec<u8>,
+    pub(crate) workers: Vec<(String, u32)>,
 }
 
 impl Snapshot {
     /// Creates a snapshot. It leaves out the empty parts, which belong to new stages that haven't started.
-    pub(crate) fn new(cursor: Cursor, produced: Produced, replies: Replies, mut states: Vec<Saved>) -> Self {
+    pub(crate) fn new(
+        cursor: Cursor,
+        (produced, replies): (Produced, Replies),
+        mut states: Vec<Saved>,
+        manifest: &Manifest,
+    ) -> Self {
         states.retain(|saved| !saved.bytes.is_empty());
-        Self { cursor, produced, replies, states }
+        Self {
+            cursor,
+            produced,
+            replies,
+            states,
+            manifest: Some(manifest.clone()),
+            samples: Vec::new(),
+            clients: Vec::new(),
+        }
+    }
+
+    /// Orders snapshots from old to new. A rebuild or a reshard can write a second one at the same sequence.
+    pub(crate) fn age(&self) -> (Sequence, u64) {
+        (self.cursor.next, self.manifest.as_ref().map_or(0, |manifest| manifest.generation))
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
@@ -55,6 +80,20 @@ impl Snapshot {
         for saved in &self.states {
             put_bytes(&mut bytes, saved.stage.as_bytes());
             put_bytes(&mut bytes, &saved.bytes);
+        }
+        let Some(manifest) = &self.manifest else { return bytes };
+        put_bytes(&mut bytes, &manifest.encode());
+        bytes.extend((self.samples.len() as u64).to_le_bytes());
+        for Sample { input, workers } in &self.samples {
+            put_bytes(&mut bytes, input);
+            bytes.extend((workers.len() as u64).to_le_bytes());
+            for (stage, worker) in workers {
+                put_bytes(&mut bytes, stage.as_bytes());
+                bytes.extend(worker.to_le_bytes());
+            }
+        }
+        if !self.clients.is_empty() {
+            put_bytes(&mut bytes, &self.clients);
         }
         bytes
     }
@@ -73,13 +112,34 @@ impl Snapshot {
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Failure> {
         let (cursor, produced, mut fields) = Self::head(bytes)?;
+        let text = |fields: &mut Fields<'_>| Some(str::from_utf8(fields.bytes()?).ok()?.to_owned());
         let mut read = || {
             let (replies, mut states) = (Replies::decode(&mut fields)?, Vec::new());
             for _ in 0..fields.u64()? {
-                let stage = str::from_utf8(fields.bytes()?).ok()?.to_owned();
-                states.push(Saved { stage, bytes: fields.bytes()?.to_vec() });
+                states.push(Saved { stage: text(&mut fields)?, bytes: fields.bytes()?.to_vec() });
             }
-            Some(Self { cursor, produced, replies, states })
+            let mut snapshot = Self {
+                cursor,
+                produced,
+                replies,
+                states,
+                manifest: None,
+                samples: Vec::new(),
+                clients: Vec::new(),
+            };
+            if fields.0.is_empty() {
+                return Some(snapshot);
+            }
+            snapshot.manifest = Some(Manifest::decode(fields.bytes()?).ok()?);
+            for _ in 0..fields.u64()? {
+                let input = fields.bytes()?.to_vec();
+                let workers = (0..fields.u64()?).map(|_| Some((text(&mut fields)?, fields.u32()?)));
+                snapshot.samples.push(Sample { input, workers: workers.collect::<Option<_>>()? });
+            }
+            if !fields.0.is_empty() {
+                snapshot.clients = fields.bytes()?.to_vec();
+            }
+            Some(snapshot)
         };
         read().ok_or_else(unknown_format)
     }

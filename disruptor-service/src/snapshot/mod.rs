@@ -2,7 +2,9 @@
 
 mod format;
 mod store;
+mod worker;
 
-pub(crate) use format::{Saved, Snapshot};
+pub(crate) use format::{Sample, Saved, Snapshot};
 pub(crate) use store::{NOTES, Store, newest_snapshot};
 pub use store::{first_output, first_output_for};
+pub(crate) use worker::{WorkerState, check_state, fingerprint, load_state, save_state};

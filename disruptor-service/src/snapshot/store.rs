@@ -5,22 +5,29 @@ use disruptor_engine::{Error, HOLD_PREFIX, Position, Stream};
 use disruptor_journal::Sequence;
 
 use super::Snapshot;
-use crate::failure::{Failure, FailureKind};
-use crate::outputs::{Produced, Written};
+use crate::failure::Failure;
+use crate::manifest::Manifest;
+use crate::outputs::Produced;
 
 pub(crate) const NOTES: [&str; 2] = ["snapshot-0", "snapshot-1"];
 
 /// Returns the sequence at which a new output stream must start, for
-/// [`Options::first_sequence`](crate::Options::first_sequence). It is 0 unless retention has removed the start
-/// of the log. Outputs then have the same sequences on all replicas.
+/// [`Options::first_sequence`](crate::Options::first_sequence). It is 0 unless retention has removed the
+/// start of the log, or a stage was resharded. Outputs then have the same sequences on all replicas.
 ///
 /// # Errors
 /// Returns a [`Failure`] if the log or its snapshots can't be read.
 pub fn first_output(log: &Stream) -> Result<Sequence, Failure> {
-    if log.first_sequence().map_err(Failure::storage)? == 0 {
+    // If the manifest is damaged, the snapshots have its copy.
+    let copies = |_| candidates(log).map(|all| all.first().map_or(0, |newest| newest.moved_at));
+    let moved_at =
+        Manifest::load(log).map(|it| it.map_or(0, |manifest| manifest.moved_at())).or_else(copies)?;
+    if log.first_sequence().map_err(Failure::storage)? == 0 && moved_at == 0 {
         return Ok(0);
     }
-    let oldest = candidates(log, &mut None)?.pop();
+    let oldest = candidates(log)?
+        .into_iter()
+        .reduce(|newer, older| if older.age.0 < moved_at { newer } else { older });
     Ok(oldest.map_or(0, |candidate| candidate.produced.count as Sequence))
 }
 
@@ -30,7 +37,7 @@ pub fn first_output(log: &Stream) -> Result<Sequence, Failure> {
 /// # Errors
 /// Fails like [`first_output`].
 pub fn first_output_for(log: &Stream, needed: Sequence) -> Result<Sequence, Failure> {
-    let mut counts = candidates(log, &mut None)?.into_iter().map(|it| it.produced.count as Sequence);
+    let mut counts = candidates(log)?.into_iter().map(|it| it.produced.count as Sequence);
     counts.find(|count| *count <= needed).map_or_else(|| first_output(log), Ok)
 }
 
@@ -54,41 +61,28 @@ pub(crate) fn newest_snapshot(log: &Stream) -> Result<Sequence, Failure> {
 /// A stored snapshot from which the log can be replayed.
 struct Candidate {
     note: usize,
-    next: Sequence,
+    /// See [`Snapshot::age`].
+    age: (Sequence, u64),
     produced: Produced,
-    bytes: Vec<u8>,
+    moved_at: Sequence,
 }
 
-/// Returns the usable snapshots, the newest first. If a snapshot is damaged, this is reported in `problem`.
-fn candidates(log: &Stream, problem: &mut Option<String>) -> Result<Vec<Candidate>, Failure> {
-    read_candidates(log, problem, &mut false)
-}
-
-/// Also sets `is_ahead` if a snapshot ends beyond the log.
-fn read_candidates(
-    log: &Stream,
-    problem: &mut Option<String>,
-    is_ahead: &mut bool,
-) -> Result<Vec<Candidate>, Failure> {
+/// Returns the usable snapshots, the newest first. Recovery reports those that are damaged.
+fn candidates(log: &Stream) -> Result<Vec<Candidate>, Failure> {
     let replayable = log.first_sequence().map_err(Failure::storage)?..=log.next_sequence();
     let mut candidates = Vec::new();
     for (note, name) in NOTES.into_iter().enumerate() {
-        let bytes = match log.note(name) {
-            Ok(Some(bytes)) => bytes,
-            Ok(None) => continue,
-            Err(error @ Error::Damaged { .. }) => {
-                *problem = Some(format!("recovery ignored a damaged snapshot: {error}"));
-                continue;
-            }
+        let snapshot = match log.note(name) {
+            Ok(Some(bytes)) => Snapshot::decode(&bytes)?,
+            Ok(None) | Err(Error::Damaged { .. }) => continue,
             Err(error) => return Err(Failure::storage(error)),
         };
-        let (cursor, produced, _) = Snapshot::head(&bytes)?;
-        *is_ahead |= cursor.next > *replayable.end();
-        if replayable.contains(&cursor.next) {
-            candidates.push(Candidate { note, next: cursor.next, produced, bytes });
+        if replayable.contains(&snapshot.cursor.next) {
+            let moved_at = snapshot.manifest.as_ref().map_or(0, Manifest::moved_at);
+            candidates.push(Candidate { note, age: snapshot.age(), produced: snapshot.produced, moved_at });
         }
     }
-    candidates.sort_by_key(|candidate| std::cmp::Reverse(candidate.next));
+    candidates.sort_by_key(|candidate| std::cmp::Reverse(candidate.age));
     Ok(candidates)
 }
 
@@ -108,34 +102,6 @@ impl Store {
         Ok(Self { log: log.clone(), hold, newest: None })
     }
 
-    /// Returns the newest snapshot whose outputs are all in the output stream, with its size in bytes. Returns
-    /// `None` if the whole log must be replayed.
-    pub(crate) fn load(
-        &self,
-        written: Written,
-        ignores_snapshots: bool,
-        (problem, is_ahead): (&mut Option<String>, &mut bool),
-    ) -> Result<Option<(Snapshot, usize)>, Failure> {
-        let candidates =
-            if ignores_snapshots { Vec::new() } else { read_candidates(&self.log, problem, is_ahead)? };
-        if let Some(found) = candidates.iter().find(|candidate| written.includes(candidate.produced)) {
-            return Ok(Some((Snapshot::decode(&found.bytes)?, found.bytes.len())));
-        }
-        let first = self.log.first_sequence().map_err(Failure::storage)?;
-        match candidates.last() {
-            _ if first == 0 => Ok(None),
-            Some(oldest) => {
-                let reason = "the output stream ends before the oldest snapshot";
-                Err(Failure::new(FailureKind::OutputsBehind, reason).at(oldest.next))
-            }
-            None => {
-                let cause = problem.as_deref().unwrap_or("there is no usable snapshot");
-                let reason = format!("retention has removed the log before this sequence, and {cause}");
-                Err(Failure::new(FailureKind::Snapshot, reason).at(first))
-            }
-        }
-    }
-
     /// Replaces the older of the two snapshots. Retention may then remove the log entries before the snapshot
     /// that was kept.
     pub(crate) fn save(&mut self, next: Sequence, bytes: &[u8]) -> Result<(), Failure> {
@@ -143,7 +109,7 @@ impl Store {
             Some(newest) => Some(newest),
             // Ignore snapshots in an unknown format. The service can only be running with such a snapshot if
             // the operator has set `ignore_snapshots`, so it may be overwritten.
-            None => candidates(&self.log, &mut None).unwrap_or_default().first().map(|it| (it.note, it.next)),
+            None => candidates(&self.log).unwrap_or_default().first().map(|it| (it.note, it.age.0)),
         };
         let note = previous.map_or(0, |(note, _)| 1 - note);
         self.log.save_note(NOTES[note], bytes).map_err(Failure::storage)?;

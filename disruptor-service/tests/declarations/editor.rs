@@ -19,7 +19,26 @@ declare_for_editor! {
         total.0 += context.next_id().pow(2) + amount.pow(2);
     };
     notify(&result: u64, sequence) { effect, on_error: skip };
-    < journal -> (replicate, parse) -> [add; 2] -> check -> notify >
+    confirm(follow_up, &raw) { effect } = |follow_up, raw| {
+        let _: &mut disruptor_service::FollowUp<u64> = follow_up;
+    };
+    < journal -> (replicate, parse) -> [add; 2] -> check -> notify -> confirm >
+}
+
+declare_for_editor! {
+    unsafe [disruptor_service]
+    struct WithoutEvent;
+    parse(&raw) -> amount: Result<u8, String> = |raw| Ok(u8::try_from(raw.len()).or(Err("too long"))?);
+    add(&amount) -> result { state: Total } = |total, amount| amount.clone().map(Into::into);
+    round(&result) -> rounded: u64;
+    input: raw: Vec<u8>;
+    reply: result: Result<u64, String>;
+    < journal -> parse -> add -> round >
+}
+
+fn start_without_event() {
+    let service = WithoutEvent { add: Total(0), round: |_: &Result<u64, String>| 1 }.service();
+    service.start("data").unwrap().call(&vec![]).unwrap().value.unwrap().pow(2);
 }
 
 fn start() {

@@ -4,12 +4,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
-use disruptor_service::{CallError, Context, Declaration, Elsewhere, FailureKind, StageKind, disruptor};
+use disruptor_service::{
+    CallError, Context, Declaration, Elsewhere, FailureKind, FollowUp, StageKind, disruptor,
+};
 
-use super::{Job, Total, calls, directory};
-
-/// Longer than any wait in a passing test.
-const PATIENCE: Duration = Duration::from_secs(60);
+use super::{Job, PATIENCE, Total, calls, directory};
 
 fn double(raw: &u64, amount: &mut u64) {
     *amount = 2 * raw;
@@ -180,4 +179,42 @@ fn an_effect_has_a_policy_hooks_and_batches() {
     assert_eq!(from.recv_timeout(PATIENCE), Ok((7, true, 3)));
     assert_eq!(STARTS.load(Ordering::Relaxed), 1);
     testkit::until("the timeout is called", || TIMEOUTS.load(Ordering::Relaxed) > 0);
+}
+
+/// A reply without `Default`.
+#[derive(Clone, Debug, PartialEq, serde::Serialize, serde::Deserialize)]
+struct Trail(Vec<u64>);
+
+disruptor_service::stored_as_json!(Trail);
+
+struct Walk {
+    raw: u64,
+    trail: Trail,
+}
+
+disruptor! {
+    struct Beside;
+    event: Walk = Walk { raw: 0, trail: Trail(vec![9]) };
+    input: raw: u64;
+    reply: trail: Trail;
+    ring: 4;
+    print(&raw: u64, follow_up) { effect };
+    walk(&raw, &mut trail) = |raw, trail| trail.0.push(*raw);
+    check(&raw) = |raw| if *raw == 20 { Err("a bug") } else { Ok(()) };
+    < journal -> (print, walk, check) >
+}
+
+#[test]
+fn an_effect_beside_a_failing_stage_never_sees_the_skipped_call() {
+    let (directory, (to, from)) = (directory(), channel());
+    let print = move |raw: &u64, _: &mut FollowUp<u64>| to.send(*raw).expect("the test listens");
+    let service = Beside { print }.service().start(&directory).unwrap();
+    service.call(&20).unwrap_err();
+    let failed = || service.status().failure.and_then(|failure| failure.sequence);
+    testkit::until("the failure is known", || failed().is_some());
+    service.skip(failed().unwrap()).unwrap();
+    // A reply without `Default` begins as in the initial event, also in a reused slot.
+    assert_eq!(calls(&service, &[30; 9]), vec![Trail(vec![9, 30]); 9]);
+    assert_eq!(from.recv_timeout(PATIENCE), Ok(30));
+    assert_eq!(<Beside<()>>::decode_reply(b"[1]").unwrap(), Trail(vec![1]));
 }

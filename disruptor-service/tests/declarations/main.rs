@@ -1,12 +1,18 @@
 //! What each part of a service's declaration does.
 
 mod editor;
+mod fields;
 mod handlers;
 mod names;
 mod shards;
 mod threads;
 
+use std::time::Duration;
+
 use disruptor_service::{BoxError, Declaration, Service, State};
+
+/// Longer than any wait in a passing test.
+const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The event of most declarations.
 #[derive(Default)]

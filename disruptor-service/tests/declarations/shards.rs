@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use disruptor_service::disruptor;
+use disruptor_service::{Declaration, StageInfo, disruptor};
 
 use super::{Job, Total, calls, directory};
 
@@ -67,4 +67,11 @@ fn a_function_can_compute_the_key() {
     let mut totals = service.query_workers(|total: &Total| total.0).unwrap().value;
     totals.sort_unstable();
     assert_eq!(totals, [0, 0, 0, 0, 0, 0, 4, 6]);
+}
+
+#[test]
+fn a_stateful_shard_names_its_key() {
+    let keys = |stages: &[StageInfo]| stages.iter().map(|stage| stage.shard_key).collect::<Vec<_>>();
+    assert_eq!(keys(<Sharded<()>>::STAGES), [None, Some("key")]);
+    assert_eq!(keys(<ByFunction<()>>::STAGES), [None, Some("|job|(job.raw%2).to_string()")]);
 }

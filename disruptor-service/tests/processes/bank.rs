@@ -4,10 +4,10 @@ use std::fs::File;
 use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use disruptor_ipc::{Shareable, Text};
-use disruptor_service::{BoxError, Builder, Context, Query, State, disruptor};
+use disruptor_service::{BoxError, Builder, Context, FollowUp, Query, State, disruptor};
 use serde::{Deserialize, Serialize};
 
 pub(crate) const ACCOUNTS: u64 = 8;
@@ -17,6 +17,9 @@ pub(crate) const POISON: u64 = 666_666;
 
 /// An amount that makes `notify` fail.
 pub(crate) const UNSENDABLE: u64 = 777_777;
+
+/// An amount that makes `book` schedule the next two amounts. `notify` follows the second up with a third.
+pub(crate) const CHAINED: u64 = 888_888;
 
 #[derive(Default, Shareable)]
 pub(crate) struct Deposit {
@@ -40,7 +43,7 @@ disruptor! {
     };
     book(&account, &amount, &mut balance, context) { state: Ledger, shard: &account };
     count(&amount) { state: Count } = |count, _| count.0 += 1;
-    notify(&amount: u64, sequence) { effect };
+    notify(&amount: u64, follow_up) { effect };
     < journal -> parse -> [book; 2] -> count -> notify >
 }
 
@@ -56,6 +59,9 @@ impl Ledger {
         assert!(*amount != POISON, "poison");
         *balance = self.balances[*account as usize];
         context.emit(&format!("booked {amount}"));
+        for next in (1..3).filter(|_| *amount == CHAINED) {
+            context.schedule(next, UNIX_EPOCH, &deposit(next, CHAINED + next));
+        }
         context.set_timer_after(*amount, Duration::from_millis(30));
     }
 }
@@ -119,7 +125,10 @@ impl Query for Calls {
 /// Returns the service with all handlers. The effect appends each amount to the file `notified`.
 pub(crate) fn bank(directory: &Path) -> Builder<Bank<(), (), ()>> {
     let file = Arc::new(File::options().create(true).append(true).open(directory.join("notified")).unwrap());
-    let notify = move |amount: &u64, _: i64| -> Result<(), BoxError> {
+    let notify = move |amount: &u64, follow_up: &mut FollowUp<Text<32>>| -> Result<(), BoxError> {
+        if *amount == CHAINED + 2 {
+            follow_up.call(&deposit(3, CHAINED + 3));
+        }
         if *amount == UNSENDABLE {
             return Err("no route".into());
         }

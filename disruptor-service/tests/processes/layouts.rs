@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use testkit::until;
 
 use super::bank::{
-    Balance, Bank, BankService, Calls, Count, POISON, UNSENDABLE, bank, deposit, notified, outputs,
+    Balance, Bank, BankService, CHAINED, Calls, Count, POISON, UNSENDABLE, bank, deposit, notified, outputs,
 };
 use super::process::Process;
 
@@ -42,6 +42,17 @@ fn the_service_waits_for_its_processes_and_names_the_missing_stages() {
     assert_eq!((status.phase, status.lost_process.unwrap().kind), (Phase::Recovering, FailureKind::Process));
     service.stop().unwrap();
     assert!(!directory.join("bank/stages.socket").exists());
+}
+
+#[test]
+fn scheduled_calls_and_follow_ups_come_from_other_processes() {
+    let directory = tempfile::tempdir().unwrap();
+    let (_stages, service) =
+        (Process::stages(directory.path(), "book count notify"), spawn(directory.path()));
+    service.call(&deposit(0, CHAINED)).unwrap();
+    until("all calls have arrived", || notified(directory.path()).len() == 4);
+    service.stop().unwrap();
+    assert!(notified(directory.path()).into_iter().eq(CHAINED..CHAINED + 4));
 }
 
 #[test]
@@ -129,8 +140,11 @@ fn a_remote_effect_waits_until_its_replica_leads() {
     let directory = tempfile::tempdir().unwrap();
     let (directory, data) = (directory.path(), directory.path().join("bank"));
     // The effect's failure leaves a call in the log that the effect hasn't handled.
-    let failing =
-        Bank { book: super::bank::Ledger::default(), count: Count(0), notify: |_: &u64, _: i64| Err("down") };
+    let failing = Bank {
+        book: super::bank::Ledger::default(),
+        count: Count(0),
+        notify: |_: &u64, _: &mut disruptor_service::FollowUp<disruptor_ipc::Text<32>>| Err("down"),
+    };
     let service = failing.service().start(&data).unwrap();
     drop(service.call(&deposit(1, 9)));
     until_phase(&service, Phase::Failed);

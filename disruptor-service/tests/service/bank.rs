@@ -61,6 +61,8 @@ pub(crate) struct Build {
     pub(crate) is_fixed: bool,
     /// Adds 1 to every amount for this account.
     pub(crate) favours: Option<u64>,
+    /// Changes the state in a call that has no reply and no output.
+    pub(crate) notes_nothing: bool,
     pub(crate) cannot_load: bool,
     pub(crate) cannot_save: bool,
 }
@@ -69,7 +71,7 @@ impl Ledger {
     fn apply(&mut self, command: &Command, reply: &mut Reply, context: &mut Context) {
         self.applied += 1;
         match *command {
-            Command::Nothing => {}
+            Command::Nothing => self.fired.extend(self.build.notes_nothing.then_some(7)),
             Command::Add(account, amount) => {
                 let balance = self.balances.entry(account).or_default();
                 *balance += amount + i64::from(self.build.favours == Some(account));

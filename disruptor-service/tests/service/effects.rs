@@ -114,6 +114,24 @@ fn a_new_effect_starts_at_the_end_and_sees_the_end_of_every_batch() {
     until("the removed effect has no position", || quiet.log().expect("attached").consumers().is_empty());
 }
 
+#[test]
+fn skipping_the_last_call_of_an_effects_batch_loses_no_other_call() {
+    let (scratch, flushed) = (tempfile::tempdir().expect("a directory"), Arc::new(Mutex::new(Vec::new())));
+    let (sink, mut buffer) = (Arc::clone(&flushed), Vec::new());
+    let store = move |input: &u64, end_of_batch: bool| {
+        assert!(*input != 4, "no address");
+        buffer.push(*input);
+        if end_of_batch {
+            sink.lock().expect("not poisoned").append(&mut buffer);
+        }
+    };
+    let batched = Batched { store }.service().timeout(LONG).start(&scratch).expect("started");
+    drop(batched.call_batch(&[1, 2, 3, 4]));
+    until("the effect has failed", || batched.status().phase == Phase::Failed);
+    batched.skip(3).expect("skipped");
+    until("the other calls are flushed", || *flushed.lock().expect("not poisoned") == [1, 2, 3]);
+}
+
 disruptor! {
     struct Failing;
     event: Number;

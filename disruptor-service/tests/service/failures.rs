@@ -117,20 +117,38 @@ fn skipping_a_timer_keeps_the_other_timers() {
 }
 
 #[test]
-fn an_undecodable_input_and_an_oversized_output_stop_at_their_sequences() {
+fn an_undecodable_input_stops_at_its_sequence_if_it_gets_past_the_service() {
     let scratch = tempfile::tempdir().expect("a directory");
     let bank = bank().start(&scratch).expect("started");
-    let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
-    runtime.block_on(bank.request().call_encoded_async(b"{")).expect_err("it isn't a command");
+    drop(bank.log().expect("attached").publisher().publish("{").expect("published"));
     assert!(failure_of(&bank).reason.starts_with("the input can't be decoded"));
     bank.skip(0).expect("skipped");
-    bank.call(&Emit(4_000)).expect("it fits");
-    bank.call(&Emit(4_096)).expect_err("it doesn't fit");
-    let failure = failure_of(&bank);
-    assert!(failure.reason.contains("`max_event`"), "{failure}");
-    bank.skip(failure.sequence.expect("a sequence")).expect("skipped");
     bank.call(&Nothing).expect("a reply");
-    assert_eq!(outputs(&bank).len(), 1);
+}
+
+#[test]
+fn a_call_whose_output_cannot_be_stored_is_refused_and_changes_nothing() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let first = bank().start(&scratch).expect("started");
+    first.call(&Emit(4_000)).expect("it fits");
+    let error = first.request().id("large").call(&Emit(4_096)).expect_err("it doesn't fit");
+    assert!(!error.may_be_applied() && error.to_string().contains("`max_event`"), "{error}");
+    assert!(matches!(first.request().id("large").call(&Emit(4_096)), Err(CallError::Skipped { .. })));
+    first.call_batch(&[Emit(4_096), Add(1, 1), Emit(4_096)]).expect_err("two calls are refused");
+    assert_eq!(first.call(&Add(1, 1)).expect("a reply").value, Reply(vec![2]));
+    crash(first);
+    let second = bank().start(&scratch).expect("recovered");
+    assert_eq!((outputs(&second).len(), second.status().skips.len(), ledger(&second).applied), (3, 3, 3));
+}
+
+#[test]
+fn a_call_that_a_crash_has_kept_from_being_refused_is_refused_at_the_next_start() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    drop(bank().start(&scratch).expect("started"));
+    let log = options().open(scratch.path().join("log")).expect("opened");
+    log.publisher().publish(r#"{"Emit":4096}"#).expect("published").wait().expect("committed");
+    log.close();
+    assert_eq!(bank().start(&scratch).expect("recovered").status().skips.len(), 1);
 }
 
 #[test]

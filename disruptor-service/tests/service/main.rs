@@ -2,10 +2,17 @@
 
 mod bank;
 mod calls;
+mod changes;
+mod clients;
+mod connection;
 mod context;
 mod effects;
 mod failures;
+mod follow_ups;
 mod recovery;
 mod replay;
+mod replication;
+mod retries;
 mod simulation;
 mod standby;
+mod timers;

@@ -1,6 +1,7 @@
 //! Snapshots, retention and restarts.
 
 use std::fs;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use disruptor_service::{BoxError, Error, FailureKind, Retention, State, disruptor};
@@ -159,11 +160,58 @@ fn numbers_that_json_cannot_hold_reach_neither_the_log_nor_a_snapshot() {
     assert!(!divider.call(&Ratio(f64::NAN)).expect_err("JSON has no NaN").may_be_applied());
     divider.call(&Ratio(0.0)).expect("a reply");
     let error = divider.snapshot().expect_err("JSON has no infinity").to_string();
-    assert!(error.contains("can't load the state that it has saved"), "{error}");
+    assert!(error.contains("stage `divide` can't save its state"), "{error}");
     drop(divider);
     assert!(
         start().expect("replayed").query(|ratio: &Ratio| ratio.0.is_infinite()).expect("an answer").value
     );
+}
+
+/// Its clones share the total.
+#[derive(Clone, Default)]
+struct Shared(Arc<Mutex<u64>>);
+
+impl State for Shared {
+    fn save(&self, into: &mut Vec<u8>) -> Result<(), BoxError> {
+        into.extend(self.0.lock().expect("not poisoned").to_le_bytes());
+        Ok(())
+    }
+
+    fn load(&mut self, _: &[u8]) -> Result<(), BoxError> {
+        panic!("this would overwrite the live state")
+    }
+}
+
+#[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
+struct Limit(Option<f64>);
+
+disruptor_service::stored_as_json!(Limit);
+
+disruptor! {
+    struct Quotes;
+    input: price: u64;
+    reply: limit: Limit;
+    quote(&price, context) -> limit { state: Shared } = |total, price, context| {
+        *total.0.lock().expect("not poisoned") += price;
+        if *price == 2 {
+            context.emit(&Limit(Some(f64::NAN)));
+        }
+        Limit(Some(if *price == 1 { f64::NAN } else { 0.5 }))
+    };
+    < journal -> quote >
+}
+
+#[test]
+fn a_reply_an_output_or_a_state_that_would_not_read_back_is_never_stored() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let quotes = Quotes { quote: Shared::default() }.service().start(&scratch).expect("started");
+    let call = || quotes.request().id("nan").call(&1);
+    assert!(call().expect("the first caller gets the reply itself").value.0.is_some_and(f64::is_nan));
+    assert!(matches!(call(), Err(disruptor_service::CallError::ReplyUnavailable { .. })));
+    assert_eq!(quotes.status().warnings.len(), 1);
+    let error = quotes.snapshot().expect_err("its clone is the live state").to_string();
+    assert!(error.contains("shares its state with the state's clones"), "{error}");
+    assert!(quotes.call(&2).expect_err("refused").to_string().contains("an output can't be stored"));
 }
 
 #[test]

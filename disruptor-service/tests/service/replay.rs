@@ -42,7 +42,8 @@ fn another_build_learns_its_first_difference() {
     assert_eq!(
         verify(Build { favours: Some(2), ..Build::default() }).expect("replayed").to_string(),
         "first difference at sequence 1: the outputs differ\n  input: {\"Add\":[2,1]}\n  reply of this build: [2]\n  \
-         outputs of this build: [2=2]\n  recorded outputs: [2=1]"
+         outputs of this build: [2=2]\n  recorded outputs: [2=1]\nthis build would start, because the newest snapshot \
+         is after that sequence"
     );
     let failure = verify(Build { cannot_load: true, ..Build::default() }).expect_err("it couldn't start");
     assert_eq!(failure.kind, FailureKind::Snapshot);

@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use disruptor_service::simulation::{Counterexample, Fault, Random};
 use disruptor_service::{BoxError, Declaration, Simulation, State, disruptor};
 
-use crate::bank::Command::{Add, Cancel, Draw, Poison, Remind};
+use crate::bank::Command::{Add, Cancel, Draw, Emit, Poison, Remind};
 use crate::bank::*;
 
 fn command(random: &mut Random) -> Command {
@@ -134,7 +134,7 @@ fn counter(reply: fn(&Counts) -> u64) -> Simulation<Counter<(), ()>> {
     Simulation::new(service, |random| random.number(1..9)).seeds(0..10)
 }
 
-fn now() -> std::time::Duration {
+fn now() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970")
 }
 
@@ -190,6 +190,53 @@ fn it_finds_state_that_all_replicas_share() {
         *calls
     };
     found(|| counter(shared), Fault::Nondeterminism, 1);
+}
+
+#[test]
+fn a_second_process_finds_a_table_in_a_static() {
+    static NUMBERS: Mutex<BTreeMap<u64, u64>> = Mutex::new(BTreeMap::new());
+    let intern = |counts: &Counts| {
+        let mut numbers = NUMBERS.lock().expect("not poisoned");
+        let next = numbers.len() as u64;
+        *numbers.entry(counts.sorted.values().sum()).or_insert(next)
+    };
+    let simulation = |reply| counter(reply).seeds(0..1).steps(20).without_clock_check();
+    assert_eq!(simulation(|_| 0).assert().processes, 1);
+    let found = simulation(intern).run().expect_err("a new process has an empty table");
+    assert!(found.fault == Fault::LostState && found.description.contains("`static`"), "{found}");
+}
+
+#[test]
+fn it_uses_the_limits_of_the_builder() {
+    let found = Simulation::new(bank, |_| Emit(5_000)).run().expect_err("the output is too large");
+    assert!(found.description.contains("`max_event`"), "{found}");
+}
+
+#[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+struct Deadline(Option<SystemTime>);
+
+disruptor_service::state_as_json!(Deadline);
+
+disruptor! {
+    struct Offers;
+    input: uses_clock: u64;
+    reply: is_open: u64;
+    offer(&uses_clock, context) -> is_open { state: Deadline } = |deadline, uses_clock, context| {
+        let deadline = *deadline.0.get_or_insert(context.time() + Duration::from_secs(900));
+        u64::from(if *uses_clock == 1 { SystemTime::now() } else { context.time() } < deadline)
+    };
+    < journal -> offer >
+}
+
+#[test]
+fn it_finds_a_comparison_with_the_real_clock_even_in_a_new_stage() {
+    let simulation =
+        || Simulation::new(|| Offers { offer: Deadline(None) }.service().new_stage("offer"), |_| 1);
+    let found = simulation().replay("call 0x0100000000000000\nclock").expect_err("it reads the clock");
+    assert!(found.description.contains("compares a time with the real clock"), "{found}");
+    simulation()
+        .replay("call 0x0000000000000000\nwait 1000000\ncall 0x0000000000000000\nclock")
+        .expect("correct");
 }
 
 #[test]

@@ -24,7 +24,10 @@ impl Standby {
             .expect("attached");
         bank.wait_until_recovered(LONG).expect("recovered");
         let source = Source::new(&leader.log().expect("attached"), "replicate").expect("a source");
-        Self { replica: Replica::new(&log).expect("a replica"), bank, log, source }
+        let mut standby = Self { replica: Replica::new(&log).expect("a replica"), bank, log, source };
+        // The manifest reaches a standby before the first call.
+        standby.copy_positions();
+        standby
     }
 
     fn copy_entries(&mut self) {
@@ -39,6 +42,11 @@ impl Standby {
             self.replica.apply(&progress).expect("applied");
         }
     }
+}
+
+fn copy_note(leader: &BankService, standby: &Stream, name: &str) {
+    let note = leader.log().expect("attached").note(name).expect("readable").expect("a note");
+    standby.save_note(name, &note).expect("saved");
 }
 
 #[test]
@@ -98,6 +106,32 @@ fn a_standby_with_a_different_state_is_found_by_the_hash_of_a_snapshot() {
     until("the standby has failed", || standby.bank.status().phase == Phase::Failed);
     let failure = standby.bank.status().failure.expect("a failure");
     assert_eq!((failure.kind, failure.sequence), (FailureKind::Diverged, Some(snapshot.next - 1)));
+}
+
+#[test]
+fn a_rebuilt_state_reaches_a_running_standby_and_the_next_start() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let (here, there) = (scratch.path().join("a"), scratch.path().join("b"));
+    let fixed = || bank_of(Build { notes_nothing: true, ..Build::default() });
+    let old = bank().start(&here).expect("started");
+    let mut standby = Standby::of(&old, bank(), &there);
+    old.call(&Nothing).expect("a reply");
+    old.snapshot().expect("written");
+    standby.copy_entries();
+    copy_note(&old, &standby.log, "snapshot-0");
+    drop(standby);
+    let Standby { bank: standby, log, source, replica } = Standby::of(&old, fixed(), &there);
+    assert!(ledger(&standby).fired.is_empty(), "it has loaded the old state");
+    drop((source, old));
+
+    let new = fixed().ignore_snapshots().start(&here).expect("rebuilt");
+    copy_note(&new, &log, "manifest");
+    until("the standby has rebuilt", || {
+        standby.query(|it: &Ledger| it.fired == [7]).is_ok_and(|it| it.value)
+    });
+    drop(replica);
+    crash(new);
+    assert_eq!(ledger(&fixed().start(&here).expect("recovered")).fired, [7]);
 }
 
 #[test]

@@ -2,25 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use disruptor_server::{Served, Server};
 use disruptor_service::{Context, disruptor, state_as_json, stored_as_json};
 use serde::{Deserialize, Serialize};
 
 disruptor! {
     struct Bank;
-    event: Request;
     input: raw: Vec<u8>;
     reply: outcome: Outcome;
-    unmarshal(&raw, &mut transfer, &mut outcome) = parse;
-    business(&transfer, &mut outcome, context) { state: Ledger } = Ledger::book;
+    unmarshal(&raw) -> transfer: serde_json::Result<Transfer> = |raw| serde_json::from_slice(raw);
+    business(&transfer, &mut outcome, context) { state: Ledger } = book;
     < journal -> (replicate, unmarshal) -> business >
-}
-
-#[derive(Default)]
-struct Request {
-    raw: Vec<u8>,
-    transfer: Option<Transfer>,
-    outcome: Outcome,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -51,31 +42,24 @@ struct Ledger(BTreeMap<String, i128>);
 stored_as_json!(Transfer, Outcome);
 state_as_json!(Ledger);
 
-fn parse(raw: &[u8], transfer: &mut Option<Transfer>, outcome: &mut Outcome) {
-    let parsed = serde_json::from_slice(raw);
-    *transfer = parsed.inspect_err(|error| outcome.error = Some(format!("invalid transfer: {error}"))).ok();
+fn book(ledger: &mut Ledger, parsed: &serde_json::Result<Transfer>, outcome: &mut Outcome, cx: &mut Context) {
+    outcome.error = parsed.as_ref().err().map(|error| format!("invalid transfer: {error}"));
+    let Ok(transfer @ Transfer { from, to, amount }) = parsed else { return };
+    outcome.ok = from == "bank" || ledger.0.get(from).copied().unwrap_or(0) >= i128::from(*amount);
+    if outcome.ok {
+        *ledger.0.entry(from.clone()).or_default() -= i128::from(*amount);
+        *ledger.0.entry(to.clone()).or_default() += i128::from(*amount);
+        cx.emit(transfer);
+    }
 }
 
-impl Ledger {
-    fn balance(&self, account: &str) -> i128 {
-        self.0.get(account).copied().unwrap_or(0)
-    }
-
-    fn book(&mut self, transfer: &Option<Transfer>, outcome: &mut Outcome, context: &mut Context) {
-        let Some(transfer) = transfer else { return };
-        outcome.ok = transfer.from == "bank" || self.balance(&transfer.from) >= transfer.amount.into();
-        if outcome.ok {
-            *self.0.entry(transfer.from.clone()).or_default() -= i128::from(transfer.amount);
-            *self.0.entry(transfer.to.clone()).or_default() += i128::from(transfer.amount);
-            context.emit(transfer);
-        }
-    }
+fn balance(ledger: &Ledger, query: Query) -> BTreeMap<&'static str, i128> {
+    BTreeMap::from([("balance", ledger.0.get(&query.account).copied().unwrap_or(0))])
 }
 
 fn main() -> std::process::ExitCode {
-    let bank = Served::new(Bank { business: Ledger::default() }.service())
-        .query(|ledger: &Ledger, query: Query| BTreeMap::from([("balance", ledger.balance(&query.account))]));
-    Server::builder().service("ledger", bank).main()
+    let bank = disruptor_server::Served::new(Bank { business: Ledger::default() }.service()).query(balance);
+    disruptor_server::Server::builder().service("ledger", bank).main()
 }
 
 #[cfg(test)]

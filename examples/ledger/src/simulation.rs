@@ -18,7 +18,7 @@ fn money_is_conserved_and_only_the_bank_overdraws() {
     )
     .invariant("the balances add up to 0", |ledger: &Ledger| ledger.0.values().sum::<i128>() == 0)
     .invariant("only the bank overdraws", |ledger: &Ledger| {
-        ledger.balance("anna").min(ledger.balance("ben")) >= 0
+        ledger.0.iter().all(|(account, balance)| account == "bank" || *balance >= 0)
     })
     .seeds(0..10)
     .assert();

@@ -58,8 +58,9 @@ fn execute(
     replies: &mut Replies,
     context: &mut Context,
 ) {
-    let checked = commands.iter().zip(refusals);
-    replies.0.extend(checked.map(|(command, refusal)| matching.execute(command, *refusal, context)));
+    for (command, refusal) in commands.iter().zip(refusals) {
+        replies.0.push(matching.execute(command, *refusal, context));
+    }
 }
 
 impl State for Matching {
@@ -124,8 +125,8 @@ impl Gate {
         Ok(self.send(std::slice::from_ref(command))?.wait()?.value[0].0[0])
     }
 
-    /// Waits until the output stream has the outputs of every command that has already been answered. The
-    /// service publishes a call's outputs after it replies, but before it handles a later call.
+    /// Waits until the output stream has the outputs of every command that has been sent. The service
+    /// publishes a call's outputs before it replies.
     ///
     /// # Errors
     /// Fails like [`call`](Self::call).

@@ -4,11 +4,13 @@ use std::io;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use serde_json::Value;
+
 use crate::client::Client;
 use crate::ledger::{self, Mix, Transfers};
 use crate::load::{Load, Shared};
 use crate::network::{Host, Hosts};
-use crate::plan::{Fault, Planned, plan};
+use crate::plan::{Fault, Planned};
 use crate::recreate::Recreated;
 use crate::servers::{Servers, panics};
 
@@ -25,18 +27,35 @@ pub(crate) trait Workload {
     fn check(self: Box<Self>, client: &Client) -> io::Result<(String, Vec<String>)>;
 }
 
-/// Injects the faults of `seed` into a cluster, and returns whether its guarantees held.
-pub(crate) fn run(servers: &mut Servers, seed: u64, length: Duration) -> io::Result<bool> {
-    let is_ledger = servers.access().pipeline == ledger::NAME;
-    let client = if is_ledger { ledger::begin(servers.access())? } else { begin(servers, "quorum", "all")? };
+/// Waits until the ledger or the pipeline works.
+pub(crate) fn prepare(servers: &mut Servers) -> io::Result<Client> {
+    if servers.programs.ledger { ledger::begin(servers.access()) } else { begin(servers, "quorum", "all") }
+}
+
+/// Starts the clients of the ledger or the pipeline.
+pub(crate) fn start_workload(servers: &Servers, seed: u64, start: Instant) -> Box<dyn Workload> {
+    let access = servers.access();
+    if servers.programs.ledger {
+        Box::new(Transfers::start(access, Mix::CHAOS, seed).logged(access, start))
+    } else {
+        Box::new(Load::start(access, seed, start))
+    }
+}
+
+/// Injects the planned faults for at most `length`, and returns whether the cluster's guarantees held.
+pub(crate) fn run(
+    servers: &mut Servers,
+    seed: u64,
+    mut plan: Vec<Planned>,
+    length: Duration,
+) -> io::Result<bool> {
+    let client = prepare(servers)?;
     let mut recreated = Recreated::new(servers.access());
     recreated.again(0)?;
     let start = Instant::now();
     let log = |text: &str| println!("{:7.1} s  {text}", start.elapsed().as_secs_f64());
-    log(&format!("seed {seed}: {} s of faults", length.as_secs()));
-    let mut plan = plan(seed, length);
-    let access = servers.access();
-    let workload: Box<dyn Workload> = if is_ledger {
+    log(&format!("seed {seed}: {} faults are planned on {:?}", plan.len(), servers.access().backend));
+    if servers.programs.ledger {
         // Deleting a second pipeline wouldn't test the service, so replace that fault with the loss of a
         // node's disk.
         for one in &mut plan {
@@ -44,10 +63,8 @@ pub(crate) fn run(servers: &mut Servers, seed: u64, length: Duration) -> io::Res
                 one.fault = Fault::Wipe(Hosts::new([node]));
             }
         }
-        Box::new(Transfers::start(access, Mix::CHAOS, seed).logged(access, start))
-    } else {
-        Box::new(Load::start(access, seed, start))
-    };
+    }
+    let workload = start_workload(servers, seed, start);
     let load = workload.shared();
 
     let mut steps: Vec<(Duration, bool, Planned)> = Vec::new();
@@ -84,8 +101,8 @@ pub(crate) fn run(servers: &mut Servers, seed: u64, length: Duration) -> io::Res
         if begins && recovered.is_ok() {
             let duration = (planned.ends - planned.begins).as_secs_f64();
             log(&format!("{} for {duration:.1} s", planned.fault));
-            planned.fault.begin(servers)?;
-            if let Fault::Recreate(down) = planned.fault {
+            recovered = planned.fault.begin(servers);
+            if let (Fault::Recreate(down), Ok(())) = (planned.fault, &recovered) {
                 recovered = recreated.again(usize::from(down == Host::NODES[0]));
             }
         } else if !begins && !matches!(planned.fault, Fault::Promote(_)) {
@@ -118,10 +135,14 @@ pub(crate) fn settle(client: &Client, load: &Shared) -> io::Result<()> {
             let ends = replicas.iter().map(|replica| replica["next"].as_u64());
             let (least, most) = (ends.clone().min().flatten(), ends.max().flatten());
             lags.extend(most.zip(least).map(|(most, least)| most - least));
-            let votes = |it: &serde_json::Value| it["voters"].as_array().is_some_and(|all| all.len() == 3);
+            let votes = |it: &Value| it["voters"].as_array().is_some_and(|all| all.len() == 3);
             let is_whole = least > *target.get_or_insert(most)
                 && replicas.iter().all(|it| it["problem"].is_null() && votes(it));
-            if is_whole && load.acknowledged() > before { Ok(()) } else { Err(format!("{replicas:?}")) }
+            if is_whole && load.acknowledged() > before {
+                all_vote(client)
+            } else {
+                Err(format!("{replicas:?}"))
+            }
         });
         // A healthy replica's lag varies by a few batches, which doesn't count as progress.
         let has_caught_up = lags.first().zip(lags.last()).is_some_and(|(first, last)| *first > last + 10_000);
@@ -129,6 +150,28 @@ pub(crate) fn settle(client: &Client, load: &Shared) -> io::Result<()> {
             return result;
         }
     }
+}
+
+/// On Raft, checks that each pipeline's voters are the three nodes, under their current names. A count of
+/// three could include a node's former self.
+fn all_vote(client: &Client) -> Result<(), String> {
+    let views: Vec<_> = (0..3).map(|node| client.cluster(node).unwrap_or_default()).collect();
+    let names: Value = views.iter().map(|view| view["node"].clone()).collect();
+    let on_raft = views.iter().filter(|view| view["raft"] == true);
+    let mut pipelines = on_raft.flat_map(|view| view["pipelines"].as_array().into_iter().flatten());
+    pipelines
+        .find(|it| it["voters"] != names)
+        .map_or(Ok(()), |it| Err(format!("{names} should vote in {it}")))
+}
+
+/// Waits until a node has committed some more events.
+pub(crate) fn progress(client: &Client, node: usize) -> io::Result<()> {
+    let mut first = None;
+    wait("more events to be committed", || {
+        let replica = client.replica(node).ok_or("no response")?;
+        let next = replica["next"].as_u64().unwrap_or(0);
+        if next > *first.get_or_insert(next) + 20 { Ok(()) } else { Err(replica.to_string()) }
+    })
 }
 
 /// Stops the load, and compares the responses that clients got with the nodes' data. Returns whether they
@@ -153,7 +196,7 @@ pub(crate) fn compare(
     let (compared, violations) = workload.check(client)?;
     problems.extend(violations);
     problems.extend(recovered.err().map(|error| error.to_string()));
-    for host in Host::NODES {
+    for host in Host::NODES.into_iter().chain([Host::SPARE]).filter(|host| servers.log(*host).exists()) {
         problems.extend(panics(&servers.log(host))?.into_iter().map(|line| format!("{host}: {line}")));
     }
     problems.iter().take(20).for_each(|problem| println!("{problem}"));

@@ -241,7 +241,8 @@ impl Client {
     /// Returns the node that leads the pipeline, and its epoch, according to the given node.
     pub(crate) fn leader(&self, node: usize) -> Option<(usize, u64)> {
         let pipeline = self.replica(node)?;
-        let leader = Host::NODES.iter().position(|host| pipeline["leader"] == host.to_string())?;
+        let name = pipeline["leader"].as_str()?;
+        let leader = Host::NODES.iter().position(|host| name.starts_with(&host.to_string()))?;
         Some((leader, pipeline["epoch"].as_u64()?))
     }
 
@@ -252,6 +253,10 @@ impl Client {
 
     pub(crate) fn leave(&self, node: usize) -> Result<(), String> {
         succeeded(self.post(node, "/api/v1/cluster/leave", None, ""), None)
+    }
+
+    pub(crate) fn recover(&self, node: usize) -> Result<(), String> {
+        succeeded(self.post(node, "/api/v1/cluster/recover", None, ""), None)
     }
 
     /// Checks that a node fails its health check, and has a critical alert about its disk.

@@ -36,7 +36,8 @@ impl Cores {
                 let thread = thread?;
                 // A thread may end meanwhile.
                 let Ok(name) = fs::read_to_string(thread.path().join("comm")) else { continue };
-                let copies = host != leader || name.starts_with("replicate") || name.starts_with("cluster");
+                let copies =
+                    host != leader || ["raft", "replicate", "cluster"].iter().any(|it| name.starts_with(it));
                 let id = thread.file_name().to_string_lossy().parse().map_err(io::Error::other)?;
                 match sched_setaffinity(Pid::from_raw(id), if copies { &self.copies } else { &self.pipeline })
                 {

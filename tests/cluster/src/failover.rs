@@ -24,7 +24,7 @@ pub(crate) fn run(servers: &mut Servers, times: usize, fault: impl Fn(usize) -> 
         })?;
         let fault = fault(leader);
         let gap = measure(servers, leader, time, &fault)?;
-        println!("{:3}  {fault}: {:.2} s", time + 1, gap.as_secs_f64());
+        println!("{:3}  {fault}: {:.3} s", time + 1, gap.as_secs_f64());
         gaps.push(gap);
         fault.end(servers)?;
     }

@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use nix::sys::signal::Signal;
 
-use crate::chaos::wait;
+use crate::chaos::{progress, wait};
 use crate::client::Client;
 use crate::jetstream::shorten_logs;
+use crate::members;
 use crate::network::{Condition, Effect, Host, Hosts};
 use crate::plan::Fault;
-use crate::servers::Servers;
+use crate::servers::{Backend, Servers};
 
 /// How long a machine stays stalled after another machine has lost power. This is long enough for NATS to
 /// elect new leaders.
@@ -63,6 +64,18 @@ impl Fault {
                     servers.wipe(*node)?;
                 }
             }
+            Self::Rename(node) => {
+                servers.stop(*node)?;
+                servers.changes.renamed.push(*node);
+                servers.configure()?;
+            }
+            Self::Move(node) => {
+                servers.stop(*node)?;
+                servers.changes.moved.push(*node);
+                servers.configure()?;
+            }
+            Self::Grow { .. } => members::add_spare(servers)?,
+            Self::LoseMajority { first, .. } => servers.kill(Hosts::new([Host::NODES[*first]]))?,
             Self::Lag { lags, forgets, has_backup } => {
                 servers.kill(Hosts::new([Host::NODES[*lags]]))?;
                 if *has_backup {
@@ -100,17 +113,26 @@ impl Fault {
                 thread::sleep(STALL);
                 servers.signal(machine(*stalls), Signal::SIGCONT)?;
             }
-            Self::FullDisk(node) => servers.free_disk(*node)?,
+            Self::FullDisk(node) => {
+                let has_continued = continues_without(servers, *node);
+                servers.free_disk(*node)?;
+                has_continued?;
+            }
             Self::Restore { node, source } => {
                 servers.kill(Hosts::new([*node]))?;
                 servers.restore(*node, *source)?;
                 servers.restart(Hosts::new([*node]))?;
             }
-            Self::Recreate(node) | Self::Leave { node, .. } => servers.restart(Hosts::new([*node]))?,
+            Self::Recreate(node) | Self::Leave { node, .. } | Self::Rename(node) | Self::Move(node) => {
+                servers.restart(Hosts::new([*node]))?
+            }
+            Self::Grow { leaves } => members::remove_spare(servers, *leaves)?,
+            Self::LoseMajority { survivor, first } => members::recover(servers, *survivor, *first)?,
             Self::HungDisk(node) => {
                 let client = Client::new(servers.access(), Duration::from_secs(5));
                 let reported =
-                    wait(&format!("{node} to report its disk"), || client.reports_disk(index_of(*node)));
+                    wait(&format!("{node} to report its disk"), || client.reports_disk(index_of(*node)))
+                        .and_then(|()| continues_without(servers, *node));
                 servers.release_disk()?;
                 reported?;
             }
@@ -120,20 +142,25 @@ impl Fault {
     }
 }
 
+/// Waits until the other nodes commit events, although this node's disk takes none.
+fn continues_without(servers: &Servers, node: Host) -> io::Result<()> {
+    match servers.access().backend {
+        Backend::Raft => {
+            progress(&Client::new(servers.access(), Duration::from_secs(5)), (index_of(node) + 1) % 3)
+        }
+        Backend::Nats => Ok(()),
+    }
+}
+
 fn end_lag(servers: &mut Servers, lags: usize, forgets: usize, has_backup: bool) -> io::Result<()> {
     let (client, complete) = (Client::new(servers.access(), Duration::from_secs(5)), 3 - lags - forgets);
-    let progress = || {
-        let mut first = None;
-        wait("events that the lagging node lacks", || {
-            let next = client.replica(complete).and_then(|it| it["next"].as_u64()).ok_or("no response")?;
-            if next > *first.get_or_insert(next) + 20 { Ok(()) } else { Err(format!("the next is {next}")) }
-        })
-    };
-    progress()?;
-    let (nats, pipeline) = (servers.address(Host::NATS[0], 4_222), servers.access().pipeline);
-    wait("JetStream to shorten the log", || shorten_logs(&nats, pipeline).map_err(|it| it.to_string()))?;
+    progress(&client, complete)?;
+    if servers.access().backend == Backend::Nats {
+        let (nats, pipeline) = (servers.address(Host::NATS[0], 4_222), servers.access().pipeline);
+        wait("JetStream to shorten the log", || shorten_logs(&nats, pipeline).map_err(|it| it.to_string()))?;
+    }
     thread::sleep(CHECKPOINT_TIME);
-    progress()?;
+    progress(&client, complete)?;
     let [lags, forgets, complete] = [lags, forgets, complete].map(|index| Host::NODES[index]);
     servers.kill(Hosts::new([forgets, complete]))?;
     if has_backup { servers.restore(forgets, forgets) } else { servers.wipe(forgets) }?;

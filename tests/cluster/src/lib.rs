@@ -6,12 +6,14 @@
 mod chaos;
 mod check;
 mod client;
+mod config;
 mod cores;
 mod failover;
 mod inject;
 mod jetstream;
 mod ledger;
 mod load;
+mod members;
 mod network;
 mod plan;
 mod recreate;
@@ -31,7 +33,7 @@ use network::{Host, Hosts, Network};
 use plan::Fault;
 use servers::{Programs, Servers};
 
-/// Breaks a cluster of three `disruptor` nodes and three nats-servers, and checks what it promises
+/// Breaks a cluster of three `disruptor` nodes, and checks what it promises
 #[derive(Parser)]
 #[command(name = "ci/cluster")]
 struct Arguments {
@@ -51,13 +53,16 @@ enum Task {
         /// For how long to inject faults, in seconds
         #[arg(long, default_value_t = 60)]
         seconds: u64,
+        /// Instead, go briefly through each fault of disks and each change of members
+        #[arg(long, conflicts_with = "seconds")]
+        tour: bool,
     },
     /// Measure the time from the loss of the leader to the next acknowledged event
     Failover {
         /// How often to do so
         #[arg(long, default_value_t = 100)]
         times: usize,
-        /// Let the leader's machine lose its power, with its nats-server
+        /// Let the leader's machine lose its power
         #[arg(long)]
         machine: bool,
         /// Promote another node instead of injecting a fault
@@ -67,9 +72,9 @@ enum Task {
         #[arg(long, default_value_t = 16, requires = "ledger")]
         clients: u16,
     },
-    /// Upgrade a cluster of an earlier version one server at a time, under load
+    /// Upgrade a cluster on NATS one server at a time, and then move it to Raft, under load
     Upgrade {
-        /// The `disruptor` binary of that version
+        /// The earlier version of `disruptor`, or with --ledger that of `ledger`
         #[arg(long)]
         from: PathBuf,
     },
@@ -100,19 +105,23 @@ pub fn main() -> ExitCode {
 }
 
 fn run(Arguments { command, mut programs }: Arguments) -> io::Result<bool> {
+    let backend = programs.backend();
     match command {
-        Task::Chaos { seed, seconds } => {
+        Task::Chaos { seed, seconds, tour } => {
             programs.has_own_disks = true;
             let mut servers = Servers::start(programs, Some(Network::new(seed)?))?;
-            chaos::run(&mut servers, seed, Duration::from_secs(seconds))
+            let length = if tour { Duration::MAX } else { Duration::from_secs(seconds) };
+            let plan = if tour { plan::tour(backend, seed) } else { plan::plan(backend, seed, length) };
+            chaos::run(&mut servers, seed, plan, length)
         }
         Task::Upgrade { from } => {
-            let new = std::mem::replace(&mut programs.disruptor, from);
-            upgrade::run(&mut Servers::start(programs, Some(Network::new(0)?))?, &new)
+            programs.nats = true;
+            let (cli, new) = (programs.disruptor.clone(), programs.replace_node_program(from));
+            upgrade::run(&mut Servers::start(programs, Some(Network::new(0)?))?, new, &cli)
         }
         Task::Failover { times, machine, handover, clients } => {
             let fault = |leader: usize| match (machine, handover) {
-                (true, _) => Fault::PowerOff(Hosts::new([Host::NODES[leader], Host::NATS[leader]])),
+                (true, _) => Fault::PowerOff(backend.machine(leader)),
                 (_, true) => Fault::Promote(Host::NODES[(leader + 1) % 3]),
                 _ => Fault::Kill(Hosts::new([Host::NODES[leader]])),
             };

@@ -4,6 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::network::{Condition, Effect, Host, Hosts};
+use crate::servers::Backend;
 
 /// What goes wrong.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -44,9 +45,22 @@ pub(crate) enum Fault {
         node: Host,
         is_replaced: bool,
     },
-    /// The node `lags` is down until JetStream no longer has the records that it needs. Then the other nodes
-    /// crash, and `forgets` loses its disk, or all that it wrote during the fault if it `has_backup`. These
-    /// two nodes start before the only one that has all events.
+    /// The node stops, and returns with its disk under another name.
+    Rename(Host),
+    /// The node stops, and returns with its disk at another address. The other nodes keep running.
+    Move(Host),
+    /// A fourth node joins and leads. When the fault ends, it `leaves`, or else it is killed for good.
+    Grow {
+        leaves: bool,
+    },
+    /// Two nodes lose their disks, one after the other. An operator recovers the cluster from the `survivor`.
+    LoseMajority {
+        survivor: usize,
+        first: usize,
+    },
+    /// The node `lags` is down, on NATS until JetStream no longer has the records that it needs. Then the
+    /// other nodes crash, and `forgets` loses its disk, or all that it wrote during the fault if it
+    /// `has_backup`. These two nodes start before the only one that has all events.
     Lag {
         lags: usize,
         forgets: usize,
@@ -84,14 +98,14 @@ impl fmt::Display for Fault {
             Self::HungDisk(node) => write!(f, "hang the disk of {node}"),
             Self::Leave { node, is_replaced: false } => write!(f, "let {node} leave and rejoin"),
             Self::Leave { node, is_replaced: true } => write!(f, "replace {node}"),
+            Self::Rename(node) => write!(f, "rename {node}"),
+            Self::Move(node) => write!(f, "give {node} a new address"),
+            Self::Grow { leaves: true } => write!(f, "add {}, which then leaves", Host::SPARE),
+            Self::Grow { leaves: false } => write!(f, "add {}, which then dies", Host::SPARE),
+            Self::LoseMajority { survivor, .. } => write!(f, "recover from {} alone", Host::NODES[*survivor]),
             Self::Lag { lags, forgets, has_backup } => {
                 let loss = if *has_backup { "reverts to a backup" } else { "loses its disk" };
-                write!(
-                    f,
-                    "let {} lag beyond `keep` while {} {loss}",
-                    Host::NODES[*lags],
-                    Host::NODES[*forgets]
-                )
+                write!(f, "let {} lag while {} {loss}", Host::NODES[*lags], Host::NODES[*forgets])
             }
             Self::Network(Condition { from, to, both_ways, effect }) => {
                 match effect {
@@ -121,7 +135,7 @@ pub(crate) struct Planned {
 /// Returns the fault schedule for a seed. Faults come in groups of up to three overlapping faults, with a
 /// quiet period between groups. Each group is followed by one fault that must run [alone](Fault::is_alone).
 /// The schedule cycles through all kinds of such faults.
-pub(crate) fn plan(seed: u64, length: Duration) -> Vec<Planned> {
+pub(crate) fn plan(backend: Backend, seed: u64, length: Duration) -> Vec<Planned> {
     let mut random = fastrand::Rng::with_seed(seed);
     let mut planned = Vec::new();
     let mut time = Duration::from_secs(2);
@@ -134,9 +148,10 @@ pub(crate) fn plan(seed: u64, length: Duration) -> Vec<Planned> {
             let lasts = if random.bool() { 300..3_000 } else { 3_000..15_000 };
             let ends = begins + Duration::from_millis(random.u64(lasts));
             let fault = if is_alone {
-                fault_alone(kinds.next().unwrap_or(0), &mut random)
+                let all = faults_alone(backend, &mut random);
+                all[kinds.next().unwrap_or(0) % all.len()]
             } else {
-                fault(&mut random)
+                fault(backend, &mut random)
             };
             // Faults that kill or pause the same process must not overlap.
             if !group.iter().any(|other| overlap(&other.fault, &fault)) {
@@ -153,6 +168,18 @@ pub(crate) fn plan(seed: u64, length: Duration) -> Vec<Planned> {
     }
 }
 
+/// Returns a short schedule with each kind of fault that must run alone.
+pub(crate) fn tour(backend: Backend, seed: u64) -> Vec<Planned> {
+    let mut random = fastrand::Rng::with_seed(seed);
+    let kinds = faults_alone(backend, &mut random).len();
+    let planned = |kind: usize| {
+        let begins = TOUR_STEP * (2 * kind as u32 + 1);
+        let fault = faults_alone(backend, &mut random)[(kind + seed as usize % kinds) % kinds];
+        Planned { begins, ends: begins + TOUR_STEP, fault }
+    };
+    (0..kinds).map(planned).collect()
+}
+
 fn programs(fault: &Fault) -> Option<Hosts> {
     match fault {
         Fault::Kill(hosts) | Fault::Pause(hosts) | Fault::PowerOff(hosts) => Some(*hosts),
@@ -164,46 +191,74 @@ fn overlap(one: &Fault, other: &Fault) -> bool {
     programs(one).zip(programs(other)).is_some_and(|(one, other)| one.iter().any(|host| other.contains(host)))
 }
 
-const KINDS_ALONE: usize = 13;
+/// The length of each fault of a [`tour`], and of the pause before it.
+const TOUR_STEP: Duration = Duration::from_secs(1);
 
 /// A schedule begins with one of the first kinds. The others take much of a short run.
 const QUICK_KINDS: usize = 8;
 
-fn fault_alone(kind: usize, random: &mut fastrand::Rng) -> Fault {
+/// Returns one fault of each kind that must run alone.
+fn faults_alone(backend: Backend, random: &mut fastrand::Rng) -> Vec<Fault> {
     let index = random.usize(..3);
     let other = (index + random.usize(1..3)) % 3;
     let node = Host::NODES[index];
-    match kind % KINDS_ALONE {
-        0 => Fault::Rollback { forgets: index, stalls: other },
-        1 => Fault::Restore { node, source: Host::NODES[other] },
-        2 => Fault::Wipe(Hosts::new(Host::NATS)),
-        3 => Fault::FullDisk(node),
-        4 => Fault::Blackout,
-        5 => Fault::Recreate(node),
-        6 => Fault::Restore { node, source: node },
-        7 => Fault::Wipe(Hosts::new([Host::NATS[index]])),
-        8 => Fault::Lag { lags: index, forgets: other, has_backup: true },
-        9 => Fault::HungDisk(node),
-        10 => Fault::Leave { node, is_replaced: false },
-        11 => Fault::Lag { lags: index, forgets: other, has_backup: false },
-        _ => Fault::Leave { node, is_replaced: true },
-    }
+    let mut faults = match backend {
+        Backend::Raft => vec![
+            Fault::Wipe(Hosts::new([node])),
+            Fault::Restore { node, source: Host::NODES[other] },
+            Fault::Rename(node),
+            Fault::FullDisk(node),
+            Fault::Grow { leaves: true },
+            Fault::Recreate(node),
+            Fault::Restore { node, source: node },
+            Fault::Move(node),
+            Fault::LoseMajority { survivor: index, first: other },
+            Fault::Grow { leaves: false },
+        ],
+        Backend::Nats => vec![
+            Fault::Rollback { forgets: index, stalls: other },
+            Fault::Restore { node, source: Host::NODES[other] },
+            Fault::Wipe(Hosts::new(Host::NATS)),
+            Fault::FullDisk(node),
+            Fault::Blackout,
+            Fault::Recreate(node),
+            Fault::Restore { node, source: node },
+            Fault::Wipe(Hosts::new([Host::NATS[index]])),
+        ],
+    };
+    faults.extend([
+        Fault::Lag { lags: index, forgets: other, has_backup: true },
+        Fault::HungDisk(node),
+        Fault::Leave { node, is_replaced: false },
+        Fault::Lag { lags: index, forgets: other, has_backup: false },
+        Fault::Leave { node, is_replaced: true },
+    ]);
+    faults
 }
 
-fn fault(random: &mut fastrand::Rng) -> Fault {
+fn fault(backend: Backend, random: &mut fastrand::Rng) -> Fault {
     let index = random.usize(..3);
-    let machine = Hosts::new([Host::NODES[index], Host::NATS[index]]);
+    let (node, machine) = (Hosts::new([Host::NODES[index]]), backend.machine(index));
+    let other_nodes = Hosts::new(Host::NODES.into_iter().filter(|other| !node.contains(*other)));
     // Pick nodes twice as often as nats-servers, because the nodes are under test.
-    let hosts = match random.u32(..5) {
-        0 | 1 => Hosts::new([Host::NODES[index]]),
-        2 => Hosts::new([Host::NATS[index]]),
+    let hosts = match (random.u32(..5), backend) {
+        (0 | 1, _) => node,
+        (2, Backend::Nats) => Hosts::new([Host::NATS[index]]),
+        (2, Backend::Raft) => other_nodes,
         _ => machine,
     };
     let network = |from, to, both_ways, effect| Fault::Network(Condition { from, to, both_ways, effect });
     match random.u32(..12) {
         0 | 1 => Fault::Kill(hosts),
         2 | 3 => Fault::Pause(hosts),
+        4 if backend == Backend::Raft && hosts != node => Fault::PowerOff(Hosts::new(Host::NODES)),
         4 => Fault::PowerOff(machine),
+        // Clients still reach the node, so a deposed leader gets the chance to answer them.
+        6 if backend == Backend::Raft => network(node, other_nodes, true, Effect::Drop { percent: 100 }),
+        7 | 8 if backend == Backend::Raft => {
+            let to = backend.machine((index + random.usize(1..3)) % 3);
+            network(node, to, random.bool(), Effect::Drop { percent: 100 })
+        }
         5 | 6 => network(hosts, hosts.others(), random.u32(..4) > 0, Effect::Drop { percent: 100 }),
         7 | 8 => {
             // Affects a single link, either between two machines or between a node and a nats-server on
@@ -228,18 +283,32 @@ mod tests {
 
     const LENGTH: Duration = Duration::from_secs(1_800);
 
+    fn plans(seeds: u64) -> impl Iterator<Item = (Backend, u64, Vec<Planned>)> {
+        let of = move |backend| (0..seeds).map(move |seed| (backend, seed, plan(backend, seed, LENGTH)));
+        of(Backend::Raft).chain(of(Backend::Nats))
+    }
+
     #[test]
     fn plan_of_a_seed_is_always_the_same() {
-        assert_eq!(plan(7, LENGTH), plan(7, LENGTH));
-        assert_ne!(plan(7, LENGTH), plan(8, LENGTH));
+        assert_eq!(plan(Backend::Raft, 7, LENGTH), plan(Backend::Raft, 7, LENGTH));
+        assert_ne!(plan(Backend::Raft, 7, LENGTH), plan(Backend::Raft, 8, LENGTH));
+    }
+
+    #[test]
+    fn plans_for_raft_have_no_nats_servers() {
+        let faults = (0..20).flat_map(|seed| plan(Backend::Raft, seed, LENGTH));
+        assert_eq!(faults.map(|one| one.fault.to_string()).find(|text| text.contains("nats")), None);
     }
 
     #[test]
     fn plans_of_half_an_hour_have_every_kind_of_fault_on_every_node() {
-        for seed in 0..20 {
-            let plan = plan(seed, LENGTH);
-            let alone = ["unsynced", "roll back", "wipe", "fill", "restore", "clone", "delete"];
-            let alone = alone.into_iter().chain(["hang", "rejoin", "replace", "reverts", "loses its disk"]);
+        for (backend, seed, plan) in plans(20) {
+            let own: &[_] = match backend {
+                Backend::Raft => &["rename", "new address", "then leaves", "then dies", "recover"],
+                Backend::Nats => &["unsynced", "roll back"],
+            };
+            let alone = own.iter().copied().chain(["wipe", "fill", "restore", "clone", "delete"]);
+            let alone = alone.chain(["hang", "rejoin", "replace", "reverts", "loses its disk"]);
             for word in
                 ["kill", "pause", "power", "drop all", "% of", "delay", "promote"].into_iter().chain(alone)
             {
@@ -255,8 +324,7 @@ mod tests {
 
     #[test]
     fn programs_that_are_down_are_not_killed_or_paused_again() {
-        for seed in 0..50 {
-            let plan = plan(seed, LENGTH);
+        for (_, _, plan) in plans(50) {
             for (index, one) in plan.iter().enumerate() {
                 let during = plan[index + 1..].iter().filter(|other| other.begins < one.ends);
                 assert_eq!(during.filter(|other| overlap(&one.fault, &other.fault)).count(), 0);

@@ -1,4 +1,4 @@
-//! The servers of a cluster: three `disruptor` nodes and three nats-servers.
+//! The servers of a cluster: three `disruptor` nodes, and three nats-servers unless the nodes use Raft.
 
 use std::fs::{self, File};
 use std::io;
@@ -11,9 +11,29 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::time::clock_getcpuclockid;
 use nix::unistd::Pid;
-use serde_json::{Value, json};
+use serde_json::Value;
 
+use crate::config::Changes;
 use crate::network::{Host, Hosts, Network};
+
+/// How the nodes replicate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Backend {
+    Raft,
+    Nats,
+}
+
+impl Backend {
+    /// Returns the hosts of the nats-servers, if there are any.
+    pub(crate) fn nats(self) -> &'static [Host] {
+        if self == Self::Nats { &Host::NATS } else { &[] }
+    }
+
+    /// Returns the servers that share a machine with the node of this index.
+    pub(crate) fn machine(self, index: usize) -> Hosts {
+        Hosts::new(self.nats().get(index).copied().into_iter().chain([Host::NODES[index]]))
+    }
+}
 
 /// The programs to run.
 #[derive(Clone, Debug, clap::Args)]
@@ -27,15 +47,18 @@ pub(crate) struct Programs {
     /// The program `ledger`
     #[arg(long, env = "LEDGER", global = true, default_value = "ledger")]
     ledger_program: PathBuf,
+    /// Replicate through three nats-servers, instead of by Raft
+    #[arg(long, global = true)]
+    pub(crate) nats: bool,
     /// The program `nats-server`
     #[arg(long, env = "NATS_SERVER", global = true, default_value = "nats-server")]
     nats_server: PathBuf,
     /// Where to put logs and data
     #[arg(long, global = true, default_value = "target/cluster")]
     pub(crate) directory: PathBuf,
-    /// How much of the pipeline JetStream retains. With a small value, nodes that were down need snapshots
+    /// With --nats, how much of the pipeline JetStream retains. With a small value, nodes that were down need snapshots
     #[arg(long, global = true, default_value = "1 GiB")]
-    keep: String,
+    pub(crate) keep: String,
     /// Whether nats-server syncs each message.
     #[arg(skip)]
     pub(crate) sync_nats: bool,
@@ -47,6 +70,17 @@ pub(crate) struct Programs {
     pub(crate) redirects: bool,
 }
 
+impl Programs {
+    pub(crate) fn backend(&self) -> Backend {
+        if self.nats { Backend::Nats } else { Backend::Raft }
+    }
+
+    /// Sets the program that nodes run from their next start on, and returns the former one.
+    pub(crate) fn replace_node_program(&mut self, program: PathBuf) -> PathBuf {
+        std::mem::replace(if self.ledger { &mut self.ledger_program } else { &mut self.disruptor }, program)
+    }
+}
+
 /// How clients reach the nodes.
 #[derive(Clone, Debug)]
 pub(crate) struct Access {
@@ -55,13 +89,18 @@ pub(crate) struct Access {
     pub(crate) token: String,
     /// The pipeline under test.
     pub(crate) pipeline: &'static str,
+    /// How the nodes replicated at their start.
+    pub(crate) backend: Backend,
 }
 
 pub(crate) struct Servers {
     /// The simulated network. If `None`, all servers use this machine's network.
     network: Option<Network>,
-    programs: Programs,
+    pub(crate) programs: Programs,
     access: Access,
+    /// The token of the clients, as a configuration lists it.
+    pub(crate) token_entry: Value,
+    pub(crate) changes: Changes,
     running: Vec<(Host, Child)>,
     /// The process that holds back a node's syncs.
     pub(crate) tracer: Option<Child>,
@@ -79,7 +118,14 @@ impl Servers {
         let token = created["token"].as_str().unwrap_or_default().to_owned();
         let pipeline = if programs.ledger { crate::ledger::NAME } else { "orders" };
         let mut servers = Self {
-            access: Access { nodes: [const { String::new() }; 3], token, pipeline },
+            access: Access {
+                nodes: [const { String::new() }; 3],
+                token,
+                pipeline,
+                backend: programs.backend(),
+            },
+            token_entry: created["entry"].clone(),
+            changes: Changes::default(),
             network,
             programs,
             running: Vec::new(),
@@ -88,12 +134,15 @@ impl Servers {
         servers.access.nodes = Host::NODES.map(|node| servers.address(node, 8_080));
         fs::create_dir_all(&servers.programs.directory)?;
         servers.programs.directory = servers.programs.directory.canonicalize()?;
-        servers.configure(&created["entry"])?;
+        servers.configure()?;
         if servers.programs.has_own_disks {
-            Host::NODES.into_iter().try_for_each(|node| crate::storage::mount(&servers.data(node)))?;
+            Host::NODES
+                .into_iter()
+                .chain([Host::SPARE])
+                .try_for_each(|node| crate::storage::mount(&servers.data(node)))?;
         }
-        for host in Host::NATS.into_iter().chain(Host::NODES) {
-            servers.start_one(host)?;
+        for host in servers.access.backend.nats().iter().chain(&Host::NODES) {
+            servers.start_one(*host)?;
         }
         Ok(servers)
     }
@@ -113,44 +162,6 @@ impl Servers {
         format!("{address}:{}", port + host.index())
     }
 
-    fn configure(&self, token: &Value) -> io::Result<()> {
-        let directory = &self.programs.directory;
-        let secret = "no secret: this cluster has a network of its own";
-        let mut cluster = json!({"secrets": [secret], "keep": self.programs.keep});
-        if self.programs.redirects {
-            cluster["redirect"] = true.into();
-        }
-        let sync_interval = if self.programs.sync_nats { "always" } else { "2m" };
-        for (index, node) in Host::NODES.into_iter().enumerate() {
-            let seeds = Host::NODES.into_iter().filter(|seed| *seed != node);
-            cluster["node"] = node.to_string().into();
-            cluster["bind"] = self.address(node, 7_946).into();
-            cluster["seeds"] = seeds.map(|seed| self.address(seed, 7_946)).collect();
-            // List the nats-server on the node's own machine first.
-            let nats = (index..index + 3).map(|index| self.address(Host::NATS[index % 3], 4_222));
-            cluster["nats"] = nats.map(|address| format!("nats://{address}")).collect();
-            let config = json!({"server": {"tokens": [token], "cluster": cluster}});
-            fs::write(directory.join(format!("{node}.json")), config.to_string())?;
-        }
-        let routes = Host::NATS.map(|nats| format!("nats://{}", self.address(nats, 6_222)));
-        for nats in Host::NATS {
-            let config = json!({
-                "server_name": nats.to_string(),
-                "listen": self.address(nats, 4_222),
-                "jetstream": {"store_dir": self.data(nats), "sync_interval": sync_interval},
-                "cluster": {
-                    "name": "test",
-                    "listen": self.address(nats, 6_222),
-                    "routes": routes,
-                    "ping_interval": "1s",
-                    "ping_max": 2,
-                },
-            });
-            fs::write(directory.join(format!("{nats}.json")), config.to_string())?;
-        }
-        Ok(())
-    }
-
     fn start_one(&mut self, host: Host) -> io::Result<()> {
         let directory = &self.programs.directory;
         let is_nats = Host::NATS.contains(&host);
@@ -160,7 +171,9 @@ impl Servers {
             (false, false) => &self.programs.disruptor,
         });
         if !is_nats {
-            command.args(if self.programs.ledger { &[][..] } else { &["serve", "--cluster"] });
+            if !self.programs.ledger {
+                command.arg("serve").args(self.programs.nats.then_some("--cluster"));
+            }
             command.args(["--bind", &self.address(host, 8_080)]).arg("--data").arg(self.data(host));
         }
         command.arg("--config").arg(directory.join(format!("{host}.json")));
@@ -196,11 +209,6 @@ impl Servers {
     /// Returns the directory with a host's data.
     pub(crate) fn data(&self, host: Host) -> PathBuf {
         self.programs.directory.join(host.to_string())
-    }
-
-    /// Sets the binary that nodes will run after their next restart.
-    pub(crate) fn set_program(&mut self, disruptor: &Path) {
-        self.programs.disruptor = disruptor.to_owned();
     }
 
     /// Sends SIGTERM to a host's server and waits for it to exit.

@@ -16,8 +16,8 @@ use testkit::median;
 pub(crate) struct Options {
     /// The kinds of consistency, which take turns
     ///
-    /// `earlier` is `quorum` with the program of `--earlier`. `earlier-synced` is the same with nats-servers
-    /// that sync each message, which is what that version needs to survive a power failure.
+    /// `earlier` is `quorum` on NATS with the program of `--earlier`. `earlier-synced` is the same with
+    /// nats-servers that sync each message, which that version needs to survive a power failure.
     #[arg(required = true, value_parser = ["local", "async", "quorum", "earlier", "earlier-synced"])]
     consistency: Vec<String>,
     /// The `disruptor` binary of an earlier version
@@ -85,7 +85,7 @@ fn turn(programs: &Programs, options: &Options, consistency: &str) -> io::Result
     if let Some(variant) = consistency.strip_prefix("earlier") {
         let missing = || io::Error::other(format!("`{consistency}` needs the option --earlier"));
         own.disruptor = options.earlier.clone().ok_or_else(missing)?;
-        (own.sync_nats, kind) = (!variant.is_empty(), "quorum");
+        (own.nats, own.sync_nats, kind) = (true, !variant.is_empty(), "quorum");
     }
     let mut servers = Servers::start(own, None)?;
     let client = begin(&mut servers, kind, &options.retention)?;
@@ -98,9 +98,8 @@ fn turn(programs: &Programs, options: &Options, consistency: &str) -> io::Result
     }
     let rate = measure(&servers, &client, options, consistency)?;
     drop(servers);
-    for host in Host::NODES.into_iter().chain(Host::NATS) {
-        fs::remove_dir_all(programs.directory.join(host.to_string()))?;
-    }
+    let directories = Host::NODES.iter().chain(&Host::NATS).map(|it| programs.directory.join(it.to_string()));
+    directories.filter(|it| it.exists()).try_for_each(fs::remove_dir_all)?;
     Ok(rate)
 }
 

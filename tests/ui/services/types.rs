@@ -81,4 +81,5 @@ disruptor! {
 
 fn main() {
     let _ = Given { work: 5 }.service();
+    let _ = NoState { business: 0_u64 }.service();
 }

@@ -21,10 +21,13 @@ mod built {}
 #[doc = concat!("```compile_fail\n", include_str!("../processes/pointers.rs"), "```")]
 #[doc = concat!("```compile_fail\n", include_str!("../services/captured_state.rs"), "```")]
 #[doc = concat!("```compile_fail\n", include_str!("../services/effects.rs"), "```")]
+#[doc = concat!("```compile_fail\n", include_str!("../services/fields.rs"), "```")]
 #[doc = concat!("```compile_fail\n", include_str!("../services/kept_reference.rs"), "```")]
 #[doc = concat!("```compile_fail\n", include_str!("../services/order.rs"), "```")]
 #[doc = concat!("```compile_fail\n", include_str!("../services/settings.rs"), "```")]
 #[doc = concat!("```compile_fail\n", include_str!("../services/stages.rs"), "```")]
+#[doc = concat!("```compile_fail\n", include_str!("../services/timers.rs"), "```")]
+#[doc = concat!("```compile_fail\n", include_str!("../services/traits.rs"), "```")]
 #[doc = concat!("```compile_fail\n", include_str!("../services/types.rs"), "```")]
 #[doc = concat!("```compile_fail\n", include_str!("../services/wrong_macro.rs"), "```")]
 mod extras {}

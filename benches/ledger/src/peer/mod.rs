@@ -1,10 +1,10 @@
 //! The ledger on ultima_cluster. All callers share one pipelined connection to its TCP gateway.
 
+mod client;
 mod ledger;
 
 use std::path::Path;
 use std::process::Command;
-use std::sync::Arc;
 use std::thread;
 
 use bincode::config::standard;
@@ -15,6 +15,7 @@ use uc_node::{Node, config_file};
 use uc_remote::{Consistency, RemoteClient, RemoteConfig};
 
 use crate::load::{Caller, Cluster};
+use crate::plan::Load;
 use crate::process::{Process, retry};
 use crate::{Outcome, PAYEE};
 use ledger::Transfer;
@@ -30,8 +31,8 @@ const APPLICATION: &str = "ledger";
 const PATIENT_TIMEOUTS: &str =
     "election_timeout_min_ns = 1_500_000_000\nelection_timeout_max_ns = 3_000_000_000";
 
-/// Runs a node, its service and its gateway, with default settings. They share a process, so that one
-/// SIGKILL stops all three and clients notice the failure at once.
+/// Runs a node, its service and its gateway, with default settings apart from the calls in flight. They
+/// share a process, so that one SIGKILL stops all three and clients notice the failure at once.
 pub(crate) fn serve(config: &Path, gateways: &[String]) -> Outcome<()> {
     let (config, _) = config_file::load_from_path(config)?;
     let (directory, listen) = (config.instance_dir.clone(), gateways[config.id as usize].parse()?);
@@ -43,6 +44,8 @@ pub(crate) fn serve(config: &Path, gateways: &[String]) -> Outcome<()> {
         app_id: APPLICATION.to_owned(),
         listen,
         members: members.collect(),
+        // The default admits only a quarter of the deepest load.
+        per_conn_inflight: Load::DEEP.depth.try_into()?,
         ..EdgeConfig::defaults()
     })?;
     loop {
@@ -83,33 +86,32 @@ impl Peer {
         Ok(peer)
     }
 
-    fn connect(&self) -> Outcome<RemoteClient> {
-        let (app_id, members) = (APPLICATION.to_owned(), self.gateways.clone());
-        Ok(RemoteClient::connect(RemoteConfig { app_id, members, ..RemoteConfig::default() })?)
+    fn client_config(&self) -> RemoteConfig {
+        RemoteConfig {
+            app_id: APPLICATION.to_owned(),
+            members: self.gateways.clone(),
+            ..RemoteConfig::default()
+        }
     }
 
     /// Returns the payee's balance, and the client that has found the leader to ask for that balance.
     fn query(&self) -> Outcome<(i128, RemoteClient)> {
-        let client = self.connect()?;
+        let client = RemoteClient::connect(self.client_config())?;
         let response = client.query(&encode_to_vec(PAYEE, standard())?, Consistency::Linearizable)?.wait()?;
         Ok((decode_from_slice(&response.bytes, standard())?.0, client))
     }
 }
 
 impl Cluster for Peer {
-    fn callers(&mut self, count: usize) -> Outcome<Vec<Caller>> {
+    fn callers(&self, load: Load) -> Outcome<Vec<Caller>> {
         let transfer = Transfer { from: "bank".to_owned(), to: PAYEE.to_owned(), amount: 1 };
         let command = encode_to_vec(transfer, standard())?;
-        // The library runs polling threads for each connection, so it is much faster with one connection.
-        let client = Arc::new(self.connect()?);
-        let caller = |_| -> Outcome<Caller> {
-            let (client, command) = (Arc::clone(&client), command.clone());
-            // The client library finds the leader, and resends the command after a failover.
-            Ok(Box::new(
-                move || Ok(decode_from_slice(&client.submit(&command)?.wait()?.bytes, standard())?.0),
-            ))
-        };
-        (0..count).map(caller).collect()
+        match load.depth {
+            1 => client::blocking(self.client_config(), &command, load.callers),
+            _ => {
+                (0..load.callers).map(|_| client::pipelined(self.client_config(), command.clone())).collect()
+            }
+        }
     }
 
     fn balance(&self) -> Outcome<i128> {
@@ -120,5 +122,9 @@ impl Cluster for Peer {
         let address = self.query()?.1.connected_addr();
         let index = self.gateways.iter().position(|gateway| Some(gateway) == address.as_ref());
         Ok(&mut self.servers[index.ok_or("the client isn't connected to a gateway")?])
+    }
+
+    fn processes(&self) -> Vec<u32> {
+        self.servers.iter().map(Process::id).collect()
     }
 }

@@ -1,44 +1,43 @@
 //! `disruptor cluster demo`: a whole cluster on this machine.
 
+mod layout;
+mod process;
+
 use std::fs::{self, File};
-use std::io::{self, ErrorKind};
-use std::net::{Ipv4Addr, TcpListener, UdpSocket};
-use std::os::unix::process::CommandExt;
+use std::io;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::Args;
 use disruptor_client::{Client, Definition};
-use serde_json::json;
 
 use crate::failure::{Code, Failure};
-
-const NODES: [&str; 3] = ["a", "b", "c"];
+use layout::{Layout, NODES};
+use process::{Group, Process};
 
 /// How long the cluster may take to start.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The delay before a process that has exited is restarted.
-const RESTART_DELAY: Duration = Duration::from_secs(10);
-
 /// How often the processes are checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Start three servers and three nats-servers on this machine, to try a cluster
+/// Start three servers on this machine, to try a cluster
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   disruptor cluster demo
-  disruptor cluster demo --nats-server ~/bin/nats-server --port 9001
+  disruptor cluster demo --program target/debug/ledger --port 9001
 
-The cluster has a `quorum` pipeline `orders`. Kill any process to see a failover. A killed process restarts \
-after 10 s. Ctrl-C stops all processes, and the data is kept for the next run.")]
+The cluster has a `quorum` pipeline `orders`, or the services of --program. Kill any process to see a \
+failover. A killed process restarts after 10 s. Ctrl-C stops all processes, and the data is kept for the \
+next run.")]
 pub(crate) struct Demo {
-    /// The nats-server binary
+    /// A service's program, to run instead of `disruptor serve`
+    #[arg(long, value_name = "PATH")]
+    program: Option<PathBuf>,
+    /// Replicate through three copies of this nats-server binary, instead of by Raft
     #[arg(long, value_name = "PATH", env = "NATS_SERVER", hide_env_values = true)]
-    #[arg(default_value = "nats-server")]
-    nats_server: PathBuf,
+    nats_server: Option<PathBuf>,
     /// The directory for data, configurations and logs
     #[arg(long, value_name = "DIR", default_value = "trial")]
     data: PathBuf,
@@ -56,18 +55,24 @@ impl Demo {
         fs::create_dir_all(&self.data).map_err(unusable)?;
         let lock = File::create(self.data.join("lock")).map_err(unusable)?;
         lock.try_lock().map_err(|_| unusable(io::Error::other("another demo is running there")))?;
-        let mut processes = self.configure(&self.ports()?).map_err(unusable)?;
+        let (nats_server, layout) = (self.nats_server()?, Layout::new(&self.data, self.port)?);
+        let mut processes = layout.configure(self.program.as_deref(), nats_server).map_err(unusable)?;
         let group = Group::new()
             .map_err(|error| Failure::new(Code::Failed, format!("cannot start `sh`: {error}")))?;
         processes.iter_mut().try_for_each(|process| process.start(&group))?;
-        wait_until_ready(&mut processes)?;
+        let first = processes.len() - NODES.len();
+        for index in first..processes.len() {
+            self.wait_until_ready(&mut processes, index)?;
+        }
         for process in &processes {
             println!("{:<7} {:<23} process {}", process.name, process.url, process.id());
         }
-        let first = &processes[NODES.len()].url;
+        let first = &processes[first].url;
+        let example =
+            if self.program.is_some() { "service list" } else { r#"event publish orders '{"quantity": 5}'"# };
         anstream::eprintln!(
             "the cluster is up, with its data and logs in {}; Ctrl-C stops it. Try:\n  \
-             disruptor --url {first} event publish orders '{{\"quantity\": 5}}'\n  \
+             disruptor --url {first} {example}\n  \
              disruptor --url {first} cluster members",
             self.data.display()
         );
@@ -77,179 +82,64 @@ impl Demo {
         }
     }
 
-    /// Returns the ports of each node: for HTTP, gossip, NATS, and NATS's routes.
-    fn ports(&self) -> Result<Vec<[u16; 4]>, Failure> {
-        // All ports stay bound until the last one is chosen, so that none is picked twice.
-        let mut taken = Vec::new();
-        let mut take = |port: u16| {
-            let tcp = TcpListener::bind((Ipv4Addr::LOCALHOST, port))?;
-            let port = tcp.local_addr()?.port();
-            taken.push(tcp);
-            io::Result::Ok(port)
-        };
-        let mut gossip = Vec::new();
-        let node = |index: u16| {
-            let http = if self.port == 0 { 0 } else { self.port + index };
-            let mut choose = || {
-                gossip.push(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?);
-                io::Result::Ok([
-                    take(http)?,
-                    gossip[usize::from(index)].local_addr()?.port(),
-                    take(0)?,
-                    take(0)?,
-                ])
-            };
-            choose().map_err(|error| {
-                Failure::new(Code::Failed, format!("cannot listen on port {http}: {error}"))
-                    .help("choose other ports with `--port`")
-            })
-        };
-        (0..NODES.len() as u16).map(node).collect()
-    }
-
-    /// Writes the configurations, and returns the nats-servers followed by the servers.
-    fn configure(&self, ports: &[[u16; 4]]) -> io::Result<Vec<Process>> {
-        let (mut nats, mut servers) = (Vec::new(), Vec::new());
-        // Make a relative path absolute, because the child processes have a different working directory.
-        let is_path = self.nats_server.components().count() > 1;
-        let program =
-            if is_path { std::path::absolute(&self.nats_server)? } else { self.nats_server.clone() };
-        for (index, (node, [http, gossip, client, route])) in NODES.into_iter().zip(ports).enumerate() {
-            // Each server lists its own nats-server first.
-            let all = |scheme: &str, kind: usize| -> Vec<String> {
-                let from_here = ports.iter().cycle().skip(index).take(ports.len());
-                from_here.map(|ports| format!("{scheme}127.0.0.1:{}", ports[kind])).collect()
-            };
-            let name = format!("nats-{node}");
-            let config = json!({
-                "server_name": name, "listen": format!("127.0.0.1:{client}"),
-                "jetstream": {"store_dir": name},
-                "cluster": {
-                    "name": "trial", "listen": format!("127.0.0.1:{route}"), "routes": all("nats://", 3)[1..],
-                    "ping_interval": "1s", "ping_max": 2,
-                },
-            });
-            let url = format!("nats://127.0.0.1:{client}");
-            nats.push(Process::new(&self.data, &name, url, Command::new(&program), &config)?);
-            let config = json!({"server": {
-                "bind": format!("127.0.0.1:{http}"),
-                "cluster": {
-                    "node": node, "bind": format!("127.0.0.1:{gossip}"), "seeds": all("", 1)[1..],
-                    "nats": all("nats://", 2), "keep": "64 MiB",
-                },
-            }});
-            let mut command = Command::new(std::env::current_exe()?);
-            command.args(["serve", "--data", node]);
-            servers.push(Process::new(
-                &self.data,
-                node,
-                format!("http://127.0.0.1:{http}"),
-                command,
-                &config,
-            )?);
+    /// Returns the nats-server to run, if any. The data of an earlier run keeps its kind of replication.
+    fn nats_server(&self) -> Result<Option<&Path>, Failure> {
+        let has_raft = NODES.iter().any(|node| self.data.join(node).join("cluster.raft").exists());
+        let has_nats = NODES.iter().any(|node| self.data.join(format!("nats-{node}")).exists());
+        match self.nats_server.as_deref() {
+            Some(_) if has_raft => {
+                Err(Failure::usage(format!("the cluster in {} runs on Raft", self.data.display())).help(
+                    "leave out `--nats-server` and NATS_SERVER, or choose another directory with `--data`",
+                ))
+            }
+            None if has_nats && !has_raft => {
+                anstream::eprintln!(
+                    "the cluster in {} runs on NATS; `disruptor cluster migrate` moves it to Raft",
+                    self.data.display()
+                );
+                Ok(Some(Path::new("nats-server")))
+            }
+            given => Ok(given),
         }
-        nats.extend(servers);
-        Ok(nats)
     }
-}
 
-/// Waits until every server has the pipeline `orders`.
-fn wait_until_ready(processes: &mut [Process]) -> Result<(), Failure> {
-    let (deadline, orders) =
-        (Instant::now() + START_TIMEOUT, Definition::new("orders").consistency("quorum"));
-    for index in NODES.len()..processes.len() {
+    /// Waits until a server has the pipeline `orders` or the program's services, with a leader and all voters.
+    fn wait_until_ready(&self, processes: &mut [Process], index: usize) -> Result<(), Failure> {
+        let deadline = Instant::now() + START_TIMEOUT;
         let client = Client::builder(&processes[index].url).retry_for(Duration::ZERO).build()?;
-        // Accept status 409 (conflict), because an earlier run may have created the pipeline with a different
-        // definition.
-        while let Some(error) = client.create(&orders).err().filter(|error| error.status() != Some(409)) {
+        while let Err(failure) = self.check(&client) {
             if let Some(ended) = processes.iter_mut().find_map(|it| it.has_ended().then_some(it)) {
                 let help = format!("{} says why", ended.log.display());
                 return Err(Failure::new(Code::Failed, format!("`{}` has ended", ended.name)).help(help));
             }
             if Instant::now() >= deadline {
-                return Err(error.into());
+                return Err(failure);
             }
             thread::sleep(POLL_INTERVAL);
         }
-    }
-    Ok(())
-}
-
-/// A process group whose processes are killed when this program exits. A signal handler wouldn't work,
-/// because it can't catch SIGKILL. Instead, a shell leads the group, and kills the group as soon as its pipe
-/// from this program closes.
-struct Group(Child);
-
-impl Group {
-    fn new() -> io::Result<Self> {
-        let mut shell = Command::new("sh");
-        shell.args(["-c", "trap '' HUP; read -r line; kill -s KILL 0"]).process_group(0);
-        shell.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().map(Self)
-    }
-}
-
-impl Drop for Group {
-    fn drop(&mut self) {
-        // `wait` first closes the pipe to the shell.
-        let _ = self.0.wait();
-    }
-}
-
-/// A server or a nats-server.
-struct Process {
-    name: String,
-    url: String,
-    command: Command,
-    log: PathBuf,
-    child: Option<Child>,
-    ended: Option<Instant>,
-}
-
-impl Process {
-    fn new(
-        directory: &Path,
-        name: &str,
-        url: String,
-        mut command: Command,
-        config: &serde_json::Value,
-    ) -> io::Result<Self> {
-        let (file, log) = (format!("{name}.json"), directory.join(format!("{name}.log")));
-        fs::write(directory.join(&file), format!("{config:#}\n"))?;
-        let output = File::options().create(true).append(true).open(&log)?;
-        command.args(["--config", &file]).current_dir(directory);
-        command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
-        Ok(Self { name: name.to_owned(), url, command, log, child: None, ended: None })
-    }
-
-    fn start(&mut self, group: &Group) -> Result<(), Failure> {
-        let child = self.command.process_group(group.0.id() as i32).spawn().map_err(|error| {
-            let text = format!("cannot start {}: {error}", self.command.get_program().display());
-            let failure = Failure::new(Code::Failed, text);
-            if error.kind() != ErrorKind::NotFound {
-                return failure;
-            }
-            failure.help("install nats-server (https://nats.io/download), or name it with `--nats-server`")
-        })?;
-        (self.child, self.ended) = (Some(child), None);
         Ok(())
     }
 
-    fn id(&self) -> u32 {
-        self.child.as_ref().map_or(0, Child::id)
-    }
-
-    fn has_ended(&mut self) -> bool {
-        self.child.as_mut().is_some_and(|child| !matches!(child.try_wait(), Ok(None)))
-    }
-
-    fn restart_if_due(&mut self, group: &Group) -> Result<(), Failure> {
-        if self.ended.is_some_and(|time| time.elapsed() >= RESTART_DELAY) {
-            self.start(group)?;
-            anstream::eprintln!("`{}` has restarted as process {}", self.name, self.id());
-        } else if self.ended.is_none() && self.has_ended() {
-            self.ended = Some(Instant::now());
-            anstream::eprintln!("`{}` has exited, and restarts in {RESTART_DELAY:?}", self.name);
+    fn check(&self, client: &Client) -> Result<(), Failure> {
+        // Accept status 409 (conflict), because an earlier run may have created the pipeline with a different
+        // definition.
+        if self.program.is_none()
+            && let Err(error) = client.create(&Definition::new("orders").consistency("quorum"))
+            && error.status() != Some(409)
+        {
+            return Err(error.into());
         }
-        Ok(())
+        let cluster = client.cluster()?;
+        let waiting =
+            cluster.pipelines.iter().find(|it| it.leader.is_none() || it.voters.len() < NODES.len());
+        let reason = match waiting {
+            Some(it) => format!("`{}`: {}", it.name, it.problem.as_deref().unwrap_or("it lacks voters")),
+            None if self.program.is_some() && cluster.pipelines.is_empty() => {
+                "it has no replicated service".to_owned()
+            }
+            None if cluster.members.len() < NODES.len() => "it hasn't heard from all servers".to_owned(),
+            None => return Ok(()),
+        };
+        Err(Failure::new(Code::Failed, format!("`{}` isn't ready: {reason}", cluster.node)))
     }
 }

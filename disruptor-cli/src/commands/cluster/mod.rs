@@ -1,6 +1,7 @@
 //! `disruptor cluster`: membership, and the leaders of pipelines.
 
 mod demo;
+mod migrate;
 
 use clap::Subcommand;
 use disruptor_client::api::Replica;
@@ -11,7 +12,7 @@ use serde_json::json;
 use crate::arguments::Shared;
 use crate::client;
 use crate::failure::Failure;
-use crate::output::show;
+use crate::output::{confirm, show};
 
 const MEMBERS: &[&str] = &["name", "state", "url", "leads", "copies", "lag", "version"];
 const LAG: &[&str] = &["pipeline", "node", "role", "lag", "state"];
@@ -64,6 +65,23 @@ Run this only when an alert tells you to. Events that the target server lacks ar
     },
     /// Make the target server hand over its pipelines and leave the cluster until it restarts
     Leave,
+    /// Move a cluster from NATS to Raft, with all its data
+    #[command(after_help = "Example:
+  disruptor cluster migrate
+
+All servers must be running this version. Replicated pipelines pause for a few seconds. If the command is \
+interrupted, run it again.")]
+    Migrate,
+    /// Continue from the best surviving replicas, after a majority of the servers is lost for good
+    #[command(after_help = "Example:
+  disruptor --url http://10.0.0.3:8080 cluster recover
+
+Start every server that survived first, and make sure that the lost ones stay off.")]
+    Recover {
+        /// Don't ask for confirmation
+        #[arg(long, short)]
+        yes: bool,
+    },
     #[command(visible_alias = "trial")]
     Demo(demo::Demo),
 }
@@ -111,6 +129,17 @@ impl Cluster {
                 anstream::eprintln!(
                     "`{pipeline}` is now led by `{node}`, and resumes with that server's events"
                 );
+            }
+            Self::Migrate => migrate::run(shared)?,
+            Self::Recover { yes } => {
+                let client = client()?;
+                client.cluster()?;
+                confirm("Drop the acknowledged events that only the lost servers have?", yes)?;
+                let recovery = client.recover_cluster()?;
+                if recovery.list.is_none() && recovery.pipelines.is_empty() {
+                    anstream::eprintln!("every pipeline has a leader, so nothing was changed");
+                }
+                show(shared.output, &json!(recovery.pipelines), &["name", "node", "next"])?;
             }
             Self::Demo(demo) => demo.run()?,
             Self::Join { seed } => {

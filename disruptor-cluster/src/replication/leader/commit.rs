@@ -79,15 +79,36 @@ impl Leading<'_> {
         let (voters, is_quorum) = (&self.term.voters, self.node.is_quorum());
         // After a crash, an election sees only the stored checkpoint.
         let own = if is_quorum && voters.len() >= MIN_QUORUM_VOTERS { self.stored_log } else { number };
-        if is_quorum && voters.len() > 1 && self.backlog.lacks_note() {
-            // Drop this count instead of keeping it. The next count covers these notes, too.
-            self.logged_notes = None;
-        } else if !is_quorum || self.voters.has_record(voters, own, number) {
+        if !is_quorum || self.voters.has_record(voters, own, number) {
             self.notes.confirm(count);
             self.logged_notes = None;
         } else if own < number {
             self.begin_storing();
         }
+    }
+
+    /// Refuses events while they would have to be stored in the [reserve](crate::replication::room) of a
+    /// voter. Acks go on, so that retention can make room.
+    pub(super) fn refuse_events_without_room(&mut self) {
+        let (voters, own) = (&self.term.voters, self.node.room.uses_reserve);
+        let full = match self.node.is_quorum() && voters.len() >= MIN_QUORUM_VOTERS {
+            true => self.voters.needed_full(voters, own, self.isolation_timeout(), Instant::now()),
+            false => Vec::new(),
+        };
+        if full != self.full_voters {
+            self.full_voters = full;
+            self.source.refuse_events(self.full_disks());
+        }
+    }
+
+    fn full_disks(&self) -> Option<String> {
+        (!self.full_voters.is_empty()).then(|| {
+            format!(
+                "the disk is full on {}, so no events are accepted; let lagging groups and stages catch up, \
+                 lower the retention, or free some space",
+                self.full_voters.join(", ")
+            )
+        })
     }
 
     /// Whether JetStream has been unresponsive for so long that another node may have taken over.
@@ -126,6 +147,9 @@ impl Leading<'_> {
         {
             self.node.host.log(&format!("this server hands over to `{successor}`: {reason}"));
             self.node.set_unfit();
+            // Otherwise, full replicas would keep handing over to each other.
+            self.node.room.uses_reserve |= self.stream.unavailable().is_some();
+            self.node.check_room();
             self.begin_end(Some(successor), self.node.lease() * 4, super::Next::Open);
         }
     }
@@ -186,8 +210,9 @@ impl Leading<'_> {
                 lapsed.join(", ")
             )
         });
-        self.node.warnings = too_large.iter().cloned().chain(lapsed).collect();
-        let problem = obstacle.or_else(|| self.last_error.clone()).or(too_large);
+        let full = self.full_disks();
+        self.node.warnings = full.iter().chain(&too_large).cloned().chain(lapsed).collect();
+        let problem = obstacle.or_else(|| self.last_error.clone()).or(full).or(too_large);
         let leader = self.place.leader.as_ref().filter(|_| self.is_serving);
         let next = if self.node.is_quorum() { self.stream.committed() } else { self.place.next };
         self.node.show(self.place, self.source.limit(), true);

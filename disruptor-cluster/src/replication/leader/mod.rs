@@ -21,7 +21,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::Command;
-use super::backlog::Backlog;
+use super::backlog::{Backlog, split_events};
 use super::log::{Log, PendingAck};
 use super::node::{Next, Node};
 use super::place::Place;
@@ -74,6 +74,8 @@ struct Flight {
 enum Content {
     /// Events below this sequence.
     Events(Sequence),
+    /// A chunk of a large record of events.
+    EventPart,
     /// A record of the backlog.
     Consumers(Record),
     /// The first record of a new epoch.
@@ -123,6 +125,8 @@ struct Leading<'a> {
     has_begun: bool,
     is_serving: bool,
     has_handed_over: bool,
+    /// The voters whose full disks make the leader refuse events.
+    full_voters: Vec<String>,
     /// When the host was last seen to be ready.
     was_ready: Instant,
     notes: NoteWatch,
@@ -139,6 +143,8 @@ struct Leading<'a> {
     /// log. The second value is the lowest number that an intact log can return.
     probe: Option<(LocalBoxFuture<'a, Result<u64, Error>>, u64)>,
     backlog: Backlog,
+    /// The unsent records that carry a large record of events. No other record is sent until they are.
+    event_parts: VecDeque<Record>,
     downloads: Downloads,
     encoder: Encoder,
     /// The delay before the next epoch. It grows while no events reach the log.
@@ -196,6 +202,7 @@ impl Node {
             has_begun: false,
             is_serving: false,
             has_handed_over: false,
+            full_voters: Vec::new(),
             was_ready: now,
             notes,
             gathered_notes: 0,
@@ -209,6 +216,7 @@ impl Node {
             memory: stream.memory().empty(Use::Replication),
             is_over_budget: false,
             backlog: Backlog::new(place.dead_letters),
+            event_parts: VecDeque::new(),
             downloads: Downloads::default(),
             encoder: Encoder::default(),
             backoff: Backoff::new(MIN_TICK_INTERVAL, self.lease() / 10),
@@ -253,6 +261,7 @@ impl Leading<'_> {
             // Each event must fit into one NATS message. Set the limit in every iteration, because NATS may
             // restart with a different maximum message size.
             self.source.limit_event_size(self.max_message_bytes().saturating_sub(OVERHEAD_BYTES));
+            self.refuse_events_without_room();
             if self.is_lost && !self.recover().await? {
                 return Ok(self.after_end());
             }
@@ -262,15 +271,18 @@ impl Leading<'_> {
             }
             // Let the records in flight drain before moving the log's leadership to another NATS server, or
             // starting a new epoch.
-            let drains = Instant::now() >= self.next_leader_check || self.next_voters.is_some();
+            let has_parts = !self.event_parts.is_empty();
+            let drains =
+                !has_parts && (Instant::now() >= self.next_leader_check || self.next_voters.is_some());
             if drains && self.flights.is_empty() && !self.is_lost {
                 self.use_quiet_moment(interval).await;
                 continue;
             }
-            if !drains {
+            if !drains && !has_parts {
                 self.send_backlog().await?;
             }
             let may_send = !drains
+                && !has_parts
                 && self.has_room()
                 && !self.has_all
                 && (self.event_flights() < MAX_PARTIAL_RECORDS || self.has_full_record());
@@ -299,6 +311,7 @@ impl Leading<'_> {
                         self.gather()?;
                     }
                 }
+                () = std::future::ready(()), if has_parts && self.has_room() => self.send_event_part().await,
                 Some(ack) = acks.next() => {
                     if Ack::decode(&ack.payload).is_some_and(|ack| !self.hear_ack(ack)) {
                         return Ok(self.after_end());
@@ -390,19 +403,33 @@ impl Leading<'_> {
 
     async fn send_events(&mut self) -> Result<(), Error> {
         let size = self.record_size();
-        self.source.read(&mut self.batch, size)?;
+        self.source.read_whole(&mut self.batch, size)?;
         if self.batch.ends().is_empty() {
             return Ok(());
         }
-        let (mut message, end) = (self.encoder.events(&self.batch), self.batch.end());
-        if message.len() + OVERHEAD_BYTES / 2 > self.max_message_bytes() {
-            // The event was accepted before NATS lowered its message size limit. Standbys detect the gap, and
-            // fetch the event in chunks.
-            self.batch.begin(end);
-            message = self.encoder.events(&self.batch);
+        let (message, end) = (self.encoder.events(&self.batch), self.batch.end());
+        let is_large_append = self.batch.ends().len() > 1 && self.batch.size().min(message.len()) > size;
+        // A single event may have been accepted before NATS lowered its message size limit.
+        if is_large_append || message.len() + OVERHEAD_BYTES / 2 > self.max_message_bytes() {
+            self.event_parts = split_events(message.into(), end, size);
+        } else {
+            self.send(message, Content::Events(end), None).await;
         }
-        self.send(message, Content::Events(end), None).await;
+        if self.batch.size() > MAX_IN_FLIGHT_BYTES {
+            // Free the buffers, which would otherwise keep this size.
+            (self.batch, self.encoder) = Default::default();
+        }
         Ok(())
+    }
+
+    async fn send_event_part(&mut self) {
+        let Some(record) = self.event_parts.pop_front() else { return };
+        let content = match record {
+            Record::Events { first, .. } => Content::Events(first),
+            _ => Content::EventPart,
+        };
+        let message = self.encoder.record(&record);
+        self.send(message, content, None).await;
     }
 
     fn event_flights(&self) -> usize {
@@ -462,6 +489,7 @@ impl Leading<'_> {
                 (self.place.log, self.place.checksum, self.place.next) = (number, stamp.checksum(), end);
                 self.backoff.reset();
             }
+            Content::EventPart => (self.place.log, self.place.checksum) = (number, stamp.checksum()),
             Content::Consumers(record) | Content::Epoch(record) => self.pass(&record, &stamp),
             // After becoming a standby, this node rereads the handover record, which tells it not to take the
             // lead again.
@@ -504,6 +532,7 @@ impl Leading<'_> {
         self.memory.resize(self.bytes + self.backlog.bytes() + self.downloads.bytes());
         let account = self.memory.account();
         self.is_over_budget = account.used(Use::Replication) > account.share(Use::Replication);
+        self.node.check_room();
         self.check_fitness();
         self.check_voters();
         self.tell();

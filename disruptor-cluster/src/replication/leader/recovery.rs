@@ -71,6 +71,7 @@ impl Leading<'_> {
         }
         (self.bytes, self.is_lost, self.has_all) = (0, false, false);
         self.sent = (self.place.log, self.place.checksum);
+        self.event_parts.clear();
         self.source.seek(self.place.next);
         Ok(true)
     }

@@ -24,7 +24,7 @@ impl Leading<'_> {
                 Some(self.encoder.events(&batch))
             }
             Ask::Stored { term, from, to } if term == self.term.id => {
-                self.source.read_stored(from..to, &mut batch, size)?;
+                self.source.read_stored_whole(from..to, &mut batch, size)?;
                 self.downloads.begin(self.encoder.events(&batch).into(), size).map(Bytes::from)
             }
             Ask::Snapshot => {

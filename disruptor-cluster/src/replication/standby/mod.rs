@@ -159,6 +159,11 @@ impl Standby<'_> {
             if let Some(next) = self.is_done()? {
                 return Ok(next);
             }
+            // Only reopening the stream makes it leave the reserve free again.
+            let has_all = !self.is_behind() && self.term_beat().is_some_and(|beat| beat.is_serving);
+            if has_all && self.node.check_room() {
+                return Ok(Next::Open);
+            }
             let (due, check) = (self.due(), Instant::now() + self.node.lease() / 5);
             tokio::select! {
                 // Check commands first, because heartbeats from a busy leader arrive constantly and would
@@ -431,6 +436,7 @@ impl Standby<'_> {
             instance: Some(place.instance),
             is_incomplete: !self.node.host.is_complete(),
             divergence: place.divergence.clone(),
+            uses_reserve: self.node.room.uses_reserve,
         };
         let is_repeated = self.owes_ack && self.acked.0.elapsed() >= self.node.lease() / 10;
         if ack != self.acked.1 || is_repeated {

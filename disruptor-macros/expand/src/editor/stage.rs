@@ -1,5 +1,6 @@
 //! The clause of a stage, for an editor.
 
+use disruptor_syntax::service::split_returned;
 use disruptor_syntax::settings::{self, OPTIONS};
 use disruptor_syntax::{Expr, bars, is_joint, is_punct, normalize_spacing, position};
 use proc_macro2::{Delimiter, Group, Ident, TokenStream, TokenTree};
@@ -19,6 +20,12 @@ impl Context<'_> {
         {
             (list, rest) = (Some(group), after);
         }
+        let mut returned = None;
+        if let Some((field, after)) = split_returned(rest).filter(|_| self.service.is_some()) {
+            let mut written: Vec<_> = code("&mut", &[]).into_iter().collect();
+            written.extend_from_slice(field);
+            (returned, rest) = (Some(argument(&written)), after);
+        }
         let mut options = None;
         if let [TokenTree::Group(group), after @ ..] = rest
             && group.delimiter() == Delimiter::Brace
@@ -36,7 +43,7 @@ impl Context<'_> {
             options => (None, options.map(|list| self::options(list, "&__handlers.1"))),
         };
         let value = match rest {
-            [equals, value @ ..] if is_punct(equals, '=') => typed(count, state, value),
+            [equals, value @ ..] if is_punct(equals, '=') => typed(count, state, returned.is_some(), value),
             _ => {
                 let is_function =
                     self.chains.contains(name) && self.handler_source(name) == HandlerSource::Function;
@@ -47,8 +54,8 @@ impl Context<'_> {
         };
         self.handlers.push(Handler { stage: name.to_string(), is_declared: true });
         code(
-            "let __handlers = (__handlers, { let __parts = (); $0 $3 $1 }); $2",
-            &[&arguments, &value, &options, &early],
+            "let __handlers = (__handlers, { let __parts = (); $0 $4 $3 $1 }); $2",
+            &[&arguments, &value, &options, &early, &returned],
         )
     }
 }
@@ -99,11 +106,15 @@ fn argument(written: &[TokenTree]) -> TokenStream {
         _ => (None, false, &[][..]),
     };
     if let Some(word) = word {
-        let shown = visible_if(*word == "sequence" || *word == "end_of_batch" || *word == "context");
-        let context = "let __parts = (__parts.0, __words::slot::<__disruptor::service::Context>());";
-        let context = (*word == "context").then(|| code(context, &[]));
+        let kind = match word.to_string().as_str() {
+            "context" => Some(code("__disruptor::service::Context", &[])),
+            "follow_up" => Some(code("__disruptor::service::FollowUp<DisruptorInput>", &[])),
+            _ => None,
+        };
+        let shown = visible_if(*word == "sequence" || *word == "end_of_batch" || kind.is_some());
+        let value = kind.map(|kind| code("let __parts = (__parts.0, __words::slot::<$0>());", &[&kind]));
         let template = "let __parts = (__parts, { use __words::arguments::*; $0 $1 }); $2";
-        return code(template, &[&shown, word, &context]);
+        return code(template, &[&shown, word, &value]);
     }
     let colon = position(taken, &|token| is_punct(token, ':')).unwrap_or(taken.len());
     let (taken, kind) = (&taken[..colon], taken.get(colon + 1..).filter(|kind| !kind.is_empty()));
@@ -129,8 +140,8 @@ fn argument(written: &[TokenTree]) -> TokenStream {
 }
 
 /// Generates the handler. It is passed to a generic function, so that a closure's parameter types are
-/// inferred.
-fn typed(count: usize, state: Option<&Expr>, value: &[TokenTree]) -> TokenStream {
+/// inferred. If the handler `returns` a field, that field follows the `count` arguments.
+fn typed(count: usize, state: Option<&Expr>, returns: bool, value: &[TokenTree]) -> TokenStream {
     let handler = completed(value);
     let Some(parameters) = Expr::of(value).and_then(|value| value.parameters()) else { return handler };
     let first = usize::from(state.is_some());
@@ -147,6 +158,9 @@ fn typed(count: usize, state: Option<&Expr>, value: &[TokenTree]) -> TokenStream
         if (first..count).contains(&at) {
             parts = code("($0, $1)", &[&parts, &kind]);
         }
+    }
+    if returns {
+        parts = code("($0, &mut R)", &[&parts]);
     }
     let mut given = code("__parts", &[]);
     if let Some(state) = state {

@@ -1,11 +1,12 @@
 //! The last part of the expansion for editors. It contains structs with one field per stage, a field
 //! reference for each stage name in a chain, and a value of the pipeline's type.
 
+use disruptor_syntax::service::{GENERATED_EVENT, Service};
 use disruptor_syntax::{Arg, ExpansionPlan, PlannedStage, StageClause, clauses};
-use proc_macro2::TokenStream;
+use proc_macro2::{Ident, Span, TokenStream};
 
 use super::code::{code, variable};
-use super::{Context, HandlerSource, without_source};
+use super::{Context, HandlerSource, completed_type, without_source};
 use crate::{local, parameters, poll, progress_words, stages, value};
 
 /// Generates a field access for each stage name in a chain, so that an editor links the name to the stage's
@@ -70,9 +71,23 @@ pub(super) fn names(context: &Context<'_>, plan: &ExpansionPlan) -> TokenStream 
     });
     code(
         "$0 #[allow(non_upper_case_globals)] mod disruptor_names { $1 } \
-         struct DisruptorHandlers<$2> { $3 } $4",
-        &[&stages::polled(plan), &names, &kinds, &fields, &given],
+         struct DisruptorHandlers<$2> { $3 } $4 $5",
+        &[&stages::polled(plan), &names, &kinds, &fields, &given, &context.service.map(service_types)],
     )
+}
+
+/// Generates the types that the clauses of a service refer to. They come last, because a clause may come
+/// before the one that gives the type.
+fn service_types(service: &Service) -> TokenStream {
+    let input = service.input_type.as_ref().map_or_else(|| code("()", &[]), |kind| kind.tokens.clone());
+    // Unlike the struct that the service runs with, this one has the types that the handlers get.
+    let mut fields = TokenStream::new();
+    for (name, kind) in service.generated_fields.iter().flatten() {
+        let kind: Vec<_> = kind.tokens.clone().into_iter().collect();
+        fields.extend(code("$0: $1,", &[name, &completed_type(&kind)]));
+    }
+    let event = Ident::new(GENERATED_EVENT, Span::call_site());
+    code("type DisruptorInput = $0; struct $1 { $2 }", &[&input, &event, &fields])
 }
 
 /// Returns the documentation of a stage: what it reads and writes, and which stages it waits for.

@@ -28,25 +28,32 @@ pub(super) fn items(
         let core = value::method("core", clause.options.core.as_ref());
         // SAFETY of what is emitted: the step was generated from the stage's argument list, which has passed
         // the topology's checks.
-        let stage = quote_mixed!(|__step| unsafe { __service::stage(__wiring, __step) } #options);
+        let inherited = inherited_options(body, ring, id);
+        let stage = quote_mixed!(|__step| unsafe { __service::stage(__wiring, __step) } #options #inherited);
         stages.push(match workers {
             None => quote!(#name: __service::one(#variable, #stage) #thread #core),
             Some(_) => quote!(#name: __service::shard(#variable, #stage) #thread #core),
         });
         let step = Step { body, service, clause, planned, id, workers, field };
-        let (has_handler, thread) = (step.has_handler(), first_on_thread(&ring.shared, id));
+        let (has_handler, thread) = (step.has_handler(), ring.declared_heads[id]);
         places.push(quote!((#has_handler, #thread)));
         steps.push(step.value());
         variables.push(variable);
     }
-    stages.push(last_stages(body, &service.reply.as_ref()?.0, ring));
+    stages.push(last_stages(body, service, &service.reply.as_ref()?.0, ring));
     let in_order = ring.order.iter().map(|id| step_variable(*id));
     let (size, count) = (value::size(body), progress_words::all(&ring.plan));
+    let (shared_count, layout) = (progress_words::all(&ring.shared), layout(body, ring));
     let (shared_wait, producer_wait) =
         (value::shared_wait(&body.settings), value::producer_wait(&body.settings));
-    let calls = value::calls(&body.settings);
+    let calls = settings(body, ring, (&ring.plan, &ring.declared_heads), &marker);
+    let shared_calls = settings(body, ring, (&ring.shared, &ring.shared_declared_heads), &marker);
     let (name, names, givens) =
         (&named.name, fields.iter().map(|field| field.name), fields.iter().map(given));
+    let states = fields.iter().filter_map(|field| {
+        let (given, state) = (given(field), &service.stage(field.name).state.as_ref()?.tokens);
+        Some(quote!(let #given = __service::InitialState::<#state, _>::into_state(#given);))
+    });
     let wiring = quote_mixed!(__wiring: &mut __service::Wiring<#marker>);
     let first = quote!(<#marker as __service::Declaration>::event);
     // When the service runs in several processes, its stages are assigned to threads differently. Generate a
@@ -60,6 +67,7 @@ pub(super) fn items(
     let pipeline = quote_mixed!(unsafe { __disruptor::single(__ring, __stages, __fill, __producer_wait) });
     let code = quote_mixed! {
         let #name { #(#names: #givens),* } = self;
+        #(#states)*
         __disruptor::if_processes! {
             {
                 #[allow(unused_imports)]
@@ -84,13 +92,15 @@ pub(super) fn items(
                     if __wiring.is_shared() {
                         #shared_stages
                         let __stages = DisruptorHandlers { #(#all: __stages.#all),* };
+                        let __events = __disruptor::event::<__service::Slot<#event>>();
+                        let __ring = __disruptor::ring::<_, #size, #shared_count>(__events);
                         let __pipeline = #pipeline;
-                        return #starter.disruptor_share(__wiring, __pipeline #(#calls)*);
+                        return #starter.disruptor_share(__wiring, __pipeline #(#shared_calls)*);
                     }
                 } else {}
             }
             let __pipeline = #pipeline;
-            __service::Launched::new(__pipeline #(#calls)*.spawn())
+            __service::launch(__wiring, __pipeline #(#calls)*, #layout)
         };
         let __inline = move |#wiring| {
             let (#(mut #variables,)*) = __inline_steps(__wiring)?;
@@ -103,10 +113,10 @@ pub(super) fn items(
     };
     let (mut traits, mut parameters, mut bounds) = (vec![], vec![], vec![]);
     for field in fields {
+        parameters.push(returned(field));
         bounds.push(state_bound(service, field).unwrap_or_else(|| {
             let (kind, name, returned) = (&field.kind, handler_trait(field), returned(field));
             traits.push(step::binding(body, service, field));
-            parameters.push(returned.clone());
             quote!(#kind: #name<#returned>)
         }));
     }
@@ -124,7 +134,7 @@ pub(super) fn for_editor(
     let (mut parameters, mut bounds) = (vec![], vec![]);
     for field in fields.iter().filter(|field| service.stage(field.name).state.is_none()) {
         let (kind, function) = (&field.kind, function_bound(body, service, field.clause, &returned(field)));
-        parameters.push(returned(field));
+        parameters.extend(service.returned(field.clause).is_none().then(|| returned(field)));
         bounds.push(quote!(#kind: #function));
     }
     method(named, fields, &parameters, &bounds, &quote!(__disruptor::words::any()))
@@ -152,36 +162,85 @@ fn method(
     }
 }
 
-/// Returns the first stage of this stage's thread.
-fn first_on_thread(plan: &ExpansionPlan, mut id: usize) -> usize {
-    while let Some(previous) = plan.stages[id].previous_on_thread {
-        id = previous;
+/// If the stage begins a part of a split thread, generates the `wait` and the `core` of the declared thread.
+fn inherited_options(body: &Body, ring: &ServiceRing, id: usize) -> Option<TokenStream> {
+    let plans = [(&ring.plan, &ring.declared_heads), (&ring.shared, &ring.shared_declared_heads)];
+    let (plan, heads) = plans
+        .into_iter()
+        .find(|(plan, heads)| plan.stages[id].previous_on_thread.is_none() && heads[id] != id)?;
+    let options = &clauses(body).get(&plan.stages[heads[id]].name.to_string())?.options;
+    let wait = options.wait.as_ref().map(value::wait).map(|wait| quote_mixed!(.wait(#wait)));
+    let core = value::method("core", options.core.as_ref());
+    Some(quote!(#wait #core))
+}
+
+/// Returns the first stage of each thread that takes an entry of the list `cores`.
+fn unpinned(body: &Body, ring: &ServiceRing, (plan, heads): (&ExpansionPlan, &[usize])) -> Vec<usize> {
+    let has_core = |id: usize| {
+        clauses(body).get(&plan.stages[id].name.to_string()).is_some_and(|it| it.options.core.is_some())
+    };
+    let firsts = (0..plan.stages.len()).filter(|id| plan.stages[*id].previous_on_thread.is_none());
+    firsts.filter(|id| !has_core(heads[*id]) && Some(*id) != ring.replicate).collect()
+}
+
+/// Generates the method calls for the settings. The list `cores` has an entry for each declared thread, so
+/// the parts of a split thread share an entry.
+fn settings(
+    body: &Body,
+    ring: &ServiceRing,
+    (plan, heads): (&ExpansionPlan, &[usize]),
+    marker: &TokenStream,
+) -> Vec<TokenStream> {
+    let threads: Vec<_> = unpinned(body, ring, (plan, heads)).iter().map(|id| heads[*id]).collect();
+    value::calls(&body.settings, &|list| quote!(__service::cores::<#marker>(#list, &[#(#threads),*])))
+}
+
+/// Generates the description of the ring's threads.
+fn layout(body: &Body, ring: &ServiceRing) -> TokenStream {
+    let (unpinned, has_cores) =
+        (unpinned(body, ring, (&ring.plan, &ring.declared_heads)), body.settings.cores.is_some());
+    // Such a ring has no shards, so each stage's index is also its progress word.
+    let fusable = &ring.fusable;
+    let replicate = match ring.replicate.map(|id| progress_words::first(&ring.plan, id)) {
+        Some(word) => quote!(__service::Some(#word)),
+        None => quote!(::core::option::Option::None),
+    };
+    quote! {
+        __service::Layout {
+            unpinned: &[#(#unpinned),*],
+            has_cores: #has_cores,
+            fusable: &[#(#fusable),*],
+            replicate: #replicate,
+        }
     }
-    id
 }
 
 fn step_variable(id: usize) -> Ident {
     local(&format!("step{id}"))
 }
 
-/// Returns the bound of a field that holds an initial state.
+/// Returns the bounds for a field that holds an initial state. Because of `for`, rustc checks the state's
+/// type only where the method is called, and doesn't repeat an error for each use in the method's body.
 fn state_bound(service: &Service, field: &Field<'_>) -> Option<TokenStream> {
-    let (kind, state) = (&field.kind, &service.stage(field.name).state.as_ref()?.tokens);
-    Some(quote!(#kind: __service::InitialState<#state>))
+    let (kind, state) = (&field.kind, service.stage(field.name).state.as_ref()?);
+    let (place, at) = (returned(field), call_site_at(state.span));
+    let state = &state.tokens;
+    let is_state = quote_spanned!(at=> for<'disruptor> #state: __service::DeclaredState);
+    Some(quote!(#kind: __service::InitialState<#state, #place>, #is_state))
 }
 
-/// Generates the collector, which returns the replies, and the stage of the setting `clear`.
-fn last_stages(body: &Body, reply: &TokenTree, ring: &ServiceRing) -> TokenStream {
+/// Generates the collector, which returns the replies, the stage of the setting `clear`, and `replicate`.
+fn last_stages(body: &Body, service: &Service, reply: &TokenTree, ring: &ServiceRing) -> TokenStream {
     let (event, path) = (named::event(body), pick::pattern_path(body));
-    let planned = &ring.plan.stages[ring.collector];
-    let (name, variable) = (&planned.name, pick::picked_name(0, reply.span()));
-    let shared = planned
-        .shared_fields
-        .first()
-        .map(|_| quote_spanned!(call_site_at(reply.span())=> __service::read_together(#variable);));
+    let (name, variable) = (&ring.plan.stages[ring.collector].name, pick::picked_name(0, reply.span()));
+    let written = match service.generated_fields {
+        Some(_) => quote!(::core::option::Option::as_ref(#variable)),
+        None => quote!(__service::Some(#variable)),
+    };
+    let of_collector = inherited_options(body, ring, ring.collector);
     let wait = quote_mixed!(.wait(__disruptor::Clone::clone(&__wait)));
     // SAFETY of what is emitted: the checked plan declares that the collector reads the reply and that
-    // `clear` writes the whole event. The code accesses nothing else.
+    // `clear` writes the whole event. The code accesses nothing else. No stage runs beside either of them.
     let mut stages = quote_mixed! {
         #name: {
             let mut __collector = __service::collector(__wiring);
@@ -191,18 +250,26 @@ fn last_stages(body: &Body, reply: &TokenTree, ring: &ServiceRing) -> TokenStrea
                     let #path { #reply: ref #variable, .. } = (*__slot).event;
                     (&(*__slot).header, #variable)
                 };
-                #shared
-                __collector.handle(__header, #variable, __end_of_batch)
+                __collector.handle(__header, #written, __end_of_batch)
             });
-            unsafe { __service::committing_stage(__step) } #wait
+            unsafe { __service::committing_stage(__step) } #wait #of_collector
         }
     };
     if let Some((name, clear)) = &body.settings.clear {
-        let clear = &clear.tokens;
+        let (clear, of_clear) = (&clear.tokens, inherited_options(body, ring, ring.collector + 1));
         stages.extend(quote_mixed! {
             , #name: {
                 let __step = __service::clearing::<#event, _>(#clear);
-                unsafe { __service::stage(__wiring, __step) } #wait.sees_withheld()
+                unsafe { __service::stage(__wiring, __step) } #wait #of_clear.sees_withheld()
+            }
+        });
+    }
+    if let Some(name) = ring.replicate.map(|id| &ring.plan.stages[id].name) {
+        // SAFETY of what is emitted: the step accesses nothing.
+        stages.extend(quote_mixed! {
+            , #name: {
+                let __step = __service::step::<#event, _, _>((), |_, _, _| __service::Ok(()));
+                unsafe { __service::stage(__wiring, __step) }.wait(__service::default_wait(__wiring))
             }
         });
     }

@@ -38,7 +38,8 @@ pub(super) fn handler_trait(field: &Field<'_>) -> Ident {
     format_ident!("DisruptorFunction{}", field.id)
 }
 
-/// Returns the type parameter for the return type of this field's handler.
+/// Returns the type parameter that tells the implementations for a field apart. For most handlers, it is
+/// their return type.
 pub(super) fn returned(field: &Field<'_>) -> Ident {
     format_ident!("DisruptorR{}", field.id)
 }
@@ -53,19 +54,30 @@ pub(super) fn function_bound(
 ) -> TokenStream {
     let types = parameter_types(body, service, clause);
     let function = if service.stage(&clause.name).effect.is_some() { quote!(FnMut) } else { quote!(Fn) };
+    let returned = returned_type(service, clause).cloned().unwrap_or_else(|| quote!(#returned));
     quote!(__disruptor::#function(#(#types),*) -> #returned)
 }
 
+/// Returns the type of the field that a handler returns, if the declaration gives it.
+fn returned_type<'a>(service: &Service, clause: &'a StageClause) -> Option<&'a TokenStream> {
+    let Arg::Access { kind, .. } = service.returned(clause)? else { return None };
+    kind.as_ref()
+}
+
 fn parameter_types(body: &Body, service: &Service, clause: &StageClause) -> Vec<TokenStream> {
-    service.parameters(clause).into_iter().map(|parameter| parameter_type(body, parameter)).collect()
+    service.parameters(clause).into_iter().map(|parameter| parameter_type(body, service, parameter)).collect()
 }
 
 /// Returns the type of a handler's parameter. If the parameter is a field of the event, the argument list
 /// must specify its type.
-fn parameter_type(body: &Body, parameter: Parameter<'_>) -> TokenStream {
+fn parameter_type(body: &Body, service: &Service, parameter: Parameter<'_>) -> TokenStream {
     match parameter {
         Parameter::State(Expr { tokens, .. }) => quote!(&mut #tokens),
         Parameter::Context(_) => quote!(&mut __service::Context),
+        Parameter::FollowUp(_) => {
+            let input = service.input_type.as_ref().map(|kind| &kind.tokens);
+            quote!(&mut __service::FollowUp<#input>)
+        }
         Parameter::Listed(arg) => named::argument(arg, &named::event(body)),
     }
 }
@@ -75,7 +87,17 @@ pub(super) fn binding(body: &Body, service: &Service, field: &Field<'_>) -> Toke
     let (name, types) = (handler_trait(field), parameter_types(body, service, field.clause));
     let names: Vec<_> = (0..types.len()).map(|at| picked_name(at, Span::call_site())).collect();
     let function = function_bound(body, service, field.clause, &format_ident!("DisruptorR"));
-    let call = quote!(fn disruptor_call(&mut self, #(#names: #types),*) -> __service::HandlerResult);
+    let called = quote!(self(#(#names),*));
+    let (output, parameter, argument, called) = match returned_type(service, field.clause) {
+        Some(kind) => (kind.clone(), None, quote!(()), called),
+        None => (
+            quote!(__service::HandlerResult),
+            Some(quote!(DisruptorR: __service::Returns)),
+            quote!(DisruptorR),
+            quote!(__service::Returns::into_result(#called)),
+        ),
+    };
+    let call = quote!(fn disruptor_call(&mut self, #(#names: #types),*) -> #output);
     let stage = field.name.to_string();
     let message = format!("`{{Self}}` can't be the handler of `{stage}`");
     let note = format!(
@@ -92,16 +114,16 @@ pub(super) fn binding(body: &Body, service: &Service, field: &Field<'_>) -> Toke
             #[allow(clippy::too_many_arguments, clippy::ptr_arg)]
             #call;
         }
-        impl<DisruptorH, DisruptorR: __service::Returns> #name<DisruptorR> for DisruptorH
+        impl<DisruptorH, #parameter> #name<#argument> for DisruptorH
         where
             DisruptorH: #function + __disruptor::Clone + __disruptor::Send + 'static,
         {
             #[inline(always)]
-            #call { __service::Returns::into_result(self(#(#names),*)) }
+            #call { #called }
         }
         impl #name<__disruptor::Elsewhere> for __disruptor::Elsewhere {
             const IS_HERE: bool = false;
-            #call { __service::Ok(()) }
+            #call { ::core::unreachable!("the stage runs in another process") }
         }
     }
 }
@@ -109,6 +131,11 @@ pub(super) fn binding(body: &Body, service: &Service, field: &Field<'_>) -> Toke
 impl Step<'_> {
     fn stage(&self) -> &ServiceStage {
         self.service.stage(&self.clause.name)
+    }
+
+    /// Returns true if the macro generates the event, whose fields are `Option`s.
+    fn has_optional_fields(&self) -> bool {
+        self.service.generated_fields.is_some()
     }
 
     /// Generates the expression that creates the step, or the steps of a shard. The variable `__wiring` must
@@ -119,7 +146,7 @@ impl Step<'_> {
         let (wrapper, parameters) = match (&options.state, self.field) {
             (Some(state), Some(field)) => {
                 let (given, place, state) = (given(field), call_site_at(state.span), &state.tokens);
-                let initial = quote!(__service::InitialState::<#state>::get(&#given));
+                let initial = quote!(::core::option::Option::as_ref(&#given));
                 let arguments = quote_mixed!(__wiring, #id, __worker, #initial);
                 (
                     quote_spanned!(place=> __service::state::<_, #state>(#arguments)),
@@ -129,11 +156,13 @@ impl Step<'_> {
             _ => {
                 let is_here = self.has_handler();
                 let commits = self.clause.args().iter().any(|arg| matches!(arg, Arg::EndOfBatch));
-                let wrapper = match options.effect {
-                    Some(_) => quote_mixed!(__service::effect(__wiring, #id, #is_here, #commits)),
-                    None => quote_mixed!(__service::plain(__wiring, #id, #is_here)),
-                };
-                (wrapper, TokenStream::new())
+                match options.effect {
+                    Some(_) => (
+                        quote_mixed!(__service::effect(__wiring, #id, #is_here, #commits)),
+                        quote_mixed!(__follow_up),
+                    ),
+                    None => (quote_mixed!(__service::plain(__wiring, #id, #is_here)), TokenStream::new()),
+                }
             }
         };
         let (checks, arguments, (key, others)) = (self.checks(), self.arguments(), self.routing());
@@ -144,11 +173,11 @@ impl Step<'_> {
             #checks
             #key
             let mut __stage = #wrapper?;
-            __service::step::<#event, _, _>(#handler, move |__handler, __slot, _| {
+            __service::step::<#event, _, _>(#handler, move |__handler, __slot, __end_of_batch| {
                 let __service::Some(__stage) = &mut __stage else { return __service::Ok(()) };
                 let __header = unsafe { &(*__slot).header };
                 #others
-                __stage.handle(__header, |#parameters| {
+                __stage.handle(__header, __end_of_batch, |#parameters| {
                     #arguments
                     #call
                 })
@@ -165,9 +194,10 @@ impl Step<'_> {
     /// Generates a `bool` that is false if the stage's field is `Elsewhere`.
     pub(super) fn has_handler(&self) -> TokenStream {
         let Some(field) = self.field else { return quote!(true) };
-        let (kind, name, returned) = (&field.kind, handler_trait(field), returned(field));
+        let (kind, name, returned, given) =
+            (&field.kind, handler_trait(field), returned(field), given(field));
         match &self.stage().state {
-            Some(Expr { tokens, .. }) => quote!(<#kind as __service::InitialState<#tokens>>::IS_HERE),
+            Some(_) => quote!(::core::option::Option::is_some(&#given)),
             None => quote!(<#kind as #name<#returned>>::IS_HERE),
         }
     }
@@ -180,6 +210,9 @@ impl Step<'_> {
             passed.push(match parameter {
                 Parameter::State(_) => quote_mixed!(__state),
                 Parameter::Context(span) => quote_spanned!(Span::mixed_site().located_at(span)=> __context),
+                Parameter::FollowUp(span) => {
+                    quote_spanned!(Span::mixed_site().located_at(span)=> __follow_up)
+                }
                 Parameter::Listed(Arg::Sequence) => quote_mixed!(__header.sequence()),
                 Parameter::Listed(Arg::EndOfBatch) => quote_mixed!(__header.ends_batch()),
                 Parameter::Listed(Arg::Access { place, .. }) => {
@@ -206,21 +239,30 @@ impl Step<'_> {
             (None, Some(field)) if self.stage().state.is_none() => {
                 let (given, name) = (given(field), handler_trait(field));
                 let call = quote_mixed!(#name::disruptor_call(__handler, #(#passed),*));
-                return (quote!(__disruptor::Clone::clone(&#given)), call);
+                (quote!(__disruptor::Clone::clone(&#given)), call)
             }
             (None, _) => {
                 let (method, passed) = (&clause.name, &passed[1..]);
                 (quote!(()), quote_spanned!(place=> __state.#method(#(#passed),*)))
             }
         };
-        (handler, quote_spanned!(place=> __service::Returns::into_result(#call)))
+        let Some(Arg::Access { place: field, .. }) = self.service.returned(clause) else {
+            return (handler, quote_spanned!(place=> __service::Returns::into_result(#call)));
+        };
+        let field = picked_name(self.service.arity(clause), field.first());
+        let stored = match returned_type(self.service, clause).filter(|_| self.has_optional_fields()) {
+            Some(kind) => quote_mixed!(let __value: #kind = #call; *#field = __service::Some(__value);),
+            None => quote!(*#field = #call;),
+        };
+        (handler, quote!(#stored __service::HandlerResult::Ok(())))
     }
 
     /// Passes a closure through a function whose bound lets rustc infer the types of its parameters.
     fn inferred(&self, handler: &Expr) -> TokenStream {
         let (event, options) = (named::event(self.body), self.stage());
         let (mut parameters, mut types, mut patterns, mut names) = (vec![], vec![], vec![], vec![]);
-        for (at, parameter) in self.service.parameters(self.clause).into_iter().enumerate() {
+        let returned = self.service.returned(self.clause).map(Parameter::Listed);
+        for (at, parameter) in self.service.parameters(self.clause).into_iter().chain(returned).enumerate() {
             types.push(match parameter {
                 Parameter::Listed(Arg::Access { access, field: Some(field), place, .. }) => {
                     let (kind, name) = (numbered("DisruptorA", at), picked_name(at, place.first()));
@@ -229,7 +271,7 @@ impl Step<'_> {
                     parameters.push(kind.clone());
                     if access.writes() { quote!(&mut #kind) } else { quote!(&#kind) }
                 }
-                other => parameter_type(self.body, other),
+                other => parameter_type(self.body, self.service, other),
             });
         }
         // If the closure mutates a captured variable, rustc's error shows this function's name.
@@ -238,19 +280,26 @@ impl Step<'_> {
             None => (ONLY_EFFECTS, quote!(Fn)),
         };
         let (name, path) = (hygienic_at(name, handler.span), pattern_path(self.body));
-        let closure = with_error_type(handler);
+        let (closure, output) = if returned.is_some() {
+            types.pop();
+            (handler.tokens.clone(), numbered("DisruptorA", types.len()))
+        } else {
+            (with_error_type(handler), format_ident!("DisruptorR"))
+        };
+        let free = returned.is_none().then(|| quote!(#output,));
+        let kind_of = if self.has_optional_fields() { quote!(kind_in) } else { quote!(kind_of) };
         quote_mixed! {
             {
-                fn #name<#(#parameters,)* DisruptorR, DisruptorH>(
+                fn #name<#(#parameters,)* #free DisruptorH>(
                     _: impl __disruptor::Fn(&#event) -> (#(__disruptor::Kind<#parameters>,)*),
                     __handler: DisruptorH,
                 ) -> DisruptorH
                 where
-                    DisruptorH: __disruptor::#function(#(#types),*) -> DisruptorR,
+                    DisruptorH: __disruptor::#function(#(#types),*) -> #output,
                 {
                     __handler
                 }
-                #name(|#path { #(#patterns,)* .. }| (#(__service::kind_of(#names),)*), #closure)
+                #name(|#path { #(#patterns,)* .. }| (#(__service::#kind_of(#names),)*), #closure)
             }
         }
     }
@@ -273,7 +322,14 @@ impl Step<'_> {
             // an unbounded lifetime, which would let the handler keep it after the call.
             let lend = if mutable.is_some() { quote!(lend_mut) } else { quote!(lend) };
             typed.push(quote_spanned!(name.span()=> let #name = __service::#lend(&__call, #name);));
-            typed.extend(kind.as_ref().map(|kind| quote!(let #name: &#mutable #kind = #name;)));
+            match field {
+                Some(_) if self.has_optional_fields() && at == self.service.arity(self.clause) => {}
+                Some(field) if self.has_optional_fields() => {
+                    let otherwise = self.without_value(&field_name(field));
+                    typed.push(quote!(let __service::Some(#name) = #name else { return #otherwise };));
+                }
+                _ => typed.extend(kind.as_ref().map(|kind| quote!(let #name: &#mutable #kind = #name;))),
+            }
         }
         let path = pattern_path(self.body);
         // The pattern creates references to the listed fields only.
@@ -286,6 +342,16 @@ impl Step<'_> {
             }
         });
         quote_mixed!(let __call = (); #fields #(#whole)* #(#typed)*)
+    }
+
+    /// Generates the result of a call in which a field has no value, because the stage that returns it was
+    /// added to the service later. A plain stage only writes fields, so it can be left out too. Any other
+    /// stage would lose the call.
+    fn without_value(&self, field: &str) -> TokenStream {
+        match self.stage() {
+            ServiceStage { state: None, effect: None, .. } => quote!(__service::Ok(())),
+            _ => quote!(__service::not_returned(#field)),
+        }
     }
 
     /// Requires `Sync` for any data that this stage and another stage may read at the same time.
@@ -322,6 +388,11 @@ impl Step<'_> {
                 let name = picked_name(0, field.span());
                 let owner =
                     quote_spanned!(call_site_at(field.span())=> __service::worker_of(#name, #workers));
+                let owner = if self.has_optional_fields() {
+                    quote!(::core::option::Option::as_ref(#name).map_or(0, |#name| #owner))
+                } else {
+                    owner
+                };
                 let key =
                     quote_mixed!(unsafe { let #path { #field: ref #name, .. } = (*__slot).event; #name });
                 (None, quote!({ let #name = #key; #owner }))
@@ -335,6 +406,7 @@ impl Step<'_> {
                 )
             }
         };
-        (key, Some(quote_mixed!(if __header.is_call() && #owner != __worker { return __service::Ok(()); })))
+        let pass = quote_mixed!(return __stage.pass(__header, __end_of_batch););
+        (key, Some(quote_mixed!(if __header.is_call() && #owner != __worker { #pass })))
     }
 }

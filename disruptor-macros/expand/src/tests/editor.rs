@@ -27,7 +27,11 @@ const DECLARATIONS: &[&str] = &[
     "pub struct Bank; event: Request; input: raw: Vec<u8>; reply: result: Outcome; \
      a(&raw, &mut result, context) { state: Map<K, V>, batch: 4 } = |map, raw, result, context| map.run(); \
      b(&result: Outcome) { effect, start: |b| b.open() }; < journal -> a -> b >",
+    "pub struct House; a(&raw, &mut x: u8) -> y: Vec<u8> = |raw, x| raw.run(); \
+     b(&y) -> result { state: Lots }; input: raw: Command; reply: result: Result<A, B>; \
+     c(&result, follow_up) { effect }; < journal -> a -> b >",
     // Half-typed declarations.
+    "pub struct House; input: raw: u8; reply: result: u8; a(&raw) -> ; b(fol) -> res { state: S }; < a >",
     "pub struct Bank; event: Request; input: raw: ; reply: ; a(&raw, con) { state: }; b() { eff }; < jour >",
     "event: Trade; ri ring: 8; a = f; < a >",
     "event: Trade; a(&x) = |x| x. b(&y) = |y| y.len(); < a -> b >",

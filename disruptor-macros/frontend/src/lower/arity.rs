@@ -7,7 +7,7 @@ use proc_macro2::TokenTree;
 /// Compares the parameters of each closure with the arguments that its stage passes.
 pub(super) fn check(body: &Body, service: &Service, report: &mut Report) {
     for clause in &body.stages {
-        if clause.has_error || clause.is_polled() || clause.arity_fits() {
+        if clause.has_error || clause.is_polled() || service.arity_fits(clause) {
             continue;
         }
         let Some(handler) = &clause.handler else { continue };
@@ -25,7 +25,7 @@ pub(super) fn check(body: &Body, service: &Service, report: &mut Report) {
             parameters(takes)
         );
         let help = match &clause.args {
-            Some(_) => match missing(&args, handler) {
+            Some(_) => match missing(&args, handler, service.stage(name).effect.is_some()) {
                 Some(word) => {
                     let mut list: Vec<_> =
                         args.iter().map(String::as_str).filter(|arg| *arg != STATE).collect();
@@ -33,10 +33,10 @@ pub(super) fn check(body: &Body, service: &Service, report: &mut Report) {
                     let list = list.join(", ");
                     format!(
                         "add it to the list, `{name}({list})`, or give the closure {}",
-                        parameters(clause.arity())
+                        parameters(args.len())
                     )
                 }
-                None => format!("give the closure {}, or change the list", parameters(clause.arity())),
+                None => format!("give the closure {}, or change the list", parameters(args.len())),
             },
             None => {
                 format!("give the closure 3 parameters, or list its arguments: `{name}(&*) = |event| …;`")
@@ -46,14 +46,14 @@ pub(super) fn check(body: &Body, service: &Service, report: &mut Report) {
     }
 }
 
-/// Returns `sequence`, `end_of_batch` or `context` if that name is the closure's last parameter, and is the
-/// only parameter missing from the argument list.
-fn missing(args: &[String], handler: &Expr) -> Option<&'static str> {
+/// Returns `sequence`, `end_of_batch`, `context` or `follow_up` if that name is the closure's last parameter,
+/// and is the only parameter missing from the argument list.
+fn missing(args: &[String], handler: &Expr, is_effect: bool) -> Option<&'static str> {
     let closure = handler.closure()?;
     let [TokenTree::Ident(last)] = &closure.parameters.last()?[..] else { return None };
     let has_state = args.first().is_some_and(|first| first == STATE);
     let words = ["sequence", if has_state { "context" } else { "end_of_batch" }];
-    let word = words.into_iter().find(|word| last == word)?;
+    let word = words.into_iter().chain(is_effect.then_some("follow_up")).find(|word| last == word)?;
     let known = args.iter().any(|arg| arg == word);
     (!known && closure.parameters.len() == args.len() + 1).then_some(word)
 }
@@ -68,6 +68,7 @@ pub(super) fn written(parameter: Parameter<'_>) -> String {
         Parameter::Listed(Arg::Sequence) => "sequence".to_owned(),
         Parameter::Listed(Arg::EndOfBatch) => "end_of_batch".to_owned(),
         Parameter::Context(_) => "context".to_owned(),
+        Parameter::FollowUp(_) => "follow_up".to_owned(),
         Parameter::State(_) => STATE.to_owned(),
     }
 }

@@ -13,7 +13,7 @@ pub(super) fn check(body: &Body, lowered: &Lowered, plan: &Plan, report: &mut Re
     event(body, report);
     for clause in &body.stages {
         if clause.handler.is_none() && !clause.has_error {
-            fields(clause, report);
+            fields(clause, None, report);
         }
     }
     typed("wait", body.settings.wait.as_ref(), report);
@@ -28,7 +28,7 @@ pub(super) fn check(body: &Body, lowered: &Lowered, plan: &Plan, report: &mut Re
 }
 
 /// Checks that a named pipeline declares its event type.
-pub(super) fn event(body: &Body, report: &mut Report) {
+fn event(body: &Body, report: &mut Report) {
     if let (Some(named), None) = (&body.named, &body.settings.event) {
         let text = format!("the named pipeline `{}` must declare its event type", named.name);
         report.error(named.name.span(), text, "add `event: YourType;`");
@@ -58,10 +58,12 @@ fn waking(lowered: &Lowered, plan: &Plan, clauses: Clauses<'_>) -> Vec<StageId> 
 }
 
 /// Checks that each field in a stage's argument list has a type. This is required if the handler isn't in the
-/// declaration, because the types can't be inferred then.
-pub(super) fn fields(clause: &StageClause, report: &mut Report) {
+/// declaration, because the types can't be inferred then. `returned` is the entry for `-> field`.
+pub(super) fn fields(clause: &StageClause, returned: Option<&Arg>, report: &mut Report) {
     for arg in clause.args().iter() {
-        if let Arg::Access { access, field: Some(_), kind: None, place } = arg {
+        if let Arg::Access { access, field: Some(field), kind: None, place } = arg {
+            let is_returned = returned.is_some_and(|returned| std::ptr::eq(returned, arg));
+            let access = if is_returned { format!("-> {field}") } else { access.to_string() };
             let text = format!(
                 "the type of `{access}` can't be inferred, because `{}` has no handler here",
                 clause.name

@@ -1,7 +1,7 @@
 //! Decides which stages share a thread. Explicitly fused stages (`a + b`) always do. More stages are fused if
 //! a limit such as `threads: 2` requires it.
 
-use disruptor_syntax::{Body, Expr, Report};
+use disruptor_syntax::{Body, Expr, Options, Report};
 use disruptor_topology::{Fusing, Plan, StageId, fuse};
 
 use super::fusion::of_a_thread;
@@ -26,11 +26,7 @@ pub(super) fn of(body: &Body, lowered: &Lowered, plan: &Plan, report: &mut Repor
         polled += usize::from(is_polled);
         let alone = usize::from(is_polled);
         fusing.workers.push(workers.map_or(alone, |workers| workers.number().unwrap_or(1)));
-        // A stage with a `timeout` option must be the first on its thread, because the timeout comes from the
-        // first stage's wait strategy.
-        fusing.leads.push(
-            options.is_some_and(|options| options.timeout.is_some() || !of_a_thread(options).is_empty()),
-        );
+        fusing.leads.push(options.is_some_and(leads));
         if let (Some(_), Some(workers)) = (most, workers)
             && workers.number().is_none()
         {
@@ -57,6 +53,12 @@ pub(super) fn of(body: &Body, lowered: &Lowered, plan: &Plan, report: &mut Repor
             vec![]
         }
     }
+}
+
+/// Returns true if a stage with these options must be the first on its thread. That includes a stage with a
+/// `timeout`, because the timeout comes from the first stage's wait strategy.
+pub(super) fn leads(options: &Options) -> bool {
+    options.timeout.is_some() || !of_a_thread(options).is_empty()
 }
 
 /// Returns the number of threads, or reports that it isn't a literal above zero.

@@ -12,7 +12,7 @@ use proc_macro2::{Ident, Spacing, TokenTree};
 /// Checks the parameters of closures that are `&` references.
 pub(super) fn check(body: &mut Body, service: &Service, report: &mut Report) {
     for clause in &mut body.stages {
-        if clause.has_error || clause.is_polled() || !clause.arity_fits() || clause.is_factory() {
+        if clause.has_error || clause.is_polled() || !service.arity_fits(clause) || clause.is_factory() {
             continue;
         }
         let Some(closure) = clause.handler.as_ref().and_then(|handler| handler.closure()) else { continue };

@@ -3,7 +3,9 @@
 use disruptor_syntax::service::ServiceStage;
 use disruptor_syntax::{Arg, Location, Report, field_name, integer, is_punct, normalize_spacing, suggest};
 use disruptor_topology::{Access, Mode, Target};
-use proc_macro2::{Delimiter, Group, TokenStream, TokenTree};
+use proc_macro2::{Delimiter, Group, Ident, Span, TokenStream, TokenTree};
+
+use super::clause::is_path;
 
 const HELP: &str = "an argument is `&field`, `&mut field`, `&*` or `&mut *` (the whole event), \
                     `&[*]` or `&mut [*]` (the batch), `sequence` or `end_of_batch`";
@@ -25,10 +27,10 @@ pub(super) fn parse(list: &Group, stage: &mut ServiceStage, report: &mut Report)
             continue;
         };
         if let [TokenTree::Ident(word)] = written
-            && *word == "context"
-            && stage.context.replace((args.len(), word.span())).is_some()
+            && let Some(position) = service_word(word, stage)
+            && position.replace((args.len(), word.span())).is_some()
         {
-            report.error(place, "`context` is in this list twice", "leave one of them out");
+            report.error(place, format!("`{word}` is in this list twice"), "leave one of them out");
             whole = false;
         }
         match arg(written, place, report) {
@@ -37,6 +39,32 @@ pub(super) fn parse(list: &Group, stage: &mut ServiceStage, report: &mut Report)
         }
     }
     (whole && alone(&args, report) && once(&args, report)).then_some(args)
+}
+
+/// Reads the `field` or `field: Type` after `->`.
+pub(super) fn returned(written: &[TokenTree], arrow: Span, report: &mut Report) -> Option<Arg> {
+    let place = Location::of(written).unwrap_or_else(|| arrow.into());
+    let is_field = match written {
+        [TokenTree::Ident(name)] => !name.to_string().starts_with(char::is_uppercase),
+        [TokenTree::Literal(_)] => true,
+        [TokenTree::Ident(_) | TokenTree::Literal(_), colon, ..] => is_punct(colon, ':') && !is_path(colon),
+        _ => false,
+    };
+    if !is_field {
+        let help = "name the field that gets the handler's value: `-> result`, or `-> field: Type`";
+        report.error(place, "expected a field's name after `->`", help);
+        return None;
+    }
+    access(written, Mode::Write, place, report)
+}
+
+/// Returns where the stage records the position of `context` or `follow_up`.
+fn service_word<'a>(word: &Ident, stage: &'a mut ServiceStage) -> Option<&'a mut Option<(usize, Span)>> {
+    match word.to_string().as_str() {
+        "context" => Some(&mut stage.context),
+        "follow_up" => Some(&mut stage.follow_up),
+        _ => None,
+    }
 }
 
 /// Reports a field that the list reads twice. If one of the two entries writes, the topology's check reports
@@ -82,9 +110,11 @@ fn arg(written: &[TokenTree], place: Location, report: &mut Report) -> Option<Ar
         }
         [ampersand, taken @ ..] if is_punct(ampersand, '&') => access(taken, Mode::Read, place, report),
         [TokenTree::Ident(word), rest @ ..] => match (word.to_string().as_str(), rest) {
-            ("sequence" | "context", []) => Some(Arg::Sequence),
+            ("sequence" | "context" | "follow_up", []) => Some(Arg::Sequence),
             ("end_of_batch", []) => Some(Arg::EndOfBatch),
-            ("sequence" | "end_of_batch" | "context", [next, ..]) => next_argument(next, report),
+            ("sequence" | "end_of_batch" | "context" | "follow_up", [next, ..]) => {
+                next_argument(next, report)
+            }
             (other, _) => {
                 if other == "mut" {
                     let field = rest.first().map_or("field".to_owned(), ToString::to_string);
@@ -92,7 +122,8 @@ fn arg(written: &[TokenTree], place: Location, report: &mut Report) -> Option<Ar
                     report.error(place, "`mut` needs an `&` before it", help);
                     return None;
                 }
-                let meant = match suggest::closest(other, &["sequence", "end_of_batch", "context"]) {
+                let words = ["sequence", "end_of_batch", "context", "follow_up"];
+                let meant = match suggest::closest(other, &words) {
                     Some(guess) => format!("did you mean `{guess}`?"),
                     None => format!("write `&{other}` to read the field, or `&mut {other}` to write it;"),
                 };

@@ -1,6 +1,6 @@
 //! Reads clauses: settings and stages.
 
-use disruptor_syntax::service::{Service, ServiceStage};
+use disruptor_syntax::service::{Service, ServiceStage, split_returned};
 use disruptor_syntax::settings::{self, Key, Row, SETTINGS};
 use disruptor_syntax::{
     Arg, Body, Expr, Location, Report, Settings, StageClause, bars, is_punct, position, suggest,
@@ -59,7 +59,10 @@ fn one(
         [TokenTree::Ident(name), colon, value @ ..] if is_punct(colon, ':') && !is_path(colon) => {
             setting(name, value, written_names, body, service, report);
         }
-        [TokenTree::Ident(name), rest @ ..] => stage(name, rest, body, service, report),
+        [TokenTree::Ident(name), rest @ ..] => {
+            let has_reply = written_names.iter().any(|name| name == "reply");
+            stage(name, rest, has_reply, body, service, report);
+        }
         [other, ..] => {
             let help = "write a setting (`ring: 1024;`), a stage (`risk(&order) = check;`) or a chain \
                         (`< a -> b >`)";
@@ -347,8 +350,16 @@ fn input(value: &Expr, report: &mut Report) -> Vec<TokenTree> {
     fields
 }
 
-/// Reads a stage: `name(list) { options } = handler`.
-fn stage(name: &Ident, mut rest: &[TokenTree], body: &mut Body, service: &mut Service, report: &mut Report) {
+/// Reads a stage: `name(list) { options } = handler`. If the declaration `has_reply`, `-> field` may follow
+/// the list. Elsewhere, an arrow is probably a mistyped `=`.
+fn stage(
+    name: &Ident,
+    mut rest: &[TokenTree],
+    has_reply: bool,
+    body: &mut Body,
+    service: &mut Service,
+    report: &mut Report,
+) {
     let (mut clause, mut stage) = (StageClause::new(name.clone()), ServiceStage::default());
     if let [TokenTree::Group(list), after @ ..] = rest
         && list.delimiter() == Delimiter::Parenthesis
@@ -356,6 +367,12 @@ fn stage(name: &Ident, mut rest: &[TokenTree], body: &mut Body, service: &mut Se
         rest = after;
         clause.list = Some(list.span());
         clause.args = args::parse(list, &mut stage, report);
+        if let Some((field, after)) = split_returned(rest).filter(|_| has_reply) {
+            let arrow = rest[0].span();
+            let listed = clause.args.take().zip(args::returned(field, arrow, report));
+            clause.args = listed.map(|(args, returned)| args.into_iter().chain([returned]).collect());
+            (stage.returns, rest) = (Some(arrow), after);
+        }
         clause.has_error = clause.args.is_none();
     }
     if let [TokenTree::Group(list), after @ ..] = rest
@@ -374,6 +391,15 @@ fn stage(name: &Ident, mut rest: &[TokenTree], body: &mut Body, service: &mut Se
             }
             clause.handler = clause.handler.filter(|handler| finished(handler, report));
             clause.has_error |= clause.handler.is_none();
+        }
+        [arrow, ..] if has_reply && split_returned(rest).is_some() => {
+            let help = format!("write `{name}(&field) -> result {{ option: value }} = handler;`");
+            report.error(
+                arrow.span(),
+                format!("the `->` of stage `{name}` must come right after its list"),
+                help,
+            );
+            clause.has_error = true;
         }
         _ => {
             clause.has_error = true;

@@ -1,5 +1,6 @@
 //! Finds where the next clause begins when a clause ends with a `,` or lacks its `;`.
 
+use disruptor_syntax::service::split_returned;
 use disruptor_syntax::settings::{self, SETTINGS};
 use disruptor_syntax::{Report, find, is_joint, is_punct, is_type, position};
 use disruptor_topology::parse::is_reserved;
@@ -28,9 +29,12 @@ pub(super) fn clause(clause: &[TokenTree], report: &mut Report) -> Option<(usize
         report.error(name.span(), format!("`{name}` is incomplete"), help);
         return Some((0, 1));
     }
+    // The `:` in `name(list) -> field: Type` begins no value.
+    let returned = split_returned(&clause[2..]).filter(|_| matches!(sign, TokenTree::Group(_)));
+    let from = returned.map_or(1, |(_, rest)| clause.len() - rest.len());
     // The clause's value begins after the first `:` or `=`. Search it for the start of another clause, but
     // skip closure parameters, because a parameter may have the name of a setting.
-    let value = find(1..clause.len(), &|at| is_lone(clause, at, ':') || is_lone(clause, at, '='))? + 1;
+    let value = find(from..clause.len(), &|at| is_lone(clause, at, ':') || is_lone(clause, at, '='))? + 1;
     if is_expression(&clause[value..], is_punct(sign, ':') && has_type(name)) {
         return None;
     }

@@ -152,6 +152,7 @@ pub(super) async fn put_group(
     options.max_pending = settings.max_pending.unwrap_or(options.max_pending);
     options.after = settings.after.filter(|stage| stage != "journal");
     let may_change = access.require(crate::Role::Admin);
+    hosted.flush().await;
     let put = move |hosted: &Hosted| {
         let stream = hosted.pipeline.stream();
         let (status_code, start) = match stream.group(&names.group) {
@@ -235,6 +236,7 @@ pub(super) async fn rewind_group(
 ) -> Result<Response, Failure> {
     let hosted = find_writable(&app, &names.pipeline)?;
     let Rewind { start, .. } = parse(&body, r#"JSON such as {"start": "first"}"#)?;
+    hosted.flush().await;
     let rewind = move |hosted: &Hosted| {
         let stream = hosted.pipeline.stream();
         let group = find_group(stream, &names.group)?;

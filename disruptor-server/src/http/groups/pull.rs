@@ -206,6 +206,7 @@ pub(in crate::http) async fn pull_events(
         // The pipeline is looked up in each round, so that a waiting worker doesn't keep it open.
         let hosted = find_writable(&app, &names.pipeline)?;
         let group = find_group(hosted.pipeline.stream(), &names.group)?;
+        hosted.flush().await;
         let account = hosted.pipeline.stream().memory().clone().with_client(caller.0);
         let mut page = Page::new(account.empty(Use::Requests));
         if group.is_ready() {

@@ -42,5 +42,5 @@ pub(in crate::http) async fn publish_batch(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Failure> {
-    publish_to(&app, &pipeline, caller, query, &headers, body).await
+    publish_to(&app, &pipeline, caller, query, &headers, body, &|| ()).await
 }

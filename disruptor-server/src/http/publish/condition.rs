@@ -1,25 +1,27 @@
 //! The condition of a conditional append: the parameter `expect`, or the header `If-Match`.
 
-use axum::http::HeaderMap;
 use axum::http::header::IF_MATCH;
+use axum::http::{HeaderMap, StatusCode};
 use disruptor_engine::{Condition, Sequence};
 
 use super::PublishQuery;
 use super::envelope::invalid;
 use crate::http::problem::Failure;
+use crate::http::read::LastEvent;
+use crate::pipelines::Hosted;
 
 /// What a request expects the last event to be.
 #[derive(Clone, Debug)]
 pub(super) enum Expectation {
-    /// The sequence of the key's last event, or -1 if the key has no event.
-    Key(Sequence),
+    /// The key's last event, whose sequence is -1 if the key has no event.
+    Key(LastEvent),
     NoRetainedEvent,
-    /// The pipeline's last event must have one of these sequences.
-    Pipeline(Vec<Sequence>),
+    /// The pipeline's last event must be one of these.
+    Pipeline(Vec<LastEvent>),
 }
 
-fn parse_sequence(text: &str) -> Option<Sequence> {
-    if text == "none" { Some(-1) } else { text.parse().ok().filter(|sequence| *sequence >= -1) }
+fn parse_event(text: &str) -> Option<LastEvent> {
+    if text == "none" { "-1" } else { text }.parse().ok()
 }
 
 impl Expectation {
@@ -32,34 +34,56 @@ impl Expectation {
             let help = "add `key`, or use the header If-Match for a condition on the whole pipeline";
             return Err(invalid("`expect` needs a `key`").help(help));
         }
-        match parse_sequence(expect) {
+        match parse_event(expect) {
             Some(last) => Ok(Some(Self::Key(last))),
             None if expect == "none-retained" => Ok(Some(Self::NoRetainedEvent)),
-            None => Err(invalid("`expect` must be a sequence, `none` or `none-retained`")),
+            None => Err(invalid("`expect` must be a sequence, SEQUENCE@TIME, `none` or `none-retained`")),
         }
     }
 
     /// Tags count with or without quotes. Weak tags count too, because proxies that compress a response
-    /// weaken its tag. A tag that isn't a sequence matches nothing.
+    /// weaken its tag. A tag that names no event matches nothing.
     fn of_header(headers: &HeaderMap) -> Option<Self> {
         headers.get(IF_MATCH)?;
         let values = headers.get_all(IF_MATCH).iter().map(|value| value.to_str().unwrap_or_default());
         let tags: Vec<_> = values.flat_map(|value| value.split(',')).map(str::trim).collect();
-        let sequence = |tag: &&str| parse_sequence(tag.trim_start_matches("W/").trim_matches('"'));
-        (tags != ["*"]).then(|| Self::Pipeline(tags.iter().filter_map(sequence).collect()))
+        let event = |tag: &&str| parse_event(tag.trim_start_matches("W/").trim_matches('"'));
+        (tags != ["*"]).then(|| Self::Pipeline(tags.iter().filter_map(event).collect()))
     }
 
-    /// Returns the condition for a request with this key, on a pipeline that has committed this many events.
-    pub(super) fn to_condition<'a>(&self, key: &'a str, committed: Sequence) -> Condition<'a> {
-        let event = |last: Sequence| (last != -1).then_some(last);
+    fn events(&self) -> &[LastEvent] {
         match self {
-            Self::Key(last) => Condition::key(key, event(*last)),
+            Self::Key(last) => std::slice::from_ref(last),
+            Self::NoRetainedEvent => &[],
+            Self::Pipeline(tags) => tags,
+        }
+    }
+
+    /// Whether the request names an event by more than its sequence.
+    pub(super) fn is_strict(&self) -> bool {
+        self.events().iter().any(|event| event.time.is_some())
+    }
+
+    /// Returns the condition for a request with this key. A committed event never changes while its pipeline
+    /// is open, so the condition needs only the sequence of an event that is verified here.
+    pub(super) fn to_condition<'a>(&self, key: &'a str, hosted: &Hosted) -> Result<Condition<'a>, Failure> {
+        let own: Vec<Sequence> =
+            self.events().iter().filter(|it| !it.is_foreign_to(hosted)).map(|it| it.sequence).collect();
+        if let Some(foreign) = self.events().first().filter(|_| own.is_empty()) {
+            let detail = format!("the pipeline doesn't have the event {foreign}");
+            let help = "it was replaced or has lost events: read it from the start, and then decide again";
+            return Err(Failure::new(StatusCode::PRECONDITION_FAILED, detail).help(help));
+        }
+        let event = |last: Sequence| (last != -1).then_some(last);
+        Ok(match self {
+            Self::Key(last) => Condition::key(key, event(last.sequence)),
             Self::NoRetainedEvent => Condition::no_retained_event(key),
-            Self::Pipeline(tags) => {
+            Self::Pipeline(_) => {
                 // Older sequences can't match any more.
-                let last = tags.iter().copied().filter(|last| *last >= committed - 1).min();
+                let committed = hosted.pipeline.stream().committed();
+                let last = own.into_iter().filter(|last| *last >= committed - 1).min();
                 Condition::stream(event(last.unwrap_or(Sequence::MIN)))
             }
-        }
+        })
     }
 }

@@ -62,6 +62,11 @@ pub(in crate::http) fn idempotency_key(headers: &HeaderMap) -> Result<Option<&st
     if keys.any(|other| other != key) {
         return Err(invalid("the request has several Idempotency-Keys").help("send one"));
     }
+    check_key(key).map(Some)
+}
+
+/// Returns the key in the value of an `Idempotency-Key` header.
+pub(in crate::http) fn check_key(key: &str) -> Result<&str, Failure> {
     // The IETF draft for `Idempotency-Key` puts the key in quotes, but most clients omit them. Accept both
     // forms.
     let quoted = key.strip_prefix('"').and_then(|key| key.strip_suffix('"'));
@@ -74,7 +79,7 @@ pub(in crate::http) fn idempotency_key(headers: &HeaderMap) -> Result<Option<&st
         let detail = format!("an Idempotency-Key can't begin with `{reserved}`");
         return Err(invalid(detail).help("add a prefix of your own"));
     }
-    Ok(Some(key))
+    Ok(key)
 }
 
 impl RequestKey {
@@ -276,14 +281,18 @@ impl Envelope {
         expectation: &Expectation,
         key: Option<IdempotencyKey<'_>>,
         events: &Events,
-    ) -> Result<Receipt, PublishError> {
+    ) -> Result<Receipt, Failure> {
         let stream = hosted.pipeline.stream();
         if events.len() > stream.ring_size() {
-            return Err(PublishError::TooManyEvents { events: events.len(), most: stream.ring_size() });
+            return Err(PublishError::TooManyEvents { events: events.len(), most: stream.ring_size() }.into());
         }
         let messages: Vec<_> = events.parts(usize::MAX).flat_map(|part| self.messages(part, 0)).collect();
-        let condition =
-            expectation.to_condition(self.query.key.as_deref().unwrap_or_default(), stream.committed());
-        hosted.publish_if(condition, key, &messages).await
+        let condition = expectation.to_condition(self.query.key.as_deref().unwrap_or_default(), hosted)?;
+        Ok(hosted.publish_if(condition, key, &messages).await?)
+    }
+
+    /// Whether the request's condition names an event by more than its sequence.
+    pub(super) fn is_strict(&self) -> bool {
+        self.expectation.as_ref().is_some_and(Expectation::is_strict)
     }
 }

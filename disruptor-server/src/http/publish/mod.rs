@@ -27,8 +27,9 @@ use super::encoding::Encoded;
 use super::forward::Caller;
 use super::headers::{DRY_RUN, entity_tag, wants_lines};
 use super::problem::{Failure, OtherResponses, json};
+use super::read::LastEvent;
 use super::service::find_writable;
-use super::{Path, Query, Shared};
+use super::{OnLogged, Path, Query, Shared};
 use crate::pipeline::Turn;
 use crate::pipelines::{Claim, Hosted};
 use decode::{Layout, decode};
@@ -36,7 +37,7 @@ use envelope::{Envelope, Sent};
 
 pub(super) use batch::{__path_publish_batch, publish_batch};
 pub(super) use cloud_events::is_structured;
-pub(super) use envelope::idempotency_key;
+pub(super) use envelope::{check_key, idempotency_key};
 pub(super) use several::{__path_publish_to_several, publish_to_several};
 
 /// The maximum time for which a request waits for a stage.
@@ -52,7 +53,8 @@ pub(super) struct PublishQuery {
     key: Option<String>,
     /// Publish only if the last event with this `key` has this sequence. Otherwise the status is 412. `none`
     /// expects that the key has never had an event, and `none-retained` that it has no retained event.
-    #[param(required = false, pattern = "^(none|none-retained|-1|[0-9]{1,18})$")]
+    /// Append `@` and the event's time, so that no other event with the same sequence matches.
+    #[param(required = false, pattern = "^(none|none-retained|-1|[0-9]{1,18}(@[0-9T:.-]+Z(~[0-9a-z]+)?)?)$")]
     expect: Option<String>,
     /// The kind of the events, such as `order`.
     #[param(required = false, max_length = 1000)]
@@ -139,6 +141,7 @@ struct PublishHeaders {
 struct ConditionHeaders {
     /// Publish only if the pipeline's last event has this sequence, such as `"41"`, or `"-1"` for an empty
     /// pipeline. Otherwise the status is 412. Reads and publish requests return this value as their `ETag`.
+    /// The tag of a read with `strict_etag` works too.
     #[param(rename = "If-Match", required = false, value_type = String)]
     if_match: Option<String>,
 }
@@ -263,7 +266,7 @@ pub(super) async fn publish(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Failure> {
-    publish_to(&app, &pipeline, caller, query, &headers, body).await
+    publish_to(&app, &pipeline, caller, query, &headers, body, &|| ()).await
 }
 
 /// Returns the pipeline name from the target of a publish request, or `None` if the target isn't in the plain
@@ -287,7 +290,7 @@ fn acknowledge(published: &Published) -> Response {
     response
 }
 
-/// Publishes the events in a request's body.
+/// Publishes the events in a request's body. `on_logged` may run once they have their places in the log.
 pub(super) async fn publish_to(
     app: &Shared,
     pipeline: &str,
@@ -295,6 +298,7 @@ pub(super) async fn publish_to(
     query: PublishQuery,
     headers: &HeaderMap,
     body: Body,
+    on_logged: OnLogged<'_>,
 ) -> Result<Response, Failure> {
     let hosted = find_writable(app, pipeline)?;
     let media = Media::of(headers);
@@ -336,7 +340,13 @@ pub(super) async fn publish_to(
         return envelope.check(&hosted, &events, 0).map(|()| StatusCode::NO_CONTENT.into_response());
     }
     let claim = envelope.claim(&hosted).await;
-    store(&hosted, &envelope, &events, claim).await.map(|published| acknowledge(&published))
+    let published = store(&hosted, &envelope, &events, claim, on_logged).await?;
+    let mut response = acknowledge(&published);
+    if envelope.is_strict() {
+        let (name, tag) = LastEvent::of(&hosted, published.sequence).to_tag();
+        response.headers_mut().insert(name, tag);
+    }
+    Ok(response)
 }
 
 /// Publishes events, and waits for the outcome if the request asks for that.
@@ -345,6 +355,7 @@ async fn store(
     envelope: &Envelope,
     events: &Events,
     claim: Option<Claim<'_>>,
+    on_logged: OnLogged<'_>,
 ) -> Result<Published, Failure> {
     let until = envelope.query.until.as_deref();
     if let Some(stage) = until {
@@ -364,6 +375,10 @@ async fn store(
     let result =
         envelope.publish(hosted, (events, stream.ring_size() / 2), (0, None), (None, &mut sent)).await;
     drop(claim);
+    // The next request of a single producer needs the turn, which this one keeps until its events are committed.
+    if !turn.is_exclusive() {
+        on_logged();
+    }
     let mut progress = Progress::default();
     for sent in &sent {
         progress.add(committed(hosted, &sent.0).await.map_err(|failure| progress.fail(failure))?, sent);

@@ -103,7 +103,7 @@ pub(in crate::http) async fn publish_to_several(
     }
     let (mut answer, mut stored) = (BTreeMap::new(), 0);
     for ((pipeline, hosted, events), claim) in here.iter().zip(claims) {
-        let published = store(hosted, &envelope, events, claim).await;
+        let published = store(hosted, &envelope, events, claim, &|| ()).await;
         let published = published.map_err(|failure| failure.stored_before(stored))?;
         stored += published.events;
         answer.insert(pipeline.clone(), published);

@@ -35,7 +35,7 @@ use crate::http::publish::check_stage;
 use crate::lines::{Frame, Writer};
 use outlet::Outlet;
 use reading::{End, Reading, Step, id_block};
-use resume::LastEvent;
+pub(super) use resume::LastEvent;
 
 /// The number of bytes that are sent at a time.
 const WRITE_BYTES: usize = 128 << 10;
@@ -72,6 +72,10 @@ pub(super) struct ReadQuery {
     /// status is 410. It overrides `from`.
     #[param(required = false, pattern = "^(-1|[0-9]{1,18})(@[0-9T:.-]+Z(~[0-9a-z]+)?)?$")]
     last_event_id: Option<String>,
+    /// Return the id of the pipeline's last event as the `ETag`, instead of only its sequence. Such a tag
+    /// doesn't match again after the pipeline was replaced or has lost events.
+    #[param(required = false)]
+    strict_etag: Option<bool>,
 }
 
 /// How browsers resume after a broken connection, and the conditions of a read.
@@ -154,8 +158,7 @@ pub(super) async fn read(
     let frame = match &upgrade {
         Ok(_) => Frame::Nothing,
         Err(rejection) if headers.contains_key(SEC_WEBSOCKET_KEY) => {
-            return Err(Failure::bad_request(format!("cannot open a WebSocket: {}", rejection.body_text()))
-                .help("a proxy must use HTTP/1.1, and forward the Upgrade and Connection headers"));
+            return Err(super::upgrade::refuse(rejection));
         }
         Err(_) if prefers_event_stream(&headers, offers_page) => Frame::ServerSent,
         Err(_) if offers_page && prefers_json(&headers) => Frame::Array,
@@ -164,6 +167,7 @@ pub(super) async fn read(
     if let Some(stage) = &query.after {
         check_stage(&hosted, stage)?;
     }
+    hosted.flush().await;
     let mut start = start::find(&hosted, &query).await?;
     let header = headers.get(LAST_EVENT_ID).filter(|id| !id.is_empty());
     let last = header.map(|id| id.to_str().unwrap_or_default()).or(query.last_event_id.as_deref());
@@ -222,7 +226,11 @@ pub(super) async fn read(
     let names_first = last.is_some() || query.from.as_ref().is_some_and(|from| !from.starts_with('-'));
     let volatile = (query.after.is_some() || first > 0 && !names_first).then_some(Extension(Volatile));
     let instance = hosted.instance.map(|instance| [(INSTANCE, instance.to_string())]);
-    Ok((headers, instance, volatile, (!follows).then(|| [entity_tag(end - 1)]), body).into_response())
+    let tag = (!follows).then(|| match query.strict_etag {
+        Some(true) => [LastEvent::of(&hosted, end - 1).to_tag()],
+        _ => [entity_tag(end - 1)],
+    });
+    Ok((headers, instance, volatile, tag, body).into_response())
 }
 
 /// Whether the client can handle NDJSON heartbeats. Older releases of the Rust client can't parse a line that

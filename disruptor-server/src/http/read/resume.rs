@@ -10,7 +10,8 @@ use std::str::FromStr;
 use std::time::SystemTime;
 
 use axum::body::Body;
-use axum::http::{HeaderMap, HeaderValue, Request, StatusCode};
+use axum::http::header::ETAG;
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode};
 use disruptor_api::{Code, ServicePhase};
 use disruptor_engine::Sequence;
 
@@ -24,9 +25,9 @@ use crate::pipelines::{Hosted, Instance};
 /// time isn't known. Before the first event, the value is `-1`. The time may be followed by `~` and the
 /// instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct LastEvent {
-    pub(super) sequence: Sequence,
-    pub(super) time: Option<SystemTime>,
+pub(in crate::http) struct LastEvent {
+    pub(in crate::http) sequence: Sequence,
+    pub(in crate::http) time: Option<SystemTime>,
     pub(super) instance: Option<Instance>,
 }
 
@@ -63,6 +64,25 @@ impl fmt::Display for LastEvent {
 }
 
 impl LastEvent {
+    /// Returns the id of a committed event.
+    pub(in crate::http) fn of(hosted: &Hosted, sequence: Sequence) -> Self {
+        Self { sequence, time: hosted.time_of(sequence), instance: hosted.instance }
+    }
+
+    /// Returns the id as a strict `ETag`.
+    pub(in crate::http) fn to_tag(self) -> (HeaderName, HeaderValue) {
+        (ETAG, HeaderValue::try_from(format!("\"{self}\"")).expect("it is ASCII"))
+    }
+
+    /// Whether the id has a time, and names no event that this pipeline has committed.
+    pub(in crate::http) fn is_foreign_to(self, hosted: &Hosted) -> bool {
+        self.time.is_some_and(|time| {
+            self.sequence >= hosted.pipeline.stream().committed()
+                || self.instance.is_some_and(|instance| hosted.lacks(instance, self.sequence))
+                || hosted.time_of(self.sequence).is_some_and(|own| own != time)
+        })
+    }
+
     pub(super) fn to_header(self) -> HeaderValue {
         HeaderValue::try_from(self.to_string()).expect("it is ASCII")
     }

@@ -4,21 +4,20 @@ use std::pin::pin;
 use std::time::Duration;
 
 use axum::body::Bytes;
-use axum::http::header::{CONNECTION, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, UPGRADE};
-use axum::http::{HeaderMap, HeaderValue, StatusCode};
-use axum::response::{IntoResponse, Response};
+use axum::http::HeaderMap;
+use axum::response::Response;
 use futures_util::SinkExt;
 use futures_util::stream::{SplitSink, StreamExt};
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
 use tokio_tungstenite::WebSocketStream;
-use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use tokio_tungstenite::tungstenite::protocol::frame::Frame;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::{CloseCode, Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
 use tokio_tungstenite::tungstenite::{Error, Message};
 
 use super::reading::{End, Reading, Step};
+use crate::http::upgrade::switch_protocols;
 
 type WebSocket = WebSocketStream<TokioIo<Upgraded>>;
 
@@ -50,9 +49,7 @@ pub(super) fn accept(headers: &HeaderMap, upgrade: OnUpgrade, reading: Reading) 
         serve(WebSocket::from_raw_socket(TokioIo::new(stream), Role::Server, Some(config)).await, reading)
             .await;
     });
-    let key = derive_accept_key(headers.get(SEC_WEBSOCKET_KEY).map_or(&[][..], HeaderValue::as_bytes));
-    let headers = [(CONNECTION, "upgrade"), (UPGRADE, "websocket"), (SEC_WEBSOCKET_ACCEPT, &key)];
-    (StatusCode::SWITCHING_PROTOCOLS, headers).into_response()
+    switch_protocols(headers)
 }
 
 /// Sends each event as a message, until reading ends or the client closes the connection.

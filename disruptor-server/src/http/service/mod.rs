@@ -1,5 +1,6 @@
 //! Calling and querying services.
 
+mod connect;
 mod operate;
 
 use std::sync::Arc;
@@ -21,11 +22,15 @@ use super::body::read_all;
 use super::forward::Caller;
 use super::problem::{Failure, OtherResponses};
 use super::publish::idempotency_key;
-use super::{Path, Query, Shared, find};
+use super::{OnLogged, Path, Query, Shared, find};
 use crate::app::App;
 use crate::pipelines::Hosted;
-use crate::services::{QueryLimits, RequestError, ServiceHost, is_log, write_protection};
+use crate::services::{
+    Changed, QueryLimits, Replied, RequestError, Responding, ServiceHost, is_log, is_plain_name,
+    write_protection,
+};
 
+pub(super) use connect::{__path_connect, connect};
 pub(super) use operate::*;
 
 const DEFAULT_TIMEOUT_SECONDS: f64 = 20.0;
@@ -34,9 +39,7 @@ const MAX_TIMEOUT_SECONDS: f64 = 300.0;
 /// How long a request waits for a recovery to end. Most recoveries are short.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The backoff of a request that waits while the service is recovering or has too many calls in flight.
-const RETRY_INTERVAL: Duration = Duration::from_millis(1);
-const MAX_RETRY_INTERVAL: Duration = Duration::from_millis(16);
+const SIZE_HELP: &str = "send less data, or raise `max_event` in the definition of the service's pipeline";
 
 /// The options of a call.
 #[derive(Clone, Copy, Debug, Default, Deserialize, IntoParams)]
@@ -60,6 +63,9 @@ pub(super) struct QueryOptions {
     /// standby.
     #[param(required = false)]
     after: Option<i64>,
+    /// Have a majority confirm that the state includes every call that was answered before, on any server.
+    #[param(required = false)]
+    linearizable: bool,
 }
 
 /// The response to a call or a query.
@@ -79,7 +85,8 @@ struct Reply {
 #[expect(dead_code, reason = "this is only the schema of a header")]
 struct CallHeaders {
     /// Makes a call safe to retry: a call with the same key and input gets the first call's response, and has
-    /// no second effect. A call with the same key and a different input gets 422.
+    /// no second effect, even on a newer build of the service. A call with the same key and a different
+    /// input gets 422.
     #[param(
         rename = "Idempotency-Key",
         required = false,
@@ -118,14 +125,15 @@ pub(super) async fn call(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Failure> {
-    let options = QueryOptions { timeout: options.timeout, after: None };
-    respond(&app, (&pipeline, Route::Call), options, caller, &headers, body).await
+    let options = QueryOptions { timeout: options.timeout, ..QueryOptions::default() };
+    respond(&app, (&pipeline, Route::Call), options, caller, &headers, body, &|| ()).await
 }
 
 /// Query a service
 ///
 /// A query reads the service's state, and isn't written to the log. On the leader, a query sees every call
-/// that was answered before the query was sent. A standby answers from its own replica, which may lag.
+/// that was answered before the query was sent. A standby answers from its own replica, which may lag, and so
+/// may a leader that was just cut off. `linearizable=true` rules both out.
 #[utoipa::path(
     post,
     path = "/api/v1/disruptor/{pipeline}/query",
@@ -145,94 +153,227 @@ pub(super) async fn query(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Failure> {
-    respond(&app, (&pipeline, Route::Query), options, caller, &headers, body).await
+    respond(&app, (&pipeline, Route::Query(None)), options, caller, &headers, body, &|| ()).await
 }
 
-/// The two routes that clients of a service use.
+/// Run a named query of a service
+///
+/// This works like a query without a name. The service's status lists the names. A query without parameters
+/// needs no body.
+#[utoipa::path(
+    post,
+    path = "/api/v1/disruptor/{pipeline}/query/{name}",
+    tag = "services",
+    params(
+        ("pipeline" = String, Path, description = "The name of the service"),
+        ("name" = String, Path, description = "The name of the query"),
+        QueryOptions,
+    ),
+    request_body(content = Value, example = json!({"account": "ben"})),
+    responses(
+        (status = 200, description = "The sequence that the state has reached, and the reply", body = Reply),
+        OtherResponses,
+    ),
+)]
+pub(super) async fn named_query(
+    State(app): State<Shared>,
+    Path((pipeline, name)): Path<(String, String)>,
+    Query(options): Query<QueryOptions>,
+    Extension(caller): Extension<Caller>,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Response, Failure> {
+    respond(&app, (&pipeline, Route::Query(Some(&name))), options, caller, &headers, body, &|| ()).await
+}
+
+/// The routes that clients of a service use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Route {
+pub(super) enum Route<'a> {
     Call,
-    Query,
+    /// A query, with its name if it has one.
+    Query(Option<&'a str>),
 }
 
 /// Returns the service and the route from the target of a request, or `None` if the target isn't a plain call
 /// or query.
-pub(super) fn find_route(target: &str) -> Option<(&str, Route)> {
+pub(super) fn find_route(target: &str) -> Option<(&str, Route<'_>)> {
     let (name, route) = match target.strip_prefix("/api/v1/disruptor/")?.split_once('/')? {
         (name, "call") => (name, Route::Call),
-        (name, "query") => (name, Route::Query),
-        _ => return None,
+        (name, "query") => (name, Route::Query(None)),
+        (name, rest) => {
+            (name, Route::Query(Some(rest.strip_prefix("query/").filter(|it| is_plain_name(it))?)))
+        }
     };
-    let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_');
-    (is_plain && !name.is_empty()).then_some((name, route))
+    is_plain_name(name).then_some((name, route))
 }
 
-/// Responds to a call or a query.
+/// Responds to a call or a query. `on_logged` runs once a call has its place in the log.
 pub(super) async fn respond(
     app: &App,
-    (name, route): (&str, Route),
+    (name, route): (&str, Route<'_>),
     options: QueryOptions,
     caller: Caller,
     headers: &HeaderMap,
     body: Body,
+    on_logged: OnLogged<'_>,
 ) -> Result<Response, Failure> {
     let (service, max_bytes) = {
         let hosted = find(app, name)?;
         (service_of(&hosted)?, hosted.pipeline.stream().max_event_bytes())
     };
-    let seconds = options.timeout.unwrap_or(DEFAULT_TIMEOUT_SECONDS);
+    let timeout = check_timeout(options.timeout.unwrap_or(DEFAULT_TIMEOUT_SECONDS))?;
+    let id = if route == Route::Call { idempotency_key(headers)? } else { None };
+    let (body, _memory) = read_all(app, name, caller, headers, body).await.map_err(|failure| {
+        if failure.has_code(Code::TooLarge) { failure.help(SIZE_HELP) } else { failure }
+    })?;
+    check_size(&body, max_bytes)?;
+    let body = decode(body, headers)?;
+    let arrived = Instant::now();
+    let replied = match route {
+        Route::Call if body.is_empty() => return Err(no_input()),
+        Route::Call => {
+            let call = || service.backend.call(&body, id, arrived);
+            match send_patiently(app, &service, (arrived, timeout), call).await {
+                Ok(responding) => {
+                    on_logged();
+                    wait_for_reply(responding, arrived + timeout).await
+                }
+                Err(error) => Err(error),
+            }
+        }
+        Route::Query(name) => {
+            let mut limits = QueryLimits { after: options.after.unwrap_or(-1), timeout, arrived };
+            if options.linearizable {
+                limits.after = limits.after.max(read_index(app, &service, limits).await?);
+            }
+            run_query(app, &service, name, &body, limits).await
+        }
+    };
+    let mut response = Response::new(replied.map_err(|error| failure(&service, route, error))?.text.into());
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    Ok(response)
+}
+
+/// Tries once to log a call that has passed all checks of its request, with the default timeout. `may_call` is
+/// asked last. The future returns the body of the response.
+pub(super) fn try_call(
+    app: &App,
+    name: &str,
+    (body, id): (&[u8], Option<&str>),
+    arrived: Instant,
+    may_call: &dyn Fn() -> bool,
+) -> Option<impl Future<Output = Result<Vec<u8>, Failure>> + use<>> {
+    let hosted = app.pipelines.get(name)?;
+    let fits = body.len() <= hosted.pipeline.stream().max_event_bytes();
+    let service = Arc::clone(hosted.pipeline.service().filter(|_| fits && may_call())?);
+    let responding = service.backend.call(body, id, arrived).ok()?;
+    Some(async move {
+        let replied =
+            wait_for_reply(responding, arrived + Duration::from_secs_f64(DEFAULT_TIMEOUT_SECONDS)).await;
+        replied.map(|replied| replied.text).map_err(|error| failure(&service, Route::Call, error))
+    })
+}
+
+async fn wait_for_reply(responding: Responding, deadline: Instant) -> Result<Replied, RequestError> {
+    let replied = tokio::time::timeout_at(deadline.into(), responding).await;
+    replied.unwrap_or(Err(CallError::Timeout.into()))
+}
+
+/// Returns the sequence that a linearizable query waits for.
+async fn read_index(app: &App, service: &ServiceHost, limits: QueryLimits) -> Result<i64, Failure> {
+    let Some(cluster) = &app.cluster else { return Ok(-1) };
+    let reading =
+        tokio::time::timeout_at((limits.arrived + limits.timeout).into(), cluster.read_index(&service.name));
+    match reading.await {
+        Ok(Ok(sequence)) => Ok(sequence),
+        Ok(Err(error)) if cluster.is_raft() => Err(Failure::later(error.to_string())),
+        Ok(Err(error)) => Err(Failure::new(StatusCode::CONFLICT, error.to_string())),
+        Err(_) => Err(Failure::later("no majority has confirmed the leader within the timeout")),
+    }
+}
+
+/// A query applies its own timeout, and its error says what it was waiting for.
+async fn run_query(
+    app: &App,
+    service: &ServiceHost,
+    name: Option<&str>,
+    body: &[u8],
+    limits: QueryLimits,
+) -> Result<Replied, RequestError> {
+    let query = || service.backend.query(name, body, limits);
+    let mut responding = send_patiently(app, service, (limits.arrived, limits.timeout), query).await?;
+    if limits.after >= 0 {
+        let mut stops = app.stops();
+        tokio::select! {
+            biased;
+            replied = &mut responding => return replied,
+            _ = stops.wait_for(|stops| *stops) => {}
+        }
+        if service.status().processed <= limits.after {
+            return Err(RequestError::Stopping);
+        }
+    }
+    responding.await
+}
+
+/// Repeats `send` after each change of the service, while the service is busy or recovering.
+async fn send_patiently<T>(
+    app: &App,
+    service: &ServiceHost,
+    (arrived, timeout): (Instant, Duration),
+    send: impl Fn() -> Result<T, RequestError>,
+) -> Result<T, RequestError> {
+    // Most requests succeed at once, so only a second attempt listens for changes.
+    let mut changed = None;
+    loop {
+        let (patience, error) = match send() {
+            Err(error @ RequestError::Service(CallError::Busy)) => (timeout, error),
+            Err(error @ RequestError::Service(CallError::Recovering)) => {
+                (timeout.min(RECOVERY_TIMEOUT), error)
+            }
+            sent => return sent,
+        };
+        if let Some(changed) = changed
+            && !Box::pin(wait_for_change(app, changed, arrived + patience)).await
+        {
+            return Err(error);
+        }
+        changed = Some(service.backend.changed());
+    }
+}
+
+/// Returns false if the deadline passes first, or the server stops.
+async fn wait_for_change(app: &App, changed: Changed, deadline: Instant) -> bool {
+    let mut stops = app.stops();
+    Instant::now() < deadline
+        && tokio::select! {
+            biased;
+            _ = stops.wait_for(|stops| *stops) => false,
+            () = changed => true,
+            () = tokio::time::sleep_until(deadline.into()) => false,
+        }
+}
+
+fn check_timeout(seconds: f64) -> Result<Duration, Failure> {
     if !(0.0..=MAX_TIMEOUT_SECONDS).contains(&seconds) {
         let detail = format!("`timeout` must be from 0 to {MAX_TIMEOUT_SECONDS} seconds");
         return Err(Failure::bad_request(detail).code(Code::InvalidParameter));
     }
-    let id = if route == Route::Call { idempotency_key(headers)? } else { None };
-    let help = "send less data, or raise `max_event` in the definition of the service's pipeline";
-    let (body, _memory) = read_all(app, name, caller, headers, body)
-        .await
-        .map_err(|failure| if failure.has_code(Code::TooLarge) { failure.help(help) } else { failure })?;
-    // Check this before parsing, because parsed values need memory that the budget doesn't cover.
+    Ok(Duration::from_secs_f64(seconds))
+}
+
+/// Call this before parsing, because parsed values need memory that the budget doesn't cover.
+fn check_size(body: &[u8], max_bytes: usize) -> Result<(), Failure> {
     if body.len() > max_bytes {
         let detail = format!("the request has {} bytes, and the service accepts {max_bytes}", body.len());
-        return Err(Failure::new(StatusCode::PAYLOAD_TOO_LARGE, detail).help(help));
+        return Err(Failure::new(StatusCode::PAYLOAD_TOO_LARGE, detail).help(SIZE_HELP));
     }
-    let body = decode(body, headers)?;
-    if route == Route::Call && body.is_empty() {
-        let failure = Failure::bad_request("the request has no body").code(Code::InvalidInput);
-        return Err(failure.help("send the service's input as the body"));
-    }
-    let (started, timeout) = (Instant::now(), Duration::from_secs_f64(seconds));
-    let mut retry_interval = RETRY_INTERVAL;
-    let responding = loop {
-        let sent = match route {
-            Route::Call => service.backend.call(&body, id),
-            Route::Query => {
-                service.backend.query(&body, QueryLimits { after: options.after.unwrap_or(-1), timeout })
-            }
-        };
-        let patience = match &sent {
-            Err(RequestError::Service(CallError::Busy)) => timeout,
-            Err(RequestError::Service(CallError::Recovering)) => timeout.min(RECOVERY_TIMEOUT),
-            _ => break sent,
-        };
-        if started.elapsed() >= patience || app.is_stopping() {
-            break sent;
-        }
-        tokio::time::sleep(retry_interval).await;
-        retry_interval = (2 * retry_interval).min(MAX_RETRY_INTERVAL);
-    };
-    let fail = |error| failure(&service, route, error);
-    // Only a call needs a timeout here. A query applies its own timeout, and its error says what it was
-    // waiting for.
-    let text = match (responding.map_err(fail)?, route) {
-        (responding, Route::Query) => responding.await,
-        (responding, Route::Call) => {
-            let replied = tokio::time::timeout_at((started + timeout).into(), responding).await;
-            replied.unwrap_or(Err(CallError::Timeout.into()))
-        }
-    };
-    let mut response = Response::new(text.map_err(fail)?.into());
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    Ok(response)
+    Ok(())
+}
+
+fn no_input() -> Failure {
+    let failure = Failure::bad_request("the request has no body").code(Code::InvalidInput);
+    failure.help("send the service's input as the body")
 }
 
 /// Converts a text body to UTF-8 without a byte order mark. Binary bodies are returned unchanged.
@@ -335,21 +476,33 @@ fn owned(detail: String) -> Failure {
     Failure::new(StatusCode::CONFLICT, detail).code(Code::OwnedByService)
 }
 
+fn no_query(service: &ServiceHost, route: Route<'_>) -> Failure {
+    let (name, known) = (&service.name, service.backend.query_names());
+    let (code, lack) = match route {
+        Route::Query(Some(query)) => (Code::NotFound, format!("no query `{}`", query.escape_debug())),
+        _ if known.is_empty() => (Code::NotService, "no queries".to_owned()),
+        _ => (Code::NotService, "only named queries".to_owned()),
+    };
+    let help = if known.is_empty() {
+        "the service's program can add queries with `Served::named_query`".to_owned()
+    } else {
+        format!("use POST /api/v1/disruptor/{name}/query/NAME with one of `{}`", known.join("`, `"))
+    };
+    Failure::new(StatusCode::NOT_FOUND, format!("the service `{name}` has {lack}"))
+        .code(code)
+        .help(help)
+        .known(known)
+}
+
 /// Converts an error to a response. Clients retry a 503 even without an idempotency key, so a call that may
 /// have been applied never gets that status.
-fn failure(service: &ServiceHost, route: Route, error: RequestError) -> Failure {
+fn failure(service: &ServiceHost, route: Route<'_>, error: RequestError) -> Failure {
     let internal = |detail: String| Failure::new(StatusCode::INTERNAL_SERVER_ERROR, detail);
     let error = match error {
         RequestError::Service(error) => error,
         RequestError::Invalid(detail) => return Failure::bad_request(detail).code(Code::InvalidInput),
-        RequestError::NoQueries => {
-            return Failure::new(
-                StatusCode::NOT_FOUND,
-                format!("the service `{}` has no queries", service.name),
-            )
-            .code(Code::NotService)
-            .help("the service's program can add queries with `Served::query`");
-        }
+        RequestError::Stopping => return Failure::later("the server is stopping"),
+        RequestError::NoQuery => return no_query(service, route),
         RequestError::Reply(sequence, error) => {
             return internal(format!(
                 "the service replied at sequence {sequence}, but not with JSON: {error}"
@@ -395,12 +548,13 @@ fn failure(service: &ServiceHost, route: Route, error: RequestError) -> Failure 
         CallError::IdReused { sequence } => {
             let detail =
                 format!("the Idempotency-Key belongs to call {sequence}, which has a different input");
-            unprocessable(Code::IdempotencyKeyReused, detail)
-                .help("repeat the first call exactly, or give this call a new key")
+            let help = "that call was accepted, so don't send it again with a new key: repeat its body to \
+                        get its reply, and use a new key only for an additional call";
+            unprocessable(Code::IdempotencyKeyReused, detail).help(help)
         }
         CallError::Skipped { sequence } => unprocessable(
             Code::CallSkipped,
-            format!("an operator has skipped this call at sequence {sequence}"),
+            format!("this call was skipped at sequence {sequence}, by an operator or because of its output"),
         )
         .help("use a new Idempotency-Key to send the input again"),
         CallError::Invalid { reason } => Failure::bad_request(reason).code(Code::InvalidInput),

@@ -9,7 +9,7 @@ use axum::response::Response;
 use disruptor_api::{AtSequence, ServicePhase, ServiceStatus, Upgrade};
 use disruptor_service::{CallError, Error};
 
-use super::{MAX_RETRY_INTERVAL, RECOVERY_TIMEOUT, Route, failure, service_of};
+use super::{RECOVERY_TIMEOUT, Route, failure, service_of, wait_for_change};
 use crate::app::App;
 use crate::http::manage::blocking;
 use crate::http::object::parse;
@@ -156,15 +156,17 @@ async fn operate(app: &App, pipeline: &str, action: Action) -> Result<Response, 
         _ => host.backend.operate(action),
     };
     blocking(run).await?.map_err(|error| match error {
-        Error::Unavailable(error) => failure(&service, Route::Query, error.into()),
-        Error::Failed(error) => failure(&service, Route::Query, CallError::Failed(error).into()),
+        Error::Unavailable(error) => failure(&service, Route::Query(None), error.into()),
+        Error::Failed(error) => failure(&service, Route::Query(None), CallError::Failed(error).into()),
         error => Failure::new(StatusCode::CONFLICT, error.to_string()),
     })?;
     log(format_args!("service `{}`: an operator {action}", service.name));
     // Wait briefly for the recovery, so that the response can show whether the action has worked.
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
-    while service.status().phase == ServicePhase::Recovering && Instant::now() < deadline {
-        tokio::time::sleep(MAX_RETRY_INTERVAL).await;
+    let mut changed = service.backend.changed();
+    while service.status().phase == ServicePhase::Recovering && wait_for_change(app, changed, deadline).await
+    {
+        changed = service.backend.changed();
     }
     Ok(json(StatusCode::OK, &service.status()))
 }

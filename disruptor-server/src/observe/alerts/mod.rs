@@ -2,6 +2,7 @@
 
 mod groups;
 mod rules;
+mod services;
 mod stages;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -147,6 +148,9 @@ impl Alerts {
         for sample @ Sample { status, .. } in &observed.samples {
             let limits = with_overrides(sample.limits, overrides);
             let mut own = Vec::from_iter(rules::state(status).into_iter().chain(rules::service(status)));
+            own.extend(
+                status.service.iter().flat_map(|it| services::judge(&status.name, it, overrides, now)),
+            );
             let lost = |kind, name: &str| {
                 self.losses.get(&(kind, status.name.clone(), name.to_owned())).map_or(0, |it| it.recent)
             };
@@ -155,7 +159,13 @@ impl Alerts {
             );
             for (stage, details) in sample.stages() {
                 own.extend(rules::expired(&stage.name, lost(AlertKind::Expired, &stage.name)));
-                if let Some(tracker) = self.trackers.get(&(status.name.clone(), stage.name.clone())) {
+                // A stuck effect already has a more precise alert.
+                let is_stuck = |it: &Finding| {
+                    it.alert.kind == AlertKind::Stuck && it.alert.stage.as_ref() == Some(&stage.name)
+                };
+                if let Some(tracker) = self.trackers.get(&(status.name.clone(), stage.name.clone()))
+                    && !(status.service.is_some() && own.iter().any(is_stuck))
+                {
                     let dead = lost(AlertKind::DeadLetters, &stage.name);
                     let stage = Stage { source: status.source, status: stage, details, tracker, dead };
                     own.extend(stage.judge(&limits, now));

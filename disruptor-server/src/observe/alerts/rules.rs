@@ -46,6 +46,10 @@ impl Finding {
         self
     }
 
+    pub(super) fn with_key(self, key: &str) -> Self {
+        Self { key: Some(key.to_owned()), ..self }
+    }
+
     pub(super) fn identity(&self) -> Identity {
         (self.alert.kind, self.alert.pipeline.clone(), self.alert.stage.clone(), self.key.clone())
     }
@@ -88,7 +92,7 @@ pub(super) fn outage(name: &str, Outage { cause, reason }: &Outage) -> Option<Fi
         Cause::Replication => (
             if name == CLUSTER { AlertKind::Cluster } else { AlertKind::Replication },
             "Replication doesn't work on this server",
-            "Check that NATS and the other servers are running. Replication then resumes by itself.",
+            "Check that the other servers are running, and NATS if you use it. Replication then resumes by itself.",
         ),
     };
     let finding = Finding::new(Critical, kind, format!("{text}: {reason}"), help);
@@ -131,7 +135,7 @@ pub(super) fn service(status: &PipelineStatus) -> Option<Finding> {
     Some(Finding::new(level, kind, text, help))
 }
 
-fn capitalize(text: &str) -> String {
+pub(super) fn capitalize(text: &str) -> String {
     let mut text = text.to_owned();
     text.get_mut(..1).into_iter().for_each(str::make_ascii_uppercase);
     text
@@ -166,12 +170,17 @@ pub(super) fn state(status: &PipelineStatus) -> Option<Finding> {
 
 pub(super) fn cluster(reason: &str) -> Finding {
     let text = format!("A part of the cluster can't be reached: {reason}");
-    Finding::new(Warning, AlertKind::Cluster, text, "Check NATS and the network between the servers.")
+    Finding::new(
+        Warning,
+        AlertKind::Cluster,
+        text,
+        "Check the network between the servers, and NATS if you use it.",
+    )
 }
 
 pub(super) fn warning(pipeline: Option<&str>, text: &str) -> Finding {
     let kind = if pipeline.is_some() { AlertKind::Replication } else { AlertKind::Cluster };
-    let help = "Events are still accepted. Fix the cause before a second failure occurs.";
+    let help = "Fix the cause before a second failure occurs.";
     let mut finding = Finding::new(Warning, kind, text.to_owned(), help);
     (finding.alert.pipeline, finding.key) = (pipeline.map(str::to_owned), Some(text.to_owned()));
     finding

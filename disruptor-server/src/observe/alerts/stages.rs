@@ -138,6 +138,10 @@ impl Stage<'_> {
             _ if !self.source.is_served() => {
                 "Check what the stage's thread is blocked on. The thread is named after the stage."
             }
+            (_, "journal") => "Check whether the data directory's disk is full, slow or unmounted.",
+            (_, "replicate") => {
+                "Check that a majority of the replicas, and NATS if you use it, are running and reachable."
+            }
             (_, "file") => "Check whether the stage's disk is full, slow or unmounted.",
             (_, "filter" | "map") => "The filter is very slow on this event: simplify the filter.",
             _ => "Check what blocks the stage. If it stays stuck, restart the server: no event is lost.",
@@ -150,6 +154,7 @@ impl Stage<'_> {
             Some(target) => {
                 format!("{target} is too slow: give the stage a larger batch, or scale the target.")
             }
+            None if self.details.log_latencies.is_some() => self.stuck_help(),
             None => "The stage is too slow for the load: make it faster, or publish less.".to_owned(),
         }
     }

@@ -125,8 +125,7 @@ impl History {
             for (stage, details) in sample.stages() {
                 let track = tracks.stages.entry(stage.name.clone()).or_default();
                 let mut point = Point { backlog: rounded(stage.waiting as f64), ..Point::default() };
-                let histogram = details.supervised.as_ref().map(|status| &status.histogram);
-                if let Some(histogram) = histogram.filter(|histogram| histogram.count() > 0) {
+                if let Some(histogram) = details.histogram().filter(|histogram| histogram.count() > 0) {
                     let before = track.latencies.replace(histogram.clone()).unwrap_or_default();
                     let Latency { p50, p99, .. } = histogram.since(&before).summary().unwrap_or_default();
                     (point.p50, point.p99) = (rounded(p50.as_secs_f64()), rounded(p99.as_secs_f64()));

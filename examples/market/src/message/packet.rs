@@ -6,6 +6,7 @@
 //! number.
 
 use disruptor_journal::{BoxError, Decode, Encode, Encoder};
+use smallvec::SmallVec;
 
 use super::{Command, Order, Reply, Side, Symbol};
 
@@ -87,13 +88,30 @@ fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
     Some(*first)
 }
 
-/// The replies to the commands of a packet, in the order of the commands.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Replies(pub Vec<Reply>);
+/// The replies to the commands of a packet, in the order of the commands. A single reply needs no
+/// allocation.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Replies(pub SmallVec<[Reply; 1]>);
+
+/// A derived implementation would copy the replies one by one, and would free a slot's buffer when the
+/// service resets the slot.
+impl Clone for Replies {
+    #[inline]
+    fn clone(&self) -> Self {
+        Self(SmallVec::from_slice(&self.0))
+    }
+
+    #[inline]
+    fn clone_from(&mut self, source: &Self) {
+        self.0.clear();
+        self.0.extend_from_slice(&source.0);
+    }
+}
 
 /// Replies also have a fixed layout, for speed. The service encodes every reply to compute a hash, which
 /// replays are checked against.
 impl Encode for Replies {
+    #[inline]
     fn encode(&self, into: &mut Encoder<'_>) -> Result<(), BoxError> {
         for Reply { id, filled, resting, refusal } in &self.0 {
             for number in [id, filled, resting] {
@@ -148,7 +166,7 @@ mod tests {
         assert_eq!(read(&packet[..packet.len() - 1]), commands);
 
         let refused = Reply { id: 1, filled: 2, resting: 3, refusal: Some(Refusal::TooLate) };
-        let (replies, mut decoded) = (Replies(vec![refused, Reply::default()]), Replies::default());
+        let (replies, mut decoded) = (Replies(vec![refused, Reply::default()].into()), Replies::default());
         decoded.decode(EncodeBuffer::new().encode(&replies).expect("encoded")).expect("decoded");
         assert_eq!(decoded, replies);
     }

@@ -14,7 +14,7 @@ use crate::chaos::{Workload, wait};
 use crate::client::Client;
 use crate::load::{Shared, report_leaders};
 use crate::network::Host;
-use crate::servers::Access;
+use crate::servers::{Access, Backend};
 use model::{ACCOUNTS, Call, Query, Transfer};
 
 /// The name under which the example serves its service.
@@ -66,7 +66,11 @@ pub(crate) fn begin(access: &Access) -> io::Result<Client> {
         (0..3).try_for_each(|node| {
             let replica = client.replica(node).unwrap_or_default();
             let has_voters = replica["voters"].as_array().is_some_and(|voters| voters.len() == 3);
-            if has_voters && query(&client, node, 0).is_ok() { Ok(()) } else { Err(replica.to_string()) }
+            if has_voters && query(&client, node, 0, false).is_ok() {
+                Ok(())
+            } else {
+                Err(replica.to_string())
+            }
         })
     })?;
     Ok(client)
@@ -104,7 +108,7 @@ impl Transfers {
         for (node, host) in Host::NODES.into_iter().enumerate() {
             let has_all = wait(&format!("{host} to apply the last call"), || {
                 (0..ACCOUNTS.len()).try_for_each(|account| {
-                    let result = query(client, node, account).map_err(|it| it.unwrap_or_default())?;
+                    let result = query(client, node, account, false).map_err(|it| it.unwrap_or_default())?;
                     all.queries.push(result);
                     if result.sequence >= last { Ok(()) } else { Err(format!("{result:?}, not {last}")) }
                 })
@@ -129,7 +133,12 @@ impl Workload for Transfers {
             problems.extend(compared.err().map(|error| error.to_string()));
         }
         let refused = calls.iter().filter(|call| !call.is_booked).count();
-        Ok((format!("{} calls ({refused} refused) and {} queries", calls.len(), queries.len()), problems))
+        let linearizable = queries.iter().filter(|query| query.span.is_some()).count();
+        let (calls, queries) = (calls.len(), queries.len());
+        Ok((
+            format!("{calls} calls ({refused} refused) and {queries} queries ({linearizable} linearizable)"),
+            problems,
+        ))
     }
 }
 
@@ -164,7 +173,8 @@ fn transfer(access: &Access, shared: &Shared, mix: Mix, seed: u64) -> Seen {
         seen.calls.push(new);
         shared.count_acknowledged();
         if mix.node.is_none() {
-            match query(&client, random.usize(..3), from) {
+            let is_linearizable = access.backend == Backend::Raft && random.bool();
+            match query(&client, random.usize(..3), from, is_linearizable) {
                 Ok(result) => seen.queries.push(result),
                 Err(wrong) => wrong.into_iter().for_each(|text| shared.add_wrong(text)),
             }
@@ -206,10 +216,16 @@ fn call(client: &Client, shared: &Shared, node: &mut usize, key: &str, transfer:
     None
 }
 
-fn query(client: &Client, node: usize, account: usize) -> Result<Query, Option<String>> {
+fn query(
+    client: &Client,
+    node: usize,
+    account: usize,
+    is_linearizable: bool,
+) -> Result<Query, Option<String>> {
     let body = json!({"account": ACCOUNTS[account]}).to_string();
-    let (sequence, balance) = request(client, node, "query", None, &body, |reply| reply["balance"].as_i64())?;
-    Ok(Query { account, sequence, balance })
+    let (route, sent) = (if is_linearizable { "query?linearizable=true" } else { "query" }, Instant::now());
+    let (sequence, balance) = request(client, node, route, None, &body, |reply| reply["balance"].as_i64())?;
+    Ok(Query { account, sequence, balance, span: is_linearizable.then(|| (sent, Instant::now())) })
 }
 
 /// Returns the sequence and the reply of one request. The error contains a message if the response is one

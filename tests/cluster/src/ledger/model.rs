@@ -46,6 +46,8 @@ pub(super) struct Query {
     pub(super) account: usize,
     pub(super) sequence: i64,
     pub(super) balance: i64,
+    /// When the query was sent and answered, if it is linearizable.
+    pub(super) span: Option<(Instant, Instant)>,
 }
 
 /// Returns the violations. `calls` must contain every call that may have taken effect.
@@ -80,6 +82,31 @@ pub(super) fn check(calls: &mut [Call], queries: &[Query]) -> Vec<String> {
             problems.push(format!("the model has the balance {expected} for {query:?}"));
         }
     }
+    problems.extend(check_linearizable(calls, queries));
+    problems
+}
+
+/// Checks that each linearizable query sees whatever a call or such a query had shown before it was sent, and
+/// no call that began after its answer. `calls` are in order.
+fn check_linearizable(calls: &[Call], queries: &[Query]) -> Vec<String> {
+    let queries = || queries.iter().filter_map(|query| Some((query, query.span?)));
+    let mut shown: Vec<_> = calls.iter().map(|call| (call.answered, call.sequence)).collect();
+    shown.extend(queries().map(|(query, (_, answered))| (answered, query.sequence)));
+    shown.sort();
+    for index in 1..shown.len() {
+        shown[index].1 = shown[index].1.max(shown[index - 1].1);
+    }
+    let mut problems = Vec::new();
+    for (query, (sent, answered)) in queries() {
+        let earlier = shown[..shown.partition_point(|(time, _)| *time < sent)].last();
+        if let Some((_, sequence)) = earlier.filter(|(_, sequence)| *sequence > query.sequence) {
+            problems.push(format!("the sequence {sequence} was answered before the stale {query:?}"));
+        }
+        let last = calls[..calls.partition_point(|call| call.sequence <= query.sequence)].last();
+        if let Some(call) = last.filter(|call| call.begun > answered) {
+            problems.push(format!("call {} began after it was seen by {query:?}", call.sequence));
+        }
+    }
     problems
 }
 
@@ -98,7 +125,8 @@ mod tests {
             Call { transfer, begun, sent: begun, answered, sequence: i64::from(index) * 2, is_booked }
         };
         let queries = [(1, 1, 5), (1, 2, 0), (2, 9, 5)];
-        let queries = queries.map(|(account, sequence, balance)| Query { account, sequence, balance });
+        let queries =
+            queries.map(|(account, sequence, balance)| Query { account, sequence, balance, span: None });
         (vec![call(0, 0, 1, true), call(1, 1, 2, true), call(2, 1, 2, false)], queries.to_vec())
     }
 
@@ -115,5 +143,28 @@ mod tests {
         assert!(problems(|calls, _| calls[2].sequence = 2).contains("two calls"));
         assert!(problems(|calls, _| calls[0].begun = calls[2].begun).contains("began after"));
         assert!(problems(|_, queries| queries[2].balance = 10).contains("the balance 5"));
+    }
+
+    #[test]
+    fn linearizable_query_sees_exactly_the_calls_that_its_time_allows() {
+        // The query sees the first two calls.
+        let at = |time: fn(&[Call]) -> Instant| {
+            problems(|calls, queries| {
+                let sent = time(calls) + Duration::from_millis(1);
+                queries[1].span = Some((sent, sent));
+            })
+        };
+        assert_eq!(at(|calls| calls[1].begun) + &at(|calls| calls[2].begun), "");
+        assert!(at(|calls| calls[2].answered).contains("stale"));
+        assert!(at(|calls| calls[0].answered).contains("after it was seen"));
+    }
+
+    #[test]
+    fn linearizable_query_sees_what_an_earlier_one_saw() {
+        let found = problems(|calls, queries| {
+            let span = |millis| calls[1].begun + Duration::from_millis(millis);
+            (queries[1].span, queries[0].span) = (Some((span(1), span(2))), Some((span(3), span(4))));
+        });
+        assert!(found.contains("stale"), "{found}");
     }
 }

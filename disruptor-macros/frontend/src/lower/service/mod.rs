@@ -3,10 +3,12 @@
 //! | module | purpose |
 //! |---|---|
 //! | `settings` | checks the name and the settings, and adds the clauses of `journal` and `replicate` |
+//! | `event` | collects the fields of a service that declares no event struct |
 //! | `stages` | checks each stage on its own |
 //! | `order` | checks the order of the stages and the data that flows between them |
 //! | `ring` | plans the stages that run on the ring |
 
+mod event;
 mod order;
 mod ring;
 mod settings;

@@ -37,7 +37,9 @@ pub(super) fn check(body: &Body, service: &Service, lowered: &Lowered, plan: &Pl
     order.after_effects(&reported, report);
     match order.last_writer(reply) {
         None => {
-            let help = format!("list `&mut {reply}` in the stage that decides the reply");
+            let help = format!(
+                "let the stage that decides the reply return it, `-> {reply}`, or list `&mut {reply}`"
+            );
             report.error(reply.span(), format!("no stage writes the reply `{reply}`"), help);
         }
         Some((stage, _)) if reported.contains(&stage) => {}
@@ -115,7 +117,8 @@ impl Order<'_> {
     /// Reports an effect whose results are used. A replay skips the effect, so the results would be missing.
     fn effect_writes(&self, effect: StageId, reply: &TokenTree, report: &mut Report) -> bool {
         let name = self.name(effect);
-        let help = "a replay skips the effect; let the effect send its result to the service as a new call";
+        let help =
+            "a replay skips the effect; take `follow_up` in the effect, and send the result as a new call";
         if let Some(place) = self.write(effect, reply) {
             let help = format!("a replay skips the effect; let a stage before `{name}` write `{reply}`");
             report.error(place, format!("the effect `{name}` can't write the reply"), help);

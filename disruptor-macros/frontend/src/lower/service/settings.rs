@@ -5,10 +5,11 @@ use disruptor_syntax::{Arg, Body, Location, Report, StageClause, field_name};
 use disruptor_topology::{Access, Target};
 use proc_macro2::Ident;
 
-use crate::lower::{clear, named};
+use super::event;
+use crate::lower::clear;
 
 /// Checks everything that doesn't need the topology. Afterwards, every stage in a chain has a clause.
-pub(crate) fn prepare(body: &mut Body, service: &Service, report: &mut Report) {
+pub(crate) fn prepare(body: &mut Body, service: &mut Service, report: &mut Report) {
     let Some((word, place)) = service.word() else { return };
     if service.reply_span.is_none() {
         let text = format!("`{word}` belongs in a service, but this declaration has no `reply`");
@@ -17,11 +18,6 @@ pub(crate) fn prepare(body: &mut Body, service: &Service, report: &mut Report) {
     if body.named.is_none() {
         let help = "begin the declaration with `pub struct Bank;`, and start it with `Bank { … }.service()`";
         report.error(place, "a service must have a name", help);
-    }
-    // Report a missing event type here, and set the flag so that `settings::check` doesn't report it again.
-    if !body.settings.event_has_error && body.settings.event.is_none() && body.named.is_some() {
-        named::event(body, report);
-        body.settings.event_has_error = true;
     }
     input(body, service, place, report);
     unsupported(body, service, report);
@@ -35,6 +31,7 @@ pub(crate) fn prepare(body: &mut Body, service: &Service, report: &mut Report) {
         let help = format!("begin the chain with it: `< journal -> {} >`", placed[0]);
         report.error(placed[0].span(), "a service must have the stage `journal`", help);
     }
+    event::complete(body, service, report);
     log_stages(body, &placed, report);
     for name in placed {
         if !body.stages.iter().any(|clause| clause.name == name) {

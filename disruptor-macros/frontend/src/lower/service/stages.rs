@@ -28,20 +28,37 @@ pub(in crate::lower) fn check(body: &Body, service: &Service, lowered: &Lowered,
             replayed(clause, report);
         }
         if !clause.has_error {
-            arguments(clause, stage, report);
+            arguments(clause, service, report);
         }
     }
 }
 
 /// Checks the argument list and the handler.
-fn arguments(clause: &StageClause, stage: &ServiceStage, report: &mut Report) {
-    let name = &clause.name;
+fn arguments(clause: &StageClause, service: &Service, report: &mut Report) {
+    let (name, stage) = (&clause.name, service.stage(&clause.name));
     if let Some((_, context)) = stage.context.filter(|_| stage.state.is_none()) {
         let text = format!("`{name}` takes `context`, but only a stateful stage has a context");
         let help = format!(
             "add `{{ state: YourType }}` to `{name}`, or let a stateful stage copy the value to a field"
         );
         report.error(context, text, help);
+    }
+    if let Some((_, follow_up)) = stage.follow_up {
+        if stage.effect.is_none() {
+            let text = format!("`{name}` takes `follow_up`, but only an effect can make follow-up calls");
+            let help = match stage.state {
+                Some(_) => {
+                    format!("write the result to a field, and let an effect after `{name}` make the call")
+                }
+                None => format!("add `{{ effect }}` to `{name}`"),
+            };
+            report.error(follow_up, text, help);
+        } else if clause.args().iter().any(|arg| matches!(arg, Arg::EndOfBatch)) {
+            let text = format!("`{name}` can't take both `follow_up` and `end_of_batch`");
+            let help = "leave `end_of_batch` out: a repeated effect has other batches, so its calls \
+                        couldn't be logged once";
+            report.error(follow_up, text, help);
+        }
     }
     for arg in clause.args() {
         if let Arg::Access { access, place, .. } = arg
@@ -56,13 +73,13 @@ fn arguments(clause: &StageClause, stage: &ServiceStage, report: &mut Report) {
         }
     }
     match &clause.handler {
-        Some(factory) if clause.is_factory() => {
+        Some(factory) if clause.is_factory() && service.arity(clause) > 0 => {
             let text = format!("`{name}` has a factory, but a service can't have factories");
             let help =
                 "write the handler without `||` before it: every recovery evaluates the expression again";
             report.error(factory.parameter_list().unwrap_or(factory.place()), text, help);
         }
-        None if stage.state.is_none() => named::fields(clause, report),
+        None if stage.state.is_none() => named::fields(clause, service.returned(clause), report),
         _ => {}
     }
 }

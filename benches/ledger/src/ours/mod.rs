@@ -1,0 +1,102 @@
+//! The servers of `examples/ledger`.
+
+mod client;
+mod http;
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::process::Command;
+
+use serde_json::json;
+use testkit::free_port;
+
+use crate::load::{Caller, Cluster};
+use crate::plan::Load;
+use crate::process::{Process, retry};
+use crate::{Outcome, PAYEE};
+use http::Connection;
+
+pub(crate) const USER_CODE: &str = include_str!("../../../../examples/ledger/src/main.rs");
+
+pub(crate) struct Ours {
+    servers: Vec<Process>,
+    addresses: Vec<SocketAddr>,
+}
+
+impl Ours {
+    /// Starts one server without replication, or several servers that replicate by Raft.
+    pub(crate) fn start(program: &Path, directory: &Path, nodes: usize) -> Outcome<Self> {
+        let addresses = || (0..nodes).map(|_| SocketAddr::from(([127, 0, 0, 1], free_port()))).collect();
+        let [addresses, peers]: [Vec<_>; 2] = [addresses(), addresses()];
+        let peers: Vec<_> =
+            peers.iter().enumerate().map(|(index, it)| format!("node-{index}={it}")).collect();
+        let config = directory.join("config.json");
+        let server = json!({"limits": {"requests_per_second": 10_000_000}});
+        std::fs::write(&config, json!({"server": server}).to_string())?;
+        let mut servers = Vec::new();
+        for (index, address) in addresses.iter().enumerate() {
+            let node = format!("node-{index}");
+            let (data, mut command) = (directory.join(&node), Command::new(program));
+            if nodes > 1 {
+                command.args(["--node", &node, "--peers", &peers.join(",")]);
+            }
+            command.arg("--bind").arg(address.to_string()).arg("--data").arg(&data);
+            command.arg("--config").arg(&config);
+            servers.push(Process::start(&command, &data.with_extension("log"))?);
+        }
+        let ours = Self { servers, addresses };
+        retry("leader", || {
+            ours.addresses.iter().try_for_each(|address| balance(*address).map(drop))?;
+            ours.leader_index()
+        })?;
+        Ok(ours)
+    }
+
+    /// Returns the index of the leader, once every server is a voter.
+    fn leader_index(&self) -> Outcome<usize> {
+        if self.addresses.len() == 1 {
+            return Ok(0);
+        }
+        let leads = |address: &SocketAddr| -> Outcome<bool> {
+            let cluster = Connection::open(*address)?.request("GET /api/v1/cluster", "", "")?;
+            let replica = &cluster["pipelines"][0];
+            let voters = replica["voters"].as_array().map_or(0, Vec::len);
+            Ok(replica["role"] == "leader" && voters == self.addresses.len())
+        };
+        let leader = self.addresses.iter().position(|address| leads(address).unwrap_or(false));
+        Ok(leader.ok_or("no server leads with all voters")?)
+    }
+}
+
+impl Cluster for Ours {
+    fn callers(&self, load: Load) -> Outcome<Vec<Caller>> {
+        let mut addresses = self.addresses.clone();
+        addresses.rotate_left(self.leader_index()?);
+        let transfer = json!({"from": "bank", "to": PAYEE, "amount": 1}).to_string();
+        if !load.is_http {
+            return client::callers(&addresses, transfer, load);
+        }
+        Ok((0..load.callers)
+            .map(|number| http::caller(addresses.clone(), transfer.clone(), number))
+            .collect())
+    }
+
+    fn balance(&self) -> Outcome<i128> {
+        balance(self.addresses[retry("leader", || self.leader_index())?])
+    }
+
+    fn leader(&mut self) -> Outcome<&mut Process> {
+        let index = self.leader_index()?;
+        Ok(&mut self.servers[index])
+    }
+
+    fn processes(&self) -> Vec<u32> {
+        self.servers.iter().map(Process::id).collect()
+    }
+}
+
+fn balance(address: SocketAddr) -> Outcome<i128> {
+    let query = json!({"account": PAYEE}).to_string();
+    let response = Connection::open(address)?.request("POST /api/v1/disruptor/ledger/query", "", &query)?;
+    Ok(response["reply"]["balance"].as_i64().ok_or("the reply has no balance")?.into())
+}

@@ -1,0 +1,82 @@
+use proptest::collection::vec;
+use proptest::prelude::*;
+
+use super::check::check_message;
+use super::*;
+
+fn every_kind<'a>(number: u64, sequence: i64, name: &'a str, bytes: &'a [u8]) -> [Frame<'a>; 9] {
+    [
+        Frame::Hello { version: VERSION, client: u128::from(number) << 60, since: Some(sequence >> 1) },
+        Frame::Call { number, input: bytes },
+        Frame::Query { number, after: sequence, timeout_millis: number as u32, name, body: bytes },
+        Frame::Ack { below: number },
+        Frame::Welcome { version: VERSION, credit: number as u32, max_message_bytes: 7, sequence },
+        Frame::Reply(Outcome::reply(number, sequence, bytes)),
+        Frame::Answer(Outcome::problem(number, 404, bytes)),
+        Frame::Error { problem: bytes },
+        Frame::Unknown { kind: 200, fields: bytes },
+    ]
+}
+
+fn encode(frames: &[Frame<'_>]) -> Vec<u8> {
+    let mut message = Vec::new();
+    frames.iter().for_each(|frame| frame.encode(&mut message));
+    message
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn frames_read_back_and_a_cut_message_yields_only_its_whole_frames(
+        (number, sequence, name) in (any::<u64>(), any::<i64>(), vec(any::<char>(), 0..4)),
+        bytes in vec(any::<u8>(), 0..20),
+    ) {
+        let name = String::from_iter(name);
+        let frames = every_kind(number, sequence, &name, &bytes);
+        let message = encode(&frames);
+        prop_assert_eq!(Frames::new(&message).collect::<Result<Vec<_>, _>>(), Ok(frames.to_vec()));
+        for length in 0..message.len() {
+            let whole: Vec<_> = Frames::new(&message[..length]).map_while(Result::ok).collect();
+            let has_error = Frames::new(&message[..length]).any(|frame| frame.is_err());
+            prop_assert!(frames.starts_with(&whole) && has_error == (encode(&whole).len() < length));
+        }
+    }
+}
+
+#[test]
+fn the_bytes_are_those_of_the_reference() {
+    let hello = Frame::Hello { version: 1, client: 2, since: None };
+    let query = Frame::Query { number: 1, after: -1, timeout_millis: 2, name: "n", body: b"5" };
+    let welcome = Frame::Welcome { version: 1, credit: 2, max_message_bytes: 3, sequence: 4 };
+    let expected: [(_, &[u8]); 6] = [
+        (hello, b"\x1b\0\0\0\x01\x01\0\x02\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x80"),
+        (Frame::Call { number: 1, input: b"5" }, b"\x0a\0\0\0\x02\x01\0\0\0\0\0\0\x005"),
+        (query, b"\x19\0\0\0\x03\x01\0\0\0\0\0\0\0\xff\xff\xff\xff\xff\xff\xff\xff\x02\0\0\0\x01\0n5"),
+        (Frame::Ack { below: 1 }, b"\x09\0\0\0\x04\x01\0\0\0\0\0\0\0"),
+        (welcome, b"\x13\0\0\0\x81\x01\0\x02\0\0\0\x03\0\0\0\x04\0\0\0\0\0\0\0"),
+        (
+            Frame::Reply(Outcome::reply(1, 2, b"5")),
+            b"\x14\0\0\0\x82\x01\0\0\0\0\0\0\0\xc8\0\x02\0\0\0\0\0\0\x005",
+        ),
+    ];
+    for (frame, bytes) in expected {
+        assert_eq!(encode(&[frame]), bytes, "{frame:?}");
+    }
+}
+
+#[test]
+fn a_payload_that_fails_leaves_the_message_unchanged() {
+    let mut message = encode(&[Frame::Ack { below: 1 }]);
+    let failed = Frame::Error { problem: b"" }.encode_with(&mut message, |into| {
+        into.push(b'{');
+        Err("no JSON")
+    });
+    assert_eq!((failed, message), (Err("no JSON"), encode(&[Frame::Ack { below: 1 }])));
+}
+
+#[test]
+fn mutated_messages_are_rejected_or_read_back() {
+    let frames = every_kind(7, 41, "best", b"{}");
+    testkit::fuzz(&[encode(&frames), encode(&frames[2..3])], 50_000, check_message);
+}

@@ -1,0 +1,101 @@
+//! Tests `disruptor cluster demo`.
+
+use std::io::{BufRead, BufReader};
+use std::net::TcpStream;
+use std::process::{Child, Command, Stdio};
+
+use serde_json::Value;
+use testkit::{until, within};
+
+use crate::common::Server;
+
+/// The demo process, which is killed when the test ends.
+struct Demo {
+    child: Child,
+    urls: Vec<String>,
+}
+
+impl Demo {
+    /// Starts the demo, and waits until it has listed this many processes.
+    fn start(mut command: Command, processes: usize) -> Self {
+        let child = command.stdout(Stdio::piped()).spawn().expect("the program");
+        let mut demo = Self { child, urls: Vec::new() };
+        let lines = BufReader::new(demo.child.stdout.take().expect("its output")).lines().take(processes);
+        let url = |line: String| line.split_whitespace().nth(1).expect("an address").to_owned();
+        demo.urls = lines.map(|line| url(line.expect("a line"))).collect();
+        assert_eq!(demo.urls.len(), processes);
+        demo
+    }
+
+    /// Publishes through the first server, and waits until the last one has `count` events.
+    fn publish(&self, shell: &Server, count: u64) {
+        let [.., first, _, last] = &self.urls[..] else { panic!("{:?}", self.urls) };
+        shell.run(&["--url", first, "event", "publish", "orders", "1"]);
+        until("the third server has the event", || {
+            let details = shell.run(&["--url", last, "pipeline", "get", "orders", "-o", "json"]);
+            serde_json::from_str::<Value>(&details).expect("JSON")["next"] == count
+        });
+    }
+
+    fn end(mut self) {
+        let urls = std::mem::take(&mut self.urls);
+        drop(self);
+        let listens = |url: &String| TcpStream::connect(url.split_once("://").expect("a scheme").1).is_ok();
+        until("all processes have ended", || !urls.iter().any(listens));
+    }
+}
+
+impl Drop for Demo {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+fn demo(shell: &Server, flags: &[&str]) -> Command {
+    let mut command = shell.command(&["cluster", "demo", "--port", "0", "--data"]);
+    command.arg(shell.directory.path().join("my trial")).args(flags).env_remove("NATS_SERVER");
+    command
+}
+
+#[track_caller]
+fn assert_fails(mut command: Command, code: i32, text: &str) {
+    let output = command.output().expect("the program");
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.code() == Some(code) && error.contains(text), "{}: {error}", output.status);
+}
+
+#[test]
+fn the_demo_runs_on_raft_and_keeps_its_data_for_the_next_run() {
+    within("the demo runs on Raft", || {
+        let shell = Server::start();
+        assert_fails(demo(&shell, &["--nats-server", "./missing"]), 1, "install nats-server");
+        assert_fails(demo(&shell, &["--program", "./missing"]), 1, "build the service");
+        for run in 1..=2 {
+            let running = Demo::start(demo(&shell, &[]), 3);
+            assert_fails(demo(&shell, &[]), 1, "another demo");
+            running.publish(&shell, run);
+            running.end();
+        }
+        assert_fails(demo(&shell, &["--nats-server", "./missing"]), 2, "runs on Raft");
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats sets NATS_SERVER"]
+fn a_demo_on_nats_stays_on_nats() {
+    within("the demo runs on NATS", || {
+        let (shell, nats) = (Server::start(), std::env::var("NATS_SERVER").expect("NATS_SERVER"));
+        let running = Demo::start(demo(&shell, &["--nats-server", &nats]), 6);
+        running.publish(&shell, 1);
+        running.end();
+
+        let mut without_nats = demo(&shell, &[]);
+        let path = shell.directory.path().join("bin");
+        std::fs::create_dir(&path).expect("a directory");
+        std::os::unix::fs::symlink("/bin/sh", path.join("sh")).expect("a link");
+        without_nats.env("PATH", path);
+        assert_fails(without_nats, 1, "install nats-server");
+        assert!(!shell.directory.path().join("my trial/a/cluster.raft").exists());
+    });
+}

@@ -1,0 +1,226 @@
+//! The connection on which all threads and tasks of a client call one service.
+//!
+//! Callers put their requests into a table. A thread connects, sends what the table holds, and stores the
+//! outcomes there. After a failure, it connects again and sends all unanswered requests again.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `table` | the requests in flight, their numbers and their outcomes |
+//! | `pending` | how callers wait |
+//! | `driver` | the thread: when to connect, retry, give up and end |
+//! | `handshake` | from a URL to a welcome |
+//! | `link` | one open WebSocket |
+//! | `requests` | the same calls and queries over HTTP |
+
+mod driver;
+mod handshake;
+mod link;
+mod pending;
+mod requests;
+mod table;
+
+use std::cell::Cell;
+use std::collections::HashMap;
+use std::fmt;
+use std::future::poll_fn;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker};
+
+use serde::Serialize;
+
+use crate::error::Error;
+use crate::http::Http;
+use link::Link;
+pub use pending::Pending;
+pub(crate) use requests::{QueryOptions, call_request, query_request};
+use table::{MAX_KEPT_BYTES, Table};
+
+/// The connections of a client and its clones, by the name of their service.
+#[derive(Debug, Default)]
+pub(crate) struct Connections(Mutex<HashMap<String, Arc<Connection>>>);
+
+impl Connections {
+    /// Returns the connection to a service. It opens with the first request.
+    pub(crate) fn get(&self, http: &Arc<Http>, service: &str) -> Arc<Connection> {
+        let new = || Arc::new(Connection::new(Arc::clone(http), service));
+        Arc::clone(lock(&self.0).entry(service.to_owned()).or_insert_with(new))
+    }
+}
+
+/// Ends each thread as soon as its requests are answered.
+impl Drop for Connections {
+    fn drop(&mut self) {
+        for connection in lock(&self.0).values() {
+            let mut state = connection.state();
+            state.is_dropped = true;
+            state.link.iter().for_each(|link| link.wake());
+        }
+    }
+}
+
+pub(crate) struct Connection {
+    http: Arc<Http>,
+    service: String,
+    /// With a call's number, this identifies the call on every server.
+    client: u128,
+    /// Set for good once a server has turned out not to offer WebSockets to this client.
+    uses_http: AtomicBool,
+    state: Mutex<State>,
+}
+
+/// How a blocking call travels.
+#[derive(PartialEq, Eq)]
+pub(crate) enum Turn {
+    Connection,
+    Http,
+}
+
+#[derive(Default)]
+struct State {
+    table: Table,
+    is_running: bool,
+    is_dropped: bool,
+    link: Option<Arc<Link>>,
+    /// Whether the thread will look at the table again without being woken.
+    is_woken: bool,
+    /// The server to try first. 0 is the client's own, and the others follow.
+    server: usize,
+}
+
+/// No code that can panic runs while these locks are held, except for a waker's `clone`.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Lends this thread's buffer, so that requests and replies are converted without a lock or an allocation.
+fn with_buffer<T>(task: impl FnOnce(&mut Vec<u8>) -> T) -> T {
+    thread_local! {
+        static BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+    }
+    let mut buffer = BUFFER.try_with(Cell::take).unwrap_or_default();
+    buffer.clear();
+    let result = task(&mut buffer);
+    if buffer.capacity() <= MAX_KEPT_BYTES {
+        // An error means that the thread is ending.
+        let _ = BUFFER.try_with(|kept| kept.set(buffer));
+    }
+    result
+}
+
+impl Connection {
+    fn new(http: Arc<Http>, service: &str) -> Self {
+        // The standard library takes the key of this hash from the OS's random number generator.
+        let random = RandomState::new();
+        Self {
+            client: u128::from(random.hash_one(0)) << 64 | u128::from(random.hash_one(1)),
+            uses_http: AtomicBool::new(http.uses_proxy),
+            http,
+            service: service.to_owned(),
+            state: Mutex::default(),
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        lock(&self.state)
+    }
+
+    fn uses_http(&self) -> bool {
+        // Relaxed: the flag guards no other data, and the thread answers a caller that misses its change.
+        self.uses_http.load(Ordering::Relaxed)
+    }
+
+    /// Over HTTP, the thread sends one request at a time. A caller that blocks anyway then sends its own, once
+    /// the calls before it are answered.
+    pub(crate) fn wait_for_turn(&self) -> Turn {
+        if !self.uses_http() {
+            return Turn::Connection;
+        }
+        let end = self.state().table.next_number();
+        pending::block_on(|context| self.state().table.poll_answered_below(end, context.waker()));
+        Turn::Http
+    }
+
+    /// Starts a call, or a query if there are options. Blocks while the table is full.
+    pub(crate) fn send<R>(
+        self: &Arc<Self>,
+        body: &(impl Serialize + ?Sized),
+        query: Option<&QueryOptions>,
+    ) -> Result<Pending<R>, Error> {
+        with_buffer(|buffer| {
+            serde_json::to_writer(&mut *buffer, body).map_err(Error::data)?;
+            Ok(pending::block_on(|context| self.poll_add(buffer, query, context)))
+        })
+        .map(|slot| Pending::new(Arc::clone(self), slot))
+    }
+
+    /// Like [`send`](Self::send), for a task.
+    pub(crate) async fn send_async<R>(
+        self: &Arc<Self>,
+        body: &(impl Serialize + ?Sized),
+        query: Option<&QueryOptions>,
+    ) -> Result<Pending<R>, Error> {
+        // Only a task that has to wait needs a buffer of its own.
+        let added = with_buffer(|buffer| {
+            serde_json::to_writer(&mut *buffer, body).map_err(Error::data)?;
+            Ok::<_, Error>(self.try_add(buffer, query, None).ok_or_else(|| std::mem::take(buffer)))
+        });
+        let slot = match added? {
+            Ok(slot) => slot,
+            Err(body) => poll_fn(|context| self.poll_add(&body, query, context)).await,
+        };
+        Ok(Pending::new(Arc::clone(self), slot))
+    }
+
+    fn poll_add(
+        self: &Arc<Self>,
+        body: &[u8],
+        query: Option<&QueryOptions>,
+        context: &mut Context<'_>,
+    ) -> Poll<usize> {
+        self.try_add(body, query, Some(context.waker())).map_or(Poll::Pending, Poll::Ready)
+    }
+
+    /// Adds a request to the table, sees to it that it is sent, and returns its slot.
+    fn try_add(
+        self: &Arc<Self>,
+        body: &[u8],
+        query: Option<&QueryOptions>,
+        waker: Option<&Waker>,
+    ) -> Option<usize> {
+        let mut state = self.state();
+        let was_empty = state.table.is_empty();
+        let slot = state.table.try_add(body, query, waker)?;
+        if !std::mem::replace(&mut state.is_running, true) {
+            drop(state);
+            driver::spawn(self);
+        } else if let Some(link) = state.link.as_ref().filter(|_| !state.is_woken).cloned() {
+            state.is_woken = !was_empty;
+            drop(state);
+            // A lone request would gain nothing from a batch, so it skips the hand-over to the thread.
+            if !was_empty || !link.try_send(self) {
+                link.wake();
+            }
+        }
+        Some(slot)
+    }
+
+    /// Changes the table, and then wakes the callers that this concerns, after the lock is released.
+    fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = self.state();
+        let result = change(&mut state);
+        if !state.table.woken.is_empty() {
+            let woken = std::mem::take(&mut state.table.woken);
+            drop(state);
+            woken.into_iter().for_each(Waker::wake);
+        }
+        result
+    }
+}
+
+impl fmt::Debug for Connection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Connection").field("service", &self.service).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,59 @@
+//! Calls and queries as HTTP requests.
+
+use std::time::Duration;
+
+use disruptor_api::Reply;
+use serde_json::value::RawValue;
+
+use crate::error::Error;
+use crate::http::{Call, Http};
+use crate::key::new_key;
+
+/// What a [`ServiceRequest`](crate::ServiceRequest) sets for a query.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct QueryOptions {
+    pub(crate) timeout: Option<Duration>,
+    pub(crate) after: Option<i64>,
+    pub(crate) is_linearizable: bool,
+    pub(crate) name: Option<String>,
+}
+
+/// Returns a call that still needs its body.
+pub(crate) fn call_request<'a>(service: &str, id: Option<&'a str>, timeout: Option<Duration>) -> Call<'a> {
+    let mut call = with_timeout(Call::new("POST /api/v1/disruptor/{pipeline}/call", &[service]), timeout);
+    call.headers.extend(id.map(|id| ("idempotency-key", id)));
+    call.is_idempotent = id.is_some();
+    call
+}
+
+pub(crate) fn query_request<'a>(service: &str, options: &QueryOptions, body: &'a [u8]) -> Call<'a> {
+    let call = match &options.name {
+        Some(name) => Call::new("POST /api/v1/disruptor/{pipeline}/query/{name}", &[service, name]),
+        None => Call::new("POST /api/v1/disruptor/{pipeline}/query", &[service]),
+    };
+    let after = [
+        ("after", options.after.map(|sequence| sequence.to_string())),
+        ("linearizable", options.is_linearizable.then(|| "true".to_owned())),
+    ];
+    with_timeout(call, options.timeout).query(&after).body("application/json", body).idempotent()
+}
+
+fn with_timeout(call: Call<'_>, timeout: Option<Duration>) -> Call<'_> {
+    let mut call = call.query(&[("timeout", timeout.map(|it| it.as_secs_f64().to_string()))]);
+    call.extra_time = timeout.unwrap_or_default();
+    call
+}
+
+/// Sends a request of the table, with all retries.
+pub(super) fn fetch(
+    http: &Http,
+    service: &str,
+    body: &[u8],
+    query: Option<&QueryOptions>,
+) -> Result<Reply<Box<RawValue>>, Error> {
+    let key = new_key(&http.settings);
+    http.json(&match query {
+        Some(options) => query_request(service, options, body),
+        None => call_request(service, key.as_deref(), None).body("application/json", body),
+    })
+}

@@ -1,0 +1,375 @@
+//! The requests in flight. Their slots and buffers are reused, so that a call allocates nothing.
+
+use std::collections::VecDeque;
+use std::task::{Poll, Waker};
+use std::time::{Duration, Instant};
+
+use disruptor_api::wire::{Frame, MAX_QUERIES, MIN_MESSAGE_BYTES};
+use disruptor_api::{Code, Refusal, build};
+
+use super::requests::QueryOptions;
+use crate::error::Error;
+
+/// A buffer that one large request or reply has grown beyond this size is freed.
+pub(super) const MAX_KEPT_BYTES: usize = 4 << 10;
+
+/// The number of calls that may wait for the first welcome.
+const FIRST_CREDIT: usize = 4096;
+
+/// More than an acknowledgement and any frame need, without the frame's name and body.
+const OVERHEAD_BYTES: usize = 64;
+
+/// The timeout of a query that sets none, as over HTTP.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// What the server's welcome allows.
+#[derive(Clone, Copy)]
+pub(super) struct Terms {
+    pub(super) credit: usize,
+    pub(super) max_message_bytes: usize,
+}
+
+impl Default for Terms {
+    fn default() -> Self {
+        Self { credit: FIRST_CREDIT, max_message_bytes: MIN_MESSAGE_BYTES }
+    }
+}
+
+#[derive(Default)]
+struct Slot {
+    /// The request's body, and after a success the reply.
+    bytes: Vec<u8>,
+    /// The reply's sequence, or the error.
+    outcome: Option<Result<i64, Box<Error>>>,
+    waker: Option<Waker>,
+    /// Whether the caller has dropped its handle.
+    is_forgotten: bool,
+    /// The last sequence that the client had seen when it first sent this call.
+    since: Option<i64>,
+    /// When the request first had to be retried.
+    failing_since: Option<Instant>,
+}
+
+/// A query. Its slot is also its number on the wire.
+struct Query {
+    slot: usize,
+    options: QueryOptions,
+    is_sent: bool,
+    retry_at: Option<Instant>,
+}
+
+/// A request of the table.
+#[derive(Clone, Copy)]
+pub(super) enum Id {
+    Call(u64),
+    Query(u64),
+}
+
+#[derive(Default)]
+pub(super) struct Table {
+    slots: Vec<Slot>,
+    free: Vec<usize>,
+    /// The slot of each unanswered call, from the number `first` on. The first one is always unanswered.
+    calls: VecDeque<Option<usize>>,
+    first: u64,
+    /// The first call that the current link hasn't sent.
+    unsent: u64,
+    /// The last acknowledgement that the current link has sent.
+    acknowledged: u64,
+    queries: Vec<Query>,
+    terms: Terms,
+    /// The last sequence in a welcome or a reply.
+    seen: i64,
+    /// The callers that wait until earlier requests are answered.
+    blocked: Vec<Waker>,
+    /// The callers to wake once the lock is released.
+    pub(super) woken: Vec<Waker>,
+}
+
+impl Table {
+    pub(super) fn is_empty(&self) -> bool {
+        self.calls.is_empty() && self.queries.is_empty()
+    }
+
+    pub(super) fn next_number(&self) -> u64 {
+        self.first + self.calls.len() as u64
+    }
+
+    /// Returns the slot of a new request. If there is no room, `waker` is woken when there may be.
+    pub(super) fn try_add(
+        &mut self,
+        body: &[u8],
+        query: Option<&QueryOptions>,
+        waker: Option<&Waker>,
+    ) -> Option<usize> {
+        let is_full = match query {
+            Some(_) => self.queries.len() >= MAX_QUERIES,
+            None => self.calls.len() >= self.terms.credit,
+        };
+        if is_full {
+            self.blocked.extend(waker.cloned());
+            return None;
+        }
+        let slot = self.free.pop().unwrap_or_else(|| {
+            self.slots.push(Slot::default());
+            self.slots.len() - 1
+        });
+        self.slots[slot].bytes.extend_from_slice(body);
+        match query {
+            Some(options) => {
+                self.queries.push(Query { slot, options: options.clone(), is_sent: false, retry_at: None })
+            }
+            None => self.calls.push_back(Some(slot)),
+        }
+        Some(slot)
+    }
+
+    pub(super) fn poll_answered_below(&mut self, number: u64, waker: &Waker) -> Poll<()> {
+        if self.first >= number {
+            return Poll::Ready(());
+        }
+        self.blocked.push(waker.clone());
+        Poll::Pending
+    }
+
+    /// Swaps the reply into `payload`, frees the slot, and returns the reply's sequence.
+    pub(super) fn poll_outcome(
+        &mut self,
+        index: usize,
+        payload: &mut Vec<u8>,
+        waker: &Waker,
+    ) -> Poll<Result<i64, Error>> {
+        let slot = &mut self.slots[index];
+        let Some(outcome) = slot.outcome.take() else {
+            slot.waker.get_or_insert_with(|| waker.clone()).clone_from(waker);
+            return Poll::Pending;
+        };
+        std::mem::swap(&mut slot.bytes, payload);
+        self.release(index);
+        Poll::Ready(outcome.map_err(|error| *error))
+    }
+
+    /// Frees a slot as soon as its request is answered. Returns its waker.
+    pub(super) fn forget(&mut self, index: usize) -> Option<Waker> {
+        let slot = &mut self.slots[index];
+        slot.is_forgotten = true;
+        let waker = slot.waker.take();
+        if slot.outcome.take().is_some() {
+            self.release(index);
+        }
+        waker
+    }
+
+    fn release(&mut self, index: usize) {
+        let slot = &mut self.slots[index];
+        slot.bytes.clear();
+        if slot.bytes.capacity() > MAX_KEPT_BYTES {
+            slot.bytes = Vec::new();
+        }
+        (slot.is_forgotten, slot.since, slot.failing_since) = (false, None, None);
+        self.free.push(index);
+    }
+
+    /// Returns the `since` of a hello.
+    pub(super) fn since(&self) -> Option<i64> {
+        self.calls.iter().flatten().find_map(|slot| self.slots[*slot].since)
+    }
+
+    /// Starts over on a new link, which has sent nothing.
+    pub(super) fn begin(&mut self, terms: Terms, sequence: i64) {
+        (self.terms, self.seen, self.unsent, self.acknowledged) = (terms, sequence, self.first, 0);
+        self.queries.iter_mut().for_each(|query| query.is_sent = false);
+        self.woken.append(&mut self.blocked);
+    }
+
+    /// Appends unsent requests to an empty message, as far as the credit and the size of a message allow.
+    /// Returns true if the message is full.
+    pub(super) fn write(&mut self, message: &mut Vec<u8>) -> bool {
+        let max_bytes = self.terms.max_message_bytes - OVERHEAD_BYTES;
+        let fits = |message: &Vec<u8>, bytes| {
+            message.is_empty() || message.len() + bytes + OVERHEAD_BYTES <= MIN_MESSAGE_BYTES
+        };
+        loop {
+            self.unsent = self.unsent.max(self.first);
+            let (number, position) = (self.unsent, (self.unsent - self.first) as usize);
+            let Some(&entry) = self.calls.get(position).filter(|_| position < self.terms.credit) else {
+                break;
+            };
+            if let Some(slot) = entry.map(|slot| &mut self.slots[slot]) {
+                let bytes = slot.bytes.len();
+                if bytes > max_bytes {
+                    // An earlier server may have had a higher limit.
+                    let error = too_large(bytes, max_bytes);
+                    let error = if slot.since.is_some() { in_doubt(error) } else { error };
+                    self.settle(Id::Call(number), Err(error));
+                } else if fits(message, bytes) {
+                    if self.acknowledged < self.first {
+                        self.acknowledged = self.first;
+                        Frame::Ack { below: self.first }.encode(message);
+                    }
+                    slot.since.get_or_insert(self.seen);
+                    Frame::Call { number, input: &slot.bytes }.encode(message);
+                } else {
+                    return true;
+                }
+            }
+            self.unsent += 1;
+        }
+        while let Some(query) = self.queries.iter_mut().find(|it| !it.is_sent && it.retry_at.is_none()) {
+            let (QueryOptions { timeout, after, is_linearizable, name }, body) =
+                (&query.options, &self.slots[query.slot].bytes);
+            let (number, name) = (query.slot as u64, name.as_deref().unwrap_or_default());
+            let bytes = name.len() + body.len();
+            if bytes > max_bytes || name.len() > u16::MAX.into() {
+                self.settle(Id::Query(number), Err(too_large(bytes, max_bytes)));
+            } else if fits(message, bytes) {
+                let timeout_millis =
+                    timeout.unwrap_or(QUERY_TIMEOUT).as_millis().try_into().unwrap_or(u32::MAX);
+                let after =
+                    if *is_linearizable { disruptor_api::wire::LINEARIZABLE } else { after.unwrap_or(-1) };
+                Frame::Query { number, after, timeout_millis, name, body }.encode(message);
+                query.is_sent = true;
+            } else {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Stores a request's outcome: the sequence and the payload of its reply, or an error. Returns false if no
+    /// such request is unanswered.
+    pub(super) fn settle(&mut self, id: Id, outcome: Result<(i64, &[u8]), Error>) -> bool {
+        let Some(index) = self.remove(id) else { return false };
+        if let (Id::Call(_), Ok((sequence, _))) = (id, &outcome) {
+            self.seen = self.seen.max(*sequence);
+        }
+        if !self.blocked.is_empty() {
+            self.woken.append(&mut self.blocked);
+        }
+        let slot = &mut self.slots[index];
+        if slot.is_forgotten {
+            self.release(index);
+            return true;
+        }
+        slot.bytes.clear();
+        slot.outcome = Some(outcome.map_err(Box::new).map(|(sequence, payload)| {
+            slot.bytes.extend_from_slice(payload);
+            sequence
+        }));
+        if let Some(waker) = slot.waker.take() {
+            self.woken.push(waker);
+        }
+        true
+    }
+
+    fn remove(&mut self, id: Id) -> Option<usize> {
+        match id {
+            Id::Call(number) => {
+                let slot = self.calls.get_mut(usize::try_from(number.checked_sub(self.first)?).ok()?)?.take();
+                while let Some(None) = self.calls.front() {
+                    self.calls.pop_front();
+                    self.first += 1;
+                }
+                slot
+            }
+            Id::Query(number) => {
+                let position = self.queries.iter().position(|query| query.slot as u64 == number)?;
+                Some(self.queries.remove(position).slot)
+            }
+        }
+    }
+
+    fn unanswered(&self) -> impl Iterator<Item = (Id, usize)> {
+        let calls =
+            (self.first..).zip(&self.calls).filter_map(|(number, slot)| Some((Id::Call(number), (*slot)?)));
+        self.queries.iter().map(|query| (Id::Query(query.slot as u64), query.slot)).chain(calls)
+    }
+
+    /// Fails the requests that have been retried for `limit`. Returns the time that the next one has left, or
+    /// `None` if no request remains.
+    pub(super) fn give_up(&mut self, error: &Error, limit: Duration) -> Option<Duration> {
+        let (now, mut shortest) = (Instant::now(), None::<Duration>);
+        for (id, index) in self.unanswered().collect::<Vec<_>>() {
+            let slot = &mut self.slots[index];
+            let left = limit.saturating_sub(now - *slot.failing_since.get_or_insert(now));
+            if left.is_zero() {
+                let error = if slot.since.is_some() { in_doubt(error.clone()) } else { error.clone() };
+                self.settle(id, Err(error));
+            } else {
+                shortest = Some(shortest.map_or(left, |shortest| shortest.min(left)));
+            }
+        }
+        shortest
+    }
+
+    /// Fails the calls that a server may have, when they can't be repeated safely.
+    pub(super) fn give_up_sent_calls(&mut self, error: &Error) {
+        let sent = self.unanswered().filter(|(_, slot)| self.slots[*slot].since.is_some());
+        for (id, _) in sent.collect::<Vec<_>>() {
+            self.settle(id, Err(in_doubt(error.clone())));
+        }
+    }
+
+    /// Returns a copy of the next request to send over HTTP.
+    pub(super) fn next_request(&self) -> Option<(Id, Vec<u8>, Option<QueryOptions>)> {
+        let (id, slot) = self.unanswered().next()?;
+        Some((id, self.slots[slot].bytes.clone(), self.queries.first().map(|query| query.options.clone())))
+    }
+
+    /// Lets a query be sent again after `delay`. Returns false if it has been retried for `limit`.
+    pub(super) fn retry_query(&mut self, number: u64, delay: Duration, limit: Duration) -> bool {
+        let Some(query) = self.queries.iter_mut().find(|query| query.slot as u64 == number) else {
+            return false;
+        };
+        let now = Instant::now();
+        let left = limit.saturating_sub(now - *self.slots[query.slot].failing_since.get_or_insert(now));
+        (query.is_sent, query.retry_at) = (false, Some(now + delay.min(left)));
+        !left.is_zero()
+    }
+
+    /// Releases the queries whose delay has passed, and returns when the next delay ends.
+    pub(super) fn release_queries(&mut self, now: Instant) -> Option<Instant> {
+        self.queries.iter_mut().for_each(|query| query.retry_at = query.retry_at.filter(|at| *at > now));
+        self.queries.iter().filter_map(|query| query.retry_at).min()
+    }
+
+    /// Returns the longest timeout that a caller has set for a query in flight.
+    pub(super) fn extra_time(&self) -> Duration {
+        self.queries.iter().filter_map(|query| query.options.timeout).max().unwrap_or_default()
+    }
+}
+
+#[cold]
+fn too_large(bytes: usize, max_bytes: usize) -> Error {
+    build!(Refusal {
+        status: 413,
+        title: "Payload Too Large".to_owned(),
+        detail: format!(
+            "the request has {bytes} bytes, and a message to the service holds at most {max_bytes}"
+        ),
+        help: Some(
+            "send less data, or raise `max_event` in the definition of the service's pipeline".to_owned()
+        ),
+    })
+    .into()
+}
+
+/// Corrects an error that says that a call had no effect, although an earlier attempt may have had one.
+fn in_doubt(error: Error) -> Error {
+    match error {
+        Error::Unreachable { url, reason, stored, .. } => {
+            Error::Unreachable { url, reason, was_sent: true, stored }
+        }
+        // This error names the call that has failed, and what the operator can do.
+        error if error.code() == Some(Code::ServiceFailed) => error,
+        error if error.is_without_effect() => build!(Refusal {
+            status: 504,
+            code: Code::OutcomeUnknown,
+            title: "Gateway Timeout".to_owned(),
+            detail: format!("the call may have been applied: {}", error.text()),
+            help: Some("query the service to learn whether it has applied the call".to_owned()),
+        })
+        .into(),
+        error => error,
+    }
+}

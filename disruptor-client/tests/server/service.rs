@@ -1,0 +1,352 @@
+//! Calls that share one connection: from threads and tasks, through failures, and without WebSockets.
+
+use std::fs;
+use std::io::{Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpStream};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::thread;
+use std::time::Duration;
+
+use disruptor_client::api::wire::{Frame, VERSION};
+use disruptor_client::{Client, Code, ConnectionFault, Error, Pending, Service};
+use disruptor_server::{Builder, Role, Served, Server, Token};
+use disruptor_service::{disruptor, state_as_json};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use testkit::{LONG, free_port, scaled, until, within};
+
+use super::{listen, read_request};
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Total(i64);
+
+state_as_json!(Total);
+
+fn add(state: &mut Total, amount: &i64, total: &mut i64) {
+    state.0 += amount;
+    *total = state.0;
+}
+
+disruptor! {
+    struct Counter;
+    input: amount: i64;
+    reply: total: i64;
+    count(&amount, &mut total) { state: Total } = add;
+    < journal -> count >
+}
+
+fn builder(data: &Path, address: &str) -> Builder {
+    let counter = Served::new(Counter { count: Total(0) }.service()).query(|total: &Total, (): ()| total.0);
+    let counter = counter.named_query("echo", |_: &Total, text: String| text);
+    Server::builder().bind(address).data(data).service("counter", counter)
+}
+
+fn start(data: &Path) -> Server {
+    builder(data, "127.0.0.1:0").start().expect("started")
+}
+
+fn counter(address: SocketAddr) -> Service {
+    Client::builder(address.to_string()).retry_for(LONG).build().expect("a URL").service("counter")
+}
+
+/// Adds the amounts 1 to `calls` without waiting.
+fn send_all(counter: &Service, calls: i64) -> Vec<Pending<i64>> {
+    (1..=calls).map(|amount| counter.send(&amount).expect("JSON")).collect()
+}
+
+/// Checks that each amount was added once, and in order.
+fn check_all(pending: Vec<Pending<i64>>) {
+    for (amount, pending) in (1..).zip(pending) {
+        assert_eq!(pending.wait().expect("a reply").reply, amount * (amount + 1) / 2);
+    }
+}
+
+/// Passes on at most this many bytes to the server and to the client, and then cuts the connection.
+fn pass(client: TcpStream, server: SocketAddr, limits: [u64; 2]) {
+    let Ok(server) = TcpStream::connect(server) else { return };
+    thread::scope(|scope| {
+        for ((from, mut to), limit) in [(&client, &server), (&server, &client)].into_iter().zip(limits) {
+            scope.spawn(move || {
+                let _ = to.set_nodelay(true).and_then(|()| std::io::copy(&mut from.take(limit), &mut to));
+                let _ = (from.shutdown(Shutdown::Both), to.shutdown(Shutdown::Both));
+            });
+        }
+    });
+}
+
+#[test]
+fn threads_and_tasks_share_one_connection_which_ends_with_the_client() {
+    within("the calls are answered", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let server = start(scratch.path());
+        static OPENED: AtomicUsize = AtomicUsize::new(0);
+        static CLOSED: AtomicUsize = AtomicUsize::new(0);
+        let address = server.address();
+        let proxy = listen(move |client, _| {
+            OPENED.fetch_add(1, SeqCst);
+            pass(client, address, [u64::MAX; 2]);
+            CLOSED.fetch_add(1, SeqCst);
+        });
+        let client = Client::new(proxy.to_string()).expect("a URL");
+        let counter = client.service("counter");
+        // These are more calls than the credit allows at once.
+        check_all(send_all(&counter, 5_000));
+        let before = counter.send_query::<i64>(&()).expect("JSON").wait().expect("an answer").reply;
+
+        let calling = |_| {
+            let counter = client.clone().service("counter");
+            thread::spawn(move || [(); 10].map(|()| counter.call::<i64>(&1).expect("a reply").reply))
+        };
+        let threads: Vec<_> = (0..8).map(calling).collect();
+        let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+        let spawn = |counter: Service| runtime.spawn(async move { counter.call_async::<i64>(&1).await });
+        let tasks: Vec<_> = (0..5_000).map(|_| spawn(counter.clone())).collect();
+        let finish =
+            |task| runtime.block_on::<tokio::task::JoinHandle<Result<_, Error>>>(task).expect("no panic");
+        let mut totals: Vec<_> = tasks.into_iter().map(|task| finish(task).expect("a reply").reply).collect();
+        totals.extend(threads.into_iter().flat_map(|thread| thread.join().expect("no panic")));
+        totals.sort_unstable();
+        assert_eq!(totals, Vec::from_iter(before + 1..=before + 5_080));
+        assert_eq!(
+            runtime.block_on(counter.query_async::<i64>(&())).expect("an answer").reply,
+            before + 5_080
+        );
+
+        drop(counter.send::<i64>(&1).expect("JSON"));
+        let last = counter.send::<i64>(&1).expect("JSON");
+        drop((counter, client));
+        assert_eq!(last.wait().expect("a reply").reply, before + 5_082, "dropping cancels no call");
+        until("the connection ends", || CLOSED.load(SeqCst) == 1);
+        assert_eq!(OPENED.load(SeqCst), 1);
+    });
+}
+
+#[test]
+fn calls_are_applied_once_although_connections_are_cut_at_random_bytes() {
+    within("the calls are answered", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let server = start(scratch.path());
+        static CUTS: AtomicUsize = AtomicUsize::new(0);
+        let address = server.address();
+        let proxy = listen(move |client, number| {
+            let mut random = fastrand::Rng::with_seed(number as u64);
+            CUTS.fetch_add(1, SeqCst);
+            let mut limits = [u64::MAX; 2];
+            limits[usize::from(number % 4 != 0)] = random.u64(..20_000);
+            pass(client, address, limits);
+        });
+        // A link that is cut within a message loses the whole message, so keep few calls in flight.
+        let (counter, calls) = (counter(proxy), scaled(30_000_i64));
+        let mut pending = std::collections::VecDeque::new();
+        for amount in 1..=calls + 200 {
+            pending.extend((amount <= calls).then(|| counter.send::<i64>(&amount).expect("JSON")));
+            if let oldest @ 1.. = amount - 200 {
+                let reply = pending.pop_front().expect("it was sent").wait().expect("a reply").reply;
+                assert_eq!(reply, oldest * (oldest + 1) / 2);
+            }
+        }
+        assert!(CUTS.load(SeqCst) > 3);
+        assert_eq!(
+            self::counter(address).query::<i64>(&()).expect("an answer").reply,
+            calls * (calls + 1) / 2
+        );
+    });
+}
+
+#[test]
+fn calls_whose_replies_were_lost_get_them_from_a_restarted_server_at_another_address() {
+    within("the calls are answered", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let server = start(scratch.path());
+        let address = server.address();
+        // This proxy passes on the upgrade and the welcome, and then no reply.
+        let proxy = listen(move |mut client, _| {
+            let Ok(mut server) = TcpStream::connect(address) else { return };
+            let (mut from, mut to) =
+                (client.try_clone().expect("cloned"), server.try_clone().expect("cloned"));
+            thread::spawn(move || std::io::copy(&mut from, &mut to));
+            let (mut bytes, mut has_welcome) = ([0; 4096], false);
+            while let Ok(length @ 1..) = server.read(&mut bytes) {
+                if !std::mem::replace(&mut has_welcome, true) || bytes[..length].contains(&129) && length < 30
+                {
+                    client.write_all(&bytes[..length]).expect("sent");
+                }
+            }
+            let _ = client.shutdown(Shutdown::Both);
+        });
+        let (other, waits) = (format!("127.0.0.1:{}", free_port()), Arc::new(AtomicUsize::new(0)));
+        let counted = Arc::clone(&waits);
+        let client = Client::builder(proxy.to_string()).other_servers([&other]).retry_for(LONG);
+        let client = client.on_wait(move |_| _ = counted.fetch_add(1, SeqCst)).build().expect("URLs");
+        let pending = send_all(&client.service("counter"), 100);
+        let direct = counter(address);
+        until("the calls are applied", || direct.query::<i64>(&()).expect("an answer").reply == 5_050);
+        server.stop(LONG).expect("stopped");
+        let server = builder(scratch.path(), &other).start().expect("started");
+        check_all(pending);
+        assert_eq!(counter(server.address()).call::<i64>(&1).expect("a reply").reply, 5_051);
+        assert!(waits.load(SeqCst) > 0);
+    });
+}
+
+#[test]
+fn errors_are_those_of_http_and_concern_only_their_own_call() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let server = start(scratch.path());
+    let (client, counter) =
+        (Client::new(server.address().to_string()).expect("a URL"), counter(server.address()));
+    let codes = |service: &Service, input: &serde_json::Value| {
+        [service.call::<i64>(input), service.request().id("a").call(input)]
+            .map(|it| it.expect_err("refused").code())
+    };
+    assert_eq!(codes(&counter, &json!("five")), [Some(Code::InvalidInput); 2]);
+    assert_eq!(codes(&counter, &json!(" ".repeat(2 << 20))), [Some(Code::TooLarge); 2]);
+    assert_eq!(codes(&client.service("countre"), &json!(1)), [Some(Code::PipelineNotFound); 2]);
+    assert_eq!(codes(&client.service("counter-outputs"), &json!(1)), [Some(Code::NotService); 2]);
+    assert!(matches!(counter.call::<String>(&1), Err(Error::Answer { .. })));
+    let unknown = counter.request().named("sum").send_query::<i64>(&()).expect("JSON").wait();
+    assert_eq!(unknown.expect_err("no such query").code(), Some(Code::NotFound));
+    assert_eq!(counter.call::<i64>(&1).expect("a reply").reply, 2);
+}
+
+#[test]
+fn a_query_that_fails_for_now_is_retried() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let server = start(scratch.path());
+    let (sender, waits) = std::sync::mpsc::channel();
+    let client = Client::builder(server.address().to_string()).retry_for(LONG);
+    let counter = client
+        .on_wait(move |error| _ = sender.send(error.status()))
+        .build()
+        .expect("a URL")
+        .service("counter");
+    let first = counter.call::<i64>(&1).expect("a reply").sequence;
+    let query = counter.request().after(first + 1).timeout(Duration::from_millis(20)).send_query::<i64>(&());
+    assert_eq!(waits.recv_timeout(LONG), Ok(Some(503)));
+    counter.call::<i64>(&1).expect("a reply");
+    assert!(query.expect("JSON").wait().expect("an answer").sequence > first);
+}
+
+#[test]
+fn a_client_that_the_service_has_forgotten_fails_its_sent_calls_and_goes_on() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let server = start(scratch.path());
+    let (address, problem) = (server.address(), br#"{"status": 504, "code": "outcome_unknown"}"#);
+    let welcome = Frame::Welcome { version: VERSION, credit: 1, max_message_bytes: 0, sequence: 0 };
+    let counter = counter(listen(move |stream, number| {
+        let Some(frame) = [welcome, Frame::Error { problem }].into_iter().nth(number) else {
+            return pass(stream, address, [u64::MAX; 2]);
+        };
+        let (mut socket, mut message) = (tungstenite::accept(stream).expect("a WebSocket"), Vec::new());
+        frame.encode(&mut message);
+        socket.read().and_then(|_| socket.send(message.into())).expect("a hello");
+        drop(socket.read());
+    }));
+    assert_eq!(counter.call::<i64>(&1).expect_err("it is in doubt").code(), Some(Code::OutcomeUnknown));
+    assert_eq!(counter.call::<i64>(&2).expect("a reply").reply, 2);
+}
+
+#[test]
+fn a_call_that_was_sent_and_never_answered_is_reported_as_in_doubt() {
+    let welcome = |stream| {
+        let (mut socket, mut message) = (tungstenite::accept(stream).expect("a WebSocket"), Vec::new());
+        Frame::Welcome { version: VERSION, credit: 1, max_message_bytes: 0, sequence: 0 }
+            .encode(&mut message);
+        Frame::Unknown { kind: 200, fields: b"later" }.encode(&mut message);
+        socket.read().and_then(|_| socket.send(message.into())).and_then(|()| socket.read()).expect("a call");
+        socket
+    };
+    let call = |address: SocketAddr, timeout| {
+        let client =
+            Client::builder(address.to_string()).timeout(timeout).retry_for(Duration::from_millis(30));
+        client.build().expect("a URL").service("counter").call::<i64>(&1).expect_err("no reply")
+    };
+    let responses = ["503 Busy", "404 Not Found"].map(|status| {
+        let body = r#"{"code": "pipeline_not_found"}"#;
+        format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n{body}", body.len())
+    });
+    for response in responses {
+        let refusing = listen(move |mut stream, number| match number {
+            0 => drop(welcome(stream)),
+            _ => {
+                read_request(&stream);
+                stream.write_all(response.as_bytes()).expect("sent");
+            }
+        });
+        assert_eq!(call(refusing, LONG).code(), Some(Code::OutcomeUnknown));
+    }
+    let silent = listen(move |stream, _| drop(welcome(stream).read()));
+    let error = call(silent, Duration::from_millis(100));
+    assert!(error.text().contains("no response within 0.1 seconds"), "{error}");
+    let error = call(([127, 0, 0, 1], free_port()).into(), LONG);
+    assert!(matches!(error, Error::Unreachable { was_sent: false, .. }), "{error:?}");
+}
+
+#[test]
+fn without_the_route_or_the_upgrade_calls_go_over_http_for_good() {
+    let released = r#"{"status": 404, "code": "route_not_found", "detail": "no such route"}"#;
+    for (status, body) in [("404 Not Found", released), ("403 Forbidden", "<p>No WebSockets</p>")] {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let server = start(scratch.path());
+        let (address, upgrades) = (server.address(), Arc::new(AtomicUsize::new(0)));
+        let counted = Arc::clone(&upgrades);
+        let proxy = listen(move |mut client, _| {
+            let mut method = [0];
+            client.peek(&mut method).expect("a request");
+            if method != *b"G" {
+                return pass(client, address, [u64::MAX; 2]);
+            }
+            read_request(&client);
+            counted.fetch_add(1, SeqCst);
+            write!(client, "HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n{body}", body.len())
+                .expect("sent");
+        });
+        let counter = counter(proxy);
+        check_all(send_all(&counter, 3));
+        let pending = [(); 3].map(|()| counter.send::<i64>(&1).expect("JSON"));
+        assert_eq!(counter.call::<i64>(&1).expect("a reply").reply, 10, "a call overtakes no earlier one");
+        assert_eq!(pending.map(|it| it.wait().expect("a reply").reply), [7, 8, 9]);
+        let echo = counter.request().named("echo").send_query::<String>("hi").expect("JSON");
+        assert_eq!(echo.wait().expect("an answer").reply, "hi");
+        assert_eq!(upgrades.load(SeqCst), 1);
+    }
+}
+
+#[test]
+fn the_connection_uses_the_token_and_the_certificates_and_carries_large_messages() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let path = |name: &str| scratch.path().join(name);
+    let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).expect("a certificate");
+    fs::write(path("certificate.pem"), made.cert.pem()).expect("written");
+    fs::write(path("key.pem"), made.signing_key.serialize_pem()).expect("written");
+    let config = json!({"server": {"tls": {"certificate": path("certificate.pem"), "key": path("key.pem")}}});
+    fs::write(path("server.json"), config.to_string()).expect("written");
+    let (secret, token) = Token::generate("test", Role::Write).expect("random numbers");
+    let server = builder(&path("data"), "127.0.0.1:0").config(path("server.json")).token(token);
+    let server = server.start().expect("started");
+    let strange = Client::builder(format!("https://localhost:{}", server.address().port()));
+    let known = strange.clone().ca(path("certificate.pem"));
+    let service = |builder: disruptor_client::Builder| builder.build().expect("settings").service("counter");
+
+    let counter = service(known.clone().token(secret));
+    check_all(send_all(&counter, 100));
+    let text = "x".repeat(900_000);
+    let echoes = [(); 6].map(|()| counter.request().named("echo").send_query::<String>(&text).expect("JSON"));
+    assert!(echoes.into_iter().all(|echo| echo.wait().expect("an answer").reply == text));
+    let reply = counter.call::<i64>(&1).expect("a reply");
+    let logged = counter.log().read().from(reply.sequence).events::<serde_json::Value>().next();
+    assert_eq!(logged.expect("the call").expect("an event").id, None, "a call over HTTP would have a key");
+    let ticket = counter.ticket(LONG).expect("a ticket").ticket;
+    let plain = known
+        .clone()
+        .build()
+        .expect("settings")
+        .get::<()>(&format!("/api/v1/disruptor/counter/connect?ticket={ticket}"));
+    assert_eq!(plain.expect_err("no upgrade").status(), Some(400), "the ticket is accepted");
+
+    assert_eq!(service(known).call::<i64>(&1).expect_err("no token").code(), Some(Code::Unauthorized));
+    let untrusted = service(strange.retry_for(Duration::ZERO)).send::<i64>(&1).expect("JSON").wait();
+    assert_eq!(untrusted.expect_err("not trusted").connection_fault(), Some(ConnectionFault::Certificate));
+}

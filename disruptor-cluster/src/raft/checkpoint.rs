@@ -1,0 +1,55 @@
+//! What a replica knows after a restart, apart from its log.
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::Path;
+
+use disruptor_engine::{Sequence, files};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::message::Past;
+use super::types::{Applied, Ballot, DiskId, History, ReplicaId, encode};
+
+pub(super) const FILE: &str = "checkpoint";
+
+const FORMAT: u8 = 1;
+
+/// The stream's files have everything in `applied`, and the log has the rest.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Checkpoint {
+    pub(super) replica: ReplicaId,
+    pub(super) disk: DiskId,
+    /// The birth times of the node's directory and of the replica's, which reveal a copy.
+    pub(super) births: [Option<u64>; 2],
+    pub(super) history: Option<History>,
+    pub(super) past: Past,
+    pub(super) vote: Option<Ballot>,
+    pub(super) applied: Applied,
+    /// The first record of the log that is needed, and the end that the log had.
+    pub(super) log: (Sequence, Sequence),
+}
+
+/// Replaces a file with the CRC-32C of the rest, the format, and the value.
+pub(super) fn write_file(path: &Path, value: &impl Serialize) -> io::Result<()> {
+    let mut bytes = encode(value, vec![0, 0, 0, 0, FORMAT]);
+    let checksum = crc32c::crc32c(&bytes[4..]);
+    bytes[..4].copy_from_slice(&checksum.to_le_bytes());
+    files::replace(path, &bytes)
+}
+
+/// Returns `None` if there is no such file, and [`ErrorKind::InvalidData`] if it is damaged.
+pub(super) fn read_file<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
+    let bytes = match fs::read(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        read => read?,
+    };
+    let damaged = || io::Error::new(ErrorKind::InvalidData, format!("{} is damaged", path.display()));
+    let intact = bytes.split_first_chunk().filter(|(sum, rest)| crc32c::crc32c(rest).to_le_bytes() == **sum);
+    match intact.ok_or_else(damaged)?.1 {
+        [FORMAT, value @ ..] => postcard::from_bytes(value).map(Some).map_err(|_| damaged()),
+        _ => {
+            Err(io::Error::other(format!("a newer version wrote {}, so upgrade this server", path.display())))
+        }
+    }
+}

@@ -1,0 +1,285 @@
+//! Finds a replica's leader, and asks openraft for an election if there is none.
+//!
+//! This decides only *when* a replica stands. Whatever it decides, openraft elects no replica that lacks a
+//! committed entry.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use disruptor_engine::supervise::Backoff;
+use openraft::raft::TransferLeaderRequest;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::message::{Call, Past, Reply, Standing};
+use super::replica::{Following, Order, Replica, SUPERSEDED};
+use super::store::Repair;
+use super::types::{Key, Members};
+
+const SEARCH_DELAY: Duration = Duration::from_millis(5);
+const MAX_SEARCH_DELAY: Duration = Duration::from_secs(1);
+
+/// How long an election gets before the next one interrupts it.
+const ELECTION_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(3));
+
+#[derive(Debug, PartialEq, Eq)]
+enum Step<'a> {
+    Follow(&'a Standing),
+    /// The replica's history has been replaced, or has never begun.
+    Forget,
+    Stand,
+    /// No replica that responds has a log.
+    Found,
+    /// Another replica is about to stand, or to notice that its leader is gone.
+    Wait,
+    /// Too few voters respond.
+    Stuck,
+}
+
+/// `cluster` is the cluster that the group must belong to, unless the group is the one that defines it.
+fn decide<'a>(
+    key: &Key,
+    (own, members): (&Standing, &Members),
+    others: &'a [Standing],
+    cluster: Option<u64>,
+    is_overdue: bool,
+) -> Step<'a> {
+    let belongs =
+        |it: &&Standing| it.history.is_some_and(|it| *key == Key::REGISTRY || Some(it.cluster) == cluster);
+    let leaders = || others.iter().filter(|it| it.is_leader);
+    let latest = leaders().filter(belongs).max_by_key(|it| (it.history, it.vote));
+    let Some(history) = own.history else {
+        let has_log = others.iter().any(|it| it.history.is_some());
+        return latest.map_or(if has_log { Step::Stuck } else { Step::Found }, Step::Follow);
+    };
+    if others.iter().filter_map(|it| it.history).any(|theirs| theirs.supersedes(history)) {
+        return Step::Forget;
+    }
+    if let Some(leader) = leaders().filter(|it| it.history == own.history).max_by_key(|it| it.vote) {
+        return Step::Follow(leader);
+    }
+    if !own.has_applied && latest.is_some() {
+        return Step::Forget;
+    }
+    // A founding member has no history until its first vote.
+    let fellows = || {
+        others.iter().chain([own]).filter(|it| !it.is_in_doubt && it.history.is_none_or(|it| it == history))
+    };
+    if !members.is_majority(|id| fellows().any(|it| it.replica == id)) {
+        return Step::Stuck;
+    }
+    let free = || fellows().filter(|it| !it.is_following);
+    let best =
+        free().filter(|it| it.is_voter).max_by_key(|it| (it.last, it.is_ready, key.rank(it.member.disk)));
+    let is_best = best.is_some_and(|best| best.replica == own.replica);
+    let can_win = own.is_voter && members.is_majority(|id| free().any(|it| it.replica == id));
+    if can_win && (is_best || is_overdue) { Step::Stand } else { Step::Wait }
+}
+
+impl Replica {
+    /// Runs for as long as the replica does.
+    pub(super) async fn keep_following(self: Arc<Self>) {
+        loop {
+            self.wait_until(|| self.leading().is_none()).await;
+            self.search().await;
+        }
+    }
+
+    fn set_following(&self, following: Following) {
+        self.following.send_if_modified(|known| std::mem::replace(known, following.clone()) != following);
+    }
+
+    /// Returns once the replica leads, or has had a leader and lost it.
+    async fn search(self: &Arc<Self>) {
+        let mut backoff = Backoff::new(SEARCH_DELAY, MAX_SEARCH_DELAY.max(self.node.idle_interval()));
+        let (mut elections, mut since, mut is_first) = (ELECTION_BACKOFF, Instant::now(), true);
+        let mut peers = self.node.peers.connected.subscribe();
+        loop {
+            peers.mark_unchanged();
+            let vote = self.vote();
+            let others = self.survey(std::mem::take(&mut is_first)).await;
+            let (own, members) = (self.standing(), self.members());
+            if own.is_leader {
+                return self.set_following(Following::Nobody(None));
+            }
+            if own.vote != vote {
+                continue;
+            }
+            let is_overdue = since.elapsed() >= self.node.settings.lease;
+            let step = decide(&self.key, (&own, &members), &others, self.node.cluster_id(), is_overdue);
+            tracing::debug!(node = own.member.name, group = self.key.name, ?step, "no leader is known");
+            let problem = match step {
+                _ if own.is_in_doubt => Some(self.describe_doubt()),
+                Step::Follow(leader) => match Box::pin(self.follow(leader)).await {
+                    Ok(true) => return,
+                    Ok(false) => None,
+                    Err(error) => Some(error.to_string()),
+                },
+                Step::Forget => {
+                    self.order(SUPERSEDED);
+                    return std::future::pending().await;
+                }
+                Step::Found => {
+                    Box::pin(self.found(&own, &others, since.elapsed())).await.err().map(|it| it.to_string())
+                }
+                Step::Stuck => {
+                    since = Instant::now();
+                    Some(self.describe_absence(&members, &others))
+                }
+                Step::Stand | Step::Wait => None,
+            };
+            self.set_following(Following::Nobody(problem));
+            if matches!(step, Step::Stand | Step::Wait) && self.vote() == vote {
+                self.end_lease().await;
+            }
+            let has_leader =
+                || self.leading().is_some() || Some(self.vote()).is_some_and(|it| it.is_won && it != vote);
+            if step == Step::Stand && self.raft.trigger().elect(true).await.is_ok() {
+                tracing::info!(
+                    node = own.member.name,
+                    group = self.key.name,
+                    term = vote.term + 1,
+                    "standing"
+                );
+                let _ = timeout(elections.next_delay(), self.wait_until(has_leader)).await;
+                continue;
+            }
+            tokio::select! {
+                biased;
+                () = self.wait_until(has_leader) => {}
+                () = self.has_company.notified() => {}
+                _ = peers.changed() => backoff.reset(),
+                () = sleep(backoff.next_delay()) => {}
+            }
+            // A vote for a candidate that is about to win needs time, too.
+            if self.vote() != vote {
+                since = Instant::now();
+            }
+        }
+    }
+
+    /// Makes openraft grant votes again, by a transfer from the last leader to itself. That changes nothing
+    /// else, so after a false alarm the leader's next append renews the lease.
+    async fn end_lease(&self) {
+        let vote = self.vote();
+        if vote.is_won && vote.leader != self.id {
+            // It fails only if openraft has stopped, which ends the run.
+            let _ = self
+                .raft
+                .handle_transfer_leader(TransferLeaderRequest::new(vote.into(), vote.leader, None))
+                .await;
+        }
+    }
+
+    /// Watches a leader until it is gone. Returns whether it has ever replied.
+    async fn follow(&self, leader: &Standing) -> io::Result<bool> {
+        let Ok(peer) = self.node.peers.get(leader.member.disk) else { return Ok(false) };
+        if let Some(history) = leader.history.filter(|_| self.history().is_none()) {
+            let is_foreign = self.past != Past::Raft(history) && self.machine.stream.committed() > 0;
+            if is_foreign
+                && !self.origin(peer.member.disk, leader.history).await?.continues(&self.machine).await?
+            {
+                self.order(Order::Reopen(Repair::Restart(0)));
+                return std::future::pending().await;
+            }
+            self.machine.log.adopt(history);
+        }
+        let (mut reports, mut known) = (self.report.subscribe(), None);
+        let is_replaced = || Some(self.vote()).is_some_and(|vote| vote.is_won && vote > leader.vote);
+        loop {
+            let report = reports.borrow_and_update().clone();
+            let reply = tokio::select! {
+                biased;
+                reply = self.call(&peer, Call::Watch(report, known)) => reply,
+                () = self.wait_until(|| is_replaced() && known.is_some() || self.leading().is_some()) => break,
+                _ = reports.changed() => continue,
+            };
+            let Ok(Reply::View(view, end)) = reply else { break };
+            known = Some(view);
+            self.set_following(Following::Leader {
+                member: peer.member.clone(),
+                term: leader.vote.term,
+                url: peer.url.clone(),
+                view,
+                end,
+            });
+            // A former leader may not know yet that it is one.
+            if is_replaced() {
+                known = None;
+                break;
+            }
+        }
+        if known.is_some() && self.vote().leader == leader.replica {
+            self.end_lease().await;
+        }
+        self.set_following(Following::Nobody(None));
+        Ok(known.is_some())
+    }
+
+    pub(super) fn describe_absence(&self, members: &Members, others: &[Standing]) -> String {
+        let own = self.history();
+        if let Some(rival) = others.iter().find(|it| it.is_leader && own.is_some() && it.history != own) {
+            return format!(
+                "`{}` has another history, because it belongs to another cluster or was resolved at the same time; \
+                 check `peers`, and run `disruptor cluster resolve` on the server whose events you want to keep",
+                rival.member.name
+            );
+        }
+        let is_here = |id| id == self.id || others.iter().any(|it| it.replica == id && !it.is_in_doubt);
+        let missing: Vec<_> =
+            members.voting().filter(|(id, _)| !is_here(*id)).map(|(_, it)| &*it.name).collect();
+        let missing = if missing.is_empty() { "the other servers".to_owned() } else { missing.join(", ") };
+        format!(
+            "too few replicas respond; check that {missing} run, can be reached, and have their data and free disk \
+             space. If a majority is lost for good, run `disruptor cluster recover`"
+        )
+    }
+
+    fn describe_doubt(&self) -> String {
+        "this server's data directory is a copy, so it votes only once the other servers have a leader, or all \
+         of them respond. If they are lost for good, run `disruptor cluster recover`"
+            .to_owned()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::types::{History, Id, Member};
+    use super::*;
+
+    const HISTORY: History = History { cluster: 7, generation: 0, fork: 1 };
+
+    fn voter(replica: u64, index: u64) -> Standing {
+        let (history, last) = (Some(HISTORY), Some(Id { term: 1, leader: 1, index }));
+        Standing { replica, history, last, has_applied: true, is_voter: true, ..Standing::default() }
+    }
+
+    fn step<'a>(own: &Standing, others: &'a [Standing], is_overdue: bool) -> Step<'a> {
+        let members = Members::of_voters((1..=3).map(|id| (id, Member::default())).collect());
+        decide(&Key::new("orders", 1), (own, &members), others, Some(7), is_overdue)
+    }
+
+    #[test]
+    fn the_longest_log_stands_first_and_only_with_a_majority() {
+        assert_eq!(step(&voter(1, 5), &[voter(2, 4)], false), Step::Stand);
+        assert_eq!(step(&voter(2, 4), &[voter(1, 5)], false), Step::Wait);
+        assert_eq!(step(&voter(2, 4), &[voter(1, 5)], true), Step::Stand);
+        assert_eq!(step(&voter(1, 5), &[Standing { is_following: true, ..voter(2, 4) }], true), Step::Wait);
+        for useless in [voter(9, 4), Standing { is_in_doubt: true, ..voter(2, 4) }] {
+            assert_eq!(step(&voter(1, 5), &[useless], true), Step::Stuck);
+        }
+    }
+
+    #[test]
+    fn only_a_later_generation_of_the_same_cluster_replaces_a_history() {
+        let leader = |history| [Standing { is_leader: true, history: Some(history), ..voter(2, 0) }];
+        let (own, blank) = (voter(1, 5), Standing::default());
+        assert_eq!(step(&own, &leader(History { generation: 1, ..HISTORY }), false), Step::Forget);
+        for other in [History { fork: 2, ..HISTORY }, History { cluster: 8, generation: 1, fork: 1 }] {
+            assert_eq!(step(&own, &leader(other), false), Step::Stuck);
+        }
+        assert_eq!(step(&blank, &leader(History { cluster: 8, ..HISTORY }), false), Step::Stuck);
+        assert!(matches!(step(&blank, &leader(HISTORY), false), Step::Follow(_)));
+        assert_eq!((step(&blank, &[voter(2, 0)], true), step(&blank, &[], true)), (Step::Stuck, Step::Found));
+    }
+}

@@ -1,0 +1,220 @@
+//! Tells a data directory from a copy of it. Raft is safe only if a voter never forgets, so a disk that was
+//! restored or cloned must not vote under its old id.
+//!
+//! | evidence | what the node does |
+//! |---|---|
+//! | a peer has seen a later [`Stamp`] of this disk | it takes a new id, and so do all its replicas |
+//! | the directory's birth time has changed | it is *in doubt*, and doesn't vote until that is settled |
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use rustix::fs::FlockOperation;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+
+use super::checkpoint::{read_file, write_file};
+use super::types::DiskId;
+use super::world::World;
+use crate::lock::lock;
+
+const FILE: &str = "identity";
+
+/// How often the stamp advances. A rollback by less than this can go unnoticed by the peers.
+const STAMP_INTERVAL: Duration = Duration::from_secs(1);
+
+const MAX_BOOTS: usize = 64;
+
+/// How far the pings of a running process can be ahead of its greeting. A process that was resumed from a
+/// snapshot of its machine is further behind.
+const MAX_OVERTAKING_STAMPS: u64 = 4;
+
+/// A point in a disk's life. It is on the disk before a peer learns of it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Stamp {
+    /// Random for each start of the node.
+    pub(super) boot: u64,
+    /// Rises through all boots.
+    count: u64,
+}
+
+/// A disk, with the last stamp of each of its recent boots.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Lineage {
+    pub(super) disk: DiskId,
+    boots: Vec<Stamp>,
+}
+
+impl Lineage {
+    fn new() -> Self {
+        Self { disk: fastrand::u64(1..), boots: vec![Stamp { boot: fastrand::u64(..), count: 0 }] }
+    }
+
+    pub(super) fn stamp(&self) -> Stamp {
+        self.boots.last().copied().unwrap_or(Stamp { boot: 0, count: 0 })
+    }
+
+    fn reboot(&mut self) {
+        self.boots.push(Stamp { boot: fastrand::u64(..), count: self.stamp().count + 1 });
+        self.boots.drain(..self.boots.len().saturating_sub(MAX_BOOTS));
+    }
+
+    /// Whether this disk has passed through the stamp.
+    fn includes(&self, seen: Stamp) -> bool {
+        let is_too_old_to_tell = self.boots.len() == MAX_BOOTS && seen.count < self.boots[0].count;
+        seen.boot == self.stamp().boot && seen.count <= self.stamp().count + MAX_OVERTAKING_STAMPS
+            || self.boots.iter().any(|last| last.boot == seen.boot && last.count >= seen.count)
+            || is_too_old_to_tell
+    }
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+struct Stored {
+    lineage: Lineage,
+    birth: Option<u64>,
+    /// The latest stamp of each peer.
+    seen: BTreeMap<DiskId, Stamp>,
+}
+
+pub(super) struct Identity {
+    path: PathBuf,
+    /// The directory's birth time now.
+    pub(super) birth: Option<u64>,
+    stored: Mutex<Stored>,
+    pub(super) disk: watch::Sender<DiskId>,
+    /// The peers that have found nothing wrong with this disk.
+    vouchers: Mutex<BTreeSet<DiskId>>,
+    is_urgent: Notify,
+    /// When the running write began.
+    pub(super) writing_since: Mutex<Option<Instant>>,
+    _lock: File,
+}
+
+impl Identity {
+    pub(super) fn open(directory: &Path, world: &dyn World) -> io::Result<Self> {
+        // The list of pipelines can have secrets.
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+        let _lock = File::open(directory)?;
+        rustix::fs::flock(&_lock, FlockOperation::NonBlockingLockExclusive)
+            .map_err(|_| io::Error::other("another process uses it"))?;
+        let (path, birth) = (directory.join(FILE), world.birth(directory));
+        let known = match read_file::<Stored>(&path) {
+            // A new id is always safe.
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => None,
+            read => read?,
+        };
+        let mut stored =
+            known.clone().unwrap_or(Stored { lineage: Lineage::new(), birth, seen: BTreeMap::new() });
+        stored.lineage.reboot();
+        if let Err(error) = write_file(&path, &stored) {
+            // A node with a full disk must start, so that retention can make room. It continues its last boot.
+            stored = known.ok_or(error)?;
+        }
+        let (disk, (vouchers, is_urgent, writing_since)) =
+            (watch::Sender::new(stored.lineage.disk), Default::default());
+        Ok(Self { path, birth, stored: Mutex::new(stored), disk, vouchers, is_urgent, writing_since, _lock })
+    }
+
+    pub(super) fn id(&self) -> DiskId {
+        *self.disk.borrow()
+    }
+
+    pub(super) fn lineage(&self) -> Lineage {
+        lock(&self.stored).lineage.clone()
+    }
+
+    pub(super) fn stamp(&self) -> Stamp {
+        lock(&self.stored).lineage.stamp()
+    }
+
+    /// Returns false if a peer's disk has forgotten something that it has told us.
+    pub(super) fn admit(&self, peer: &Lineage) -> bool {
+        let seen = lock(&self.stored).seen.get(&peer.disk).copied();
+        let is_current = seen.is_none_or(|seen| peer.includes(seen));
+        if is_current {
+            self.note(peer.disk, peer.stamp());
+        }
+        is_current
+    }
+
+    pub(super) fn note(&self, peer: DiskId, stamp: Stamp) {
+        let seen = &mut lock(&self.stored).seen;
+        if seen.get(&peer).is_none_or(|seen| seen.count < stamp.count)
+            && seen.insert(peer, stamp).is_none_or(|earlier| earlier.boot != stamp.boot)
+        {
+            self.is_urgent.notify_one();
+        }
+    }
+
+    pub(super) fn add_voucher(&self, peer: DiskId) {
+        lock(&self.vouchers).insert(peer);
+    }
+
+    pub(super) fn is_vouched_by(&self, disk: DiskId) -> bool {
+        disk == self.id() || lock(&self.vouchers).contains(&disk)
+    }
+
+    pub(super) fn is_in_doubt(&self) -> bool {
+        lock(&self.stored).birth.zip(self.birth).is_some_and(|(stored, actual)| stored != actual)
+    }
+
+    pub(super) fn end_doubt(&self) {
+        lock(&self.stored).birth = self.birth;
+        self.is_urgent.notify_one();
+    }
+
+    /// Gives up this id, if the disk still has it. If a crash undoes that, the evidence is found again.
+    pub(super) fn renew(&self, outdated: DiskId) {
+        if self.id() == outdated {
+            let lineage = Lineage::new();
+            tracing::warn!(outdated, disk = lineage.disk, "this disk is a copy, and takes a new id");
+            lock(&self.stored).lineage = lineage.clone();
+            self.end_doubt();
+            self.disk.send_replace(lineage.disk);
+        }
+    }
+
+    /// Advances the stamp, and stores those of the peers.
+    pub(super) async fn keep_stamping(&self, world: &Arc<dyn World>) {
+        loop {
+            let _ = tokio::time::timeout(STAMP_INTERVAL, self.is_urgent.notified()).await;
+            let (mut next, path, disk) = (lock(&self.stored).clone(), self.path.clone(), Arc::clone(world));
+            next.lineage.boots.last_mut().into_iter().for_each(|stamp| stamp.count += 1);
+            let lineage = next.lineage.clone();
+            *lock(&self.writing_since) = Some(Instant::now());
+            let written =
+                world.unblock(move || disk.check_disk().and_then(|()| write_file(&path, &next))).await;
+            *lock(&self.writing_since) = None;
+            if written.is_ok() && lineage.disk == self.id() {
+                lock(&self.stored).lineage = lineage;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_disk_includes_its_own_past_but_not_that_of_its_copies() {
+        let mut disk = Lineage::new();
+        let (mut snapshot, early) = (disk.clone(), disk.stamp());
+        disk.boots[0].count += 5;
+        let (mut clone, late) = (disk.clone(), disk.stamp());
+        assert!(!snapshot.includes(late), "a machine's snapshot has its memory, too");
+        [&mut disk, &mut snapshot, &mut clone].into_iter().for_each(Lineage::reboot);
+        assert!(disk.includes(early) && disk.includes(late) && snapshot.includes(early));
+        assert!(!snapshot.includes(late) && !clone.includes(disk.stamp()));
+        (0..10).for_each(|_| snapshot.reboot());
+        assert!(!snapshot.includes(late), "counting on doesn't make up for what was lost");
+        (0..MAX_BOOTS).for_each(|_| disk.reboot());
+        assert!(disk.includes(late));
+    }
+}

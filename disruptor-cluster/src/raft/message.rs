@@ -1,0 +1,173 @@
+//! What nodes say to each other, encoded with `postcard`. New variants go last, and a node refuses those that
+//! it doesn't know.
+
+use bytes::Bytes;
+use disruptor_engine::Sequence;
+use serde::{Deserialize, Serialize};
+
+use super::types::{Applied, Ballot, Events, History, Id, Key, Member, ReplicaId, StoredEntry};
+use crate::replication::place::NatsRank;
+use crate::replication::record::ConsumerProgress;
+
+#[derive(Debug, Serialize, Deserialize)]
+#[expect(clippy::large_enum_variant, reason = "the large variant is the frequent one")]
+pub(super) enum Request {
+    /// A call to a replica, from one with this history.
+    Group(Key, Option<History>, Call),
+    /// See [`Cluster::request`](crate::Cluster::request).
+    Relay(Bytes),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Call {
+    /// A message of Raft, which only the replica with this id may take.
+    Raft(ReplicaId, Protocol),
+    /// Asks for the replica's [`Standing`]. The first call of a search makes the replica look again, too.
+    Survey {
+        is_first: bool,
+    },
+    /// Asks the leader for its [`View`], as soon as that differs from this one. A follower always has such a
+    /// call open, so both sides notice when the other is gone, and an idle group sends nothing.
+    Watch(Report, Option<View>),
+    /// Asks the leader to hand over to this replica.
+    HandOver(ReplicaId),
+    ReadIndex,
+    /// Makes the replica authoritative.
+    Resolve,
+    Fetch(Fetch),
+    /// Appends an event to the list of pipelines.
+    Publish(Bytes),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Protocol {
+    Append {
+        vote: Ballot,
+        previous: Option<Id>,
+        entries: Vec<StoredEntry>,
+        committed: Option<Id>,
+    },
+    Vote {
+        vote: Ballot,
+        last: Option<Id>,
+        is_transfer: bool,
+        is_pre_vote: bool,
+    },
+    Transfer {
+        vote: Ballot,
+        to: ReplicaId,
+        last: Option<Id>,
+    },
+    Snapshot {
+        vote: Ballot,
+        applied: Applied,
+    },
+    /// The replica lacks an entry that it has acknowledged.
+    Forgot,
+}
+
+/// What a replica reads from the leader's stream.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Fetch {
+    /// The committed events from this sequence on, or from the oldest one, up to this many bytes.
+    Events(Sequence, usize),
+    /// Everything about the consumers, apart from the saved states with these fingerprints.
+    Consumers(Vec<Fingerprint>),
+    DeadLetters(Sequence),
+    /// The pending timers whose events retention has removed.
+    Timers,
+}
+
+/// A saved state's consumer, sequence and SHA-256.
+pub(super) type Fingerprint = (String, Sequence, [u8; 32]);
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Reply {
+    Refused(String),
+    /// The caller's history has been replaced.
+    Superseded,
+    Done,
+    Appended(Option<Id>),
+    Conflict(Id),
+    /// The replica's vote. For an append, it is higher than the caller's.
+    Vote(Ballot),
+    Voted {
+        vote: Ballot,
+        last: Option<Id>,
+        is_granted: bool,
+    },
+    Standing(Box<Standing>),
+    /// With the sequence after the leader's last event.
+    View(View, Sequence),
+    Sequence(Sequence),
+    /// With the sequence after the leader's last event.
+    Events(Events, Sequence),
+    Consumers(Consumers),
+    DeadLetters(Vec<Bytes>),
+    Timers(Vec<(Sequence, Vec<u8>)>),
+    Relayed(Bytes),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Consumers {
+    pub(super) names: Vec<String>,
+    pub(super) progress: Vec<ConsumerProgress>,
+    pub(super) states: Vec<(String, Sequence, Bytes)>,
+}
+
+/// What a replica has, for those that look for a leader.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Standing {
+    pub(super) replica: ReplicaId,
+    pub(super) member: Member,
+    /// `None` until the replica has joined a group.
+    pub(super) history: Option<History>,
+    pub(super) past: Past,
+    pub(super) vote: Ballot,
+    pub(super) last: Option<Id>,
+    pub(super) has_applied: bool,
+    /// The sequence after its last committed event, and after the last one in its log.
+    pub(super) committed: Sequence,
+    pub(super) end: Sequence,
+    pub(super) is_leader: bool,
+    /// Whether it still hears from a leader, and so would refuse its vote.
+    pub(super) is_following: bool,
+    pub(super) is_voter: bool,
+    pub(super) is_ready: bool,
+    /// Whether its disk may be an outdated copy, so that it doesn't vote.
+    pub(super) is_in_doubt: bool,
+}
+
+/// Where the contents of a replica's stream come from. A later variant outranks an earlier one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) enum Past {
+    #[default]
+    Nothing,
+    /// The stream wasn't replicated.
+    Local,
+    Nats(NatsRank),
+    Raft(History),
+}
+
+/// What a follower tells its leader.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Report {
+    pub(super) replica: ReplicaId,
+    /// Whether it could serve as the leader now.
+    pub(super) is_ready: bool,
+    /// See [`Host::is_complete`](crate::replication::Host::is_complete).
+    pub(super) is_complete: bool,
+    /// Whether its journal takes events.
+    pub(super) has_room: bool,
+    /// Whether it wants to be removed from the group.
+    pub(super) leaves: bool,
+}
+
+/// What a leader tells its followers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct View {
+    /// Whether the leader accepts events.
+    pub(super) is_serving: bool,
+    /// Whether the group has the follower. A removed follower gets no entry that tells it so.
+    pub(super) is_member: bool,
+}

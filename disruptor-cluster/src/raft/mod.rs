@@ -1,0 +1,54 @@
+//! Replication by Raft. openraft elects, commits and changes the voters. This module stores and transports.
+//!
+//! Each stream is a Raft group, and so is the list of pipelines. One thread runs all groups and connections of
+//! a node, and never waits for a disk. `docs/internals/raft.md` explains the design.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `types`, `message` | the formats on the disk and on the wire |
+//! | `wal`, `log` | a group's log: a journal, and the entries since the checkpoint in memory |
+//! | `machine`, `catch_up` | applies entries to the stream, and fetches what the log no longer has |
+//! | `checkpoint`, `store` | what a replica knows after a restart, and how its files are opened |
+//! | `world`, `tls`, `link`, `peers` | sockets, and the connections between nodes |
+//! | `identity` | tells a disk from a copy of it |
+//! | `network`, `respond` | the calls between replicas |
+//! | `group`, `replica`, `leader`, `proposals`, `upkeep` | a replica's life |
+//! | `election`, `founding`, `voters`, `recovery` | when to ask openraft for an election or for other voters |
+//! | `registry` | the list of pipelines |
+//! | `node`, `embedded`, `settings` | what the groups share, and its blocking interface |
+
+mod catch_up;
+mod checkpoint;
+mod election;
+mod embedded;
+mod founding;
+mod group;
+mod identity;
+mod leader;
+mod link;
+mod log;
+mod machine;
+mod message;
+mod network;
+mod node;
+mod peers;
+mod proposals;
+mod recovery;
+mod registry;
+mod replica;
+mod respond;
+mod settings;
+mod store;
+#[cfg(test)]
+mod tests;
+mod tls;
+mod types;
+mod upkeep;
+mod voters;
+mod wal;
+mod world;
+
+pub(crate) use embedded::Embedded;
+pub use recovery::Recovered;
+pub use settings::RaftSettings;
+pub(crate) use types::Key;

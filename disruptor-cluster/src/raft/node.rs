@@ -1,0 +1,175 @@
+//! What the groups of a node share.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use disruptor_engine::{Options, Sequence};
+use openraft::{Config, SnapshotPolicy};
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::group::Group;
+use super::identity::Identity;
+use super::link::unexpected;
+use super::message::{Call, Reply};
+use super::peers::Peers;
+use super::registry::{self, Registry};
+use super::replica::Replica;
+use super::settings::RaftSettings;
+use super::store::Site;
+use super::types::{Key, Member};
+use super::world::World;
+use crate::lock::lock;
+use crate::replication::{Host, Replication};
+
+/// How long a request waits for a leader.
+pub(super) const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Idle groups look at their hosts this often in total, within the bounds for each group.
+const IDLE_TURN_INTERVAL: Duration = Duration::from_millis(4);
+const MIN_IDLE_INTERVAL: Duration = Duration::from_millis(100);
+const MAX_IDLE_INTERVAL: Duration = Duration::from_secs(4);
+
+pub(super) type Relay = Arc<dyn Fn(&[u8]) -> Vec<u8> + Send + Sync>;
+
+pub(super) struct Node {
+    pub(super) settings: RaftSettings,
+    /// Where the peers reach this node.
+    pub(super) address: String,
+    pub(super) world: Arc<dyn World>,
+    pub(super) config: Arc<Config>,
+    pub(super) identity: Identity,
+    pub(super) peers: Peers,
+    pub(super) replicas: Mutex<BTreeMap<Key, Arc<Replica>>>,
+    pub(super) registry: Arc<Registry>,
+    pub(super) relay: Mutex<Option<Relay>>,
+    /// Each open log has a clone.
+    pub(super) open_logs: Arc<()>,
+    /// The number of groups that haven't stopped.
+    pub(super) groups: watch::Sender<usize>,
+    pub(super) started: Instant,
+    runtime: Handle,
+    is_closed: watch::Sender<bool>,
+}
+
+/// openraft's timers stay off, because with thousands of groups they would cost a core. The connections
+/// detect failures instead, and `election` then ends the lease, which therefore needs no end of its own.
+fn config() -> Config {
+    const YEAR_MILLIS: u64 = 365 * 24 * 3_600_000;
+    let config = Config {
+        enable_tick: false,
+        enable_heartbeat: false,
+        enable_elect: false,
+        enable_pre_vote: Some(true),
+        // These two only limit how long a heartbeat and a vote may take.
+        heartbeat_interval: 1_000,
+        election_timeout_min: 2_000,
+        election_timeout_max: 50 * YEAR_MILLIS,
+        // The stream has to be opened again after a leadership, so a restart is a new term.
+        enable_leader_restore: Some(false),
+        // `upkeep` decides what is purged.
+        snapshot_policy: SnapshotPolicy::Never,
+        max_in_snapshot_log_to_keep: u64::MAX,
+        ..Config::default()
+    };
+    config.validate().expect("the settings are constant")
+}
+
+impl Node {
+    /// Starts a node on this runtime, which must have one thread. Returns its replica of the list, too.
+    pub(super) fn start(
+        settings: RaftSettings,
+        world: Arc<dyn World>,
+        runtime: Handle,
+    ) -> io::Result<(Arc<Self>, Replication)> {
+        let node = Arc::new(Self {
+            address: settings.peers[&settings.node].clone(),
+            identity: Identity::open(&settings.directory, &*world)?,
+            settings,
+            world,
+            config: Arc::new(config()),
+            peers: Peers::default(),
+            replicas: Mutex::default(),
+            registry: Arc::default(),
+            relay: Mutex::default(),
+            open_logs: Arc::default(),
+            groups: watch::Sender::default(),
+            started: Instant::now(),
+            runtime,
+            is_closed: watch::Sender::default(),
+        });
+        node.spawn(Arc::clone(&node).keep_accepting());
+        node.settings.peers.values().for_each(|address| node.add_address(address));
+        let this = Arc::clone(&node);
+        node.spawn(async move { this.identity.keep_stamping(&this.world).await });
+        node.spawn(Arc::clone(&node).settle_doubt());
+        let (directory, host) = (node.settings.directory.join("list"), Box::new(Arc::clone(&node.registry)));
+        let list = node.replicate(Key::REGISTRY, &directory, registry::options(), host);
+        Ok((node, list))
+    }
+
+    pub(super) fn replicate(
+        self: &Arc<Self>,
+        key: Key,
+        directory: &Path,
+        options: Options,
+        host: Box<dyn Host>,
+    ) -> Replication {
+        let (replication, commands, teller) = Replication::new(self.runtime.clone(), None);
+        let site = Site { node: Arc::clone(self), id: key.id, directory: directory.to_owned(), options };
+        self.runtime.spawn(Group::new(site, key, host, commands, teller).run());
+        replication
+    }
+
+    /// Runs a task until the node is closed.
+    pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let mut is_closed = self.is_closed.subscribe();
+        self.runtime.spawn(async move {
+            tokio::select! {
+                biased;
+                () = task => {}
+                _ = is_closed.wait_for(|is_closed| *is_closed) => {}
+            }
+        });
+    }
+
+    /// Waits until all groups have stopped, and then ends the connections.
+    pub(super) async fn close(&self, limit: Duration) {
+        let _ = tokio::time::timeout(limit, self.groups.subscribe().wait_for(|groups| *groups == 0)).await;
+        self.is_closed.send_replace(true);
+    }
+
+    pub(super) fn member(&self) -> Member {
+        Member { disk: self.identity.id(), name: self.settings.node.clone() }
+    }
+
+    pub(super) fn replica(&self, key: &Key) -> io::Result<Arc<Replica>> {
+        lock(&self.replicas).get(key).cloned().ok_or_else(|| io::Error::other("the replica isn't open"))
+    }
+
+    /// Returns how often an idle group looks at its host, which can't announce a change.
+    pub(super) fn idle_interval(&self) -> Duration {
+        (IDLE_TURN_INTERVAL * *self.groups.borrow() as u32).clamp(MIN_IDLE_INTERVAL, MAX_IDLE_INTERVAL)
+    }
+
+    /// Repeats a call to a group's leader until one replies. The call must be harmless to repeat.
+    pub(super) async fn call_leader(&self, key: &Key, call: impl Fn() -> Call) -> io::Result<Sequence> {
+        let mut last_error = io::Error::other("its leader doesn't reach a majority");
+        let attempts = async {
+            loop {
+                match async { self.replica(key)?.call_leader(call()).await }.await {
+                    Ok(Reply::Sequence(sequence)) => return sequence,
+                    Ok(_) => last_error = unexpected(),
+                    Err(error) => last_error = error,
+                }
+                tokio::time::sleep(LEADER_POLL_INTERVAL).await;
+            }
+        };
+        tokio::time::timeout(LEADER_TIMEOUT, attempts).await.or(Err(last_error))
+    }
+}

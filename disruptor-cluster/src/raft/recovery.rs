@@ -1,0 +1,152 @@
+//! After a majority is lost, or a disk was copied.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use disruptor_engine::Sequence;
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep};
+
+use super::link::lost;
+use super::message::{Call, Past, Standing};
+use super::node::Node;
+use super::replica::{Order, Replica};
+use super::store::Repair;
+use super::types::{History, Key};
+use crate::lock::lock;
+
+/// How long the other nodes get to elect a leader without this one, before it acts.
+const ELECTION_TIME: Duration = Duration::from_secs(2);
+const DOUBT_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A stream that [`Cluster::recover`](crate::Cluster::recover) has continued.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Recovered {
+    /// The stream's name, which is empty for the list of pipelines.
+    pub name: String,
+    /// The node whose replica was chosen.
+    pub node: String,
+    /// The sequence after that replica's last event.
+    pub next: Sequence,
+}
+
+impl Standing {
+    /// Returns the history of the replica's log, or else that of its events.
+    fn lineage(&self) -> Option<History> {
+        self.history.or(if let Past::Raft(history) = self.past { Some(history) } else { None })
+    }
+}
+
+/// Returns the replica that has lost the least. A later log beats a longer one, as in an election. But a
+/// replica without a log may have more committed events than any log.
+fn best_survivor(all: &[Standing]) -> Option<&Standing> {
+    let generation = all.iter().map(|it| it.lineage().map(|it| it.generation)).max()?;
+    let latest = || all.iter().filter(|it| it.lineage().map(|it| it.generation) == generation);
+    let committed = latest().map(|it| it.committed).max()?;
+    latest().max_by_key(|it| (it.end >= committed, it.last, it.past, it.end))
+}
+
+impl Replica {
+    /// Makes this replica the only voter of a history that replaces all others.
+    pub(super) async fn resolve(&self) -> io::Result<()> {
+        let mut all = self.survey(false).await;
+        let own = self.standing();
+        let cluster = match self.key == Key::REGISTRY {
+            true => own.lineage().map_or_else(|| fastrand::u64(..), |it| it.cluster),
+            false => self.node.cluster_id().or(own.lineage().map(|it| it.cluster)).ok_or_else(lost)?,
+        };
+        all.push(own);
+        let generation =
+            all.iter().filter_map(Standing::lineage).map(|it| it.generation + 1).max().unwrap_or(1);
+        let term = all
+            .iter()
+            .map(|it| if let Past::Nats(rank) = it.past { rank.epoch } else { 0 }.max(it.vote.term))
+            .max();
+        self.order(Order::Reopen(Repair::Seed(History::begin(cluster, generation), term.unwrap_or(0))));
+        Ok(())
+    }
+
+    /// Returns all replicas that respond, unless one of them leads.
+    async fn survivors(&self) -> Option<Vec<Standing>> {
+        let mut all = self.survey(false).await;
+        all.push(self.standing());
+        all.iter().all(|it| !it.is_leader).then_some(all)
+    }
+
+    async fn recover(&self) -> io::Result<Option<Recovered>> {
+        if self.survivors().await.is_none() {
+            return Ok(None);
+        }
+        sleep(ELECTION_TIME).await;
+        // The replica may have been opened again meanwhile.
+        let this = self.node.replica(&self.key)?;
+        let Some(all) = this.survivors().await else { return Ok(None) };
+        let best = best_survivor(&all).expect("this replica is one");
+        match best.replica == this.id {
+            true => this.resolve().await?,
+            false => drop(this.call(&*self.node.peers.get(best.member.disk)?, Call::Resolve).await?),
+        }
+        Ok(Some(Recovered { name: self.key.name.clone(), node: best.member.name.clone(), next: best.end }))
+    }
+}
+
+impl Node {
+    pub(super) async fn recover(&self) -> io::Result<Vec<Recovered>> {
+        let replicas: Vec<_> = lock(&self.replicas).values().cloned().collect();
+        join_all(replicas.iter().map(|replica| replica.recover()))
+            .await
+            .into_iter()
+            .filter_map(Result::transpose)
+            .collect()
+    }
+
+    /// Decides whether a copied disk keeps its votes. It gives them up if the others can do without them. It
+    /// keeps them only if no voter knows of anything that it has lost, as after moving all disks at once.
+    pub(super) async fn settle_doubt(self: Arc<Self>) {
+        let (disk, mut vouched_since) = (self.identity.id(), None);
+        while self.identity.is_in_doubt() {
+            sleep(DOUBT_INTERVAL).await;
+            let Ok(registry) = self.replica(&Key::REGISTRY) else { continue };
+            if registry.survey(false).await.iter().any(|it| it.is_leader) {
+                return self.identity.renew(disk);
+            }
+            let is_vouched =
+                registry.members().voting().all(|(_, voter)| self.identity.is_vouched_by(voter.disk));
+            vouched_since = vouched_since.or(Some(Instant::now())).filter(|_| is_vouched);
+            if vouched_since.is_some_and(|since| since.elapsed() >= ELECTION_TIME) {
+                self.identity.end_doubt();
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::types::Id;
+    use super::*;
+
+    #[test]
+    fn the_best_survivor_has_every_committed_event_and_then_the_latest_log() {
+        let history = Some(History::begin(1, 0));
+        let logged = |replica, term, end| Standing {
+            replica,
+            history,
+            last: Some(Id { term, leader: 1, index: 9 }),
+            end,
+            ..Standing::default()
+        };
+        let restored = |committed| Standing {
+            replica: 3,
+            past: history.map_or(Past::Nothing, Past::Raft),
+            committed,
+            end: committed,
+            ..Standing::default()
+        };
+        let best = |committed| {
+            best_survivor(&[logged(1, 1, 50), logged(2, 2, 40), restored(committed)]).map(|it| it.replica)
+        };
+        assert_eq!([40, 45, 60].map(best), [Some(2), Some(1), Some(3)]);
+    }
+}

@@ -1,0 +1,225 @@
+//! One run of a replica, from the opening of its files to their closing. Its tasks share this state.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use disruptor_engine::Sequence;
+use futures_util::future::join_all;
+use openraft::async_runtime::WatchReceiver;
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::time::{Instant, timeout};
+
+use super::catch_up::Origin;
+use super::link::Pending;
+use super::machine::Machine;
+use super::message::{Call, Past, Reply, Report, Request, Standing, View};
+use super::node::Node;
+use super::peers::Peer;
+use super::store::Repair;
+use super::types::{Ballot, DiskId, History, Key, Member, Members, ReplicaId, Types};
+use super::wal::closed;
+use crate::lock::lock;
+
+/// A follower counts as present for this long after a call, because its next one may be on the way.
+const WATCH_GAP: Duration = Duration::from_millis(100);
+
+/// A replica whose disk takes this long for a write isn't ready to lead.
+const MAX_WRITE_TIME: Duration = Duration::from_secs(2);
+
+pub(super) type Raft = openraft::Raft<Types, Machine>;
+
+/// What the other tasks ask the group's task to do.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Order {
+    Reopen(Repair),
+    HandOver(ReplicaId),
+}
+
+pub(super) const SUPERSEDED: Order =
+    Order::Reopen(Repair::Forget("an operator has chosen another replica's history"));
+
+/// What a follower knows about its leader.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Following {
+    /// With the reason, if no leader is in sight.
+    Nobody(Option<String>),
+    Leader {
+        member: Member,
+        term: u64,
+        url: String,
+        view: View,
+        end: Sequence,
+    },
+}
+
+/// A follower, as its leader knows it.
+#[derive(Clone, Debug)]
+pub(super) struct Watcher {
+    pub(super) member: Member,
+    pub(super) report: Report,
+    /// Identifies its latest call.
+    pub(super) call: u64,
+    /// When that call ended.
+    pub(super) left: Option<Instant>,
+}
+
+impl Watcher {
+    pub(super) fn is_present(&self) -> bool {
+        self.left.is_none_or(|left| left.elapsed() < WATCH_GAP)
+    }
+}
+
+pub(super) type Watchers = watch::Sender<BTreeMap<ReplicaId, Watcher>>;
+
+pub(super) struct Replica {
+    pub(super) node: Arc<Node>,
+    pub(super) key: Key,
+    pub(super) id: ReplicaId,
+    pub(super) past: Past,
+    /// See [`Host::expects_events`](crate::replication::Host::expects_events).
+    pub(super) expects_events: bool,
+    pub(super) raft: Raft,
+    pub(super) machine: Machine,
+    pub(super) orders: mpsc::UnboundedSender<Order>,
+    /// This replica's fitness.
+    pub(super) report: watch::Sender<Report>,
+    pub(super) following: watch::Sender<Following>,
+    /// Notified when another replica begins to look for a leader.
+    pub(super) has_company: Notify,
+    /// Whether it leads and accepts events. `None` once the run is ending.
+    pub(super) is_serving: watch::Sender<Option<bool>>,
+    pub(super) watchers: Watchers,
+}
+
+impl Replica {
+    pub(super) fn order(&self, order: Order) {
+        // Without a receiver, the run is over anyway.
+        let _ = self.orders.send(order);
+    }
+
+    pub(super) fn history(&self) -> Option<History> {
+        self.machine.log.state().history
+    }
+
+    /// Returns the latest vote. Unlike openraft's metrics, this doesn't wait for a hung disk.
+    pub(super) fn vote(&self) -> Ballot {
+        self.machine.log.state().vote.unwrap_or_default()
+    }
+
+    /// Returns the vote under which this replica is Raft's leader.
+    pub(super) fn leading(&self) -> Option<Ballot> {
+        let leads = self.raft.is_leader() && self.is_serving.borrow().is_some();
+        Some(self.vote()).filter(|vote| leads && vote.is_won && vote.leader == self.id)
+    }
+
+    /// Returns the latest members, which count even before they are committed.
+    pub(super) fn members(&self) -> Members {
+        self.raft.server_metrics().borrow_watched().membership_config.membership().into()
+    }
+
+    /// On a leader, returns the index after the last entry that each replica is known to have.
+    pub(super) fn matched(&self) -> BTreeMap<ReplicaId, u64> {
+        let metrics = self.raft.data_metrics();
+        let metrics = metrics.borrow_watched();
+        metrics
+            .replication
+            .iter()
+            .flatten()
+            .map(|(id, last)| (*id, last.map_or(0, |it| it.index + 1)))
+            .collect()
+    }
+
+    /// Whether the replica must stay out of Raft, because its disk may have forgotten something. A sole voter
+    /// has nobody to mislead.
+    pub(super) fn is_in_doubt(&self) -> bool {
+        self.node.identity.is_in_doubt() && !self.members().is_majority(|id| id == self.id)
+    }
+
+    pub(super) fn is_stalled(&self) -> bool {
+        let writes = [self.machine.log.state().writing_since, *lock(&self.node.identity.writing_since)];
+        writes.into_iter().flatten().any(|since| since.elapsed() >= MAX_WRITE_TIME)
+    }
+
+    pub(super) fn standing(&self) -> Standing {
+        let (last, logged) = {
+            let log = self.machine.log.state();
+            (log.last(), log.events_end())
+        };
+        let (committed, has_applied) =
+            (self.machine.stream.committed(), self.machine.state().applied.last.is_some());
+        // A voter whose removal isn't committed may be the only one that can win.
+        let was_voter = self
+            .raft
+            .server_metrics()
+            .borrow_watched()
+            .committed_membership_config
+            .voter_ids()
+            .any(|it| it == self.id);
+        let is_ready = self.report.borrow().is_ready;
+        let is_following = matches!(*self.following.borrow(), Following::Leader { .. });
+        Standing {
+            replica: self.id,
+            member: self.node.member(),
+            history: self.history(),
+            past: self.past,
+            vote: self.vote(),
+            last,
+            has_applied,
+            committed,
+            end: logged.unwrap_or(0).max(committed),
+            is_leader: self.leading().is_some(),
+            is_following,
+            is_voter: was_voter || self.members().is_voter(self.id),
+            is_ready,
+            is_in_doubt: self.is_in_doubt(),
+        }
+    }
+
+    pub(super) fn call(&self, peer: &Peer, call: Call) -> Pending {
+        peer.link.call(&Request::Group(self.key.clone(), self.history(), call))
+    }
+
+    pub(super) async fn call_leader(self: &Arc<Self>, call: Call) -> io::Result<Reply> {
+        if self.leading().is_some() {
+            return self.respond(&self.node.member(), call).await;
+        }
+        self.call(&*self.leader()?, call).await
+    }
+
+    pub(super) fn leader(&self) -> io::Result<Arc<Peer>> {
+        match &*self.following.borrow() {
+            Following::Leader { member, .. } => self.node.peers.get(member.disk),
+            Following::Nobody(reason) => {
+                Err(io::Error::other(reason.as_deref().unwrap_or("no server leads it now")))
+            }
+        }
+    }
+
+    /// Asks all connected nodes about their replicas.
+    pub(super) async fn survey(&self, is_first: bool) -> Vec<Standing> {
+        let peers = self.node.peers.all();
+        let calls = peers
+            .iter()
+            .map(|peer| timeout(self.node.settings.lease, self.call(peer, Call::Survey { is_first })));
+        let standing = |reply| if let Ok(Ok(Reply::Standing(it))) = reply { Some(*it) } else { None };
+        join_all(calls).await.into_iter().filter_map(standing).collect()
+    }
+
+    pub(super) async fn origin(&self, disk: DiskId, history: Option<History>) -> io::Result<Origin> {
+        let link = self.node.bulk(&*self.node.peers.get(disk)?).await?;
+        Ok(Origin { link, key: self.key.clone(), history: history.ok_or_else(closed)? })
+    }
+
+    /// Waits until the vote, the role or the members have changed so that `check` holds.
+    pub(super) async fn wait_until(&self, check: impl Fn() -> bool) {
+        let mut metrics = self.raft.server_metrics();
+        while !check() {
+            if metrics.changed().await.is_err() {
+                // openraft has stopped, which ends the run.
+                std::future::pending::<()>().await;
+            }
+        }
+    }
+}

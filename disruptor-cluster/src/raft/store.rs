@@ -1,0 +1,241 @@
+//! Opens and closes a replica's files. Everything here waits for the disk.
+//!
+//! | in the stream's directory | content |
+//! |---|---|
+//! | `raft/checkpoint` | a [`Checkpoint`] |
+//! | `raft/log-ID/` | the log of the replica with this id |
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+
+use disruptor_engine::replica::{self, NoteWatch, Source, WriteAhead};
+use disruptor_engine::{Options, Sequence, Stream, files};
+use tokio::sync::watch;
+
+use super::checkpoint::{self, Checkpoint, read_file, write_file};
+use super::log::{Log, next_index};
+use super::machine::{Machine, Shared, State};
+use super::message::Past;
+use super::node::Node;
+use super::types::{Applied, Ballot, History, Id, Members, ReplicaId};
+use crate::lock::lock;
+use crate::replication::place::{Place, RAFT_DIRECTORY};
+use crate::replication::{REPLICATE, move_aside};
+
+/// What happens to a replica's files before it runs again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Repair {
+    Nothing,
+    /// For this reason, the replica takes a new id and an empty log. It keeps its events.
+    Forget(&'static str),
+    /// The stream is moved aside, and an empty one begins at this sequence.
+    Restart(Sequence),
+    /// The replica begins this history as its only voter, after this term.
+    Seed(History, u64),
+}
+
+/// Where a replica is stored.
+pub(super) struct Site {
+    pub(super) node: Arc<Node>,
+    pub(super) id: u64,
+    pub(super) directory: PathBuf,
+    pub(super) options: Options,
+}
+
+/// A replica's open files.
+pub(super) struct Store {
+    pub(super) stream: Stream,
+    pub(super) machine: Machine,
+    pub(super) notes: NoteWatch,
+    pub(super) replica: ReplicaId,
+    pub(super) past: Past,
+}
+
+fn log_name(replica: ReplicaId) -> String {
+    format!("log-{replica:016x}")
+}
+
+impl Site {
+    fn raft(&self) -> PathBuf {
+        self.directory.join(RAFT_DIRECTORY)
+    }
+
+    /// Opens the files. `say` gets the lines for the application's log.
+    pub(super) fn open(&self, repair: Repair, say: &mut dyn FnMut(String)) -> io::Result<Store> {
+        let place = Place::stored(&self.directory).map_err(io::Error::other)?;
+        if place.as_ref().is_some_and(|place| place.id != self.id) {
+            self.set_aside("it belongs to another pipeline with the same name", say)?;
+            return self.open(Repair::Nothing, say);
+        }
+        if let Repair::Restart(first) = repair {
+            self.restart(first, say)?;
+            return self.open(Repair::Nothing, say);
+        }
+        let (path, is_new) = (self.raft().join(checkpoint::FILE), !self.directory.join("journal").exists());
+        create_directory(&self.raft())?;
+        let (disk, births) =
+            (self.node.identity.id(), [self.node.identity.birth, self.node.world.birth(&self.raft())]);
+        let (stored, mut reason) = match read_file::<Checkpoint>(&path) {
+            Err(error) if error.kind() == ErrorKind::InvalidData => (None, Some("its checkpoint is damaged")),
+            read => (read?, None),
+        };
+        if let Some(stored) = &stored {
+            // If the node's directory is a copy too, the node decides for all replicas.
+            let is_copy = stored.births[0] == births[0] && stored.births[1] != births[1];
+            reason = (stored.disk != disk || is_copy).then_some("its directory is a copy, or was restored");
+        }
+        reason = if let Repair::Forget(reason) = repair { Some(reason) } else { reason };
+        let past = match (&stored, &place) {
+            (Some(stored), _) => stored.past,
+            (None, Some(place)) => place.nats_rank().map_or(Past::Nothing, Past::Nats),
+            (None, None) if is_new => Past::Nothing,
+            (None, None) => Past::Local,
+        };
+        let renew = |reason: Option<&str>, say: &mut dyn FnMut(String)| {
+            reason
+                .into_iter()
+                .for_each(|it| say(format!("this replica votes again once it has caught up, because {it}")));
+            let new = Checkpoint { replica: fastrand::u64(1..), disk, births, past, ..Checkpoint::default() };
+            write_file(&path, &new).map(|()| new)
+        };
+        let mut checkpoint = match stored.filter(|_| reason.is_none()) {
+            Some(stored) if stored.births == births => stored,
+            Some(stored) => {
+                let moved = Checkpoint { births, ..stored };
+                write_file(&path, &moved).map(|()| moved)?
+            }
+            None => renew(reason, say)?,
+        };
+        Place::read(&self.directory, self.id).map_err(io::Error::other)?;
+        let stream =
+            self.options.clone().write_ahead(REPLICATE).open(&self.directory).map_err(io::Error::other)?;
+        if stream.committed() < checkpoint.applied.next {
+            checkpoint = renew(Some("its journal has lost events"), say)?;
+        }
+        let (ahead, world) = (Arc::new(WriteAhead::new(&stream)), Arc::clone(&self.node.world));
+        let open_log = |checkpoint: &Checkpoint| {
+            let directory = self.raft().join(log_name(checkpoint.replica));
+            Log::open(&directory, checkpoint, &self.node.open_logs, Arc::clone(&world), Arc::clone(&ahead))
+        };
+        let log = match open_log(&checkpoint) {
+            Err(error) if error.kind() == ErrorKind::InvalidData => {
+                checkpoint = renew(Some(&error.to_string()), say)?;
+                open_log(&checkpoint)?
+            }
+            opened => opened?,
+        };
+        let source = Source::new(&stream, REPLICATE).map_err(io::Error::other)?;
+        // From now on, saving a note waits until the note is replicated.
+        let (notes, replica) = (source.watch_notes(), checkpoint.replica);
+        let machine = Machine::new(Shared {
+            log,
+            world,
+            stream: ahead,
+            consumers: replica::Replica::new(&stream).map_err(io::Error::other)?,
+            source: Mutex::new(Some(source)),
+            state: Mutex::new(State::new(checkpoint.applied.clone())),
+            next: watch::Sender::new(checkpoint.applied.next),
+            file: (path, Mutex::new(Some(checkpoint))),
+        });
+        machine.stream.close_files_if_idle();
+        let past =
+            if let Past::Nats(rank) = past { Past::Nats(rank.ending_at(stream.committed())) } else { past };
+        Ok(Store { stream, machine, notes, replica, past })
+    }
+
+    fn set_aside(&self, reason: &str, say: &mut dyn FnMut(String)) -> io::Result<PathBuf> {
+        let aside = move_aside(&self.directory)?;
+        say(format!("moved this server's replica to {}: {reason}", aside.display()));
+        Ok(aside)
+    }
+
+    /// Replaces the stream with an empty one. The replica keeps its id and its log, because a majority may
+    /// need its vote. If a crash interrupts this, it only loses those.
+    fn restart(&self, first: Sequence, say: &mut dyn FnMut(String)) -> io::Result<()> {
+        let stored =
+            read_file::<Checkpoint>(&self.raft().join(checkpoint::FILE))?.ok_or(ErrorKind::NotFound)?;
+        let old =
+            self.options.clone().write_ahead(REPLICATE).open(&self.directory).map_err(io::Error::other)?;
+        let is_empty = old.first_sequence().is_ok_and(|first| first == old.committed());
+        drop(old);
+        let reason = "the leader's events don't follow on from this replica's events";
+        let aside = if is_empty { move_aside(&self.directory)? } else { self.set_aside(reason, say)? };
+        Place::read(&self.directory, self.id).map_err(io::Error::other)?;
+        drop(self.options.clone().first_sequence(first).open(&self.directory).map_err(io::Error::other)?);
+        create_directory(&self.raft())?;
+        let log = log_name(stored.replica);
+        files::rename(&aside.join(RAFT_DIRECTORY).join(&log), &self.raft().join(log))?;
+        let births = [stored.births[0], self.node.world.birth(&self.raft())];
+        let past = stored.history.map_or(Past::Nothing, Past::Raft);
+        let applied = Applied { dead_letters: 0, ..stored.applied.clone() };
+        write_file(&self.raft().join(checkpoint::FILE), &Checkpoint { births, past, applied, ..stored })?;
+        if is_empty { fs::remove_dir_all(aside) } else { Ok(()) }
+    }
+
+    /// Removes the logs of the ids that the replica had before.
+    pub(super) fn remove_old_logs(&self, replica: ReplicaId) {
+        for entry in fs::read_dir(self.raft()).into_iter().flatten().flatten() {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            if name.starts_with("log-") && name != log_name(replica) {
+                // A log that stays only wastes space.
+                let _ = fs::remove_dir_all(entry.path());
+            }
+        }
+    }
+}
+
+fn create_directory(path: &Path) -> io::Result<()> {
+    if !path.is_dir() {
+        fs::create_dir_all(path)?;
+        path.ancestors()
+            .skip(1)
+            .take(2)
+            .filter(|it| it.is_dir())
+            .try_for_each(|it| fs::File::open(it)?.sync_all())?;
+    }
+    Ok(())
+}
+
+impl Store {
+    /// Makes the replica the only voter of a new history. Any entry in its log may have been acknowledged, so
+    /// all of them count as committed.
+    pub(super) async fn seed(&self, node: &Node, history: History, term: u64) -> io::Result<()> {
+        let (machine, replica) = (&self.machine, self.replica);
+        let entries: Vec<_> = machine.log.state().entries().cloned().collect();
+        for entry in entries {
+            machine.apply_entry(entry.into()).await?;
+        }
+        {
+            let (mut log, mut state) = (machine.log.state(), machine.state());
+            let term = term.max(log.vote.unwrap_or_default().term) + 1;
+            let id = Id { term, leader: replica, index: next_index(log.last()) };
+            let members = (Some(id), Members::of_voters([(replica, node.member())].into()));
+            let next = self.stream.committed();
+            *state = State::new(Applied { last: Some(id), members, next, ..Applied::default() });
+            machine.next.send_replace(next);
+            log.restart(history, Ballot { term, leader: replica, is_won: false }, id);
+        }
+        machine.unblock(Shared::checkpoint).await
+    }
+
+    /// Closes the files, after openraft has stopped. `release` takes the stream from the application.
+    pub(super) fn close(self, release: impl FnOnce()) {
+        let Self { stream, machine, .. } = self;
+        machine.stream.detach();
+        // The application may be waiting for events that will never be committed here.
+        if stream.next_sequence() > stream.committed() {
+            stream.clone().close();
+        }
+        release();
+        // Without it, the next start applies more entries.
+        let _ = machine.checkpoint();
+        *lock(&machine.file.1) = None;
+        machine.log.wal().close();
+        drop(lock(&machine.source).take());
+        stream.clone().close();
+        // Wait for the journal's lock to be released, even if the application still has a handle.
+        machine.stream.wait_until_closed();
+    }
+}

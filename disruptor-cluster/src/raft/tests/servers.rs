@@ -1,0 +1,308 @@
+//! Nodes that replicate one stream on simulated machines, their clients, and what must hold at all times.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use disruptor_engine::{Options, Retention, Sequence, Start, Stream};
+use tokio::runtime::Handle;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::super::message::Call;
+use super::super::node::Node;
+use super::super::{Key, RaftSettings};
+use super::machines::{Disk, Machine, Network, Weather};
+use crate::lock::lock;
+use crate::replication::{Host, Replication, Role};
+
+const TICK: Duration = Duration::from_millis(40);
+const CONSUMER: &str = "billing";
+
+pub(super) fn options() -> Options {
+    Options::new().ring(64).segment_size(1 << 20).max_event(4 << 10).keep(Retention::All).leave_free(0)
+}
+
+pub(super) fn settings(name: &str, peers: &[&str], directory: &Path) -> RaftSettings {
+    RaftSettings::new(name, peers.iter().chain([&name]).map(|name| (*name, *name)), directory.join("node"))
+}
+
+/// What the clients and the replicas have seen.
+#[derive(Default)]
+pub(super) struct Model {
+    /// The events that any replica has committed, or any client was told of.
+    events: BTreeMap<Sequence, Vec<u8>>,
+    /// The sequence after the last acknowledged event.
+    pub(super) acknowledged: Sequence,
+    pub(super) leaders: BTreeMap<u64, String>,
+    pub(super) reads: usize,
+}
+
+impl Model {
+    fn note(&mut self, sequence: Sequence, payload: &[u8]) {
+        let known = self.events.entry(sequence).or_insert_with(|| payload.to_vec());
+        assert_eq!(known, payload, "the committed event {sequence} has changed");
+    }
+}
+
+/// The application on one server.
+#[derive(Default)]
+struct Application {
+    stream: Option<Stream>,
+    leads: bool,
+    /// The events below this sequence have been compared with the model.
+    checked: Sequence,
+}
+
+impl Host for Arc<Mutex<Application>> {
+    fn follow(&mut self, stream: Stream) {
+        *lock(self) = Application { stream: Some(stream), ..Application::default() };
+    }
+
+    fn lead(&mut self) {
+        lock(self).leads = true;
+    }
+
+    fn release(&mut self) {
+        *lock(self) = Application::default();
+    }
+}
+
+pub(super) struct Server {
+    pub(super) machine: Arc<Machine>,
+    pub(super) node: Arc<Node>,
+    pub(super) replication: Replication,
+    pub(super) image: Image,
+    application: Arc<Mutex<Application>>,
+    _list: Replication,
+}
+
+/// A data directory, and its birth time.
+#[derive(Clone)]
+pub(super) struct Image {
+    directory: PathBuf,
+    pub(super) birth: u64,
+}
+
+pub(super) struct Servers {
+    pub(super) network: Arc<Network>,
+    pub(super) running: BTreeMap<String, Server>,
+    pub(super) model: Arc<Mutex<Model>>,
+    clients: JoinSet<()>,
+    stopping: JoinSet<()>,
+    published: u64,
+    directories: usize,
+    root: tempfile::TempDir,
+}
+
+fn key() -> Key {
+    Key::new("orders", 1)
+}
+
+/// A journal's thread may rename or remove a file meanwhile, as it might just before a crash.
+fn copy(from: &Path, to: &Path) {
+    fs::create_dir_all(to).expect("created");
+    for entry in fs::read_dir(from).into_iter().flatten().flatten() {
+        if entry.path().is_dir() {
+            copy(&entry.path(), &to.join(entry.file_name()));
+        } else if let Err(error) = fs::copy(entry.path(), to.join(entry.file_name())) {
+            assert_eq!(error.kind(), std::io::ErrorKind::NotFound);
+        }
+    }
+}
+
+impl Servers {
+    pub(super) fn new() -> Self {
+        let root = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).expect("created");
+        let (network, running, model, clients, stopping) = Default::default();
+        Self { network, running, model, clients, stopping, published: 0, directories: 0, root }
+    }
+
+    pub(super) fn empty_disk(&mut self) -> Image {
+        self.directories += 1;
+        Image {
+            directory: self.root.path().join(self.directories.to_string()),
+            birth: self.directories as u64,
+        }
+    }
+
+    /// Returns a running server's files as they are now.
+    pub(super) fn image_of(&mut self, name: &str) -> Image {
+        let (directory, original) = (self.empty_disk().directory, &self.running[name].image);
+        copy(&original.directory, &directory);
+        Image { directory, birth: original.birth }
+    }
+
+    pub(super) fn start(&mut self, name: &str, peers: &[&str], image: Image) {
+        let (machine, application) =
+            (self.network.boot(name, image.birth), Arc::<Mutex<Application>>::default());
+        let settings = settings(name, peers, &image.directory);
+        let (node, _list) = Node::start(settings, machine.clone(), Handle::current()).expect("started");
+        let host = Box::new(Arc::clone(&application));
+        let replication = node.replicate(key(), &image.directory.join("orders"), options(), host);
+        self.running
+            .insert(name.to_owned(), Server { machine, node, replication, image, application, _list });
+    }
+
+    /// Switches a machine off, and returns what it leaves. Whatever the node writes afterwards is lost.
+    pub(super) fn crash(&mut self, name: &str) -> Image {
+        let image = self.image_of(name);
+        let Server { machine, node, image: used, .. } = self.running.remove(name).expect("it runs");
+        machine.is_on.send_replace(false);
+        machine.disk.send_replace(Disk::Healthy);
+        self.stopping.spawn(async move {
+            node.close(Duration::from_secs(30)).await;
+            assert_eq!(*node.groups.borrow(), 0, "a replica doesn't stop");
+            fs::remove_dir_all(used.directory).expect("removed");
+        });
+        image
+    }
+
+    pub(super) fn leader(&self) -> Option<String> {
+        let leaders = self.running.iter().map(|(name, it)| (it.replication.status(), name));
+        leaders
+            .filter(|(it, _)| it.role == Role::Leader)
+            .max_by_key(|(it, _)| it.epoch)
+            .map(|it| it.1.clone())
+    }
+
+    /// Lets time pass, while clients use every server that believes it leads.
+    pub(super) async fn work(&mut self, time: Duration) {
+        let end = Instant::now() + time;
+        while Instant::now() < end {
+            self.publish();
+            self.read();
+            self.tick().await;
+        }
+    }
+
+    fn publish(&mut self) {
+        for server in self.running.values() {
+            let application = lock(&server.application);
+            let Some(stream) = application.stream.as_ref().filter(|_| application.leads) else { continue };
+            for _ in 0..fastrand::u8(..4) {
+                self.published += 1;
+                let (payload, model) = (self.published.to_string().into_bytes(), Arc::clone(&self.model));
+                let Ok(receipt) = stream.publisher().try_publish(&payload[..]) else { break };
+                self.clients.spawn(async move {
+                    if let Ok(Ok(sequence)) = timeout(Duration::from_secs(1), receipt.committed()).await {
+                        let mut model = lock(&model);
+                        model.note(sequence, &payload);
+                        model.acknowledged = model.acknowledged.max(sequence + 1);
+                    }
+                });
+            }
+            if fastrand::u8(..8) == 0 {
+                // It fails once the stream is closed.
+                let _ = consume(stream);
+            }
+        }
+    }
+
+    fn read(&mut self) {
+        let Some(server) = fastrand::choice(self.running.values()) else { return };
+        let (node, model) = (Arc::clone(&server.node), Arc::clone(&self.model));
+        let acknowledged = lock(&model).acknowledged;
+        self.clients.spawn(async move {
+            if let Ok(end) = node.call_leader(&key(), || Call::ReadIndex).await {
+                assert!(end >= acknowledged, "a read sees {end} of {acknowledged} acknowledged events");
+                lock(&model).reads += 1;
+            }
+        });
+    }
+
+    async fn tick(&mut self) {
+        sleep(TICK).await;
+        while let Some(ended) = self.clients.try_join_next().or_else(|| self.stopping.try_join_next()) {
+            ended.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
+        }
+        let mut model = lock(&self.model);
+        for (name, server) in &self.running {
+            let status = server.replication.status();
+            if status.role == Role::Leader {
+                let leader = model.leaders.entry(status.epoch).or_insert_with(|| name.clone());
+                assert_eq!(leader, name, "the epoch {} has two leaders", status.epoch);
+            }
+            let Application { stream: Some(stream), checked, .. } = &mut *lock(&server.application) else {
+                continue;
+            };
+            if *checked < stream.committed() {
+                let mut events = stream.consumer(Start::At(*checked));
+                while let Ok(Some(event)) = events.try_next() {
+                    assert_eq!(event.sequence, *checked, "`{name}` has a gap");
+                    model.note(event.sequence, event.payload());
+                    *checked += 1;
+                }
+            }
+        }
+    }
+
+    /// Ends all faults. Then all servers must vote, take events, and have the same events and consumer.
+    pub(super) async fn heal(&mut self) {
+        self.network.weather.send_replace(Weather::default());
+        self.running.values().for_each(|it| _ = it.machine.disk.send_replace(Disk::Healthy));
+        let (before, deadline) = (lock(&self.model).acknowledged, Instant::now() + Duration::from_secs(60));
+        loop {
+            self.work(5 * TICK).await;
+            for _ in 0..5 {
+                self.tick().await;
+            }
+            let names: Vec<_> = self.running.keys().cloned().collect();
+            let (acknowledged, all) = (lock(&self.model).acknowledged, || self.running.values());
+            let votes = |key: &Key, it: &Server| {
+                it.node
+                    .replica(key)
+                    .is_ok_and(|it| it.members().is_voter(it.id) && it.members().all.len() == names.len())
+            };
+            let is_whole = |it: &Server| {
+                let (details, checked) = (it.replication.details(), lock(&it.application).checked);
+                details.is_available && details.voters == names && checked >= acknowledged
+            };
+            let consumers: Vec<_> = all().map(consumer_of).collect();
+            if acknowledged > before
+                && all().all(|it| is_whole(it) && votes(&key(), it) && votes(&Key::REGISTRY, it))
+                && consumers.iter().all(|it| *it == consumers[0])
+            {
+                return;
+            }
+            let describe = |it: &Server| {
+                (it.replication.status(), it.replication.details(), it._list.status(), it._list.details())
+            };
+            assert!(
+                Instant::now() < deadline,
+                "{consumers:?} {:#?}",
+                all().map(describe).collect::<Vec<_>>()
+            );
+        }
+    }
+
+    pub(super) async fn stop(&mut self) {
+        self.running.keys().cloned().collect::<Vec<_>>().iter().for_each(|name| drop(self.crash(name)));
+        while !(self.clients.is_empty() && self.stopping.is_empty()) {
+            self.tick().await;
+        }
+        self.network.unplug_all();
+    }
+}
+
+/// Counts the new events, and checks that the saved count belongs to the saved position.
+fn consume(stream: &Stream) -> Result<(), Box<dyn std::error::Error>> {
+    let mut consumer = stream.named(CONSUMER, Start::First)?;
+    let Some(saved) = consumer.load_snapshot()? else {
+        return Ok(consumer.save_snapshot(&consumer.next_sequence().to_le_bytes())?);
+    };
+    let mut count = Sequence::from_le_bytes(saved[..].try_into()?);
+    assert_eq!(count, consumer.next_sequence(), "a state doesn't match its sequence");
+    while consumer.try_next()?.is_some() {
+        count += 1;
+    }
+    consumer.save_snapshot(&count.to_le_bytes())?;
+    Ok(consumer.done()?)
+}
+
+fn consumer_of(server: &Server) -> Option<Vec<(String, Sequence, Vec<u8>)>> {
+    let states = server.node.replica(&key()).ok()?.machine.read(|source| source.all_states()).ok()?;
+    Some(states.into_iter().map(|it| (it.consumer, it.next, it.bytes)).collect())
+}

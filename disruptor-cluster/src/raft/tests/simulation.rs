@@ -1,0 +1,188 @@
+//! Injects seeded faults into simulated servers. `SEEDS=FROM..TO` runs other seeds. A failure prints its seed and
+//! each transition, and `RUST_LOG` chooses how much.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::layer::SubscriberExt;
+
+use super::machines::Disk;
+use super::servers::Servers;
+use crate::lock::lock;
+
+const PEERS: [&str; 3] = ["a", "b", "c"];
+
+fn seeds(default: Range<u64>) -> Range<u64> {
+    let Ok(text) = std::env::var("SEEDS") else { return default };
+    let parsed = text.split_once("..").and_then(|(from, to)| Some(from.parse().ok()?..to.parse().ok()?));
+    parsed.expect("write `SEEDS` like 0..100")
+}
+
+/// Runs a scenario for each seed, on a cluster that has some events.
+fn simulate(default_seeds: Range<u64>, scenario: impl AsyncFn(&mut Servers)) {
+    let filter: Targets =
+        std::env::var("RUST_LOG").unwrap_or("disruptor_cluster=info".into()).parse().expect("valid");
+    let trace = tracing_subscriber::fmt::layer().without_time().with_test_writer();
+    let _tracing = tracing::subscriber::set_default(tracing_subscriber::registry().with(trace).with(filter));
+    for seed in seeds(default_seeds) {
+        println!("SEEDS={seed}..{}", seed + 1);
+        fastrand::seed(seed);
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
+        runtime.expect("built").block_on(async {
+            let (mut servers, mut order) = (Servers::new(), PEERS);
+            fastrand::shuffle(&mut order);
+            for name in order {
+                let disk = servers.empty_disk();
+                servers.start(name, &PEERS, disk);
+                servers.work(millis(0..500)).await;
+            }
+            servers.heal().await;
+            scenario(&mut servers).await;
+            servers.heal().await;
+            servers.stop().await;
+            assert!(lock(&servers.model).reads > 0, "no read was checked");
+        });
+    }
+}
+
+fn millis(range: Range<u64>) -> Duration {
+    Duration::from_millis(fastrand::u64(range))
+}
+
+/// Returns the leader more often than any other server.
+fn victim(servers: &Servers) -> String {
+    let any = || fastrand::choice(servers.running.keys()).expect("one runs").clone();
+    servers.leader().filter(|_| fastrand::bool()).unwrap_or_else(any)
+}
+
+fn isolate(servers: &Servers, name: &str, directions: u8) {
+    servers.network.weather.send_modify(|weather| {
+        for other in servers.running.keys().filter(|other| *other != name) {
+            weather.cut.extend((directions & 1 != 0).then(|| (name.to_owned(), other.clone())));
+            weather.cut.extend((directions & 2 != 0).then(|| (other.clone(), name.to_owned())));
+        }
+    });
+}
+
+/// Begins or ends a fault that loses no disk. Faults pile up.
+async fn disturb(servers: &mut Servers) {
+    let (name, weather, fault) = (victim(servers), servers.network.weather.clone(), fastrand::u8(..12));
+    println!("fault {fault} at `{name}`");
+    let disk = servers.running[&name].machine.disk.clone();
+    match fault {
+        0 => isolate(servers, &name, fastrand::u8(1..=3)),
+        1 => weather.send_modify(|it| _ = it.cut.insert((name, victim(servers)))),
+        2 => weather.send_modify(|it| it.max_delay_millis = fastrand::u64(..250)),
+        3 => weather.send_modify(|it| it.loss = fastrand::f64() / 20.0),
+        4 => _ = disk.send_replace([Disk::Slow, Disk::Hung, Disk::Failing][fastrand::usize(..3)]),
+        5 => servers.running[&name].replication.ask_to_lead(Duration::from_secs(1)),
+        6 | 7 => {
+            let image = servers.crash(&name);
+            servers.work(millis(0..2500)).await;
+            servers.start(&name, &PEERS, image);
+        }
+        8 => {
+            let names: Vec<_> = servers.running.keys().cloned().collect();
+            let images: Vec<_> = names.iter().map(|name| servers.crash(name)).collect();
+            for (name, image) in names.iter().zip(images) {
+                servers.start(name, &PEERS, image);
+                servers.work(millis(0..700)).await;
+            }
+        }
+        _ => {
+            weather.send_replace(Default::default());
+            servers.running.values().for_each(|it| _ = it.machine.disk.send_replace(Disk::Healthy));
+        }
+    }
+    servers.work(millis(0..1500)).await;
+}
+
+#[test]
+fn acknowledged_events_survive_bad_networks_bad_disks_and_crashes() {
+    simulate(0..3, async |servers| {
+        for _ in 0..20 {
+            disturb(servers).await;
+        }
+    });
+}
+
+#[test]
+fn a_server_with_an_empty_restored_or_cloned_disk_votes_again_only_once_it_has_caught_up() {
+    simulate(0..1, async |servers| {
+        for accident in ["empty", "restored", "rolled back", "cloned"] {
+            let name = victim(servers);
+            let other = PEERS.into_iter().find(|it| *it != name).expect("there are three");
+            let mut image = match accident {
+                "empty" => servers.empty_disk(),
+                "cloned" => servers.image_of(other),
+                _ => servers.image_of(&name),
+            };
+            if accident != "rolled back" {
+                image.birth = servers.empty_disk().birth;
+            }
+            println!("`{name}` will be {accident}");
+            servers.work(millis(2500..3500)).await;
+            // If the forgetful server voted, it could elect this one, which lacks acknowledged events.
+            isolate(servers, other, 3);
+            servers.work(millis(1500..2500)).await;
+            servers.crash(&name);
+            let third = PEERS.into_iter().find(|it| *it != name && *it != other).expect("there are three");
+            servers.network.weather.send_replace(Default::default());
+            servers.start(&name, &PEERS, image);
+            isolate(servers, third, 3);
+            servers.work(millis(2000..4000)).await;
+            servers.heal().await;
+        }
+    });
+}
+
+#[test]
+fn servers_are_added_removed_and_renamed_during_faults() {
+    simulate(0..1, async |servers| {
+        let disk = servers.empty_disk();
+        servers.start("d", &["a"], disk);
+        for _ in 0..4 {
+            disturb(servers).await;
+        }
+        servers.heal().await;
+        servers.crash("a");
+        servers.heal().await;
+        let image = servers.crash("b");
+        servers.start("e", &["c"], image);
+    });
+}
+
+#[test]
+fn the_loss_of_a_machine_a_hung_disk_and_a_failing_disk_move_the_leadership() {
+    simulate(0..1, async |servers| {
+        for (disk, limit_millis) in [(None, 1000), (Some(Disk::Failing), 1000), (Some(Disk::Hung), 5000)] {
+            let name = servers.leader().expect("it has healed");
+            match disk {
+                Some(disk) => _ = servers.running[&name].machine.disk.send_replace(disk),
+                None => isolate(servers, &name, 3),
+            }
+            servers.work(Duration::from_millis(limit_millis)).await;
+            assert!(servers.leader().is_some_and(|leader| leader != name), "{disk:?}");
+            servers.heal().await;
+        }
+    });
+}
+
+#[test]
+fn a_survivor_recovers_alone_and_new_servers_join_it() {
+    simulate(0..1, async |servers| {
+        let survivor = victim(servers);
+        let lost = || PEERS.into_iter().filter(|it| *it != survivor);
+        lost().for_each(|name| drop(servers.crash(name)));
+        for name in lost() {
+            let disk = servers.empty_disk();
+            servers.start(name, &PEERS, disk);
+        }
+        servers.work(Duration::from_secs(4)).await;
+        assert_eq!(servers.leader(), None, "empty disks don't make a majority");
+        let node = servers.running[lost().next().expect("two are lost")].node.clone();
+        let recovered = node.recover().await.expect("recovered");
+        assert_eq!(recovered.iter().map(|it| &it.node).collect::<Vec<_>>(), [&survivor; 2]);
+    });
+}

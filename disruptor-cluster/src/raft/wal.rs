@@ -1,0 +1,161 @@
+//! A group's log on the disk: a journal of records, to which even a truncation is appended.
+//!
+//! Each event of the journal is one byte of flags, and a chunk of a [`Record`] in `postcard`.
+
+use std::io::{self, ErrorKind};
+use std::path::Path;
+use std::sync::Arc;
+
+use disruptor_journal::{Check, Encoder, Error, Journal, Options, Retention, Sequence, Suspended};
+use serde::{Deserialize, Serialize};
+
+use super::types::{Ballot, History, Id, StoredEntry, encode};
+
+/// The flags of a record's first and last chunk.
+const FIRST: u8 = 1;
+const LAST: u8 = 2;
+
+const CHUNK_BYTES: usize = 256 << 10;
+
+/// A busy log cycles through files of this total size, or a 64th of a smaller disk. Reusing files saves
+/// filling new ones with zeroes.
+const KEPT_BYTES: u64 = 32 << 20;
+
+/// With more open logs than this, a log is suspended right after writing no events. When a server with
+/// thousands of idle pipelines fails, the others would otherwise run out of files.
+const MAX_OPEN_LOGS: usize = 64;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Record {
+    /// Replaces the entry with the same index, and all later ones.
+    Entry(StoredEntry),
+    Vote(Ballot),
+    /// Removes the entries after this one.
+    Truncate(Option<Id>),
+    Committed(Id),
+    /// The replica has joined this history.
+    History(History),
+}
+
+pub(super) struct Wal {
+    /// `None` after a failure, because a failed sync must not be retried.
+    files: Option<Files>,
+    /// Each open log of the node has a clone.
+    open_logs: std::sync::Weak<()>,
+    buffer: Vec<u8>,
+}
+
+enum Files {
+    Open(Box<Journal>, Option<Arc<()>>),
+    Suspended(Box<Suspended>),
+}
+
+/// Damage becomes [`ErrorKind::InvalidData`].
+fn failure(error: Error) -> io::Error {
+    let is_damage = matches!(error, Error::Damaged(_) | Error::Gone { .. } | Error::Beyond { .. });
+    io::Error::new(if is_damage { ErrorKind::InvalidData } else { ErrorKind::Other }, error)
+}
+
+impl Wal {
+    /// Opens or creates a log that once ended at `end`, and passes on its records since `from`, each with its
+    /// place. Returns the log's end, too.
+    pub(super) fn open(
+        directory: &Path,
+        (from, end): (Sequence, Sequence),
+        open_logs: &Arc<()>,
+        mut load: impl FnMut(Sequence, Record),
+    ) -> io::Result<(Self, Sequence)> {
+        let disk = directory.parent().and_then(|parent| rustix::fs::statvfs(parent).ok());
+        let disk_bytes = disk.map_or(u64::MAX, |it| it.f_blocks.saturating_mul(it.f_frsize));
+        let options =
+            Options::new().start_small(true).fill_disk_closely(true).check(Check::Tail).keep_from(from);
+        let options = options.retention(Retention::Size(KEPT_BYTES.min(disk_bytes / 64)));
+        let mut journal = options.open_suspended(directory).map_err(failure)?;
+        let next = journal.next_sequence();
+        if next < end {
+            return Err(io::Error::new(ErrorKind::InvalidData, "its Raft log is shorter than it was"));
+        }
+        if from < next {
+            let (mut chunks, mut record, mut place) =
+                (journal.tail().follow(from).map_err(failure)?, Vec::new(), from);
+            while let Some(chunk) = chunks.next_event().map_err(failure)? {
+                let (flags, bytes) = chunk.bytes.split_first().ok_or(ErrorKind::InvalidData)?;
+                if flags & FIRST != 0 {
+                    // A crash may have cut off the record before, which nobody has relied on.
+                    record.clear();
+                    place = chunk.sequence;
+                }
+                record.extend_from_slice(bytes);
+                if flags & LAST != 0 {
+                    let newer =
+                        |_| io::Error::other("a newer version wrote its Raft log, so upgrade this server");
+                    load(place, postcard::from_bytes(&record).map_err(newer)?);
+                }
+            }
+        }
+        journal.unlock();
+        let files = Some(Files::Suspended(Box::new(journal)));
+        Ok((Self { files, open_logs: Arc::downgrade(open_logs), buffer: Vec::new() }, next))
+    }
+
+    /// Appends records with one sync, and returns the log's new end.
+    pub(super) fn write(&mut self, records: &[Record], has_events: bool) -> io::Result<Sequence> {
+        let (mut journal, token, was_open) = match self.files.take().ok_or_else(closed)? {
+            Files::Open(journal, token) => (journal, token, true),
+            Files::Suspended(it) => {
+                (Box::new(it.reopen().map_err(failure)?), self.open_logs.upgrade(), false)
+            }
+        };
+        for (index, record) in records.iter().enumerate() {
+            self.buffer.clear();
+            self.buffer = encode(record, std::mem::take(&mut self.buffer));
+            let last = (self.buffer.len() - 1) / CHUNK_BYTES;
+            for (number, chunk) in self.buffer.chunks(CHUNK_BYTES).enumerate() {
+                let flags = u8::from(number == 0) * FIRST + u8::from(number == last) * LAST;
+                let put = |into: &mut Encoder<'_>| {
+                    into.put(&[flags]);
+                    into.put(chunk);
+                    Ok(())
+                };
+                journal.append_with(number == last && index + 1 == records.len(), put).map_err(failure)?;
+            }
+        }
+        if self.buffer.capacity() > 8 * CHUNK_BYTES {
+            self.buffer = Vec::new();
+        }
+        let end = journal.next_sequence();
+        self.files = Some(Files::Open(journal, token));
+        if !was_open && !has_events && self.open_logs.strong_count() > MAX_OPEN_LOGS {
+            self.suspend()?;
+        }
+        Ok(end)
+    }
+
+    /// Lets retention remove the records before this one.
+    pub(super) fn release(&self, from: Sequence) {
+        match &self.files {
+            Some(Files::Open(journal, _)) => journal.tail().keep_from(from),
+            Some(Files::Suspended(journal)) => journal.tail().keep_from(from),
+            None => {}
+        }
+    }
+
+    /// Frees the log's thread, buffers and open files, until the next write.
+    pub(super) fn suspend(&mut self) -> io::Result<()> {
+        if let Some(Files::Open(journal, _)) = self.files.take_if(|files| matches!(files, Files::Open(..))) {
+            let mut journal = journal.suspend().map_err(failure)?;
+            // The stream's lock protects the directory.
+            journal.unlock();
+            (self.files, self.buffer) = (Some(Files::Suspended(Box::new(journal))), Vec::new());
+        }
+        Ok(())
+    }
+
+    pub(super) fn close(&mut self) {
+        self.files = None;
+    }
+}
+
+pub(super) fn closed() -> io::Error {
+    io::Error::other("the Raft log is closed, or its disk has failed")
+}

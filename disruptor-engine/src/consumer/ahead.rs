@@ -1,0 +1,51 @@
+//! For a service, which decodes events while they are being replicated.
+
+use std::sync::atomic::Ordering;
+
+use disruptor_runtime::Sequence;
+use disruptor_runtime::wait::Idle;
+
+use super::Consumer;
+use crate::WaitStrategy;
+
+#[doc(hidden)]
+impl Consumer {
+    /// Lets a consumer without a name read events as soon as they are on the disk. Its user must not act on
+    /// an event before it is [committed](Self::ends).
+    pub fn read_ahead(&mut self) {
+        assert!(self.named.is_none() && self.after.is_none() && self.key.is_none(), "it reads all events");
+        (self.reads_uncommitted, self.takes_batches) = (true, true);
+    }
+
+    /// Returns the sequences below which events are committed, and below which they are on the disk.
+    #[must_use]
+    #[inline]
+    pub fn ends(&self) -> (Sequence, Sequence) {
+        (self.core.signal.committed(), self.core.synced())
+    }
+
+    /// Waits until `is_ready` accepts the [`ends`](Self::ends). Returns false if the consumer is stopped or
+    /// the stream ends first.
+    pub fn wait_until(
+        &mut self,
+        wait: WaitStrategy,
+        is_ready: impl Fn((Sequence, Sequence)) -> bool,
+    ) -> bool {
+        self.go_live();
+        let check = || {
+            // Relaxed: the flag guards no other data.
+            let is_over = self.core.signal.has_ended() || self.stops.load(Ordering::Relaxed);
+            if is_ready(self.ends()) { Some(true) } else { is_over.then_some(false) }
+        };
+        let mut polls = 0;
+        loop {
+            if let Some(found) = check() {
+                return found;
+            }
+            if let Idle::Park(_) = wait.idle(polls) {
+                return self.core.signal.wait(None, check).expect("without a deadline there is an answer");
+            }
+            polls = polls.saturating_add(1);
+        }
+    }
+}

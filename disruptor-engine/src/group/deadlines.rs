@@ -1,0 +1,77 @@
+//! When the leases and delays of a group's events end.
+//!
+//! The events of a pull share a deadline, so an ack only lowers a count. A list may therefore name events that
+//! have moved on. The methods that read a list ask `current` for an event's present deadline.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
+use disruptor_runtime::Sequence;
+
+/// Milliseconds since the group was loaded.
+pub(super) type Millis = u64;
+
+/// A list is cleaned once it has this many entries more than four for each event that still has its deadline.
+const MAX_STALE_ENTRIES: usize = 512;
+
+/// For each deadline, the number of events that have it, and a list that includes them.
+#[derive(Debug, Default)]
+pub(super) struct Deadlines(BTreeMap<Millis, (usize, Vec<Sequence>)>);
+
+impl Deadlines {
+    pub(super) fn first(&self) -> Option<Millis> {
+        self.0.keys().next().copied()
+    }
+
+    pub(super) fn insert(&mut self, until: Millis, sequence: Sequence) {
+        let (count, list) = self.0.entry(until).or_default();
+        *count += 1;
+        list.push(sequence);
+    }
+
+    /// Notes that one event no longer has this deadline.
+    pub(super) fn remove(&mut self, until: Millis, current: impl Fn(Sequence) -> Option<Millis>) {
+        let Entry::Occupied(mut entry) = self.0.entry(until) else { panic!("no event is due at {until}") };
+        let (count, list) = entry.get_mut();
+        *count -= 1;
+        if *count == 0 {
+            entry.remove();
+        } else if list.len() > 4 * *count + MAX_STALE_ENTRIES {
+            list.retain(|sequence| current(*sequence) == Some(until));
+            list.sort_unstable();
+            list.dedup();
+            list.shrink_to_fit();
+        }
+    }
+
+    /// Returns the events whose time is up, in order.
+    pub(super) fn due(&self, now: Millis, current: impl Fn(Sequence) -> Option<Millis>) -> Vec<Sequence> {
+        let listed =
+            self.0.range(..=now).flat_map(|(until, (_, list))| list.iter().map(move |it| (*until, *it)));
+        let mut due: Vec<_> =
+            listed.filter(|(until, it)| current(*it) == Some(*until)).map(|(_, it)| it).collect();
+        due.sort_unstable();
+        due.dedup();
+        due
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn events_that_have_moved_on_are_never_due_and_take_no_lasting_memory() {
+        let mut deadlines = Deadlines::default();
+        (0..10_000).for_each(|sequence| deadlines.insert(5, sequence));
+        for finished in 0..9_999 {
+            deadlines.remove(5, |sequence| (sequence > finished).then_some(5));
+        }
+        assert!(deadlines.0[&5].1.len() <= 4 + MAX_STALE_ENTRIES);
+        deadlines.insert(5, 9_998);
+        let current = |sequence| (sequence >= 9_998).then_some(5);
+        assert_eq!((deadlines.due(4, current), deadlines.due(5, current)), (vec![], vec![9_998, 9_999]));
+        (0..2).for_each(|_| deadlines.remove(5, current));
+        assert_eq!(deadlines.first(), None);
+    }
+}

@@ -1,0 +1,60 @@
+//! Lets a thread that serves many publishers put all their events into one sync, as `TCP_CORK` does for
+//! packets.
+
+use std::cell::{Cell, RefCell};
+use std::sync::Arc;
+
+use super::queue::Queue;
+
+thread_local! {
+    static IS_CORKED: Cell<bool> = const { Cell::new(false) };
+    static CORK: RefCell<Option<Cork>> = const { RefCell::new(None) };
+}
+
+/// Starts the sync of a stream's waiting events when it is dropped.
+#[must_use = "dropping it starts the sync"]
+pub struct Cork(Arc<Queue>);
+
+impl Drop for Cork {
+    fn drop(&mut self) {
+        self.0.hurry();
+    }
+}
+
+impl std::fmt::Debug for Cork {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Cork").finish_non_exhaustive()
+    }
+}
+
+/// Runs `publish`, whose events may then wait for a cork. It is returned unless an earlier caller has it.
+/// `publish` must not wait for its events.
+pub fn corked<T>(publish: impl FnOnce() -> T) -> (T, Option<Cork>) {
+    /// Also ends the scope after a panic.
+    struct Scope;
+
+    impl Drop for Scope {
+        fn drop(&mut self) {
+            IS_CORKED.set(false);
+            drop(CORK.take());
+        }
+    }
+
+    let _scope = Scope;
+    IS_CORKED.set(true);
+    (publish(), CORK.take())
+}
+
+/// Returns true if a cork will start the sync of the events that were just appended. `has_cork` says that
+/// someone holds one for them already.
+#[inline]
+pub(super) fn holds_back(has_cork: &mut bool, queue: impl FnOnce() -> Option<Arc<Queue>>) -> bool {
+    if !IS_CORKED.get() {
+        return false;
+    }
+    if !*has_cork && CORK.with_borrow(Option::is_none) {
+        CORK.set(queue().map(Cork));
+        *has_cork = CORK.with_borrow(Option::is_some);
+    }
+    *has_cork
+}

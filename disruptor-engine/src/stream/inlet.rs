@@ -1,0 +1,273 @@
+//! Appends a publisher's encoded events to the stream's current queue.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use disruptor_runtime::Sequence;
+
+use super::queue::{Appender, FULL_BATCH_BYTES, Queue, Refusal, SMALL_EVENT_BYTES};
+use super::{Receipt, State, StreamCore};
+use crate::PublishError;
+use crate::memory::{Reservation, Use};
+
+/// How often a publisher that waits for memory checks whether the queue has closed.
+const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A publisher's access to the current queue.
+#[derive(Default)]
+pub(super) struct Inlet {
+    queue: Option<Arc<Queue>>,
+    /// See [`Publisher::linger`](crate::Publisher::linger).
+    pub(super) linger: Duration,
+}
+
+/// Encoded events. The first starts at the offset `begin` of `stored`, and `ends` has the end offsets.
+#[derive(Clone, Copy)]
+pub(crate) struct Encoded<'a> {
+    pub(crate) stored: &'a [u8],
+    pub(crate) begin: usize,
+    pub(crate) ends: &'a [usize],
+}
+
+impl<'a> Encoded<'a> {
+    pub(crate) fn new(stored: &'a [u8], ends: &'a [usize]) -> Self {
+        Self { stored, begin: 0, ends }
+    }
+
+    #[inline]
+    pub(super) fn iter(self) -> impl Iterator<Item = &'a [u8]> {
+        let Self { stored, mut begin, ends } = self;
+        ends.iter().map(move |end| &stored[std::mem::replace(&mut begin, *end)..*end])
+    }
+
+    /// Splits the events into parts that fit into the queue.
+    pub(crate) fn parts(self, events: usize) -> impl Iterator<Item = Self> {
+        let Self { stored, mut begin, ends } = self;
+        let part = move |ends: &'a [usize]| Self {
+            stored,
+            begin: std::mem::replace(&mut begin, ends[ends.len() - 1]),
+            ends,
+        };
+        ends.chunks(events).map(part)
+    }
+}
+
+impl Inlet {
+    pub(super) fn leave(&mut self) {
+        self.queue = None;
+    }
+
+    /// Returns the queue that this publisher has used last, or else the current one. If the stream is idle,
+    /// this wakes the stream, and returns [`PublishError::Full`] unless `waits` is true.
+    #[inline]
+    pub(super) fn queue(&mut self, core: &StreamCore, waits: bool) -> Result<&Queue, PublishError> {
+        match &mut self.queue {
+            Some(queue) => Ok(queue),
+            none => Ok(none.insert(core.join(waits)?)),
+        }
+    }
+
+    /// Like [`queue`](Self::queue), but never returns a queue that has closed.
+    pub(super) fn open_queue(&mut self, core: &StreamCore) -> Result<&Arc<Queue>, PublishError> {
+        self.queue.take_if(|queue| !queue.is_open());
+        self.queue(core, false)?;
+        Ok(self.queue.as_ref().expect("it has just joined"))
+    }
+
+    /// Calls `append` with the current queue, and again with the next one if that queue has closed. Returns
+    /// the queue's epoch too.
+    #[inline]
+    pub(super) fn with_queue<T>(
+        &mut self,
+        core: &StreamCore,
+        (waits, previous): (bool, Option<&Receipt>),
+        mut append: impl FnMut(&Queue) -> Result<T, Refusal>,
+    ) -> Result<(usize, T), PublishError> {
+        loop {
+            let queue = self.queue(core, waits)?;
+            // A loss is recorded before the next queue is created. So if an event was lost before this queue
+            // was created, this check detects the loss.
+            if previous.is_some_and(Receipt::is_lost) {
+                let reason = "the journal has lost earlier events".to_owned();
+                return Err(PublishError::Unavailable { reason });
+            }
+            match append(queue) {
+                Ok(appended) => return Ok((queue.epoch, appended)),
+                Err(Refusal::Full) => return Err(PublishError::Full),
+                Err(Refusal::Closed) => self.leave(),
+            }
+        }
+    }
+
+    /// Appends encoded events. Returns the queue's epoch, and the sequence of the first event.
+    #[inline]
+    pub(super) fn send(
+        &mut self,
+        core: &StreamCore,
+        (stored, ends): (&mut Vec<u8>, &[usize]),
+        waits: bool,
+        previous: Option<&Receipt>,
+    ) -> Result<(usize, Option<Sequence>), PublishError> {
+        let (linger, capacity) = (self.linger, core.options.ring);
+        if ends.len() > capacity && waits {
+            // The stream must not go idle between the parts.
+            let _held = core.hold_active();
+            let append = |queue: &Queue| core.append_in_parts(queue, Encoded::new(stored, ends));
+            return self.with_queue(core, (waits, previous), append);
+        }
+        self.with_queue(core, (waits, previous), |queue| {
+            if ends.is_empty() {
+                return queue.try_append(0).map(|_| None);
+            }
+            let mut appender = core.make_room_for(queue, Encoded::new(stored, ends), waits)?;
+            core.fill(&mut appender, queue.epoch, (stored, ends), false);
+            Ok(Some(core.finish(appender, ends.len(), linger)))
+        })
+    }
+}
+
+impl StreamCore {
+    #[cold]
+    fn join(&self, waits: bool) -> Result<Arc<Queue>, PublishError> {
+        if self.is_standby() {
+            return Err(PublishError::Standby);
+        }
+        loop {
+            match self.join_any() {
+                Err(PublishError::Full) if waits => self.wait_for_queue(),
+                joined => return joined,
+            }
+        }
+    }
+
+    /// Returns the current queue, also of a standby. It never waits.
+    pub(crate) fn join_any(&self) -> Result<Arc<Queue>, PublishError> {
+        let mut state = self.state();
+        self.wake(&mut state, true)?;
+        match &*state {
+            State::Suspending(_) | State::Idle(_) | State::Waking => Err(PublishError::Full),
+            State::Open(queue) if !queue.is_open() => {
+                Err(PublishError::Unavailable { reason: "the journal has just failed".to_owned() })
+            }
+            State::Open(queue) => Ok(Arc::clone(queue)),
+            State::Unavailable(reason) => Err(PublishError::Unavailable { reason: reason.clone() }),
+            State::Closed => Err(PublishError::Closed),
+        }
+    }
+
+    /// Reserves the memory of the events, and locks the queue once it has room for them.
+    #[inline]
+    pub(super) fn make_room_for<'q>(
+        &self,
+        queue: &'q Queue,
+        events: Encoded<'_>,
+        waits: bool,
+    ) -> Result<Appender<'q>, Refusal> {
+        let reservation = self.reserve(queue, events, waits)?;
+        // A publisher that waits may exceed the capacity. Otherwise, smaller publishers could starve it.
+        let mut appender = match queue.try_append(if waits { 1 } else { events.ends.len() }) {
+            Err(Refusal::Full) if waits => {
+                let attempt = || Some(queue.try_append(1)).filter(|it| !matches!(it, Err(Refusal::Full)));
+                self.signal.wait(None, attempt).expect("without a deadline there is an answer")?
+            }
+            attempt => attempt?,
+        };
+        appender.reservation = reservation;
+        Ok(appender)
+    }
+
+    /// Reserves memory, unless all events are small or the stream has no budget.
+    #[inline]
+    pub(super) fn reserve(
+        &self,
+        queue: &Queue,
+        events: Encoded<'_>,
+        waits: bool,
+    ) -> Result<Option<Reservation>, Refusal> {
+        if !self.options.memory.is_limited() || events.iter().all(|it| it.len() <= SMALL_EVENT_BYTES) {
+            return Ok(None);
+        }
+        let bytes = events.ends[events.ends.len() - 1] - events.begin;
+        let mut reservation = self.options.memory.empty(Use::Rings);
+        while !reservation.try_resize(bytes) {
+            if !waits {
+                return Err(Refusal::Full);
+            }
+            queue.hurry();
+            if reservation.resize_within(bytes, MEMORY_POLL_INTERVAL) {
+                break;
+            }
+            if !queue.is_open() {
+                return Err(Refusal::Closed);
+            }
+        }
+        Ok(Some(reservation))
+    }
+
+    /// Adds events to the open batch. A large buffer is moved instead of being copied. If `is_atomic`, the
+    /// journal stores all of the events or none.
+    #[inline]
+    pub(super) fn fill(
+        &self,
+        appender: &mut Appender<'_>,
+        epoch: usize,
+        (stored, ends): (&mut Vec<u8>, &[usize]),
+        is_atomic: bool,
+    ) {
+        let first = appender.next_sequence();
+        self.in_flight.add(Encoded::new(stored, ends), (epoch, first), &self.signal);
+        let batch = if stored.len() >= FULL_BATCH_BYTES {
+            stored.shrink_to_fit();
+            appender.adopt(std::mem::take(stored), ends)
+        } else {
+            let batch = appender.batch();
+            batch.extend(Encoded::new(stored, ends));
+            batch
+        };
+        if is_atomic {
+            batch.join(first..batch.end());
+        }
+    }
+
+    /// Publishes the appended events, and returns the sequence of the first.
+    #[inline]
+    pub(super) fn finish(&self, appender: Appender<'_>, events: usize, linger: Duration) -> Sequence {
+        // A consumer that goes live later takes the queue's lock to end the linger.
+        let lingers = !linger.is_zero() && !self.has_live_consumers() && self.unwritten.is_none();
+        if lingers {
+            self.may_linger.set();
+        }
+        appender.finish(events, if lingers { linger } else { Duration::ZERO })
+    }
+
+    /// Waits for room, and copies any number of events. Returns the sequence of the first.
+    pub(crate) fn append_in_parts(
+        &self,
+        queue: &Queue,
+        events: Encoded<'_>,
+    ) -> Result<Option<Sequence>, Refusal> {
+        let mut first = None;
+        for part in events.parts(self.options.ring) {
+            first = first.or(Some(self.append_copy(queue, part, false)?));
+        }
+        Ok(first)
+    }
+
+    /// Waits for room, and copies at least one event. Returns the sequence of the first.
+    pub(crate) fn append_copy(
+        &self,
+        queue: &Queue,
+        events: Encoded<'_>,
+        is_atomic: bool,
+    ) -> Result<Sequence, Refusal> {
+        let mut appender = self.make_room_for(queue, events, true)?;
+        let first = appender.next_sequence();
+        self.in_flight.add(events, (queue.epoch, first), &self.signal);
+        let batch = appender.batch();
+        batch.extend(events);
+        if is_atomic {
+            batch.join(first..batch.end());
+        }
+        Ok(appender.finish(events.ends.len(), Duration::ZERO))
+    }
+}

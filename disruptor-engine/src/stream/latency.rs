@@ -1,0 +1,57 @@
+//! How long a stream's events wait for their sync, and then for their commit.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::{Mutex, OnceLock};
+use std::time::Instant;
+
+use disruptor_runtime::Sequence;
+
+use super::Stream;
+use crate::latency::LatencyHistogram;
+use crate::lock::lock;
+
+/// While replication is stuck, later batches aren't measured.
+const MAX_UNCOMMITTED_BATCHES: usize = 1_024;
+
+/// It is empty until someone asks, because a server can have thousands of streams.
+#[derive(Debug, Default)]
+pub(super) struct Latencies(OnceLock<Box<Mutex<Measured>>>);
+
+#[derive(Debug, Default)]
+struct Measured {
+    histograms: [LatencyHistogram; 2],
+    /// The batches that wait for their commit, each with the time of its sync.
+    uncommitted: VecDeque<(Range<Sequence>, Instant)>,
+}
+
+impl Latencies {
+    /// Records the sync of a batch whose first event was published at `since`.
+    pub(super) fn sync(&self, events: Range<Sequence>, since: Instant, awaits_commit: bool) {
+        let Some(measured) = self.0.get() else { return };
+        let (mut measured, now) = (lock(measured), Instant::now());
+        measured.histograms[0].record(now - since, events.end.abs_diff(events.start));
+        if awaits_commit && measured.uncommitted.len() < MAX_UNCOMMITTED_BATCHES {
+            measured.uncommitted.push_back((events, now));
+        }
+    }
+
+    pub(super) fn commit(&self, next: Sequence) {
+        let Some(measured) = self.0.get() else { return };
+        let Measured { histograms, uncommitted } = &mut *lock(measured);
+        let count = uncommitted.partition_point(|(events, _)| events.end <= next);
+        for (events, synced) in uncommitted.drain(..count) {
+            histograms[1].record(synced.elapsed(), events.end.abs_diff(events.start));
+        }
+    }
+}
+
+impl Stream {
+    /// Returns how long events have waited for their sync, and from then on for their commit. Each event
+    /// counts with the time of its batch's first event. The second histogram is empty without
+    /// [replication](crate::Options::commit_after). Measuring begins with the first call.
+    #[must_use]
+    pub fn latencies(&self) -> [LatencyHistogram; 2] {
+        lock(self.core.latencies.0.get_or_init(Box::default)).histograms.clone()
+    }
+}

@@ -1,0 +1,427 @@
+//! The batches in which events wait for the journal. Users know this queue as the stream's ring.
+//!
+//! Publishers append to the open batch under one short lock. The journal's thread takes everything as soon as
+//! the disk is free, and the same batches then go to the readers. No thread waits or calls the user's code
+//! while it holds the lock.
+
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
+use std::task::Waker;
+use std::time::{Duration, Instant, SystemTime};
+
+use disruptor_runtime::Sequence;
+use disruptor_runtime::wait::Idle;
+
+use super::cork;
+use super::window::Batch;
+use crate::envelope::{Event, nanos};
+use crate::lock::lock;
+use crate::memory::Reservation;
+use crate::{Options, WaitStrategy};
+
+/// A batch of this size takes no more events, so that growing it never copies much.
+pub(super) const FULL_BATCH_BYTES: usize = 1 << 20;
+
+/// An event up to this size needs no reservation, because [`Options::running_bytes`] includes it.
+pub(super) const SMALL_EVENT_BYTES: usize = 160;
+
+/// What each event needs besides its bytes: its offset, and unused capacity.
+const EVENT_OVERHEAD_BYTES: usize = 40;
+
+/// The size of a busy journal's buffers.
+const JOURNAL_BYTES: usize = 2 << 20;
+
+/// A thread that doesn't park reads the clock once in this many polls.
+const POLLS_PER_CLOCK_READ: u32 = 64;
+
+impl Options {
+    /// Returns the memory that a stream with these options needs for its ring and its journal.
+    #[must_use]
+    pub fn running_bytes(&self) -> usize {
+        self.ring.saturating_mul(SMALL_EVENT_BYTES + EVENT_OVERHEAD_BYTES).saturating_add(JOURNAL_BYTES)
+    }
+}
+
+/// A new queue is created each time the journal is opened.
+pub(crate) struct Queue {
+    /// The number of times that the journal has been reopened after a failure.
+    pub(crate) epoch: usize,
+    /// The sequence of the queue's first event.
+    pub(super) base: Sequence,
+    /// The maximum number of events that aren't on the disk.
+    capacity: Sequence,
+    inner: Mutex<Inner>,
+    /// Whether the journal's thread must take the batches now. It changes only under the lock.
+    is_urgent: AtomicBool,
+    changed: Condvar,
+    this: Weak<Self>,
+}
+
+struct Inner {
+    waiting: Waiting,
+    next: Sequence,
+    /// The events below this sequence no longer count against the capacity.
+    released: Sequence,
+    is_open: bool,
+    /// Whether the journal's thread is parked, and nobody has woken it yet.
+    is_parked: bool,
+    /// The task of a write-ahead log, which takes the batches instead of the journal's thread.
+    taker: Option<Waker>,
+    /// When the journal's thread takes the batches although nobody has asked for that.
+    lingers_until: Option<Instant>,
+    /// Whether someone holds a [cork](cork::Cork) for the waiting events.
+    has_cork: bool,
+}
+
+/// The events that the journal's thread writes with one sync.
+#[derive(Default)]
+pub(super) struct Waiting {
+    pub(super) batches: Vec<Batch>,
+    /// The events that get the time at which they are taken, in ascending order.
+    pub(super) unstamped: Vec<Range<Sequence>>,
+    /// The memory of the events that aren't small.
+    pub(super) reservations: Vec<Reservation>,
+    /// When the first event was appended.
+    pub(super) since: Option<Instant>,
+}
+
+impl Waiting {
+    /// Sets the time of the events that were published without one.
+    pub(super) fn stamp(&mut self) {
+        let mut now = None;
+        for events in self.unstamped.drain(..) {
+            let now = *now.get_or_insert_with(|| nanos(SystemTime::now()));
+            for batch in &mut self.batches {
+                for sequence in events.start.max(batch.first())..events.end.min(batch.end()) {
+                    Event::set_time(batch.get_mut(sequence), now);
+                }
+            }
+        }
+    }
+}
+
+/// Why a queue doesn't take events.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Refusal {
+    Full,
+    /// The stream has gone idle, is closed, or its journal has failed. It may have a new queue by now.
+    Closed,
+}
+
+/// The result of [`Queue::take`].
+pub(super) enum Taken {
+    Events,
+    /// The deadline has passed.
+    Nothing,
+    /// The queue is closed and empty.
+    End,
+}
+
+/// A locked queue that has room.
+pub(super) struct Appender<'a> {
+    queue: &'a Queue,
+    inner: MutexGuard<'a, Inner>,
+    /// The memory of the new events, which they keep until they are on the disk.
+    pub(super) reservation: Option<Reservation>,
+}
+
+impl Queue {
+    pub(super) fn new(epoch: usize, base: Sequence, capacity: usize) -> Arc<Self> {
+        let inner = Inner {
+            waiting: Waiting::default(),
+            next: base,
+            released: base,
+            is_open: true,
+            is_parked: false,
+            taker: None,
+            lingers_until: None,
+            has_cork: false,
+        };
+        let (capacity, is_urgent) = (capacity as Sequence, AtomicBool::new(false));
+        let (inner, changed) = (Mutex::new(inner), Condvar::new());
+        Arc::new_cyclic(|this| Self { epoch, base, capacity, inner, is_urgent, changed, this: this.clone() })
+    }
+
+    /// Returns the sequence that the next event gets.
+    pub(crate) fn next_sequence(&self) -> Sequence {
+        lock(&self.inner).next
+    }
+
+    pub(crate) fn is_open(&self) -> bool {
+        lock(&self.inner).is_open
+    }
+
+    /// Whether the queue is open, and has events that aren't on the disk.
+    pub(super) fn is_busy(&self) -> bool {
+        let inner = lock(&self.inner);
+        inner.is_open && inner.released < inner.next
+    }
+
+    /// Locks the queue if it has room for this many events.
+    #[inline]
+    pub(super) fn try_append(&self, events: usize) -> Result<Appender<'_>, Refusal> {
+        let inner = lock(&self.inner);
+        if !inner.is_open {
+            return Err(Refusal::Closed);
+        }
+        if (self.capacity - (inner.next - inner.released)) < events as Sequence {
+            self.wake(inner);
+            return Err(Refusal::Full);
+        }
+        Ok(Appender { queue: self, inner, reservation: None })
+    }
+
+    /// Ends the linger of the waiting events, and removes their cork.
+    pub(super) fn hurry(&self) {
+        let mut inner = lock(&self.inner);
+        inner.has_cork = false;
+        self.wake(inner);
+    }
+
+    /// Rejects all further events. The journal's thread still takes those that are waiting.
+    pub(super) fn close(&self) {
+        let mut inner = lock(&self.inner);
+        inner.is_open = false;
+        self.wake(inner);
+    }
+
+    /// Closes the queue, unless it has an event with this sequence. Returns true if it did.
+    pub(super) fn close_at(&self, next: Sequence) -> bool {
+        let mut inner = lock(&self.inner);
+        inner.is_open &= inner.next != next;
+        inner.next == next
+    }
+
+    /// Closes the queue after a failure of the journal, and frees the events that it will never write.
+    pub(super) fn abandon(&self) {
+        let mut inner = lock(&self.inner);
+        inner.is_open = false;
+        let lost = std::mem::take(&mut inner.waiting);
+        drop((inner, lost));
+    }
+
+    /// Makes the journal's thread take what is waiting.
+    #[inline]
+    fn wake(&self, inner: MutexGuard<'_, Inner>) {
+        if inner.waiting.since.is_some() || !inner.is_open {
+            // Relaxed: the flag only tells the journal's thread to take the lock.
+            self.is_urgent.store(true, Ordering::Relaxed);
+            self.unpark(inner);
+        }
+    }
+
+    #[inline]
+    fn unpark(&self, mut inner: MutexGuard<'_, Inner>) {
+        if std::mem::take(&mut inner.is_parked) {
+            // Unlock first, so that the thread doesn't wake up only to wait for the lock.
+            drop(inner);
+            self.changed.notify_one();
+        } else if let Some(taker) = inner.taker.take() {
+            drop(inner);
+            taker.wake();
+        }
+    }
+
+    /// Waits for events, and exchanges them with `empty`, whose buffers the next events will use.
+    pub(super) fn take(&self, empty: &mut Waiting, wait: WaitStrategy, deadline: Option<Instant>) -> Taken {
+        let mut polls = 0;
+        loop {
+            // Relaxed: as in `wake`.
+            let is_urgent = || self.is_urgent.load(Ordering::Relaxed);
+            let parks = !is_urgent() && matches!(wait.idle(polls), Idle::Park(_));
+            polls = polls.checked_add(1).unwrap_or(1 << 31);
+            if !parks && !is_urgent() && polls % POLLS_PER_CLOCK_READ != 0 {
+                continue;
+            }
+            let mut inner = lock(&self.inner);
+            let left = |time: Option<Instant>| time.map(|it| it.saturating_duration_since(Instant::now()));
+            if inner.waiting.since.is_some()
+                && (is_urgent() || left(inner.lingers_until) == Some(Duration::ZERO))
+            {
+                // Relaxed: as in `wake`.
+                self.is_urgent.store(!inner.is_open, Ordering::Relaxed);
+                inner.lingers_until = None;
+                std::mem::swap(&mut inner.waiting, empty);
+                return Taken::Events;
+            }
+            if !inner.is_open {
+                return Taken::End;
+            }
+            if left(deadline) == Some(Duration::ZERO) {
+                return Taken::Nothing;
+            }
+            if parks {
+                let timeout = left(deadline.into_iter().chain(inner.lingers_until).min());
+                inner.is_parked = true;
+                inner = match timeout {
+                    None => self.changed.wait(inner).unwrap_or_else(PoisonError::into_inner),
+                    Some(it) => {
+                        self.changed.wait_timeout(inner, it).unwrap_or_else(PoisonError::into_inner).0
+                    }
+                };
+                inner.is_parked = false;
+            }
+        }
+    }
+
+    /// Like [`take`](Self::take), for a task. If there is nothing to take, the task is woken once there is.
+    pub(super) fn try_take(&self, empty: &mut Waiting, taker: &Waker) -> Taken {
+        let mut inner = lock(&self.inner);
+        // Relaxed: as in `wake`.
+        if inner.waiting.since.is_some() && self.is_urgent.swap(!inner.is_open, Ordering::Relaxed) {
+            std::mem::swap(&mut inner.waiting, empty);
+            // The next batch is likely as large, and shouldn't grow under the lock.
+            let last = empty.batches.last().map(|batch| (batch.size(), batch.ends().len()));
+            let last = last.filter(|(bytes, _)| *bytes < FULL_BATCH_BYTES);
+            inner.waiting.batches.extend(last.map(|last| Batch::recycle(None, last)));
+            return Taken::Events;
+        }
+        inner.taker = Some(taker.clone());
+        if inner.is_open { Taken::Nothing } else { Taken::End }
+    }
+
+    /// Moves a standby's empty queue past the events that have come from a write-ahead log.
+    pub(super) fn skip_to(&self, next: Sequence) {
+        let mut inner = lock(&self.inner);
+        assert!(inner.waiting.since.is_none(), "a standby has no publishers");
+        (inner.next, inner.released) = (next, next);
+    }
+
+    /// Makes room, because the events below this sequence are on the disk.
+    pub(super) fn release(&self, next: Sequence) {
+        lock(&self.inner).released = next;
+    }
+}
+
+impl Appender<'_> {
+    /// Returns the sequence that the next event gets.
+    #[inline]
+    pub(super) fn next_sequence(&self) -> Sequence {
+        self.inner.next
+    }
+
+    /// Returns the open batch. Its new events count once [`finish`](Self::finish) is called, and must
+    /// otherwise be removed again.
+    #[inline]
+    pub(super) fn batch(&mut self) -> &mut Batch {
+        let Inner { waiting, next, .. } = &mut *self.inner;
+        if waiting.batches.last().is_none_or(|last| last.size() >= FULL_BATCH_BYTES) {
+            waiting.batches.push(Batch::default());
+        }
+        let batch = waiting.batches.last_mut().expect("there is an open batch");
+        if batch.ends().is_empty() {
+            batch.begin(*next);
+        }
+        debug_assert_eq!(batch.end(), *next);
+        batch
+    }
+
+    /// Appends a large buffer as a batch of its own, without copying it.
+    pub(super) fn adopt(&mut self, stored: Vec<u8>, ends: &[usize]) -> &mut Batch {
+        let Inner { waiting, next, .. } = &mut *self.inner;
+        waiting.batches.pop_if(|last| last.ends().is_empty());
+        waiting.batches.push(Batch::adopt(*next, stored, ends));
+        waiting.batches.last_mut().expect("it was just added")
+    }
+
+    /// Makes the journal's thread set the time of the next events.
+    #[inline]
+    pub(super) fn leave_unstamped(&mut self, events: usize) {
+        let Inner { waiting, next, .. } = &mut *self.inner;
+        match waiting.unstamped.last_mut() {
+            Some(last) if last.end == *next => last.end += events as Sequence,
+            _ => waiting.unstamped.push(*next..*next + events as Sequence),
+        }
+    }
+
+    /// Publishes the new events, and returns the sequence of the first. They may wait for further events for
+    /// `linger`, but not once they fill half of the queue.
+    #[inline]
+    pub(super) fn finish(self, events: usize, linger: Duration) -> Sequence {
+        let Self { queue, mut inner, reservation } = self;
+        inner.waiting.reservations.extend(reservation);
+        let first = inner.next;
+        inner.next += events as Sequence;
+        debug_assert_eq!(inner.waiting.batches.last().map(Batch::end), Some(inner.next));
+        let since = *inner.waiting.since.get_or_insert_with(Instant::now);
+        let is_large = |waiting: &Waiting| waiting.batches.len() > 1;
+        if 2 * (inner.next - inner.released) >= queue.capacity || is_large(&inner.waiting) {
+            queue.wake(inner);
+        } else if linger.is_zero() {
+            if !cork::holds_back(&mut inner.has_cork, || queue.this.upgrade()) {
+                queue.wake(inner);
+            }
+        } else if inner.lingers_until.is_none() {
+            inner.lingers_until = since.checked_add(linger);
+            queue.unpark(inner);
+        }
+        first
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR: Duration = Duration::from_secs(3600);
+
+    fn append(queue: &Queue, event: &[u8], linger: Duration) -> Result<Sequence, Refusal> {
+        let mut appender = queue.try_append(1)?;
+        appender.batch().push(event);
+        Ok(appender.finish(1, linger))
+    }
+
+    /// Returns the number of events in each batch that is due.
+    fn take(queue: &Queue) -> Option<Vec<usize>> {
+        let mut waiting = Waiting::default();
+        let taken = queue.take(&mut waiting, WaitStrategy::Blocking, Some(Instant::now()));
+        (!matches!(taken, Taken::End)).then(|| waiting.batches.iter().map(|it| it.ends().len()).collect())
+    }
+
+    #[test]
+    fn events_count_against_the_capacity_until_they_are_released() {
+        let queue = Queue::new(0, 7, 2);
+        let appended = [(); 3].map(|()| append(&queue, b"a", Duration::ZERO));
+        assert_eq!(appended, [Ok(7), Ok(8), Err(Refusal::Full)]);
+        assert_eq!((take(&queue), append(&queue, b"a", Duration::ZERO)), (Some(vec![2]), Err(Refusal::Full)));
+        queue.release(9);
+        assert_eq!(append(&queue, b"a", Duration::ZERO), Ok(9));
+        assert!(!queue.close_at(9) && queue.is_open());
+        queue.close();
+        assert_eq!(append(&queue, b"a", Duration::ZERO), Err(Refusal::Closed));
+        assert_eq!((take(&queue), take(&queue)), (Some(vec![1]), None));
+    }
+
+    #[test]
+    fn corked_events_wait_for_the_first_cork_or_another_publisher() {
+        let queues = [(); 2].map(|()| Queue::new(0, 0, 16));
+        let [queue, other] = &queues;
+        let publish = || cork::corked(|| queues.iter().for_each(|it| _ = append(it, b"a", Duration::ZERO))).1;
+        let first = publish();
+        assert_eq!((take(queue), take(other)), (Some(vec![]), Some(vec![1])), "a scope has only one cork");
+        assert!(cork::corked(|| append(queue, b"a", Duration::ZERO)).1.is_none());
+        drop(first);
+        assert_eq!(take(queue), Some(vec![2]));
+        let _cork = publish();
+        assert_eq!((append(queue, b"a", Duration::ZERO), take(queue)), (Ok(3), Some(vec![2])));
+    }
+
+    #[test]
+    fn events_linger_until_someone_needs_them_or_they_take_much_room() {
+        type End<'a> = &'a dyn Fn(&Queue);
+        let ends: [(End<'_>, &[usize]); 5] = [
+            (&Queue::hurry, &[1]),
+            (&Queue::close, &[1]),
+            (&|queue| _ = append(queue, b"b", Duration::ZERO), &[2]),
+            (&|queue| (0..3).for_each(|_| _ = append(queue, b"b", HOUR)), &[4]),
+            (&|queue| (0..2).for_each(|_| _ = append(queue, &vec![0; FULL_BATCH_BYTES], HOUR)), &[2, 1]),
+        ];
+        for (end, batches) in ends {
+            let queue = Queue::new(0, 0, 8);
+            assert_eq!((append(&queue, b"a", HOUR), take(&queue)), (Ok(0), Some(vec![])));
+            end(&queue);
+            assert_eq!(take(&queue).as_deref(), Some(batches));
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! Waits for room in a stream's ring, and for the sync of events that linger.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use event_listener::EventListener;
+use futures_timer::Delay;
+
+use super::{State, Stream, StreamCore};
+
+/// How long a publisher waits if no sync is under way. It then waits for memory or for a stream to wake, and
+/// neither sends a signal.
+const IDLE_RETRY_INTERVAL: Duration = Duration::from_millis(1);
+
+/// Set once any event of a stream has lingered. Until then, waiters needn't take a lock to end a linger.
+#[derive(Debug, Default)]
+pub(super) struct MayLinger(AtomicBool);
+
+impl MayLinger {
+    #[inline]
+    pub(super) fn set(&self) {
+        if !self.get() {
+            // Relaxed: a thread that misses the change only gets the first events after their linger.
+            self.0.store(true, Ordering::Relaxed);
+        }
+    }
+
+    #[inline]
+    fn get(&self) -> bool {
+        // Relaxed: as in `set`.
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+/// The future of [`Stream::room`].
+pub(super) struct Room {
+    core: Arc<StreamCore>,
+    changed: EventListener,
+    delay: Option<Delay>,
+}
+
+impl Room {
+    pub(super) fn new(core: &Arc<StreamCore>) -> Self {
+        Self { core: Arc::clone(core), changed: core.signal.listen(), delay: None }
+    }
+}
+
+impl Future for Room {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+        if Pin::new(&mut self.changed).poll(context).is_ready() {
+            return Poll::Ready(());
+        }
+        self.core.hurry();
+        if matches!(&*self.core.state(), State::Open(queue) if queue.is_busy()) {
+            return Poll::Pending;
+        }
+        Pin::new(self.delay.get_or_insert_with(|| Delay::new(IDLE_RETRY_INTERVAL))).poll(context)
+    }
+}
+
+impl StreamCore {
+    /// Syncs the events that [linger](crate::Publisher::linger), because someone waits for them.
+    #[inline]
+    pub(crate) fn hurry(&self) {
+        if self.may_linger.get()
+            && let State::Open(queue) = &*self.state()
+        {
+            queue.hurry();
+        }
+    }
+}
+
+impl Stream {
+    /// Returns a future that completes when the ring may have room again. Create it before the attempt that
+    /// may fail with [`PublishError::Full`](crate::PublishError::Full), so that no change is missed.
+    pub fn room(&self) -> impl Future<Output = ()> + Send + Unpin + use<> {
+        Room::new(&self.core)
+    }
+
+    /// Syncs the events that [linger](crate::Publisher::linger). The future completes once they are on the
+    /// disk, or the journal has failed.
+    pub fn flush(&self) -> impl Future<Output = ()> + Send + use<> {
+        self.core.hurry();
+        let waiting = self.core.may_linger.get().then(|| (Arc::clone(&self.core), self.next_sequence()));
+        async move {
+            let Some((core, end)) = waiting else { return };
+            let is_over = || core.synced() >= end.min(core.next_sequence()) || core.is_unavailable();
+            core.signal.wait_async(|| is_over().then_some(())).await;
+        }
+    }
+}

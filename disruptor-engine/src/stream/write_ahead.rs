@@ -1,0 +1,397 @@
+//! A stream whose events are made durable by a write-ahead log outside it, such as the log of Raft.
+//!
+//! ```text
+//! publishers -> queue -> take -> the log -> commit -> readers
+//!                                              `----> the journal, in large batches
+//! ```
+//!
+//! The journal gets only committed events, so it is never truncated. Until it has them, readers find the
+//! events here. After a crash, the log commits them again.
+
+use std::collections::VecDeque;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::ops::Range;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::{Context, Poll, Waker};
+use std::time::{Duration, Instant};
+
+use disruptor_runtime::Sequence;
+
+use super::queue::{FULL_BATCH_BYTES, Queue, Taken, Waiting};
+use super::window::Batch;
+use super::{Stream, StreamCore, wait};
+use crate::envelope::Event;
+use crate::lock::lock;
+use crate::{Error, PublishError};
+
+/// How often a thread that waits for the journal checks whether the stream has failed, or may wake.
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The events that the log has and the journal lacks.
+#[derive(Debug)]
+pub(crate) struct Unwritten {
+    inner: Mutex<Inner>,
+    /// Notified when the journal's thread has work, and when it has done some.
+    changed: event_listener::Event,
+}
+
+struct Inner {
+    /// Consecutive batches that end at `end`. The last ones may be uncommitted.
+    batches: VecDeque<Arc<Batch>>,
+    bytes: usize,
+    end: Sequence,
+    /// The journal has synced the events below this sequence.
+    written: Sequence,
+    /// Someone waits for `written` to reach this sequence.
+    wanted: Sequence,
+    /// See [`WriteAhead::release_before`].
+    released: Sequence,
+    /// The events that the log hasn't synced, with the time at which the first of them was published.
+    unsynced: VecDeque<(Range<Sequence>, Instant)>,
+    /// The stream's latest queue, whose next sequence is never below `end`.
+    queue: Option<Arc<Queue>>,
+    /// The task in [`WriteAhead::take`].
+    taker: Option<Waker>,
+    /// Whether a [`WriteAhead`] may still commit events.
+    is_attached: bool,
+}
+
+impl std::fmt::Debug for Inner {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Inner")
+            .field("written", &self.written)
+            .field("end", &self.end)
+            .finish_non_exhaustive()
+    }
+}
+
+impl Inner {
+    fn push(&mut self, batch: Arc<Batch>) {
+        assert_eq!(batch.first(), self.end, "the events have no gaps");
+        (self.end, self.bytes) = (batch.end(), self.bytes + batch.size());
+        self.batches.push_back(batch);
+    }
+
+    fn is_due(&self) -> bool {
+        self.wanted > self.written || self.bytes >= FULL_BATCH_BYTES
+    }
+}
+
+impl Unwritten {
+    pub(super) fn new(next: Sequence) -> Self {
+        let (batches, unsynced, queue, taker) = Default::default();
+        let (end, written, wanted) = (next, next, next);
+        let inner = Inner {
+            batches,
+            bytes: 0,
+            end,
+            written,
+            wanted,
+            released: 0,
+            unsynced,
+            queue,
+            taker,
+            is_attached: false,
+        };
+        Self { inner: Mutex::new(inner), changed: event_listener::Event::new() }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        lock(&self.inner)
+    }
+
+    /// Creates the stream's next queue, which continues after the log's last event.
+    pub(super) fn open_queue(&self, create: impl FnOnce(Sequence) -> Arc<Queue>) -> Arc<Queue> {
+        let mut inner = self.lock();
+        let queue = create(inner.end);
+        inner.queue = Some(Arc::clone(&queue));
+        inner.taker.take().into_iter().for_each(Waker::wake);
+        queue
+    }
+
+    /// Wakes the journal's thread and the log's task, because the stream is closed.
+    pub(super) fn wake(&self) {
+        self.lock().taker.take().into_iter().for_each(Waker::wake);
+        self.changed.notify(usize::MAX);
+    }
+
+    pub(crate) fn find(&self, sequence: Sequence) -> Option<Arc<Batch>> {
+        let batches = &self.lock().batches;
+        let place = batches.partition_point(|batch| batch.end() <= sequence);
+        batches.get(place).filter(|batch| batch.first() <= sequence).cloned()
+    }
+
+    pub(super) fn end(&self) -> Sequence {
+        self.lock().end
+    }
+
+    pub(super) fn released(&self) -> Sequence {
+        self.lock().released
+    }
+
+    /// Waits until committed events are due for the journal, and puts them into `batches`.
+    pub(super) fn take_committed(
+        &self,
+        core: &StreamCore,
+        batches: &mut Vec<Arc<Batch>>,
+        deadline: Option<Instant>,
+    ) -> Taken {
+        let check = || {
+            let (is_closed, inner) = (core.is_closed(), self.lock());
+            let committed = core.signal.committed();
+            if committed > inner.written && (is_closed || inner.is_due()) {
+                batches.extend(inner.batches.iter().take_while(|it| it.end() <= committed).cloned());
+                return Some(Taken::Events);
+            }
+            let is_drained = |queue: &Arc<Queue>| !queue.is_open() && queue.next_sequence() <= committed;
+            let is_over = !inner.is_attached || inner.queue.as_ref().is_none_or(is_drained);
+            (is_closed && is_over).then_some(Taken::End)
+        };
+        wait(&self.changed, deadline, check).unwrap_or(Taken::Nothing)
+    }
+
+    /// Forgets the events below this sequence, which readers now find in the journal.
+    pub(super) fn set_written(&self, written: Sequence) {
+        let mut inner = self.lock();
+        let count = inner.batches.partition_point(|batch| batch.end() <= written);
+        let freed: usize = inner.batches.drain(..count).map(|batch| batch.size()).sum();
+        (inner.written, inner.bytes) = (written, inner.bytes - freed);
+        drop(inner);
+        self.changed.notify(usize::MAX);
+    }
+}
+
+impl StreamCore {
+    /// Returns the sequence below which the journal has every event.
+    pub(super) fn written(&self) -> Sequence {
+        self.unwritten.as_ref().map_or_else(|| self.synced(), |unwritten| unwritten.lock().written)
+    }
+
+    /// Waits until the journal has the committed events below `end`, for code that reads its files. Returns
+    /// `end`, or a lower sequence if the journal can't take them.
+    pub(super) fn write_through(&self, end: Sequence) -> Sequence {
+        let Some(unwritten) = &self.unwritten else { return end };
+        let end = end.min(self.signal.committed());
+        let is_written = || (unwritten.lock().written >= end).then_some(());
+        while is_written().is_none() {
+            let mut inner = unwritten.lock();
+            inner.wanted = inner.wanted.max(end);
+            drop(inner);
+            unwritten.changed.notify(usize::MAX);
+            match self.join_any() {
+                Ok(_) | Err(PublishError::Full) => {}
+                Err(PublishError::Closed) if !self.has_written() => {}
+                Err(_) => return self.written().min(end),
+            }
+            wait(&unwritten.changed, Some(Instant::now() + FLUSH_POLL_INTERVAL), is_written);
+        }
+        end
+    }
+
+    /// Adds a leader's committed events to a standby, apart from those that it has.
+    pub(crate) fn append_committed(&self, batch: &Arc<Batch>) -> Result<(), PublishError> {
+        let unwritten = self.unwritten.as_ref().expect("the stream has a write-ahead log");
+        let mut inner = unwritten.lock();
+        if self.has_written() {
+            return Err(PublishError::Closed);
+        }
+        if batch.end() > inner.end {
+            if batch.first() > inner.end || !self.is_standby() {
+                let reason =
+                    format!("cannot add event {}, because the next one is {}", batch.first(), inner.end);
+                return Err(PublishError::Unavailable { reason });
+            }
+            let new =
+                if batch.first() == inner.end { Arc::clone(batch) } else { Arc::new(batch.rest(inner.end)) };
+            inner.push(Arc::clone(&new));
+            inner.queue.iter().for_each(|queue| queue.skip_to(new.end()));
+            let mut ids = None;
+            for (sequence, stored) in (new.first()..).zip(new.iter()) {
+                if let Some(event) = Event::decode(sequence, stored).filter(Event::has_fields) {
+                    self.timers.replay(&event, stored);
+                    ids.get_or_insert_with(|| lock(&self.ids)).add_stored(&event);
+                }
+            }
+        }
+        if batch.end() <= self.signal.committed() {
+            return Ok(());
+        }
+        self.set_synced(&mut inner, batch.end());
+        inner.queue.iter().for_each(|queue| queue.release(batch.end()));
+        let is_due = inner.is_due();
+        drop(inner);
+        self.confirmer.iter().for_each(|confirmer| confirmer.move_to(batch.end()));
+        self.latencies.commit(batch.end());
+        self.commit(batch.end());
+        if is_due && self.is_idle() {
+            // If the stream may not wake now, the next commit or flush tries again.
+            let _ = self.join_any();
+        }
+        if is_due || self.is_closed() {
+            unwritten.changed.notify(usize::MAX);
+        }
+        Ok(())
+    }
+
+    fn set_synced(&self, inner: &mut Inner, end: Sequence) {
+        let count = inner.unsynced.partition_point(|(events, _)| events.end <= end);
+        inner.unsynced.drain(..count).for_each(|(events, since)| self.latencies.sync(events, since, true));
+        // Release: pairs with the Acquire in `synced`.
+        self.synced.fetch_max(end, Ordering::Release);
+    }
+}
+
+/// Connects a stream to its [write-ahead log](crate::Options::write_ahead). Taking and committing
+/// events never waits for the disk.
+#[derive(Debug)]
+pub struct WriteAhead(Arc<StreamCore>);
+
+impl WriteAhead {
+    /// Creates the stream's only such handle. From now on, closing the stream waits until its events are
+    /// committed, or until [`detach`](Self::detach) is called.
+    ///
+    /// # Panics
+    /// Panics if the stream was opened without a write-ahead log.
+    #[must_use]
+    pub fn new(stream: &Stream) -> Self {
+        let log = Self(Arc::clone(stream.core()));
+        log.unwritten().lock().is_attached = true;
+        log
+    }
+
+    fn unwritten(&self) -> &Unwritten {
+        self.0.unwritten.as_ref().expect("open the stream with `Options::write_ahead`")
+    }
+
+    /// Waits for published events, which the log must store next. Returns `None` once the stream is closed
+    /// and has no more. Cancelling the future loses nothing.
+    pub async fn take(&self) -> Option<Vec<Arc<Batch>>> {
+        let core = &self.0;
+        let may_take =
+            || (!core.consumers.must_wait(self.unwritten().end()) || core.is_closed()).then_some(());
+        core.signal.wait_async(may_take).await;
+        std::future::poll_fn(|context| self.poll_take(context)).await
+    }
+
+    fn poll_take(&self, context: &Context<'_>) -> Poll<Option<Vec<Arc<Batch>>>> {
+        let (core, mut inner) = (&self.0, self.unwritten().lock());
+        inner.taker = Some(context.waker().clone());
+        let mut waiting = Waiting::default();
+        match inner.queue.as_ref().map_or(Taken::End, |queue| queue.try_take(&mut waiting, context.waker())) {
+            Taken::Events => {}
+            Taken::End if core.is_closed() => return Poll::Ready(None),
+            Taken::End | Taken::Nothing => return Poll::Pending,
+        }
+        waiting.stamp();
+        let first = inner.end;
+        let batches: Vec<_> =
+            waiting.batches.drain(..).filter(|it| !it.ends().is_empty()).map(Arc::new).collect();
+        for batch in &batches {
+            for (sequence, event) in (batch.first()..).zip(batch.iter()).filter(|(_, it)| Event::is_timer(it))
+            {
+                core.timers.add(sequence, event);
+            }
+            inner.push(Arc::clone(batch));
+        }
+        let events = first..inner.end;
+        inner.unsynced.extend(waiting.since.map(|since| (events, since)));
+        Poll::Ready(Some(batches))
+    }
+
+    /// Announces that this machine's log has synced the [taken](Self::take) events below this sequence.
+    pub fn synced(&self, end: Sequence) {
+        let mut inner = self.unwritten().lock();
+        if !self.0.is_standby() && end > self.0.synced() && end <= inner.end {
+            self.0.set_synced(&mut inner, end);
+            drop(inner);
+            self.0.signal.wake_readers();
+        }
+    }
+
+    /// Commits a batch: on the leader one that was [taken](Self::take), and on a standby one of the leader's.
+    /// Events that are committed already are left alone.
+    ///
+    /// # Errors
+    /// Returns a [`PublishError`] if the stream is closed, or if the batch would leave a gap.
+    pub fn commit(&self, batch: &Arc<Batch>) -> Result<(), PublishError> {
+        self.0.append_committed(batch)
+    }
+
+    /// See [`Stream::committed`].
+    #[must_use]
+    pub fn committed(&self) -> Sequence {
+        self.0.signal.committed()
+    }
+
+    /// Returns the size of the events that only the log has.
+    #[must_use]
+    pub fn unwritten_bytes(&self) -> usize {
+        self.unwritten().lock().bytes
+    }
+
+    /// Waits until the journal has synced the committed events below this sequence. Returns false if it can't
+    /// take them now.
+    #[must_use]
+    pub fn flush(&self, end: Sequence) -> bool {
+        self.0.write_through(end) >= end
+    }
+
+    /// Stores the positions of all consumers.
+    ///
+    /// # Errors
+    /// Returns [`Error::Io`] if they can't be stored.
+    pub fn store_positions(&self) -> Result<(), Error> {
+        self.0.consumers.all().iter().try_for_each(|consumer| consumer.store_if_moved())?;
+        self.close_files_if_idle();
+        self.0.update_retention();
+        Ok(())
+    }
+
+    /// Closes the consumers' files if the stream is idle, so that thousands of streams fit into a process.
+    pub fn close_files_if_idle(&self) {
+        if self.0.is_idle() {
+            self.0.consumers.all().iter().for_each(|consumer| consumer.close_files());
+        }
+    }
+
+    /// Returns a number that changes when a consumer is added, removed, moved or saved.
+    #[must_use]
+    pub fn consumers_version(&self) -> u64 {
+        let mut hasher = DefaultHasher::new();
+        for named in self.0.consumers.all().iter().filter(|it| !self.0.is_confirmer(it)) {
+            (Arc::as_ptr(named), named.position(), named.saves()).hash(&mut hasher);
+        }
+        hasher.finish()
+    }
+
+    /// Whether a saved state includes events that the log hasn't committed again since a crash.
+    #[must_use]
+    pub fn has_state_ahead(&self) -> bool {
+        let committed = Some(self.0.signal.committed());
+        self.0.consumers.all().iter().any(|named| named.snapshot() > committed)
+    }
+
+    /// Like [`Options::release_before`](crate::Options::release_before), for the open stream.
+    pub fn release_before(&self, sequence: Sequence) {
+        self.unwritten().lock().released = sequence;
+        self.0.update_retention();
+    }
+
+    /// Waits until a stream that is closing has written its last events, and has released its journal.
+    pub fn wait_until_closed(&self) {
+        self.0.signal.wait(None, || self.0.signal.has_ended().then_some(()));
+    }
+
+    /// Lets the stream close without its uncommitted events. Dropping the handle does the same.
+    pub fn detach(&self) {
+        self.unwritten().lock().is_attached = false;
+        self.unwritten().wake();
+    }
+}
+
+impl Drop for WriteAhead {
+    fn drop(&mut self) {
+        self.detach();
+    }
+}

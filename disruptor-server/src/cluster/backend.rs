@@ -1,0 +1,156 @@
+//! Chooses between Raft and NATS, and moves a server from NATS to Raft.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::TcpListener;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use std::{fs, io, thread};
+
+use disruptor_api::Problem;
+use disruptor_cluster::{Cluster as Backend, Error, Recovered};
+use disruptor_engine::{Sequence, files};
+
+use super::{Cluster, INTERVAL, relay};
+use crate::pipelines::Refusal;
+use crate::settings::ClusterOptions;
+use crate::util::{lock, log};
+
+/// The Raft node's directory. No pipeline's name has a dot.
+pub(super) const DIRECTORY: &str = "cluster.raft";
+
+/// The peers of a server that has migrated, as a JSON object.
+const PEERS_FILE: &str = "peers.json";
+
+/// One round recovers the list, and the next one the pipelines that this server then learns of.
+const MAX_RECOVERY_ROUNDS: usize = 3;
+const RECOVERY_ROUND_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) type Peers = BTreeMap<String, String>;
+
+/// Returns the peers of a server on Raft: the configured ones, or else those that it has migrated with.
+pub(super) fn find_peers(options: &ClusterOptions, data: &Path) -> io::Result<Option<Peers>> {
+    if options.peers.is_some() {
+        return Ok(options.peers.clone());
+    }
+    let directory = data.join(DIRECTORY);
+    let unknown = |cause: &dyn std::fmt::Display| {
+        io::Error::other(format!(
+            "this server runs on Raft, but {cause}; start it with `--node` and `--peers`"
+        ))
+    };
+    match fs::read(directory.join(PEERS_FILE)) {
+        Ok(text) => serde_json::from_slice(&text)
+            .map(Some)
+            .map_err(|error| unknown(&format_args!("{DIRECTORY}/{PEERS_FILE} is damaged: {error}"))),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        Err(_) if directory.join("list").exists() => Err(unknown(&"it has no peers")),
+        Err(_) => Ok(None),
+    }
+}
+
+impl Cluster {
+    pub(super) fn backend(&self) -> Arc<Backend> {
+        Arc::clone(&lock(&self.backend))
+    }
+
+    pub(crate) fn is_raft(&self) -> bool {
+        self.backend().is_raft()
+    }
+
+    pub(crate) fn has_lost(&self, node: &str) -> bool {
+        self.backend().has_lost(node)
+    }
+
+    /// Moves this server from NATS to Raft. Its pipelines resume once all `peers` have moved, each from its
+    /// best replica. Repeating this is harmless.
+    pub(crate) fn migrate(self: &Arc<Self>, peers: &Peers, is_dry_run: bool) -> Result<(), Refusal> {
+        let _one_at_a_time = self.pipelines.lock_changes();
+        self.ensure_running()?;
+        if self.is_raft() {
+            return Ok(());
+        }
+        let refuse = |text: String, help: &str| Refusal::Conflict(Problem::new(text).help(help));
+        let names: Vec<_> = lock(&self.replicas).keys().cloned().collect();
+        let voters: BTreeSet<_> =
+            names.iter().filter_map(|name| self.details(name)).flat_map(|it| it.voters).collect();
+        if let Some(voter) = voters.iter().find(|voter| !peers.contains_key(*voter)) {
+            let text =
+                format!("`{voter}` may have the only copy of some events, but isn't among the servers");
+            return Err(refuse(
+                text,
+                "start it, and check that `disruptor cluster members` shows it as alive",
+            ));
+        }
+        let directory = self.pipelines.directory().join(DIRECTORY);
+        let invalid = |error: &dyn std::fmt::Display| Refusal::Conflict(Problem::new(error.to_string()));
+        let raft =
+            self.settings.for_raft(&self.options, peers, &self.url, &directory).map_err(|it| invalid(&it))?;
+        let address = raft.bind.unwrap_or(raft.address().map_err(|it| invalid(&it))?);
+        TcpListener::bind(address).map_err(|error| {
+            refuse(format!("cannot listen on {address}: {error}"), "Raft needs the gossip port for TCP, too")
+        })?;
+        if is_dry_run {
+            return Ok(());
+        }
+        // The file decides: after a crash from here on, the server starts on Raft.
+        let write = || {
+            fs::create_dir_all(&directory)?;
+            files::replace_with_mode(&directory.join(PEERS_FILE), &serde_json::to_vec_pretty(peers)?, 0o600)?;
+            fs::File::open(self.pipelines.directory())?.sync_all()
+        };
+        write().map_err(|error| super::requests::failed(&directory, &error))?;
+        let backend = Backend::start(raft)?;
+        // No replica may run on NATS once one runs on Raft. The next round reopens them, even after an error.
+        let stopping: Vec<_> = thread::scope(|scope| {
+            let halt = |name| scope.spawn(move || self.halt(name, Duration::ZERO));
+            let threads: Vec<_> = names.iter().map(String::as_str).map(halt).collect();
+            threads.into_iter().filter_map(|thread| thread.join().ok()).collect()
+        });
+        stopping.into_iter().collect::<Result<(), _>>()?;
+        let nats = std::mem::replace(&mut *lock(&self.backend), backend);
+        drop(nats);
+        relay::serve(self)?;
+        lock(&self.state).warnings.clear();
+        log(format_args!("cluster: this server has moved from NATS to Raft"));
+        names
+            .iter()
+            .filter_map(|name| Some((name, self.record(name)?)))
+            .try_for_each(|(name, it)| self.follow(name, it))
+    }
+
+    /// Continues each pipeline that has no leader from its best replica that responds.
+    pub(crate) fn recover(&self) -> Result<Vec<Recovered>, Refusal> {
+        let mut all = Vec::new();
+        for _ in 0..MAX_RECOVERY_ROUNDS {
+            self.ensure_running()?;
+            let recovered = self.backend().recover()?;
+            if recovered.is_empty() {
+                break;
+            }
+            for Recovered { name, node, .. } in &recovered {
+                let what = if name.is_empty() {
+                    "the pipeline list".to_owned()
+                } else {
+                    format!("pipeline `{name}`")
+                };
+                log(format_args!("{what}: recovered from the replica on `{node}`"));
+            }
+            all.extend(recovered);
+            let deadline = Instant::now() + RECOVERY_ROUND_TIMEOUT;
+            while self.reconcile().is_err() && Instant::now() < deadline {
+                thread::sleep(INTERVAL);
+            }
+            thread::sleep(INTERVAL);
+        }
+        Ok(all)
+    }
+
+    /// Returns the last sequence that a linearizable read of a pipeline must wait for, or -1 if the pipeline
+    /// isn't replicated.
+    pub(crate) async fn read_index(&self, name: &str) -> Result<Sequence, Error> {
+        let Some(id) = lock(&self.replicas).get(name).map(|it| it.record.listing.id) else { return Ok(-1) };
+        let reading = self.backend().read_index(name, id);
+        Ok(reading.await? - 1)
+    }
+}

@@ -1,0 +1,138 @@
+//! Writes the responses of the fast path. All responses that are ready go out in one write.
+
+use std::io::{self, ErrorKind};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::{Duration, Instant, SystemTime};
+
+use axum::body::Bytes;
+use axum::http::StatusCode;
+use axum::response::Response;
+use http_body_util::BodyExt;
+use tokio::io::AsyncWrite;
+
+/// No further response is added while this many bytes wait for the client.
+const MAX_BATCH_BYTES: usize = 32 << 10;
+
+/// A response with its whole body.
+pub(super) enum Answer {
+    /// The body of a response with the status 200.
+    Json(Vec<u8>),
+    Any(Response<Bytes>),
+}
+
+impl Answer {
+    pub(super) fn status(&self) -> StatusCode {
+        match self {
+            Self::Json(_) => StatusCode::OK,
+            Self::Any(response) => response.status(),
+        }
+    }
+}
+
+pub(super) async fn collect(response: Response) -> Answer {
+    let (parts, mut body) = response.into_parts();
+    let mut text = Bytes::new();
+    while let Some(Ok(frame)) = body.frame().await {
+        if let Ok(data) = frame.into_data() {
+            text = if text.is_empty() { data } else { [text, data].concat().into() };
+        }
+    }
+    Answer::Any(Response::from_parts(parts, text))
+}
+
+/// The sending side of a connection.
+#[derive(Default)]
+pub(super) struct Output {
+    bytes: Vec<u8>,
+    sent_bytes: usize,
+    date: Date,
+    /// Whether the connection closes after the next response, or after the last one if that is already here.
+    pub(super) is_last: bool,
+}
+
+impl Output {
+    pub(super) fn has_room(&self) -> bool {
+        self.bytes.len() < MAX_BATCH_BYTES
+    }
+
+    pub(super) fn push(&mut self, answer: Answer, now: Instant) {
+        match &answer {
+            Answer::Json(text) => {
+                self.push_parts(StatusCode::OK, [("content-type", &b"application/json"[..])], text, now);
+            }
+            Answer::Any(response) => {
+                let headers =
+                    response.headers().iter().map(|(name, value)| (name.as_str(), value.as_bytes()));
+                self.push_parts(response.status(), headers, response.body(), now);
+            }
+        }
+    }
+
+    fn push_parts<'a>(
+        &mut self,
+        status: StatusCode,
+        headers: impl IntoIterator<Item = (&'a str, &'a [u8])>,
+        text: &[u8],
+        now: Instant,
+    ) {
+        let (into, reason) = (&mut self.bytes, status.canonical_reason().unwrap_or_default());
+        for part in ["HTTP/1.1 ", status.as_str(), " ", reason, "\r\n"] {
+            into.extend_from_slice(part.as_bytes());
+        }
+        let mut length = itoa::Buffer::new();
+        let own = [
+            ("content-length", length.format(text.len())),
+            ("date", self.date.at(now)),
+            ("connection", "close"),
+        ];
+        let mut push_header = |name: &str, value: &[u8]| {
+            for part in [name.as_bytes(), b": ", value, b"\r\n"] {
+                into.extend_from_slice(part);
+            }
+        };
+        headers.into_iter().for_each(|(name, value)| push_header(name, value));
+        for (name, value) in own.into_iter().take(if self.is_last { 3 } else { 2 }) {
+            push_header(name, value.as_bytes());
+        }
+        into.extend_from_slice(b"\r\n");
+        into.extend_from_slice(text);
+    }
+
+    pub(super) fn poll_send<S: AsyncWrite + Unpin>(
+        &mut self,
+        stream: &mut S,
+        context: &mut Context<'_>,
+    ) -> Poll<io::Result<()>> {
+        while self.sent_bytes < self.bytes.len() {
+            match ready!(Pin::new(&mut *stream).poll_write(context, &self.bytes[self.sent_bytes..]))? {
+                0 => return Poll::Ready(Err(ErrorKind::WriteZero.into())),
+                bytes => self.sent_bytes += bytes,
+            }
+        }
+        if self.sent_bytes > 0 {
+            ready!(Pin::new(stream).poll_flush(context))?;
+            self.sent_bytes = 0;
+            self.bytes.clear();
+            self.bytes.shrink_to(2 * MAX_BATCH_BYTES);
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+/// The current time in HTTP date format. It changes once per second.
+#[derive(Default)]
+struct Date {
+    text: String,
+    until: Option<Instant>,
+}
+
+impl Date {
+    fn at(&mut self, now: Instant) -> &str {
+        if self.until.is_none_or(|until| until <= now) {
+            self.text = httpdate::fmt_http_date(SystemTime::now());
+            self.until = Some(now + Duration::from_secs(1));
+        }
+        &self.text
+    }
+}

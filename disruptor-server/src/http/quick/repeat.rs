@@ -1,0 +1,205 @@
+//! Most clients repeat the head of a call, apart from its key and its length. Once such a head has passed all
+//! checks, its repetitions skip the parser and those checks, until the settings change. A call that isn't
+//! accepted at once takes the usual way, which finds the reason.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Instant;
+
+use axum::response::IntoResponse;
+use futures_util::future::BoxFuture;
+
+use super::MAX_HEADERS;
+use super::output::{Answer, collect};
+use crate::app::{App, Policy};
+use crate::clients::Client;
+use crate::http::body::{COPIES, FREE_BYTES};
+use crate::http::publish::check_key;
+use crate::http::service::{self, Route};
+use crate::traces;
+
+/// The effect of these headers depends only on their values and the settings, and they add nothing to a
+/// response. Names are compared in any case.
+const PLAIN_HEADERS: [&str; 8] = [
+    "accept",
+    "accept-encoding",
+    "accept-language",
+    "authorization",
+    "connection",
+    "content-type",
+    "host",
+    "user-agent",
+];
+
+/// A connection keeps two heads without a reservation.
+const MAX_HEAD_BYTES: usize = 1 << 10;
+
+/// What a connection knows of its earlier calls.
+#[derive(Default)]
+pub(super) struct Repeats {
+    /// The head of the newest request, which hasn't passed the checks yet.
+    proposed: Option<(Head, Arc<Policy>)>,
+    checked: Option<(Head, Arc<Policy>)>,
+}
+
+impl Repeats {
+    /// Returns the head at the start of `read`, if its repetitions could skip the checks.
+    pub(super) fn head_of(app: &App, read: &[u8]) -> Option<(Head, Arc<Policy>)> {
+        let is_observed = || app.logs() || traces::has_request_spans();
+        Head::parse(read).filter(|_| !is_observed()).map(|head| (head, app.settings()))
+    }
+
+    /// Notes the head of the request that takes the usual way next.
+    pub(super) fn propose(&mut self, head: Option<(Head, Arc<Policy>)>) {
+        self.proposed = head;
+    }
+
+    /// Notes that this server has logged the newest request.
+    pub(super) fn confirm(&mut self) {
+        if self.proposed.is_some() {
+            self.checked = self.proposed.take();
+        }
+    }
+
+    /// Logs the request at the start of `read`, if it is a repetition and the service accepts it now. Returns
+    /// the request's size too.
+    pub(super) fn try_call<'a>(
+        &mut self,
+        (app, client): (&'a App, &Client),
+        read: &[u8],
+        arrived: Instant,
+    ) -> Option<(BoxFuture<'a, Answer>, usize)> {
+        let (head, policy) = self.checked.as_ref()?;
+        let Call { key, body, bytes } = head.find_call(read)?;
+        let id = key.map(check_key).transpose().ok()?;
+        let is_small = COPIES * body.len() <= FREE_BYTES && body.len() as u64 <= policy.limits.request.0;
+        if !is_small || !needs_no_conversion(body) || !Arc::ptr_eq(policy, &app.settings()) {
+            return None;
+        }
+        let may_call = || client.may_call(arrived, policy.limits.requests);
+        let replied = service::try_call(app, &head.service, (body, id), arrived, &may_call)?;
+        self.proposed = None;
+        let answer = async move {
+            let answer = match replied.await {
+                Ok(text) => Answer::Json(text),
+                // Box this future, so that the futures of all other calls stay small.
+                Err(failure) => Box::pin(collect(failure.into_response())).await,
+            };
+            app.counters.count_answers(answer.status().as_u16(), 1);
+            answer
+        };
+        Some((Box::pin(answer), bytes))
+    }
+}
+
+/// Whether a body begins like JSON in UTF-8, which reaches the service unchanged whatever its media type is.
+fn needs_no_conversion(body: &[u8]) -> bool {
+    matches!(body.first(), Some(b'{' | b'[' | b'"' | b'-' | b'0'..=b'9'))
+        && body.iter().take(4).all(|byte| byte.is_ascii_graphic() || byte.is_ascii_whitespace())
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Field {
+    Key,
+    Length,
+}
+
+/// The head of a call.
+pub(super) struct Head {
+    text: Box<[u8]>,
+    /// The values that may differ, in the order of the text.
+    fields: Vec<(Field, Range<usize>)>,
+    service: String,
+}
+
+struct Call<'a> {
+    key: Option<&'a str>,
+    body: &'a [u8],
+    /// The size of the whole request.
+    bytes: usize,
+}
+
+impl Head {
+    fn parse(read: &[u8]) -> Option<Self> {
+        let target = read.strip_prefix(b"POST ")?.split(|byte| *byte == b' ').next()?;
+        // Other requests are recognised before their headers are parsed.
+        let target = target.ends_with(b"/call").then(|| str::from_utf8(target).ok())??;
+        let (service, Route::Call) = service::find_route(target)? else { return None };
+        let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
+        let mut request = httparse::Request::new(&mut headers);
+        let parsed = request.parse(&read[..read.len().min(MAX_HEAD_BYTES)]).ok()?;
+        let httparse::Status::Complete(end) = parsed else { return None };
+        let mut fields = Vec::new();
+        for header in request.headers.iter() {
+            let is = |name: &str| header.name.eq_ignore_ascii_case(name);
+            let field = match () {
+                () if is("idempotency-key") => Field::Key,
+                () if is("content-length") => Field::Length,
+                () if PLAIN_HEADERS.into_iter().any(is) => continue,
+                () => return None,
+            };
+            if header.value.is_empty() || fields.iter().any(|(known, _)| *known == field) {
+                return None;
+            }
+            let start = header.value.as_ptr().addr() - read.as_ptr().addr();
+            fields.push((field, start..start + header.value.len()));
+        }
+        Some(Self { text: read[..end].into(), fields, service: service.to_owned() })
+    }
+
+    /// Returns the call at the start of `read`, if it is complete and has this head.
+    fn find_call<'a>(&self, read: &'a [u8]) -> Option<Call<'a>> {
+        let (mut rest, mut offset, mut key, mut length) = (read, 0, None, None);
+        for (field, place) in &self.fields {
+            rest = rest.strip_prefix(&self.text[offset..place.start])?;
+            // Such characters can't end a header, so the head keeps its structure.
+            let (value, after) = rest.split_at(rest.iter().position(|byte| !byte.is_ascii_graphic())?);
+            let value = str::from_utf8(value).ok()?;
+            match field {
+                Field::Key => key = Some(value),
+                Field::Length => length = value.parse().ok().filter(|_| !value.starts_with('+')),
+            }
+            (rest, offset) = (after, place.end);
+        }
+        rest = rest.strip_prefix(&self.text[offset..])?;
+        let body = rest.get(..length?)?;
+        Some(Call { key, body, bytes: read.len() - rest.len() + body.len() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::BytesMut;
+
+    use super::super::take_request;
+    use super::*;
+
+    fn call(key: &str, headers: &str, body: &str) -> String {
+        let (target, length) = ("/api/v1/disruptor/till/call", body.len());
+        format!(
+            "POST {target} HTTP/1.1\r\nIdempotency-Key: {key}\r\n{headers}Content-Length: {length}\r\n\r\n{body}"
+        )
+    }
+
+    #[test]
+    fn a_repetition_is_what_the_parser_would_have_found() {
+        let head = Head::parse(call("a", "Host: localhost\r\n", "{}").as_bytes()).expect("it is plain");
+        let seeds = [call("long-key", "Host: localhost\r\n", "[1, 2, 3, 4]").repeat(2)];
+        assert_eq!(head.find_call(seeds[0].as_bytes()).map(|it| it.bytes), Some(seeds[0].len() / 2));
+        testkit::fuzz(&seeds, 5_000, |input| {
+            let Some(Call { key, body, bytes }) = head.find_call(input) else { return };
+            let mut read = BytesMut::from(input);
+            let request = take_request(&mut read).expect("it is usual").expect("it is complete");
+            let found = (request.headers()["idempotency-key"].to_str().ok(), &request.body()[..]);
+            assert_eq!((found, request.headers().len(), input.len() - read.len()), ((key, body), 3, bytes));
+        });
+    }
+
+    #[test]
+    fn other_headers_and_routes_take_the_usual_way() {
+        for headers in ["Traceparent: 1\r\n", "Idempotency-Key: a\r\n", "Content-Encoding: gzip\r\n"] {
+            assert!(Head::parse(call("a", headers, "{}").as_bytes()).is_none(), "{headers}");
+        }
+        assert!(Head::parse(call("a", "", "{}").replace("/call", "/query/call").as_bytes()).is_none());
+    }
+}

@@ -1,0 +1,305 @@
+//! Passes a connection's calls and queries to the service, and their outcomes to the socket.
+
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use disruptor_api::wire::{Frame, LINEARIZABLE, MAX_QUERIES, OK, Outcome};
+use disruptor_engine::memory::Use;
+use disruptor_service::CallError;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
+
+use super::inbox::Inbox;
+use super::patience::{Ticks, Wait};
+use super::socket::{End, Socket};
+use super::{Peer, SERVICE_TIMEOUT};
+use crate::http::body::{COPIES, refuse};
+use crate::http::problem::Failure;
+use crate::http::service::{Route, check_size, check_timeout, failure, no_input, read_index, run_query};
+use crate::services::{Calls, Changed, QueryLimits, Replied};
+
+/// How long a client may be idle or not read, if the server is stopping or other requests need its memory.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The memory of a running query, without its body.
+const QUERY_BYTES: usize = 2 << 10;
+
+type Querying<'a> = BoxFuture<'a, (u64, Result<Replied, Failure>)>;
+
+pub(super) struct Exchange<'a> {
+    peer: &'a Peer,
+    socket: &'a mut Socket,
+    inbox: Inbox,
+    /// The error if the token may only query.
+    calls: Result<Box<dyn Calls>, Failure>,
+    credit: usize,
+    /// The number of calls that are staged or admitted, and whose outcome isn't in a message yet.
+    unanswered: usize,
+    /// While the service is busy: when the staged calls arrived, and when to try again.
+    busy: Option<(Instant, Changed)>,
+    /// False once the service has ended the connection.
+    expects_outcomes: bool,
+    queries: FuturesUnordered<Querying<'a>>,
+    /// A refused call that waits for room in the message.
+    refused: Option<(u64, Failure)>,
+    /// Once this is set, no more frames are read, and the connection ends when all requests are answered.
+    end: Option<End>,
+    /// The numbers of requests and of calls' outcomes so far.
+    requests: u64,
+    outcomes: u64,
+    ticks: Ticks,
+    for_requests: Wait,
+    for_service: Wait,
+    for_socket: Wait,
+}
+
+impl<'a> Exchange<'a> {
+    pub(super) fn new(
+        peer: &'a Peer,
+        socket: &'a mut Socket,
+        inbox: Inbox,
+        calls: Result<Box<dyn Calls>, Failure>,
+        credit: usize,
+    ) -> Self {
+        Self {
+            peer,
+            socket,
+            inbox,
+            calls,
+            credit,
+            unanswered: 0,
+            busy: None,
+            expects_outcomes: true,
+            queries: FuturesUnordered::new(),
+            refused: None,
+            end: None,
+            requests: 0,
+            outcomes: 0,
+            ticks: Ticks::new(peer.app.settings().limits.pause.0),
+            for_requests: Wait::default(),
+            for_service: Wait::default(),
+            for_socket: Wait::default(),
+        }
+    }
+
+    pub(super) fn poll(&mut self, context: &mut Context<'_>) -> Poll<End> {
+        match self.advance(context) {
+            Ok(()) if self.is_waiting() => Poll::Pending,
+            Ok(()) => self.end.take().map_or(Poll::Pending, Poll::Ready),
+            Err(end) => Poll::Ready(end),
+        }
+    }
+
+    /// Whether any request will still be answered.
+    fn is_waiting(&self) -> bool {
+        let has_outcomes = self.calls.as_ref().is_ok_and(|calls| calls.has_outcomes());
+        has_outcomes
+            || self.refused.is_some()
+            || self.expects_outcomes && (self.unanswered > 0 || !self.queries.is_empty())
+    }
+
+    fn advance(&mut self, context: &mut Context<'_>) -> Result<(), End> {
+        if self.peer.app.is_stopping() {
+            self.finish(End::stopping());
+        }
+        // Replies come first, because their callers are waiting. Each direction can unblock the other.
+        self.send(context)?;
+        while self.receive(context)? | self.send(context)? {}
+        self.socket.account(self.calls.as_ref().map_or(0, |calls| calls.held_bytes()));
+        while let Some(tick) = self.ticks.poll(context) {
+            self.check_progress(tick)?;
+        }
+        Ok(())
+    }
+
+    /// Stops reading. Calls that aren't in the log yet get no outcome.
+    fn finish(&mut self, end: End) {
+        self.end.get_or_insert(end);
+        self.busy = None;
+        self.unanswered -= self.calls.as_mut().map_or(0, |calls| calls.discard());
+    }
+
+    /// Admits the requests that have arrived, up to one batch. Returns whether there were any.
+    fn receive(&mut self, context: &mut Context<'_>) -> Result<bool, End> {
+        let before = self.requests;
+        if self.end.is_some() || !self.admit(context) {
+            return Ok(false);
+        }
+        let read = self.read(context);
+        self.admit(context);
+        match read {
+            Err(End::Gone) => return Err(End::Gone),
+            Err(end) => self.finish(end),
+            Ok(()) => {}
+        }
+        Ok(self.requests != before)
+    }
+
+    fn read(&mut self, context: &mut Context<'_>) -> Result<(), End> {
+        let (peer, window) = (self.peer, self.calls.as_ref().map_or(self.credit, |calls| calls.window()));
+        // A client can acknowledge replies that it hasn't read, so the credit alone doesn't bound the calls.
+        while self.unanswered < window
+            && self.queries.len() <= MAX_QUERIES
+            && self.refused.is_none()
+            && self.socket.may_grow(self.calls.as_ref().map_or(0, |calls| calls.staged_bytes()))
+            && self.inbox.poll_frame(peer, self.socket, context)?.is_ready()
+        {
+            match self.inbox.next_request(self.credit)? {
+                Some(Frame::Call { number, input }) => match stage(peer, &mut self.calls, number, input) {
+                    Ok(()) => self.unanswered += 1,
+                    Err(failure) => self.refused = Some((number, failure)),
+                },
+                Some(Frame::Query { number, after, timeout_millis, name, body }) => {
+                    let query = start_query(peer, name, body, after, timeout_millis);
+                    self.queries.push(Box::pin(async move { (number, async { query?.await }.await) }));
+                }
+                _ => continue,
+            }
+            self.requests += 1;
+        }
+        Ok(())
+    }
+
+    /// Appends the staged calls to the log. Returns false if some remain, or the connection ends.
+    fn admit(&mut self, context: &mut Context<'_>) -> bool {
+        let Some(calls) = self.calls.as_mut().ok().filter(|calls| calls.staged_bytes() > 0) else {
+            return true;
+        };
+        loop {
+            if self.busy.as_mut().is_some_and(|(_, changed)| changed.poll_unpin(context).is_pending()) {
+                return false;
+            }
+            // Most batches are admitted at once, so only a second attempt listens for changes.
+            let retry = self.busy.take().map(|(arrived, _)| (arrived, self.peer.service.backend.changed()));
+            let arrived = retry.as_ref().map_or(self.inbox.arrived, |(arrived, _)| *arrived);
+            match calls.admit(self.inbox.acknowledged, arrived) {
+                Ok(()) => return true,
+                Err(CallError::Busy) => self.busy = retry.or_else(|| Some((arrived, Box::pin(async {})))),
+                Err(error) => {
+                    self.finish(self.peer.interruption(error));
+                    return false;
+                }
+            }
+        }
+    }
+
+    /// Sends the outcomes that have arrived, as far as the socket takes them. Returns whether there were any.
+    fn send(&mut self, context: &mut Context<'_>) -> Result<bool, End> {
+        if let Some(calls) = self.calls.as_mut().ok().filter(|_| self.expects_outcomes)
+            && let Err(error) = calls.poll_outcomes(context)
+        {
+            self.expects_outcomes = false;
+            self.finish(self.peer.interruption(error));
+        }
+        let mut has_written = false;
+        loop {
+            while self.socket.has_room() && self.write_outcomes(context) {
+                has_written = true;
+            }
+            let was_full = !self.socket.has_room();
+            if self.socket.poll_send(context)?.is_pending() && !self.socket.has_room() || !was_full {
+                return Ok(has_written);
+            }
+        }
+    }
+
+    /// Appends some outcomes to the message. Returns false if there are none.
+    fn write_outcomes(&mut self, context: &mut Context<'_>) -> bool {
+        let (max_bytes, counters) = (self.socket.batch_bytes(), &self.peer.app.counters);
+        let message = self.socket.outgoing();
+        let write_failure = |is_call: bool, number, failure: Failure, into: &mut _| {
+            let problem = failure.to_line();
+            let outcome = Outcome::problem(number, failure.status(), problem.as_bytes());
+            if is_call { Frame::Reply(outcome) } else { Frame::Answer(outcome) }.encode(into);
+            counters.count_answers(failure.status(), 1);
+        };
+        if let Some((number, failure)) = self.refused.take() {
+            write_failure(true, number, failure, message);
+        } else if let Some(calls) = self.calls.as_mut().ok().filter(|calls| calls.has_outcomes()) {
+            let (replies, failed) = calls.write_replies(message, max_bytes);
+            counters.count_answers(OK, replies as u64);
+            let outcomes = replies + usize::from(failed.is_some());
+            (self.unanswered, self.outcomes) = (self.unanswered - outcomes, self.outcomes + outcomes as u64);
+            if let Some((number, error)) = failed {
+                write_failure(true, number, self.peer.failure(error), message);
+            }
+        } else if self.queries.is_empty() {
+            return false;
+        } else {
+            match self.queries.poll_next_unpin(context) {
+                Poll::Ready(Some((number, Ok(replied)))) => {
+                    Frame::Answer(Outcome::reply(number, replied.sequence, replied.value())).encode(message);
+                    counters.count_answers(OK, 1);
+                }
+                Poll::Ready(Some((number, Err(failure)))) => {
+                    write_failure(false, number, failure, message);
+                }
+                Poll::Ready(None) | Poll::Pending => return false,
+            }
+        }
+        true
+    }
+
+    /// Ends the connection if the client doesn't read or sends nothing, or the service doesn't reply.
+    fn check_progress(&mut self, tick: Duration) -> Result<(), End> {
+        let mut limit = self.peer.app.settings().limits.pause.0;
+        if self.peer.app.is_stopping() || self.socket.is_in_the_way() {
+            limit = limit.min(SHORT_TIMEOUT);
+        }
+        if self.end.is_none() && self.socket.hoards_memory() {
+            self.finish(refuse(&self.peer.app, "other requests need the memory of this connection").into());
+        }
+        let backlog = self.socket.backlog();
+        if self.for_socket.stuck(backlog, tick) >= limit {
+            return Err(End::Gone);
+        }
+        let awaits_service = self.unanswered > 0 && backlog.is_none();
+        if self.for_service.stuck(awaits_service.then_some(self.outcomes), tick) >= SERVICE_TIMEOUT {
+            let error = if self.busy.is_some() { CallError::Busy } else { CallError::Timeout };
+            return Err(self.peer.failure(error).into());
+        }
+        let is_idle = !self.is_waiting() && backlog.is_none() && !self.inbox.is_throttled();
+        if self.for_requests.stuck(is_idle.then_some(self.requests), tick) >= limit {
+            return Err(End::Idle);
+        }
+        Ok(())
+    }
+}
+
+#[inline]
+fn stage(
+    peer: &Peer,
+    calls: &mut Result<Box<dyn Calls>, Failure>,
+    number: u64,
+    input: &[u8],
+) -> Result<(), Failure> {
+    let calls = calls.as_mut().map_err(|forbidden| forbidden.clone())?;
+    if !(1..=peer.max_body_bytes).contains(&input.len()) && !calls.is_retry(number) {
+        return check_size(input, peer.max_body_bytes).and(Err(no_input()));
+    }
+    calls.stage(number, input).map_err(|error| peer.failure(error))
+}
+
+fn start_query<'a>(
+    peer: &'a Peer,
+    name: &str,
+    body: &[u8],
+    after: i64,
+    timeout_millis: u32,
+) -> Result<impl Future<Output = Result<Replied, Failure>> + use<'a>, Failure> {
+    let timeout = check_timeout(f64::from(timeout_millis) / 1e3)?;
+    check_size(body, peer.max_body_bytes)?;
+    let memory = peer.account.try_reserve(Use::Requests, QUERY_BYTES + name.len() + COPIES * body.len());
+    let memory = memory.ok_or_else(|| refuse(&peer.app, "the server has no memory for this query now"))?;
+    let (name, body, mut limits) =
+        (name.to_owned(), body.to_vec(), QueryLimits { after, timeout, arrived: Instant::now() });
+    Ok(async move {
+        let (_held, name) = (memory, Some(&name[..]).filter(|name| !name.is_empty()));
+        if after == LINEARIZABLE {
+            limits.after = read_index(&peer.app, &peer.service, limits).await?;
+        }
+        let replied = run_query(&peer.app, &peer.service, name, &body, limits).await;
+        replied.map_err(|error| failure(&peer.service, Route::Query(name), error))
+    })
+}

@@ -1,0 +1,169 @@
+//! Hands out a client's calls and queries, if they keep the protocol's order and the client's rate limit.
+
+use std::fmt::Display;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Instant;
+
+use bytes::Bytes;
+use disruptor_api::wire::{Frame, Frames, VERSION};
+use tokio::time::{Sleep, sleep_until};
+
+use super::Peer;
+use super::socket::{End, Socket};
+use crate::clients::Client;
+use crate::http::problem::Failure;
+
+pub(super) struct Inbox {
+    client: Arc<Client>,
+    message: Bytes,
+    /// Where the next frame of `message` begins.
+    offset: usize,
+    /// The number of messages so far.
+    messages: u64,
+    /// When the last message arrived, or the rate limit last allowed a part of it.
+    pub(super) arrived: Instant,
+    /// The remaining calls and queries of `message` that the rate limit has allowed, and the others.
+    allowed: u32,
+    waiting: u32,
+    next_second: Option<Pin<Box<Sleep>>>,
+    /// The lowest number that the next call may have.
+    next_call: u64,
+    pub(super) acknowledged: u64,
+}
+
+impl Inbox {
+    pub(super) fn new(peer: &Peer) -> Self {
+        Self {
+            client: peer.app.clients.get(peer.caller.0),
+            message: Bytes::new(),
+            offset: 0,
+            messages: 0,
+            arrived: Instant::now(),
+            allowed: 0,
+            waiting: 0,
+            next_second: None,
+            next_call: 0,
+            acknowledged: 0,
+        }
+    }
+
+    /// Takes the first message, and returns the client's id and `since` from its hello.
+    pub(super) fn begin(&mut self, message: Bytes) -> Result<(u128, Option<i64>), Failure> {
+        self.accept(message)?;
+        let mut frames = Frames::new(&self.message);
+        match frames.next() {
+            Some(Ok(Frame::Hello { version: 0, .. })) => {
+                Err(self.violation(0, "there is no version 0", format!("send the version {VERSION}")))
+            }
+            Some(Ok(Frame::Hello { client, since, .. })) => {
+                self.offset = frames.offset();
+                Ok((client, since))
+            }
+            _ => Err(self.violation(0, "the first frame isn't a hello", "begin with a frame of kind 1")),
+        }
+    }
+
+    /// Checks that a message consists of frames, and counts its requests.
+    fn accept(&mut self, message: Bytes) -> Result<(), Failure> {
+        self.messages += 1;
+        let mut requests = 0;
+        for frame in Frames::new(&message) {
+            let frame = frame.map_err(|error| self.violation(error.offset(), error, error.help()))?;
+            requests += u32::from(matches!(frame, Frame::Call { .. } | Frame::Query { .. }));
+        }
+        (self.message, self.offset, self.waiting) = (message, 0, requests);
+        Ok(())
+    }
+
+    /// Waits until the rate limit allows more requests. Waiting keeps the calls in order, which refusing some
+    /// of them wouldn't.
+    fn poll_allowance(&mut self, peer: &Peer, context: &mut Context<'_>) -> Poll<()> {
+        while self.allowed == 0 && self.waiting > 0 {
+            if let Some(next_second) = &mut self.next_second {
+                ready!(next_second.as_mut().poll(context));
+            }
+            self.arrived = Instant::now();
+            self.allowed = self.client.allow(self.arrived, peer.app.settings().limits.requests, self.waiting);
+            self.waiting -= self.allowed;
+            self.next_second = (self.waiting > 0)
+                .then(|| Box::pin(sleep_until(self.client.next_second(self.arrived).into())));
+        }
+        Poll::Ready(())
+    }
+
+    /// Whether requests wait for the rate limit.
+    pub(super) fn is_throttled(&self) -> bool {
+        self.next_second.is_some()
+    }
+
+    /// Waits until [`next_request`](Self::next_request) has a frame to look at.
+    #[inline]
+    pub(super) fn poll_frame(
+        &mut self,
+        peer: &Peer,
+        socket: &mut Socket,
+        context: &mut Context<'_>,
+    ) -> Poll<Result<(), End>> {
+        while self.offset == self.message.len() {
+            // The library can reuse its buffer only after the message has been dropped.
+            (self.message, self.offset) = (Bytes::new(), 0);
+            self.accept(ready!(socket.poll_message(peer, context))?)?;
+        }
+        self.poll_allowance(peer, context).map(Ok)
+    }
+
+    /// Takes the next frame, and returns it if it is a call or a query.
+    #[inline]
+    pub(super) fn next_request(&mut self, credit: usize) -> Result<Option<Frame<'_>>, Failure> {
+        let (mut frames, start) = (Frames::at(&self.message, self.offset), self.offset);
+        let frame = frames.next().and_then(Result::ok).expect("`accept` has checked the frames");
+        self.offset = frames.offset();
+        let end = self.acknowledged.saturating_add(credit as u64);
+        match frame {
+            Frame::Call { number, .. } if (self.next_call..end).contains(&number) => {
+                self.next_call = number + 1
+            }
+            Frame::Query { .. } => {}
+            Frame::Ack { below } if below >= self.acknowledged => {
+                (self.acknowledged, self.next_call) = (below, self.next_call.max(below));
+                return Ok(None);
+            }
+            _ => return Err(self.misplaced(start, frame, credit)),
+        }
+        self.allowed -= 1;
+        Ok(Some(frame))
+    }
+
+    #[cold]
+    fn misplaced(&self, offset: usize, frame: Frame<'_>, credit: usize) -> Failure {
+        let (next, acknowledged) = (self.next_call, self.acknowledged);
+        let (cause, help) = match frame {
+            Frame::Call { number, .. } if number < next => (
+                format!("the call has the number {number}, but the next call needs at least {next}"),
+                "number the calls in ascending order, and send a call again only on a new connection",
+            ),
+            Frame::Call { number, .. } => (
+                format!(
+                    "call {number} exceeds the credit of {credit} calls after the acknowledgement {acknowledged}"
+                ),
+                "wait for replies, and acknowledge them before you send more calls",
+            ),
+            Frame::Ack { below } => (
+                format!("the acknowledgement {below} is lower than the earlier one, {acknowledged}"),
+                "acknowledge the lowest number whose reply you still need",
+            ),
+            Frame::Hello { .. } => ("this is a second hello".to_owned(), "send one hello on each connection"),
+            frame => (
+                format!("a client can't send frames of kind {}", frame.kind()),
+                "send a call (2), a query (3) or an acknowledgement (4)",
+            ),
+        };
+        self.violation(offset, cause, help)
+    }
+
+    fn violation(&self, offset: usize, cause: impl Display, help: impl Into<String>) -> Failure {
+        Failure::bad_request(format!("message {}, byte {offset}: {cause}", self.messages)).help(help)
+    }
+}

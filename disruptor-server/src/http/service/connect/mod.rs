@@ -1,0 +1,183 @@
+//! Many calls and queries in flight on one WebSocket. `docs/reference/protocol.md` describes the protocol.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `socket` | messages within the memory budget, and the closing handshake |
+//! | `inbox` | the order and the rate of a client's frames |
+//! | `exchange` | calls and queries from the inbox to the service, and their outcomes to the socket |
+//! | `patience` | when to give up on a client or on the service |
+
+mod exchange;
+mod inbox;
+mod patience;
+mod socket;
+
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::Extension;
+use axum::extract::ws::rejection::WebSocketUpgradeRejection;
+use axum::extract::{State, WebSocketUpgrade};
+use axum::http::HeaderMap;
+use axum::response::Response;
+use disruptor_api::Code;
+use disruptor_api::wire::{self, Frame};
+use disruptor_engine::memory::{Account, Use};
+use disruptor_service::CallError;
+use hyper::upgrade::OnUpgrade;
+
+use super::{DEFAULT_TIMEOUT_SECONDS, RECOVERY_TIMEOUT, Route, failure, service_of, wait_for_change};
+use crate::auth::Role;
+use crate::http::access::Access;
+use crate::http::body::{BodyMemory, COPIES, refuse};
+use crate::http::connection::Connection;
+use crate::http::forward::Caller;
+use crate::http::problem::{Failure, OtherResponses};
+use crate::http::{Path, Shared, find, guard, upgrade};
+use crate::services::{Calls, RequestError, ServiceHost};
+use exchange::Exchange;
+use inbox::Inbox;
+use socket::{End, Socket};
+
+/// How long calls may wait for the service without any progress. A call over HTTP waits equally long.
+const SERVICE_TIMEOUT: Duration = Duration::from_secs(DEFAULT_TIMEOUT_SECONDS as u64);
+
+/// The credit of a token that may only query. Its calls are refused one by one.
+const READER_CREDIT: usize = 64;
+
+/// What stays the same while a client is connected.
+struct Peer {
+    app: Shared,
+    service: Arc<ServiceHost>,
+    caller: Caller,
+    account: Account,
+    /// The size of the largest input or query.
+    max_body_bytes: usize,
+}
+
+impl Peer {
+    /// Converts the error of a call, or of the whole connection.
+    fn failure(&self, error: impl Into<RequestError>) -> Failure {
+        let failure = failure(&self.service, Route::Call, error.into());
+        // The hints for HTTP refer to the Idempotency-Key.
+        if failure.has_code(Code::CallSkipped) {
+            failure.help("send the input again as a new call")
+        } else if failure.has_code(Code::OutcomeUnknown) {
+            failure.help("query the service to learn whether it has applied the call")
+        } else {
+            failure
+        }
+    }
+
+    /// Converts the error with which the service ends an open connection.
+    fn interruption(&self, error: CallError) -> End {
+        if error == CallError::Recovering && self.service.outage().is_none() {
+            let detail =
+                "a failover, a recovery or a newer connection of this client has ended the connection";
+            return Failure::later(detail).help("connect again, and send the unanswered calls again").into();
+        }
+        self.failure(error).into()
+    }
+
+    fn max_message_bytes(&self) -> usize {
+        self.max_body_bytes + wire::MIN_MESSAGE_BYTES
+    }
+}
+
+/// Connect to a service
+///
+/// Opens a WebSocket that carries many calls and queries at the same time, and on which calls can be sent
+/// again without being applied twice. `docs/reference/protocol.md` describes its frames. Calls need the role
+/// `write`.
+#[utoipa::path(
+    get,
+    path = "/api/v1/disruptor/{pipeline}/connect",
+    tag = "services",
+    params(("pipeline" = String, Path, description = "The name of the service")),
+    responses((status = 101, description = "The connection is now a WebSocket"), OtherResponses),
+)]
+#[expect(clippy::too_many_arguments, reason = "they are extractors")]
+pub(in crate::http) async fn connect(
+    State(app): State<Shared>,
+    Path(pipeline): Path<String>,
+    Extension(caller): Extension<Caller>,
+    Extension(connection): Extension<Connection>,
+    access: Access,
+    headers: HeaderMap,
+    on_upgrade: Option<Extension<OnUpgrade>>,
+    handshake: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
+) -> Result<Response, Failure> {
+    let hosted = find(&app, &pipeline)?;
+    let service = service_of(&hosted)?;
+    handshake.as_ref().map_err(upgrade::refuse)?;
+    let Extension(on_upgrade) = on_upgrade.expect("a valid handshake can be upgraded");
+    let account = app.memory.account(&pipeline).with_client(caller.0);
+    let memory = app.memory.client(caller.0).try_reserve(Use::Connections, socket::BASE_BYTES);
+    let memory = memory.ok_or_else(|| refuse(&app, "the server has no memory for another connection now"))?;
+    let may_call = access.require(Role::Write);
+    if let Some(grant) = access.0.filter(|_| may_call.is_ok()) {
+        connection.close_after(guard::loss_of_role(&app, grant, Role::Write, pipeline.clone()));
+    }
+    let max_request_bytes = usize::try_from(app.settings().limits.request.0).unwrap_or(usize::MAX);
+    let max_request_bytes =
+        max_request_bytes.min(BodyMemory::new(&app, &pipeline, caller).max_bytes() / COPIES);
+    let max_body_bytes = hosted.pipeline.stream().max_event_bytes().min(max_request_bytes);
+    let peer = Peer { app, service, caller, account, max_body_bytes };
+    tokio::spawn(async move {
+        let _held = (connection, memory);
+        // The upgrade fails if the client has disconnected.
+        let Ok(stream) = on_upgrade.await else { return };
+        let mut socket = Socket::new(stream, &peer).await;
+        let (Ok(end) | Err(end)) = serve(&peer, &mut socket, may_call).await;
+        if let End::Failed(failure) = &end {
+            peer.app.counters.count_answers(failure.status(), 1);
+        }
+        socket.close(end).await;
+    });
+    Ok(upgrade::switch_protocols(&headers))
+}
+
+async fn serve(peer: &Peer, socket: &mut Socket, may_call: Result<(), Failure>) -> Result<End, End> {
+    let (mut inbox, mut stops) = (Inbox::new(peer), peer.app.stops());
+    let mut stopped = std::pin::pin!(async move { drop(stops.wait_for(|stops| *stops).await) });
+    let greet = async {
+        let hello = poll_fn(|context| socket.poll_message(peer, context));
+        let hello = tokio::time::timeout(peer.app.settings().limits.pause.0, hello).await;
+        let (client, since) = inbox.begin(hello.map_err(|_| End::Idle)??)?;
+        Ok::<_, End>(match may_call {
+            Ok(()) => Ok(open(peer, client, since).await?),
+            Err(forbidden) => Err(forbidden),
+        })
+    };
+    let calls = tokio::select! {
+        biased;
+        () = &mut stopped => return Err(End::stopping()),
+        calls = greet => calls?,
+    };
+    let (credit, sequence) = calls.as_ref().map_or((READER_CREDIT, -1), |it| (it.credit(), it.sequence()));
+    let welcome = Frame::Welcome {
+        version: wire::VERSION,
+        credit: credit as u32,
+        max_message_bytes: u32::try_from(peer.max_message_bytes()).unwrap_or(u32::MAX),
+        sequence,
+    };
+    welcome.encode(socket.outgoing());
+    // `stopped` has registered this task's waker, so a shutdown wakes the exchange.
+    let mut exchange = Exchange::new(peer, socket, inbox, calls, credit);
+    Ok(poll_fn(|context| exchange.poll(context)).await)
+}
+
+/// Opens the client's connection to the service, and waits briefly for a recovery. Clients give up their
+/// calls if this fails with an unknown outcome, so only a forgotten client may get that error.
+async fn open(peer: &Peer, client: u128, since: Option<i64>) -> Result<Box<dyn Calls>, Failure> {
+    let (backend, deadline) = (&peer.service.backend, Instant::now() + RECOVERY_TIMEOUT);
+    loop {
+        let changed = backend.changed();
+        let opened = tokio::time::timeout(SERVICE_TIMEOUT, backend.connect(client, since)).await;
+        match opened.map_err(|_| Failure::later("the service hasn't finished its earlier calls"))? {
+            Err(CallError::Recovering) if wait_for_change(&peer.app, changed, deadline).await => {}
+            opened => return opened.map_err(|error| peer.failure(error)),
+        }
+    }
+}

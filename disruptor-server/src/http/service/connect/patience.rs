@@ -1,0 +1,45 @@
+//! Measures how long a connection has been stuck, without reading the clock for each call.
+
+use std::task::Context;
+use std::time::Duration;
+
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
+
+/// The longest time between two checks.
+const MAX_TICK: Duration = Duration::from_secs(1);
+const MIN_TICK: Duration = Duration::from_millis(10);
+
+/// Says when to check a connection. Ticks that a busy server misses aren't counted, so that clients aren't
+/// blamed for a slow server.
+pub(super) struct Ticks(Interval);
+
+impl Ticks {
+    /// `limit` is the shortest time that the checks must measure.
+    pub(super) fn new(limit: Duration) -> Self {
+        let period = (limit / 4).clamp(MIN_TICK, MAX_TICK);
+        let mut interval = interval_at(Instant::now() + period, period);
+        interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        Self(interval)
+    }
+
+    /// Returns the time that one tick stands for, if a tick is due.
+    pub(super) fn poll(&mut self, context: &mut Context<'_>) -> Option<Duration> {
+        self.0.poll_tick(context).is_ready().then(|| self.0.period())
+    }
+}
+
+/// A wait for something that counts its progress.
+#[derive(Default)]
+pub(super) struct Wait {
+    progress: Option<u64>,
+    stuck: Duration,
+}
+
+impl Wait {
+    /// Returns for how long the count has stayed the same. `progress` is `None` if nothing is awaited.
+    pub(super) fn stuck(&mut self, progress: Option<u64>, tick: Duration) -> Duration {
+        let is_stuck = progress.is_some() && progress == self.progress;
+        *self = Self { progress, stuck: if is_stuck { self.stuck + tick } else { Duration::ZERO } };
+        self.stuck
+    }
+}

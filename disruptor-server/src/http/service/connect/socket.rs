@@ -1,0 +1,295 @@
+//! Receives and sends the messages of a WebSocket within the memory budget, and closes it.
+
+use std::future::poll_fn;
+use std::io::{self, ErrorKind};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use bytes::{Bytes, BytesMut};
+use disruptor_api::wire::Frame;
+use disruptor_engine::memory::{Reservation, Use};
+use futures_util::{SinkExt, StreamExt};
+use hyper::upgrade::Upgraded;
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::error::ProtocolError;
+use tokio_tungstenite::tungstenite::protocol::frame::Frame as Fragment;
+use tokio_tungstenite::tungstenite::protocol::frame::coding::{CloseCode, Data, OpCode};
+use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
+use tokio_tungstenite::tungstenite::{Error, Message};
+
+use super::Peer;
+use crate::http::body::refuse;
+use crate::http::problem::Failure;
+
+/// The library clears this many bytes before each read, so a larger buffer would slow down single calls.
+const READ_BYTES: usize = 16 << 10;
+
+/// A batch of calls or of replies ends at the small size, until the connection has filled such a batch and the
+/// budget has room for the large one.
+const SMALL_BATCH_BYTES: usize = 4 << 10;
+const LARGE_BATCH_BYTES: usize = 128 << 10;
+
+/// The number of buffers of a batch's size: the staged calls, the replies, and two copies of a fragment.
+const BATCH_COPIES: usize = 4;
+
+/// The memory that every connection needs in addition to that of an HTTP connection.
+pub(super) const BASE_BYTES: usize = READ_BYTES + BATCH_COPIES * SMALL_BATCH_BYTES;
+
+/// Reservations change in steps of this size, so that most batches don't take the budget's lock.
+const STEP_BYTES: usize = 32 << 10;
+
+/// The size of a client's ping or pong without its payload.
+const CONTROL_HEADER_BYTES: usize = 6;
+
+/// How long a client has to receive the last frames and to close its side.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A close code is this plus an HTTP status. Codes from 4000 on belong to applications.
+const STATUS_CODES: u16 = 4000;
+
+/// Why a connection ends.
+#[derive(Debug)]
+pub(super) enum End {
+    /// The client has closed the connection, or doesn't read.
+    Gone,
+    Idle,
+    Failed(Failure),
+}
+
+impl End {
+    pub(super) fn stopping() -> Self {
+        Failure::later("the server is stopping").into()
+    }
+}
+
+impl From<Failure> for End {
+    fn from(failure: Failure) -> Self {
+        Self::Failed(failure)
+    }
+}
+
+pub(super) struct Socket {
+    stream: WebSocketStream<Metered>,
+    /// The frames of the next message, of which the library has taken `sent_bytes`.
+    outgoing: Vec<u8>,
+    sent_bytes: usize,
+    /// The library takes only owned bytes. It drops them at once, so this buffer is reused.
+    fragment: BytesMut,
+    is_flushed: bool,
+    /// The number of fragments that the kernel has accepted.
+    fragments: u64,
+    large_batches: Option<Reservation>,
+    /// Covers what exceeds the batches, such as one large reply.
+    excess: Reservation,
+}
+
+impl Socket {
+    pub(super) async fn new(stream: Upgraded, peer: &Peer) -> Self {
+        let config = WebSocketConfig::default()
+            .read_buffer_size(READ_BYTES)
+            .write_buffer_size(0)
+            .max_write_buffer_size(LARGE_BATCH_BYTES + SMALL_BATCH_BYTES)
+            .max_frame_size(Some(peer.max_message_bytes()))
+            .max_message_size(Some(peer.max_message_bytes()));
+        let memory = peer.account.empty(Use::Requests);
+        let stream = Metered { stream: TokioIo::new(stream), message_bytes: 0, memory };
+        Self {
+            stream: WebSocketStream::from_raw_socket(stream, Role::Server, Some(config)).await,
+            outgoing: Vec::new(),
+            sent_bytes: 0,
+            fragment: BytesMut::new(),
+            is_flushed: true,
+            fragments: 0,
+            large_batches: None,
+            excess: peer.account.empty(Use::Requests),
+        }
+    }
+
+    /// Returns the next binary message.
+    pub(super) fn poll_message(
+        &mut self,
+        peer: &Peer,
+        context: &mut Context<'_>,
+    ) -> Poll<Result<Bytes, End>> {
+        let failure = loop {
+            let message = ready!(self.stream.poll_next_unpin(context));
+            break match message {
+                Some(Ok(Message::Binary(message))) => {
+                    self.stream.get_mut().message_bytes = 0;
+                    return Poll::Ready(Ok(message));
+                }
+                Some(Ok(Message::Text(_))) | Some(Err(Error::Utf8(_))) => {
+                    Failure::bad_request("the message is text").help("send frames in binary messages")
+                }
+                Some(Ok(control @ (Message::Ping(_) | Message::Pong(_) | Message::Frame(_)))) => {
+                    let bytes = &mut self.stream.get_mut().message_bytes;
+                    *bytes = bytes.saturating_sub(CONTROL_HEADER_BYTES + control.len());
+                    continue;
+                }
+                Some(Err(Error::Capacity(_))) => {
+                    let detail = format!("a message has more than {} bytes", peer.max_message_bytes());
+                    Failure::new(StatusCode::PAYLOAD_TOO_LARGE, detail)
+                        .help("keep each message within the size that the welcome names")
+                }
+                Some(Err(Error::Io(error))) if error.kind() == ErrorKind::OutOfMemory => {
+                    refuse(&peer.app, "the server has no memory for this message now")
+                }
+                Some(Err(Error::Protocol(error))) if error != ProtocolError::ResetWithoutClosingHandshake => {
+                    Failure::bad_request(format!("the WebSocket is invalid: {error}"))
+                        .help("use a WebSocket library that follows RFC 6455")
+                }
+                Some(Ok(Message::Close(_)) | Err(_)) | None => return Poll::Ready(Err(End::Gone)),
+            };
+        };
+        Poll::Ready(Err(failure.into()))
+    }
+
+    /// Returns the message to which frames are appended.
+    pub(super) fn outgoing(&mut self) -> &mut Vec<u8> {
+        &mut self.outgoing
+    }
+
+    pub(super) fn batch_bytes(&self) -> usize {
+        if self.large_batches.is_some() { LARGE_BATCH_BYTES } else { SMALL_BATCH_BYTES }
+    }
+
+    /// Whether a batch of this size may grow. The first full batch asks the budget for larger ones.
+    pub(super) fn may_grow(&mut self, bytes: usize) -> bool {
+        if bytes >= SMALL_BATCH_BYTES && self.large_batches.is_none() {
+            self.large_batches =
+                self.excess.account().try_reserve(Use::Buffers, BATCH_COPIES * LARGE_BATCH_BYTES);
+        }
+        bytes < self.batch_bytes()
+    }
+
+    /// Whether more frames may be appended.
+    pub(super) fn has_room(&mut self) -> bool {
+        self.may_grow(self.outgoing.len())
+    }
+
+    /// Counts the buffers against the budget. `other_bytes` is the size of the connection's other buffers.
+    pub(super) fn account(&mut self, other_bytes: usize) {
+        let excess = (self.outgoing.capacity() + other_bytes).saturating_sub(2 * self.batch_bytes());
+        let excess = excess.next_multiple_of(STEP_BYTES);
+        if excess != self.excess.bytes() {
+            self.excess.resize(excess);
+        }
+    }
+
+    /// Whether this connection holds memory for which other requests are waiting.
+    pub(super) fn is_in_the_way(&self) -> bool {
+        self.excess.bytes() + self.stream.get_ref().memory.bytes() > 0
+            && self.excess.account().is_contended(Use::Requests)
+    }
+
+    /// Whether other requests wait for the buffer that an earlier large message has left behind.
+    pub(super) fn hoards_memory(&self) -> bool {
+        let Metered { memory, message_bytes, .. } = self.stream.get_ref();
+        memory.bytes() > BATCH_COPIES * LARGE_BATCH_BYTES
+            && *message_bytes <= READ_BYTES
+            && self.is_in_the_way()
+    }
+
+    /// Returns a number that changes whenever the client has taken more bytes, or `None` if all are sent.
+    pub(super) fn backlog(&self) -> Option<u64> {
+        (!self.is_flushed || !self.outgoing.is_empty()).then_some(self.fragments)
+    }
+
+    /// Sends the outgoing frames. A large message is sent in fragments, because the library's buffer never
+    /// shrinks.
+    pub(super) fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<Result<(), End>> {
+        loop {
+            if self.backlog().is_none() {
+                return Poll::Ready(Ok(()));
+            }
+            // This also sends the library's own pongs, so its buffer is empty afterwards.
+            ready!(self.stream.poll_flush_unpin(context)).map_err(|_| End::Gone)?;
+            (self.is_flushed, self.fragments) = (true, self.fragments + 1);
+            if self.outgoing.is_empty() {
+                return Poll::Ready(Ok(()));
+            }
+            let end = self.outgoing.len().min(self.sent_bytes + self.batch_bytes());
+            self.fragment.extend_from_slice(&self.outgoing[self.sent_bytes..end]);
+            let opcode = OpCode::Data(if self.sent_bytes == 0 { Data::Binary } else { Data::Continue });
+            let fragment =
+                Fragment::message(self.fragment.split().freeze(), opcode, end == self.outgoing.len());
+            self.stream.start_send_unpin(Message::Frame(fragment)).map_err(|_| End::Gone)?;
+            (self.is_flushed, self.sent_bytes) = (false, end);
+            if end == self.outgoing.len() {
+                self.sent_bytes = 0;
+                self.outgoing.clear();
+                self.outgoing.shrink_to(2 * self.batch_bytes());
+            }
+        }
+    }
+
+    /// Tells the client why the connection ends.
+    pub(super) async fn close(mut self, end: End) {
+        let close = async {
+            let (code, reason) = match end {
+                // This sends the confirmation if the client has sent a close frame.
+                End::Gone => return self.stream.flush().await.ok(),
+                End::Idle => (CloseCode::Normal, "the connection was idle"),
+                End::Failed(failure) => {
+                    Frame::Error { problem: failure.to_line().as_bytes() }.encode(&mut self.outgoing);
+                    ((STATUS_CODES + failure.status()).into(), "the last frame has the reason")
+                }
+            };
+            poll_fn(|context| self.poll_send(context)).await.ok()?;
+            self.stream.send(Message::Close(Some(CloseFrame { code, reason: reason.into() }))).await.ok()?;
+            // Closing a socket with unread input resets the connection, and the client may miss the reason.
+            let stream = &mut self.stream.get_mut().stream;
+            stream.shutdown().await.ok()?;
+            tokio::io::copy(stream, &mut tokio::io::sink()).await.ok().map(drop)
+        };
+        // Ignore errors and timeouts, because the connection is dropped next anyway.
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, close).await;
+    }
+}
+
+/// Reserves memory for a message while it arrives. The library's buffer never shrinks, so neither does the
+/// reservation.
+struct Metered {
+    stream: TokioIo<Upgraded>,
+    /// The number of bytes that were read since the last complete message.
+    message_bytes: usize,
+    memory: Reservation,
+}
+
+impl AsyncRead for Metered {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        into: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let before = into.filled().len();
+        ready!(Pin::new(&mut self.stream).poll_read(context, into))?;
+        self.message_bytes += into.filled().len() - before;
+        // The buffer grows by doubling.
+        let needed = (2 * self.message_bytes.saturating_sub(READ_BYTES)).next_multiple_of(STEP_BYTES);
+        let fits = needed <= self.memory.bytes() || self.memory.try_resize(needed);
+        Poll::Ready(if fits { Ok(()) } else { Err(ErrorKind::OutOfMemory.into()) })
+    }
+}
+
+impl AsyncWrite for Metered {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(context, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}

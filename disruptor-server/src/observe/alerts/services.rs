@@ -1,0 +1,92 @@
+//! The alerts about a service that keeps running: stuck effects, and its warnings.
+
+use std::time::{Duration, SystemTime};
+
+use disruptor_api::{AlertKind, AlertLevel, AlertOverrides, ServiceEffect, ServiceStatus, ServiceWarning};
+
+use super::rules::{Finding, capitalize};
+
+/// How long an effect may have work without making progress.
+const MAX_STALL_SECONDS: f64 = 30.0;
+
+/// When the alert becomes critical, as for other stages.
+const CRITICAL_STALL_SECONDS: f64 = 60.0;
+
+/// Judges the service with this name. The phase doesn't matter, because an effect can hold up a recovery.
+pub(super) fn judge(
+    name: &str,
+    service: &ServiceStatus,
+    overrides: &AlertOverrides,
+    now: SystemTime,
+) -> Vec<Finding> {
+    let critical_seconds = overrides.stuck.unwrap_or(CRITICAL_STALL_SECONDS);
+    // The effects of a failed service don't run, and the failure has its own alert.
+    let effects = service.effects.iter().filter(|_| service.failure.is_none());
+    let stuck = effects.filter(|effect| effect.stalled >= MAX_STALL_SECONDS);
+    let stuck = stuck.map(|effect| stuck_effect(name, effect, effect.stalled >= critical_seconds, now));
+    stuck.chain(service.warnings.iter().map(warning)).collect()
+}
+
+fn stuck_effect(name: &str, effect: &ServiceEffect, is_critical: bool, now: SystemTime) -> Finding {
+    let ServiceEffect { stage, next, stalled, .. } = effect;
+    let level = if is_critical { AlertLevel::Critical } else { AlertLevel::Warning };
+    let text = format!("The effect {stage} is stuck at sequence {next}");
+    let help = format!(
+        "Check the system that the effect calls, and give the effect a timeout. No call is lost, but new \
+         calls may have to wait. Read the call with `disruptor event read {name} --from {next} -n 1`."
+    );
+    let mut finding = Finding::new(level, AlertKind::Stuck, text, help).in_stage(stage);
+    finding.alert.event = u64::try_from(*next).ok();
+    finding.since = Duration::try_from_secs_f64(*stalled).ok().and_then(|stalled| now.checked_sub(stalled));
+    finding
+}
+
+fn warning(ServiceWarning { stage, reason, count, .. }: &ServiceWarning) -> Finding {
+    let help = "The service keeps running. Correct its program, and deploy the new build.";
+    let mut finding = Finding::new(AlertLevel::Warning, AlertKind::Failing, capitalize(reason), help);
+    finding.alert.stage.clone_from(stage);
+    finding.with_events(*count).with_key(reason)
+}
+
+#[cfg(test)]
+mod tests {
+    use disruptor_api::{Alert, ServiceFailure, ServicePhase, build};
+
+    use super::*;
+
+    fn alerts(service: &ServiceStatus) -> Vec<Alert> {
+        let found = judge("shop", service, &AlertOverrides::default(), SystemTime::now());
+        found.into_iter().map(|finding| finding.alert).collect()
+    }
+
+    #[test]
+    fn an_effect_is_stuck_after_half_a_minute_even_during_a_recovery() {
+        let service = |phase, stalled| {
+            let effect = build!(ServiceEffect { stage: "charge".to_owned(), next: 41, stalled });
+            build!(ServiceStatus { phase, effects: vec![effect] })
+        };
+        for phase in [ServicePhase::Live, ServicePhase::Recovering] {
+            let levels =
+                [29.9, 30.0, 60.0].map(|stalled| alerts(&service(phase, stalled)).pop().map(|it| it.level));
+            assert_eq!(levels, [None, Some(AlertLevel::Warning), Some(AlertLevel::Critical)]);
+        }
+        let alert = alerts(&service(ServicePhase::Live, 31.0)).remove(0);
+        assert_eq!(
+            (alert.kind, alert.stage.as_deref(), alert.event),
+            (AlertKind::Stuck, Some("charge"), Some(41))
+        );
+        assert!(alert.help.contains("read shop --from 41"), "{}", alert.help);
+        let failure = Some(ServiceFailure::default());
+        assert!(alerts(&build!(ServiceStatus { failure, ..service(ServicePhase::Failed, 99.0) })).is_empty());
+    }
+
+    #[test]
+    fn each_warning_is_an_alert_of_its_own() {
+        let warnings =
+            ["no handler", "no reply"].map(|it| build!(ServiceWarning { reason: it.to_owned(), count: 3 }));
+        let service = build!(ServiceStatus { warnings: warnings.to_vec() });
+        let found = judge("shop", &service, &AlertOverrides::default(), SystemTime::now());
+        assert_ne!(found[0].identity(), found[1].identity());
+        assert_eq!((found[0].alert.text.as_str(), found[0].alert.events), ("No handler", Some(3)));
+    }
+}

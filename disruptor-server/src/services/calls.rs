@@ -1,0 +1,191 @@
+//! The calls in flight on one client's connection: from their bodies to the log, and from their outcomes to
+//! frames.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Instant;
+
+use disruptor_api::wire::{Frame, Outcome};
+use disruptor_engine::{PublishError, Sequence};
+use disruptor_service::__private::Connection;
+use disruptor_service::{Answer, CallError, Declaration};
+
+use super::served::{Formats, RequestError, Syntax};
+
+/// A buffer that one large input has grown beyond this size is freed.
+const MAX_KEPT_BYTES: usize = 256 << 10;
+
+/// The calls in flight are limited so that their replies take about this much memory.
+const MAX_REPLIES_BYTES: usize = 4 << 20;
+
+/// A [`Connection`] with its types erased. A call is first staged, then admitted, and then has an outcome.
+pub(crate) trait Calls: Send {
+    fn sequence(&self) -> Sequence;
+    fn credit(&self) -> usize;
+    /// Returns how many calls may be unanswered. It is below the credit while replies are large.
+    fn window(&self) -> usize;
+    /// Whether the service may already have this call, which then must not be refused.
+    fn is_retry(&self, number: u64) -> bool;
+    /// Parses a call, and keeps it for [`admit`](Self::admit). The numbers must ascend.
+    fn stage(&mut self, number: u64, body: &[u8]) -> Result<(), RequestError>;
+    /// Returns the memory that the staged calls use, which is 0 only if there are none.
+    fn staged_bytes(&self) -> usize;
+    /// Appends the staged calls to the log. After an error, the calls that weren't appended stay staged.
+    fn admit(&mut self, acknowledged: u64, arrived: Instant) -> Result<(), CallError>;
+    /// Drops the staged calls, and returns their number.
+    fn discard(&mut self) -> usize;
+    /// Collects the outcomes that have arrived. An error means that no more will.
+    fn poll_outcomes(&mut self, context: &mut Context<'_>) -> Result<(), CallError>;
+    /// Appends replies as frames while the message is shorter than `max_bytes`, and returns their number. It
+    /// stops after a call without a reply, and also returns that call.
+    fn write_replies(
+        &mut self,
+        message: &mut Vec<u8>,
+        max_bytes: usize,
+    ) -> (usize, Option<(u64, RequestError)>);
+    fn has_outcomes(&self) -> bool;
+    /// Returns the size of the buffers, and an estimate for the replies that wait in them.
+    fn held_bytes(&self) -> usize;
+}
+
+type Numbered<R> = (u64, Result<Answer<R>, Box<CallError>>);
+
+pub(super) struct TypedCalls<D: Declaration> {
+    connection: Connection<D>,
+    formats: Arc<Formats<D>>,
+    /// The encoded inputs of the staged calls.
+    inputs: Vec<u8>,
+    staged: Vec<Staged>,
+    /// Outcomes stay typed until the socket has room, so that their JSON is never buffered without bound.
+    outcomes: VecDeque<Numbered<D::Reply>>,
+    /// The average size of the last replies, as an estimate for the next ones.
+    reply_bytes: usize,
+}
+
+/// A call's number, and the place of its input.
+struct Staged {
+    number: u64,
+    start: usize,
+    end: usize,
+}
+
+impl<D: Declaration> TypedCalls<D> {
+    pub(super) fn new(connection: Connection<D>, formats: Arc<Formats<D>>) -> Self {
+        Self {
+            connection,
+            formats,
+            inputs: Vec::new(),
+            staged: Vec::new(),
+            outcomes: VecDeque::new(),
+            reply_bytes: 0,
+        }
+    }
+}
+
+impl<D: Declaration> Calls for TypedCalls<D> {
+    fn sequence(&self) -> Sequence {
+        self.connection.sequence()
+    }
+
+    fn credit(&self) -> usize {
+        self.connection.max_calls()
+    }
+
+    fn window(&self) -> usize {
+        (MAX_REPLIES_BYTES / self.reply_bytes.max(1)).clamp(1, self.credit())
+    }
+
+    fn is_retry(&self, number: u64) -> bool {
+        self.connection.is_retry(number)
+    }
+
+    fn stage(&mut self, number: u64, body: &[u8]) -> Result<(), RequestError> {
+        let most = self.connection.max_input_bytes();
+        let input = if self.connection.is_retry(number) {
+            &[]
+        } else if self.formats.syntax == Syntax::Encoded {
+            self.connection.check(body)?;
+            body
+        } else {
+            self.connection.encode(&self.formats.parse(body).map_err(RequestError::Invalid)?)?
+        };
+        if input.len() > most {
+            return Err(CallError::Publish(PublishError::TooLarge { bytes: input.len(), most }).into());
+        }
+        let start = self.inputs.len();
+        self.inputs.extend_from_slice(input);
+        self.staged.push(Staged { number, start, end: self.inputs.len() });
+        Ok(())
+    }
+
+    fn staged_bytes(&self) -> usize {
+        self.inputs.len() + size_of_val(&self.staged[..])
+    }
+
+    fn admit(&mut self, acknowledged: u64, arrived: Instant) -> Result<(), CallError> {
+        let mut admitted = 0;
+        let result = self.staged.chunk_by(|one, next| one.number + 1 == next.number).try_for_each(|run| {
+            let inputs = run.iter().map(|call| &self.inputs[call.start..call.end]);
+            // A later frame may have acknowledged these calls, but each of them still gets its outcome.
+            self.connection.try_send(run[0].number, acknowledged.min(run[0].number), arrived, inputs)?;
+            admitted += run.len();
+            Ok(())
+        });
+        self.staged.drain(..admitted);
+        if self.staged.is_empty() {
+            self.discard();
+        }
+        result
+    }
+
+    fn discard(&mut self) -> usize {
+        self.inputs.clear();
+        self.inputs.shrink_to(MAX_KEPT_BYTES);
+        self.staged.drain(..).len()
+    }
+
+    fn poll_outcomes(&mut self, context: &mut Context<'_>) -> Result<(), CallError> {
+        let mut keep =
+            |number, outcome: Result<_, _>| self.outcomes.push_back((number, outcome.map_err(Box::new)));
+        while let Poll::Ready(result) = self.connection.poll_replies(context, &mut keep) {
+            result?;
+        }
+        Ok(())
+    }
+
+    fn write_replies(
+        &mut self,
+        message: &mut Vec<u8>,
+        max_bytes: usize,
+    ) -> (usize, Option<(u64, RequestError)>) {
+        let (mut replies, start) = (0, message.len());
+        while message.len() < max_bytes
+            && let Some((number, outcome)) = self.outcomes.pop_front()
+        {
+            let written = outcome.map_err(|error| RequestError::Service(*error)).and_then(|answer| {
+                let sequence = answer.sequence;
+                Frame::Reply(Outcome::reply(number, sequence, b""))
+                    .encode_with(message, |message| (self.formats.show)(answer.value, message))
+                    .map_err(|error| RequestError::Reply(sequence, error))
+            });
+            if let Err(error) = written {
+                return (replies, Some((number, error)));
+            }
+            replies += 1;
+        }
+        self.reply_bytes = (message.len() - start).checked_div(replies).unwrap_or(self.reply_bytes);
+        (replies, None)
+    }
+
+    fn has_outcomes(&self) -> bool {
+        !self.outcomes.is_empty()
+    }
+
+    fn held_bytes(&self) -> usize {
+        self.inputs.capacity()
+            + self.staged.capacity() * size_of::<Staged>()
+            + self.outcomes.capacity() * size_of::<Numbered<D::Reply>>()
+            + self.outcomes.len() * self.reply_bytes
+    }
+}

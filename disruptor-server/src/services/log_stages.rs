@@ -1,0 +1,70 @@
+//! The stages `journal` and `replicate` of a service. The log's stream does their work, so their figures come
+//! from that stream.
+
+use std::sync::Mutex;
+use std::time::Duration;
+
+use disruptor_api::{StageStatus, build};
+use disruptor_engine::supervise::LatencyHistogram;
+use disruptor_engine::{Sequence, Stream};
+
+use crate::util::lock;
+
+/// The stages' names, which are also their kinds, in the order of [`Stream::latencies`].
+const NAMES: [&str; 2] = ["journal", "replicate"];
+
+/// Returns the latencies of all entries, if this stage of a service is `journal` or `replicate`.
+pub(crate) fn log_latencies(stage: &StageStatus, log: &Stream) -> Option<LatencyHistogram> {
+    log.latencies().into_iter().nth(NAMES.iter().position(|name| *name == stage.kind)?)
+}
+
+/// What the two stages remember from one report to the next.
+#[derive(Debug, Default)]
+pub(super) struct LogStages(Mutex<[RecentLatency; 2]>);
+
+impl LogStages {
+    /// Returns the status of both stages, without their place in the declaration.
+    pub(super) fn status(&self, log: &Stream) -> [StageStatus; 2] {
+        // Reading against the flow of events keeps the three sequences in order.
+        let (committed, synced, published) = (log.committed(), log.synced(), log.next_sequence());
+        let (mut stages, mut recent) = (progress(published, synced, committed), lock(&self.0));
+        for ((stage, recent), all) in stages.iter_mut().zip(&mut *recent).zip(log.latencies()) {
+            stage.latency = recent.update(all).map(|median| median.as_secs_f64());
+        }
+        stages
+    }
+}
+
+/// Each stage lags only by the entries that wait for it, so a slow disk never shows as slow replication.
+fn progress(published: Sequence, synced: Sequence, committed: Sequence) -> [StageStatus; 2] {
+    [(NAMES[0], published, synced), (NAMES[1], synced, committed)].map(|(name, ready, done)| {
+        let (position, lag) = (done.unsigned_abs(), (ready - done).max(0).unsigned_abs());
+        build!(StageStatus { name: name.to_owned(), kind: name.to_owned(), position, lag, waiting: lag })
+    })
+}
+
+#[derive(Debug, Default)]
+struct RecentLatency {
+    seen: LatencyHistogram,
+    median: Option<Duration>,
+}
+
+impl RecentLatency {
+    /// Returns the median of the entries since the last call, or the last result if there were none.
+    fn update(&mut self, all: LatencyHistogram) -> Option<Duration> {
+        self.median = all.since(&self.seen).summary().map(|new| new.p50).or(self.median);
+        self.seen = all;
+        self.median
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_journal_lags_by_unsynced_entries_and_replication_by_uncommitted_ones() {
+        let figures = progress(100, 70, 50).map(|it| (it.name, it.position, it.lag, it.waiting));
+        assert_eq!(figures, [("journal".into(), 70, 30, 30), ("replicate".into(), 50, 20, 20)]);
+    }
+}

@@ -1,0 +1,87 @@
+//! Receives signals on a thread that never uses the disk. All other threads of a server can hang with it.
+
+use std::sync::mpsc::{self, Receiver};
+use std::time::Duration;
+use std::{io, process, thread};
+
+use tokio::runtime;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::oneshot;
+
+use crate::util::log;
+
+/// How long a server may take to close its files, after it has stopped waiting for requests and stages.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// What a signal asks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Request {
+    Reload,
+    Stop,
+}
+
+/// The thread that receives signals. It ends the process unless this value is dropped soon enough after a
+/// request to stop.
+pub(crate) struct Signals {
+    requests: Receiver<Request>,
+    _alive: oneshot::Sender<()>,
+}
+
+impl Signals {
+    /// `limit` is how long a stopping server waits for its requests and stages.
+    pub(crate) fn listen(limit: Duration) -> io::Result<Self> {
+        let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
+        let context = runtime.enter();
+        let (mut interrupt, mut terminate) =
+            (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+        let mut hang_up = signal(SignalKind::hangup())?;
+        drop(context);
+        let ((sender, requests), (_alive, dropped)) = (mpsc::channel(), oneshot::channel());
+        let watch = async move {
+            loop {
+                tokio::select! {
+                    _ = interrupt.recv() => break,
+                    _ = terminate.recv() => break,
+                    _ = hang_up.recv() => {}
+                }
+                let _ = sender.send(Request::Reload);
+            }
+            let _ = sender.send(Request::Stop);
+            let timeout = limit.saturating_add(CLOSE_TIMEOUT);
+            tokio::select! {
+                _ = interrupt.recv() => process::exit(130),
+                _ = terminate.recv() => process::exit(130),
+                () = tokio::time::sleep(timeout) => give_up(timeout),
+            }
+        };
+        thread::Builder::new().name("signals".to_owned()).spawn(move || {
+            runtime.block_on(async {
+                tokio::select! {
+                    biased;
+                    _ = dropped => {}
+                    () = watch => {}
+                }
+            });
+        })?;
+        Ok(Self { requests, _alive })
+    }
+
+    pub(crate) fn wait(&self) -> Request {
+        self.requests.recv().unwrap_or(Request::Stop)
+    }
+}
+
+fn give_up(timeout: Duration) {
+    // The log may be on the disk that hangs, so don't wait long for it.
+    let (logged, has_logged) = mpsc::channel();
+    let _ = thread::Builder::new().spawn(move || {
+        log(format_args!(
+            "error: the server didn't stop within {} s, and exits now; check whether the disk of its data \
+             directory responds. No acknowledged event is lost",
+            timeout.as_secs()
+        ));
+        logged.send(())
+    });
+    let _ = has_logged.recv_timeout(CLOSE_TIMEOUT);
+    process::exit(1);
+}

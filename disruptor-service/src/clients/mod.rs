@@ -1,0 +1,11 @@
+//! Clients that keep many calls in flight on a connection.
+//!
+//! A client numbers its calls, and the log stores its id and these numbers. Every replica keeps a client's
+//! replies until the client acknowledges them. So a call that is sent again, on any connection and to any
+//! leader, gets its first reply, however many other calls have arrived since.
+
+mod mailbox;
+mod table;
+
+pub(crate) use mailbox::Mailbox;
+pub(crate) use table::{Clients, Resumed};

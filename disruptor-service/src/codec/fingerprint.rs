@@ -1,0 +1,424 @@
+//! A hash of a value's structure, as its `Serialize` shows it. It compares values that have no `PartialEq`.
+//!
+//! Unlike JSON, the hash tells `Some(None)` from `None`, and a `u32` from a `u64`. It is never stored.
+
+use std::any::type_name;
+use std::fmt::{self, Display, Write};
+use std::hash::Hasher;
+
+use serde::ser::{self, Serialize, Serializer};
+use twox_hash::XxHash64;
+
+use super::trace::{Field, Trace};
+
+/// How deeply structs, enums and collections may nest. `serde_json` decodes no more than this.
+const MAX_DEPTH: usize = 127;
+
+/// The same limit if options and newtypes count too. A type can recurse through those alone.
+const MAX_LEVELS: usize = 4 * (MAX_DEPTH + 1);
+
+/// Why a value has no fingerprint.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Refusal {
+    #[error(
+        "it is nested too deeply to read back (the limit is {MAX_DEPTH} levels): store a flat list instead"
+    )]
+    TooDeep,
+    #[error("{0}")]
+    Custom(Box<str>),
+}
+
+impl ser::Error for Refusal {
+    fn custom<T: Display>(message: T) -> Self {
+        Self::Custom(message.to_string().into())
+    }
+}
+
+type Hashed = Result<u64, Refusal>;
+
+/// The types of serde's data model.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Bool,
+    Signed,
+    Unsigned,
+    Float,
+    Char,
+    Text,
+    Bytes,
+    None,
+    Some,
+    Unit,
+    Newtype,
+    Sequence,
+    Tuple,
+    Map,
+    Struct,
+    Variant,
+}
+
+/// Adds a value to a hash, with the finalizer of SplitMix64. The results are random enough to be summed.
+#[inline]
+fn mix(hash: u64, value: u64) -> u64 {
+    let mixed = hash.wrapping_add(1).wrapping_mul(0x9E37_79B9_7F4A_7C15).rotate_left(31) ^ value;
+    let mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+    let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
+    mixed ^ (mixed >> 31)
+}
+
+#[inline]
+fn named(kind: Kind, name: &str) -> u64 {
+    XxHash64::oneshot(kind as u64, name.as_bytes())
+}
+
+/// Recognises a hash set of any library, and the iterator of the standard one.
+fn is_hash_set(type_name: &str) -> bool {
+    let outer = type_name.split('<').next().unwrap_or_default();
+    !outer.contains('[') && (outer.ends_with("HashSet") || outer.contains("::hash::set::"))
+}
+
+/// One pass over a value.
+pub(super) struct Walk {
+    is_human_readable: bool,
+    keeps_order: bool,
+    /// The type of the value that is being visited.
+    type_name: &'static str,
+    depth: usize,
+    levels: usize,
+    /// True if the most recent primitive was a number or a `bool`.
+    was_number: bool,
+    trace: Option<Box<Trace>>,
+}
+
+impl Walk {
+    #[inline]
+    pub(super) fn new(is_human_readable: bool) -> Self {
+        Self {
+            is_human_readable,
+            keeps_order: false,
+            type_name: "",
+            depth: 0,
+            levels: 0,
+            was_number: false,
+            trace: None,
+        }
+    }
+
+    /// Makes the order of sequences count, unless the name of their type shows that they are hash sets.
+    pub(super) fn keeping_order(self) -> Self {
+        Self { keeps_order: true, ..self }
+    }
+
+    /// Returns the hash. By default, it ignores the order of maps and sequences, because a `HashSet` is a
+    /// sequence to serde.
+    pub(super) fn fingerprint(mut self, value: &impl Serialize) -> Hashed {
+        self.part(None, value)
+    }
+
+    /// Returns the fields of the value, as far as it can be serialized.
+    pub(super) fn trace(mut self, value: &impl Serialize) -> Trace {
+        self.trace = Some(Box::default());
+        drop(self.part(None, value));
+        *self.trace.unwrap_or_default()
+    }
+
+    /// Hashes a nested value. `step` is its field's name, or `[]` for an element.
+    fn part<T: Serialize + ?Sized>(&mut self, step: Option<&str>, value: &T) -> Hashed {
+        let parent = self.enter(step)?;
+        self.type_name = type_name::<T>();
+        let hash = value.serialize(&mut *self)?;
+        self.leave(parent, hash);
+        Ok(hash)
+    }
+
+    /// Returns the length of the parent's path.
+    #[inline]
+    fn enter(&mut self, step: Option<&str>) -> Result<usize, Refusal> {
+        self.levels += 1;
+        if self.levels > MAX_LEVELS {
+            return Err(Refusal::TooDeep);
+        }
+        let Some(trace) = &mut self.trace else { return Ok(0) };
+        let parent = trace.path.len();
+        trace.path.extend(step.into_iter().flat_map(|step| [if step == "[]" { "" } else { "." }, step]));
+        Ok(parent)
+    }
+
+    #[inline]
+    fn leave(&mut self, parent: usize, hash: u64) {
+        self.levels -= 1;
+        self.note(|field| field.sum = field.sum.wrapping_add(hash));
+        if let Some(trace) = &mut self.trace {
+            trace.path.truncate(parent);
+        }
+    }
+
+    #[inline]
+    fn note(&mut self, change: impl FnOnce(&mut Field)) {
+        if let Some(trace) = &mut self.trace {
+            change(trace.field());
+        }
+    }
+
+    #[inline]
+    fn number(&mut self, kind: Kind, bytes: usize, bits: u128) -> Hashed {
+        self.was_number = kind != Kind::Char;
+        let hash = mix(kind as u64 | ((bytes as u64) << 8), bits as u64);
+        Ok(if bytes > 8 { mix(hash, (bits >> 64) as u64) } else { hash })
+    }
+
+    #[inline]
+    fn float(&mut self, bytes: usize, value: f64) -> Hashed {
+        self.note(|field| field.has_non_finite |= !value.is_finite());
+        self.number(Kind::Float, bytes, if value.is_nan() { f64::NAN } else { value }.to_bits().into())
+    }
+
+    #[inline]
+    fn open(&mut self, kind: Kind, name: &str) -> Result<Parts<'_>, Refusal> {
+        self.depth += 1;
+        if self.depth > MAX_DEPTH {
+            return Err(Refusal::TooDeep);
+        }
+        let is_ordered = match kind {
+            Kind::Sequence => self.keeps_order && !is_hash_set(self.type_name),
+            kind => kind != Kind::Map,
+        };
+        Ok(Parts { walk: self, hash: named(kind, name), is_ordered, key: 0 })
+    }
+}
+
+macro_rules! integers {
+    ($($method:ident $type:ident $kind:ident,)*) => {$(
+        #[inline]
+        fn $method(self, value: $type) -> Hashed {
+            self.number(Kind::$kind, size_of::<$type>(), value as u128)
+        }
+    )*};
+}
+
+impl<'a> Serializer for &'a mut Walk {
+    type Ok = u64;
+    type Error = Refusal;
+    type SerializeSeq = Parts<'a>;
+    type SerializeTuple = Parts<'a>;
+    type SerializeTupleStruct = Parts<'a>;
+    type SerializeTupleVariant = Parts<'a>;
+    type SerializeMap = Parts<'a>;
+    type SerializeStruct = Parts<'a>;
+    type SerializeStructVariant = Parts<'a>;
+
+    integers! {
+        serialize_bool bool Bool, serialize_char char Char,
+        serialize_i8 i8 Signed, serialize_i16 i16 Signed, serialize_i32 i32 Signed, serialize_i64 i64 Signed,
+        serialize_u8 u8 Unsigned, serialize_u16 u16 Unsigned, serialize_u32 u32 Unsigned,
+        serialize_u64 u64 Unsigned, serialize_i128 i128 Signed, serialize_u128 u128 Unsigned,
+    }
+
+    #[inline]
+    fn serialize_f32(self, value: f32) -> Hashed {
+        self.float(4, value.into())
+    }
+
+    #[inline]
+    fn serialize_f64(self, value: f64) -> Hashed {
+        self.float(8, value)
+    }
+
+    #[inline]
+    fn serialize_str(self, value: &str) -> Hashed {
+        Ok(named(Kind::Text, value))
+    }
+
+    fn collect_str<T: Display + ?Sized>(self, value: &T) -> Hashed {
+        let mut text = Text(XxHash64::with_seed(Kind::Text as u64));
+        write!(text, "{value}").map_err(<Refusal as ser::Error>::custom)?;
+        Ok(text.0.finish())
+    }
+
+    fn serialize_bytes(self, value: &[u8]) -> Hashed {
+        Ok(XxHash64::oneshot(Kind::Bytes as u64, value))
+    }
+
+    fn serialize_none(self) -> Hashed {
+        Ok(mix(Kind::None as u64, 0))
+    }
+
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Hashed {
+        self.note(|field| field.somes += 1);
+        Ok(mix(Kind::Some as u64, self.part(None, value)?))
+    }
+
+    fn serialize_unit(self) -> Hashed {
+        self.serialize_unit_struct("")
+    }
+
+    fn serialize_unit_struct(self, name: &'static str) -> Hashed {
+        Ok(named(Kind::Unit, name))
+    }
+
+    fn serialize_unit_variant(self, _: &'static str, _: u32, variant: &'static str) -> Hashed {
+        Ok(named(Kind::Variant, variant))
+    }
+
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, name: &'static str, value: &T) -> Hashed {
+        Ok(mix(named(Kind::Newtype, name), self.part(None, value)?))
+    }
+
+    fn serialize_newtype_variant<T: Serialize + ?Sized>(
+        self,
+        _: &'static str,
+        _: u32,
+        variant: &'static str,
+        value: &T,
+    ) -> Hashed {
+        let mut parts = self.open(Kind::Variant, "")?;
+        parts.field(variant, value)?;
+        parts.close()
+    }
+
+    fn serialize_seq(self, _: Option<usize>) -> Result<Parts<'a>, Refusal> {
+        self.open(Kind::Sequence, "")
+    }
+
+    /// The standard collections call this, so their type shows even through a `Box` or a transparent wrapper.
+    fn collect_seq<I: IntoIterator<Item: Serialize>>(self, elements: I) -> Hashed {
+        self.type_name = type_name::<I>();
+        let mut parts = self.open(Kind::Sequence, "")?;
+        elements.into_iter().try_for_each(|element| parts.element(&element))?;
+        parts.close()
+    }
+
+    fn serialize_tuple(self, _: usize) -> Result<Parts<'a>, Refusal> {
+        self.open(Kind::Tuple, "")
+    }
+
+    fn serialize_tuple_struct(self, name: &'static str, _: usize) -> Result<Parts<'a>, Refusal> {
+        self.open(Kind::Tuple, name)
+    }
+
+    fn serialize_tuple_variant(
+        self,
+        _: &'static str,
+        _: u32,
+        variant: &'static str,
+        _: usize,
+    ) -> Result<Parts<'a>, Refusal> {
+        self.open(Kind::Variant, variant)
+    }
+
+    fn serialize_map(self, _: Option<usize>) -> Result<Parts<'a>, Refusal> {
+        self.open(Kind::Map, "")
+    }
+
+    fn serialize_struct(self, name: &'static str, _: usize) -> Result<Parts<'a>, Refusal> {
+        self.open(Kind::Struct, name)
+    }
+
+    fn serialize_struct_variant(
+        self,
+        _: &'static str,
+        _: u32,
+        variant: &'static str,
+        _: usize,
+    ) -> Result<Parts<'a>, Refusal> {
+        self.open(Kind::Variant, variant)
+    }
+
+    fn is_human_readable(&self) -> bool {
+        self.is_human_readable
+    }
+}
+
+/// Hashes formatted text without allocating it.
+struct Text(XxHash64);
+
+impl Write for Text {
+    fn write_str(&mut self, text: &str) -> fmt::Result {
+        self.0.write(text.as_bytes());
+        Ok(())
+    }
+}
+
+/// The fields or elements of a value.
+pub(super) struct Parts<'a> {
+    walk: &'a mut Walk,
+    hash: u64,
+    is_ordered: bool,
+    /// The hash of the key whose value comes next.
+    key: u64,
+}
+
+impl Parts<'_> {
+    #[inline]
+    fn add(&mut self, key: u64, value: u64) {
+        let part = mix(key, value);
+        self.hash = if self.is_ordered { mix(self.hash, part) } else { self.hash.wrapping_add(part) };
+    }
+
+    fn element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Refusal> {
+        self.walk.part(Some("[]"), value).map(|hash| self.add(self.key, hash))
+    }
+
+    fn field<T: Serialize + ?Sized>(&mut self, name: &str, value: &T) -> Result<(), Refusal> {
+        self.walk.part(Some(name), value).map(|hash| self.add(named(Kind::Text, name), hash))
+    }
+
+    #[inline]
+    fn close(self) -> Hashed {
+        self.walk.depth -= 1;
+        Ok(self.hash)
+    }
+}
+
+macro_rules! parts {
+    ($($trait:ident::$method:ident($($name:ident)?) => $add:ident,)*) => {$(
+        impl ser::$trait for Parts<'_> {
+            type Ok = u64;
+            type Error = Refusal;
+
+            fn $method<T: Serialize + ?Sized>(
+                &mut self,
+                $($name: &'static str,)?
+                value: &T,
+            ) -> Result<(), Refusal> {
+                self.$add($($name,)? value)
+            }
+
+            #[inline]
+            fn end(self) -> Hashed {
+                self.close()
+            }
+        }
+    )*};
+}
+
+parts! {
+    SerializeSeq::serialize_element() => element,
+    SerializeTuple::serialize_element() => element,
+    SerializeTupleStruct::serialize_field() => element,
+    SerializeTupleVariant::serialize_field() => element,
+    SerializeStruct::serialize_field(name) => field,
+    SerializeStructVariant::serialize_field(name) => field,
+}
+
+impl ser::SerializeMap for Parts<'_> {
+    type Ok = u64;
+    type Error = Refusal;
+
+    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), Refusal> {
+        self.walk.was_number = false;
+        self.key = self.walk.part(None, key)?;
+        let is_number = self.walk.was_number;
+        self.walk.note(|field| field.has_number_keys |= is_number);
+        Ok(())
+    }
+
+    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Refusal> {
+        self.element(value)
+    }
+
+    #[inline]
+    fn end(self) -> Hashed {
+        self.close()
+    }
+}

@@ -1,0 +1,70 @@
+//! JSON as a stored format.
+
+use std::io::Write;
+
+use disruptor_journal::BoxError;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::fingerprint::Refusal;
+use super::trace::describe;
+use super::{Format, Trace};
+
+const OR_BINARY: &str = "or use the binary format";
+
+/// The format of `stored_as_json!` and `state_as_json!`.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Json;
+
+impl Format for Json {
+    const IS_HUMAN_READABLE: bool = true;
+
+    fn write<T: Serialize>(value: &T, into: impl Write) -> Result<(), BoxError> {
+        Ok(serde_json::to_writer(into, value)?)
+    }
+
+    fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, BoxError> {
+        Ok(serde_json::from_slice(bytes)?)
+    }
+
+    fn explain(written: &Trace, read: Result<&Trace, &str>) -> String {
+        if let Some(path) = written.paths(|field| field.has_non_finite).next() {
+            let field = describe(path);
+            return format!(
+                "{field} is NaN or infinite, which JSON can't store: use a finite number, {OR_BINARY}"
+            );
+        }
+        match read {
+            Ok(read) => match written.difference(read) {
+                (path, true) => format!(
+                    "{} is a `Some` that JSON stores as `null`, so it would read back as `None`: use an enum \
+                     instead of the `Option`, {OR_BINARY}",
+                    describe(path)
+                ),
+                (path, false) => format!(
+                    "{} would read back as a different value: give an untagged enum a tag, and check that \
+                     serde's other attributes read what they write",
+                    describe(path)
+                ),
+            },
+            Err(error) if error.starts_with("recursion limit exceeded") => Refusal::TooDeep.to_string(),
+            Err(error) => {
+                let maps: Vec<_> = written.paths(|field| field.has_number_keys).map(describe).collect();
+                // Serde buffers the content of these types, and doesn't convert buffered keys to numbers.
+                let is_buffered =
+                    error.starts_with("invalid type: string") || error.contains("untagged enum");
+                let fix = if is_buffered && !maps.is_empty() {
+                    format!(
+                        "the keys of {} aren't strings, which serde can't read inside `tag`, `untagged` or \
+                         `flatten`: use string keys, or remove that attribute",
+                        maps.join(" and of ")
+                    )
+                } else {
+                    "check that the type's `Deserialize` accepts what its `Serialize` writes".to_owned()
+                };
+                format!("its JSON wouldn't read back ({error}): {fix}")
+            }
+        }
+    }
+}

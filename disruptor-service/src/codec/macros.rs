@@ -1,0 +1,149 @@
+//! The macros that choose the stored format of a type.
+
+/// Implements [`Encode`](crate::Encode) and [`Decode`](crate::Decode) with JSON, for types that implement
+/// serde's `Serialize` and `Deserialize`. Give a new field `#[serde(default)]`, so that older data still
+/// loads.
+///
+/// A service refuses to store a value that wouldn't read back the same. In JSON, these are NaN, infinity,
+/// `Some(None)`, integer keys inside a tagged enum, and nesting of more than 127 levels.
+///
+/// ```
+/// #[derive(serde::Serialize, serde::Deserialize)]
+/// struct Outcome {
+///     ok: bool,
+/// }
+///
+/// disruptor_service::stored_as_json!(Outcome);
+/// ```
+#[macro_export]
+macro_rules! stored_as_json {
+    ($($type:ty),+ $(,)?) => {$(
+        $crate::__stored_as!(Json, $type);
+    )+};
+}
+
+/// Like [`stored_as_json!`], with the compact binary format [postcard](https://docs.rs/postcard).
+///
+/// The format stores neither names nor types. You can rename fields and variants, and add variants at the end
+/// of an enum. Any other change, even a new field with `#[serde(default)]`, makes older data unreadable or
+/// changes its meaning. To change a type, wrap it in an enum from the start, and add a variant.
+///
+/// A service refuses to store a value that wouldn't read back the same. In this format, these are types with
+/// serde's `tag`, `untagged`, `flatten` or `skip_serializing_if`, a `serde_json::Value`, and nesting of more
+/// than 127 levels.
+///
+/// ```
+/// #[derive(serde::Serialize, serde::Deserialize)]
+/// enum Command {
+///     Deposit { account: u64, amount: i64 },
+/// }
+///
+/// disruptor_service::stored_as_binary!(Command);
+/// ```
+#[macro_export]
+macro_rules! stored_as_binary {
+    ($($type:ty),+ $(,)?) => {$(
+        $crate::__stored_as!(Binary, $type);
+    )+};
+}
+
+/// Implements [`State`](crate::State) with JSON, for types that implement serde's `Serialize` and
+/// `Deserialize`. Use ordered collections such as `BTreeMap`, because equal states must produce equal bytes.
+///
+/// If the type has its own method `fn on_timer(&mut self, id: u64, context: &mut Context)`, that method
+/// receives the stage's timers. It must be visible where you call this macro.
+#[macro_export]
+macro_rules! state_as_json {
+    ($($type:ty),+ $(,)?) => {$(
+        $crate::__state_as!(Json, $type);
+    )+};
+}
+
+/// Like [`state_as_json!`], with the format of [`stored_as_binary!`] and its rules for changing a type.
+#[macro_export]
+macro_rules! state_as_binary {
+    ($($type:ty),+ $(,)?) => {$(
+        $crate::__state_as!(Binary, $type);
+    )+};
+}
+
+#[doc(hidden)]
+#[macro_export]
+macro_rules! __stored_as {
+    ($format:ident, $type:ty) => {
+        impl $crate::Encode for $type {
+            fn encode(&self, into: &mut $crate::Encoder<'_>) -> ::std::result::Result<(), $crate::BoxError> {
+                $crate::__private::codec::encode::<$crate::__private::codec::$format, $type>(self, into)
+            }
+        }
+
+        impl $crate::Decode for $type {
+            fn decode(&mut self, bytes: &[u8]) -> ::std::result::Result<(), $crate::BoxError> {
+                *self = <$crate::__private::codec::$format as $crate::__private::codec::Format>::read(bytes)?;
+                ::std::result::Result::Ok(())
+            }
+        }
+
+        impl $crate::FromBytes for $type {
+            fn decode_new(bytes: &[u8]) -> ::std::result::Result<Self, $crate::BoxError> {
+                <$crate::__private::codec::$format as $crate::__private::codec::Format>::read(bytes)
+            }
+        }
+    };
+}
+
+#[doc(hidden)]
+#[macro_export]
+macro_rules! __state_as {
+    ($format:ident, $type:ty) => {
+        const _: () = {
+            // In a module of its own, neither `State` nor the user's traits are in scope. So `on_timer` is
+            // the type's own method if there is one, and that of `NoMethod` otherwise.
+            mod __disruptor_timer {
+                use $crate::__private::codec::timer::*;
+
+                pub(super) struct Stage;
+
+                pub(super) trait Keeps {
+                    type State;
+                }
+
+                pub(super) const HAS_METHOD: bool =
+                    ::std::mem::size_of_val(&<<Stage as Keeps>::State>::on_timer) == 0;
+
+                pub(super) fn fire(
+                    state: &mut <Stage as Keeps>::State,
+                    id: u64,
+                    context: &mut $crate::Context,
+                ) {
+                    Method(state, <<Stage as Keeps>::State>::on_timer).fire(id, context);
+                }
+            }
+
+            impl __disruptor_timer::Keeps for __disruptor_timer::Stage {
+                type State = $type;
+            }
+
+            impl $crate::State for $type {
+                const MAY_HANDLE_TIMERS: bool = __disruptor_timer::HAS_METHOD;
+
+                fn save(
+                    &self,
+                    into: &mut ::std::vec::Vec<u8>,
+                ) -> ::std::result::Result<(), $crate::BoxError> {
+                    $crate::__private::codec::save::<$crate::__private::codec::$format, $type>(self, into)
+                }
+
+                fn load(&mut self, bytes: &[u8]) -> ::std::result::Result<(), $crate::BoxError> {
+                    *self =
+                        <$crate::__private::codec::$format as $crate::__private::codec::Format>::read(bytes)?;
+                    ::std::result::Result::Ok(())
+                }
+
+                fn on_timer(&mut self, id: u64, context: &mut $crate::Context) {
+                    __disruptor_timer::fire(self, id, context);
+                }
+            }
+        };
+    };
+}

@@ -1,0 +1,22 @@
+//! How the stored data names an effect.
+
+use twox_hash::XxHash64;
+
+pub(crate) const EFFECT_PREFIX: &str = "effect-";
+
+/// The note with the ids of the leader's effects, one on each line. Builds without a manifest read it, too.
+pub(crate) const NOTE: &str = "effects";
+
+/// Returns the number by which a follow-up call names the effect with this id.
+pub(crate) fn origin_of(id: &str) -> u64 {
+    XxHash64::oneshot(0, id.as_bytes())
+}
+
+/// Returns the name of an effect's position. Names of positions are ASCII, but names of stages may not be.
+pub(crate) fn position_name(stage: &str) -> String {
+    let escape = |letter: char| match letter {
+        'a'..='z' | 'A'..='Z' | '0'..='9' | '_' => letter.to_string(),
+        _ => format!("-{:x}", u32::from(letter)),
+    };
+    EFFECT_PREFIX.to_owned() + &stage.chars().map(escape).collect::<String>()
+}

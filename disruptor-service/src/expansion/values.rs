@@ -1,0 +1,107 @@
+//! Creates and decodes values whose types may lack `Default`.
+
+use std::marker::PhantomData;
+
+use disruptor_journal::{BoxError, Decode};
+
+use super::checks::{DecodesAlone, Stored};
+use crate::declaration::Declaration;
+
+/// The result of decoding.
+pub type Decoded<T> = Result<T, BoxError>;
+
+/// Lets the expansion choose code by the traits of `T`: rustc skips a method whose bounds `T` doesn't meet.
+pub struct Probe<T>(PhantomData<T>);
+
+/// Creates a probe.
+#[must_use]
+pub fn probe<T>() -> Probe<T> {
+    Probe(PhantomData)
+}
+
+impl<T: Default> Probe<T> {
+    /// Returns the default value.
+    #[inline(always)]
+    #[must_use]
+    pub fn disruptor_default(self) -> Option<T> {
+        Some(T::default())
+    }
+}
+
+/// The method that rustc finds if the type isn't `Default`.
+pub trait NotDefault<T>: Sized {
+    /// Returns `None`.
+    #[inline(always)]
+    fn disruptor_default(self) -> Option<T> {
+        None
+    }
+}
+
+impl<T> NotDefault<T> for Probe<T> {}
+
+/// Decodes a new value.
+type Decoder<T> = fn(&[u8]) -> Decoded<T>;
+
+/// The first method that rustc tries for `(&&&probe).disruptor_decoder()`. It then drops one `&` at a time.
+pub trait ByDefault<T> {
+    /// Returns a function that decodes into the default value.
+    fn disruptor_decoder(&self) -> Decoder<T>;
+}
+
+impl<T: Decode + Default> ByDefault<T> for &&Probe<T> {
+    fn disruptor_decoder(&self) -> Decoder<T> {
+        |bytes| {
+            let mut value = T::default();
+            value.decode(bytes).map(|()| value)
+        }
+    }
+}
+
+/// The method for a type that isn't `Default`.
+pub trait ByFromBytes<T> {
+    /// Returns the function of `FromBytes`.
+    fn disruptor_decoder(&self) -> Decoder<T>
+    where
+        T: DecodesAlone,
+    {
+        T::decode_new
+    }
+}
+
+impl<T: Stored> ByFromBytes<T> for &Probe<T> {}
+
+/// The method for a type that can't be stored at all, which [`Stored`] reports.
+pub trait NotDecode<T> {
+    /// Never called.
+    fn disruptor_decoder(&self) -> Decoder<T> {
+        unreachable!("the declaration doesn't compile")
+    }
+}
+
+impl<T> NotDecode<T> for Probe<T> {}
+
+/// Decodes an input into a generated event. An earlier input in the slot lends its buffers.
+///
+/// # Errors
+/// Returns the error of the decoder.
+#[inline]
+pub fn decode_input<D: Declaration>(
+    field: &mut Option<D::Input>,
+    bytes: &[u8],
+    decode_new: Decoder<D::Input>,
+) -> Decoded<()> {
+    match field {
+        Some(input) => input.decode(bytes),
+        None => decode_new(bytes).map(|input| *field = Some(input)),
+    }
+}
+
+/// Decodes a reply into its default value or, without one, into the reply of a new event.
+///
+/// # Errors
+/// Returns the error of the reply's [`Decode`].
+pub fn decode_reply<D: Declaration>(default: Option<D::Reply>, bytes: &[u8]) -> Decoded<D::Reply> {
+    let mut reply = default.unwrap_or_else(|| D::reply(&mut D::event()).clone());
+    reply.decode(bytes)?;
+    Ok(reply)
+}

@@ -1,0 +1,22 @@
+//! The limits that the streams impose on the stages.
+
+use serde::{Deserialize, Serialize};
+
+/// The sizes that the service's own inputs and its outputs may have.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Limits {
+    pub(crate) max_input_bytes: usize,
+    pub(crate) max_output_bytes: usize,
+}
+
+impl Limits {
+    pub(crate) const NONE: Self = Self { max_input_bytes: usize::MAX, max_output_bytes: usize::MAX };
+
+    /// Takes the maximum sizes of an event of the log, and of the output stream.
+    pub(crate) fn new(log_bytes: usize, outputs_bytes: usize) -> Self {
+        Self {
+            max_input_bytes: log_bytes.saturating_sub(crate::entry::ENVELOPE_BYTES),
+            max_output_bytes: outputs_bytes.saturating_sub(crate::outputs::ENVELOPE_BYTES),
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! Reads a service's streams without opening them, so that the service can keep running.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use disruptor_engine::{Error, Event, Reader};
+use disruptor_journal::Sequence;
+
+use crate::effect_names::EFFECT_PREFIX;
+use crate::entry::Entry;
+use crate::failure::{Failure, FailureKind};
+use crate::outputs::parse_causation;
+use crate::source::Source;
+
+pub(super) struct LogDirectory {
+    path: PathBuf,
+    pub(super) journal: disruptor_journal::Reader,
+}
+
+impl LogDirectory {
+    pub(super) fn open(path: &Path) -> Result<Self, Failure> {
+        let journal = path.join("journal");
+        if !journal.is_dir() {
+            return Err(unreadable(format!("{} has no log", path.display())));
+        }
+        Ok(Self {
+            path: path.to_owned(),
+            journal: disruptor_journal::Reader::open(journal).map_err(unreadable)?,
+        })
+    }
+}
+
+impl Source for LogDirectory {
+    fn note(&self, name: &str) -> Result<Option<Vec<u8>>, Error> {
+        Reader::note(&self.path, name)
+    }
+
+    fn sequences(&self) -> Result<Range<Sequence>, Failure> {
+        Ok(self.journal.first_sequence()..self.journal.next_sequence())
+    }
+
+    fn effect_positions(&self) -> Result<Vec<(String, Sequence)>, Failure> {
+        Reader::positions(&self.path, EFFECT_PREFIX).map_err(unreadable)
+    }
+
+    fn find(
+        &self,
+        from: Sequence,
+        mut meets: impl FnMut(Sequence, Entry<'_>) -> bool,
+    ) -> Result<Option<Sequence>, Failure> {
+        let mut entries = self.journal.replay(from.max(self.journal.first_sequence())).map_err(unreadable)?;
+        while let Some(stored) = entries.next_event().map_err(unreadable)? {
+            let entry = Event::decode(stored.sequence, stored.bytes).and_then(|event| Entry::decode(&event));
+            if entry.is_some_and(|entry| meets(stored.sequence, entry)) {
+                return Ok(Some(stored.sequence));
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Returns the stored outputs of these entries, unless the stream starts too late or can't be read.
+pub(super) fn recorded_outputs(
+    stream: &Path,
+    entries: Range<Sequence>,
+) -> Option<BTreeMap<Sequence, Vec<Vec<u8>>>> {
+    let journal = disruptor_journal::Reader::open(stream.join("journal")).ok()?;
+    let mut events = journal.replay(journal.first_sequence()).ok()?;
+    let (mut found, mut is_complete) = (BTreeMap::<_, Vec<_>>::new(), journal.first_sequence() == 0);
+    while let Some(stored) = events.next_event().ok()? {
+        let event = Event::decode(stored.sequence, stored.bytes)?;
+        match parse_causation(&event) {
+            Some((earlier, _)) if earlier < entries.start => is_complete = true,
+            Some((entry, _)) if entry < entries.end => {
+                found.entry(entry).or_default().push(event.payload().to_vec())
+            }
+            Some(_) => break,
+            None => {}
+        }
+    }
+    is_complete.then_some(found)
+}
+
+pub(super) fn unreadable(error: impl fmt::Display) -> Failure {
+    Failure::new(FailureKind::Unreadable, error)
+}

@@ -1,0 +1,284 @@
+//! Replays a stored log through this build, without changing any file.
+
+mod directory;
+mod pass;
+
+use std::fmt;
+use std::io::{self, Write};
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::Arc;
+
+use directory::{LogDirectory, recorded_outputs, unreadable};
+use disruptor_journal::Sequence;
+use pass::{Compared, Pass};
+
+use crate::decisions::Decisions;
+use crate::declaration::{Declaration, Keeps};
+use crate::failure::{Failure, FailureKind};
+use crate::limits::Limits;
+use crate::machine::{Machine, show, show_all};
+use crate::manifest::Manifest;
+use crate::plan::Plan;
+use crate::run::checks::{effect_beyond, is_handled_in_log};
+use crate::shared::Shared;
+use crate::snapshot::{Snapshot, WorkerState};
+use crate::startup::{Survey, judge, survey};
+use crate::state::State;
+use crate::sync::lock;
+
+/// Replays a service's log through this build. A replay runs no effects and writes no files, so it is safe
+/// while the service is running. To get one, call [`Builder::replay`](crate::Builder::replay).
+pub struct Replay<D: Declaration> {
+    pub(crate) shared: Arc<Shared<D>>,
+    pub(crate) log: PathBuf,
+    pub(crate) outputs: PathBuf,
+}
+
+/// The result of [`Replay::verify`]. Print it with `{}`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Verification {
+    /// The sequence at which the replay started.
+    pub first: Sequence,
+    /// The sequence after the last entry that was replayed.
+    pub next: Sequence,
+    /// The number of calls that were replayed.
+    pub calls: u64,
+    /// The number of calls at the end of the log that couldn't be compared, because the leader hadn't
+    /// recorded their hashes yet.
+    pub unverified: u64,
+    /// The first difference, if there is one.
+    pub difference: Option<Difference>,
+    /// True if this build would start. It would despite a difference that lies before the newest snapshot.
+    pub starts: bool,
+}
+
+/// The first entry for which this build's results differ from the recorded results.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Difference {
+    /// The entry's sequence.
+    pub sequence: Sequence,
+    /// What differs.
+    pub reason: String,
+    /// The encoded input, if the entry is a call.
+    pub input: Option<Vec<u8>>,
+    /// This build's encoded reply. The log has only a hash of the recorded reply.
+    pub reply: Option<Vec<u8>>,
+    /// This build's outputs.
+    pub outputs: Vec<Vec<u8>>,
+    /// The outputs that are stored in the output stream, or `None` if they can't be read from that stream.
+    pub recorded_outputs: Option<Vec<Vec<u8>>>,
+}
+
+/// A service's state after one entry of its log. Formatting it with `{}` prints each stage's saved state.
+pub struct StateAt<D: Declaration> {
+    machine: Machine<D>,
+    saved: Snapshot,
+}
+
+/// The stored data, and the decisions that this build's settings would add to it.
+struct Stored {
+    log: LogDirectory,
+    survey: Survey,
+    decisions: Decisions,
+}
+
+impl<D: Declaration> Replay<D> {
+    /// Recovers as [`start`](crate::Builder::start) would. Then it replays as much of the log as retention
+    /// has kept, and compares the replies, outputs and snapshots with the hashes in the log.
+    ///
+    /// # Errors
+    /// Returns the [`Failure`] that would stop the service, other than a divergence.
+    pub fn verify(&self) -> Result<Verification, Failure> {
+        let (mut stored, config) = (self.open()?, &self.shared.config);
+        let (manifest, end) = (self.plan(stored.survey.clone())?.manifest, stored.survey.log.end);
+        let (mut skips, mut accepted) = (config.skips.clone(), config.accepted_divergences.clone());
+        let is_allowed = |allowed: &mut Vec<Sequence>, at| allowed.extract_if(.., |it| *it == at).count() > 0;
+        let start = loop {
+            match self.check(&stored, &stored.survey, &manifest) {
+                Ok(Verification { difference: Some(it), .. }) if is_allowed(&mut accepted, it.sequence) => {
+                    stored.decisions.accepted_below = end;
+                }
+                Err(failure) => match failure.sequence.filter(|_| failure.can_be_skipped()) {
+                    Some(at) if failure.is_refusal && !self.is_handled(&stored, at)? => {
+                        stored.decisions.allow(&failure, Some(&manifest), end);
+                    }
+                    Some(at) if is_allowed(&mut skips, at) && effect_beyond(&stored.log, at)?.is_none() => {
+                        stored.decisions.allow(&failure, Some(&manifest), end);
+                    }
+                    _ => return Err(failure),
+                },
+                Ok(verified) => break Verification { starts: verified.difference.is_none(), ..verified },
+            }
+        };
+        let mut earlier = self.earlier_starts(&stored, &manifest);
+        earlier.retain(|(first, _)| (manifest.replays_from..start.first).contains(first));
+        let Some((_, oldest)) = earlier.pop() else { return Ok(start) };
+        let whole = self.check(&stored, &oldest, &manifest)?;
+        Ok(Verification { difference: whole.difference.or(start.difference), starts: start.starts, ..whole })
+    }
+
+    /// Returns the state after the entry with this sequence.
+    ///
+    /// # Errors
+    /// Returns a [`Failure`] if the log doesn't have that sequence, or if a stage fails before it.
+    pub fn state_at(&self, sequence: Sequence) -> Result<StateAt<D>, Failure> {
+        let stored = self.open()?;
+        let starts = self.earlier_starts(&stored, &self.plan(stored.survey.clone())?.manifest);
+        let (oldest, last) =
+            (starts.last().map_or(0, |(first, _)| (first - 1).max(0)), stored.survey.log.end - 1);
+        let start = starts.into_iter().find(|(first, _)| *first <= sequence + 1);
+        let Some((_, start)) = start.filter(|_| (oldest..=last).contains(&sequence)) else {
+            return Err(unreadable(match last {
+                ..0 => "the log is empty".to_owned(),
+                _ => format!("the log has no state at sequence {sequence}; choose from {oldest} to {last}"),
+            }));
+        };
+        let mut pass = self.start(&stored, start)?;
+        while pass.machine.next() <= sequence && pass.step()?.is_some() {}
+        Ok(StateAt { saved: pass.machine.snapshot()?, machine: pass.machine })
+    }
+
+    /// Prints the state at this sequence or, for `None`, the result of [`verify`](Self::verify). Returns the
+    /// program's exit code: 1 for a difference or a failure, and 2 if the log can't be read.
+    #[must_use]
+    pub fn print(&self, state_at: Option<Sequence>) -> ExitCode {
+        let result = match state_at {
+            Some(sequence) => self.state_at(sequence).map(|state| (state.to_string(), 0)),
+            None => self.verify().map(|it| (it.to_string(), it.difference.is_some().into())),
+        };
+        // Ignore errors while printing, so that the exit code is correct even if the output is closed.
+        ExitCode::from(match result {
+            Ok((text, code)) => {
+                drop(writeln!(io::stdout(), "{text}"));
+                code
+            }
+            Err(failure) => {
+                drop(writeln!(io::stderr(), "error: {failure}"));
+                if failure.kind == FailureKind::Unreadable { 2 } else { 1 }
+            }
+        })
+    }
+
+    fn open(&self) -> Result<Stored, Failure> {
+        let (log, config) = (LogDirectory::open(&self.log)?, &self.shared.config);
+        let as_unreadable =
+            |it: Failure| if it.kind == FailureKind::Storage { unreadable(it.reason) } else { it };
+        let mut decisions = Decisions::load(&log).map_err(as_unreadable)?;
+        config.forced_skips.iter().for_each(|sequence| decisions.force_skip(*sequence));
+        let survey = survey(&log, (&*lock(&self.shared.recipe), config), &decisions, None);
+        Ok(Stored { survey: survey.map_err(as_unreadable)?, log, decisions })
+    }
+
+    fn is_handled(&self, stored: &Stored, sequence: Sequence) -> Result<bool, Failure> {
+        let outputs = recorded_outputs(&self.outputs, sequence..Sequence::MAX);
+        let is_saved = stored.survey.snapshots.iter().any(|it| it.snapshot.cursor.next > sequence);
+        Ok(outputs.is_none_or(|it| !it.is_empty()) || is_saved || is_handled_in_log(&stored.log, sequence)?)
+    }
+
+    fn plan(&self, survey: Survey) -> Result<Plan, Failure> {
+        judge(D::STAGES, &self.shared.config, survey, true)
+    }
+
+    /// Returns each sequence from which this build can replay under its own manifest, the latest first, and
+    /// the data from which it then starts.
+    fn earlier_starts(&self, stored: &Stored, manifest: &Manifest) -> Vec<(Sequence, Survey)> {
+        let snapshots = stored.survey.snapshots.iter().map(|it| (it.snapshot.cursor.next, Some(it)));
+        let starts =
+            snapshots.chain([(0, None)]).map(|(first, it)| (first, stored.survey.with_only(it, manifest)));
+        let starts_at = |plan: Plan| plan.snapshot.map_or(0, |(snapshot, _)| snapshot.cursor.next);
+        starts.filter(|(first, survey)| self.plan(survey.clone()).map(starts_at) == Ok(*first)).collect()
+    }
+
+    fn start(&self, stored: &Stored, survey: Survey) -> Result<Pass<D>, Failure> {
+        let (recipe, decisions) = (lock(&self.shared.recipe), stored.decisions.clone());
+        let machine =
+            Machine::new((&*recipe, &self.shared.config), self.plan(survey)?, decisions, Limits::NONE)?;
+        Ok(Pass { entries: stored.log.journal.replay(machine.next()).map_err(unreadable)?, machine })
+    }
+
+    fn check(&self, stored: &Stored, survey: &Survey, manifest: &Manifest) -> Result<Verification, Failure> {
+        let compared = Compared {
+            accepted_below: stored.decisions.accepted_below,
+            hashes_from: manifest.hashes_from,
+            build: self.shared.config.version,
+            outputs: &self.outputs,
+        };
+        let (report, divergence) = self.start(stored, survey.clone())?.verify(compared)?;
+        let explain = |failure| self.start(stored, survey.clone())?.explain(failure, &self.outputs);
+        Ok(Verification { difference: divergence.map(explain).transpose()?, ..report })
+    }
+}
+
+impl<D: Declaration> StateAt<D> {
+    /// Returns the state of the stage that keeps an `S`.
+    pub fn state<S: State, const STAGE: usize>(&mut self) -> S
+    where
+        D: Keeps<S, STAGE>,
+    {
+        const { assert!(D::STAGES[STAGE].workers == 1, "this stage is a shard: use `workers`") };
+        self.workers().remove(0)
+    }
+
+    /// Returns the state of each worker of a shard.
+    pub fn workers<S: State, const STAGE: usize>(&mut self) -> Vec<S>
+    where
+        D: Keeps<S, STAGE>,
+    {
+        self.machine.states(STAGE)
+    }
+}
+
+impl<D: Declaration> fmt::Display for StateAt<D> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "after sequence {}", self.saved.cursor.next - 1)?;
+        for saved in &self.saved.states {
+            let WorkerState { timers, state, .. } = WorkerState::decode(&saved.bytes).unwrap_or_default();
+            let name = self.machine.name_of(&saved.stage);
+            write!(f, "\n{name}: {}", show(state))?;
+            if timers.len() > 0 {
+                write!(f, "\n{name}: {} pending timers", timers.len())?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl<D: Declaration> fmt::Debug for StateAt<D> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+impl<D: Declaration> fmt::Debug for Replay<D> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Replay").field("log", &self.log).finish_non_exhaustive()
+    }
+}
+
+impl fmt::Display for Verification {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { first, calls, unverified, .. } = self;
+        let Some(it) = &self.difference else {
+            write!(f, "no difference in {} calls, from sequence {first} on", calls - unverified)?;
+            return match unverified {
+                0 => Ok(()),
+                _ => write!(f, "; the log has no hashes yet for {unverified} more calls"),
+            };
+        };
+        write!(f, "first difference at sequence {}: {}", it.sequence, it.reason)?;
+        for (name, bytes) in [("input", &it.input), ("reply of this build", &it.reply)] {
+            bytes.iter().try_for_each(|bytes| write!(f, "\n  {name}: {}", show(bytes)))?;
+        }
+        write!(f, "\n  outputs of this build: {}", show_all(&it.outputs))?;
+        it.recorded_outputs
+            .iter()
+            .try_for_each(|outputs| write!(f, "\n  recorded outputs: {}", show_all(outputs)))?;
+        if self.starts {
+            f.write_str("\nthis build would start, because the newest snapshot is after that sequence")?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,181 @@
+//! The hash of an HTTP request's body. It is stored, so it must never change. See
+//! `docs/reference/formats.md`.
+
+use twox_hash::XxHash64;
+
+/// A JSON body that is nested more deeply is hashed as plain bytes.
+const MAX_DEPTH: usize = 128;
+
+const BYTES_SEED: u64 = 0;
+const TOKEN_SEED: u64 = 1;
+
+/// The body of the request from which a server has parsed an input.
+#[derive(Clone, Copy, Debug)]
+pub struct Body<'a> {
+    bytes: &'a [u8],
+    is_json: bool,
+}
+
+impl<'a> Body<'a> {
+    /// `is_json` says that the body is parsed as JSON, so that whitespace and the order of keys mean nothing.
+    /// If the user's code sees the bytes, they may.
+    #[must_use]
+    pub fn new(bytes: &'a [u8], is_json: bool) -> Self {
+        Self { bytes, is_json }
+    }
+
+    pub(crate) fn bytes(self) -> &'a [u8] {
+        self.bytes
+    }
+
+    /// Returns 31 bits, which avoids the envelope's reserved versions. That is enough, because the hash is
+    /// only compared between two calls with the same id.
+    pub(crate) fn hash(self) -> u32 {
+        let json = if self.is_json { hash_json(self.bytes) } else { None };
+        (json.unwrap_or_else(|| XxHash64::oneshot(BYTES_SEED, self.bytes)) >> 33) as u32
+    }
+}
+
+/// Returns true if a call with this body would have stored this hash. The first call's build decided whether
+/// the body counts as JSON.
+pub(super) fn has_hash(body: &[u8], hash: u32) -> bool {
+    [true, false].into_iter().any(|is_json| Body::new(body, is_json).hash() == hash)
+}
+
+/// Hashes numbers and strings by their text. A parser would round large numbers, and merge different ones.
+fn hash_json(text: &[u8]) -> Option<u64> {
+    let mut scanner = Scanner { rest: text, members: Vec::new() };
+    scanner.value(0).filter(|_| scanner.rest.trim_ascii().is_empty())
+}
+
+struct Scanner<'a> {
+    rest: &'a [u8],
+    /// The hashes of the keys and values in all objects that are open.
+    members: Vec<[u64; 2]>,
+}
+
+impl<'a> Scanner<'a> {
+    fn value(&mut self, depth: usize) -> Option<u64> {
+        if depth > MAX_DEPTH {
+            None
+        } else if self.take(b'[') {
+            let mut hash = XxHash64::oneshot(TOKEN_SEED, b"[");
+            self.list(b']', |scanner| scanner.value(depth + 1).map(|element| hash = add(hash, element)))?;
+            Some(hash)
+        } else if self.take(b'{') {
+            let first = self.members.len();
+            self.list(b'}', |scanner| {
+                let key = scanner.key().filter(|_| scanner.take(b':'))?;
+                let value = scanner.value(depth + 1)?;
+                scanner.members.push([key, value]);
+                Some(())
+            })?;
+            // The sort is stable, because the last of two equal keys wins.
+            self.members[first..].sort_by_key(|[key, _]| *key);
+            Some(self.members.drain(first..).flatten().fold(XxHash64::oneshot(TOKEN_SEED, b"{"), add))
+        } else {
+            Some(XxHash64::oneshot(TOKEN_SEED, self.token()?))
+        }
+    }
+
+    fn list(&mut self, close: u8, mut item: impl FnMut(&mut Self) -> Option<()>) -> Option<()> {
+        if self.take(close) {
+            return Some(());
+        }
+        loop {
+            item(self)?;
+            if !self.take(b',') {
+                return self.take(close).then_some(());
+            }
+        }
+    }
+
+    /// Resolves escapes, so that two spellings of one key keep their order too.
+    fn key(&mut self) -> Option<u64> {
+        let token = self.token()?;
+        let text = token.strip_prefix(b"\"")?.strip_suffix(b"\"")?;
+        if text.contains(&b'\\') {
+            return Some(XxHash64::oneshot(
+                TOKEN_SEED,
+                serde_json::from_slice::<String>(token).ok()?.as_bytes(),
+            ));
+        }
+        Some(XxHash64::oneshot(TOKEN_SEED, text))
+    }
+
+    /// Takes a string with its quotes, a number or a word.
+    fn token(&mut self) -> Option<&'a [u8]> {
+        let text = self.rest.trim_ascii_start();
+        let length = if text.first() == Some(&b'"') {
+            let mut end = 1;
+            while *text.get(end)? != b'"' {
+                end += if text[end] == b'\\' { 2 } else { 1 };
+            }
+            end + 1
+        } else {
+            text.iter().take_while(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(byte)).count()
+        };
+        let token;
+        (token, self.rest) = text.split_at(length);
+        (length > 0).then_some(token)
+    }
+
+    fn take(&mut self, byte: u8) -> bool {
+        self.rest = self.rest.trim_ascii_start();
+        self.rest.strip_prefix(&[byte]).map(|rest| self.rest = rest).is_some()
+    }
+}
+
+fn add(hash: u64, part: u64) -> u64 {
+    XxHash64::oneshot(hash, &part.to_le_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashSet;
+
+    use super::*;
+
+    fn hash(text: &str) -> u32 {
+        Body::new(text.as_bytes(), true).hash()
+    }
+
+    #[test]
+    fn whitespace_and_the_order_of_keys_count_only_outside_json() {
+        let first = r#"{"a":[1,{"x":null,"é":"\""}],"b":{}}"#;
+        let again = " {\"b\": { },\n \"a\": [1, {\"\\u00e9\": \"\\\"\", \"x\": null}]}\r\n";
+        assert!(has_hash(again.as_bytes(), hash(first)));
+        let plain = Body::new(first.as_bytes(), false).hash();
+        assert!(has_hash(first.as_bytes(), plain) && !has_hash(again.as_bytes(), plain));
+        assert_eq!((hash(first), plain), (709_301_932, 565_772_630), "stored hashes must still match");
+    }
+
+    #[test]
+    fn different_and_broken_bodies_have_different_hashes() {
+        let deep = "[".repeat(100_000);
+        let bodies = [
+            "[1,2]",
+            "[2,1]",
+            "[1 2]",
+            "[1,2],",
+            "[1,2,]",
+            "[12]",
+            "[[1],2]",
+            r#"["1",2]"#,
+            r#"{"a":1,"b":2}"#,
+            r#"{"a":2,"b":1}"#,
+            r#"{"a":1,"\u0061":2}"#,
+            r#"{"\u0061":2,"a":1}"#,
+            r#""a b""#,
+            r#""ab""#,
+            r#""ab\"#,
+            "100000000000000000000000000000001",
+            "100000000000000000000000000000002",
+            "{}",
+            "[]",
+            "",
+            &deep,
+        ];
+        assert_eq!(bodies.map(hash).into_iter().collect::<HashSet<_>>().len(), bodies.len());
+    }
+}

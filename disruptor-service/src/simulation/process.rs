@@ -1,0 +1,175 @@
+//! Finds state in a `static`, which all replicas in one process share, by recovering in a second process.
+//!
+//! That process is this program again. It runs until it reaches the same simulation, reads a snapshot and a
+//! log from its standard input, prints the results of the entries after the snapshot, and exits.
+
+use std::cell::Cell;
+use std::env;
+use std::io::{self, Read, Write};
+use std::process::{Command, Stdio};
+use std::thread;
+
+use disruptor_journal::Sequence;
+
+use super::Fault;
+use super::replica::{Checks, Disk, Found, Logged, Written};
+use crate::declaration::Declaration;
+use crate::entry::{Entry, Origin};
+use crate::fields::{Fields, put_bytes};
+use crate::machine::{Results, show, show_all};
+
+/// Set in the second process, to the number of the simulation that it repeats.
+const VARIABLE: &str = "DISRUPTOR_SIMULATION";
+
+/// Begins each line of results, among whatever else the program prints.
+const PREFIX: &str = "\ndisruptor-simulation: ";
+
+/// The second process runs all earlier simulations of its test again, so only the first few have one.
+const MAX_SIMULATIONS: usize = 4;
+
+thread_local! {
+    /// The number of simulations that this thread has begun.
+    static BEGUN: Cell<usize> = const { Cell::new(0) };
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum SecondProcess {
+    /// The process repeats the simulation with this number.
+    Of(usize),
+    /// This is the second process of a later simulation, so the first process has done this check already.
+    Done,
+}
+
+/// Returns the name of the test that this thread runs. Cargo builds tests into `deps`, and Rust's test
+/// harness names each thread after its test.
+fn test_name() -> Option<String> {
+    let is_test = env::current_exe().ok()?.parent()?.ends_with("deps");
+    thread::current().name().filter(|name| is_test && *name != "main").map(str::to_owned)
+}
+
+impl SecondProcess {
+    /// Returns how the simulation that begins now starts its second process, if it has one. In that process,
+    /// this function does the work, and exits.
+    pub(super) fn for_next_simulation<D: Declaration>(
+        checks: &Checks<D>,
+        runs: Option<bool>,
+    ) -> Option<Self> {
+        let number = BEGUN.replace(BEGUN.get() + 1);
+        let runs = runs.unwrap_or_else(|| number < MAX_SIMULATIONS && test_name().is_some());
+        match env::var(VARIABLE) {
+            Ok(wanted) if wanted == number.to_string() => {
+                std::process::exit(repeat(checks).map_or(1, |()| 0))
+            }
+            Ok(_) => runs.then_some(Self::Done),
+            Err(_) => runs.then_some(Self::Of(number)),
+        }
+    }
+
+    /// Returns false, after a warning, if the second process didn't reach the simulation.
+    pub(super) fn check<D: Declaration>(self, checks: &Checks<D>, disk: &Disk) -> Result<bool, Found> {
+        let Self::Of(number) = self else { return Ok(true) };
+        let (middle, mut replica) = (disk.log.len() / 2, checks.start(disk, None)?);
+        replica.follow(&disk.log, middle as Sequence)?;
+        let printed = Self::run(number, &encode(disk, &replica.machine.snapshot()?.encode()));
+        let printed = printed.map(|text| text.split(PREFIX).skip(1).map(first_line).collect::<Vec<_>>());
+        let Some([_, lines @ ..]) = printed.as_deref().ok() else {
+            let cause =
+                printed.err().map_or("it ended before the simulation".to_owned(), |it| it.to_string());
+            drop(writeln!(io::stderr(), "warning: the simulation's second process checked nothing: {cause}"));
+            return Ok(false);
+        };
+        for (index, logged) in disk.log[middle..].iter().enumerate() {
+            let (own, other) =
+                (describe(&logged.results), lines.get(index).map_or("it crashed", |line| line));
+            if own != other {
+                let text = format!(
+                    "A restarted process disagrees at sequence {}.\n  a process that never stopped: {own}\n  \
+                     a new process that loaded a snapshot of the entries before sequence {middle}: {other}\n\
+                     A stage probably keeps state in a `static` or a thread-local. Move it into its state.",
+                    middle + index
+                );
+                return Err(Found(Fault::LostState, text));
+            }
+        }
+        Ok(true)
+    }
+
+    fn run(number: usize, input: &[u8]) -> io::Result<String> {
+        let mut command = Command::new(env::current_exe()?);
+        match test_name() {
+            Some(name) => command.args([&name, "--exact", "--include-ignored", "--nocapture"]),
+            None => command.args(env::args_os().skip(1)),
+        };
+        command.env(VARIABLE, number.to_string()).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut child = command.stderr(Stdio::null()).spawn()?;
+        let mut stdin = child.stdin.take().expect("it is piped");
+        let output = thread::scope(|scope| {
+            // The process may end without reading, which its output shows.
+            scope.spawn(move || drop(stdin.write_all(input)));
+            child.wait_with_output()
+        });
+        Ok(String::from_utf8_lossy(&output?.stdout).into_owned())
+    }
+}
+
+fn first_line(text: &str) -> String {
+    text.lines().next().unwrap_or_default().to_owned()
+}
+
+/// Returns one line for an entry's results.
+fn describe(results: &Results) -> String {
+    format!("{} {}", show(results.reply.as_deref().unwrap_or_default()), show_all(&results.payloads()))
+}
+
+/// The second process's part. Its first line only says that it has reached the simulation.
+fn repeat<D: Declaration>(checks: &Checks<D>) -> Option<()> {
+    let mut input = Vec::new();
+    io::stdin().read_to_end(&mut input).ok()?;
+    let (disk, snapshot) = decode(&input)?;
+    let print = |line: &str| writeln!(io::stdout(), "{PREFIX}{line}").ok();
+    print("started")?;
+    let mut machine = match checks.start(&disk, Some(snapshot)) {
+        Ok(replica) => replica.machine,
+        Err(Found(_, reason)) => return print(&reason),
+    };
+    for (sequence, Logged { time, written, .. }) in (0..).zip(&disk.log).skip(machine.next() as usize) {
+        match machine.apply((sequence, *time), written.entry()) {
+            Ok(results) => print(&describe(&results))?,
+            Err(failure) => return print(&failure.reason),
+        }
+    }
+    Some(())
+}
+
+fn encode(disk: &Disk, snapshot: &[u8]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    put_bytes(&mut bytes, snapshot);
+    for Logged { time, written, .. } in &disk.log {
+        let (kind, payload) = written.entry().encode();
+        let causation = if let Written::Call(origin, _) = written { origin.encode() } else { String::new() };
+        bytes.extend(time.to_le_bytes());
+        for field in [kind.unwrap_or_default().as_bytes(), causation.as_bytes(), &payload] {
+            put_bytes(&mut bytes, field);
+        }
+    }
+    bytes
+}
+
+fn decode(bytes: &[u8]) -> Option<(Disk, &[u8])> {
+    let (mut fields, mut disk) = (Fields(bytes), Disk::default());
+    let snapshot = fields.bytes()?;
+    while !fields.0.is_empty() {
+        let (time, kind) = (fields.u64()?, str::from_utf8(fields.bytes()?).ok()?);
+        let (causation, payload) = (str::from_utf8(fields.bytes()?).ok()?, fields.bytes()?);
+        let written = match kind {
+            "" => Written::Call(Origin::decode(causation).unwrap_or(Origin::Client), payload.to_vec()),
+            _ => Written::Other(match Entry::decode_internal(kind, payload)? {
+                Entry::Version(version) => Entry::Version(version),
+                Entry::Tick => Entry::Tick,
+                _ => Entry::Snapshot,
+            }),
+        };
+        disk.log.push(Logged { time, written, results: Results::default() });
+    }
+    Some((disk, snapshot))
+}

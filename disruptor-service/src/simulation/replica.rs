@@ -1,0 +1,216 @@
+//! Starts simulated replicas, and compares them.
+
+use std::cell::Cell;
+use std::ops::Range;
+
+use disruptor_journal::Sequence;
+
+use super::process::SecondProcess;
+use super::{Fault, View};
+use crate::builder::Builder;
+use crate::decisions::Decisions;
+use crate::declaration::Declaration;
+use crate::entry::{Entry, Origin};
+use crate::failure::Failure;
+use crate::limits::Limits;
+use crate::machine::{Machine, Results, show, show_all};
+use crate::manifest;
+use crate::snapshot::{NOTES, WorkerState};
+use crate::source::Source;
+use crate::startup::{judge, survey};
+use crate::sync::catch;
+
+/// The maximum number of characters of a value in a description.
+const MAX_SHOWN_CHARS: usize = 400;
+
+type Named<F> = (String, Box<F>);
+type Invariant<D> = dyn Fn(&mut View<'_, D>) -> bool;
+type Probe<D> = dyn Fn(&mut View<'_, D>) -> String;
+
+/// What the user has given to the simulation.
+pub(super) struct Checks<D: Declaration> {
+    pub(super) service: Box<dyn Fn() -> Builder<D>>,
+    pub(super) invariants: Vec<Named<Invariant<D>>>,
+    pub(super) probes: Vec<Named<Probe<D>>>,
+    pub(super) process: Cell<Option<SecondProcess>>,
+}
+
+pub(super) struct Found(pub(super) Fault, pub(super) String);
+
+impl From<Failure> for Found {
+    fn from(failure: Failure) -> Self {
+        let stage = failure.stage.map_or("The service".to_owned(), |stage| format!("Stage `{stage}`"));
+        let at = failure.sequence.map_or(String::new(), |sequence| format!(" at sequence {sequence}"));
+        Self(Fault::Failure, format!("{stage} failed{at}: {}", failure.reason))
+    }
+}
+
+/// An entry that a simulation can write.
+#[derive(Clone, Debug)]
+pub(super) enum Written {
+    Call(Origin, Vec<u8>),
+    Other(Entry<'static>),
+}
+
+impl Written {
+    pub(super) fn entry(&self) -> Entry<'_> {
+        match self {
+            Self::Call(origin, input) => {
+                Entry::Call { input, has_id: *origin == Origin::Client, origin: *origin }
+            }
+            Self::Other(entry) => *entry,
+        }
+    }
+}
+
+/// An entry of the simulated log, and the results that the reference has produced for it.
+pub(super) struct Logged {
+    pub(super) time: u64,
+    pub(super) written: Written,
+    pub(super) results: Results,
+}
+
+/// The stored data of a simulated service.
+#[derive(Default)]
+pub(super) struct Disk {
+    pub(super) log: Vec<Logged>,
+    pub(super) manifest: Option<Vec<u8>>,
+}
+
+/// The disk, together with the snapshot that a replica starts from.
+impl Source for (&Disk, Option<&[u8]>) {
+    fn note(&self, name: &str) -> Result<Option<Vec<u8>>, disruptor_engine::Error> {
+        Ok(match name {
+            manifest::NOTE => self.0.manifest.clone(),
+            _ => self.1.filter(|_| name == NOTES[0]).map(<[u8]>::to_vec),
+        })
+    }
+
+    fn sequences(&self) -> Result<Range<Sequence>, Failure> {
+        Ok(0..self.0.log.len() as Sequence)
+    }
+
+    fn effect_positions(&self) -> Result<Vec<(String, Sequence)>, Failure> {
+        Ok(Vec::new())
+    }
+
+    fn find(
+        &self,
+        from: Sequence,
+        mut meets: impl FnMut(Sequence, Entry<'_>) -> bool,
+    ) -> Result<Option<Sequence>, Failure> {
+        let mut entries = (0..).zip(&self.0.log).skip(from.max(0) as usize);
+        Ok(entries.find(|(sequence, logged)| meets(*sequence, logged.written.entry())).map(|it| it.0))
+    }
+}
+
+pub(super) struct Replica<D: Declaration> {
+    pub(super) machine: Machine<D>,
+    /// The end sequence of the snapshot from which this replica started.
+    restored_at: Option<Sequence>,
+}
+
+impl<D: Declaration> Checks<D> {
+    /// Starts a replica as a real start would, with the builder's settings and limits.
+    pub(super) fn start(&self, disk: &Disk, snapshot: Option<&[u8]>) -> Result<Replica<D>, Found> {
+        self.start_shifted(disk, snapshot, 0)
+    }
+
+    /// Starts a replica for a log whose times are this many nanoseconds later. It draws the same random
+    /// numbers.
+    pub(super) fn start_shifted(
+        &self,
+        disk: &Disk,
+        snapshot: Option<&[u8]>,
+        shift: i64,
+    ) -> Result<Replica<D>, Found> {
+        let mut service = (self.service)();
+        service.config.random_shift_nanos = shift;
+        // The program may rebuild at its next start, but later starts depend on snapshots, so test those too.
+        service.config.ignores_snapshots = false;
+        let (build, decisions) = ((&service.recipe, &service.config), Decisions::default());
+        let plan =
+            judge(D::STAGES, &service.config, survey(&(disk, snapshot), build, &decisions, None)?, true)?;
+        let restored_at = plan.snapshot.as_ref().map(|(snapshot, _)| snapshot.cursor.next);
+        let limits = Limits::new(service.log.max_event_bytes(), service.outputs.max_event_bytes());
+        Ok(Replica { machine: Machine::new(build, plan, decisions, limits)?, restored_at })
+    }
+
+    pub(super) fn check_invariants(&self, mut view: View<'_, D>, when: &str) -> Result<(), Found> {
+        for (name, holds) in &self.invariants {
+            let detail = match catch(|| holds(&mut view)) {
+                Ok(true) => continue,
+                Ok(false) => String::new(),
+                Err(panic) => format!(" It {panic}"),
+            };
+            let text =
+                format!("The invariant \"{name}\" doesn't hold {when} sequence {}.{detail}", view.sequence());
+            return Err(Found(Fault::Invariant, text));
+        }
+        Ok(())
+    }
+
+    /// Returns all the values that are compared between two replicas at the same sequence.
+    pub(super) fn observe(&self, machine: &mut Machine<D>) -> Result<Vec<(String, String)>, Found> {
+        let mut observed = Vec::new();
+        for saved in machine.snapshot()?.states {
+            let WorkerState { timers, state, .. } = WorkerState::decode(&saved.bytes).unwrap_or_default();
+            observed.push((format!("the saved state of `{}`", saved.stage), show(state)));
+            observed.push((format!("the timers of `{}`", saved.stage), format!("{:?}", timers.list())));
+        }
+        let mut view = View { machine, call: None, results: &Results::default() };
+        for (name, probe) in &self.probes {
+            observed
+                .push((format!("the query \"{name}\""), catch(|| probe(&mut view)).unwrap_or_else(|it| it)));
+        }
+        Ok(observed)
+    }
+}
+
+impl<D: Declaration> Replica<D> {
+    /// Applies the log up to `end`, and compares the results with those of the reference.
+    pub(super) fn follow(&mut self, log: &[Logged], end: Sequence) -> Result<(), Found> {
+        for sequence in self.machine.next()..end {
+            let Logged { time, written, results: expected } = &log[sequence as usize];
+            let results = self.machine.apply((sequence, *time), written.entry())?;
+            if results.reply != expected.reply {
+                let [one, other] =
+                    [expected, &results].map(|it| show(it.reply.as_deref().unwrap_or_default()));
+                return Err(self.differs("the reply", sequence, &one, &other));
+            }
+            if results != *expected {
+                let [one, other] = [expected, &results].map(|it| show_all(&it.payloads()));
+                return Err(self.differs("the outputs or their keys", sequence, &one, &other));
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn differs(&self, what: &str, sequence: Sequence, expected: &str, found: &str) -> Found {
+        let (fault, replica, causes) = match self.restored_at {
+            None => (
+                Fault::Nondeterminism,
+                "another replica that applied the same log".to_owned(),
+                "A stage or `save` probably iterates over a `HashMap` or `HashSet`, reads the clock, draws its \
+                 own random numbers, or uses a static. Use `BTreeMap`, and the stage's `context`.",
+            ),
+            Some(next) => (
+                Fault::LostState,
+                format!("a replica that restarted from a snapshot of the entries before sequence {next}"),
+                "Probably `save` or `load` leaves out a field, or a stage without `{ state: … }` keeps state.",
+            ),
+        };
+        // Show long values starting shortly before their first difference.
+        let same = expected.chars().zip(found.chars()).take_while(|(one, other)| one == other).count();
+        let skipped = same.saturating_sub(MAX_SHOWN_CHARS / 2);
+        let [expected, found] = [expected, found].map(|text| {
+            let start = if skipped > 0 { "…" } else { "" };
+            start.chars().chain(text.chars().skip(skipped).take(MAX_SHOWN_CHARS)).collect::<String>()
+        });
+        let text = format!(
+            "Replicas disagree on {what} at sequence {sequence}.\n  a replica that never stopped: {expected}\n  \
+             {replica}: {found}\n{causes}"
+        );
+        Found(fault, text)
+    }
+}

@@ -1,0 +1,91 @@
+//! One worker's part of a snapshot, and the check that its state reads back.
+
+use disruptor_journal::BoxError;
+use twox_hash::XxHash64;
+
+use crate::codec;
+use crate::fields::Fields;
+use crate::state::State;
+use crate::sync::catch;
+use crate::timers::Timers;
+
+#[derive(Default)]
+pub(crate) struct WorkerState<'a> {
+    /// The number of ids that the worker has created.
+    pub(crate) ids: u64,
+    pub(crate) timers: Timers,
+    /// What [`State::save`] has written.
+    pub(crate) state: &'a [u8],
+}
+
+impl<'a> WorkerState<'a> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let mut bytes = self.ids.to_le_bytes().to_vec();
+        self.timers.encode(&mut bytes);
+        bytes.extend_from_slice(self.state);
+        bytes
+    }
+
+    pub(crate) fn decode(bytes: &'a [u8]) -> Result<Self, String> {
+        let mut fields = Fields(bytes);
+        match (fields.u64(), Timers::decode(&mut fields)) {
+            (Some(ids), Some(timers)) => Ok(Self { ids, timers, state: fields.0 }),
+            _ => Err("its timers are incomplete".to_owned()),
+        }
+    }
+}
+
+fn describe(call: impl FnOnce() -> Result<(), BoxError>) -> Result<(), String> {
+    catch(call)?.map_err(|error| error.to_string())
+}
+
+pub(crate) fn load_state(state: &mut impl State, bytes: &[u8]) -> Result<(), String> {
+    describe(|| state.load(bytes))
+}
+
+/// Saves a state. A state whose `save` comes from our macros fails here if it wouldn't read back.
+pub(crate) fn save_state(state: &impl State) -> Result<Vec<u8>, String> {
+    codec::checked(|| save_unchecked(state))
+}
+
+fn save_unchecked(state: &impl State) -> Result<Vec<u8>, String> {
+    let mut bytes = Vec::new();
+    describe(|| state.save(&mut bytes)).map(|()| bytes)
+}
+
+/// Returns a hash of a state, if the state can be saved.
+pub(crate) fn fingerprint(state: &impl State) -> Option<u64> {
+    save_unchecked(state).ok().map(|bytes| XxHash64::oneshot(0, &bytes))
+}
+
+/// Checks that `saved` loads as the same state. Otherwise retention could remove the log, and leave only
+/// unusable snapshots. `pristine` is the [`fingerprint`] that `initial` had before the worker started.
+pub(crate) fn check_state<S: State>(saved: &[u8], initial: &S, pristine: Option<u64>) -> Result<(), String> {
+    // If the initial state has changed, its clones share data with the live state, which `load` would
+    // overwrite.
+    if pristine.is_some() && fingerprint(initial) != pristine {
+        return Err(
+            "shares its state with the state's clones, so a snapshot can't freeze it; keep the data \
+                    out of `Arc<Mutex<_>>`, or copy it in `clone`"
+                .to_owned(),
+        );
+    }
+    if pristine == Some(XxHash64::oneshot(0, saved)) {
+        return Ok(());
+    }
+    let mut loaded = initial.clone();
+    let again = load_state(&mut loaded, saved).and_then(|()| save_unchecked(&loaded));
+    let again = again.map_err(|reason| format!("can't load the state that it has saved: {reason}"))?;
+    // Only the counts of the bytes are compared, because a loaded `HashMap` has another order.
+    let counts = |bytes: &[u8]| {
+        let mut counts = [0_usize; 256];
+        bytes.iter().for_each(|byte| counts[usize::from(*byte)] += 1);
+        counts
+    };
+    if again != saved && counts(&again) != counts(saved) {
+        return Err("saves another state after it has loaded its own; make `load` restore all that `save` \
+                    writes"
+            .to_owned());
+    }
+    Ok(())
+}

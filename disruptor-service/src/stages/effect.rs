@@ -1,0 +1,185 @@
+//! Runs a stage with an effect.
+
+use std::cell::Cell;
+use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
+
+use disruptor_journal::Sequence;
+use disruptor_pipeline::{Fatal, HandlerResult};
+
+use super::{Returns, stop};
+use crate::declaration::Declaration;
+use crate::failure::{Failure, FailureKind};
+use crate::follow_up::{FollowUp, FollowUpCall};
+use crate::isolation::Guard;
+use crate::ports::{Part, Ports, Signals};
+use crate::slot::Header;
+use crate::sync::lock;
+
+/// How often an effect on a standby checks the leader's position.
+const STANDBY_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+thread_local! {
+    /// While an effect's handler runs: the address of its service's signals, and [`Effect::released`].
+    static ACTING: Cell<(usize, Sequence)> = const { Cell::new((0, 0)) };
+}
+
+/// If this thread is running an effect of this service, returns the first entry whose slot the effect holds.
+pub(crate) fn acting_effect(signals: &Arc<Signals>) -> Option<Sequence> {
+    let (service, released) = ACTING.get();
+    (service == Arc::as_ptr(signals).addr()).then_some(released)
+}
+
+/// Runs a stage with an effect.
+pub struct Effect<D: Declaration> {
+    pub(crate) name: &'static str,
+    pub(crate) guard: Guard,
+    pub(crate) ports: Arc<Ports>,
+    /// The index in [`Ports::effects`].
+    pub(crate) port: usize,
+    /// The effect has handled every entry below this sequence, here or on an earlier leader.
+    pub(crate) next: Sequence,
+    /// The effect has released the slots of the entries below this sequence.
+    pub(crate) released: Sequence,
+    /// True if the handler takes `end_of_batch`. In that case, its work counts as complete only at the end of
+    /// a batch.
+    pub(crate) works_in_batches: bool,
+    /// True while the handler has seen calls of a batch, but not the batch's last call.
+    pub(crate) is_in_batch: bool,
+    /// True once this stage has seen that its replica leads.
+    pub(crate) leads: bool,
+    pub(crate) skips: Vec<(Sequence, FailureKind)>,
+    pub(crate) follow_up: FollowUp<D::Input>,
+    /// True once the position moves through the port's outbox.
+    pub(crate) has_followed_up: bool,
+}
+
+impl<D: Declaration> Effect<D> {
+    /// Calls the handler if the slot holds a call that the effect hasn't handled yet.
+    #[inline(always)]
+    pub fn handle<R: Returns>(
+        &mut self,
+        header: &Header,
+        end_of_batch: bool,
+        call: impl FnOnce(&mut FollowUp<D::Input>) -> R,
+    ) -> HandlerResult {
+        let handled = if header.is_call() { self.call(header, call) } else { self.handle_other(header) };
+        if end_of_batch && handled.is_ok() {
+            self.released = header.sequence + 1;
+        }
+        handled
+    }
+
+    #[inline(always)]
+    fn call<R: Returns>(
+        &mut self,
+        header: &Header,
+        call: impl FnOnce(&mut FollowUp<D::Input>) -> R,
+    ) -> HandlerResult {
+        if !self.leads && header.sequence >= self.next {
+            self.wait_for_leader(header.sequence)?;
+        }
+        if header.sequence < self.next {
+            return Ok(());
+        }
+        // A skipped call doesn't end a batch, because the handler never hears of it.
+        if self.skips.contains(&(header.sequence, FailureKind::Effect)) {
+            return self.advance(header.sequence + 1, true);
+        }
+        self.is_in_batch = self.works_in_batches && !header.ends_batch();
+        let outer = ACTING.replace((Arc::as_ptr(&self.ports.signals).addr(), self.released));
+        let call = || call(&mut self.follow_up).into_result();
+        let outcome = self.guard.run(header.sequence, FailureKind::Effect, call);
+        ACTING.set(outer);
+        match (outcome, self.follow_up.error.take()) {
+            (Ok(Ok(())), None) => {}
+            (Ok(Err(error)), _) => {
+                self.is_in_batch = self.works_in_batches;
+                self.follow_up.inputs.clear();
+                *lock(&self.ports.effects[self.port].error) = Some(self.failure(header, &error));
+                return Err(error);
+            }
+            (Err(reason), _) | (_, Some(reason)) => {
+                return Err(stop(&self.ports, self.failure(header, &reason)));
+            }
+        }
+        if !self.follow_up.inputs.is_empty() {
+            self.send_follow_ups(header.sequence);
+        }
+        self.advance(header.sequence + 1, header.ends_batch())
+    }
+
+    #[inline(never)]
+    fn send_follow_ups(&mut self, sequence: Sequence) {
+        let inputs = (0..).zip(self.follow_up.inputs.drain(..));
+        let calls = inputs.map(|(index, input)| FollowUpCall { cause: (sequence, index), input });
+        self.ports.effects[self.port].update_outbox(sequence, |outbox| outbox.calls.extend(calls));
+        self.has_followed_up = true;
+        self.ports.signals.supervisor.wake();
+    }
+
+    /// Blocks a standby's ring until the leader's effect has handled this call. If the leader fails first,
+    /// the call is still in the ring, so this replica can run the effect without a replay.
+    #[inline(never)]
+    fn wait_for_leader(&mut self, sequence: Sequence) -> HandlerResult {
+        let port = &self.ports.effects[self.port];
+        loop {
+            self.leads = self.ports.signals.leads.get();
+            if !self.leads && port.position.is_none() && !self.ports.is_stage_process() {
+                // A replay or a simulated standby has no leader to wait for.
+                self.next = sequence + 1;
+            }
+            // The leader's build lacks this effect, so skip the call. A newly added effect starts running
+            // only once a replica that has the effect becomes the leader.
+            if !self.leads && port.is_unknown_to_leader.get() {
+                port.advance(sequence + 1);
+            }
+            self.next = self.next.max(port.next());
+            if self.leads || sequence < self.next {
+                return Ok(());
+            }
+            if self.ports.is_stopping.get() {
+                return Err(Fatal::new("the standby is stopping").into());
+            }
+            thread::sleep(STANDBY_POLL_INTERVAL);
+        }
+    }
+
+    #[inline(never)]
+    fn handle_other(&mut self, header: &Header) -> HandlerResult {
+        if self.ports.is_live.get() && header.sequence >= self.next {
+            self.advance(header.sequence + 1, false)?;
+        }
+        if header.has(Header::SNAPSHOT) {
+            self.ports.contribute(Part::Effect { effect: self.port, is_in_batch: self.is_in_batch });
+        }
+        Ok(())
+    }
+
+    /// Advances the position. If `writes` is true, the new position survives a crash of this process.
+    #[inline]
+    fn advance(&mut self, next: Sequence, writes: bool) -> HandlerResult {
+        if self.is_in_batch {
+            return Ok(());
+        }
+        self.next = next;
+        let port = &self.ports.effects[self.port];
+        if self.has_followed_up {
+            port.update_outbox(next, |_| ());
+        } else {
+            port.advance(next);
+        }
+        if writes && let Some(position) = &port.position {
+            position
+                .write()
+                .map_err(|error| stop(&self.ports, Failure::storage(error).in_stage(self.name)))?;
+        }
+        Ok(())
+    }
+
+    #[cold]
+    fn failure(&self, header: &Header, reason: &dyn std::fmt::Display) -> Failure {
+        Failure::new(FailureKind::Effect, reason).at(header.sequence).in_stage(self.name)
+    }
+}

@@ -1,0 +1,96 @@
+//! The wrappers in which the user's handlers run. The macro inlines them into the stages' loops.
+
+mod effect;
+mod stateful;
+
+use std::sync::Arc;
+
+use disruptor_journal::BoxError;
+use disruptor_pipeline::{Fatal, HandlerResult};
+
+pub use effect::Effect;
+pub(crate) use effect::acting_effect;
+pub(crate) use stateful::MAX_DUE_CALLS;
+pub use stateful::Stateful;
+
+use crate::failure::{Failure, FailureKind};
+use crate::isolation::Guard;
+use crate::ports::Ports;
+use crate::slot::Header;
+
+/// What a handler of a service can return.
+#[diagnostic::on_unimplemented(
+    message = "a handler of a service cannot return `{Self}`",
+    label = "this handler returns `{Self}`",
+    note = "return `()`, or `Result<(), E>` where `E` is an error, a `String` or a `&str`",
+    note = "to store the value in the reply or another field, write `-> field` after the stage's list",
+    note = "every call gets a reply, so a service has no filters: write the rejection into a field instead"
+)]
+pub trait Returns {
+    /// Converts the value.
+    fn into_result(self) -> HandlerResult;
+}
+
+impl Returns for () {
+    #[inline(always)]
+    fn into_result(self) -> HandlerResult {
+        Ok(())
+    }
+}
+
+impl<E: Into<BoxError>> Returns for Result<(), E> {
+    #[inline(always)]
+    fn into_result(self) -> HandlerResult {
+        self.map_err(Into::into)
+    }
+}
+
+/// Records a failure, and returns an error that stops the ring regardless of the stage's `on_error` policy.
+#[cold]
+pub(crate) fn stop(ports: &Ports, failure: Failure) -> BoxError {
+    ports.fail(failure.clone());
+    Fatal::new(failure).into()
+}
+
+/// Describes the error or the panic of a handler.
+#[inline(always)]
+fn describe(outcome: Result<HandlerResult, String>) -> Result<(), String> {
+    outcome?.map_err(|error| error.to_string())
+}
+
+/// Runs a stage that is a function of its arguments.
+#[derive(Clone)]
+pub struct Plain {
+    pub(crate) name: &'static str,
+    pub(crate) guard: Guard,
+    pub(crate) ports: Arc<Ports>,
+}
+
+impl Plain {
+    /// Calls the handler if the slot holds a call.
+    #[inline(always)]
+    pub fn handle<R: Returns>(
+        &mut self,
+        header: &Header,
+        _: bool,
+        call: impl FnOnce() -> R,
+    ) -> HandlerResult {
+        if !header.is_call() {
+            return Ok(());
+        }
+        describe(self.guard.run(header.sequence, FailureKind::Input, || call().into_result())).map_err(
+            |reason| {
+                stop(
+                    &self.ports,
+                    Failure::new(FailureKind::Input, reason).at(header.sequence).in_stage(self.name),
+                )
+            },
+        )
+    }
+
+    /// Passes a call that belongs to another worker.
+    #[inline(always)]
+    pub fn pass(&mut self, _: &Header, _: bool) -> HandlerResult {
+        Ok(())
+    }
+}

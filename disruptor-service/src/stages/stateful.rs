@@ -1,0 +1,261 @@
+//! Runs one worker of a stateful stage.
+
+use std::any::type_name;
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+use disruptor_journal::{BoxError, Sequence};
+use disruptor_pipeline::HandlerResult;
+
+use super::{Returns, describe, stop};
+use crate::context::{Context, Fault, Firing};
+use crate::failure::{Failure, FailureKind};
+use crate::isolation::Guard;
+use crate::ports::{Part, Ports};
+use crate::slot::Header;
+use crate::snapshot::{WorkerState, check_state, load_state, save_state};
+use crate::state::State;
+use crate::status::Warning;
+use crate::sync::lock;
+use crate::timers::{DueCall, NEVER, Offer};
+
+/// The maximum number of scheduled calls that a worker offers at once, and their total size.
+pub(crate) const MAX_DUE_CALLS: usize = 1_024;
+const MAX_DUE_BYTES: usize = 1 << 20;
+
+/// Runs one worker of a stage with state.
+pub struct Stateful<S> {
+    pub(crate) name: &'static str,
+    pub(crate) guard: Guard,
+    /// The first sequence that the stage handles. It is 0 unless the stage was added to an existing service.
+    pub(crate) first: Sequence,
+    /// `None` between two batches, while queries may read the state.
+    pub(crate) state: Option<Box<S>>,
+    /// The initial state. Each new snapshot is loaded into a clone of this state, to check that the snapshot
+    /// can be loaded.
+    pub(crate) initial: Arc<Mutex<S>>,
+    /// The fingerprint that the initial state had before this worker started.
+    pub(crate) pristine: Option<u64>,
+    pub(crate) context: Context,
+    pub(crate) ports: Arc<Ports>,
+    /// The index in [`Ports::workers`].
+    pub(crate) port: usize,
+    pub(crate) skips: Vec<(Sequence, FailureKind)>,
+}
+
+impl<S: State> Stateful<S> {
+    /// Fires the timers that are due, and calls the handler if the slot holds a call. Snapshots also happen
+    /// here, so they see the state between two entries.
+    #[inline(always)]
+    pub fn handle<R: Returns>(
+        &mut self,
+        header: &Header,
+        end_of_batch: bool,
+        call: impl FnOnce(&mut S, &mut Context) -> R,
+    ) -> HandlerResult {
+        let mut state = self.state.take().unwrap_or_else(|| self.unpark());
+        self.context.header = *header;
+        let is_due = header.time >= self.context.timers.first().first();
+        if is_due && header.has(Header::ENTRY) || header.has(Header::SCHEDULED) {
+            self.fire_timers(&mut state)?;
+        }
+        if header.is_call() && header.sequence >= self.first {
+            let call = || call(&mut state, &mut self.context).into_result();
+            if let Err(reason) = describe(self.guard.run(header.sequence, FailureKind::Input, call)) {
+                return Err(stop(&self.ports, self.failure(FailureKind::Input, reason)));
+            }
+            if self.context.has_changes {
+                self.pass_on_changes(FailureKind::Input)?;
+            }
+        } else {
+            self.handle_other(&state);
+        }
+        self.state = Some(state);
+        if end_of_batch {
+            self.park(header.sequence);
+        }
+        Ok(())
+    }
+
+    /// Passes a call that belongs to another worker.
+    #[inline(always)]
+    pub fn pass(&mut self, header: &Header, end_of_batch: bool) -> HandlerResult {
+        if header.has(Header::SCHEDULED) {
+            self.context.header = *header;
+            self.arrive();
+            self.pass_on_changes(FailureKind::Input)?;
+        }
+        if end_of_batch {
+            self.park(header.sequence);
+        }
+        Ok(())
+    }
+
+    /// Leaves the state to the queries. It includes the entry with this sequence.
+    #[inline(never)]
+    pub(crate) fn park(&mut self, sequence: Sequence) {
+        let state = self.state.take().unwrap_or_else(|| self.unpark());
+        self.ports.workers[self.port].desk.park(state, sequence);
+    }
+
+    #[inline(never)]
+    fn unpark(&self) -> Box<S> {
+        let state = self.ports.workers[self.port].desk.unpark().and_then(|state| state.downcast().ok());
+        state.expect("a worker gets no slot after its run has ended or it has failed")
+    }
+
+    /// Ends the timer of the current entry, if this worker has scheduled the entry, and returns when it
+    /// fired. In a replay, a changed build may have set it for later, but the call must not arrive twice.
+    fn arrive(&mut self) -> Option<u64> {
+        let Context { header, timers, seed, .. } = &mut self.context;
+        let id = Some(header.timer ^ *seed).filter(|_| header.has(Header::SCHEDULED));
+        id.and_then(|id| timers.arrive(id)).map(|due| due.min(header.time))
+    }
+
+    #[inline(never)]
+    fn fire_timers(&mut self, state: &mut S) -> HandlerResult {
+        let (arrived, Header { sequence, time, .. }) = (self.arrive(), self.context.header);
+        // Entries can be in the log before the leader knows of a scheduled call. This worker's time stops
+        // short of that call until it arrives, so the call still comes before everything that is later.
+        let horizon = |context: &Context| time.min(context.timers.first().call - 1);
+        let seen = horizon(&self.context).max(self.context.timers.clock).max(arrived.unwrap_or(0));
+        (self.context.header.time, self.context.timers.clock) = (seen, seen);
+        while let Some((due, id)) = self.context.timers.pop(arrived.unwrap_or_else(|| horizon(&self.context)))
+        {
+            let (kind, depth) = (FailureKind::Timer(id), self.context.depths.remove(&id).unwrap_or(0));
+            self.context.firing = Some(Firing { id, due, depth });
+            if !self.skips.contains(&(sequence, kind)) {
+                let fired = self.guard.run(sequence, kind, || state.on_timer(id, &mut self.context));
+                fired.map_err(|reason| stop(&self.ports, self.failure(kind, reason)))?;
+            }
+            self.pass_on_changes(kind)?;
+        }
+        self.context.firing = None;
+        self.context.depths.clear();
+        self.pass_on_changes(FailureKind::Input)
+    }
+
+    /// Passes the new outputs to the collector, and the first due times to the supervisor.
+    #[inline(never)]
+    fn pass_on_changes(&mut self, kind: FailureKind) -> HandlerResult {
+        if let Some(fault) = self.context.fault.take() {
+            self.report(kind, fault)?;
+        }
+        let Context { outputs, has_changes, .. } = &mut self.context;
+        if !outputs.is_empty() {
+            lock(&self.ports.workers[self.port].outputs).append(outputs);
+        }
+        *has_changes = false;
+        self.publish_timers();
+        Ok(())
+    }
+
+    fn publish_timers(&self) {
+        let Context { timers, seed, .. } = &self.context;
+        if let Some((_, id, _)) = timers.calls().next() {
+            self.ports.workers[self.port].first_timer.set((id ^ seed).cast_signed());
+        }
+        self.ports.set_timers(self.port, timers.first(), timers.len());
+    }
+
+    /// Offers the supervisor the scheduled calls that are due by this time.
+    fn offer_calls(&self, until: u64) {
+        let Context { timers, seed, header, .. } = &self.context;
+        let (mut offer, mut bytes) =
+            (Offer { until, next: header.sequence + 1, calls: Vec::new(), later: NEVER }, 0);
+        for (due, id, input) in timers.calls() {
+            if due > until || offer.calls.len() == MAX_DUE_CALLS || bytes >= MAX_DUE_BYTES {
+                offer.later = due;
+                break;
+            }
+            bytes += input.len();
+            offer.calls.push(DueCall { due, timer: id ^ seed, input: input.to_vec() });
+        }
+        *lock(&self.ports.workers[self.port].offer) = Some(offer);
+        self.ports.signals.supervisor.wake();
+    }
+
+    #[cold]
+    fn report(&self, kind: FailureKind, fault: Fault) -> Result<(), BoxError> {
+        let (header, name) = (&self.context.header, self.name);
+        let failure = match fault {
+            Fault::Unstorable(reason) => {
+                let is_refusal = kind == FailureKind::Input
+                    && header.has(Header::FROM_CLIENT)
+                    && header.has(Header::STRICT);
+                Failure { is_refusal, ..self.failure(kind, reason) }
+            }
+            Fault::Resharded(method) => {
+                let reason = format!(
+                    "other workers first handled this entry, and `{method}` would give other results now; \
+                     start from a snapshot, and call `reshard` to move its state to new workers"
+                );
+                self.failure(FailureKind::Settings, reason)
+            }
+            Fault::UnhandledTimer => {
+                let reason = format!(
+                    "nothing handles the timers of `{name}`: give `{}` the method `fn on_timer(&mut self, \
+                     id: u64, context: &mut Context)`, in its `impl State` if it has one, or use \
+                     `context.schedule`",
+                    type_name::<S>()
+                );
+                // A service that is older than this check has been running with such timers, so it goes on.
+                if !header.has(Header::ALL_STRICT) {
+                    if header.has(Header::STRICT) {
+                        self.ports.warn(Warning { stage: Some(name.to_owned()), reason, count: 1 });
+                    }
+                    return Ok(());
+                }
+                self.failure(kind, reason)
+            }
+        };
+        Err(stop(&self.ports, failure))
+    }
+
+    #[inline(never)]
+    fn handle_other(&self, state: &S) {
+        let (header, port) = (&self.context.header, &self.ports.workers[self.port]);
+        if header.is_call() {
+            port.has_ignored_call.set(true);
+        }
+        if header.has(Header::ASKS_FOR_CALLS) && header.timer >= self.context.timers.first().call {
+            self.offer_calls(header.timer);
+        }
+        if header.has(Header::SNAPSHOT) {
+            self.freeze(state);
+        }
+    }
+
+    /// Hands a copy of the state to the thread that writes snapshots.
+    fn freeze(&self, state: &S) {
+        let started = Instant::now();
+        let (name, ids, timers) = (self.name, self.context.ids, self.context.timers.clone());
+        let (state, guard) = (self.guard.save(|| state.clone()), self.guard.clone());
+        let (initial, pristine) = (Arc::clone(&self.initial), self.pristine);
+        let has_started = self.context.header.sequence + 1 >= self.first;
+        let frozen = Box::new(move || {
+            if !has_started {
+                return Ok(Vec::new());
+            }
+            let saved = state.and_then(|state| guard.save(|| save_state(&state)).flatten());
+            let saved = saved.map_err(|reason| format!("stage `{name}` can't save its state: {reason}"))?;
+            let checked = guard.save(|| check_state(&saved, &*lock(&initial), pristine)).flatten();
+            checked.map_err(|reason| format!("stage `{name}` {reason}"))?;
+            Ok(WorkerState { ids, timers, state: &saved }.encode())
+        });
+        self.ports.contribute(Part::State { worker: self.port, frozen, pause: started.elapsed() });
+    }
+
+    /// Restores what [`freeze`](Self::freeze) has saved.
+    pub(crate) fn restore(&mut self, bytes: &[u8]) -> Result<(), String> {
+        let WorkerState { ids, timers, state } = WorkerState::decode(bytes)?;
+        (self.context.ids, self.context.timers) = (ids, timers);
+        self.publish_timers();
+        load_state(&mut **self.state.as_mut().expect("a new worker has its state"), state)
+    }
+
+    #[cold]
+    fn failure(&self, kind: FailureKind, reason: String) -> Failure {
+        Failure::new(kind, reason).at(self.context.header.sequence).in_stage(self.name)
+    }
+}

@@ -1,0 +1,61 @@
+//! Keeps a run that isn't live in step with the manifest, and records the manifest when the run goes live.
+
+use disruptor_engine::Stream;
+use disruptor_journal::Sequence;
+
+use crate::failure::Failure;
+use crate::manifest::{self, Manifest, UNRECORDED};
+use crate::ports::Ports;
+
+/// The manifest of a run.
+pub(crate) struct Watch {
+    /// The manifest under which the stages run.
+    pub(crate) planned: Manifest,
+    /// The stored manifest from which the plan was made.
+    pub(crate) stored: Manifest,
+    /// Changes whenever the manifest's note is written or replicated.
+    pub(crate) note_version: u64,
+    /// The end of the log at which a leader has made the plan. `None` if a standby has made it.
+    pub(crate) planned_at: Option<Sequence>,
+}
+
+impl Watch {
+    /// Adopts a manifest that the leader has recorded since. It reaches a standby before the entries to which
+    /// it applies. `next` is the first entry that the run hasn't read.
+    pub(crate) fn follow(&mut self, log: &Stream, ports: &Ports, next: Sequence) -> Result<(), Failure> {
+        let version = log.note_version(manifest::NOTE);
+        if std::mem::replace(&mut self.note_version, version) == version {
+            return Ok(());
+        }
+        let Some(stored) = Manifest::load(log)?.filter(|it| *it != self.stored) else { return Ok(()) };
+        let is_late = stored.strict_from.min(next) != self.planned.strict_from.min(next);
+        if is_late || !self.planned.runs_like(&stored) {
+            return Err(Failure::replan());
+        }
+        ports.strict_from.set(stored.strict_from);
+        (self.planned, self.stored) = (stored.clone(), stored);
+        Ok(())
+    }
+
+    /// Returns true if the stages depend on where the log ends, and that wasn't known when they started.
+    pub(crate) fn is_premature(&self, end: Sequence) -> bool {
+        let mut stateful = self.planned.stages.iter().filter(|stage| !stage.is_effect);
+        let is_placed = stateful.all(|stage| stage.first.max(stage.resharded_at) <= end);
+        let has_moved = self.planned_at.is_some_and(|at| at != end && self.planned != self.stored);
+        !is_placed || has_moved || self.planned.rebuilt_at == UNRECORDED
+    }
+
+    /// Stores the manifest, with its changes at the end of the log.
+    pub(crate) fn record(&mut self, log: &Stream, ports: &Ports) -> Result<(), Failure> {
+        let mut recorded = self.planned.clone().recorded_at(log.next_sequence());
+        if recorded != self.stored {
+            recorded.generation = self.stored.generation + 1;
+        }
+        if Manifest::load(log).ok().flatten().as_ref() != Some(&recorded) {
+            recorded.save(log)?;
+        }
+        ports.strict_from.set(recorded.strict_from);
+        (self.planned, self.stored) = (recorded.clone(), recorded);
+        Ok(())
+    }
+}

@@ -1,0 +1,96 @@
+//! Inputs that wouldn't read back are refused on every path, before they are logged.
+
+use disruptor_service::{
+    BoxError, CallError, Decode, Encode, Encoder, disruptor, state_as_binary, stored_as_binary,
+    stored_as_json,
+};
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Price(Option<f64>);
+
+/// A hand-written codec around a generated one. Its decoder doesn't accept every `flaw`.
+#[derive(Clone, Default)]
+struct Quote {
+    flaw: u8,
+    price: Price,
+}
+
+impl Encode for Quote {
+    fn encode(&self, into: &mut Encoder<'_>) -> Result<(), BoxError> {
+        into.put(&[self.flaw]);
+        self.price.encode(into)
+    }
+}
+
+impl Decode for Quote {
+    fn decode(&mut self, bytes: &[u8]) -> Result<(), BoxError> {
+        match bytes {
+            [0, price @ ..] => self.price.decode(price),
+            [1, ..] => Err("an unknown flaw".into()),
+            _ => panic!("a serious flaw"),
+        }
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+struct Seen(Vec<Option<f64>>);
+
+stored_as_json!(Price);
+stored_as_binary!(Seen);
+state_as_binary!(Seen);
+
+#[derive(Default)]
+struct Event {
+    quote: Quote,
+    seen: Seen,
+}
+
+disruptor! {
+    struct Quotes;
+    event: Event;
+    input: quote: Quote;
+    reply: seen: Seen;
+    record(&quote, &mut seen) { state: Seen } = |state: &mut Seen, quote: &Quote, seen: &mut Seen| {
+        state.0.push(quote.price.0);
+        seen.clone_from(state);
+    };
+    < journal -> record >
+}
+
+#[test]
+fn an_input_that_would_not_read_back_never_reaches_the_log() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let start = || Quotes { record: Seen::default() }.service().start(&scratch).expect("started");
+    let (quotes, runtime) =
+        (start(), tokio::runtime::Builder::new_current_thread().build().expect("a runtime"));
+    let quote = |flaw, price| Quote { flaw, price: Price(Some(price)) };
+    for (bad, words) in [(quote(0, f64::NAN), "NaN"), (quote(1, 1.0), "unknown"), (quote(2, 1.0), "panicked")]
+    {
+        let batch = [quote(0, 1.0), bad.clone()];
+        let errors = [
+            quotes.call(&bad).err(),
+            quotes.call_batch(&batch).err(),
+            runtime.block_on(quotes.call_async(&bad)).err(),
+            runtime.block_on(quotes.request().call_batch_async(&batch)).err(),
+        ];
+        for error in errors {
+            assert!(
+                matches!(&error, Some(CallError::Invalid { reason }) if reason.contains(words)),
+                "{error:?}"
+            );
+        }
+    }
+    for bytes in [&b""[..], b"\0{", b"\x011"] {
+        let error = runtime.block_on(quotes.request().call_encoded_async(bytes)).err();
+        assert!(matches!(error, Some(CallError::Invalid { .. })), "{error:?}");
+    }
+    let first = quotes.request().id("a").call(&quote(0, 2.5)).expect("a reply");
+    assert_eq!(first.value, Seen(vec![Some(2.5)]));
+    quotes.stop().expect("no failure");
+
+    // The snapshot holds the state and the reply in the binary format.
+    let quotes = start();
+    assert_eq!(quotes.request().id("a").call(&quote(0, 2.5)).as_ref(), Ok(&first));
+    assert_eq!(quotes.query(Seen::clone).expect("an answer").value, first.value);
+}

@@ -1,0 +1,207 @@
+//! Effects that call their own service, that are stuck, or that stand beside a failing stage.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, mpsc};
+use std::time::Duration;
+
+use disruptor_service::{Builder, CallError, FollowUp, Phase, Simulation, disruptor, state_as_json};
+use serde::{Deserialize, Serialize};
+use testkit::{LONG, until};
+
+use crate::bank::options;
+
+/// Orders are below this number, and the payment of an order is the sum of both.
+const PAID: u64 = 1_000;
+const POISON: u64 = 666;
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Calls(Vec<u64>);
+
+state_as_json!(Calls);
+
+disruptor! {
+    struct Till;
+    ring: 16;
+    input: number: u64;
+    reply: count: u64;
+    book(&number) -> count { state: Calls } = |calls, number| {
+        calls.0.push(*number);
+        calls.0.len() as u64
+    };
+    check(&number: u64);
+    charge(&number: u64, follow_up) { effect };
+    < journal -> book -> (check, charge) >
+}
+
+type Outcome = Result<(), &'static str>;
+
+fn till(
+    charge: impl FnMut(&u64, &mut FollowUp<u64>) -> Outcome + Clone + Send + 'static,
+) -> Builder<Till<(), (), ()>> {
+    checked_till(|number| if number == POISON { Err("poisoned") } else { Ok(()) }, charge)
+}
+
+fn checked_till(
+    check: fn(u64) -> Outcome,
+    charge: impl FnMut(&u64, &mut FollowUp<u64>) -> Outcome + Clone + Send + 'static,
+) -> Builder<Till<(), (), ()>> {
+    // One type of handler keeps the declaration from being compiled for each test.
+    type Charge = dyn FnMut(&u64, &mut FollowUp<u64>) -> Outcome + Send;
+    fn build(check: fn(u64) -> Outcome, charge: Arc<Mutex<Charge>>) -> Builder<Till<(), (), ()>> {
+        let charge =
+            move |number: &u64, it: &mut FollowUp<u64>| charge.lock().expect("not poisoned")(number, it);
+        let till = Till { book: Calls::default(), check: move |number: &u64| check(*number), charge };
+        till.service().log(options()).outputs(options()).timeout(LONG)
+    }
+    build(check, Arc::new(Mutex::new(charge)))
+}
+
+fn pay(number: &u64, follow_up: &mut FollowUp<u64>) -> Outcome {
+    if *number < PAID {
+        follow_up.call(&(PAID + number));
+    }
+    Ok(())
+}
+
+fn payments(till: &TillService) -> Vec<u64> {
+    let paid = |calls: &Calls| calls.0.iter().filter_map(|number| number.checked_sub(PAID)).collect();
+    till.query(paid).expect("an answer").value
+}
+
+#[test]
+fn a_burst_larger_than_the_ring_gets_each_follow_up_once_even_if_the_effect_is_repeated() {
+    let (scratch, orders) = (tempfile::tempdir().expect("a directory"), Vec::from_iter(0..200));
+    let first = till(pay).start(&scratch).expect("started");
+    first.call_batch(&orders).expect("replies");
+    until("all orders are paid", || payments(&first) == orders);
+    first.detach();
+
+    std::fs::write(scratch.path().join("log/consumers/effect-charge/position"), "lost").expect("written");
+    let second = till(pay).start(&scratch).expect("recovered");
+    second.call(&200).expect("a reply");
+    second.stop().expect("no failure");
+    let third =
+        till(|_, _| Err("a graceful stop has finished all effects")).start(&scratch).expect("recovered");
+    assert!(payments(&third).into_iter().eq(0..=200));
+}
+
+#[test]
+fn a_failed_run_of_an_effect_makes_no_follow_up() {
+    let (scratch, runs) = (tempfile::tempdir().expect("a directory"), Arc::new(AtomicU64::new(0)));
+    let fails_once = move |number: &u64, follow_up: &mut FollowUp<u64>| {
+        pay(number, follow_up)?;
+        if runs.fetch_add(1, Ordering::Relaxed) == 0 { Err("declined") } else { Ok(()) }
+    };
+    let till = till(fails_once).start(&scratch).expect("started");
+    drop(till.send(&1));
+    until("the effect has failed", || till.status().phase == Phase::Failed);
+    till.restart().expect("restarted");
+    till.call(&2).expect("a reply");
+    until("each order is paid once", || payments(&till) == [1, 2]);
+}
+
+#[test]
+fn a_failure_repeats_no_effect_that_has_made_a_follow_up() {
+    let (scratch, runs) = (tempfile::tempdir().expect("a directory"), Arc::new(AtomicU64::new(0)));
+    let counted = Arc::clone(&runs);
+    let till = till(move |number, follow_up| {
+        counted.fetch_add(u64::from(*number < PAID), Ordering::Relaxed);
+        pay(number, follow_up)
+    });
+    let till = till.start(&scratch).expect("started");
+    till.call_batch(&[1, 2, 3, POISON]).expect_err("it fails");
+    till.skip(3).expect("skipped");
+    until("the orders are paid", || payments(&till) == [1, 2, 3]);
+    assert_eq!(runs.load(Ordering::Relaxed), 3);
+}
+
+#[test]
+fn the_simulator_logs_follow_ups_once() {
+    let next = AtomicU64::new(0);
+    let simulation = Simulation::new(|| till(pay), move |_| next.fetch_add(1, Ordering::Relaxed));
+    let once = |calls: &Calls| calls.0.iter().filter(|it| Some(*it) == calls.0.last()).count() <= 1;
+    let report = simulation.seeds(0..2).steps(100).without_clock_check().invariant("once", once).assert();
+    assert!(report.restarts > 0 && report.own_calls == report.calls, "{report:?}");
+}
+
+#[test]
+fn an_effect_that_would_wait_for_itself_is_refused_at_once() {
+    let (scratch, service) =
+        (tempfile::tempdir().expect("a directory"), Arc::new(OnceLock::<TillService>::new()));
+    let (own, (sender, results)) = (Arc::downgrade(&service), mpsc::channel());
+    let call = move |number: &u64, _: &mut FollowUp<u64>| {
+        if *number == 1 {
+            drop(sender.send(own.upgrade().expect("it runs").wait().call(&PAID)));
+        }
+        Ok(())
+    };
+    let till = service.get_or_init(|| till(call).start(&scratch).expect("started"));
+    till.call(&1).expect("a reply");
+    assert!(results.recv().expect("a result").is_ok(), "the ring has room");
+    till.call_batch(&[&[1][..], &[2; 40]].concat()).expect("replies");
+    let refused = results.recv().expect("a result");
+    assert!(
+        matches!(&refused, Err(CallError::Invalid { reason }) if reason.contains("`follow_up`")),
+        "{refused:?}"
+    );
+}
+
+#[test]
+fn a_stuck_effect_blocks_no_query_and_shows_in_the_status() {
+    let (scratch, gate) = (tempfile::tempdir().expect("a directory"), Arc::new(Mutex::new(())));
+    let (closed, waits) = (gate.lock().expect("not poisoned"), Arc::clone(&gate));
+    let till =
+        till(move |_, _| waits.lock().map(drop).map_err(|_| "poisoned")).start(&scratch).expect("started");
+    let count = || till.query(|calls: &Calls| calls.0.len()).expect("an answer").value;
+    let stuck_at = till.call(&1).expect("a reply").sequence;
+    (0..100).for_each(|_| assert_eq!(count(), 1));
+    assert_eq!(till.call(&2).expect("queries have taken no slots").value, 2);
+    let burst = till.send_batch(&[3; 100]).expect("sent");
+    until("the status shows it", || till.status().effects[0].stalled > Duration::ZERO);
+    assert!((2..=16).contains(&count()) && till.status().effects[0].next == stuck_at);
+    drop(closed);
+    burst.wait().expect("replies");
+    until("the effect has caught up", || till.status().effects[0].next >= till.status().processed);
+    assert_eq!(till.status().effects[0].stalled, Duration::ZERO);
+}
+
+#[test]
+fn a_stuck_effect_blocks_no_query_during_a_recovery() {
+    let (scratch, gate) = (tempfile::tempdir().expect("a directory"), Arc::new(Mutex::new(())));
+    let first = till(|_, _| Ok(())).start(&scratch).expect("started");
+    first.call_batch(&[1; 100]).expect("replies");
+    first.detach();
+    std::fs::write(scratch.path().join("log/consumers/effect-charge/position"), "lost").expect("written");
+    let (closed, waits) = (gate.lock().expect("not poisoned"), Arc::clone(&gate));
+    let second =
+        till(move |_, _| waits.lock().map(drop).map_err(|_| "poisoned")).spawn(&scratch).expect("opened");
+    assert_eq!(second.query(|calls: &Calls| calls.0.len()).expect("an answer").value, 100);
+    assert_eq!(second.status().phase, Phase::Recovering);
+    drop(closed);
+    assert_eq!(second.call(&1).expect("a reply").value, 101);
+    assert_eq!(second.query(|calls: &Calls| calls.0.len()).expect("an answer").value, 101);
+}
+
+#[test]
+fn an_effect_never_acts_on_a_call_that_is_skipped() {
+    let (scratch, charged) = (tempfile::tempdir().expect("a directory"), Arc::new(Mutex::new(Vec::new())));
+    let seen = Arc::clone(&charged);
+    let charge = move |number: &u64, _: &mut FollowUp<u64>| {
+        seen.lock().expect("not poisoned").push(*number);
+        Ok(())
+    };
+    let first = till(charge.clone()).start(&scratch).expect("started");
+    first.call_batch(&[1, POISON, 2]).expect_err("it fails");
+    first.skip(1).expect("skipped");
+    until("the effect has run", || charged.lock().expect("not poisoned").last() == Some(&2));
+    assert_eq!(*charged.lock().expect("not poisoned"), [1, 2]);
+    first.detach();
+
+    let stricter =
+        || checked_till(|number| if number == 2 { Err("too small") } else { Ok(()) }, charge.clone());
+    let second = stricter().spawn(&scratch).expect("opened");
+    until("the replay has failed", || second.status().phase == Phase::Failed);
+    assert!(second.skip(2).expect_err("refused").to_string().contains("`charge` has acted on call 2"));
+    drop(second);
+    assert!(stricter().skip(2).start(&scratch).is_err() && stricter().force_skip(2).start(&scratch).is_err());
+}

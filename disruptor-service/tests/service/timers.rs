@@ -1,0 +1,270 @@
+//! Timers that are overdue, that set one another, that carry a call, or that nothing handles.
+
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use disruptor_engine::Message;
+use disruptor_service::{
+    Builder, Context, FailureKind, Phase, Sequence, Simulation, Start, disruptor, state_as_json,
+    stored_as_json,
+};
+use serde::{Deserialize, Serialize};
+use testkit::{LONG, until};
+
+use crate::bank::options;
+use Order::{Cancel, Note, Periodic, Poison, Schedule, Set, WrongType};
+
+/// Times are seconds since 1970, so small ones are long overdue.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+enum Order {
+    Note(u64),
+    /// Sets a plain timer.
+    Set(u64, u64),
+    /// Schedules these orders, each with its id and its time.
+    Schedule(Vec<(u64, u64, Order)>),
+    Cancel(u64),
+    /// Notes the first time, and schedules itself for each second up to the last.
+    Periodic(u64, u64),
+    Poison,
+    WrongType,
+}
+
+/// What has happened, in order, and the seconds that this build adds to each scheduled time.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct Diary(Vec<u64>, #[serde(skip)] u64);
+
+stored_as_json!(Order);
+state_as_json!(Diary);
+
+/// These timers set themselves again, a second later, until the id reaches the next hundred.
+const CHAINED: u64 = 100;
+/// These two timers set each other for the same instant.
+const CYCLE: [u64; 2] = [900, 901];
+
+fn at(seconds: u64) -> SystemTime {
+    UNIX_EPOCH + Duration::from_secs(seconds)
+}
+
+fn in_a_day() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_secs() + 86_400
+}
+
+impl Diary {
+    /// Replies with the number of events so far.
+    fn write(&mut self, order: &Order, context: &mut Context) -> u64 {
+        match order.clone() {
+            Note(number) => self.0.push(number),
+            Set(id, due) => context.set_timer(id, at(due)),
+            Schedule(orders) => {
+                orders.iter().for_each(|(id, due, order)| context.schedule(*id, at(*due + self.1), order))
+            }
+            Cancel(id) => self.0.push(context.cancel_timer(id).into()),
+            Periodic(now, last) => {
+                self.0.push(now);
+                if now < last {
+                    context.schedule(1, at(now + 1), &Periodic(now + 1, last));
+                }
+            }
+            Poison => panic!("poisoned"),
+            WrongType => context.schedule(1, at(0), &7_u64),
+        }
+        self.0.len() as u64
+    }
+
+    fn on_timer(&mut self, id: u64, context: &mut Context) {
+        self.0.push(id);
+        if CYCLE.contains(&id) {
+            context.set_timer(id ^ 1, at(1));
+        } else if (CHAINED..2 * CHAINED - 1).contains(&id) {
+            context.set_timer(id + 1, at(id + 1));
+        }
+    }
+}
+
+disruptor! {
+    struct Planner;
+    ring: 64;
+    input: order: Order;
+    reply: events: u64;
+    write(&order, context) -> events { state: Diary };
+    show(&order: Order, sequence) { effect };
+    < journal -> write -> show >
+}
+
+type Shown = Arc<Mutex<Vec<Order>>>;
+
+fn planner(shown: &Shown) -> Builder<Planner<(), ()>> {
+    delayed(shown, 0)
+}
+
+fn delayed(shown: &Shown, seconds: u64) -> Builder<Planner<(), ()>> {
+    let shown = Arc::clone(shown);
+    let show = move |order: &Order, _: Sequence| shown.lock().expect("not poisoned").push(order.clone());
+    Planner { write: Diary(Vec::new(), seconds), show }
+        .service()
+        .log(options())
+        .outputs(options())
+        .timeout(LONG)
+}
+
+fn start(directory: &tempfile::TempDir) -> PlannerService {
+    planner(&Shown::default()).start(directory).expect("started")
+}
+
+fn diary(planner: &PlannerService) -> Vec<u64> {
+    planner.query(|diary: &Diary| diary.0.clone()).expect("an answer").value
+}
+
+#[test]
+fn overdue_timers_that_set_one_another_fire_in_order_before_the_next_call() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let planner = start(&scratch);
+    planner.call_batch(&[Set(CHAINED, CHAINED), Note(0)]).expect("replies");
+    assert!(diary(&planner).into_iter().eq((CHAINED..2 * CHAINED).chain([0])));
+
+    // The cycle never ends, but each entry does.
+    planner.call_batch(&[Set(CYCLE[0], 1), Cancel(CYCLE[0]), Cancel(CYCLE[1])]).expect("replies");
+    assert!(diary(&planner).len() >= 2 * CHAINED as usize);
+}
+
+#[test]
+fn scheduled_calls_and_plain_timers_arrive_in_order_before_a_later_call_and_reach_the_effects() {
+    let (scratch, shown) = (tempfile::tempdir().expect("a directory"), Shown::default());
+    let first = planner(&shown).start(&scratch).expect("started");
+    let orders = vec![(7, 12, Set(50, 14)), (1, 10, Periodic(10, 15)), (8, 20, Cancel(9)), (9, 21, Note(99))];
+    first.call(&Schedule(orders)).expect("a reply");
+    assert_eq!(first.call(&Note(0)).expect("a reply").value, 9);
+    let expected = [10, 11, 12, 13, 50, 14, 15, 1, 0];
+    assert_eq!((diary(&first), first.status().timers), (expected.to_vec(), 0));
+    until("the effect has run", || shown.lock().expect("not poisoned").last() == Some(&Note(0)));
+    assert_eq!(shown.lock().expect("not poisoned").len(), 10);
+    first.detach();
+
+    let second = start(&scratch);
+    second.call(&Note(0)).expect("a reply");
+    assert_eq!(diary(&second)[..], [&expected[..], &[0]].concat(), "a replay schedules nothing twice");
+}
+
+#[test]
+fn many_overdue_calls_share_their_syncs_and_one_that_they_schedule_keeps_its_place() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let first = start(&scratch);
+    let mut orders: Vec<_> = (10..100).map(|id| (id, 10 * id, Note(10 * id))).collect();
+    orders.push((5, 495, Schedule(vec![(6, 505, Note(505))])));
+    first.call(&Schedule(orders)).expect("a reply");
+    first.call(&Note(1_000)).expect("a reply");
+    let mut expected: Vec<_> = (10..=100).map(|id| 10 * id).chain([505]).collect();
+    expected.sort_unstable();
+    assert_eq!(diary(&first), expected);
+    let (mut log, mut batches) = (first.log().expect("attached").consumer(Start::First), 0);
+    while let Some(entry) = log.try_next().expect("readable") {
+        batches += u32::from(entry.causation().is_some_and(|origin| !origin.ends_with('?')));
+    }
+    assert!((2..15).contains(&batches), "{batches}");
+    drop(log);
+    first.detach();
+    assert_eq!(diary(&start(&scratch)), expected, "a replay voids the same calls");
+    assert_eq!(planner(&Shown::default()).replay(&scratch).verify().expect("replayed").difference, None);
+}
+
+#[test]
+fn a_build_with_a_longer_delay_does_not_repeat_a_scheduled_call() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let first = start(&scratch);
+    first.call(&Schedule(vec![(1, 5, Note(1))])).expect("a reply");
+    first.call(&Note(2)).expect("a reply");
+    first.detach();
+    let second = delayed(&Shown::default(), in_a_day()).start(&scratch).expect("recovered");
+    assert_eq!((diary(&second), second.status().timers), (vec![1, 2], 0));
+}
+
+#[test]
+fn a_call_that_is_already_in_the_log_does_not_see_the_time_pass_a_scheduled_call() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let (first, due) = (start(&scratch), in_a_day());
+    first
+        .call_batch(&[Schedule(vec![(1, due, Note(1))]), Set(2, due - 1), Set(3, due + 1)])
+        .expect("replies");
+    drop(first);
+    let second = start(&scratch);
+    let late = Message::new(r#"{"Note":0}"#).time(at(due + 5));
+    second.log().expect("attached").publisher().publish(late).expect("published").wait().expect("committed");
+    second.call(&Note(0)).expect("a reply");
+    assert_eq!((diary(&second), second.status().timers), (vec![2, 0, 0], 2));
+}
+
+#[test]
+fn a_cycle_of_scheduled_calls_and_a_skipped_one_let_other_calls_through() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let planner = start(&scratch);
+    planner.call(&Schedule(vec![(1, 5, Poison), (2, 5, Cancel(3)), (3, 5, Note(3))])).expect("a reply");
+    until("the service has failed", || planner.status().phase == Phase::Failed);
+    planner.skip(planner.status().failure.and_then(|it| it.sequence).expect("a sequence")).expect("skipped");
+    planner.call(&Note(4)).expect("a reply");
+    assert_eq!(diary(&planner), [1, 4], "a call that is in the log can still be cancelled");
+
+    let nested = (0..20).fold(Note(5), |inner, _| Schedule(vec![(1, 1, inner)]));
+    planner.call(&nested).expect("a reply");
+    until("the chain has ended", || diary(&planner).last() == Some(&5));
+}
+
+#[test]
+fn scheduling_a_value_of_another_type_refuses_the_call() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let planner = start(&scratch);
+    let error = planner.call(&WrongType).expect_err("refused");
+    assert!(!error.may_be_applied() && error.to_string().contains("it is a `u64`"), "{error}");
+    assert_eq!(planner.call(&Note(1)).expect("a reply").value, 1);
+}
+
+#[test]
+fn the_simulator_delivers_scheduled_calls_on_all_replicas() {
+    let start = 1_893_456_000;
+    let report = Simulation::new(
+        || planner(&Shown::default()),
+        move |random| {
+            let (id, due) = (random.number(0..4), start + random.number(0..100));
+            random.choose(&[Set(id, due), Schedule(vec![(id, due, Periodic(due, due + 2))]), Cancel(id)])
+        },
+    );
+    assert!(report.seeds(0..4).steps(60).without_clock_check().assert().own_calls > 0);
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Deaf;
+
+state_as_json!(Deaf);
+
+impl Deaf {
+    fn remind(&mut self, id: &u64, context: &mut Context) -> u64 {
+        context.set_timer(*id, at(1));
+        1
+    }
+}
+
+disruptor! {
+    struct Forgetful;
+    input: id: u64;
+    reply: done: u64;
+    remind(&id, context) -> done { state: Deaf };
+    < journal -> remind >
+}
+
+#[test]
+fn a_timer_that_nothing_handles_stops_a_new_service_and_warns_in_an_older_one() {
+    let forgetful = || Forgetful { remind: Deaf }.service().log(options()).outputs(options());
+    let found = Simulation::new(forgetful, |_| 7).run().expect_err("a fault");
+    assert!(found.description.contains("nothing handles the timers of `remind`"), "{found}");
+
+    let scratch = tempfile::tempdir().expect("a directory");
+    let new = forgetful().start(&scratch).expect("started");
+    new.call(&7).expect("a reply");
+    until("the service has failed", || new.status().phase == Phase::Failed);
+    assert_eq!(new.status().failure.expect("a failure").kind, FailureKind::Timer(7));
+    drop(new);
+
+    std::fs::remove_dir_all(scratch.path().join("log/consumers/_note-manifest")).expect("removed");
+    let old = forgetful().start(&scratch).expect("it was stored without a manifest");
+    old.call_batch(&[8, 9]).expect("replies");
+    until("both timers are counted", || old.status().warnings.first().is_some_and(|it| it.count == 2));
+}
