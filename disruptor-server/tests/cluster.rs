@@ -1,9 +1,10 @@
-//! Tests of servers that replicate each other's pipelines. They need a real nats-server: `ci/nats cargo test
-//! -p disruptor-server --test cluster -- --include-ignored`.
+//! Tests of servers that replicate each other's pipelines. They run on Raft, and under `ci/nats` on NATS. The
+//! ignored ones run only there: `ci/nats cargo test -p disruptor-server --test cluster -- --include-ignored`.
 
 mod client;
 mod replicated;
 
+use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
@@ -19,7 +20,24 @@ fn start_nats(scratch: &Path) -> Nats {
     Nats::start(&scratch.join("nats"), Nats::JETSTREAM)
 }
 
-/// Starts a server of the cluster. The first server has no seed.
+/// Starts a nats-server if `ci/nats` has provided one. Without it, the servers replicate by Raft.
+fn nats_if_provided(scratch: &Path) -> Option<Nats> {
+    std::env::var_os("NATS_SERVER").map(|_| start_nats(scratch))
+}
+
+/// Returns the `cluster` settings of one of the servers that have these names and ports.
+fn cluster_settings(node: usize, names: &[&str], ports: &[u16], nats: Option<&Nats>) -> Value {
+    let addresses: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
+    let peers: BTreeMap<_, _> = names.iter().zip(&addresses).collect();
+    match nats {
+        Some(nats) => {
+            json!({"node": names[node], "bind": addresses[node], "seeds": addresses, "nats": [nats.url()]})
+        }
+        None => json!({"node": names[node], "peers": peers}),
+    }
+}
+
+/// Starts a server of a cluster on NATS. The first server has no seed.
 fn start(nats: &Nats, scratch: &Path, node: &str, seed: Option<u16>) -> (Server, u16) {
     let gossip = free_port();
     let settings = ClusterSettings {
@@ -139,29 +157,18 @@ fn pipelines_have_copies_that_take_over() {
 }
 
 #[test]
-#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
 fn the_state_and_the_counts_of_a_custom_stage_survive_failovers() {
     within("the state and the counts of a custom stage survive failovers", || {
-        let scratch = tempfile::tempdir().expect("a directory");
-        let nats = start_nats(scratch.path());
-        let (first, gossip) = start(&nats, scratch.path(), "a", None);
-        let (second, _) = start(&nats, scratch.path(), "b", Some(gossip));
-        let servers = [first.address(), second.address()];
-        let definition = r#"{"name": "orders", "consistency": "quorum", "flow": "< count >"}"#;
-        call(servers[A], "POST /api/v1/disruptor", &[], definition).expect(201);
-        let stage =
-            |server| call(server, &format!("GET {ORDERS}"), &[], "").json()["status"]["stages"][0].clone();
+        let pair = Pair::started(|_, _| {});
+        pair.create(A, json!({"name": "orders", "flow": "< count >"}));
+        let stage = |node| pair.get(node, ORDERS).json()["status"]["stages"][0].clone();
         for (events, leader) in (1..).zip([A, B, A, B]) {
-            let server = servers[leader];
-            until("the server has the pipeline", || stage(server)["position"] == events - 1);
-            let promote = || call(server, "POST /api/v1/cluster/pipelines/orders/promote", &[], "");
-            until("it leads", || promote().status == 200);
-            let outcome = call(server, &format!("{PUBLISH}?until=count"), &[], "{}").expect(200).json();
+            until("the server has the pipeline", || stage(leader)["position"] == events - 1);
+            pair.promote(leader, "orders");
+            let outcome = pair.call(leader, &format!("{PUBLISH}?until=count"), &[], "{}").expect(200).json();
             assert_eq!(outcome["reason"], events.to_string(), "{outcome}");
-            assert_eq!(stage(server)["counts"]["rejected"], events);
+            assert_eq!(stage(leader)["counts"]["rejected"], events);
         }
-        second.stop(Duration::from_secs(30)).expect("stopped");
-        first.stop(Duration::from_secs(30)).expect("stopped");
     });
 }
 
@@ -183,11 +190,11 @@ const ORDERS: &str = "/api/v1/disruptor/orders";
 const PUBLISH: &str = "POST /api/v1/disruptor/orders/events";
 
 impl Pair {
-    /// Starts NATS, but neither of the two servers.
+    /// Starts neither of the two servers.
     fn new() -> Self {
         let scratch = tempfile::tempdir().expect("a directory");
         let (secret, token) = Token::generate("admin", Role::Admin).expect("a token");
-        let (nats, admin) = (Some(start_nats(scratch.path())), format!("Authorization: Bearer {secret}"));
+        let (nats, admin) = (nats_if_provided(scratch.path()), format!("Authorization: Bearer {secret}"));
         Self { servers: [None, None], gossip: [free_port(), free_port()], admin, token, nats, scratch }
     }
 
@@ -201,9 +208,7 @@ impl Pair {
     }
 
     fn configure(&self, node: usize, change: impl FnOnce(&mut Value)) -> std::path::PathBuf {
-        let gossip = self.gossip.map(|port| format!("127.0.0.1:{port}"));
-        let nats = self.nats.as_ref().expect("it runs").url();
-        let cluster = json!({"node": NODES[node], "bind": gossip[node], "seeds": gossip, "nats": [nats]});
+        let cluster = cluster_settings(node, &NODES, &self.gossip, self.nats.as_ref());
         let mut config = json!({"server": {"cluster": cluster, "tokens": [self.token]}});
         config["allow"] = json!({"read": [self.scratch.path()]});
         change(&mut config);
@@ -214,6 +219,7 @@ impl Pair {
 
     fn start(&mut self, node: usize, change: impl FnOnce(&mut Value)) {
         let builder = Server::builder().bind("127.0.0.1:0").data(self.scratch.path().join(NODES[node]));
+        let builder = builder.stage("count", Count::default);
         self.servers[node] = Some(builder.config(self.configure(node, change)).start().expect("started"));
     }
 
@@ -293,7 +299,6 @@ impl Drop for Pair {
 }
 
 #[test]
-#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
 fn a_standby_forwards_with_the_rights_of_the_caller() {
     within("a standby forwards with the rights of the caller", || {
         let (secret, token) = Token::generate("only-b", Role::Write).expect("a token");
@@ -341,7 +346,6 @@ fn a_standby_forwards_with_the_rights_of_the_caller() {
 }
 
 #[test]
-#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
 fn a_standby_tells_whether_a_failed_request_may_have_reached_the_leader() {
     within("a standby tells whether a failed request may have reached the leader", || {
         let leader = TcpListener::bind("127.0.0.1:0").expect("a free port");
@@ -376,7 +380,6 @@ fn a_standby_tells_whether_a_failed_request_may_have_reached_the_leader() {
 }
 
 #[test]
-#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
 fn a_standby_redirects_if_its_setting_says_so() {
     within("a standby redirects if its setting says so", || {
         let pair = Pair::started(|_, config| config["server"]["cluster"]["redirect"] = true.into());
@@ -388,7 +391,6 @@ fn a_standby_redirects_if_its_setting_says_so() {
 }
 
 #[test]
-#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
 fn a_leader_with_https_is_trusted_through_its_private_authority() {
     within("a leader with HTTPS is trusted through its private authority", || {
         let mut pair = Pair::new();
@@ -410,10 +412,12 @@ fn a_leader_with_https_is_trusted_through_its_private_authority() {
         let tls = json!({"certificate": certificate, "key": write("key.pem", key.serialize_pem())});
         pair.start(A, |config| {
             config["server"]["tls"] = tls;
+            config["server"]["cluster"]["bootstrap_expect"] = 1.into();
             config["pipelines"] = json!([{"name": "orders", "consistency": "quorum"}]);
         });
         // Start `b` only after `a` has created the pipeline, so that `a` becomes the leader.
-        until("`a` has a replica", || directory.join("a/orders/stream/replica.json").exists());
+        let has_replica = |file| directory.join("a/orders/stream").join(file).exists();
+        until("`a` has a replica", || ["replica.json", "raft"].into_iter().any(has_replica));
         let ca_file = write("ca.pem", authority().pem());
         pair.start(B, |config| config["server"]["cluster"]["ca_file"] = json!(ca_file));
         pair.wait(B, "/api/v1/cluster", |cluster| cluster["pipelines"][0]["leader"] == "a");
@@ -427,7 +431,6 @@ fn a_leader_with_https_is_trusted_through_its_private_authority() {
 }
 
 #[test]
-#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
 fn batches_and_routes_reach_the_pipelines_of_other_leaders_once() {
     within("batches and routes reach the pipelines of other leaders once", || {
         let pair = Pair::started(|_, _| {});
@@ -472,7 +475,6 @@ fn batches_and_routes_reach_the_pipelines_of_other_leaders_once() {
 }
 
 #[test]
-#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
 fn stopped_stages_and_settled_letters_survive_a_handover_and_a_restart() {
     within("stopped stages and settled letters survive a handover and a restart", || {
         let mut pair = Pair::started(|_, _| {});
@@ -515,7 +517,6 @@ fn stopped_stages_and_settled_letters_survive_a_handover_and_a_restart() {
 }
 
 #[test]
-#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
 fn the_next_leader_resumes_a_file_input() {
     within("the next leader resumes a file input", || {
         let pair = Pair::started(|_, _| {});
@@ -590,7 +591,6 @@ fn servers_of_a_cluster_start_stop_and_are_dropped_inside_a_runtime() {
 }
 
 #[test]
-#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
 fn scopes_and_tickets_apply_on_every_server_and_after_a_failover() {
     within("scopes and tickets apply on every server and after a failover", || {
         let (secret, token) = Token::generate("team", Role::Admin).expect("a token");

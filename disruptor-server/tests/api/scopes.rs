@@ -66,9 +66,16 @@ fn fill(route: &str, pipeline: &str) -> String {
 }
 
 fn is_server_wide(route: &str) -> bool {
-    ["/api/v1/agents", "/api/v1/backup", "/cluster/join", "/cluster/leave"]
-        .iter()
-        .any(|it| route.contains(it))
+    [
+        "/api/v1/agents",
+        "/api/v1/backup",
+        "/cluster/join",
+        "/cluster/leave",
+        "/cluster/migrate",
+        "/cluster/recover",
+    ]
+    .iter()
+    .any(|it| route.contains(it))
 }
 
 #[test]

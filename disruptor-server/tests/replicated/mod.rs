@@ -14,7 +14,6 @@ use serde_json::json;
 use testkit::{until, within};
 
 #[test]
-#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
 fn a_standby_takes_over_without_a_replay_and_continues_everything_once() {
     within("a standby takes over without a replay, and continues everything once", || {
         let mut trio = Trio::started();
@@ -60,7 +59,6 @@ fn a_standby_takes_over_without_a_replay_and_continues_everything_once() {
 }
 
 #[test]
-#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
 fn stopped_stages_of_the_outputs_stay_stopped_and_resume_on_the_next_leader() {
     within("stopped stages of the outputs stay stopped, and resume on the next leader", || {
         let trio = Trio::started();
@@ -78,7 +76,6 @@ fn stopped_stages_of_the_outputs_stay_stopped_and_resume_on_the_next_leader() {
 }
 
 #[test]
-#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
 fn an_emptied_server_starts_from_a_snapshot_and_has_all_outputs() {
     within("an emptied server starts from a snapshot, and has all outputs", || {
         let mut trio = Trio::started();
@@ -96,7 +93,6 @@ fn an_emptied_server_starts_from_a_snapshot_and_has_all_outputs() {
 }
 
 #[test]
-#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
 fn a_replica_whose_outputs_begin_late_fetches_the_earlier_ones() {
     within("a replica whose outputs begin late fetches the earlier ones", || {
         let mut trio = Trio::started();
@@ -118,15 +114,13 @@ fn a_replica_whose_outputs_begin_late_fetches_the_earlier_ones() {
 }
 
 #[test]
-#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
 fn a_local_log_accepts_no_calls_beside_the_clusters_log() {
     within("a local log accepts no calls beside the cluster's log", || {
         let mut trio = Trio::new();
         trio.start_with(2, json!({}));
         trio.add(2, 1_000);
         trio.stop(2);
-        trio.start(0);
-        trio.start(1);
+        (0..2).for_each(|node| trio.start_among(node, 2));
         trio.add(0, 1);
         trio.start(2);
         trio.wait(2, "/api/v1/cluster", |it| it["problems"].to_string().contains("already has a replicated"));
@@ -185,9 +179,7 @@ fn an_empty_server_waits_for_its_seeds_instead_of_starting_a_second_service() {
 fn the_outputs_of_a_log_that_is_moved_aside_are_moved_aside_too() {
     within("the outputs of a log that is moved aside are moved aside too", || {
         let mut trio = after_a_loss_of_data();
-        let mut cluster = trio.cluster(2);
-        cluster["bootstrap_expect"] = 1.into();
-        trio.start_with(2, json!({"cluster": cluster}));
+        trio.start_among(2, 1);
         trio.add(2, 1_000);
         assert_eq!(trio.outputs(2, 1), [(0, 1_000)]);
         trio.stop_and_wipe_nats();
@@ -202,7 +194,6 @@ fn the_outputs_of_a_log_that_is_moved_aside_are_moved_aside_too() {
 }
 
 #[test]
-#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
 fn a_single_server_becomes_a_cluster_although_retention_has_removed_the_start_of_its_log() {
     within("a single server becomes a cluster, although retention has removed the start of its log", || {
         let mut trio = Trio::new();
@@ -229,7 +220,7 @@ fn a_single_server_becomes_a_cluster_although_retention_has_removed_the_start_of
         let alone = trio.add(0, 5);
         trio.stop(0);
 
-        trio.start(0);
+        trio.start_among(0, 1);
         trio.promote(0);
         trio.start(1);
         trio.start(2);
@@ -244,7 +235,6 @@ fn a_single_server_becomes_a_cluster_although_retention_has_removed_the_start_of
 }
 
 #[test]
-#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
 fn a_diverged_replica_raises_an_alert_and_does_not_lead_until_it_is_repaired() {
     within("a diverged replica raises an alert, and does not lead until it is repaired", || {
         let mut trio = Trio::started();
@@ -277,7 +267,6 @@ fn a_diverged_replica_raises_an_alert_and_does_not_lead_until_it_is_repaired() {
 }
 
 #[test]
-#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
 fn an_operator_chooses_a_leader_after_all_replicas_have_diverged() {
     within("an operator chooses a leader after all replicas have diverged", || {
         let mut trio = Trio::started();
@@ -293,7 +282,6 @@ fn an_operator_chooses_a_leader_after_all_replicas_have_diverged() {
 }
 
 #[test]
-#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
 fn one_skip_restarts_all_replicas_after_a_poison_input() {
     within("one skip restarts all replicas after a poison input", || {
         let trio = Trio::started();
@@ -311,7 +299,6 @@ fn one_skip_restarts_all_replicas_after_a_poison_input() {
 }
 
 #[test]
-#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
 fn groups_of_the_log_and_of_the_outputs_continue_on_each_next_leader() {
     within("groups continue on each next leader", || {
         let trio = Trio::started();
@@ -353,7 +340,6 @@ fn groups_of_the_log_and_of_the_outputs_continue_on_each_next_leader() {
 }
 
 #[test]
-#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
 fn calls_in_flight_through_a_standby_are_applied_once_across_failovers() {
     within("calls in flight through a standby are applied once across failovers", || {
         const IN_FLIGHT: usize = 200;
@@ -394,5 +380,28 @@ fn calls_in_flight_through_a_standby_are_applied_once_across_failovers() {
             is_done.store(true, SeqCst);
         });
         assert_eq!(trio.add(2, 0)["reply"], answered.into_inner());
+    });
+}
+
+#[test]
+fn a_linearizable_query_sees_each_answered_call_on_any_server() {
+    within("a linearizable query sees each answered call", || {
+        let mut trio = Trio::started();
+        let path = format!("{SERVICE}/query?linearizable=true");
+        if !trio.is_raft() {
+            trio.post(1, &path, "").expect(409);
+            return;
+        }
+        for amount in 1..=12 {
+            let (leader, reader) = (amount as usize / 5, amount as usize % 3);
+            if amount % 5 == 0 {
+                trio.promote(leader);
+            }
+            let total = trio.add(leader, amount)["reply"].take();
+            assert_eq!(trio.retry(reader, &path, &[], "")["reply"], total);
+        }
+        // A server without a majority can't know whether its state is current.
+        [0, 1].into_iter().for_each(|node| trio.stop(node));
+        trio.post(2, &path, "").expect(503);
     });
 }

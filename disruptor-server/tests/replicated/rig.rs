@@ -83,7 +83,7 @@ pub(super) struct Trio {
     errors: [Arc<AtomicI64>; 3],
     effects: Seen,
     delivered: Seen,
-    nats: Nats,
+    nats: Option<Nats>,
     scratch: tempfile::TempDir,
 }
 
@@ -101,7 +101,7 @@ impl Trio {
     pub(super) fn new() -> Self {
         let scratch = tempfile::tempdir().expect("a directory");
         let (servers, errors, effects, delivered) = Default::default();
-        let (nats, gossip) = (crate::start_nats(scratch.path()), [(); 3].map(|()| free_port()));
+        let (nats, gossip) = (crate::nats_if_provided(scratch.path()), [(); 3].map(|()| free_port()));
         Self { servers, gossip, errors, effects, delivered, nats, scratch }
     }
 
@@ -113,6 +113,10 @@ impl Trio {
         trio
     }
 
+    pub(super) fn is_raft(&self) -> bool {
+        self.nats.is_none()
+    }
+
     pub(super) fn data(&self, node: usize) -> PathBuf {
         self.scratch.path().join(NODES[node])
     }
@@ -121,11 +125,16 @@ impl Trio {
         self.start_with(node, json!({"cluster": self.cluster(node)}));
     }
 
+    /// Starts a server that may found the cluster while fewer than all servers run.
+    pub(super) fn start_among(&mut self, node: usize, servers: usize) {
+        let mut cluster = self.cluster(node);
+        cluster["bootstrap_expect"] = servers.into();
+        self.start_with(node, json!({"cluster": cluster}));
+    }
+
     /// Returns a server's `cluster` settings.
     pub(super) fn cluster(&self, node: usize) -> Value {
-        let gossip = self.gossip.map(|port| format!("127.0.0.1:{port}"));
-        let mut cluster =
-            json!({"node": NODES[node], "bind": gossip[node], "seeds": gossip, "nats": [self.nats.url()]});
+        let mut cluster = crate::cluster_settings(node, &NODES, &self.gossip, self.nats.as_ref());
         // The tests need a stable leader, also on a busy machine.
         cluster["lease"] = "3s".into();
         cluster
@@ -135,9 +144,10 @@ impl Trio {
     pub(super) fn stop_and_wipe_nats(&mut self) {
         let running: Vec<_> = (0..3).filter(|node| self.servers[*node].is_some()).collect();
         running.into_iter().for_each(|node| self.stop(node));
-        self.nats.kill();
+        let nats = self.nats.as_mut().expect("the cluster runs on NATS");
+        nats.kill();
         std::fs::remove_dir_all(self.scratch.path().join("nats/store")).expect("removed");
-        self.nats.resume();
+        nats.resume();
     }
 
     /// Starts a server with these `server` settings. A stage on the service's outputs records what it gets.
