@@ -90,6 +90,8 @@ pub(super) struct Identity {
     pub(super) disk: watch::Sender<DiskId>,
     /// The peers that have found nothing wrong with this disk.
     vouchers: Mutex<BTreeSet<DiskId>>,
+    /// Whether an operator has said that the absent peers are lost.
+    pub(super) has_lost_peers: Mutex<bool>,
     is_urgent: Notify,
     /// When the running write began.
     pub(super) writing_since: Mutex<Option<Instant>>,
@@ -116,9 +118,19 @@ impl Identity {
             // A node with a full disk must start, so that retention can make room. It continues its last boot.
             stored = known.ok_or(error)?;
         }
-        let (disk, (vouchers, is_urgent, writing_since)) =
+        let (disk, (vouchers, has_lost_peers, is_urgent, writing_since)) =
             (watch::Sender::new(stored.lineage.disk), Default::default());
-        Ok(Self { path, birth, stored: Mutex::new(stored), disk, vouchers, is_urgent, writing_since, _lock })
+        Ok(Self {
+            path,
+            birth,
+            stored: Mutex::new(stored),
+            disk,
+            vouchers,
+            has_lost_peers,
+            is_urgent,
+            writing_since,
+            _lock,
+        })
     }
 
     pub(super) fn id(&self) -> DiskId {

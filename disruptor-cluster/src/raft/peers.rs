@@ -181,7 +181,10 @@ impl Node {
             return Err(io::Error::new(ErrorKind::InvalidData, reason));
         }
         if peer.lineage.disk == self.identity.id() {
-            // The other nodes tell a clone from its original.
+            // A clone that knows it is a copy gives way. Otherwise, the other nodes tell it from its original.
+            if peer.name != self.settings.node && self.identity.is_in_doubt() {
+                self.identity.renew(peer.lineage.disk);
+            }
             return Err(io::Error::other("it is this server, or a clone of it"));
         }
         Ok(())

@@ -51,6 +51,7 @@ fn best_survivor(all: &[Standing]) -> Option<&Standing> {
 impl Replica {
     /// Makes this replica the only voter of a history that replaces all others.
     pub(super) async fn resolve(&self) -> io::Result<()> {
+        *lock(&self.node.identity.has_lost_peers) = true;
         let mut all = self.survey(false).await;
         let own = self.standing();
         let cluster = match self.key == Key::REGISTRY {
@@ -112,8 +113,14 @@ impl Node {
             if registry.survey(false).await.iter().any(|it| it.is_leader) {
                 return self.identity.renew(disk);
             }
-            let is_vouched =
-                registry.members().voting().all(|(_, voter)| self.identity.is_vouched_by(voter.disk));
+            // The copy may be older than some voters, so the peers of the settings count, too.
+            let connected = self.peers.all();
+            let is_here = |name: &String| {
+                *name == self.settings.node || connected.iter().any(|it| it.member.name == *name)
+            };
+            let is_vouched = (*lock(&self.identity.has_lost_peers)
+                || self.settings.peers.keys().all(is_here))
+                && registry.members().voting().all(|(_, voter)| self.identity.is_vouched_by(voter.disk));
             vouched_since = vouched_since.or(Some(Instant::now())).filter(|_| is_vouched);
             if vouched_since.is_some_and(|since| since.elapsed() >= ELECTION_TIME) {
                 self.identity.end_doubt();

@@ -132,9 +132,10 @@ impl Replica {
     }
 
     /// Whether the replica must stay out of Raft, because its disk may have forgotten something. A sole voter
-    /// has nobody to mislead.
+    /// has nobody to mislead, unless peers have joined it since the copy was made.
     pub(super) fn is_in_doubt(&self) -> bool {
-        self.node.identity.is_in_doubt() && !self.members().is_majority(|id| id == self.id)
+        let is_alone = || self.node.settings.peers.len() == 1 || *lock(&self.node.identity.has_lost_peers);
+        self.node.identity.is_in_doubt() && !(is_alone() && self.members().is_majority(|id| id == self.id))
     }
 
     pub(super) fn is_stalled(&self) -> bool {

@@ -61,7 +61,9 @@ fn plan(
         }
     }
     if wanted != *voters {
-        return Some(ChangeMembers::ReplaceAllVoters(wanted));
+        // Without a majority of the new voters, nothing would commit any more, not even another change.
+        let has_majority = 2 * wanted.iter().filter(|id| present.contains_key(id)).count() > wanted.len();
+        return has_majority.then_some(ChangeMembers::ReplaceAllVoters(wanted));
     }
     let is_useless =
         |id: &ReplicaId| !voters.contains(id) && present.get(id).map_or(is_gone(*id), |it| it.leaves);
@@ -165,5 +167,17 @@ mod tests {
         assert_eq!(change("c", true, false), voters(&[1, 2, 4]));
         assert_eq!(change("d", true, false), voters(&[1, 2, 3, 4]));
         assert_eq!(change("d", true, true), voters(&[1, 2, 4]));
+    }
+
+    #[test]
+    fn a_voter_stays_while_the_others_would_have_no_majority_without_it() {
+        let all = BTreeMap::from([(1, "a"), (2, "b"), (3, "c")].map(|(id, name)| (id, member(name))));
+        let members = Members::of_voters(all.clone());
+        let change = |ids: &[u64]| {
+            let present = |id: &u64| Present { member: all[id].clone(), may_vote: true, leaves: *id == 2 };
+            plan(&members, &ids.iter().map(|id| (*id, present(id))).collect(), |_| true)
+        };
+        assert_eq!(change(&[1, 2]), None);
+        assert_eq!(change(&[1, 2, 3]), Some(ChangeMembers::ReplaceAllVoters([1, 3].into())));
     }
 }

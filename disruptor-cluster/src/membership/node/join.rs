@@ -296,7 +296,9 @@ impl Node {
         }
         // These calls fail only if a packet can't hold two identities, which the minimum packet size rules
         // out.
-        let _ = self.swim.apply_many([Member::alive(seed.clone())].into_iter(), false, &mut self.effects);
+        // Two seeds that have just started may not know each other, so a further seed is news.
+        let is_news = self.swim.num_members() > 0;
+        let _ = self.swim.apply_many([Member::alive(seed.clone())].into_iter(), is_news, &mut self.effects);
         let _ = self.swim.announce(seed.clone(), &mut self.effects);
         self.settle();
         self.attempts.get_mut(&token).expect("only living attempts enter").step =
