@@ -69,7 +69,7 @@ impl Nodes {
         let started = Instant::now();
         while started.elapsed() < PATIENCE {
             for stream in self.0.iter().filter_map(|(_, it)| it.lock().expect("not poisoned").clone()) {
-                if let Ok(sequence) = stream.publisher().publish(payload).and_then(|receipt| receipt.wait()) {
+                if let Ok(Ok(sequence)) = stream.publisher().publish(payload).map(|receipt| receipt.wait()) {
                     return Ok((sequence, stream));
                 }
             }
