@@ -29,6 +29,10 @@ const FILE: &str = "identity";
 /// How often the stamp advances. A rollback by less than this can go unnoticed by the peers.
 const STAMP_INTERVAL: Duration = Duration::from_secs(1);
 
+/// A server that has just stopped releases the directory only when its last thread ends.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(15);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
 const MAX_BOOTS: usize = 64;
 
 /// How far the pings of a running process can be ahead of its greeting. A process that was resumed from a
@@ -103,8 +107,13 @@ impl Identity {
         // The list of pipelines can have secrets.
         fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
         let _lock = File::open(directory)?;
-        rustix::fs::flock(&_lock, FlockOperation::NonBlockingLockExclusive)
-            .map_err(|_| io::Error::other("another process uses it"))?;
+        let started = std::time::Instant::now();
+        while rustix::fs::flock(&_lock, FlockOperation::NonBlockingLockExclusive).is_err() {
+            if started.elapsed() >= LOCK_TIMEOUT {
+                return Err(io::Error::other("another process uses it"));
+            }
+            std::thread::sleep(LOCK_POLL_INTERVAL);
+        }
         let (path, birth) = (directory.join(FILE), world.birth(directory));
         let known = match read_file::<Stored>(&path) {
             // A new id is always safe.

@@ -379,7 +379,7 @@ fn calls_in_flight_through_a_standby_are_applied_once_across_failovers() {
             make_progress();
             is_done.store(true, SeqCst);
         });
-        assert_eq!(trio.add(2, 0)["reply"], answered.into_inner());
+        assert_eq!(trio.add(1, 0)["reply"], answered.into_inner());
     });
 }
 
