@@ -95,7 +95,9 @@ fn a_credentials_file_logs_in_to_an_account_with_limits() {
         let error = node.fail(CREATE, 1);
         assert!(error.contains("out of storage") && error.contains("`server.cluster.keep`"), "{error}");
         assert!(!node.path("trades").exists());
-        node.fail(&["pipeline", "get", "trades"], 5);
+        // Until the server has read the whole list, it calls no pipeline unknown.
+        let get = || node.command(&["pipeline", "get", "trades"]).output().expect("the program");
+        testkit::until("the pipeline is unknown", || get().status.code() == Some(5));
         node.run(&["event", "publish", "orders", "2"]);
         assert!(node.fail(&["cluster", "replicate", "orders"], 1).contains("out of storage"));
         node.run(&["event", "publish", "orders", "3"]);

@@ -216,7 +216,8 @@ fn nodes_start_are_called_and_stop_inside_a_runtime() {
                     Settings { node: "c".to_owned(), servers: vec![server.url()], ..Settings::default() };
                 let cluster = Cluster::connect(settings).expect("connected");
                 cluster.wait_for_connection("test").expect("connected");
-                assert!(cluster.list(None).expect("listed").slots.is_empty());
+                // The first read creates the list, and can time out on a busy disk.
+                testkit::until("the list is read", || cluster.list(None).is_ok_and(|it| it.slots.is_empty()));
                 assert_eq!(cluster.request("nobody", Vec::new(), LONG).expect("sent"), None);
 
                 assert!(first.replication.take().expect("it runs").stop(LONG));
