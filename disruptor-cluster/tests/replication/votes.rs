@@ -28,7 +28,8 @@ fn lose_events_of_a_voter(has_backup: bool) {
         copy(&path("backup"), &path("b"));
     } else {
         // An emptied replica is recognized even without the log.
-        fs::remove_dir_all(path("b")).expect("it is removed");
+        // A killed node may still be storing its checkpoint.
+        until("it is removed", || fs::remove_dir_all(path("b")).is_ok());
         fs::create_dir(path("b")).expect("it is created");
         let place = fs::read_to_string(path("backup/replica.json")).expect("it is there");
         let mut place: serde_json::Value = serde_json::from_str(&place).expect("JSON");
