@@ -255,9 +255,14 @@ impl Replication {
     ) -> Result<Self, Error> {
         let started = match &cluster.0 {
             Backend::Raft(raft) => raft.replicate(Key::new(name, id), directory, options, Box::new(host)),
-            Backend::Nats(nats) => {
-                Self::on_nats(nats, (name, id), directory, options, consistency, Box::new(host))?
-            }
+            Backend::Nats(nats) => Self::on_nats(
+                (nats, Arc::<Cluster>::clone(cluster)),
+                (name, id),
+                directory,
+                options,
+                consistency,
+                Box::new(host),
+            )?,
         };
         Ok(started.keeping(Arc::<Cluster>::clone(cluster)))
     }

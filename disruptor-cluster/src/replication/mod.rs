@@ -309,7 +309,7 @@ impl Replication {
     }
 
     pub(crate) fn on_nats(
-        nats: &Arc<Nats>,
+        (nats, cluster): (&Arc<Nats>, Arc<dyn Debug + Send + Sync>),
         (name, id): (&str, u64),
         directory: &Path,
         options: Options,
@@ -323,7 +323,11 @@ impl Replication {
             Node::new(nats, (name, id), directory, options, consistency, host, commands, (teller, told));
         std::thread::Builder::new()
             .name(format!("replicate-{name}"))
-            .spawn(move || runtime.block_on(node.run()))
+            .spawn(move || {
+                runtime.block_on(node.run());
+                // The caller's cluster lives until the replica's files are closed.
+                drop(cluster);
+            })
             .map_err(Error::Thread)?;
         Ok(this)
     }
