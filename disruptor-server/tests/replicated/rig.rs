@@ -9,9 +9,10 @@ use disruptor_server::pipeline::{Event, Verdict};
 use disruptor_server::{Served, Server};
 use disruptor_service::{BoxError, Context, State, disruptor};
 use serde_json::{Value, json};
-use testkit::{Nats, Patience, free_port, until};
+use testkit::{Nats, Patience, until};
 
 use crate::client::Answer;
+use crate::free_port;
 
 pub(super) const NODES: [&str; 3] = ["a", "b", "c"];
 pub(super) const SERVICE: &str = "/api/v1/disruptor/sum";
