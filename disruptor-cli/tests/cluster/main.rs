@@ -28,7 +28,7 @@ fn servers_join_take_over_and_leave() {
         let definition = br#"{"name": "trades", "consistency": "quorum"}"#;
         assert!(a.feed(&["pipeline", "create", "--file", "-"], definition).status.success());
         for server in [&b, &a] {
-            server.run(&["cluster", "promote", "trades"]);
+            server.retry(&["cluster", "promote", "trades"]);
             server.run(&["event", "publish", "trades", "5"]);
         }
         b.wait(&["cluster", "members"], |members| {
