@@ -61,7 +61,9 @@ fn nats_gets_events_in_order() {
         let runtime = runtime();
         let client = runtime.block_on(server.connect());
         let mut subscriber = runtime.block_on(client.subscribe("orders.>")).expect("subscribed");
-        runtime.block_on(client.flush()).expect("the server knows");
+        // A flush only empties the socket's buffer. The server has the subscription once it delivers to it.
+        runtime.block_on(client.publish("orders.probe", "".into())).expect("published");
+        assert_eq!(runtime.block_on(subscriber.next()).expect("the probe").subject.as_str(), "orders.probe");
         let pipeline = create(&scratch.path().join("orders"), &server.text(", batch: 7"), &server.kinds());
         publish(&pipeline, (0..100).map(|n| n.to_string()));
         settle(&pipeline);
