@@ -384,6 +384,11 @@ impl<'a> Event<'a> {
         stored.get(1).is_some_and(|flags| flags & DUE != 0)
     }
 
+    /// Whether a stored event is a timer or has an id, so that a standby has to remember it.
+    pub(crate) fn is_timer_or_has_id(stored: &[u8]) -> bool {
+        stored.get(1).is_some_and(|flags| flags & (DUE | ID) != 0)
+    }
+
     /// Returns the time at which a timer will publish the event. Consumers don't receive events that still
     /// have a due time.
     pub(crate) fn due(&self) -> Option<SystemTime> {

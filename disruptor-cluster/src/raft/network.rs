@@ -32,8 +32,8 @@ use super::replica::{Order, SUPERSEDED, Watcher, Watchers};
 use super::types::{Ballot, DiskId, Id, Key, Member, ReplicaId, Types, Vote};
 use crate::lock::lock;
 
-/// An append without entries only announces a commit. It waits this long for the next entry, which announces
-/// the commit too, and saves two messages for each follower.
+/// Followers hear of commits at most this often, so that they apply several entries with each wake-up. No
+/// reply waits for that. An append without entries only announces a commit, so it waits for one with entries.
 const COMMIT_DELAY: Duration = Duration::from_millis(5);
 
 const MAX_IN_FLIGHT_APPENDS: usize = 64;
@@ -218,8 +218,9 @@ impl NetStreamAppend<Types> for Client {
             let (link, timer) =
                 (self.link().map_err(unreachable)?, Box::pin(tokio::time::sleep(APPEND_TIMEOUT)));
             let (flights, heard) = (VecDeque::new(), Instant::now());
+            let (held, announced) = (None, None);
             let mut appends =
-                Appends { client: self, link, input, flights, bytes: 0, heard, held: None, timer };
+                Appends { client: self, link, input, flights, bytes: 0, heard, held, announced, timer };
             appends.send(first);
             Ok(appends.boxed())
         })
@@ -245,6 +246,8 @@ struct Appends<'a, S> {
     heard: Instant,
     /// A request without entries, and when it is due.
     held: Option<(AppendEntriesRequest<Types>, Instant)>,
+    /// When a request last announced a commit.
+    announced: Option<Instant>,
     timer: Pin<Box<Sleep>>,
 }
 
@@ -254,12 +257,19 @@ impl<S> Appends<'_, S> {
             if let EntryPayload::Normal(it) = &entry.payload { it.bytes() } else { 0 }
         };
         let (vote, bytes) = (request.vote.into(), request.entries.iter().map(size).sum());
-        let (previous, committed) =
-            (request.prev_log_id.map(Into::into), request.leader_commit.map(Into::into));
+        // The commit of this request's own entries causes another request, so the last commit is announced.
+        let (now, is_uncommitted) =
+            (Instant::now(), request.entries.last().map(|it| it.log_id) > request.leader_commit);
+        let announces = !is_uncommitted || self.announced.is_none_or(|at| now - at >= COMMIT_DELAY);
+        self.announced = Some(now).filter(|_| announces).or(self.announced);
+        let (previous, committed) = (
+            request.prev_log_id.map(Into::into),
+            request.leader_commit.filter(|_| announces).map(Into::into),
+        );
         let entries = request.entries.into_iter().map(Into::into).collect();
         let reply = self.client.send(&self.link, Protocol::Append { vote, previous, entries, committed });
         if self.flights.is_empty() {
-            self.heard = Instant::now();
+            self.heard = now;
         }
         self.flights.push_back(Flight { reply, vote, acknowledged: self.client.acknowledged(vote), bytes });
         (self.bytes, self.held) = (self.bytes + bytes, None);

@@ -207,8 +207,9 @@ impl StreamCore {
             inner.push(Arc::clone(&new));
             inner.queue.iter().for_each(|queue| queue.skip_to(new.end()));
             let mut ids = None;
-            for (sequence, stored) in (new.first()..).zip(new.iter()) {
-                if let Some(event) = Event::decode(sequence, stored).filter(Event::has_fields) {
+            let events = (new.first()..).zip(new.iter());
+            for (sequence, stored) in events.filter(|(_, stored)| Event::is_timer_or_has_id(stored)) {
+                if let Some(event) = Event::decode(sequence, stored) {
                     self.timers.replay(&event, stored);
                     ids.get_or_insert_with(|| lock(&self.ids)).add_stored(&event);
                 }

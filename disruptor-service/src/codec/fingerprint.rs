@@ -17,6 +17,8 @@ const MAX_DEPTH: usize = 127;
 /// The same limit if options and newtypes count too. A type can recurse through those alone.
 const MAX_LEVELS: usize = 4 * (MAX_DEPTH + 1);
 
+const MAX_SHORT_TEXT_BYTES: usize = 16;
+
 /// Why a value has no fingerprint.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Refusal {
@@ -66,9 +68,15 @@ fn mix(hash: u64, value: u64) -> u64 {
     mixed ^ (mixed >> 31)
 }
 
-#[inline]
+/// Most texts are short, and the compiler hashes the names of types and fields.
+#[inline(always)]
 fn named(kind: Kind, name: &str) -> u64 {
-    XxHash64::oneshot(kind as u64, name.as_bytes())
+    if name.len() > MAX_SHORT_TEXT_BYTES {
+        return XxHash64::oneshot(kind as u64, name.as_bytes());
+    }
+    let (start, end) = name.as_bytes().split_at(name.len().min(8));
+    let word = |bytes: &[u8]| bytes.iter().fold(0, |word, byte| word << 8 | u64::from(*byte));
+    mix(mix(kind as u64 | (name.len() as u64) << 8, word(start)), word(end))
 }
 
 /// Recognises a hash set of any library, and the iterator of the standard one.
@@ -123,6 +131,7 @@ impl Walk {
     }
 
     /// Hashes a nested value. `step` is its field's name, or `[]` for an element.
+    #[inline]
     fn part<T: Serialize + ?Sized>(&mut self, step: Option<&str>, value: &T) -> Hashed {
         let parent = self.enter(step)?;
         self.type_name = type_name::<T>();
@@ -138,10 +147,7 @@ impl Walk {
         if self.levels > MAX_LEVELS {
             return Err(Refusal::TooDeep);
         }
-        let Some(trace) = &mut self.trace else { return Ok(0) };
-        let parent = trace.path.len();
-        trace.path.extend(step.into_iter().flat_map(|step| [if step == "[]" { "" } else { "." }, step]));
-        Ok(parent)
+        Ok(self.trace.as_mut().map_or(0, |trace| trace.enter(step)))
     }
 
     #[inline]
@@ -173,7 +179,7 @@ impl Walk {
         self.number(Kind::Float, bytes, if value.is_nan() { f64::NAN } else { value }.to_bits().into())
     }
 
-    #[inline]
+    #[inline(always)]
     fn open(&mut self, kind: Kind, name: &str) -> Result<Parts<'_>, Refusal> {
         self.depth += 1;
         if self.depth > MAX_DEPTH {
@@ -230,9 +236,9 @@ impl<'a> Serializer for &'a mut Walk {
     }
 
     fn collect_str<T: Display + ?Sized>(self, value: &T) -> Hashed {
-        let mut text = Text(XxHash64::with_seed(Kind::Text as u64));
+        let mut text = Text::default();
         write!(text, "{value}").map_err(<Refusal as ser::Error>::custom)?;
-        Ok(text.0.finish())
+        Ok(text.finish())
     }
 
     fn serialize_bytes(self, value: &[u8]) -> Hashed {
@@ -310,6 +316,7 @@ impl<'a> Serializer for &'a mut Walk {
         self.open(Kind::Map, "")
     }
 
+    #[inline(always)]
     fn serialize_struct(self, name: &'static str, _: usize) -> Result<Parts<'a>, Refusal> {
         self.open(Kind::Struct, name)
     }
@@ -329,12 +336,33 @@ impl<'a> Serializer for &'a mut Walk {
     }
 }
 
-/// Hashes formatted text without allocating it.
-struct Text(XxHash64);
+/// Hashes formatted text like [`named`], without allocating it.
+struct Text {
+    long: XxHash64,
+    start: [u8; MAX_SHORT_TEXT_BYTES],
+    length: usize,
+}
+
+impl Default for Text {
+    fn default() -> Self {
+        Self { long: XxHash64::with_seed(Kind::Text as u64), start: [0; _], length: 0 }
+    }
+}
+
+impl Text {
+    fn finish(&self) -> u64 {
+        let short = self.start.get(..self.length).and_then(|text| str::from_utf8(text).ok());
+        short.map_or_else(|| self.long.finish(), |text| named(Kind::Text, text))
+    }
+}
 
 impl Write for Text {
     fn write_str(&mut self, text: &str) -> fmt::Result {
-        self.0.write(text.as_bytes());
+        if let Some(place) = self.start.get_mut(self.length..self.length + text.len()) {
+            place.copy_from_slice(text.as_bytes());
+        }
+        self.length += text.len();
+        self.long.write(text.as_bytes());
         Ok(())
     }
 }
@@ -359,6 +387,7 @@ impl Parts<'_> {
         self.walk.part(Some("[]"), value).map(|hash| self.add(self.key, hash))
     }
 
+    #[inline(always)]
     fn field<T: Serialize + ?Sized>(&mut self, name: &str, value: &T) -> Result<(), Refusal> {
         self.walk.part(Some(name), value).map(|hash| self.add(named(Kind::Text, name), hash))
     }
@@ -376,6 +405,7 @@ macro_rules! parts {
             type Ok = u64;
             type Error = Refusal;
 
+            #[inline(always)]
             fn $method<T: Serialize + ?Sized>(
                 &mut self,
                 $($name: &'static str,)?

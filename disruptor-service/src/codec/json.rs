@@ -25,7 +25,8 @@ impl Format for Json {
     }
 
     fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, BoxError> {
-        Ok(serde_json::from_slice(bytes)?)
+        // One check of the whole text costs less than one for each string.
+        Ok(str::from_utf8(bytes).map_or_else(|_| serde_json::from_slice(bytes), serde_json::from_str)?)
     }
 
     fn explain(written: &Trace, read: Result<&Trace, &str>) -> String {

@@ -22,6 +22,15 @@ pub(super) struct Field {
 }
 
 impl Trace {
+    /// Appends a field's name or `[]` to the path, and returns the path's former length.
+    #[cold]
+    pub(super) fn enter(&mut self, step: Option<&str>) -> usize {
+        let parent = self.path.len();
+        self.path.extend(step.into_iter().flat_map(|step| [if step == "[]" { "" } else { "." }, step]));
+        parent
+    }
+
+    #[cold]
     pub(super) fn field(&mut self) -> &mut Field {
         self.fields.entry(self.path.clone()).or_default()
     }
