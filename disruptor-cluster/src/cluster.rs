@@ -228,6 +228,14 @@ impl Cluster {
         self.raft("recover the cluster")?.recover()
     }
 
+    /// Checks that the other nodes could go on if this one [left](Self::leave).
+    ///
+    /// # Errors
+    /// On Raft, returns [`Error::Unavailable`] if too few of the other voters are connected.
+    pub fn check_leave(&self) -> Result<(), Error> {
+        if let Backend::Raft(raft) = &self.0 { raft.check_leave() } else { Ok(()) }
+    }
+
     /// Gives up this node's vote on the list of pipelines, for good. Call this after each stream has been
     /// [left](Replication::leave). Returns false on timeout.
     #[must_use]

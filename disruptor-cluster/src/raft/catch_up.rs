@@ -106,8 +106,8 @@ impl Origin {
         self.fetch(machine, Fetch::Events(0, 0), first).await
     }
 
-    /// Whether the leader has all events of a stream from another history. Each event includes its time, so
-    /// histories that have diverged never match again, and comparing the last event is enough.
+    /// Whether the leader has all events of this stream. Each event includes its time, so streams that have
+    /// diverged never match again, and comparing the last event is enough.
     pub(super) async fn continues(&self, machine: &Machine) -> io::Result<bool> {
         let last = machine.stream.committed() - 1;
         let compare = move |machine: &Shared, reply| {
@@ -115,7 +115,9 @@ impl Origin {
             let own = machine.read_events(last, 0)?;
             Ok(own.get(last).is_some_and(|own| Some(own) == theirs.0.get(last)))
         };
-        if last < 0 { Ok(true) } else { self.fetch(machine, Fetch::Events(last, 0), compare).await }
+        // A new leader may not have applied all committed events yet.
+        self.link.call(&Request::Group(self.key.clone(), Some(self.history), Call::ReadIndex)).await?;
+        self.fetch(machine, Fetch::Events(last, 0), compare).await
     }
 
     pub(super) async fn copy_to(&self, machine: &Machine) -> io::Result<()> {

@@ -11,7 +11,7 @@ use disruptor_engine::supervise::Backoff;
 use openraft::raft::TransferLeaderRequest;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::message::{Call, Past, Reply, Standing};
+use super::message::{Call, Reply, Standing};
 use super::replica::{Following, Order, Replica, SUPERSEDED};
 use super::store::Repair;
 use super::types::{Key, Members};
@@ -175,8 +175,8 @@ impl Replica {
     async fn follow(&self, leader: &Standing) -> io::Result<bool> {
         let Ok(peer) = self.node.peers.get(leader.member.disk) else { return Ok(false) };
         if let Some(history) = leader.history.filter(|_| self.history().is_none()) {
-            let is_foreign = self.past != Past::Raft(history) && self.machine.stream.committed() > 0;
-            if is_foreign
+            // Even a replica of the same history may have gone on alone, as a restored copy of its only voter.
+            if self.machine.stream.committed() > 0
                 && !self.origin(peer.member.disk, leader.history).await?.continues(&self.machine).await?
             {
                 self.order(Order::Reopen(Repair::Restart(0)));

@@ -131,7 +131,13 @@ impl Embedded {
     }
 
     pub(crate) fn warnings(&self) -> Vec<String> {
-        self.node().peers.refusals()
+        let list = self.node().replica(&Key::REGISTRY).ok();
+        let rival = list.and_then(|list| lock(&list.rival).clone()).map(|rival| rival.alert);
+        rival.into_iter().chain(self.node().peers.refusals()).collect()
+    }
+
+    pub(crate) fn check_leave(&self) -> Result<(), Error> {
+        self.node().check_leave().map_err(unavailable("leave the cluster"))
     }
 
     pub(crate) fn serve(&self, relay: Relay) {

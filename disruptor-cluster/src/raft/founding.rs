@@ -17,6 +17,9 @@ use super::types::{History, Key, Member, ReplicaId};
 /// How long a new group waits for nodes that are connected, but haven't opened their replicas.
 const PATIENCE: Duration = Duration::from_secs(1);
 
+/// A node that could found a cluster alone first gives the nodes of an existing one time to dial it.
+const DIAL_TIME: Duration = Duration::from_secs(1);
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Founding {
     history: History,
@@ -83,6 +86,11 @@ impl Replica {
         let others = &others.iter().filter(counts).cloned().collect::<Vec<_>>()[..];
         let (all, needed) = if is_registry {
             let expected = node.settings.bootstrap_expect.unwrap_or(node.settings.peers.len());
+            if expected == 1 && node.started.elapsed() < DIAL_TIME {
+                tokio::time::sleep_until(node.started + DIAL_TIME).await;
+                self.has_company.notify_one();
+                return Ok(());
+            }
             (expected, expected)
         } else {
             node.refresh_list().await?;

@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
 use super::log::next_index;
-use super::message::{Call, Report};
+use super::message::Report;
 use super::network::Network;
 use super::replica::{Following, Order, Raft, Replica, Watchers};
 use super::store::{Repair, Site, Store};
@@ -25,7 +25,7 @@ use crate::lock::lock;
 use crate::replication::{Command, Host, Readiness, Role, Status, Task, Teller};
 
 /// How often an active group looks at its host, and for how long it counts as active.
-const TURN_INTERVAL: Duration = Duration::from_millis(20);
+pub(super) const TURN_INTERVAL: Duration = Duration::from_millis(20);
 const ACTIVE_TIME: Duration = Duration::from_millis(300);
 
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
@@ -314,6 +314,7 @@ impl Group {
             has_company: Default::default(),
             is_serving: watch::Sender::new(Some(false)),
             watchers,
+            rival: Mutex::default(),
         });
         lock(&node.replicas).insert(key, Arc::clone(&replica));
         let upkeep = Arc::clone(&replica)
@@ -334,6 +335,9 @@ impl Group {
             activity: (0, Instant::now() + ACTIVE_TIME),
             resolving: None,
         };
+        if self.key == Key::REGISTRY {
+            run._tasks.push(Task(tokio::spawn(Arc::clone(&run.replica).keep_looking_for_rivals())));
+        }
         let stream = store.stream.clone();
         *is_given = true;
         self.with_host(|host| host.follow(stream)).await;
@@ -437,71 +441,6 @@ impl Group {
                 Woken::Turn
             }
             () = sleep_until(turn) => Woken::Turn,
-        }
-    }
-
-    async fn follow(&mut self, run: &mut Run<'_>) -> io::Result<Next> {
-        let (replica, mut asked) = (Arc::clone(&run.replica), None::<Instant>);
-        let mut following = replica.following.subscribe();
-        loop {
-            if let Some(vote) = replica.leading() {
-                match Box::pin(self.lead(run, vote)).await? {
-                    Some(next) => return Ok(next),
-                    None => continue,
-                }
-            }
-            let (leader, committed) = (following.borrow_and_update().clone(), run.store.stream.committed());
-            let known =
-                if let Following::Leader { view, end, .. } = &leader { Some((*view, *end)) } else { None };
-            let has_left = self
-                .wishes
-                .leave
-                .is_some_and(|until| Instant::now() >= until || known.is_some_and(|it| !it.0.is_member));
-            if has_left || self.wishes.stop.is_some() {
-                return Ok(Next::Stop);
-            }
-            self.restore(run, known.is_some_and(|(_, end)| committed >= end)).await;
-            let (fitness, members) = (self.assess(run)?, replica.members());
-            if self.wishes.promote.or(self.wishes.leave).or(self.wishes.resolve).is_some() {
-                run.hurry();
-            }
-            if self.wishes.promote.is_some_and(|until| Instant::now() < until)
-                && fitness.readiness == Readiness::Ready
-                && asked.is_none_or(|asked| asked.elapsed() >= 5 * TURN_INTERVAL)
-                && let Ok(leader) = replica.leader()
-            {
-                asked = Some(Instant::now());
-                drop(replica.call(&leader, Call::HandOver(replica.id)));
-            }
-            let (installing, logged) =
-                (replica.machine.state().installing, replica.machine.log.state().events_end());
-            let end = installing.max(logged).max(known.map(|(_, end)| end)).unwrap_or(0);
-            let is_member = members.is_voter(replica.id)
-                && known.is_some_and(|(view, _)| view.is_member)
-                && installing.is_none();
-            let is_available =
-                known.is_some_and(|(view, _)| view.is_serving) && is_member && fitness.problem.is_none();
-            let mut status = Status {
-                epoch: replica.vote().term,
-                next: committed,
-                lag: (end - committed).max(0) as u64,
-                ..Status::default()
-            };
-            (status.problem, status.leader, status.url) = match leader {
-                Following::Leader { term, .. } if term < status.epoch => (fitness.problem, None, None),
-                Following::Leader { member, term, url, .. } => {
-                    status.epoch = term;
-                    (fitness.problem, Some(member.name), Some(url))
-                }
-                Following::Nobody(reason) => (fitness.problem.or(reason), None, None),
-            };
-            self.show(run, &members, None);
-            self.tell(is_available && status.leader.is_some(), |old| *old = status);
-            tokio::select! {
-                biased;
-                woken = self.wait(run) => if let Woken::End(next) = woken { return next },
-                _ = following.changed() => {}
-            }
         }
     }
 }

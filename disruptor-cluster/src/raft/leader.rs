@@ -13,7 +13,7 @@ use super::group::{Group, Next, Run, Woken};
 use super::log::next_index;
 use super::replica::Replica;
 use super::store::Repair;
-use super::types::{Ballot, Id, Members, ReplicaId};
+use super::types::{Ballot, Id, Key, Members, ReplicaId};
 use super::voters::MAX_ABSENCE;
 use crate::lock::lock;
 use crate::replication::{Readiness, Role, Status, Task};
@@ -116,6 +116,8 @@ impl Group {
         tracing::info!(node = node.settings.node, group = replica.key.name, term = vote.term, "elected");
         self.wishes.promote = None;
         let _voters = Task(tokio::spawn(Arc::clone(&replica).keep_voters()));
+        let _rivals = (replica.key != Key::REGISTRY)
+            .then(|| Task(tokio::spawn(Arc::clone(&replica).keep_looking_for_rivals())));
         let (mut serving, mut watchers, mut applying) =
             (replica.is_serving.subscribe(), replica.watchers.subscribe(), replica.machine.next.subscribe());
         let (mut task, mut end, mut asked) = (None::<Task<io::Result<()>>>, None::<End>, None);
@@ -157,7 +159,10 @@ impl Group {
                 .stop
                 .or(self.wishes.leave.filter(|until| !successors.is_empty() || now >= *until));
             let is_unfit = !is_ready && is_current && (task.is_none() || now - was_ready >= UNFIT_TIME);
-            let gives_way = is_unfit && (!successors.is_empty() || is_barred && task.is_some());
+            // A leader may have finished a change that an earlier leader began, and that removes it.
+            let is_removed =
+                is_current && !members.is_voter(replica.id) && members == replica.committed_members();
+            let gives_way = is_removed || is_unfit && (!successors.is_empty() || is_barred && task.is_some());
             let to = asked.take().filter(|to| successors.contains(to));
             if end.is_none() && (wish.is_some() || gives_way || to.is_some() || is_drained) {
                 end = Some(End { to, until: wish.unwrap_or(now + UNFIT_TIME) });
@@ -185,7 +190,9 @@ impl Group {
                 let has_moved = self.transfer(&replica, to, deadline.min(now + TRANSFER_TIMEOUT)).await;
                 return if has_moved && task.is_none() { Ok(None) } else { reopen };
             }
-            let wanted = replica.lack_of_room(&members);
+            let rival = replica.rival();
+            let prevailing = rival.clone().filter(|it| it.prevails).map(|it| it.alert);
+            let wanted = prevailing.clone().or_else(|| replica.lack_of_room(&members));
             if wanted != refusal
                 && let Ok(source) = replica.machine.source.try_lock()
             {
@@ -197,7 +204,8 @@ impl Group {
                 (self.wishes.resolve, run.has_resolved) = (None, false);
             }
             let minority = (now - had_majority >= node.settings.lease)
-                .then(|| replica.describe_absence(&Members::default(), &[]));
+                .then(|| replica.describe_absence(&Members::default(), &[]))
+                .or(prevailing);
             let is_available = is_serving && end.is_none() && minority.is_none();
             let problem = minority
                 .or(fitness.problem)
@@ -206,7 +214,12 @@ impl Group {
                 is_serving.then(|| (node.settings.node.clone(), node.settings.url.clone())).unzip();
             let (role, next) =
                 (if is_serving { Role::Leader } else { Role::Standby }, run.store.stream.committed());
-            self.show(run, &members, refusal.clone());
+            let warning = if let Some(rival) = rival {
+                (!rival.prevails).then_some(rival.alert)
+            } else {
+                refusal.clone()
+            };
+            self.show(run, &members, warning);
             self.tell(is_available, |status| {
                 *status = Status { role, leader, url, epoch: vote.term, next, lag: 0, problem }
             });

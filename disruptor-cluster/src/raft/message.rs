@@ -133,6 +133,8 @@ pub(super) struct Standing {
     /// Whether it still hears from a leader, and so would refuse its vote.
     pub(super) is_following: bool,
     pub(super) is_voter: bool,
+    /// How many voters its group has.
+    pub(super) voters: usize,
     pub(super) is_ready: bool,
     /// Whether its disk may be an outdated copy, so that it doesn't vote.
     pub(super) is_in_doubt: bool,
@@ -170,4 +172,6 @@ pub(super) struct View {
     pub(super) is_serving: bool,
     /// Whether the group has the follower. A removed follower gets no entry that tells it so.
     pub(super) is_member: bool,
+    /// Whether the leader can call the follower. That takes a connection of its own.
+    pub(super) is_reached: bool,
 }

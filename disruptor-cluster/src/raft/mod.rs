@@ -12,8 +12,9 @@
 //! | `world`, `tls`, `link`, `peers` | sockets, and the connections between nodes |
 //! | `identity` | tells a disk from a copy of it |
 //! | `network`, `respond` | the calls between replicas |
-//! | `group`, `replica`, `leader`, `proposals`, `upkeep` | a replica's life |
+//! | `group`, `replica`, `follower`, `leader`, `proposals`, `upkeep` | a replica's life |
 //! | `election`, `founding`, `voters`, `recovery` | when to ask openraft for an election or for other voters |
+//! | `rivals` | notices a second history with a leader |
 //! | `registry` | the list of pipelines |
 //! | `node`, `embedded`, `settings` | what the groups share, and its blocking interface |
 
@@ -21,6 +22,7 @@ mod catch_up;
 mod checkpoint;
 mod election;
 mod embedded;
+mod follower;
 mod founding;
 mod group;
 mod identity;
@@ -37,6 +39,7 @@ mod recovery;
 mod registry;
 mod replica;
 mod respond;
+mod rivals;
 mod settings;
 mod store;
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! After a majority is lost, or a disk was copied.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,11 +70,16 @@ impl Replica {
         Ok(())
     }
 
-    /// Returns all replicas that respond, unless one of them leads.
+    /// Returns all replicas of this cluster that respond, unless exactly one history has a leader.
     async fn survivors(&self) -> Option<Vec<Standing>> {
         let mut all = self.survey(false).await;
-        all.push(self.standing());
-        all.iter().all(|it| !it.is_leader).then_some(all)
+        let own = self.standing();
+        all.retain(|it| {
+            it.history.zip(own.history).is_none_or(|(theirs, own)| theirs.cluster == own.cluster)
+        });
+        all.push(own);
+        let led: BTreeSet<_> = all.iter().filter(|it| it.is_leader).map(|it| it.history).collect();
+        (led.len() != 1).then_some(all)
     }
 
     async fn recover(&self) -> io::Result<Option<Recovered>> {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use disruptor_engine::Sequence;
@@ -17,6 +17,7 @@ use super::machine::Machine;
 use super::message::{Call, Past, Reply, Report, Request, Standing, View};
 use super::node::Node;
 use super::peers::Peer;
+use super::rivals::Rival;
 use super::store::Repair;
 use super::types::{Ballot, DiskId, History, Key, Member, Members, ReplicaId, Types};
 use super::wal::closed;
@@ -91,6 +92,7 @@ pub(super) struct Replica {
     /// Whether it leads and accepts events. `None` once the run is ending.
     pub(super) is_serving: watch::Sender<Option<bool>>,
     pub(super) watchers: Watchers,
+    pub(super) rival: Mutex<Option<Rival>>,
 }
 
 impl Replica {
@@ -117,6 +119,10 @@ impl Replica {
     /// Returns the latest members, which count even before they are committed.
     pub(super) fn members(&self) -> Members {
         self.raft.server_metrics().borrow_watched().membership_config.membership().into()
+    }
+
+    pub(super) fn committed_members(&self) -> Members {
+        self.raft.server_metrics().borrow_watched().committed_membership_config.membership().into()
     }
 
     /// On a leader, returns the index after the last entry that each replica is known to have.
@@ -151,13 +157,7 @@ impl Replica {
         let (committed, has_applied) =
             (self.machine.stream.committed(), self.machine.state().applied.last.is_some());
         // A voter whose removal isn't committed may be the only one that can win.
-        let was_voter = self
-            .raft
-            .server_metrics()
-            .borrow_watched()
-            .committed_membership_config
-            .voter_ids()
-            .any(|it| it == self.id);
+        let was_voter = self.committed_members().is_voter(self.id);
         let is_ready = self.report.borrow().is_ready;
         let is_following = matches!(*self.following.borrow(), Following::Leader { .. });
         Standing {
@@ -173,6 +173,7 @@ impl Replica {
             is_leader: self.leading().is_some(),
             is_following,
             is_voter: was_voter || self.members().is_voter(self.id),
+            voters: self.members().voting().count(),
             is_ready,
             is_in_doubt: self.is_in_doubt(),
         }

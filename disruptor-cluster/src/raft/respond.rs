@@ -15,7 +15,7 @@ use super::message::{Call, Protocol, Reply, Report, Request, View};
 use super::node::Node;
 use super::replica::{Order, Replica, SUPERSEDED, Watcher};
 use super::store::Repair;
-use super::types::{History, Member};
+use super::types::{History, Key, Member};
 use crate::lock::lock;
 
 /// A follower takes no more entries while this many committed bytes wait to be applied.
@@ -100,6 +100,10 @@ impl Replica {
                 Reply::Done
             }
             Call::ReadIndex => {
+                // The list stays readable, so that the server can tell which pipelines are affected.
+                if let Some(rival) = self.rival().filter(|it| it.prevails && self.key != Key::REGISTRY) {
+                    return Err(io::Error::other(rival.alert));
+                }
                 self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await.map_err(|_| not_leader())?;
                 Reply::Sequence(self.machine.stream.committed())
             }
@@ -208,11 +212,13 @@ impl Replica {
         }
         let (mut metrics, mut serving, mut watchers) =
             (self.raft.server_metrics(), self.is_serving.subscribe(), self.watchers.subscribe());
+        let mut peers = self.node.peers.connected.subscribe();
         while self.leading() == Some(vote)
             && watchers.borrow_and_update().get(&id).is_some_and(|it| it.call == call)
         {
             let is_serving = *serving.borrow_and_update() == Some(true);
-            let view = View { is_serving, is_member: self.members().all.contains_key(&id) };
+            let is_reached = self.node.peers.get(caller.disk).is_ok();
+            let view = View { is_serving, is_member: self.members().all.contains_key(&id), is_reached };
             if Some(view) != known {
                 return Ok(Reply::View(view, self.machine.stream.committed()));
             }
@@ -221,6 +227,7 @@ impl Replica {
                 changed = metrics.changed() => changed.map_err(|_| not_leader())?,
                 _ = serving.changed() => {}
                 _ = watchers.changed() => {}
+                _ = peers.changed() => {}
             }
         }
         Err(not_leader())

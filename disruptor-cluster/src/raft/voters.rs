@@ -1,6 +1,7 @@
 //! Which replicas a leader makes voters. openraft carries each change out, by joint consensus.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,8 +9,10 @@ use openraft::ChangeMembers;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::log::next_index;
+use super::node::Node;
 use super::replica::Replica;
-use super::types::{Member, Members, ReplicaId};
+use super::types::{Key, Member, Members, ReplicaId};
+use crate::lock::lock;
 
 /// An absent voter is removed only if this many remain.
 pub(super) const MIN_VOTERS: usize = 3;
@@ -88,6 +91,15 @@ impl Replica {
         let mut goal = u64::MAX;
         loop {
             let (members, matched) = (self.members(), self.matched());
+            if !members.is_voter(self.id) {
+                // openraft lets a leader that has removed itself change nothing more.
+                return;
+            }
+            // The list goes first, so a change that a pipeline shows is complete.
+            let listed = self.node.replica(&Key::REGISTRY).map(|it| it.committed_members()).ok();
+            let listed = listed.filter(|it| it.voters.len() == 1);
+            let is_listed = |disk| listed.as_ref().map(|it| it.voting().any(|(_, it)| it.disk == disk));
+            let is_list = self.key == Key::REGISTRY;
             let committed = next_index(self.machine.log.state().committed);
             let needed = std::mem::replace(&mut goal, committed).min(committed).max(1);
             let mut present = BTreeMap::from([(
@@ -95,15 +107,21 @@ impl Replica {
                 Present { member: self.node.member(), may_vote: true, leaves: false },
             )]);
             for (id, watcher) in watchers.borrow_and_update().iter().filter(|(_, it)| it.is_present()) {
-                let may_vote =
-                    watcher.report.is_complete && matched.get(id).is_some_and(|next| *next >= needed);
+                let may_vote = watcher.report.is_complete
+                    && matched.get(id).is_some_and(|next| *next >= needed)
+                    && (is_list || is_listed(watcher.member.disk) == Some(true));
                 present.insert(
                     *id,
                     Present { member: watcher.member.clone(), may_vote, leaves: watcher.report.leaves },
                 );
             }
-            if let Some(change) = plan(&members, &present, |id| self.absence(id, since) >= Some(MAX_ABSENCE))
-            {
+            let is_gone = |id| {
+                let may_go =
+                    |it: &Member| is_listed(it.disk) == Some(false) || self.node.peers.get(it.disk).is_ok();
+                self.absence(id, since) >= Some(MAX_ABSENCE)
+                    && (is_list || members.all.get(&id).is_none_or(may_go))
+            };
+            if let Some(change) = plan(&members, &present, is_gone) {
                 tracing::info!(
                     node = self.node.settings.node,
                     group = self.key.name,
@@ -118,13 +136,6 @@ impl Replica {
                 continue;
             }
             let is_absent = |id: &ReplicaId| self.absence(*id, since).is_some();
-            let mut absent = members.all.iter().filter(|(id, _)| is_absent(id));
-            // A replica that stays away although its node is connected may have a later history.
-            if since.elapsed() >= ABSENCE_INTERVAL
-                && absent.any(|(_, it)| self.node.peers.get(it.disk).is_ok())
-            {
-                let _ = self.raft.trigger().heartbeat().await;
-            }
             if present.iter().any(|(id, it)| !it.leaves && !members.is_voter(*id)) {
                 sleep(LEARNER_INTERVAL).await;
                 continue;
@@ -137,6 +148,28 @@ impl Replica {
             let _ = timeout(interval, watchers.changed()).await;
             goal = u64::MAX;
         }
+    }
+}
+
+impl Node {
+    /// Fails if a group would have no majority without this node.
+    pub(super) fn check_leave(&self) -> io::Result<()> {
+        let replicas: Vec<_> = lock(&self.replicas).values().cloned().collect();
+        for replica in replicas {
+            let members = replica.members();
+            let others = members.voting().filter(|(id, _)| *id != replica.id).map(|(_, it)| it);
+            let (present, absent): (Vec<_>, Vec<_>) = others.partition(|it| self.peers.get(it.disk).is_ok());
+            if members.is_voter(replica.id) && present.len() <= absent.len() {
+                let absent: Vec<_> = absent.iter().map(|it| &*it.name).collect();
+                let fix = if absent.is_empty() {
+                    "add a server".to_owned()
+                } else {
+                    format!("start {}", absent.join(", "))
+                };
+                return Err(io::Error::other(format!("the other voters have no majority; {fix} first")));
+            }
+        }
+        Ok(())
     }
 }
 

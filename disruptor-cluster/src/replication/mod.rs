@@ -441,7 +441,9 @@ impl Replication {
     /// Like [`stop`](Self::stop), but permanent: this node is removed from the [voters](Details::voters).
     #[must_use]
     pub fn leave(self, limit: Duration) -> bool {
-        self.end(Command::Leave(limit), limit)
+        // A replica on Raft stops before its deadline only if it has been removed.
+        let (is_raft, start) = (self.told.is_none(), Instant::now());
+        self.end(Command::Leave(limit), limit) && !(is_raft && start.elapsed() >= limit)
     }
 
     fn end(self, command: Command, limit: Duration) -> bool {

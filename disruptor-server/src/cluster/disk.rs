@@ -86,7 +86,9 @@ impl Record {
 /// this, because it is written only periodically.
 fn was_never_led(directory: &Path) -> bool {
     let place = fs::read(directory.join(STREAM).join(POSITION_FILE)).unwrap_or_default();
-    serde_json::from_slice::<serde_json::Value>(&place).is_ok_and(|place| place["leader"].is_null())
+    // Only replicas on NATS record their leader.
+    !directory.join(STREAM).join(RAFT_DIRECTORY).exists()
+        && serde_json::from_slice::<serde_json::Value>(&place).is_ok_and(|place| place["leader"].is_null())
 }
 
 /// Removes the files that mark a directory as a replica. The events are kept.

@@ -53,7 +53,7 @@ use service::Keeper;
 /// How often this server gossips its roles, and reconciles its replicas with the list.
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// How often the peers, or the streams in NATS, are checked.
+/// How often the streams in NATS are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long a starting server waits for its seeds before it declares pipelines. The seeds may already have
@@ -229,7 +229,11 @@ impl Cluster {
     /// Reconciles this server with the list once, and waits for the next round.
     fn keep_up(&self, alone_until: Instant, checked: &mut Option<Instant>) {
         let mut result = self.reconcile();
-        if result.is_ok() && checked.is_none_or(|last| last.elapsed() >= CHECK_INTERVAL) {
+        if self.is_raft() {
+            // A peer that is refused may be why the list can't be read.
+            let warnings = self.backend().check_streams(&[]);
+            lock(&self.state).warnings = warnings;
+        } else if result.is_ok() && checked.is_none_or(|last| last.elapsed() >= CHECK_INTERVAL) {
             let id = |(name, it): (&String, &Replica)| (name.clone(), it.record.listing.id);
             let ids: Vec<_> = lock(&self.replicas).iter().map(id).collect();
             let warnings = self.backend().check_streams(&ids);
@@ -444,13 +448,14 @@ impl Cluster {
     }
 
     /// Like [`stop`](Self::stop), but the other servers also stop relying on this server's replicas.
-    pub(crate) fn leave(&self, limit: Duration) -> Vec<String> {
+    pub(crate) fn leave(&self, limit: Duration) -> Result<Vec<String>, Refusal> {
+        self.backend().check_leave()?;
         let mut busy = self.end(limit, Replication::leave);
         if !self.backend().leave(limit) {
             busy.push("the pipeline list".to_owned());
         }
         self.membership.leave();
-        busy
+        Ok(busy)
     }
 
     fn end(&self, limit: Duration, end: fn(Replication, Duration) -> bool) -> Vec<String> {

@@ -230,7 +230,7 @@ pub(super) async fn join(
 pub(super) async fn leave(State(app): State<Shared>, access: Access) -> Result<Response, Failure> {
     let cluster = cluster(&app)?;
     let it = Arc::clone(&cluster);
-    let busy = blocking(move || it.leave(HANDOVER_TIMEOUT)).await?;
+    let busy = blocking(move || it.leave(HANDOVER_TIMEOUT)).await??;
     if !busy.is_empty() {
         return Err(Failure::later(format!("these pipelines aren't handed over yet: {}", busy.join(", "))));
     }

@@ -201,6 +201,9 @@ impl ServiceHost {
     fn log_failure(&self, status: &ServiceStatus) {
         let mut logged = lock(&self.logged);
         match &status.failure {
+            // A handover closes the log, and is logged already.
+            Some(failure)
+                if self.replica.is_clustered() && failure.reason.ends_with("the log was closed") => {}
             Some(failure) if *logged != failure.reason => {
                 log(format_args!(
                     "service `{}`: {}; {}",

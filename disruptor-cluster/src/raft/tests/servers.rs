@@ -90,6 +90,8 @@ pub(super) struct Servers {
     pub(super) network: Arc<Network>,
     pub(super) running: BTreeMap<String, Server>,
     pub(super) model: Arc<Mutex<Model>>,
+    /// Set while operators have made two histories, whose epochs have nothing to do with each other.
+    pub(super) is_split: bool,
     clients: JoinSet<()>,
     stopping: JoinSet<()>,
     published: u64,
@@ -117,7 +119,17 @@ impl Servers {
     pub(super) fn new() -> Self {
         let root = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).expect("created");
         let (network, running, model, clients, stopping) = Default::default();
-        Self { network, running, model, clients, stopping, published: 0, directories: 0, root }
+        Self {
+            network,
+            running,
+            model,
+            is_split: false,
+            clients,
+            stopping,
+            published: 0,
+            directories: 0,
+            root,
+        }
     }
 
     pub(super) fn empty_disk(&mut self) -> Image {
@@ -178,6 +190,24 @@ impl Servers {
         }
     }
 
+    /// Lets time pass without clients.
+    pub(super) async fn rest(&mut self, time: Duration) {
+        let end = Instant::now() + time;
+        while Instant::now() < end {
+            self.tick().await;
+        }
+    }
+
+    pub(super) fn leader_among(&self, names: &[&str]) -> String {
+        let leads = |name: &&&str| self.running[**name].replication.status().role == Role::Leader;
+        (*names.iter().find(leads).expect("one of them leads")).to_owned()
+    }
+
+    pub(super) fn takes_events(&self, name: &str) -> bool {
+        let stream = lock(&self.running[name].application).stream.clone();
+        stream.is_some_and(|it| it.publisher().try_publish(&b"probe"[..]).is_ok())
+    }
+
     fn publish(&mut self) {
         for server in self.running.values() {
             let application = lock(&server.application);
@@ -221,7 +251,7 @@ impl Servers {
         let mut model = lock(&self.model);
         for (name, server) in &self.running {
             let status = server.replication.status();
-            if status.role == Role::Leader {
+            if status.role == Role::Leader && !self.is_split {
                 let leader = model.leaders.entry(status.epoch).or_insert_with(|| name.clone());
                 assert_eq!(leader, name, "the epoch {} has two leaders", status.epoch);
             }

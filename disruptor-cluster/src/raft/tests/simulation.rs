@@ -10,6 +10,7 @@ use tracing_subscriber::layer::SubscriberExt;
 use super::machines::Disk;
 use super::servers::Servers;
 use crate::lock::lock;
+use crate::replication::Role;
 
 const PEERS: [&str; 3] = ["a", "b", "c"];
 
@@ -165,6 +166,77 @@ fn the_loss_of_a_machine_a_hung_disk_and_a_failing_disk_move_the_leadership() {
             servers.work(Duration::from_millis(limit_millis)).await;
             assert!(servers.leader().is_some_and(|leader| leader != name), "{disk:?}");
             servers.heal().await;
+        }
+    });
+}
+
+#[test]
+fn an_emptied_server_that_names_only_itself_rejoins_its_cluster() {
+    simulate(0..1, async |servers| {
+        servers.crash("a");
+        servers.work(Duration::from_secs(2)).await;
+        let disk = servers.empty_disk();
+        servers.start("a", &[], disk);
+    });
+}
+
+#[test]
+fn a_second_cluster_and_a_second_recovery_take_no_events_once_they_meet_the_first() {
+    simulate(0..1, async |servers| {
+        let problem = |servers: &Servers, name: &str| servers.running[name].replication.status().problem;
+        servers.is_split = true;
+        servers.crash("a");
+        let disk = servers.empty_disk();
+        servers.start("a", &[], disk);
+        isolate(servers, "a", 3);
+        servers.rest(Duration::from_secs(3)).await;
+        assert_eq!(
+            (servers.running["a"].replication.status().role, problem(servers, "a")),
+            (Role::Leader, None)
+        );
+        servers.network.weather.send_replace(Default::default());
+        servers.rest(Duration::from_secs(5)).await;
+        assert!(problem(servers, "a").is_some_and(|it| it.contains("belongs to another cluster")));
+        assert!(!servers.takes_events("a") && servers.takes_events(&servers.leader_among(&["b", "c"])));
+        assert!(servers.running["a"].node.recover().await.expect("it is harmless").is_empty());
+
+        servers.crash("a");
+        isolate(servers, "b", 3);
+        servers.rest(Duration::from_secs(3)).await;
+        for name in ["b", "c"] {
+            servers.running[name].node.recover().await.expect("recovered");
+        }
+        servers.rest(Duration::from_secs(1)).await;
+        servers.network.weather.send_replace(Default::default());
+        servers.rest(Duration::from_secs(5)).await;
+        for name in ["b", "c"] {
+            assert!(problem(servers, name).is_some_and(|it| it.contains("recovered separately")));
+            assert!(!servers.takes_events(name));
+        }
+        assert_eq!(servers.running["b"].node.recover().await.expect("recovered").len(), 2);
+        servers.rest(Duration::from_secs(3)).await;
+        servers.is_split = false;
+    });
+}
+
+#[test]
+fn the_list_has_changed_its_voters_when_a_pipeline_shows_the_change() {
+    simulate(0..1, async |servers| {
+        for (old, new, seed) in [("a", "d", "b"), ("b", "e", "d"), ("c", "f", "e")] {
+            servers.crash(old);
+            servers.work(millis(50..100)).await;
+            assert!(servers.running[seed].node.check_leave().is_err(), "one of two voters would remain");
+            let disk = servers.empty_disk();
+            servers.start(new, &[seed], disk);
+            let names: Vec<_> = servers.running.keys().cloned().collect();
+            for turn in 0.. {
+                if servers.running[new].replication.details().voters == names {
+                    break;
+                }
+                assert!(turn < 1000, "`{new}` doesn't replace `{old}`");
+                servers.work(millis(1..2)).await;
+            }
+            servers.running[new].node.check_leave().expect("two voters would remain");
         }
     });
 }
