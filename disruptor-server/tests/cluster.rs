@@ -46,7 +46,8 @@ fn cluster_settings(node: usize, names: &[&str], ports: &[u16], nats: Option<&Na
         Some(nats) => {
             json!({"node": names[node], "bind": addresses[node], "seeds": addresses, "nats": [nats.url()]})
         }
-        None => json!({"node": names[node], "peers": peers}),
+        // A server that stops closes its connections, so a short lease would only mistake a busy one for dead.
+        None => json!({"node": names[node], "peers": peers, "lease": "3 s"}),
     }
 }
 
@@ -479,7 +480,8 @@ fn batches_and_routes_reach_the_pipelines_of_other_leaders_once() {
             expected.extend(events);
             pair.promote(node, name);
         }
-        pair.call(A, &format!("{PUBLISH}?until=collect"), &["Idempotency-Key: last"], "1").expect(200);
+        let last = || pair.call(A, &format!("{PUBLISH}?until=collect"), &["Idempotency-Key: last"], "1");
+        until("the last event has passed its stage", || last().status == 200);
         expected.push(json!(1));
         assert!(pair.data(A, "total", expected.len()) == expected, "each event arrives once, in order");
         let last = pair.get(A, "/api/v1/disruptor/total/events?from=13").lines();
