@@ -71,6 +71,8 @@ fn a_new_leader_does_not_send_a_large_note_again() {
         let scratch = tempfile::tempdir().expect("a directory");
         let mut server = Server::start(scratch.path());
         server.keep = 64 << 20;
+        // A leader that is replaced while it compresses the note would never send it.
+        server.lease = std::time::Duration::from_secs(5);
         let mut first = Node::start(&server, &scratch, "a", Consistency::Quorum);
         first.wait_to_lead();
         let second = Node::start(&server, &scratch, "b", Consistency::Quorum);

@@ -83,6 +83,10 @@ fn an_emptied_server_starts_from_a_snapshot_and_has_all_outputs() {
         trio.retry(1, &format!("{SERVICE}/service/snapshot"), &[], "");
         trio.wait_for_positions(1, 2, &second);
         trio.stop(2);
+        // A Raft node writes its stamp until its last thread has ended, and holds this lock for as long.
+        if let Ok(directory) = fs::File::open(trio.data(2).join("cluster.raft")) {
+            directory.lock().expect("locked");
+        }
         fs::remove_dir_all(trio.data(2)).expect("removed");
         let last = trio.add(0, 4);
         trio.start(2);
