@@ -22,6 +22,9 @@ const MAX_SEQUENCE: i64 = 1 << 60;
 pub struct BackupSources {
     /// All pipelines, sorted by name.
     pub pipelines: Vec<BackupSource>,
+    /// Why the cluster may have pipelines that aren't listed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// A pipeline that can be backed up.

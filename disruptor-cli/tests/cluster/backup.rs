@@ -100,10 +100,6 @@ fn a_replicated_service_is_backed_up_through_a_standby_and_restored_into_a_new_c
             promote(leader);
             assert_eq!(call(leader, id), id);
             leader.service("counter").snapshot().expect("a snapshot");
-            // A backup has the pipelines that its server lists, and a new standby opens them one by one.
-            for name in ["counter", "counter-outputs"] {
-                eventually(|| standby.pipeline(name).get().map_err(|it| it.to_string()));
-            }
             let report = eventually(|| standby.backup(path("backups")).run().map_err(|it| it.to_string()));
             assert!(report.failures.is_empty() && report.pipelines.len() == 2, "{report:?}");
         }

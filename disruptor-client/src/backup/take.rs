@@ -80,8 +80,8 @@ impl Client {
     }
 }
 
-fn list(http: &Http) -> Result<Vec<BackupSource>, Error> {
-    Ok(http.json::<BackupSources>(&Call::new("GET /api/v1/backup", &[]))?.pipelines)
+fn list(http: &Http) -> Result<BackupSources, Error> {
+    http.json(&Call::new("GET /api/v1/backup", &[]))
 }
 
 impl BackupRequest {
@@ -115,7 +115,7 @@ impl BackupRequest {
     /// Returns an [`Error`] if the server is unreachable, if the directory can't be written, or if no
     /// pipeline could be copied. Earlier backups are intact.
     pub fn run(self) -> Result<BackupReport, Error> {
-        let sources = list(&self.client.http)?;
+        let BackupSources { pipelines: sources, warnings, .. } = list(&self.client.http)?;
         if let Some(unknown) = self.pipelines.iter().find(|name| !sources.iter().any(|it| it.name == **name))
         {
             // The server's error names the pipelines that exist.
@@ -132,6 +132,7 @@ impl BackupRequest {
             let _ = directory.roll_back_to(&previous);
         })?;
         directory.commit(&manifest)?;
+        report.warnings.extend(warnings);
         let current: HashSet<_> = manifest.pipelines.iter().map(BackedUpPipeline::identity).collect();
         let gone: Vec<_> = previous.pipelines.iter().filter(|it| !current.contains(&it.identity())).collect();
         if !gone.is_empty() {
@@ -263,7 +264,7 @@ impl Run<'_> {
                 Stop::Error(error) => error,
             };
             if error.code() == Some(Code::PipelineNotFound)
-                && !list(self.http)?.iter().any(|it| it.name == name)
+                && !list(self.http)?.pipelines.iter().any(|it| it.name == name)
             {
                 self.report.warnings.push(format!("the pipeline `{name}` was deleted during the backup"));
                 set.remove(current);

@@ -1,6 +1,6 @@
 //! Reconciles the cluster's pipeline list with this server's replicas.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ use super::disk::{Record, is_local};
 use super::host::Program;
 use super::requests::stored;
 use super::step::{Facts, Step};
-use super::{Cluster, POLL_INTERVAL, Replica, describe};
+use super::{Cluster, INTERVAL, POLL_INTERVAL, Replica, describe};
 use crate::pipelines::Refusal;
 use crate::util::{lock, log};
 
@@ -25,7 +25,42 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How many times an entry is reread while other servers keep changing it.
 const MAX_ATTEMPTS: usize = 20;
 
+/// How long a starting server may take to reach the list.
+const LIST_TIMEOUT: Duration = Duration::from_secs(3);
+
 impl Cluster {
+    /// Returns the cluster's pipelines as of now, each with its definition if this version can read it. Also
+    /// returns why some may be missing.
+    pub(crate) fn all_pipelines(&self) -> (BTreeMap<String, Option<Definition>>, Vec<String>) {
+        let deadline = Instant::now() + LIST_TIMEOUT;
+        let mut list = self.read_list(None);
+        while list.is_err() && Instant::now() < deadline {
+            thread::sleep(INTERVAL);
+            list = self.read_list(None);
+        }
+        // A replica that the list lacks is about to restore its entry.
+        let own = |(name, it): (&String, &Replica)| (name.clone(), it.record.listing.clone());
+        let mut listings: BTreeMap<_, _> = lock(&self.replicas).iter().map(own).collect();
+        let mut warnings = Vec::new();
+        match list {
+            Ok(list) => {
+                let listed = |(name, slot): (String, Slot)| Some((name, slot.listing()?.clone()));
+                listings.extend(list.slots.into_iter().filter_map(listed));
+                // Without a replica, the requests for these pipelines would get a 404.
+                if listings.keys().any(|name| !self.has(name)) {
+                    drop(self.reconcile());
+                }
+            }
+            Err(refusal) => warnings.push(format!(
+                "the cluster may have further pipelines, because `{}` can't read their list: {}",
+                self.node(),
+                describe(&refusal.problems())
+            )),
+        }
+        warnings.extend_from_slice(&lock(&self.state).unfollowed);
+        (listings.into_iter().map(|(name, it)| (name, definition(&it).ok())).collect(), warnings)
+    }
+
     /// Reconciles the whole list with this server. An error in one pipeline doesn't hold up the others.
     pub(super) fn reconcile(&self) -> Result<(), Refusal> {
         self.save_records();
@@ -223,8 +258,7 @@ impl Cluster {
         listing: &Listing,
         alive: Arc<()>,
     ) -> Result<Replication, Vec<Problem>> {
-        let document = Document::parse("", listing.definition.as_bytes());
-        let definition: Definition = document.map_err(ConfigError::into_syntax_problems)?.read()?;
+        let definition = definition(listing)?;
         if definition.name != name {
             let text =
                 format!("the pipeline list has the definition of `{}` under this name", definition.name);
@@ -363,6 +397,10 @@ impl Cluster {
         }
         result
     }
+}
+
+fn definition(listing: &Listing) -> Result<Definition, Vec<Problem>> {
+    Document::parse("", listing.definition.as_bytes()).map_err(ConfigError::into_syntax_problems)?.read()
 }
 
 /// Tells the operator that a change in the configuration has no effect on a pipeline that exists.

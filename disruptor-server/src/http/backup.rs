@@ -44,7 +44,8 @@ struct BackupRecords(Vec<u8>);
 
 /// List the pipelines to back up
 ///
-/// The list includes pipelines that can't be opened.
+/// The list includes pipelines that can't be opened, and those of the cluster that this server hasn't opened
+/// yet.
 #[utoipa::path(
     get,
     path = "/api/v1/backup",
@@ -53,27 +54,31 @@ struct BackupRecords(Vec<u8>);
 )]
 pub(super) async fn list_backup_sources(State(app): State<Shared>) -> Result<Response, Failure> {
     app.pipelines.opened().await;
-    let pipelines = blocking(move || {
+    let sources = blocking(move || {
+        let (replicated, warnings) = app.cluster.as_ref().map(|it| it.all_pipelines()).unwrap_or_default();
         // With this lock, a pipeline that is being changed can't be missing from both lists. A failover
         // doesn't take the lock, so the failures are read both before and after the open pipelines.
         let _one_at_a_time = app.pipelines.lock_changes();
         let (mut failures, open) = (app.pipelines.failures(), app.pipelines.list());
         failures.extend(app.pipelines.failures());
-        let replicas = app.cluster.iter().flat_map(|cluster| cluster.statuses().into_keys());
         let mut all: BTreeMap<_, _> = open
             .iter()
             .map(|it| (it.pipeline.spec().name.clone(), export::targets(it.pipeline.spec())))
             .collect();
+        for (name, definition) in replicated {
+            all.entry(name).or_insert_with(|| definition.map(|it| export::targets(&it)).unwrap_or_default());
+        }
         // A name with a dot belongs to a copy of a directory, not to a pipeline.
-        for name in failures.into_keys().chain(replicas).filter(|name| !name.contains('.')) {
+        for name in failures.into_keys().filter(|name| !name.contains('.')) {
             all.entry(name).or_insert_with_key(|name| {
                 let definition = read_definition(&app.pipelines.directory().join(name));
                 definition.map(|it| export::targets(&it)).unwrap_or_default()
             });
         }
-        all.into_iter().map(|(name, targets)| build!(BackupSource { name, targets })).collect()
+        let pipelines = all.into_iter().map(|(name, targets)| build!(BackupSource { name, targets }));
+        build!(BackupSources { pipelines: pipelines.collect(), warnings })
     });
-    Ok(json(StatusCode::OK, &build!(BackupSources { pipelines: pipelines.await? })))
+    Ok(json(StatusCode::OK, &sources.await?))
 }
 
 /// Export the definition, snapshots, positions and timers of a pipeline

@@ -409,3 +409,29 @@ fn a_linearizable_query_sees_each_answered_call_on_any_server() {
         trio.post(2, &path, "").expect(503);
     });
 }
+
+#[test]
+fn a_new_server_lists_the_clusters_pipelines_for_a_backup_or_warns() {
+    within("a new server lists the cluster's pipelines for a backup, or warns", || {
+        let mut trio = Trio::new();
+        (0..2).for_each(|node| trio.start_among(node, 2));
+        trio.add(0, 1);
+        trio.start(2);
+        let mut sources = json!({});
+        until("the server reads the list", || {
+            sources = trio.get(2, "/api/v1/backup").expect(200).json();
+            sources.get("warnings").is_none()
+        });
+        let all =
+            json!([{"name": "sum", "targets": ["sum-outputs"]}, {"name": "sum-outputs", "targets": []}]);
+        assert_eq!(sources["pipelines"], all);
+
+        // NATS keeps the list when the servers stop.
+        if std::env::var_os("NATS_SERVER").is_none() {
+            (0..2).for_each(|node| trio.stop(node));
+            let sources = trio.get(2, "/api/v1/backup").expect(200).json();
+            assert_eq!(sources["pipelines"], all);
+            assert!(sources["warnings"].to_string().contains("may have further pipelines"), "{sources}");
+        }
+    });
+}
