@@ -32,8 +32,9 @@ use super::replica::{Order, SUPERSEDED, Watcher, Watchers};
 use super::types::{Ballot, DiskId, Id, Key, Member, ReplicaId, Types, Vote};
 use crate::lock::lock;
 
-/// Followers hear of commits at most this often, so that they apply several entries with each wake-up. No
-/// reply waits for that. An append without entries only announces a commit, so it waits for one with entries.
+/// Followers hear of commits at most this often, so that they apply several entries with each wake-up. Only
+/// a linearizable query on a follower waits for that. An append without entries only announces a commit, so it
+/// waits for one with entries.
 const COMMIT_DELAY: Duration = Duration::from_millis(5);
 
 const MAX_IN_FLIGHT_APPENDS: usize = 64;

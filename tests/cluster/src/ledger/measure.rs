@@ -4,7 +4,7 @@ use std::io;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::{Mix, Transfers, begin};
+use super::{Mix, Target, Transfers, begin};
 use crate::chaos::{settle, wait};
 use crate::failover::report;
 use crate::plan::Fault;
@@ -19,7 +19,8 @@ pub(crate) fn failover(
     fault: impl Fn(usize) -> Fault,
 ) -> io::Result<bool> {
     let client = begin(servers.access())?;
-    let load = Transfers::start(servers.access(), Mix { clients, pause: Duration::ZERO, node: Some(0) }, 0);
+    let load =
+        Transfers::start(servers.access(), Mix { clients, pause: Duration::ZERO, target: Target::Own }, 0);
     let mut faults = Vec::new();
     for _ in 0..times {
         settle(&client, &load.shared)?;
@@ -50,7 +51,8 @@ pub(crate) fn failover(
 pub(crate) fn calls(servers: &Servers, clients: u16, length: Duration) -> io::Result<bool> {
     let client = begin(servers.access())?;
     wait("the first node to lead", || client.promote(0))?;
-    let load = Transfers::start(servers.access(), Mix { clients, pause: Duration::ZERO, node: Some(0) }, 0);
+    let load =
+        Transfers::start(servers.access(), Mix { clients, pause: Duration::ZERO, target: Target::First }, 0);
     thread::sleep(length / 5);
     let start = Instant::now();
     thread::sleep(length);

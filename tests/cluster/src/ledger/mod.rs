@@ -37,14 +37,24 @@ pub(crate) struct Mix {
     pub(crate) clients: u16,
     /// The maximum delay between two calls of a client.
     pub(crate) pause: Duration,
-    /// The node that all clients call first. With `None`, each call goes to a random node, and the clients
-    /// also query balances and repeat old calls.
-    pub(crate) node: Option<usize>,
+    pub(crate) target: Target,
+}
+
+/// Which nodes the clients call.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Target {
+    /// A random node for each call. The clients also query balances and repeat old calls.
+    Random,
+    /// The first node, and the next one after each failure.
+    First,
+    /// Each client stays with one node, so that some never wait for a machine that is gone.
+    Own,
 }
 
 impl Mix {
     /// About 60 requests a second, so that a debug build can run next to other work.
-    pub(crate) const CHAOS: Self = Self { clients: 4, pause: Duration::from_millis(200), node: None };
+    pub(crate) const CHAOS: Self =
+        Self { clients: 4, pause: Duration::from_millis(200), target: Target::Random };
 }
 
 /// What clients have seen.
@@ -163,16 +173,19 @@ fn compare_outputs(client: &Client, node: usize, calls: &[Call]) -> Result<(), S
 /// Runs one client. It retries each call until it has the reply, so the model knows every call.
 fn transfer(access: &Access, shared: &Shared, mix: Mix, seed: u64) -> Seen {
     let (mut random, client) = (fastrand::Rng::with_seed(seed), Client::new(access, REQUEST_TIMEOUT));
-    let (mut seen, mut node) = (Seen::default(), mix.node.unwrap_or(0));
+    let (mut seen, mut node) =
+        (Seen::default(), if mix.target == Target::Own { seed as usize % 3 } else { 0 });
     let key = |number: usize| format!("{seed}-{number}");
+    let call =
+        |node: &mut usize, key: &str, transfer| call(&client, shared, (mix.target, node), key, transfer);
     while !shared.stops() {
         let from = random.usize(..ACCOUNTS.len());
         let to = (from + random.usize(1..ACCOUNTS.len())) % ACCOUNTS.len();
         let transfer = Transfer { from, to, amount: random.i64(1..100) };
-        let Some(new) = call(&client, shared, &mut node, &key(seen.calls.len()), transfer) else { break };
+        let Some(new) = call(&mut node, &key(seen.calls.len()), transfer) else { break };
         seen.calls.push(new);
         shared.count_acknowledged();
-        if mix.node.is_none() {
+        if mix.target == Target::Random {
             let is_linearizable = access.backend == Backend::Raft && random.bool();
             match query(&client, random.usize(..3), from, is_linearizable) {
                 Ok(result) => seen.queries.push(result),
@@ -182,7 +195,7 @@ fn transfer(access: &Access, shared: &Shared, mix: Mix, seed: u64) -> Seen {
                 let number =
                     random.usize(seen.calls.len().saturating_sub(MAX_REPEAT_DISTANCE)..seen.calls.len());
                 let old = seen.calls[number];
-                let again = call(&client, shared, &mut node, &key(number), old.transfer);
+                let again = call(&mut node, &key(number), old.transfer);
                 if again.is_some_and(|it| (it.sequence, it.is_booked) != (old.sequence, old.is_booked)) {
                     shared.add_wrong(format!("a retry of {old:?} got another reply: {again:?}"));
                 }
@@ -199,8 +212,14 @@ fn transfer(access: &Access, shared: &Shared, mix: Mix, seed: u64) -> Seen {
     seen
 }
 
-/// Sends a call to each node in turn until it gets a reply. Returns `None` if the run is abandoned.
-fn call(client: &Client, shared: &Shared, node: &mut usize, key: &str, transfer: Transfer) -> Option<Call> {
+/// Sends a call until it gets a reply. Returns `None` if the run is abandoned.
+fn call(
+    client: &Client,
+    shared: &Shared,
+    (target, node): (Target, &mut usize),
+    key: &str,
+    transfer: Transfer,
+) -> Option<Call> {
     let (body, begun) = (transfer.to_json().to_string(), Instant::now());
     while !shared.is_abandoned() {
         let sent = Instant::now();
@@ -210,7 +229,7 @@ fn call(client: &Client, shared: &Shared, node: &mut usize, key: &str, transfer:
             }
             Err(wrong) => wrong.into_iter().for_each(|text| shared.add_wrong(text)),
         }
-        *node = (*node + 1) % 3;
+        *node = (*node + usize::from(target != Target::Own)) % 3;
         thread::sleep(RETRY_DELAY);
     }
     None
