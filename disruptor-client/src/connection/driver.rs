@@ -16,6 +16,7 @@ use super::link::{Link, SOCKET};
 use super::table::Id;
 use super::{Connection, State, requests};
 use crate::error::Error;
+use crate::http::CONNECT_TIMEOUT;
 use crate::retry::Retries;
 
 /// Far below the default of the server's `limits.read_timeout`, so that the server doesn't close a connection
@@ -27,6 +28,15 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 const MIN_TICK: Duration = Duration::from_millis(1);
 const MAX_TICK: Duration = Duration::from_secs(1);
 
+/// A machine that loses its power closes no connection. So if there are other servers, a link that waits sends
+/// heartbeats, which the machine must acknowledge.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How long TCP may repeat bytes in vain, or take to connect. This doubles with each slow attempt until a
+/// reply arrives, because a slow network or a server that doesn't read looks the same.
+const MIN_SILENCE_TIMEOUT: Duration = Duration::from_millis(300);
+const MAX_SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// Waking this many threads takes about as long as a sync. Their next calls are then sent, so that the server
 /// works while the other callers are woken.
 const WAKE_UPS_PER_SEND: usize = 16;
@@ -35,8 +45,13 @@ const WAKE_UPS_PER_SEND: usize = 16;
 pub(super) fn spawn(connection: &Arc<Connection>) {
     let own = Arc::clone(connection);
     let spawned = thread::Builder::new().name("disruptor-client".to_owned()).spawn(move || {
-        let mut driver =
-            Driver { connection: &own, retries: Retries::default(), has_replies: false, woken: Vec::new() };
+        let mut driver = Driver {
+            connection: &own,
+            retries: Retries::default(),
+            has_replies: false,
+            silence_timeout: MIN_SILENCE_TIMEOUT,
+            woken: Vec::new(),
+        };
         if catch_unwind(AssertUnwindSafe(|| driver.run())).is_err() {
             abort(&own, "the `on_wait` callback or a waker has panicked".to_owned());
         }
@@ -61,6 +76,7 @@ struct Driver<'a> {
     retries: Retries,
     /// Whether the last link has answered a request.
     has_replies: bool,
+    silence_timeout: Duration,
     /// The callers to wake. It takes turns with the table's list, so that neither is allocated again.
     woken: Vec<Waker>,
 }
@@ -97,7 +113,10 @@ impl Driver<'_> {
             let index = connection.state().server;
             let server =
                 index.checked_sub(1).map_or(&http.settings.url, |other| &http.settings.other_urls[other]);
-            let (error, was_open) = match handshake::open(connection, server) {
+            let has_others = !http.settings.other_urls.is_empty();
+            let limit = if has_others { self.silence_timeout.min(CONNECT_TIMEOUT) } else { CONNECT_TIMEOUT };
+            let began = Instant::now();
+            let (error, was_open) = match handshake::open(connection, server, limit) {
                 Ok(Some(opened)) => {
                     let served = self.serve(opened, server);
                     connection.state().link = None;
@@ -114,7 +133,11 @@ impl Driver<'_> {
                 }
                 Err(error) => (error, false),
             };
-            if error.is_temporary() {
+            if !self.has_replies && began.elapsed() >= self.silence_timeout {
+                self.silence_timeout = (2 * self.silence_timeout).min(MAX_SILENCE_TIMEOUT);
+            }
+            // A standby that asks for a retry at once has just found the next leader.
+            if error.is_temporary() && error.retry_after() != Some(Duration::ZERO) {
                 connection.state().server = (index + 1) % (http.settings.other_urls.len() + 1);
             }
             if was_open || others == 0 || !matches!(error, Error::Unreachable { .. }) {
@@ -146,7 +169,12 @@ impl Driver<'_> {
             state.table.begin(terms, sequence);
             state.link = Some(Arc::clone(&link));
         });
-        let tick = (http.settings.timeout / 8).clamp(MIN_TICK, MAX_TICK);
+        let has_others = !http.settings.other_urls.is_empty();
+        if has_others {
+            link.limit_silence(self.silence_timeout).map_err(fail)?;
+        }
+        let tick = (http.settings.timeout / 8)
+            .clamp(MIN_TICK, if has_others { HEARTBEAT_INTERVAL } else { MAX_TICK });
         // When the socket was last active, and when the thread first saw requests wait after that.
         let (mut active_at, mut waiting_since) = (Instant::now(), None);
         loop {
@@ -173,6 +201,9 @@ impl Driver<'_> {
             drop(state);
             if waiting_since.is_some_and(|since| now - since > limit) {
                 return Err(fail(ErrorKind::TimedOut.into()));
+            }
+            if has_others && !is_empty && now - active_at >= HEARTBEAT_INTERVAL && events.is_empty() {
+                link.queue_heartbeat();
             }
             if !is_empty && let Err(error) = link.send(connection) {
                 // The server may have sent replies and its reason before it closed the connection.
@@ -211,7 +242,7 @@ impl Driver<'_> {
             } else if !state.table.settle(id, outcome) {
                 return Err(http.wrong("it answers a request that isn't in flight".to_owned()));
             } else if !std::mem::replace(&mut self.has_replies, true) {
-                self.retries = Retries::default();
+                (self.retries, self.silence_timeout) = (Retries::default(), MIN_SILENCE_TIMEOUT);
             }
             Ok(())
         });

@@ -3,6 +3,7 @@
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::sync::Arc;
+use std::time::Duration;
 
 use disruptor_api::wire::{Frame, Frames, MIN_MESSAGE_BYTES, VERSION};
 use disruptor_api::{Code, Refusal};
@@ -19,7 +20,7 @@ use tungstenite::{HandshakeError, Message, WebSocket};
 use super::Connection;
 use super::table::Terms;
 use crate::error::Error;
-use crate::http::{self, CONNECT_TIMEOUT, Call, Http, MAX_REDIRECTS, crypto, host_of, unsendable};
+use crate::http::{self, Call, Http, MAX_REDIRECTS, crypto, host_of, unsendable};
 
 /// The library clears this many bytes before each read, so a larger buffer would slow down single calls.
 const READ_BYTES: usize = 16 << 10;
@@ -74,7 +75,11 @@ pub(super) struct Opened {
 }
 
 /// Connects through the server with this URL. Returns `None` if only HTTP gets through to the service.
-pub(super) fn open(connection: &Connection, server: &str) -> Result<Option<Opened>, Error> {
+pub(super) fn open(
+    connection: &Connection,
+    server: &str,
+    connect_timeout: Duration,
+) -> Result<Option<Opened>, Error> {
     let http = &connection.http;
     let path = Call::new("GET /api/v1/disruptor/{pipeline}/connect", &[&connection.service]).path;
     let mut url = format!("{server}{path}");
@@ -82,7 +87,7 @@ pub(super) fn open(connection: &Connection, server: &str) -> Result<Option<Opene
         let uri: Uri =
             url.parse().map_err(|_| http.wrong(format!("it redirects to `{}`", url.escape_debug())))?;
         let fail = |error: io::Error| unreachable(http, server, &error);
-        let tcp = connect(http, &uri).map_err(fail)?;
+        let tcp = connect(http, &uri, connect_timeout).map_err(fail)?;
         let mut stream = secure(http, &uri, tcp.try_clone().map_err(fail)?).map_err(fail)?;
         let mut request = url.replacen("http", "ws", 1).into_client_request().map_err(unsendable)?;
         request.headers_mut().insert(USER_AGENT, http::USER_AGENT.parse().map_err(unsendable)?);
@@ -123,11 +128,11 @@ fn into_error<R: tungstenite::handshake::HandshakeRole>(error: HandshakeError<R>
     }
 }
 
-fn connect(http: &Http, uri: &Uri) -> io::Result<TcpStream> {
+fn connect(http: &Http, uri: &Uri, limit: Duration) -> io::Result<TcpStream> {
     let port = uri.port_u16().unwrap_or(if uri.scheme_str() == Some("https") { 443 } else { 80 });
     let mut result = Err(io::Error::other("the host name can't be resolved"));
     for address in (host_of(uri), port).to_socket_addrs().into_iter().flatten() {
-        result = result.or_else(|_| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT));
+        result = result.or_else(|_| TcpStream::connect_timeout(&address, limit));
     }
     let (tcp, timeout) = (result?, Some(http.settings.timeout).filter(|timeout| !timeout.is_zero()));
     tcp.set_nodelay(true)?;

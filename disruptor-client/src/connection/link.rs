@@ -2,6 +2,7 @@
 
 use std::io::{self, ErrorKind};
 use std::sync::Mutex;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use mio::{Interest, Poll, Token, Waker};
@@ -41,6 +42,26 @@ impl Link {
         poll.registry().register(stream.get_mut().tcp(), SOCKET, Interest::READABLE | Interest::WRITABLE)?;
         let socket = Mutex::new(Socket { stream, message: Vec::new(), owned: BytesMut::new(), error: None });
         Ok(Self { socket, waker: Waker::new(poll.registry(), WAKER)? })
+    }
+
+    /// Makes the link fail once the server's machine hasn't acknowledged our bytes for this long. Only Linux
+    /// offers that.
+    pub(super) fn limit_silence(&self, limit: Duration) -> io::Result<()> {
+        #[cfg(target_os = "linux")]
+        socket2::SockRef::from(&*lock(&self.socket).stream.get_mut().tcp())
+            .set_tcp_user_timeout(Some(limit))?;
+        #[cfg(not(target_os = "linux"))]
+        let _ = limit;
+        Ok(())
+    }
+
+    /// Gives the server's machine some bytes to acknowledge. A pong needs no response, so a busy server can't
+    /// be taken for a lost one.
+    pub(super) fn queue_heartbeat(&self) {
+        let mut socket = lock(&self.socket);
+        if let Err(error) = unless_blocked(socket.stream.write(Message::Pong(Bytes::new()))) {
+            socket.error = Some(error);
+        }
     }
 
     /// Makes the thread look at the table.

@@ -19,8 +19,11 @@ pub(crate) fn failover(
     fault: impl Fn(usize) -> Fault,
 ) -> io::Result<bool> {
     let client = begin(servers.access())?;
-    let load =
-        Transfers::start(servers.access(), Mix { clients, pause: Duration::ZERO, target: Target::Own }, 0);
+    let load = Transfers::start(
+        servers.access(),
+        Mix { clients, pause: Duration::ZERO, target: Target::Connection },
+        0,
+    );
     let mut faults = Vec::new();
     for _ in 0..times {
         settle(&client, &load.shared)?;

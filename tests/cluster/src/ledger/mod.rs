@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use disruptor_client::Service;
 use serde_json::{Value, json};
 
 use crate::chaos::{Workload, wait};
@@ -47,8 +48,8 @@ pub(crate) enum Target {
     Random,
     /// The first node, and the next one after each failure.
     First,
-    /// Each client stays with one node, so that some never wait for a machine that is gone.
-    Own,
+    /// Like `First`, but through the connection of `disruptor-client`, which finds the next node by itself.
+    Connection,
 }
 
 impl Mix {
@@ -173,11 +174,13 @@ fn compare_outputs(client: &Client, node: usize, calls: &[Call]) -> Result<(), S
 /// Runs one client. It retries each call until it has the reply, so the model knows every call.
 fn transfer(access: &Access, shared: &Shared, mix: Mix, seed: u64) -> Seen {
     let (mut random, client) = (fastrand::Rng::with_seed(seed), Client::new(access, REQUEST_TIMEOUT));
-    let (mut seen, mut node) =
-        (Seen::default(), if mix.target == Target::Own { seed as usize % 3 } else { 0 });
+    let (mut seen, mut node) = (Seen::default(), 0);
     let key = |number: usize| format!("{seed}-{number}");
-    let call =
-        |node: &mut usize, key: &str, transfer| call(&client, shared, (mix.target, node), key, transfer);
+    let service = (mix.target == Target::Connection).then(|| connect(access));
+    let call = |node: &mut usize, key: &str, transfer| match &service {
+        Some(service) => call_connected(service, shared, transfer),
+        None => call(&client, shared, node, key, transfer),
+    };
     while !shared.stops() {
         let from = random.usize(..ACCOUNTS.len());
         let to = (from + random.usize(1..ACCOUNTS.len())) % ACCOUNTS.len();
@@ -212,14 +215,8 @@ fn transfer(access: &Access, shared: &Shared, mix: Mix, seed: u64) -> Seen {
     seen
 }
 
-/// Sends a call until it gets a reply. Returns `None` if the run is abandoned.
-fn call(
-    client: &Client,
-    shared: &Shared,
-    (target, node): (Target, &mut usize),
-    key: &str,
-    transfer: Transfer,
-) -> Option<Call> {
+/// Sends a call to each node in turn until it gets a reply. Returns `None` if the run is abandoned.
+fn call(client: &Client, shared: &Shared, node: &mut usize, key: &str, transfer: Transfer) -> Option<Call> {
     let (body, begun) = (transfer.to_json().to_string(), Instant::now());
     while !shared.is_abandoned() {
         let sent = Instant::now();
@@ -229,10 +226,24 @@ fn call(
             }
             Err(wrong) => wrong.into_iter().for_each(|text| shared.add_wrong(text)),
         }
-        *node = (*node + usize::from(target != Target::Own)) % 3;
+        *node = (*node + 1) % 3;
         thread::sleep(RETRY_DELAY);
     }
     None
+}
+
+fn connect(access: &Access) -> Service {
+    let client = disruptor_client::Client::builder(&access.nodes[0]).other_servers(&access.nodes[1..]);
+    client.token(&access.token).build().expect("the addresses are valid").service(NAME)
+}
+
+/// Returns `None` if the client gives up, which it must not do while two nodes run.
+fn call_connected(service: &Service, shared: &Shared, transfer: Transfer) -> Option<Call> {
+    let begun = Instant::now();
+    let called = service.call::<Value>(&transfer.to_json());
+    let reply = called.map_err(|error| shared.add_wrong(format!("a call has failed: {error}"))).ok()?;
+    let (sequence, is_booked) = (reply.sequence, reply.reply["ok"] == true);
+    Some(Call { transfer, begun, sent: begun, answered: Instant::now(), sequence, is_booked })
 }
 
 fn query(
