@@ -73,7 +73,10 @@ fn decide<'a>(
         free().filter(|it| it.is_voter).max_by_key(|it| (it.last, it.is_ready, key.rank(it.member.disk)));
     let is_best = best.is_some_and(|best| best.replica == own.replica);
     let can_win = own.is_voter && members.is_majority(|id| free().any(|it| it.replica == id));
-    if can_win && (is_best || is_overdue) { Step::Stand } else { Step::Wait }
+    // A second candidate would depose the first, for example the successor in a handover.
+    let is_candidate = |it: &Standing| it.vote.leader == it.replica && !it.vote.is_won && it.vote >= own.vote;
+    let has_candidate = free().any(|it| it.replica != own.replica && is_candidate(it));
+    if can_win && (is_best && !has_candidate || is_overdue) { Step::Stand } else { Step::Wait }
 }
 
 impl Replica {
@@ -244,7 +247,7 @@ impl Replica {
 
 #[cfg(test)]
 mod tests {
-    use super::super::types::{History, Id, Member};
+    use super::super::types::{Ballot, History, Id, Member};
     use super::*;
 
     const HISTORY: History = History { cluster: 7, generation: 0, fork: 1 };
@@ -268,6 +271,15 @@ mod tests {
         for useless in [voter(9, 4), Standing { is_in_doubt: true, ..voter(2, 4) }] {
             assert_eq!(step(&voter(1, 5), &[useless], true), Step::Stuck);
         }
+    }
+
+    #[test]
+    fn a_candidate_gets_time_to_win_before_a_better_replica_stands() {
+        let vote = Ballot { term: 2, leader: 2, is_won: false };
+        let (own, candidate) = (Standing { vote, ..voter(1, 5) }, [Standing { vote, ..voter(2, 4) }]);
+        assert_eq!((step(&own, &candidate, false), step(&own, &candidate, true)), (Step::Wait, Step::Stand));
+        let later = Standing { vote: Ballot { term: 3, leader: 3, is_won: true }, ..own };
+        assert_eq!(step(&later, &candidate, false), Step::Stand);
     }
 
     #[test]

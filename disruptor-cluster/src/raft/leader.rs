@@ -114,7 +114,6 @@ impl Group {
         let (replica, elected) = (Arc::clone(&run.replica), Instant::now());
         let (node, reopen) = (&replica.node, Ok(Some(Next::Open(Repair::Nothing))));
         tracing::info!(node = node.settings.node, group = replica.key.name, term = vote.term, "elected");
-        self.wishes.promote = None;
         let _voters = Task(tokio::spawn(Arc::clone(&replica).keep_voters()));
         let _rivals = (replica.key != Key::REGISTRY)
             .then(|| Task(tokio::spawn(Arc::clone(&replica).keep_looking_for_rivals())));
@@ -187,7 +186,7 @@ impl Group {
                 self.tell(false, |status| {
                     (status.role, status.leader, status.url) = (Role::Standby, None, None)
                 });
-                let has_moved = self.transfer(&replica, to, deadline.min(now + TRANSFER_TIMEOUT)).await;
+                let has_moved = self.transfer(&replica, vote, to, deadline.min(now + TRANSFER_TIMEOUT)).await;
                 return if has_moved && task.is_none() { Ok(None) } else { reopen };
             }
             let rival = replica.rival();
@@ -200,6 +199,8 @@ impl Group {
                 refusal = wanted;
             }
             let is_serving = *serving.borrow_and_update() == Some(true);
+            // A replica can lose its term before it serves, and must then ask again.
+            self.wishes.promote.take_if(|_| is_serving);
             if is_serving && run.has_resolved {
                 (self.wishes.resolve, run.has_resolved) = (None, false);
             }
@@ -251,11 +252,18 @@ impl Group {
     }
 
     /// Has openraft transfer the leadership, and returns whether another replica has won by the deadline.
-    async fn transfer(&self, replica: &Replica, to: Option<ReplicaId>, deadline: Instant) -> bool {
+    async fn transfer(
+        &self,
+        replica: &Replica,
+        own: Ballot,
+        to: Option<ReplicaId>,
+        deadline: Instant,
+    ) -> bool {
         let Some(to) = to else { return false };
         tracing::info!(node = replica.node.settings.node, group = replica.key.name, to, "handing over");
-        let has_moved = || Some(replica.vote()).is_some_and(|vote| vote.is_won && vote.leader != replica.id);
+        let is_decided = || Some(replica.vote()).is_some_and(|vote| vote.is_won && vote != own);
         replica.raft.trigger().transfer_leader(to).await.is_ok()
-            && tokio::time::timeout_at(deadline, replica.wait_until(has_moved)).await.is_ok()
+            && tokio::time::timeout_at(deadline, replica.wait_until(is_decided)).await.is_ok()
+            && replica.vote().leader != replica.id
     }
 }

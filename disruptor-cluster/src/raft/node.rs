@@ -31,9 +31,9 @@ pub(super) const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Idle groups look at their hosts this often in total, within the bounds for each group.
-const IDLE_TURN_INTERVAL: Duration = Duration::from_millis(4);
+const IDLE_TURN_INTERVAL: Duration = Duration::from_millis(8);
 const MIN_IDLE_INTERVAL: Duration = Duration::from_millis(100);
-const MAX_IDLE_INTERVAL: Duration = Duration::from_secs(4);
+const MAX_IDLE_INTERVAL: Duration = Duration::from_secs(8);
 
 pub(super) type Relay = Arc<dyn Fn(&[u8]) -> Vec<u8> + Send + Sync>;
 

@@ -101,7 +101,7 @@ async fn disturb(servers: &mut Servers) {
 
 #[test]
 fn acknowledged_events_survive_bad_networks_bad_disks_and_crashes() {
-    simulate(0..3, async |servers| {
+    simulate(0..testkit::scaled(3), async |servers| {
         for _ in 0..20 {
             disturb(servers).await;
         }
@@ -166,6 +166,23 @@ fn the_loss_of_a_machine_a_hung_disk_and_a_failing_disk_move_the_leadership() {
             servers.work(Duration::from_millis(limit_millis)).await;
             assert!(servers.leader().is_some_and(|leader| leader != name), "{disk:?}");
             servers.heal().await;
+        }
+    });
+}
+
+#[test]
+fn a_handover_takes_one_term_although_messages_are_delayed() {
+    simulate(0..1, async |servers| {
+        servers.network.weather.send_modify(|it| it.max_delay_millis = 30);
+        for _ in 0..testkit::scaled(20) {
+            let leader = servers.leader().expect("a server leads");
+            let term = servers.running[&leader].replication.status().epoch;
+            let others: Vec<_> = PEERS.into_iter().filter(|name| *name != leader).collect();
+            let next = others[fastrand::usize(..2)];
+            servers.running[next].replication.ask_to_lead(Duration::from_secs(2));
+            servers.rest(Duration::from_secs(2)).await;
+            let status = servers.running[next].replication.status();
+            assert_eq!((status.role, status.epoch), (Role::Leader, term + 1));
         }
     });
 }
