@@ -235,7 +235,7 @@ mod tests {
         if std::env::var_os("UPDATE").is_some() {
             std::fs::write(path, config_schema()).expect("written");
         }
-        let help = "run `UPDATE=1 cargo test -p disruptor-server schema`, and look at the changes";
+        let help = "run `UPDATE=1 cargo test -p disruptor-server --lib schema`, and look at the changes";
         assert!(std::fs::read_to_string(path).is_ok_and(|schema| schema == config_schema()), "{help}");
     }
 

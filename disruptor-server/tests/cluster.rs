@@ -186,6 +186,29 @@ fn the_state_and_the_counts_of_a_custom_stage_survive_failovers() {
     });
 }
 
+#[test]
+fn a_pipeline_on_raft_goes_idle_on_every_server_and_wakes_on_the_next_leader() {
+    within("a pipeline on Raft goes idle on every server, and wakes on the next leader", || {
+        let pair = Pair::started(|_, config| config["server"]["idle_timeout"] = "1ms".into());
+        pair.create(A, json!({"name": "orders", "flow": "< count >"}));
+        let is_idle = |node| {
+            let metrics = pair.get(node, &format!("{ORDERS}/metrics"));
+            metrics.text().contains("disruptor_pipeline_idle{pipeline=\"orders\"} 1")
+        };
+        for (events, leader) in (1..).zip([A, A, B, B, A]) {
+            pair.promote(leader, "orders");
+            let outcome = pair.call(leader, &format!("{PUBLISH}?until=count"), &[], "7").expect(200).json();
+            assert_eq!(outcome["reason"], events.to_string(), "{outcome}");
+            for node in [A, B] {
+                assert_eq!(pair.data(node, "orders", events), vec![json!(7); events]);
+                pair.wait(node, ORDERS, |it| it["status"]["stages"][0]["position"] == events);
+                // A replica on NATS stays active.
+                until("the replica is idle", || is_idle(node) == pair.nats.is_none());
+            }
+        }
+    });
+}
+
 /// The servers `a` and `b`, which start from configuration files.
 struct Pair {
     servers: [Option<Server>; 2],

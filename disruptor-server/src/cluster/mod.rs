@@ -53,6 +53,9 @@ use service::Keeper;
 /// How often this server gossips its roles, and reconciles its replicas with the list.
 const INTERVAL: Duration = Duration::from_millis(500);
 
+/// If all replicas match the list, the rounds are this far apart for each replica.
+const SETTLED_REST: Duration = Duration::from_millis(5);
+
 /// How often the streams in NATS are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -255,7 +258,14 @@ impl Cluster {
             lock(&self.state).problem = problem;
         }
         lock(&self.state).has_reconciled = true;
-        self.backend().wait_for_declarations(INTERVAL);
+        // On Raft, a change of the list ends the wait, so further rounds are only for replicas that have failed.
+        let is_settled = self.is_raft() && self.problem().is_none() && self.pipelines.failures().is_empty();
+        let rest = if is_settled { SETTLED_REST * lock(&self.replicas).len() as u32 } else { INTERVAL };
+        let until = Instant::now() + rest.min(CHECK_INTERVAL);
+        while !self.backend().wait_for_declarations(INTERVAL)
+            && Instant::now() < until
+            && self.ensure_running().is_ok()
+        {}
     }
 
     /// Notes the voters that aren't members. Without secrets, only this reveals that two clusters share a

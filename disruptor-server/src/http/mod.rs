@@ -446,7 +446,7 @@ mod tests {
         }
     }
 
-    /// Regenerate the file with `UPDATE=1 cargo test -p disruptor-server openapi`.
+    /// Regenerate the file with `UPDATE=1 cargo test -p disruptor-server --lib openapi`.
     #[test]
     fn openapi_document_in_the_repository_is_current() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/openapi.json");
@@ -456,7 +456,7 @@ mod tests {
         let committed = std::fs::read_to_string(path).unwrap_or_default();
         assert!(
             committed == openapi(),
-            "run `UPDATE=1 cargo test -p disruptor-server openapi`, and look at the changes"
+            "run `UPDATE=1 cargo test -p disruptor-server --lib openapi`, and look at the changes"
         );
     }
 }

@@ -21,7 +21,7 @@ const ALERT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// After an evaluation, the thread sleeps for at least this multiple of the evaluation's duration. It wakes
 /// earlier if the next history point is due.
-const IDLE_RATIO: u32 = 50;
+const IDLE_RATIO: u32 = 150;
 
 /// How often a clustered server checks for outages, so that it knows when each began.
 const OUTAGE_INTERVAL: Duration = Duration::from_millis(500);

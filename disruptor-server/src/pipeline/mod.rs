@@ -146,7 +146,9 @@ impl Plan {
         {
             options = host.outputs_options(options);
         }
-        let name = definition.name.as_str();
+        // A service's streams never go idle, because the service keeps its publishers and its threads anyway.
+        let policy = kinds.idle.clone().filter(|_| definition.service.is_none());
+        let (options, name) = (policy.into_iter().fold(options, Options::idle), definition.name.as_str());
         crate::memory::attach(options, kinds.memory().account(name), has_this_size.then_some(name))
             .map_err(|problem| vec![problem])
     }
@@ -184,9 +186,6 @@ impl Pipeline {
         let plan = Plan::new(&definition, kinds)?;
         let has_this_size = stored.as_ref().is_some_and(|stored| stored.size == definition.size);
         let options = plan.stream_options(&definition, kinds, has_this_size)?;
-        // A service's streams never go idle, because the service keeps its publishers and its threads anyway.
-        let policy = kinds.idle.clone().filter(|_| definition.service.is_none());
-        let options = policy.into_iter().fold(options, Options::idle);
         let stream = options.open(directory.join(STREAM)).map_err(|error| failed(&error))?;
         let rolled_back = stream.rolled_back();
         if !rolled_back.is_empty() {

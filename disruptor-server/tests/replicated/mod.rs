@@ -429,9 +429,11 @@ fn a_new_server_lists_the_clusters_pipelines_for_a_backup_or_warns() {
         // NATS keeps the list when the servers stop.
         if std::env::var_os("NATS_SERVER").is_none() {
             (0..2).for_each(|node| trio.stop(node));
-            let sources = trio.get(2, "/api/v1/backup").expect(200).json();
-            assert_eq!(sources["pipelines"], all);
-            assert!(sources["warnings"].to_string().contains("may have further pipelines"), "{sources}");
+            until("the server warns", || {
+                let sources = trio.get(2, "/api/v1/backup").expect(200).json();
+                assert_eq!(sources["pipelines"], all);
+                sources["warnings"].to_string().contains("may have further pipelines")
+            });
         }
     });
 }
