@@ -79,13 +79,19 @@ def inputs(name: str) -> list[str]:
         json.dumps(check, sort_keys=True),
         json.dumps(root_manifest({line.split()[0] for line in built}), sort_keys=True),
         *sorted(built),
-        *(f"{path} {digest((ROOT / path).read_bytes())}" for path in paths if path != "Cargo.toml"),
+        *(f"{path} {digest(content(path))}" for path in paths if path != "Cargo.toml"),
     ]
 
 
-def digest(content: bytes) -> str:
+def content(path: str) -> bytes:
+    """Return a file, without the setting that only makes the compiler faster."""
+    whole = (ROOT / path).read_bytes()
+    return re.sub(rb"#.*\nMALLOC_CONF = .*\n\n", b"", whole) if path == ".cargo/config.toml" else whole
+
+
+def digest(data: bytes) -> str:
     """Return a hash that is short enough to read in a diff."""
-    return hashlib.sha256(content).hexdigest()[:32]
+    return hashlib.sha256(data).hexdigest()[:32]
 
 
 def hash_of(name: str) -> str:

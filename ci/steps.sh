@@ -108,8 +108,7 @@ step_ignored_tests() {
   export RUST_TEST_THREADS=$((2 * RUST_TEST_THREADS))
   local targets
   mapfile -t targets < <(all_test_targets)
-  ci/nats cargo test --quiet "${targets[@]}" -- --ignored --exact --skip child \
-    --skip handle::joins_with_a_live_producer
+  ci/nats cargo test --quiet "${targets[@]}" -- --ignored --exact --skip child
 }
 
 # Lists cargo's arguments for the tests of the default members, apart from programs that have their own steps.
@@ -122,7 +121,8 @@ metadata = json.load(sys.stdin)
 packages = (it for it in metadata["packages"] if it["id"] in metadata["workspace_default_members"])
 targets = (it for package in packages for it in package["targets"] if it["kind"] == ["test"])
 print(*{it["name"] for it in targets if not it.get("required-features")}, sep="\n")' |
-    grep -vxE 'cluster|replication|lost_writes|shuttle|races|memory' | sed 's/^/--test=/'
+    grep -vxE 'cluster|replication|lost_writes|shuttle|races|memory|service' |
+    grep -vxE 'failures|lifecycle|placement|pollers|publishing' | sed 's/^/--test=/'
 }
 
 # Short runs of each topology, and of events between processes. The examples check every result.
