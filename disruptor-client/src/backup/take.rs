@@ -115,7 +115,7 @@ impl BackupRequest {
     /// Returns an [`Error`] if the server is unreachable, if the directory can't be written, or if no
     /// pipeline could be copied. Earlier backups are intact.
     pub fn run(self) -> Result<BackupReport, Error> {
-        let BackupSources { pipelines: sources, warnings, .. } = list(&self.client.http)?;
+        let BackupSources { pipelines: mut sources, warnings, .. } = list(&self.client.http)?;
         if let Some(unknown) = self.pipelines.iter().find(|name| !sources.iter().any(|it| it.name == **name))
         {
             // The server's error names the pipelines that exist.
@@ -127,6 +127,18 @@ impl BackupRequest {
         let newest = directory.numbers()?.pop().map(|number| directory.manifest(number)).transpose()?;
         let previous = newest.unwrap_or_default();
         directory.roll_back_to(&previous)?;
+        if let Some(warning) = warnings.first() {
+            // A pipeline that an incomplete list lacks may still exist, so it keeps its copy if it gets no new one.
+            let listed: HashSet<_> = sources.iter().map(|it| it.name.clone()).collect();
+            let unlisted = previous.pipelines.iter().filter(|it| !listed.contains(&it.name));
+            sources.extend(
+                unlisted
+                    .map(|it| build!(BackupSource { name: it.name.clone(), targets: it.targets.clone() })),
+            );
+            if sources.is_empty() {
+                return Err(Error::Backup { text: warning.clone(), help: "retry, or call another server" });
+            }
+        }
         let (manifest, mut report) = self.copy_all(&directory, &previous, &sources).inspect_err(|_| {
             // If this fails, the next backup frees the space.
             let _ = directory.roll_back_to(&previous);
@@ -263,9 +275,10 @@ impl Run<'_> {
                 }
                 Stop::Error(error) => error,
             };
-            if error.code() == Some(Code::PipelineNotFound)
-                && !list(self.http)?.pipelines.iter().any(|it| it.name == name)
-            {
+            let lacks = |all: BackupSources| {
+                all.warnings.is_empty() && all.pipelines.iter().all(|it| it.name != name)
+            };
+            if error.code() == Some(Code::PipelineNotFound) && lacks(list(self.http)?) {
                 self.report.warnings.push(format!("the pipeline `{name}` was deleted during the backup"));
                 set.remove(current);
             } else if let Err(error) = self.retries.wait(&self.http.settings, error) {

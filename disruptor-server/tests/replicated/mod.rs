@@ -427,7 +427,7 @@ fn a_new_server_lists_the_clusters_pipelines_for_a_backup_or_warns() {
         assert_eq!(sources["pipelines"], all);
 
         // NATS keeps the list when the servers stop.
-        if std::env::var_os("NATS_SERVER").is_none() {
+        if trio.is_raft() {
             (0..2).for_each(|node| trio.stop(node));
             until("the server warns", || {
                 let sources = trio.get(2, "/api/v1/backup").expect(200).json();
@@ -435,5 +435,33 @@ fn a_new_server_lists_the_clusters_pipelines_for_a_backup_or_warns() {
                 sources["warnings"].to_string().contains("may have further pipelines")
             });
         }
+    });
+}
+
+#[test]
+fn a_backup_through_a_server_that_has_lost_its_data_and_its_peers_removes_no_copy() {
+    within("a backup through a server that has lost its data and its peers removes no copy", || {
+        let (mut trio, backups) = (Trio::started(), tempfile::tempdir().expect("a directory"));
+        if !trio.is_raft() {
+            return;
+        }
+        let orders = r#"{"name": "orders", "consistency": "quorum"}"#;
+        until("the pipeline is created", || trio.post(0, "/api/v1/disruptor", orders).status < 300);
+        let back_up = |trio: &Trio| {
+            let client = disruptor_client::Client::builder(trio.address(2).to_string());
+            let client = client.retry_for(std::time::Duration::ZERO).build().expect("built");
+            client.backup(backups.path()).keep(1).remove_deleted(true).run()
+        };
+        until("the backup is complete", || back_up(&trio).is_ok_and(|it| it.pipelines.len() == 3));
+        for node in 0..3 {
+            trio.stop(node);
+            // A Raft node holds this lock until its last thread has ended.
+            fs::File::open(trio.data(node).join("cluster.raft")).expect("opened").lock().expect("locked");
+        }
+        fs::remove_dir_all(trio.data(2)).expect("removed");
+        trio.start(2);
+        assert!(!back_up(&trio).is_ok_and(|it| it.failures.is_empty()));
+        let newest = disruptor_client::backup::Backup::open(backups.path()).expect("opened");
+        assert!(newest.pipelines().iter().any(|it| it.name() == "orders"));
     });
 }
