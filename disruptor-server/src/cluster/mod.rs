@@ -198,7 +198,8 @@ impl Cluster {
         let (mut balancer, mut checked) = (Balancer::new(), None);
         cluster.repeat("cluster-gossip", move |cluster| {
             balancer.turn(cluster);
-            thread::sleep(INTERVAL);
+            // The balancer's rounds rely on the gossip of the round before.
+            thread::sleep(cluster.settled_rest().min(3 * INTERVAL));
         })?;
         let mut probe = Arc::clone(&cluster.disk).prober(cluster.pipelines.directory());
         cluster.repeat("cluster-disk", move |_| {
@@ -260,12 +261,17 @@ impl Cluster {
         lock(&self.state).has_reconciled = true;
         // On Raft, a change of the list ends the wait, so further rounds are only for replicas that have failed.
         let is_settled = self.is_raft() && self.problem().is_none() && self.pipelines.failures().is_empty();
-        let rest = if is_settled { SETTLED_REST * lock(&self.replicas).len() as u32 } else { INTERVAL };
-        let until = Instant::now() + rest.min(CHECK_INTERVAL);
+        let rest = if is_settled { self.settled_rest() } else { INTERVAL };
+        let until = Instant::now() + rest;
         while !self.backend().wait_for_declarations(INTERVAL)
             && Instant::now() < until
             && self.ensure_running().is_ok()
         {}
+    }
+
+    /// Returns the time between two looks at all replicas.
+    fn settled_rest(&self) -> Duration {
+        (SETTLED_REST * lock(&self.replicas).len() as u32).clamp(INTERVAL, CHECK_INTERVAL)
     }
 
     /// Notes the voters that aren't members. Without secrets, only this reveals that two clusters share a

@@ -251,7 +251,9 @@ impl From<CommitError> for Failure {
 }
 
 fn closed() -> Failure {
-    Failure::later("the pipeline was closed, because it was deleted or the server is stopping")
+    Failure::later(
+        "the pipeline was closed, because it was deleted, or this server is stopping or no longer leads it",
+    )
 }
 
 impl From<ConsumeError> for Failure {

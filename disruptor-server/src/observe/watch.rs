@@ -23,7 +23,8 @@ const ALERT_INTERVAL: Duration = Duration::from_secs(1);
 /// earlier if the next history point is due.
 const IDLE_RATIO: u32 = 150;
 
-/// How often a clustered server checks for outages, so that it knows when each began.
+/// How often a clustered server checks for outages, so that it knows when each began. With very many pipelines,
+/// it checks less often.
 const OUTAGE_INTERVAL: Duration = Duration::from_millis(500);
 
 const SAVE_INTERVAL: Duration = Duration::from_secs(300);
@@ -65,6 +66,7 @@ impl Observer {
     fn watch(&self, stopped: &Receiver<()>) {
         let start = Instant::now();
         let (mut recorded, mut saved, mut next_point, mut next_alerts) = (start, start, start, start);
+        let mut outage_interval = OUTAGE_INTERVAL;
         loop {
             let now = Instant::now();
             if now >= next_point {
@@ -82,13 +84,15 @@ impl Observer {
                 next_alerts = Instant::now() + ALERT_INTERVAL.max(begun.elapsed() * IDLE_RATIO);
             } else {
                 self.outages();
+                outage_interval =
+                    (now.elapsed() * 2 * IDLE_RATIO).clamp(OUTAGE_INTERVAL, 4 * OUTAGE_INTERVAL);
             }
             if now - saved >= SAVE_INTERVAL {
                 self.save_history();
                 saved = now;
             }
             let left = next_point.min(next_alerts).saturating_duration_since(Instant::now());
-            let rest = if self.cluster.is_some() { left.min(OUTAGE_INTERVAL) } else { left };
+            let rest = if self.cluster.is_some() { left.min(outage_interval) } else { left };
             if stopped.recv_timeout(rest) != Err(RecvTimeoutError::Timeout) {
                 return;
             }
