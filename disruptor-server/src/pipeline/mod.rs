@@ -8,6 +8,7 @@
 //! | `running`, `runner` | starts and stops the stages, and gives a stage a thread while it has work |
 //! | `worker` | the task of a stage: batches, retries, positions |
 //! | `examples` | tries the examples of a definition |
+//! | `removal` | removes the files of a deleted pipeline |
 //! | `topology` | the order as data and as drawings |
 //! | `released` | the functions that take or return frozen views |
 
@@ -18,6 +19,7 @@ mod flow;
 pub(crate) mod groups;
 mod kinds;
 mod released;
+mod removal;
 mod runner;
 mod running;
 mod topology;
@@ -45,6 +47,7 @@ pub(crate) use flow::as_local;
 use flow::{Flow, JOURNAL};
 pub use kinds::StageKinds;
 pub use released::try_examples;
+pub(crate) use removal::{remove_directory, remove_leftovers};
 use running::Stages;
 
 pub use crate::inlet::Turn;
@@ -495,23 +498,6 @@ impl Pipeline {
 
 fn failed(error: &dyn std::fmt::Display) -> Vec<api::Problem> {
     vec![api::Problem::new(system::explain(error))]
-}
-
-/// Removes the directory of a deleted pipeline, if the directory exists.
-pub(crate) fn remove_directory(directory: &Path) -> Result<(), api::Problem> {
-    let if_there = |result: std::io::Result<()>| match result {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-        result => result,
-    };
-    let removed = directory.with_extension("deleted");
-    // Remove anything that an interrupted earlier deletion has left behind.
-    let _ = fs::remove_dir_all(&removed);
-    // Once the definition file is removed, the directory is no longer a pipeline. The directory is then
-    // renamed, so that threads that are still exiting can't write to a new pipeline with the same name.
-    let result = if_there(fs::remove_file(directory.join(DEFINITION)))
-        .and_then(|()| if_there(fs::rename(directory, &removed)))
-        .and_then(|()| if_there(fs::remove_dir_all(&removed)));
-    result.map_err(|error| api::Problem::new(format!("cannot remove {}: {error}", directory.display())))
 }
 
 /// Tells the stages to stop, but doesn't wait for them, because a stage may be stuck.

@@ -20,7 +20,9 @@ use tokio::sync::Semaphore;
 
 use self::capacity::Capacity;
 use self::opening::Unopened;
-use crate::pipeline::{Pipeline, STREAM, StageKinds, read_definition, remove_directory, targets};
+use crate::pipeline::{
+    Pipeline, STREAM, StageKinds, read_definition, remove_directory, remove_leftovers, targets,
+};
 use crate::stages::crashes::CrashWatch;
 use crate::util::lock;
 pub(crate) use directory_lock::DirectoryLock;
@@ -147,6 +149,7 @@ impl Pipelines {
     /// opened, the others still work.
     pub(crate) fn open(directory: &Path, kinds: StageKinds) -> io::Result<Self> {
         let lock = DirectoryLock::take(directory)?;
+        remove_leftovers(directory)?;
         adjust_reserve(directory);
         let crashes = kinds.watch_crashes(directory);
         let entries = fs::read_dir(directory)?.collect::<io::Result<Vec<_>>>()?;
@@ -390,7 +393,9 @@ impl Pipelines {
             Some(hosted) => {
                 hosted.deletion.begin();
                 hosted.drop_publishers();
-                hosted.pipeline.remove().map_err(Refusal::Failed)?;
+                // The failure keeps the pipeline known, so that the request can be repeated.
+                let removed = hosted.pipeline.remove().inspect_err(|it| self.fail(name, vec![it.clone()]));
+                removed.map_err(Refusal::Failed)?;
                 hosted.pipeline.stream().idle_policy().inspect(|it| self.capacity.apply(it));
             }
             // Failures are recorded only for names found in the data directory, so this path can't escape the
