@@ -47,7 +47,8 @@ const JSON: u8 = 128;
 #[must_use = "a message does nothing before it is published"]
 pub struct Message<'a> {
     pub(crate) payload: &'a [u8],
-    pub(crate) time: Option<SystemTime>,
+    /// In nanoseconds since 1970.
+    pub(crate) time: Option<u64>,
     pub(crate) key: Option<&'a str>,
     pub(crate) id: Option<&'a str>,
     pub(crate) kind: Option<&'a str>,
@@ -108,6 +109,12 @@ impl<'a> Message<'a> {
 
     /// Sets the time at which the event happened. The default is the time at which it is published.
     pub fn time(self, time: SystemTime) -> Self {
+        self.time_nanos(nanos(time))
+    }
+
+    /// Like [`time`](Self::time), in nanoseconds since 1970.
+    #[inline]
+    pub fn time_nanos(self, time: u64) -> Self {
         Self { time: Some(time), ..self }
     }
 
@@ -139,7 +146,7 @@ impl<'a> Message<'a> {
     /// Appends the envelope and the payload. `now` is the default timestamp, in the stored format.
     #[inline(always)]
     pub(crate) fn encode(&self, now: u64, into: &mut Vec<u8>) -> Result<(), PublishError> {
-        let time = self.time.map_or(now, nanos);
+        let time = self.time.unwrap_or(now);
         if let Self { key: None, id: None, kind: None, version, correlation: None, .. } = self
             && let Self { causation: None, attributes: None, due: None, .. } = self
         {
@@ -156,6 +163,7 @@ impl<'a> Message<'a> {
         self.encode_fields(time, into)
     }
 
+    #[inline]
     fn encode_fields(&self, time: u64, into: &mut Vec<u8>) -> Result<(), PublishError> {
         let joined = self.attributes.map(|encoded| attributes::join(encoded, self.correlation));
         let correlation = joined.as_deref().or(self.correlation);
@@ -439,6 +447,7 @@ impl<'a> Event<'a> {
     }
 }
 
+#[inline(always)]
 fn put_text(into: &mut Vec<u8>, text: Option<&str>) {
     if let Some(text) = text {
         into.extend((text.len() as u16).to_le_bytes());
@@ -473,17 +482,17 @@ impl<'a> Fields<'a> {
         if version != VERSION {
             return None;
         }
-        let time = time(self.array()?);
+        let nanos = u64::from_le_bytes(self.array()?);
         let mut text = |flag| if flags & flag == 0 { Some(None) } else { self.text().map(Some) };
         let (key, id, kind) = (text(KEY)?, text(ID)?, text(KIND)?);
         let version = if flags & EVENT_VERSION == 0 { None } else { Some(u32::from_le_bytes(self.array()?)) };
         let mut text = |flag| if flags & flag == 0 { Some(None) } else { self.text().map(Some) };
         let (correlation, causation) = (text(CORRELATION)?, text(CAUSATION)?);
         let (attributes, correlation) = correlation.map_or((None, None), attributes::split);
-        let due = if flags & DUE == 0 { None } else { Some(self::time(self.array()?)) };
+        let due = if flags & DUE == 0 { None } else { Some(time(self.array()?)) };
         Some(Message {
             payload: self.0,
-            time: Some(time),
+            time: Some(nanos),
             key,
             id,
             kind,
@@ -522,7 +531,7 @@ mod tests {
             attributes in prop::option::of("\x1fa=[a-z=]{0,5}"),
         ) {
             let [key, id, kind, correlation, causation] = texts.each_ref().map(Option::as_deref);
-            let at = Some(time(at.to_le_bytes()));
+            let at = Some(at);
             let due = due.map(|due| time(due.to_le_bytes()));
             let (payload, attributes) = (&payload[..], attributes.as_deref());
             let message = Message {

@@ -40,6 +40,7 @@ impl EncodeBuffer {
     ///
     /// # Errors
     /// The error of the event's [`Encode`].
+    #[inline]
     pub fn encode(&mut self, event: &(impl Encode + ?Sized)) -> Result<&[u8], BoxError> {
         self.0.clear();
         event.encode(&mut Encoder(&mut self.0))?;
@@ -49,9 +50,17 @@ impl EncodeBuffer {
 
 /// For serializers that write to an [`io::Write`]. It never fails.
 impl io::Write for Encoder<'_> {
+    #[inline]
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.put(bytes);
         Ok(bytes.len())
+    }
+
+    // Serializers write single bytes and short constants, which then need no call to `memcpy`.
+    #[inline(always)]
+    fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.put(bytes);
+        Ok(())
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -15,12 +15,11 @@ use disruptor_journal::Sequence;
 use crate::failure::Failure;
 use crate::fields::Fields;
 use crate::hashes;
-use crate::sync;
 
 const CAUSATION_PREFIX: &str = "input:";
 
 /// How long outputs may wait for their sync while nobody reads them. A recovery rewrites those that are lost.
-pub(crate) const LINGER: Duration = Duration::from_millis(50);
+pub(crate) const LINGER: Duration = Duration::from_millis(200);
 
 /// An upper bound for the size of an output's envelope, without its key.
 pub(crate) const ENVELOPE_BYTES: usize = 64;
@@ -255,7 +254,7 @@ impl OutputWriter {
         let messages = self.staged.iter().map(|Staged { time, key, causation, payload }| {
             let message = Message::new(&self.payloads[payload.clone()])
                 .causation(&self.texts[causation.clone()])
-                .time(sync::time(*time));
+                .time_nanos(*time);
             key.clone().map_or(message, |key| message.key(&self.texts[key]))
         });
         // Publish only if the previous batch wasn't lost. After a gap, a replay would assume that every

@@ -4,7 +4,6 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use disruptor_runtime::Sequence;
 
@@ -35,7 +34,7 @@ pub(crate) struct Ids {
     events: usize,
     window: Sequence,
     /// The sequence and the time of the last stored event with a plain id.
-    last_plain: Option<(Sequence, SystemTime)>,
+    last_plain: Option<(Sequence, u64)>,
     /// The total length of all keys in `order`.
     key_bytes: usize,
     reservation: Reservation,
@@ -320,7 +319,7 @@ impl Ids {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
+    use std::time::{Duration, SystemTime};
 
     use super::*;
 

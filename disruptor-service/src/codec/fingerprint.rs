@@ -74,9 +74,18 @@ fn named(kind: Kind, name: &str) -> u64 {
     if name.len() > MAX_SHORT_TEXT_BYTES {
         return XxHash64::oneshot(kind as u64, name.as_bytes());
     }
-    let (start, end) = name.as_bytes().split_at(name.len().min(8));
-    let word = |bytes: &[u8]| bytes.iter().fold(0, |word, byte| word << 8 | u64::from(*byte));
-    mix(mix(kind as u64 | (name.len() as u64) << 8, word(start)), word(end))
+    // The first and the last bytes overlap, and with the length they determine the text.
+    let (bytes, head) = (name.as_bytes(), kind as u64 | (name.len() as u64) << 8);
+    if let (Some(start), Some(end)) = (bytes.first_chunk(), bytes.last_chunk()) {
+        return mix(mix(head, u64::from_le_bytes(*start)), u64::from_le_bytes(*end));
+    }
+    let word = match (bytes.first_chunk(), bytes.last_chunk()) {
+        (Some(start), Some(end)) => {
+            u64::from(u32::from_le_bytes(*start)) << 32 | u64::from(u32::from_le_bytes(*end))
+        }
+        _ => bytes.iter().fold(0, |word, byte| word << 8 | u64::from(*byte)),
+    };
+    mix(head, word)
 }
 
 /// Recognises a hash set of any library, and the iterator of the standard one.
@@ -119,6 +128,7 @@ impl Walk {
 
     /// Returns the hash. By default, it ignores the order of maps and sequences, because a `HashSet` is a
     /// sequence to serde.
+    #[inline(always)]
     pub(super) fn fingerprint(mut self, value: &impl Serialize) -> Hashed {
         self.part(None, value)
     }
@@ -131,7 +141,7 @@ impl Walk {
     }
 
     /// Hashes a nested value. `step` is its field's name, or `[]` for an element.
-    #[inline]
+    #[inline(always)]
     fn part<T: Serialize + ?Sized>(&mut self, step: Option<&str>, value: &T) -> Hashed {
         let parent = self.enter(step)?;
         self.type_name = type_name::<T>();
@@ -389,7 +399,10 @@ impl Parts<'_> {
 
     #[inline(always)]
     fn field<T: Serialize + ?Sized>(&mut self, name: &str, value: &T) -> Result<(), Refusal> {
-        self.walk.part(Some(name), value).map(|hash| self.add(named(Kind::Text, name), hash))
+        // Without a closure, the compiler hashes the name.
+        let hash = self.walk.part(Some(name), value)?;
+        self.add(named(Kind::Text, name), hash);
+        Ok(())
     }
 
     #[inline]

@@ -20,10 +20,12 @@ pub struct Json;
 impl Format for Json {
     const IS_HUMAN_READABLE: bool = true;
 
+    #[inline]
     fn write<T: Serialize>(value: &T, into: impl Write) -> Result<(), BoxError> {
         Ok(serde_json::to_writer(into, value)?)
     }
 
+    #[inline]
     fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, BoxError> {
         // One check of the whole text costs less than one for each string.
         Ok(str::from_utf8(bytes).map_or_else(|_| serde_json::from_slice(bytes), serde_json::from_str)?)
