@@ -417,7 +417,9 @@ fn recover(options: Options, directory: &Path) -> Result<Recovered, Error> {
     };
     let shared = Arc::new(Shared::new(next));
     shared.keep_from(options.keep_from);
-    shared.set_progress(Some(ProgressFile::open(directory, survey.journal)?));
+    shared.set_progress(
+        options.publishes_progress.then(|| ProgressFile::open(directory, survey.journal)).transpose()?,
+    );
     let locked = Locked { options, lock, journal: survey.journal, shared, start, expiry };
     Ok(Recovered {
         locked,

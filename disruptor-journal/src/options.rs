@@ -57,6 +57,8 @@ pub struct Options {
     pub(crate) starts_small: bool,
     pub(crate) leave_free: u64,
     pub(crate) fills_disk_closely: bool,
+    pub(crate) fallocates: bool,
+    pub(crate) publishes_progress: bool,
 }
 
 impl Default for Options {
@@ -75,6 +77,8 @@ impl Default for Options {
             starts_small: false,
             leave_free: 0,
             fills_disk_closely: false,
+            fallocates: false,
+            publishes_progress: true,
         }
     }
 }
@@ -131,6 +135,23 @@ impl Options {
     #[must_use]
     pub fn fill_disk_closely(mut self, is_on: bool) -> Self {
         self.fills_disk_closely = is_on;
+        self
+    }
+
+    /// While the average sync covers at least 32 KiB, allocates new segments with `fallocate` instead of
+    /// writing zeroes. That halves the bytes that the disk gets, but a sync in such a segment also waits for
+    /// the file system's metadata. So it suits a journal whose syncs no caller waits for.
+    #[must_use]
+    pub fn fallocate_in_bulk(mut self, is_on: bool) -> Self {
+        self.fallocates = is_on;
+        self
+    }
+
+    /// Whether followers in other processes learn of each sync, which costs a system call. The default is
+    /// true. Without it, only this process can follow the journal.
+    #[must_use]
+    pub fn publish_progress(mut self, is_on: bool) -> Self {
+        self.publishes_progress = is_on;
         self
     }
 

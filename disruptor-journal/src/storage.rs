@@ -92,6 +92,22 @@ pub(crate) fn write_to(
     written().map_err(Error::io("write", path))
 }
 
+/// Reserves blocks for a hole, which still reads as zeroes. Returns false if the file system can't.
+pub(crate) fn allocate(file: &File, path: &Path, range: Range<u64>) -> Result<bool, Error> {
+    use rustix::io::{Errno, retry_on_intr};
+
+    let (flags, length) = (rustix::fs::FallocateFlags::empty(), range.end - range.start);
+    match cfg!(target_os = "linux") {
+        false => Ok(false),
+        true => match retry_on_intr(|| rustix::fs::fallocate(file, flags, range.start, length)) {
+            Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => Ok(false),
+            allocated => {
+                allocated.map(|()| true).map_err(|it| Error::io("allocate space in", path)(it.into()))
+            }
+        },
+    }
+}
+
 /// Syncs the file's data, and its size if that has changed.
 #[inline]
 pub(crate) fn sync(file: &File, path: &Path, what: &'static str) -> Result<(), Error> {

@@ -110,3 +110,20 @@ fn a_disk_that_has_room_again_in_time_causes_no_error() {
     journal.close().expect("closed");
     assert_eq!(read(scratch.path()), 300);
 }
+
+#[test]
+fn only_bulk_writes_do_without_zeroes() {
+    for (event_bytes, is_bulk) in [(100_000, true), (4_000, false)] {
+        let scratch = common::scratch();
+        // The first two segments exist before the size of the syncs is known, and take 12 writes.
+        faults::fail(scratch.path(), "zeroes.write.before", 12, ENOSPC);
+        let mut journal = options().fallocate_in_bulk(true).open(scratch.path()).expect("opened");
+        let written = (0..300).try_for_each(|_| journal.append(&vec![7_u8; event_bytes], true).map(drop));
+        assert_eq!(written.is_ok(), is_bulk, "{written:?}");
+        let acknowledged = journal.durable();
+        drop(journal);
+        faults::mend(scratch.path());
+        let events = common::read(scratch.path()).expect("readable");
+        assert_eq!(events, vec![vec![7; event_bytes]; acknowledged as usize]);
+    }
+}

@@ -81,3 +81,21 @@ fn a_journal_leaves_space_for_other_files() {
     assert!(journal.durable() > 50, "{}", journal.durable());
     std::fs::write(disk.0.join("other"), vec![1; 240 << 10]).expect("1/32 of the disk is free");
 }
+
+#[test]
+fn fallocate_finds_a_full_disk_before_the_events_do() {
+    let scratch = common::scratch();
+    let Some(disk) = SmallDisk::mount(&scratch.path().join("disk"), 24 << 20) else { return };
+    let (directory, options) = (disk.0.join("day"), options().fallocate_in_bulk(true));
+    let mut journal = options.clone().open(&directory).expect("it has room");
+    let error = append(&mut journal, 1_000).expect_err("it is full");
+    assert!(error.is_disk_full() && error.to_string().contains("allocate space"), "{error}");
+    let acknowledged = journal.durable();
+    drop(journal);
+    assert_eq!(read(&directory), acknowledged);
+    disk.resize(80 << 20);
+    let mut journal = options.open(&directory).expect("opened");
+    append(&mut journal, 400).expect("there is room");
+    journal.close().expect("closed");
+    assert_eq!(read(&directory), 400);
+}

@@ -209,7 +209,9 @@ impl Suspended {
         let (factory, current) = self.lock_unchanged()?;
         let Self { locked, full, prepared, .. } = self;
         let prepared = prepared.map(|prepared| prepared.open(&factory)).transpose()?;
-        locked.shared.set_progress(Some(ProgressFile::open(&factory.directory, locked.journal)?));
+        if locked.options.publishes_progress {
+            locked.shared.set_progress(Some(ProgressFile::open(&factory.directory, locked.journal)?));
+        }
         locked.open(factory.directory, Segments { full, current, prepared })
     }
 

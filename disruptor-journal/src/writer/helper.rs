@@ -36,8 +36,8 @@ enum Task {
     MakeSmallest(SyncSender<Result<Segment, Error>>),
     /// Zero the current segment at least up to this offset, and reply with the offset that was reached.
     Fill(u64, SyncSender<Result<u64, Error>>),
-    /// A segment was sealed with `used` bytes, and the writer has rolled to `current`.
-    Full { full: SealedSegment, used: u64, index: Index, current: Segment },
+    /// A segment was sealed with `used` bytes after `syncs` syncs, and the writer has rolled to `current`.
+    Full { full: SealedSegment, used: u64, syncs: u64, index: Index, current: Segment },
     /// Sync everything that is written, and reply.
     Sync(SyncSender<Result<(), Error>>),
     /// Apply retention. The segment with this number is known to have a durable frame.
@@ -176,11 +176,14 @@ impl Helper {
     pub(crate) fn full(
         &self,
         full: SealedSegment,
-        used: u64,
+        (used, syncs): (u64, u64),
         index: Index,
         current: &Segment,
     ) -> Result<(), Error> {
-        self.handle()?.0.send(Task::Full { full, used, index, current: current.clone() }).map_err(|_| gone())
+        self.handle()?
+            .0
+            .send(Task::Full { full, used, syncs, index, current: current.clone() })
+            .map_err(|_| gone())
     }
 
     /// Ends the thread after its last task.
@@ -263,7 +266,8 @@ impl Work {
             Task::Fill(to, answer) => {
                 let _ = answer.send(self.supply.fill(to));
             }
-            Task::Full { full, used, index, current } => {
+            Task::Full { full, used, syncs, index, current } => {
+                self.supply.factory.plan_fill(used, syncs);
                 self.supply.factory.plan_for(total_bytes(&self.full));
                 self.supply.advance(&current, (used < full.size).then_some(used));
                 let before = std::mem::replace(&mut self.current, current);

@@ -48,6 +48,8 @@ pub(crate) struct Writer {
     segment_first: Sequence,
     /// The offset of the next frame in the segment.
     at: u64,
+    /// How often this writer has synced the segment.
+    syncs: u64,
     index: Index,
     helper: Helper,
     shared: Arc<Shared>,
@@ -116,6 +118,7 @@ impl Writer {
             segment,
             segment_first: start.first,
             at: start.at,
+            syncs: 0,
             index: start.index,
             helper,
             shared,
@@ -263,6 +266,7 @@ impl Writer {
             helper::sync(&segment.file, &segment.path)?;
         }
         helper::sync(&self.segment.file, &self.segment.path)?;
+        self.syncs += 1;
         // A large batch is often followed by another one, so begin to write it early.
         self.batch.piece_from(if self.ahead.is_some() { self.piece / 4 } else { self.piece });
         self.end_ahead();
@@ -347,7 +351,8 @@ impl Writer {
     fn enter(&mut self, next: Segment, ended: SystemTime, used: u64) -> Result<(), Error> {
         storage::changed(&next.path)?;
         let full = SealedSegment { id: self.segment.id, size: self.segment.size, end: self.written, ended };
-        self.helper.full(full, used, std::mem::take(&mut self.index), &next)?;
+        let syncs = std::mem::take(&mut self.syncs);
+        self.helper.full(full, (used, syncs), std::mem::take(&mut self.index), &next)?;
         (self.segment, self.segment_first, self.at) = (next, self.written, HEAD);
         self.batch.go_to(&[]);
         Ok(())

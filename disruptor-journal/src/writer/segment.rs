@@ -29,6 +29,8 @@ pub(crate) struct Segment {
     /// Frames are written only before this block-aligned offset. Before frames can go beyond it, the helper
     /// thread must zero more of the file.
     pub(crate) filled: u64,
+    /// Filling only allocates blocks. The file is new, so all of it reads as zeroes already.
+    pub(super) fallocates: bool,
 }
 
 /// A segment whose file is closed.
@@ -80,7 +82,7 @@ impl Segment {
     /// Creates a segment from this open file, with no part zeroed yet.
     fn of(id: u64, file: File, path: &Entry, size: u64, directly: bool) -> Self {
         let direct = if directly { Direct::open(path).map(Arc::new) } else { None };
-        Self { id, file: file.into(), direct, path: path.clone(), size, filled: 0 }
+        Self { id, file: file.into(), direct, path: path.clone(), size, filled: 0, fallocates: false }
     }
 
     /// Opens an existing segment whose frames end at `end`. The file may have holes, if an earlier writer
@@ -115,9 +117,16 @@ impl Segment {
     /// Zeroes the next piece of the file, which contains no frames yet.
     pub(super) fn fill_piece(&mut self, piece: u64) -> Result<(), Error> {
         let to = (self.filled + piece).min(self.size);
-        zeroes::fill(self, self.filled..to)?;
+        if !self.allocate(to)? {
+            zeroes::fill(self, self.filled..to)?;
+        }
         self.filled = to;
         Ok(())
+    }
+
+    /// Allocates the file up to this offset. Returns false if it needs zeroes instead.
+    fn allocate(&self, to: u64) -> Result<bool, Error> {
+        Ok(self.fallocates && self.filled < to && storage::allocate(&self.file, &self.path, self.filled..to)?)
     }
 
     /// Writes bytes, directly where that is possible.
@@ -143,6 +152,9 @@ const SMALL_SEGMENT_BYTES: u64 = 64 << 10;
 /// The least that is zeroed at a time with [`Options::fill_disk_closely`].
 const MIN_PIECE_BYTES: u64 = 64 << 10;
 
+/// From this average size of a sync, writing zeroes takes the disk longer than writing metadata.
+const BULK_SYNC_BYTES: u64 = 32 << 10;
+
 /// Creates the segments of a journal: each is twice as large as the previous one, up to the maximum.
 #[derive(Clone, Debug)]
 pub(crate) struct SegmentFactory {
@@ -162,6 +174,9 @@ pub(crate) struct SegmentFactory {
     /// Segments are written directly, where that is possible.
     pub(crate) direct: bool,
     starts_small: bool,
+    /// See [`Options::fallocate_in_bulk`].
+    may_fallocate: bool,
+    fallocates: bool,
 }
 
 impl SegmentFactory {
@@ -180,12 +195,19 @@ impl SegmentFactory {
             filled: options.sync != SyncPolicy::None,
             direct: options.sync == SyncPolicy::Batch,
             starts_small: options.starts_small,
+            may_fallocate: options.fallocates,
+            fallocates: false,
         }
     }
 
     /// Adapts the size of new segments to a journal of `total` bytes.
     pub(crate) fn plan_for(&mut self, total: u64) {
         self.usual = self.retention.segment_bytes(total).min(self.largest);
+    }
+
+    /// Chooses how new segments are filled, after one has taken this many bytes and syncs.
+    pub(super) fn plan_fill(&mut self, bytes: u64, syncs: u64) {
+        self.fallocates = self.may_fallocate && self.direct && bytes >= syncs * BULK_SYNC_BYTES;
     }
 
     /// Whether the disk can take this many bytes, besides the space that should stay free.
@@ -267,7 +289,8 @@ impl SegmentFactory {
         let file = storage::create(&path, "segment")?;
         let segment = Segment::of(id, file, &path, size, self.direct);
         let filled = if self.filled { 0 } else { size };
-        let draft = Draft { segment: Segment { filled, ..segment }, recycled: false };
+        let draft =
+            Draft { segment: Segment { filled, fallocates: self.fallocates, ..segment }, recycled: false };
         draft.segment.file.set_len(size).map_err(Error::io("lengthen", &path))?;
         Ok(draft)
     }
@@ -298,7 +321,9 @@ impl Draft {
         if size - filled > piece {
             return self.segment.fill_piece(piece);
         }
-        zeroes::write(&self.segment, filled..size)?;
+        if !self.segment.allocate(size)? {
+            zeroes::write(&self.segment, filled..size)?;
+        }
         self.segment.filled = size;
         Ok(())
     }
