@@ -28,6 +28,7 @@ pub struct Options {
     pub(crate) commit_after: Option<String>,
     pub(crate) is_standby: bool,
     pub(crate) has_write_ahead: bool,
+    pub(crate) fallocates: bool,
     pub(crate) released: Sequence,
     pub(crate) leave_free: u64,
     pub(crate) position_interval: Duration,
@@ -53,6 +54,7 @@ impl Default for Options {
             commit_after: None,
             is_standby: false,
             has_write_ahead: false,
+            fallocates: false,
             released: 0,
             leave_free: Self::LEAVE_FREE_BYTES,
             position_interval: Duration::from_secs(1),
@@ -173,7 +175,13 @@ impl Options {
     /// through a [`WriteAhead`](crate::replica::WriteAhead). The position of the named consumer shows the
     /// commit. The journal gets the events later, so a [`Reader`](crate::Reader) sees them later, too.
     pub fn write_ahead(self, consumer: impl Into<String>) -> Self {
-        Self { has_write_ahead: true, ..self.standby().commit_after(consumer) }
+        Self { has_write_ahead: true, ..self.standby().commit_after(consumer).fallocate_in_bulk() }
+    }
+
+    /// Turns on the journal's [`fallocate_in_bulk`](disruptor_journal::Options::fallocate_in_bulk), for a
+    /// stream whose syncs no caller waits for.
+    pub fn fallocate_in_bulk(self) -> Self {
+        Self { fallocates: true, ..self }
     }
 
     /// Sets how often the positions of named consumers are stored. The default is every second. After a

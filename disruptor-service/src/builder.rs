@@ -164,8 +164,8 @@ impl<D: Declaration> Builder<D> {
         self.config.directory.get_or_insert_with(|| directory.to_owned());
         // `keep_at_most` would let retention remove entries that the snapshots need.
         let log = self.log.clone().keep_at_most(u64::MAX).open(directory.join("log"))?;
-        let outputs =
-            self.outputs.clone().first_sequence(first_output(&log)?).open(directory.join("outputs"))?;
+        let outputs = self.outputs.clone().fallocate_in_bulk().first_sequence(first_output(&log)?);
+        let outputs = outputs.open(directory.join("outputs"))?;
         let service = self.detached();
         service.lead();
         service.attach(log, outputs)?;

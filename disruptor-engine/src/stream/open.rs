@@ -145,6 +145,7 @@ fn journal_options(options: &Options) -> disruptor_journal::Options {
         .leave_free(if options.is_nested { 0 } else { options.leave_free })
         // A replica may need the space that it leaves free, which is less than 4 MiB on a small disk.
         .fill_disk_closely(options.is_standby)
+        .fallocate_in_bulk(options.fallocates)
         // Keep all events for now. The consumers' positions, which limit retention, are loaded only after the
         // journal is open.
         .keep_from(0)

@@ -63,6 +63,7 @@ impl ServiceHost {
     /// Adjusts the options of the outputs stream. If the stream is new and the log's snapshot covers earlier
     /// outputs, the stream's sequences continue after those outputs.
     pub(crate) fn outputs_options(&self, options: Options) -> Options {
+        let options = options.fallocate_in_bulk();
         if let Some(first) = lock(&self.streams).first_output {
             return options.first_sequence(first);
         }
