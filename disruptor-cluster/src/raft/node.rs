@@ -75,6 +75,8 @@ fn config() -> Config {
         // `upkeep` decides what is purged.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
+        // By default, each group reserves 144 KiB for statistics that nobody reads.
+        log_stage_capacity: Some(1),
         ..Config::default()
     };
     config.validate().expect("the settings are constant")

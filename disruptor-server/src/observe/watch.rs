@@ -21,7 +21,7 @@ const ALERT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// After an evaluation, the thread sleeps for at least this multiple of the evaluation's duration. It wakes
 /// earlier if the next history point is due.
-const IDLE_RATIO: u32 = 150;
+const IDLE_RATIO: u32 = 300;
 
 /// How often a clustered server checks for outages, so that it knows when each began. With very many pipelines,
 /// it checks less often.
@@ -84,8 +84,7 @@ impl Observer {
                 next_alerts = Instant::now() + ALERT_INTERVAL.max(begun.elapsed() * IDLE_RATIO);
             } else {
                 self.outages();
-                outage_interval =
-                    (now.elapsed() * 2 * IDLE_RATIO).clamp(OUTAGE_INTERVAL, 4 * OUTAGE_INTERVAL);
+                outage_interval = (now.elapsed() * IDLE_RATIO).clamp(OUTAGE_INTERVAL, 4 * OUTAGE_INTERVAL);
             }
             if now - saved >= SAVE_INTERVAL {
                 self.save_history();
