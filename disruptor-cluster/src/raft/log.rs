@@ -13,6 +13,7 @@ use disruptor_engine::memory::Reservation;
 use disruptor_engine::replica::WriteAhead;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{EntryPayload, LogIdOptionExt};
+use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
@@ -204,13 +205,13 @@ impl Log {
         if state.writing_since.is_none() {
             state.writing_since = Some(Instant::now());
             drop(state);
-            let log = self.clone();
-            self.0.world.run(Box::new(move || log.write_all()));
+            let (log, runtime) = (self.clone(), Handle::current());
+            self.0.world.run(Box::new(move || log.write_all(&runtime)));
         }
         self.0.activity.iter().for_each(Notify::notify_one);
     }
 
-    fn write_all(&self) {
+    fn write_all(&self, runtime: &Handle) {
         let mut state = self.state();
         while !state.callbacks.is_empty() {
             let (mut records, callbacks) =
@@ -236,10 +237,15 @@ impl Log {
             }
             state.writes.extend(entries().map(|entry| entry.id.index).max().map(|index| (first, index)));
             drop(state);
-            for callback in callbacks {
-                callback(written.as_ref().map(drop).map_err(|error| io::Error::other(error.to_string())));
-            }
-            events_end.filter(|_| written.is_ok()).into_iter().for_each(|end| self.0.stream.synced(end));
+            let synced = events_end.filter(|_| written.is_ok());
+            // A callback wakes several tasks, and from this thread each would cost a system call. The runtime
+            // has one thread, so the callbacks stay in order.
+            runtime.spawn(async move {
+                for callback in callbacks {
+                    callback(written.as_ref().map(drop).map_err(|error| io::Error::other(error.to_string())));
+                }
+            });
+            synced.into_iter().for_each(|end| self.0.stream.synced(end));
             state = self.state();
         }
         state.writing_since = None;

@@ -28,6 +28,7 @@ use super::log::{Log, next_index};
 use super::machine::{Snapshot, SnapshotData};
 use super::message::{Call, Protocol, Reply, Request};
 use super::node::Node;
+use super::proposals::BULK_BYTES;
 use super::replica::{Order, SUPERSEDED, Watcher, Watchers};
 use super::types::{Ballot, DiskId, Id, Key, Member, ReplicaId, Types, Vote};
 use crate::lock::lock;
@@ -36,6 +37,9 @@ use crate::lock::lock;
 /// a linearizable query on a follower waits for that. An append without entries only announces a commit, so it
 /// waits for one with entries.
 const COMMIT_DELAY: Duration = Duration::from_millis(5);
+
+/// The same while appends of [`BULK_BYTES`] follow each other. A follower's stages then find more in their caches.
+const BULK_COMMIT_DELAY: Duration = Duration::from_millis(20);
 
 const MAX_IN_FLIGHT_APPENDS: usize = 64;
 const MAX_IN_FLIGHT_BYTES: usize = 8 << 20;
@@ -261,7 +265,8 @@ impl<S> Appends<'_, S> {
         // The commit of this request's own entries causes another request, so the last commit is announced.
         let (now, is_uncommitted) =
             (Instant::now(), request.entries.last().map(|it| it.log_id) > request.leader_commit);
-        let announces = !is_uncommitted || self.announced.is_none_or(|at| now - at >= COMMIT_DELAY);
+        let delay = if bytes < BULK_BYTES { COMMIT_DELAY } else { BULK_COMMIT_DELAY };
+        let announces = !is_uncommitted || self.announced.is_none_or(|at| now - at >= delay);
         self.announced = Some(now).filter(|_| announces).or(self.announced);
         let (previous, committed) = (
             request.prev_log_id.map(Into::into),

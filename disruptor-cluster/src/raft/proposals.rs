@@ -18,6 +18,10 @@ use crate::replication::record::{Extension, Record, StatePart};
 /// Further events gather in the open batch. More batches in flight would only make each smaller.
 const MAX_IN_FLIGHT_BATCHES: usize = 2;
 
+/// A smaller batch travels alone. Most of its cost is fixed, so a second one would take more processor time
+/// from the next batch than the overlap saves.
+pub(super) const BULK_BYTES: usize = 8 << 10;
+
 /// A large state travels in chunks, a few at a time, so that events wait for little of it.
 const PART_BYTES: usize = 256 << 10;
 const MAX_IN_FLIGHT_BYTES: usize = 2 * PART_BYTES;
@@ -77,10 +81,9 @@ impl Replica {
     }
 
     async fn propose_events(&self, vote: Ballot) -> io::Result<()> {
-        let (mut flights, mut is_open) = (VecDeque::new(), true);
+        let (mut flights, mut is_open, mut max_flights) = (VecDeque::new(), true, 1);
         while is_open || !flights.is_empty() {
-            let (has_flights, has_room) =
-                (!flights.is_empty(), is_open && flights.len() < MAX_IN_FLIGHT_BATCHES);
+            let (has_flights, has_room) = (!flights.is_empty(), is_open && flights.len() < max_flights);
             tokio::select! {
                 biased;
                 landed = async { land(&mut flights[0]).await }, if has_flights => {
@@ -91,7 +94,9 @@ impl Replica {
                 batches = self.machine.stream.take(), if has_room => {
                     is_open = batches.is_some();
                     for batch in batches.into_iter().flatten() {
-                        flights.push_back(self.propose(vote, Change::Events(Events(batch))).await?);
+                        let change = Change::Events(Events(batch));
+                        max_flights = if change.bytes() < BULK_BYTES { 1 } else { MAX_IN_FLIGHT_BATCHES };
+                        flights.push_back(self.propose(vote, change).await?);
                     }
                 }
             }
