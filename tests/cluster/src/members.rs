@@ -31,7 +31,15 @@ fn has_voters(client: &Client, node: usize, count: usize) -> Result<(), String> 
 pub(crate) fn add_spare(servers: &mut Servers) -> io::Result<()> {
     servers.restart(Hosts::new([Host::SPARE]))?;
     let client = spare_client(servers);
-    wait("the fourth node to vote", || has_voters(&client, 0, 4))?;
+    // It may need minutes for a long history, so the wait goes on while it copies events.
+    let copied = || client.replica(0).and_then(|replica| replica["next"].as_u64());
+    let mut before = None;
+    while let Err(error) = wait("the fourth node to vote", || has_voters(&client, 0, 4)) {
+        let now = copied();
+        if now <= std::mem::replace(&mut before, now) {
+            return Err(error);
+        }
+    }
     wait("the fourth node to lead", || client.promote(0))?;
     progress(&client, 0)
 }
