@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use compact_str::CompactString;
 use disruptor_service::{Context, disruptor, state_as_json, stored_as_json};
 use serde::{Deserialize, Serialize};
 
@@ -14,11 +15,12 @@ disruptor! {
     < journal -> (replicate, unmarshal) -> business >
 }
 
+/// A `CompactString` is a `String` that needs no allocation for up to 24 bytes.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Transfer {
-    from: String,
-    to: String,
+    from: CompactString,
+    to: CompactString,
     amount: u64,
 }
 
@@ -32,12 +34,12 @@ struct Outcome {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Query {
-    account: String,
+    account: CompactString,
 }
 
 /// A 128-bit balance can absorb 2^63 transfers of the largest amount.
 #[derive(Clone, Default, Serialize, Deserialize)]
-struct Ledger(BTreeMap<String, i128>);
+struct Ledger(BTreeMap<CompactString, i128>);
 
 stored_as_json!(Transfer, Outcome);
 state_as_json!(Ledger);

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use compact_str::CompactString;
 use serde::{Deserialize, Serialize};
 use uc_service::{
     ApplyCtx, Service, ServiceBuilder, ServiceConfig, ServiceError, SessionConfig, Sessioned, SnapshotError,
@@ -11,14 +12,14 @@ use uc_service::{
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct Transfer {
-    pub(super) from: String,
-    pub(super) to: String,
+    pub(super) from: CompactString,
+    pub(super) to: CompactString,
     pub(super) amount: u64,
 }
 
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Ledger {
-    balances: BTreeMap<String, i128>,
+    balances: BTreeMap<CompactString, i128>,
     last_applied: Option<u64>,
 }
 
@@ -41,7 +42,7 @@ impl StateMachine for Ledger {
     }
 
     fn query(&self, account: String) -> i128 {
-        self.balances.get(&account).copied().unwrap_or(0)
+        self.balances.get(account.as_str()).copied().unwrap_or(0)
     }
 
     fn last_applied(&self) -> Option<u64> {

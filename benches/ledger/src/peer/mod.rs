@@ -104,7 +104,7 @@ impl Peer {
 
 impl Cluster for Peer {
     fn callers(&self, load: Load) -> Outcome<Vec<Caller>> {
-        let transfer = Transfer { from: "bank".to_owned(), to: PAYEE.to_owned(), amount: 1 };
+        let transfer = Transfer { from: "bank".into(), to: PAYEE.into(), amount: 1 };
         let command = encode_to_vec(transfer, standard())?;
         match load.depth {
             1 => client::blocking(self.client_config(), &command, load.callers),
