@@ -2,6 +2,8 @@
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
+use std::pin::Pin;
+use std::task::{Context, Poll, Waker};
 
 use disruptor_client::Client;
 use serde::Deserialize;
@@ -31,7 +33,15 @@ pub(super) fn callers(servers: &[SocketAddr], transfer: String, load: Load) -> O
             for _ in 0..new {
                 in_flight.push_back(ledger.send::<Booking>(&transfer)?);
             }
-            booked(in_flight.pop_front().ok_or("no call is in flight")?.wait()?.reply.ok)
+            let mut answered = booked(in_flight.pop_front().ok_or("no call is in flight")?.wait()?.reply.ok)?;
+            // Like the callers of the other sides, take all replies that have arrived.
+            while let Some(next) = in_flight.front_mut()
+                && let Poll::Ready(reply) = Pin::new(next).poll(&mut Context::from_waker(Waker::noop()))
+            {
+                in_flight.pop_front();
+                answered += booked(reply?.reply.ok)?;
+            }
+            Ok(answered)
         })
     };
     Ok((0..load.callers).map(caller).collect())
