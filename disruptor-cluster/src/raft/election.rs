@@ -73,9 +73,13 @@ fn decide<'a>(
         free().filter(|it| it.is_voter).max_by_key(|it| (it.last, it.is_ready, key.rank(it.member.disk)));
     let is_best = best.is_some_and(|best| best.replica == own.replica);
     let can_win = own.is_voter && members.is_majority(|id| free().any(|it| it.replica == id));
-    // A second candidate would depose the first, for example the successor in a handover.
-    let is_candidate = |it: &Standing| it.vote.leader == it.replica && !it.vote.is_won && it.vote >= own.vote;
-    let has_candidate = free().any(|it| it.replica != own.replica && is_candidate(it));
+    // A second candidate would depose the first, for example the successor in a handover. A winner remains a
+    // candidate until it has synced its victory. A former leader's victory is known, so nobody waits for it.
+    let is_candidate = |it: &Standing| {
+        it.vote.leader == it.replica && (it.vote > own.vote || it.vote == own.vote && !it.vote.is_won)
+    };
+    // A successor may not have noticed yet that it follows nobody.
+    let has_candidate = fellows().any(|it| it.replica != own.replica && is_candidate(it));
     if can_win && (is_best && !has_candidate || is_overdue) { Step::Stand } else { Step::Wait }
 }
 
@@ -278,6 +282,11 @@ mod tests {
         let vote = Ballot { term: 2, leader: 2, is_won: false };
         let (own, candidate) = (Standing { vote, ..voter(1, 5) }, [Standing { vote, ..voter(2, 4) }]);
         assert_eq!((step(&own, &candidate, false), step(&own, &candidate, true)), (Step::Wait, Step::Stand));
+        let winner = [Standing { vote: Ballot { is_won: true, ..vote }, ..voter(2, 4) }];
+        assert_eq!(step(&own, &winner, false), Step::Wait);
+        let successor = Standing { vote, is_following: true, ..voter(2, 4) };
+        assert_eq!(step(&own, &[successor, voter(3, 4)], false), Step::Wait);
+        assert_eq!(step(&Standing { vote: winner[0].vote, ..voter(1, 5) }, &winner, false), Step::Stand);
         let later = Standing { vote: Ballot { term: 3, leader: 3, is_won: true }, ..own };
         assert_eq!(step(&later, &candidate, false), Step::Stand);
     }

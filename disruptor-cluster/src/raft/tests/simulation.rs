@@ -171,16 +171,22 @@ fn the_loss_of_a_machine_a_hung_disk_and_a_failing_disk_move_the_leadership() {
 }
 
 #[test]
-fn a_handover_takes_one_term_although_messages_are_delayed() {
+fn a_handover_takes_one_term_although_messages_and_syncs_are_delayed() {
     simulate(0..1, async |servers| {
         servers.network.weather.send_modify(|it| it.max_delay_millis = 30);
-        for _ in 0..testkit::scaled(20) {
+        for round in 0..testkit::scaled(20) {
             let leader = servers.leader().expect("a server leads");
             let term = servers.running[&leader].replication.status().epoch;
             let others: Vec<_> = PEERS.into_iter().filter(|name| *name != leader).collect();
             let next = others[fastrand::usize(..2)];
+            servers.running[next].machine.disk.send_replace(if round % 2 == 0 {
+                Disk::Slow
+            } else {
+                Disk::Healthy
+            });
             servers.running[next].replication.ask_to_lead(Duration::from_secs(2));
             servers.rest(Duration::from_secs(2)).await;
+            servers.running[next].machine.disk.send_replace(Disk::Healthy);
             let status = servers.running[next].replication.status();
             assert_eq!((status.role, status.epoch), (Role::Leader, term + 1));
         }
