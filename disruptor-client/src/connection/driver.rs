@@ -37,7 +37,7 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 const MIN_SILENCE_TIMEOUT: Duration = Duration::from_millis(300);
 const MAX_SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Waking this many threads takes about as long as a sync. Their next calls are then sent, so that the server
+/// This many wake-ups take about as long as a sync. Their next calls are then sent, so that the server
 /// works while the other callers are woken.
 const WAKE_UPS_PER_SEND: usize = 16;
 

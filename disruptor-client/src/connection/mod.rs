@@ -7,6 +7,7 @@
 //! |---|---|
 //! | `table` | the requests in flight, their numbers and their outcomes |
 //! | `pending` | how callers wait |
+//! | `wait_queues` | how threads whose calls travel together are woken together |
 //! | `driver` | the thread: when to connect, retry, give up and end |
 //! | `handshake` | from a URL to a welcome |
 //! | `link` | one open WebSocket |
@@ -18,6 +19,7 @@ mod link;
 mod pending;
 mod requests;
 mod table;
+mod wait_queues;
 
 use std::cell::Cell;
 use std::collections::HashMap;

@@ -33,6 +33,12 @@ impl<R> Pending<R> {
 impl<R: DeserializeOwned> Pending<R> {
     /// Blocks until the reply has arrived, or the client has given up retrying.
     pub fn wait(mut self) -> Result<Reply<R>, Error> {
+        if let Some(slot) = self.slot {
+            let mut state = self.connection.state();
+            if let Some(queue) = state.table.wait_queue(slot) {
+                drop(queue.0.wait_while(state, |state| !state.table.has_outcome(slot)));
+            }
+        }
         block_on(|context| Pin::new(&mut self).poll(context))
     }
 }

@@ -1,6 +1,7 @@
 //! The requests in flight. Their slots and buffers are reused, so that a call allocates nothing.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
@@ -8,6 +9,7 @@ use disruptor_api::wire::{Frame, MAX_QUERIES, MIN_MESSAGE_BYTES};
 use disruptor_api::{Code, Refusal, build};
 
 use super::requests::QueryOptions;
+use super::wait_queues::{WaitQueue, WaitQueues};
 use crate::error::Error;
 
 /// A buffer that one large request or reply has grown beyond this size is freed.
@@ -82,6 +84,7 @@ pub(super) struct Table {
     seen: i64,
     /// The callers that wait until earlier requests are answered.
     blocked: Vec<Waker>,
+    wait_queues: WaitQueues,
     /// The callers to wake once the lock is released.
     pub(super) woken: Vec<Waker>,
 }
@@ -130,6 +133,22 @@ impl Table {
         }
         self.blocked.push(waker.clone());
         Poll::Pending
+    }
+
+    pub(super) fn has_outcome(&self, index: usize) -> bool {
+        self.slots[index].outcome.is_some()
+    }
+
+    /// Returns the queue that the outcome of a request will wake. A call that is already sent gets none.
+    pub(super) fn wait_queue(&mut self, index: usize) -> Option<Arc<WaitQueue>> {
+        let slot = &mut self.slots[index];
+        // A task's waker stays, because it mustn't be dropped under the lock.
+        if slot.since.is_some() || slot.outcome.is_some() || slot.waker.is_some() {
+            return None;
+        }
+        let queue = self.wait_queues.join();
+        slot.waker = Some(Arc::clone(&queue).into());
+        Some(queue)
     }
 
     /// Swaps the reply into `payload`, frees the slot, and returns the reply's sequence.
@@ -185,6 +204,7 @@ impl Table {
     /// Appends unsent requests to an empty message, as far as the credit and the size of a message allow.
     /// Returns true if the message is full.
     pub(super) fn write(&mut self, message: &mut Vec<u8>) -> bool {
+        self.wait_queues.end_message();
         let max_bytes = self.terms.max_message_bytes - OVERHEAD_BYTES;
         let fits = |message: &Vec<u8>, bytes| {
             message.is_empty() || message.len() + bytes + OVERHEAD_BYTES <= MIN_MESSAGE_BYTES
@@ -256,9 +276,9 @@ impl Table {
             slot.bytes.extend_from_slice(payload);
             sequence
         }));
-        if let Some(waker) = slot.waker.take() {
-            self.woken.push(waker);
-        }
+        // The threads of a wait queue share their waker.
+        let waker = slot.waker.take().filter(|new| !self.woken.last().is_some_and(|it| it.will_wake(new)));
+        self.woken.extend(waker);
         true
     }
 
@@ -371,5 +391,27 @@ fn in_doubt(error: Error) -> Error {
         })
         .into(),
         error => error,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_threads_of_a_message_need_one_wake_up_and_their_queue_is_reused() {
+        let mut table = Table::default();
+        let mut send = |calls| {
+            let slots: Vec<_> = (0..calls).map(|_| table.try_add(b"1", None, None).expect("room")).collect();
+            let queues: Vec<_> = slots.iter().map(|slot| table.wait_queue(*slot).expect("unsent")).collect();
+            table.write(&mut Vec::new());
+            Arc::as_ptr(&queues[0])
+        };
+        let (first, second) = (send(3), send(2));
+        assert_ne!(first, second);
+        (0..5).for_each(|number| assert!(table.settle(Id::Call(number), Ok((0, b"2")))));
+        assert_eq!(std::mem::take(&mut table.woken).len(), 2);
+        let slot = table.try_add(b"1", None, None).expect("room");
+        assert_eq!(table.wait_queue(slot).as_ref().map(Arc::as_ptr), Some(first));
     }
 }
