@@ -48,6 +48,20 @@ fn followers_get_each_event_once_while_it_is_written() {
 }
 
 #[test]
+fn without_published_progress_this_process_still_follows_and_the_journal_opens_whole() {
+    let scratch = common::scratch();
+    let directory = scratch.path().join("day");
+    let mut journal = small().publish_progress(false).open(&directory).expect("opened");
+    let mut follow = journal.tail().follow(0).expect("there");
+    append(&mut journal, 0..100).expect("appended");
+    assert_eq!(follow_to(&mut follow, 100), events(0..100));
+    assert!(!directory.join("progress").exists());
+    journal.close().expect("closed");
+    assert_eq!(small().open(&directory).expect("opened").next_sequence(), 100);
+    assert!(directory.join("progress").exists());
+}
+
+#[test]
 fn followers_get_only_durable_events() {
     let scratch = common::scratch();
     let directory = scratch.path().join("day");
