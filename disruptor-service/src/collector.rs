@@ -127,7 +127,7 @@ impl<D: Declaration> Collector<D> {
         self.finish_entry(header, hash);
         self.work += 1;
         if header.has(Header::FROM_CONNECTION) {
-            self.store_for_client(header, reply.map(|reply| (reply.clone(), bytes)));
+            self.store_for_client(header, reply.map(|reply| (reply, bytes)));
         }
         if let Some(reply) = reply.filter(|_| header.sequence >= self.first_wanted) {
             match self.answered.last_mut() {
@@ -138,9 +138,10 @@ impl<D: Declaration> Collector<D> {
         }
     }
 
-    #[inline]
-    fn store_for_client(&mut self, header: &Header, reply: Option<(D::Reply, usize)>) {
+    #[inline(always)]
+    fn store_for_client(&mut self, header: &Header, reply: Option<(&D::Reply, usize)>) {
         let call = header.has(Header::NAMES_CLIENT).then(|| lock(&self.ports.client_calls).pop_front());
+        let reply = reply.map(|(reply, bytes)| (reply.clone(), bytes));
         self.setup.clients.push(call.flatten(), (header.sequence, header.time), reply);
     }
 

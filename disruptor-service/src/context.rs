@@ -275,7 +275,7 @@ impl Context {
         self.has_changes = true;
         let key_bytes = key.map_or(0, str::len);
         let (max_bytes, buffer) = (self.limits.max_output_bytes, &mut self.buffer);
-        let encoded = match self.header.has(Header::STRICT) {
+        let encoded = match self.header.has(Header::STRICT) && !self.header.has(Header::CHECKED) {
             true => codec::checked(|| buffer.encode(output)),
             false => buffer.encode(output),
         };

@@ -1,5 +1,7 @@
 //! Converts log entries to slots. The result depends only on the log and the operator's decisions.
 
+use std::ops::Range;
+
 use disruptor_journal::Sequence;
 
 use crate::declaration::Declaration;
@@ -27,6 +29,8 @@ pub(crate) struct Sequencer<D: Declaration> {
     pub(crate) cursor: Cursor,
     /// See [`Manifest::strict_from`](crate::manifest::Manifest::strict_from).
     pub(crate) strict_from: Sequence,
+    /// The entries that get [`Header::CHECKED`], which changes no result.
+    pub(crate) checked: Range<Sequence>,
     /// The highest version that this build implements.
     build: u32,
     /// The skipped inputs, in ascending order.
@@ -39,7 +43,7 @@ pub(crate) struct Sequencer<D: Declaration> {
 
 impl<D: Declaration> Sequencer<D> {
     pub(crate) fn new(cursor: Cursor, build: u32, skipped: Vec<Sequence>, guard: Guard) -> Self {
-        Self { cursor, strict_from: UNRECORDED, build, skipped, initial: D::event(), guard }
+        Self { cursor, strict_from: UNRECORDED, checked: 0..0, build, skipped, initial: D::event(), guard }
     }
 
     /// Returns the header of a slot that isn't in the log.
@@ -87,7 +91,8 @@ impl<D: Declaration> Sequencer<D> {
             from if sequence >= from => Header::STRICT,
             _ => 0,
         };
-        slot.header = Header { flags: flags | rules | Header::ENTRY, ..self.marker() };
+        let checked = if self.checked.contains(&sequence) { Header::CHECKED } else { 0 };
+        slot.header = Header { flags: flags | rules | checked | Header::ENTRY, ..self.marker() };
         match entry {
             Entry::Call { origin: Origin::Timer { timer, .. }, .. } => {
                 (slot.header.timer, slot.header.flags) = (timer, slot.header.flags | Header::SCHEDULED);

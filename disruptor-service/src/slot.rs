@@ -61,6 +61,9 @@ impl Header {
     pub(crate) const FROM_CONNECTION: u32 = 1 << 12;
     /// The entry names its client and its number. They are queued in the ports until the collector takes them.
     pub(crate) const NAMES_CLIENT: u32 = 1 << 13;
+    /// A leader has handled the entry, and found that its outputs read back. Replicas compare the hashes of
+    /// their outputs anyway.
+    pub(crate) const CHECKED: u32 = 1 << 14;
 
     #[inline(always)]
     pub(crate) fn has(&self, flags: u32) -> bool {

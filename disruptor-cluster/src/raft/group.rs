@@ -11,7 +11,7 @@ use disruptor_engine::supervise::Backoff;
 use openraft::async_runtime::WatchReceiver;
 use openraft::metrics::RaftServerMetrics;
 use openraft::type_config::alias::WatchReceiverOf;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
 use super::log::next_index;
@@ -292,6 +292,7 @@ impl Group {
             watchers: watchers.clone(),
             orders: orders.clone(),
             acknowledged,
+            trailing: Arc::new(Semaphore::new(1)),
         };
         let raft =
             Box::pin(Raft::new(store.replica, Arc::clone(&node.config), network, log, machine.clone()));

@@ -178,6 +178,10 @@ impl Log {
         lock(&self.0.wal)
     }
 
+    pub(super) fn stream(&self) -> &WriteAhead {
+        &self.0.stream
+    }
+
     pub(super) fn activity(&self) -> &[Notify; 3] {
         &self.0.activity
     }

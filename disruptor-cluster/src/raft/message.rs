@@ -1,6 +1,8 @@
 //! What nodes say to each other, encoded with `postcard`. New variants go last, and a node refuses those that
 //! it doesn't know.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use disruptor_engine::Sequence;
 use serde::{Deserialize, Serialize};
@@ -46,6 +48,8 @@ pub(super) enum Protocol {
         previous: Option<Id>,
         entries: Vec<StoredEntry>,
         committed: Option<Id>,
+        /// See `WriteAhead::checked`.
+        checked: Range<Sequence>,
     },
     Vote {
         vote: Ballot,

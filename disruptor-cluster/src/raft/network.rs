@@ -20,7 +20,7 @@ use openraft::raft::{
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{EntryPayload, RaftNetworkFactory};
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 use tokio::time::{Instant, Sleep};
 
 use super::link::{Link, Pending, lost, unexpected};
@@ -40,6 +40,9 @@ const COMMIT_DELAY: Duration = Duration::from_millis(5);
 
 /// The same while appends of [`BULK_BYTES`] follow each other. A follower's stages then find more in their caches.
 const BULK_COMMIT_DELAY: Duration = Duration::from_millis(20);
+
+/// After an append of this size, a follower doesn't [trail](Trailing), because larger ones would save little.
+const MAX_TRAILING_BYTES: usize = 512 << 10;
 
 const MAX_IN_FLIGHT_APPENDS: usize = 64;
 const MAX_IN_FLIGHT_BYTES: usize = 8 << 20;
@@ -61,6 +64,8 @@ pub(super) struct Network {
     pub(super) orders: mpsc::UnboundedSender<Order>,
     /// For each follower, this replica's vote and the index after the last entry acknowledged under it.
     pub(super) acknowledged: Arc<Mutex<BTreeMap<ReplicaId, (Ballot, u64)>>>,
+    /// Its only permit lets a follower [trail](Trailing).
+    pub(super) trailing: Arc<Semaphore>,
 }
 
 pub(super) struct Client {
@@ -223,9 +228,19 @@ impl NetStreamAppend<Types> for Client {
             let (link, timer) =
                 (self.link().map_err(unreachable)?, Box::pin(tokio::time::sleep(APPEND_TIMEOUT)));
             let (flights, heard) = (VecDeque::new(), Instant::now());
-            let (held, announced) = (None, None);
-            let mut appends =
-                Appends { client: self, link, input, flights, bytes: 0, heard, held, announced, timer };
+            let (held, announced, trailing) = (None, None, None);
+            let mut appends = Appends {
+                client: self,
+                link,
+                input,
+                flights,
+                bytes: 0,
+                heard,
+                held,
+                announced,
+                trailing,
+                timer,
+            };
             appends.send(first);
             Ok(appends.boxed())
         })
@@ -238,6 +253,15 @@ struct Flight {
     /// What the follower had acknowledged when the request was sent.
     acknowledged: u64,
     bytes: usize,
+}
+
+/// If the leader has few cores, one follower that commits don't need gets its entries only as often as it hears
+/// of commits. It then syncs and replies once for several batches. If another replica stalls, a commit waits for
+/// up to that delay, after which this follower is needed, and stops trailing.
+struct Trailing<'a> {
+    _permit: SemaphorePermit<'a>,
+    /// It gets no entries before this time.
+    until: Option<Instant>,
 }
 
 /// Sends appends without waiting for replies, and yields the replies in order.
@@ -253,6 +277,7 @@ struct Appends<'a, S> {
     held: Option<(AppendEntriesRequest<Types>, Instant)>,
     /// When a request last announced a commit.
     announced: Option<Instant>,
+    trailing: Option<Trailing<'a>>,
     timer: Pin<Box<Sleep>>,
 }
 
@@ -262,10 +287,17 @@ impl<S> Appends<'_, S> {
             if let EntryPayload::Normal(it) = &entry.payload { it.bytes() } else { 0 }
         };
         let (vote, bytes) = (request.vote.into(), request.entries.iter().map(size).sum());
+        let is_bulk = request.entries.iter().any(|entry| size(entry) >= BULK_BYTES);
         // The commit of this request's own entries causes another request, so the last commit is announced.
         let (now, is_uncommitted) =
             (Instant::now(), request.entries.last().map(|it| it.log_id) > request.leader_commit);
-        let delay = if bytes < BULK_BYTES { COMMIT_DELAY } else { BULK_COMMIT_DELAY };
+        let delay = if is_bulk { BULK_COMMIT_DELAY } else { COMMIT_DELAY };
+        let log = &self.client.network.log;
+        if let Some(trailing) = &mut self.trailing {
+            let has_all =
+                request.entries.last().is_some_and(|it| Some(it.log_id.into()) == log.state().last());
+            trailing.until = (has_all && bytes < MAX_TRAILING_BYTES).then(|| now + delay);
+        }
         let announces = !is_uncommitted || self.announced.is_none_or(|at| now - at >= delay);
         self.announced = Some(now).filter(|_| announces).or(self.announced);
         let (previous, committed) = (
@@ -273,12 +305,18 @@ impl<S> Appends<'_, S> {
             request.leader_commit.filter(|_| announces).map(Into::into),
         );
         let entries = request.entries.into_iter().map(Into::into).collect();
-        let reply = self.client.send(&self.link, Protocol::Append { vote, previous, entries, committed });
+        let checked = log.stream().checked();
+        let reply =
+            self.client.send(&self.link, Protocol::Append { vote, previous, entries, committed, checked });
         if self.flights.is_empty() {
             self.heard = now;
         }
         self.flights.push_back(Flight { reply, vote, acknowledged: self.client.acknowledged(vote), bytes });
         (self.bytes, self.held) = (self.bytes + bytes, None);
+    }
+
+    fn trails_until(&self) -> Option<Instant> {
+        self.trailing.as_ref()?.until
     }
 
     fn settle(&mut self, reply: io::Result<Reply>) -> io::Result<StreamAppendResult<Types>> {
@@ -287,6 +325,14 @@ impl<S> Appends<'_, S> {
         match self.client.check(reply?)? {
             Reply::Appended(last) => {
                 self.client.acknowledge(vote, last);
+                let Network { node, log, trailing, .. } = &self.client.network;
+                // The other replicas have committed these entries, so they are a majority without this one.
+                let is_spare = node.has_few_cores && last <= log.state().committed;
+                if !is_spare {
+                    self.trailing = None;
+                } else if let Ok(_permit) = trailing.try_acquire() {
+                    self.trailing = Some(Trailing { _permit, until: None });
+                }
                 Ok(Ok(last.map(Into::into)))
             }
             // openraft must not hear of this: it would panic, or count on a replica that forgets.
@@ -307,7 +353,8 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Stream for Appends<'
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Appended>> {
         let this = &mut *self;
         loop {
-            while this.flights.len() < MAX_IN_FLIGHT_APPENDS
+            while this.trails_until().is_none()
+                && this.flights.len() < MAX_IN_FLIGHT_APPENDS
                 && this.bytes < MAX_IN_FLIGHT_BYTES
                 && let Poll::Ready(Some(request)) = this.input.poll_next_unpin(context)
             {
@@ -326,7 +373,8 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Stream for Appends<'
                 .flights
                 .front()
                 .map(|it| this.heard + APPEND_TIMEOUT + Duration::from_micros(it.bytes as u64));
-            let Some(due) = timeout.into_iter().chain(this.held.as_ref().map(|(_, due)| *due)).min() else {
+            let dues = [timeout, this.held.as_ref().map(|(_, due)| *due), this.trails_until()];
+            let Some(due) = dues.into_iter().flatten().min() else {
                 return if this.input.is_done() { Poll::Ready(None) } else { Poll::Pending };
             };
             // A timer that is too early stays as it is, because setting it costs a system call.
@@ -338,6 +386,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Stream for Appends<'
             if timeout.is_some_and(|timeout| timeout <= now) {
                 return Poll::Ready(Some(Err(unreachable(io::ErrorKind::TimedOut.into()).into())));
             }
+            this.trailing.iter_mut().for_each(|it| _ = it.until.take_if(|until| *until <= now));
             if let Some((request, _)) = this.held.take_if(|(_, due)| *due <= now) {
                 this.send(request);
             }

@@ -42,6 +42,8 @@ pub(super) struct Node {
     /// Where the peers reach this node.
     pub(super) address: String,
     pub(super) world: Arc<dyn World>,
+    /// See [`World::has_few_cores`], which reads files.
+    pub(super) has_few_cores: bool,
     pub(super) config: Arc<Config>,
     pub(super) identity: Identity,
     pub(super) peers: Peers,
@@ -91,6 +93,7 @@ impl Node {
     ) -> io::Result<(Arc<Self>, Replication)> {
         let node = Arc::new(Self {
             address: settings.peers[&settings.node].clone(),
+            has_few_cores: world.has_few_cores(),
             identity: Identity::open(&settings.directory, &*world)?,
             settings,
             world,

@@ -87,6 +87,7 @@ impl Replica {
         }
     }
 
+    /// Rare calls are boxed, because the future of every append would otherwise have their size.
     pub(super) async fn respond(self: &Arc<Self>, caller: &Member, call: Call) -> io::Result<Reply> {
         Ok(match call {
             Call::Raft(_, message) => self.take(caller, message).await?,
@@ -94,7 +95,7 @@ impl Replica {
                 is_first.then(|| self.has_company.notify_one());
                 Reply::Standing(Box::new(self.standing()))
             }
-            Call::Watch(report, known) => self.hold_watch(caller, report, known).await?,
+            Call::Watch(report, known) => Box::pin(self.hold_watch(caller, report, known)).await?,
             Call::HandOver(to) => {
                 self.order(Order::HandOver(to));
                 Reply::Done
@@ -104,11 +105,12 @@ impl Replica {
                 if let Some(rival) = self.rival().filter(|it| it.prevails && self.key != Key::REGISTRY) {
                     return Err(io::Error::other(rival.alert));
                 }
-                self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await.map_err(|_| not_leader())?;
+                let confirmed = Box::pin(self.raft.ensure_linearizable(ReadPolicy::ReadIndex));
+                confirmed.await.map_err(|_| not_leader())?;
                 Reply::Sequence(self.machine.stream.committed())
             }
             Call::Resolve => Box::pin(self.resolve()).await.map(|()| Reply::Done)?,
-            Call::Publish(event) => Reply::Sequence(self.node.registry.publish(&event).await?),
+            Call::Publish(event) => Reply::Sequence(Box::pin(self.node.registry.publish(&event)).await?),
             Call::Fetch(fetch) => self.machine.unblock(|machine| machine.fetch(fetch)).await?,
         })
     }
@@ -128,7 +130,9 @@ impl Replica {
             Protocol::Append { ref entries, .. } if !entries.is_empty() && !self.has_room_for_entries() => {
                 refusal("the replica's disk is full, or too slow")
             }
-            Protocol::Append { vote, previous, entries, committed } => {
+            Protocol::Append { vote, previous, entries, committed, checked } => {
+                // It concerns only committed events, so it holds even if its sender no longer leads.
+                self.machine.stream.set_checked(checked);
                 let last = entries.last().map(|entry| entry.id).or(previous);
                 let (prev_log_id, leader_commit) = (previous.map(Into::into), committed.map(Into::into));
                 let entries = entries.into_iter().map(Into::into).collect();
@@ -149,9 +153,9 @@ impl Replica {
                     leadership_transfer: is_transfer,
                 };
                 let response = if is_pre_vote {
-                    self.raft.pre_vote(request).await
+                    Box::pin(self.raft.pre_vote(request)).await
                 } else {
-                    self.raft.vote(request).await
+                    Box::pin(self.raft.vote(request)).await
                 };
                 let response = response.map_err(io::Error::other)?;
                 let (vote, last) = (response.vote.into(), response.last_log_id.map(Into::into));
@@ -159,8 +163,7 @@ impl Replica {
             }
             Protocol::Transfer { vote, to, last } => {
                 let request = TransferLeaderRequest::new(vote.into(), to, last.map(Into::into));
-                self.raft
-                    .handle_transfer_leader(request)
+                Box::pin(self.raft.handle_transfer_leader(request))
                     .await
                     .map_err(io::Error::other)?
                     .map_err(io::Error::other)?;

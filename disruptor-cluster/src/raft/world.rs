@@ -37,6 +37,12 @@ pub(super) trait World: Send + Sync {
         Ok(())
     }
 
+    /// Whether the threads on the way of an event have to share cores: those of the socket, of Raft, of the
+    /// disk and of a stage.
+    fn has_few_cores(&self) -> bool {
+        std::thread::available_parallelism().map_or(1, usize::from) < 4
+    }
+
     /// Returns a number that differs for a copy of this directory, if the file system has one.
     fn birth(&self, directory: &Path) -> Option<u64> {
         Some(directory.metadata().ok()?.created().ok()?.duration_since(UNIX_EPOCH).ok()?.as_nanos() as u64)

@@ -1,5 +1,6 @@
 //! For a service, which decodes events while they are being replicated.
 
+use std::ops::Range;
 use std::sync::atomic::Ordering;
 
 use disruptor_runtime::Sequence;
@@ -22,6 +23,17 @@ impl Consumer {
     #[inline]
     pub fn ends(&self) -> (Sequence, Sequence) {
         (self.core.signal.committed(), self.core.synced())
+    }
+
+    /// See [`WriteAhead::checked`](crate::replica::WriteAhead::checked). It is empty without such a log.
+    #[must_use]
+    pub fn checked(&self) -> Range<Sequence> {
+        self.core.unwritten.as_ref().map_or(0..0, |unwritten| unwritten.checked())
+    }
+
+    /// Sets [`checked`](Self::checked) on a leader.
+    pub fn set_checked(&self, events: Range<Sequence>) {
+        self.core.unwritten.iter().for_each(|unwritten| unwritten.set_checked(events.clone()));
     }
 
     /// Waits until `is_ready` accepts the [`ends`](Self::ends). Returns false if the consumer is stopped or

@@ -49,6 +49,8 @@ struct Inner {
     released: Sequence,
     /// The events that the log hasn't synced, with the time at which the first of them was published.
     unsynced: VecDeque<(Range<Sequence>, Instant)>,
+    /// See [`WriteAhead::checked`].
+    checked: Range<Sequence>,
     /// The stream's latest queue, whose next sequence is never below `end`.
     queue: Option<Arc<Queue>>,
     /// The task in [`WriteAhead::take`].
@@ -90,6 +92,7 @@ impl Unwritten {
             wanted,
             released: 0,
             unsynced,
+            checked: 0..0,
             queue,
             taker,
             is_attached: false,
@@ -128,6 +131,14 @@ impl Unwritten {
 
     pub(super) fn released(&self) -> Sequence {
         self.lock().released
+    }
+
+    pub(crate) fn checked(&self) -> Range<Sequence> {
+        self.lock().checked.clone()
+    }
+
+    pub(crate) fn set_checked(&self, events: Range<Sequence>) {
+        self.lock().checked = events;
     }
 
     /// Waits until committed events are due for the journal, and puts them into `batches`.
@@ -323,6 +334,20 @@ impl WriteAhead {
     #[must_use]
     pub fn committed(&self) -> Sequence {
         self.0.signal.committed()
+    }
+
+    /// Returns the committed calls whose outputs a leading service has checked. The log passes them on to the
+    /// standbys, which then needn't check them again.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn checked(&self) -> Range<Sequence> {
+        self.unwritten().checked()
+    }
+
+    /// Gives a standby its leader's [`checked`](Self::checked).
+    #[doc(hidden)]
+    pub fn set_checked(&self, events: Range<Sequence>) {
+        self.unwritten().set_checked(events);
     }
 
     /// Returns the size of the events that only the log has.

@@ -150,7 +150,7 @@ impl<R> Clients<R> {
 
     /// Stores the reply to a client's call, with its encoded size, or `None` if the call was skipped. Without
     /// `call`, it continues the calls of the previous entry's client.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn push(
         &mut self,
         call: Option<ClientCall>,
@@ -176,6 +176,7 @@ impl<R> Clients<R> {
     }
 
     /// Makes a client the current one, just before its call.
+    #[inline(never)]
     fn switch(
         &mut self,
         ClientCall { client: id, number, acknowledged }: ClientCall,

@@ -42,6 +42,9 @@ pub(super) struct Feeder<D: Declaration> {
     pub(super) handle: Arc<RunHandle>,
     pub(super) snapshot_hashes: Arc<Mutex<SnapshotHashes>>,
     pub(super) accepted_below: Sequence,
+    /// The first entry of this run after every skip. A standby may not have heard of a skip yet, and must then
+    /// find the fault by its own check.
+    pub(super) checked_from: Sequence,
     /// The calls that some effect skips.
     pub(super) skipped_effects: Vec<Sequence>,
     /// For each effect, the number by which its follow-up calls name it.
@@ -113,6 +116,9 @@ impl<D: Declaration> Feeder<D> {
             self.handle.stopper.resume();
             let (committed, synced) = self.consumer.ends();
             self.replicate.advance(committed, guests);
+            if self.handle.ports.is_live.get() {
+                self.consumer.set_checked(self.checked_from..self.shared.gate.processed());
+            }
             let mut requests = lock(&self.handle.requests);
             if requests.stop {
                 return Ok(());
@@ -185,6 +191,7 @@ impl<D: Declaration> Feeder<D> {
             let log = lock(&self.shared.current).streams.as_ref().map(|streams| streams.log.clone());
             let Some(log) = log else { return Ok(false) };
             lock(&self.handle.watch).follow(&log, ports, next)?;
+            self.sequencer.checked = self.consumer.checked();
         }
         self.sequencer.strict_from = ports.strict_from.get();
         let entry = Entry::decode(&self.consumer.current().map_err(unreadable)?);

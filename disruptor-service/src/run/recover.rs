@@ -107,6 +107,7 @@ pub(super) fn start<D: Declaration>(
         accepted_below,
         max_entry_bytes: log.max_event_bytes(),
     };
+    let checked_from = decisions.skips.iter().map(|skip| skip.sequence + 1).fold(cursor.next, i64::max);
     let skipped_effects = decisions.skips.iter().filter(|skip| skip.kind == FailureKind::Effect);
     let skipped_effects = skipped_effects.map(|skip| skip.sequence).collect();
     let effect_origins = manifest.effects().map(|effect| origin_of(&effect.id)).collect();
@@ -145,6 +146,7 @@ pub(super) fn start<D: Declaration>(
         handle: Arc::clone(&handle),
         snapshot_hashes: Arc::clone(&snapshot_hashes),
         accepted_below,
+        checked_from,
         skipped_effects,
         effect_origins,
     };

@@ -3,6 +3,7 @@
 mod bank;
 mod calls;
 mod changes;
+mod checked;
 mod clients;
 mod connection;
 mod context;

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -29,6 +30,7 @@ pub(super) struct Weather {
 #[derive(Default)]
 pub(super) struct Network {
     pub(super) weather: watch::Sender<Weather>,
+    has_few_cores: bool,
     listeners: Mutex<BTreeMap<String, Arc<Machine>>>,
 }
 
@@ -47,11 +49,17 @@ pub(super) struct Machine {
     birth: u64,
     pub(super) disk: watch::Sender<Disk>,
     pub(super) is_on: watch::Sender<bool>,
+    /// The number of syncs. Relaxed: there is only one thread.
+    pub(super) writes: AtomicUsize,
     incoming:
         (mpsc::UnboundedSender<DuplexStream>, tokio::sync::Mutex<mpsc::UnboundedReceiver<DuplexStream>>),
 }
 
 impl Network {
+    pub(super) fn new(has_few_cores: bool) -> Self {
+        Self { has_few_cores, ..Self::default() }
+    }
+
     /// `birth` is the birth time of the machine's directories.
     pub(super) fn boot(self: &Arc<Self>, address: &str, birth: u64) -> Arc<Machine> {
         let (sender, receiver) = mpsc::unbounded_channel();
@@ -61,6 +69,7 @@ impl Network {
             birth,
             disk: watch::Sender::default(),
             is_on: watch::Sender::new(true),
+            writes: AtomicUsize::new(0),
             incoming: (sender, receiver.into()),
         });
         lock(&self.listeners).insert(address.to_owned(), Arc::clone(&machine));
@@ -151,7 +160,12 @@ impl World for Machine {
         });
     }
 
+    fn has_few_cores(&self) -> bool {
+        self.network.has_few_cores
+    }
+
     fn check_disk(&self) -> io::Result<()> {
+        self.writes.fetch_add(1, Ordering::Relaxed);
         if *self.disk.borrow() == Disk::Failing { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
     }
 

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use disruptor_engine::{Options, Retention, Sequence, Start, Stream};
+use disruptor_engine::{Options, Publisher, Retention, Sequence, Start, Stream};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -116,11 +116,11 @@ fn copy(from: &Path, to: &Path) {
 }
 
 impl Servers {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(has_few_cores: bool) -> Self {
         let root = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).expect("created");
-        let (network, running, model, clients, stopping) = Default::default();
+        let (running, model, clients, stopping) = Default::default();
         Self {
-            network,
+            network: Arc::new(Network::new(has_few_cores)),
             running,
             model,
             is_split: false,
@@ -208,21 +208,24 @@ impl Servers {
         stream.is_some_and(|it| it.publisher().try_publish(&b"probe"[..]).is_ok())
     }
 
+    /// Has the leader commit events one after the other, and returns the longest that one took.
+    pub(super) async fn publish_in_series(&mut self, events: usize) -> Duration {
+        let leader = &self.running[&self.leader().expect("a server leads")];
+        let publisher = lock(&leader.application).stream.as_ref().expect("it leads").publisher();
+        self.published += 1;
+        publish(publisher, self.published, events, Arc::clone(&self.model)).await.expect("all are committed")
+    }
+
     fn publish(&mut self) {
         for server in self.running.values() {
             let application = lock(&server.application);
             let Some(stream) = application.stream.as_ref().filter(|_| application.leads) else { continue };
             for _ in 0..fastrand::u8(..4) {
                 self.published += 1;
-                let (payload, model) = (self.published.to_string().into_bytes(), Arc::clone(&self.model));
-                let Ok(receipt) = stream.publisher().try_publish(&payload[..]) else { break };
-                self.clients.spawn(async move {
-                    if let Ok(Ok(sequence)) = timeout(Duration::from_secs(1), receipt.committed()).await {
-                        let mut model = lock(&model);
-                        model.note(sequence, &payload);
-                        model.acknowledged = model.acknowledged.max(sequence + 1);
-                    }
-                });
+                // Only batches that follow each other closely make a follower trail.
+                let events = if fastrand::u8(..32) == 0 { 10 } else { 1 };
+                let client = publish(stream.publisher(), self.published, events, Arc::clone(&self.model));
+                self.clients.spawn(async move { _ = client.await });
             }
             if fastrand::u8(..8) == 0 {
                 // It fails once the stream is closed.
@@ -315,6 +318,25 @@ impl Servers {
         }
         self.network.unplug_all();
     }
+}
+
+/// Publishes each event after the commit of the previous one. Returns the longest wait, unless an event fails.
+async fn publish(
+    mut publisher: Publisher,
+    client: u64,
+    events: usize,
+    model: Arc<Mutex<Model>>,
+) -> Option<Duration> {
+    let mut longest = Duration::ZERO;
+    for index in 0..events {
+        let (payload, began) = (format!("{client}.{index}").into_bytes(), Instant::now());
+        let receipt = publisher.try_publish(&payload[..]).ok()?;
+        let sequence = timeout(Duration::from_secs(1), receipt.committed()).await.ok()?.ok()?;
+        let mut model = lock(&model);
+        model.note(sequence, &payload);
+        (model.acknowledged, longest) = (model.acknowledged.max(sequence + 1), longest.max(began.elapsed()));
+    }
+    Some(longest)
 }
 
 /// Counts the new events, and checks that the saved count belongs to the saved position.

@@ -2,6 +2,7 @@
 //! each transition, and `RUST_LOG` chooses how much.
 
 use std::ops::Range;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tracing_subscriber::filter::Targets;
@@ -20,7 +21,7 @@ fn seeds(default: Range<u64>) -> Range<u64> {
     parsed.expect("write `SEEDS` like 0..100")
 }
 
-/// Runs a scenario for each seed, on a cluster that has some events.
+/// Runs a scenario for each seed, on a cluster that has some events. With even seeds, its machines have few cores.
 fn simulate(default_seeds: Range<u64>, scenario: impl AsyncFn(&mut Servers)) {
     let filter: Targets =
         std::env::var("RUST_LOG").unwrap_or("disruptor_cluster=info".into()).parse().expect("valid");
@@ -31,7 +32,7 @@ fn simulate(default_seeds: Range<u64>, scenario: impl AsyncFn(&mut Servers)) {
         fastrand::seed(seed);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
         runtime.expect("built").block_on(async {
-            let (mut servers, mut order) = (Servers::new(), PEERS);
+            let (mut servers, mut order) = (Servers::new(seed % 2 == 0), PEERS);
             fastrand::shuffle(&mut order);
             for name in order {
                 let disk = servers.empty_disk();
@@ -166,6 +167,32 @@ fn the_loss_of_a_machine_a_hung_disk_and_a_failing_disk_move_the_leadership() {
             servers.work(Duration::from_millis(limit_millis)).await;
             assert!(servers.leader().is_some_and(|leader| leader != name), "{disk:?}");
             servers.heal().await;
+        }
+    });
+}
+
+#[test]
+fn with_few_cores_a_follower_syncs_less_often_and_steps_in_when_the_other_one_stalls() {
+    const EVENTS: usize = 300;
+    simulate(0..2, async |servers| {
+        let leader = servers.leader().expect("a server leads");
+        let followers = || PEERS.into_iter().filter(|name| *name != leader);
+        let machines: Vec<_> = followers().map(|name| servers.running[name].machine.clone()).collect();
+        let writes = || machines.iter().map(|it| it.writes.load(Ordering::Relaxed)).sum::<usize>();
+        let before = writes();
+        servers.publish_in_series(EVENTS).await;
+        let writes = writes() - before;
+        assert_eq!(
+            writes < 2 * EVENTS * 8 / 10,
+            servers.running[&leader].node.has_few_cores,
+            "{writes} syncs"
+        );
+        for machine in &machines {
+            machine.disk.send_replace(Disk::Hung);
+            // In simulated time, a sync takes up to 3 ms, and a follower trails by up to 6 ms.
+            assert!(servers.publish_in_series(20).await <= Duration::from_millis(15));
+            machine.disk.send_replace(Disk::Healthy);
+            servers.publish_in_series(50).await;
         }
     });
 }
