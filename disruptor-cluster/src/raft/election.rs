@@ -22,6 +22,10 @@ const MAX_SEARCH_DELAY: Duration = Duration::from_secs(1);
 /// How long an election gets before the next one interrupts it.
 const ELECTION_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(3));
 
+/// An election also gets the time for this many writes on the slowest disk: one that is running, the candidate's
+/// vote, a voter's, and the victory.
+const WRITES_PER_ELECTION: u32 = 4;
+
 #[derive(Debug, PartialEq, Eq)]
 enum Step<'a> {
     Follow(&'a Standing),
@@ -112,7 +116,9 @@ impl Replica {
             if own.vote != vote {
                 continue;
             }
-            let is_overdue = since.elapsed() >= self.node.settings.lease;
+            let slowest = others.iter().map(|it| it.write_time).fold(own.write_time, Duration::max);
+            let writes = WRITES_PER_ELECTION * slowest;
+            let is_overdue = since.elapsed() >= self.node.settings.lease + writes;
             let step = decide(&self.key, (&own, &members), &others, self.node.cluster_id(), is_overdue);
             tracing::debug!(node = own.member.name, group = self.key.name, ?step, "no leader is known");
             let problem = match step {
@@ -148,7 +154,7 @@ impl Replica {
                     term = vote.term + 1,
                     "standing"
                 );
-                let _ = timeout(elections.next_delay(), self.wait_until(has_leader)).await;
+                let _ = timeout(elections.next_delay() + writes, self.wait_until(has_leader)).await;
                 continue;
             }
             tokio::select! {

@@ -7,6 +7,7 @@ use std::io::{self, ErrorKind};
 use std::ops::{Bound, RangeBounds};
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 
 use disruptor_engine::Sequence;
 use disruptor_engine::memory::Reservation;
@@ -59,6 +60,8 @@ pub(super) struct State {
     callbacks: Vec<Callback>,
     /// When the running write began.
     pub(super) writing_since: Option<Instant>,
+    /// How long the last write took, with its wait for a thread.
+    pub(super) write_time: Duration,
     /// For each write with entries that no checkpoint covers: its first record, and its highest index.
     writes: VecDeque<(Sequence, u64)>,
     /// The end of the [`Wal`].
@@ -224,7 +227,6 @@ impl Log {
             // It goes last, so that it never survives without its entry.
             records.extend(state.committed.filter(|_| has_new_commit).map(Record::Committed));
             let (first, is_closed) = (state.end, state.is_closed);
-            state.writing_since = Some(Instant::now());
             drop(state);
             let entries =
                 || records.iter().filter_map(|it| if let Record::Entry(it) = it { Some(it) } else { None });
@@ -235,6 +237,8 @@ impl Log {
             let may_write = if is_closed { Err(closed()) } else { self.0.world.check_disk() };
             let written = may_write.and_then(|()| self.wal().write(&records, events_end.is_some()));
             state = self.state();
+            let now = Instant::now();
+            state.write_time = state.writing_since.replace(now).map_or(Duration::ZERO, |since| now - since);
             match written {
                 Ok(end) => state.end = end,
                 Err(_) => state.is_closed = true,

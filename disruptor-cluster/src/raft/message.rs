@@ -2,6 +2,7 @@
 //! it doesn't know.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use bytes::Bytes;
 use disruptor_engine::Sequence;
@@ -142,6 +143,8 @@ pub(super) struct Standing {
     pub(super) is_ready: bool,
     /// Whether its disk may be an outdated copy, so that it doesn't vote.
     pub(super) is_in_doubt: bool,
+    /// How long the last write to its log took.
+    pub(super) write_time: Duration,
 }
 
 /// Where the contents of a replica's stream come from. A later variant outranks an earlier one.

@@ -70,7 +70,7 @@ fn config() -> Config {
         enable_pre_vote: Some(true),
         // These two only limit how long a heartbeat and a vote may take.
         heartbeat_interval: 1_000,
-        election_timeout_min: 2_000,
+        election_timeout_min: 10_000,
         election_timeout_max: 50 * YEAR_MILLIS,
         // The stream has to be opened again after a leadership, so a restart is a new term.
         enable_leader_restore: Some(false),

@@ -25,7 +25,7 @@ use super::world::{Opening, Socket};
 use crate::lock::lock;
 
 /// The protocol and its version.
-const MAGIC: [u8; 8] = *b"DPRaft\0\x01";
+const MAGIC: [u8; 8] = *b"DPRaft\0\x02";
 
 const MAX_GREETING_BYTES: u32 = 1 << 20;
 
@@ -300,8 +300,7 @@ async fn write_greeting(socket: &mut Socket, greeting: &Greeting) -> io::Result<
 
 async fn read_greeting(socket: &mut Socket) -> io::Result<Greeting> {
     let foreign = || {
-        let reason =
-            "it speaks another protocol; check the port, and that both servers have `secrets` or neither";
+        let reason = "it speaks another protocol; check the port, the version, and that both servers have `secrets` or neither";
         io::Error::new(ErrorKind::InvalidData, reason)
     };
     let mut head = [0; 12];

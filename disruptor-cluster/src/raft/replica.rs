@@ -150,9 +150,9 @@ impl Replica {
     }
 
     pub(super) fn standing(&self) -> Standing {
-        let (last, logged) = {
+        let (last, logged, write_time) = {
             let log = self.machine.log.state();
-            (log.last(), log.events_end())
+            (log.last(), log.events_end(), log.write_time.min(MAX_WRITE_TIME))
         };
         let (committed, has_applied) =
             (self.machine.stream.committed(), self.machine.state().applied.last.is_some());
@@ -176,6 +176,7 @@ impl Replica {
             voters: self.members().voting().count(),
             is_ready,
             is_in_doubt: self.is_in_doubt(),
+            write_time,
         }
     }
 

@@ -39,6 +39,8 @@ pub(super) enum Disk {
     #[default]
     Healthy,
     Slow,
+    /// Every job takes most of a second.
+    Crawling,
     Hung,
     Failing,
 }
@@ -151,8 +153,11 @@ impl World for Machine {
     /// Jobs overtake each other, as on a pool of threads.
     fn run(&self, job: Box<dyn FnOnce() + Send>) {
         let mut disk = self.disk.subscribe();
-        let delay =
-            Duration::from_millis(fastrand::u64(..if *disk.borrow() == Disk::Slow { 150 } else { 3 }));
+        let delay = Duration::from_millis(fastrand::u64(match *disk.borrow() {
+            Disk::Slow => 0..150,
+            Disk::Crawling => 700..900,
+            _ => 0..3,
+        }));
         tokio::spawn(async move {
             sleep(delay).await;
             drop(disk.wait_for(|disk| *disk != Disk::Hung).await);

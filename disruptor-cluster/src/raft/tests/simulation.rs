@@ -221,6 +221,21 @@ fn a_handover_takes_one_term_although_messages_and_syncs_are_delayed() {
 }
 
 #[test]
+fn a_failover_takes_one_term_although_a_survivor_needs_most_of_a_second_for_each_sync() {
+    simulate(0..2, async |servers| {
+        let leader = servers.leader().expect("a server leads");
+        let slow = PEERS.into_iter().filter(|name| *name != leader).nth(fastrand::usize(..2));
+        servers.running[slow.expect("there are two")].machine.disk.send_replace(Disk::Crawling);
+        servers.work(Duration::from_secs(2)).await;
+        let (term, image) = (servers.running[&leader].replication.status().epoch, servers.crash(&leader));
+        servers.rest(Duration::from_secs(9)).await;
+        let next = servers.leader().expect("a survivor leads");
+        assert_eq!(servers.running[&next].replication.status().epoch, term + 1);
+        servers.start(&leader, &PEERS, image);
+    });
+}
+
+#[test]
 fn an_emptied_server_that_names_only_itself_rejoins_its_cluster() {
     simulate(0..1, async |servers| {
         servers.crash("a");
