@@ -14,7 +14,7 @@ use crate::codec::encode_reply;
 use crate::declaration::Declaration;
 use crate::entry::Entry;
 use crate::error::CallError;
-use crate::failure::Failure;
+use crate::failure::{Failure, FailureKind};
 use crate::gate::Gate;
 use crate::hashes::{self, Hashes, MAX_RECORD_ENTRIES};
 use crate::outputs::{Output, OutputWriter};
@@ -217,9 +217,17 @@ impl<D: Declaration> Collector<D> {
             let verified = self.hashes.verify(&record);
             // These entries have now been checked against the leader's hashes. Those hashes are
             // authoritative, so ignore any mismatch with this replica's own stored outputs.
-            self.setup.writer.forget_mismatches_before(self.hashes.first());
-            if header.sequence >= self.setup.accepted_below {
+            let mismatches = self.setup.writer.forget_mismatches_before(self.hashes.first());
+            let Setup { first, skipped, accepted_below, .. } = &self.setup;
+            if header.sequence >= *accepted_below {
                 verified?;
+            }
+            // A replica that has handled a skipped call heard of the skip before any hash could stop it.
+            let skip = skipped.iter().find(|skip| *skip >= first.max(accepted_below));
+            if let Some(sequence) = skip.and_then(|skip| mismatches.range(skip..).next()) {
+                let reason =
+                    "this replica has stored outputs that result from a call that the leader has skipped";
+                return Err(Failure::new(FailureKind::Diverged, reason).at(*sequence));
             }
         }
         if header.has(Header::SNAPSHOT) {

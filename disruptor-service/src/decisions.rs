@@ -11,7 +11,7 @@ use crate::failure::{Failure, FailureKind};
 use crate::manifest::Manifest;
 use crate::source::Source;
 
-const NOTE: &str = "decisions";
+pub(crate) const NOTE: &str = "decisions";
 const FORMAT: u32 = 1;
 
 /// An input, a timer or an effect that the operator has [skipped](crate::Service::skip).

@@ -69,7 +69,7 @@ impl Failure {
 
     /// Ends a run whose plan is outdated. The supervisor starts the next run without reporting anything.
     pub(crate) fn replan() -> Self {
-        Self::storage("the manifest has changed")
+        Self::storage("the manifest or the skips have changed")
     }
 
     pub(crate) fn at(self, sequence: Sequence) -> Self {

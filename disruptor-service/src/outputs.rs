@@ -241,9 +241,11 @@ impl OutputWriter {
         self.mismatches.first().copied()
     }
 
-    pub(crate) fn forget_mismatches_before(&mut self, sequence: Sequence) {
+    /// Returns the entries that it has forgotten.
+    pub(crate) fn forget_mismatches_before(&mut self, sequence: Sequence) -> BTreeSet<Sequence> {
         self.note_missing_before((sequence, 0));
-        self.mismatches = self.mismatches.split_off(&sequence);
+        let later = self.mismatches.split_off(&sequence);
+        std::mem::replace(&mut self.mismatches, later)
     }
 
     /// Publishes the staged outputs. Returns true if there were any.

@@ -29,8 +29,9 @@ pub(crate) struct Sequencer<D: Declaration> {
     pub(crate) cursor: Cursor,
     /// See [`Manifest::strict_from`](crate::manifest::Manifest::strict_from).
     pub(crate) strict_from: Sequence,
-    /// The entries that get [`Header::CHECKED`], which changes no result.
+    /// The entries that get [`Header::CHECKED`]: those that the leader names, and those whose outputs are stored.
     pub(crate) checked: Range<Sequence>,
+    pub(crate) handled_below: Sequence,
     /// The highest version that this build implements.
     build: u32,
     /// The skipped inputs, in ascending order.
@@ -43,7 +44,16 @@ pub(crate) struct Sequencer<D: Declaration> {
 
 impl<D: Declaration> Sequencer<D> {
     pub(crate) fn new(cursor: Cursor, build: u32, skipped: Vec<Sequence>, guard: Guard) -> Self {
-        Self { cursor, strict_from: UNRECORDED, checked: 0..0, build, skipped, initial: D::event(), guard }
+        Self {
+            cursor,
+            strict_from: UNRECORDED,
+            checked: 0..0,
+            handled_below: 0,
+            build,
+            skipped,
+            initial: D::event(),
+            guard,
+        }
     }
 
     /// Returns the header of a slot that isn't in the log.
@@ -91,7 +101,8 @@ impl<D: Declaration> Sequencer<D> {
             from if sequence >= from => Header::STRICT,
             _ => 0,
         };
-        let checked = if self.checked.contains(&sequence) { Header::CHECKED } else { 0 };
+        let is_checked = sequence < self.handled_below || self.checked.contains(&sequence);
+        let checked = if is_checked { Header::CHECKED } else { 0 };
         slot.header = Header { flags: flags | rules | checked | Header::ENTRY, ..self.marker() };
         match entry {
             Entry::Call { origin: Origin::Timer { timer, .. }, .. } => {

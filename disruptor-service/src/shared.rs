@@ -44,6 +44,8 @@ pub(crate) struct Current {
     pub(crate) run: Option<Arc<RunHandle>>,
     /// The manifest with which the latest run started.
     pub(crate) manifest: Option<Manifest>,
+    /// The end of the log when this replica went live as its leader. No other replica has answered a later call.
+    pub(crate) live_from: Option<Sequence>,
 }
 
 /// What the handles have asked the supervisor to do.

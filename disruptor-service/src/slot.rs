@@ -61,8 +61,8 @@ impl Header {
     pub(crate) const FROM_CONNECTION: u32 = 1 << 12;
     /// The entry names its client and its number. They are queued in the ports until the collector takes them.
     pub(crate) const NAMES_CLIENT: u32 = 1 << 13;
-    /// A leader has handled the entry, and found that its outputs read back. Replicas compare the hashes of
-    /// their outputs anyway.
+    /// A leader has handled the entry, and found that its outputs read back. Other outputs would be a divergence,
+    /// which the hashes reveal.
     pub(crate) const CHECKED: u32 = 1 << 14;
 
     #[inline(always)]

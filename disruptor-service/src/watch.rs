@@ -1,8 +1,9 @@
-//! Keeps a run that isn't live in step with the manifest, and records the manifest when the run goes live.
+//! Keeps a run that isn't live in step with the manifest and the skips, and records the manifest when the run goes live.
 
 use disruptor_engine::Stream;
 use disruptor_journal::Sequence;
 
+use crate::decisions::{self, Decisions, Skip};
 use crate::failure::Failure;
 use crate::manifest::{self, Manifest, UNRECORDED};
 use crate::ports::Ports;
@@ -17,12 +18,21 @@ pub(crate) struct Watch {
     pub(crate) note_version: u64,
     /// The end of the log at which a leader has made the plan. `None` if a standby has made it.
     pub(crate) planned_at: Option<Sequence>,
+    /// The skips with which the run has started, and the last version of their note that had the same.
+    pub(crate) skips: (Vec<Skip>, Option<u64>),
 }
 
 impl Watch {
     /// Adopts a manifest that the leader has recorded since. It reaches a standby before the entries to which
     /// it applies. `next` is the first entry that the run hasn't read.
     pub(crate) fn follow(&mut self, log: &Stream, ports: &Ports, next: Sequence) -> Result<(), Failure> {
+        // This replica's build may get past the skipped call, so it can't wait for its own failure.
+        let version = Some(log.note_version(decisions::NOTE));
+        if std::mem::replace(&mut self.skips.1, version) != version
+            && Decisions::load(log)?.skips != self.skips.0
+        {
+            return Err(Failure::replan());
+        }
         let version = log.note_version(manifest::NOTE);
         if std::mem::replace(&mut self.note_version, version) == version {
             return Ok(());

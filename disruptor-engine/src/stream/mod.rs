@@ -353,6 +353,13 @@ impl Stream {
         self.core.timers.wake();
     }
 
+    /// Whether commits wait for other replicas, one of which may therefore have led before.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_quorum(&self) -> bool {
+        self.core.has_confirmer()
+    }
+
     /// Returns the stream's directory.
     #[must_use]
     pub fn directory(&self) -> &Path {

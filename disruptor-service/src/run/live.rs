@@ -222,6 +222,7 @@ impl<D: Declaration> Run<D> {
         ports.receive();
         gate.connect(&self.log, ports.due().call);
         ports.is_live.set(true);
+        lock(&self.shared.current).live_from.get_or_insert(end);
         if self.preconditions.has_resharded {
             self.write_snapshot(Instant::now().checked_add(self.shared.config.timeout));
         } else if self.preconditions.needs_snapshot {

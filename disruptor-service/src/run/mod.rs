@@ -26,6 +26,7 @@ use std::time::{Duration, Instant};
 
 use disruptor_engine::Stream;
 use disruptor_engine::supervise::Backoff;
+use disruptor_journal::Sequence;
 
 use crate::decisions::Decisions;
 use crate::declaration::Declaration;
@@ -43,6 +44,7 @@ const DECISION_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The supervisor's thread. It returns once the service is told to stop.
 pub(crate) fn supervise<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Streams) {
+    lock(&shared.current).live_from = None;
     run_until_stopped(shared, streams);
     #[cfg(all(feature = "processes", target_os = "linux"))]
     gather::remove_ring(&shared.config);
@@ -70,7 +72,7 @@ fn run_until_stopped<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Streams)
         let started = forced.and_then(|decisions| recover::start(shared, streams, decisions));
         let ended = started.and_then(|run| run.supervise(&mut backoff));
         shared.signals.with_isolation(|it| it.end_recovery());
-        let Err(failure) = ended else {
+        let Err(mut failure) = ended else {
             return shared.gate.interrupt(&"the service stopped", None);
         };
         if failure == Failure::replan() {
@@ -92,8 +94,7 @@ fn run_until_stopped<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Streams)
         // A standby retries if it has no usable snapshot, because the leader may still replicate one.
         let awaits_snapshot = failure.kind == FailureKind::Snapshot && failure.stage.is_none();
         let retries = failure.kind == FailureKind::Storage || awaits_snapshot && !shared.signals.leads.get();
-        let refused =
-            failure.sequence.filter(|at| failure.is_refusal && checks::is_handled(streams, *at) == Ok(false));
+        let refused = refusal(shared, streams, &mut failure);
         let retry_at = retries.then(|| Instant::now() + backoff.next_delay());
         loop {
             let (stops, restarts) = {
@@ -131,6 +132,18 @@ fn run_until_stopped<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Streams)
             shared.signals.supervisor.wait(DECISION_POLL_INTERVAL);
         }
     }
+}
+
+/// Returns the call that the service may skip by itself, because nobody has answered it. The last answers of
+/// another leader leave no trace in the log, and its build or its limits may differ.
+fn refusal<D: Declaration>(shared: &Shared<D>, streams: &Streams, failure: &mut Failure) -> Option<Sequence> {
+    let sequence = failure.sequence.filter(|_| failure.is_refusal)?;
+    if streams.log.has_quorum() && lock(&shared.current).live_from.is_none_or(|from| sequence < from) {
+        failure.reason += "; another server led when this call arrived, and may have answered it, so first check \
+                           that all servers have the same build and the same `max_event`";
+        return None;
+    }
+    (checks::is_handled(streams, sequence) == Ok(false)).then_some(sequence)
 }
 
 fn report<D: Declaration>(shared: &Shared<D>, failure: &Failure) {

@@ -111,7 +111,8 @@ pub(super) fn start<D: Declaration>(
     let skipped_effects = decisions.skips.iter().filter(|skip| skip.kind == FailureKind::Effect);
     let skipped_effects = skipped_effects.map(|skip| skip.sequence).collect();
     let effect_origins = manifest.effects().map(|effect| origin_of(&effect.id)).collect();
-    let watch = Watch { planned: manifest.clone(), stored, note_version, planned_at: leads.then_some(end) };
+    let (planned_at, skips) = (leads.then_some(end), (decisions.skips.clone(), None));
+    let watch = Watch { planned: manifest.clone(), stored, note_version, planned_at, skips };
     let limits = Limits::new(log.max_event_bytes(), outputs.max_event_bytes());
     let basis = Basis { first: cursor.next, manifest, resharded, decisions, limits };
     let mut wiring = Wiring::new(Arc::clone(&ports), basis, states, config);
@@ -136,13 +137,15 @@ pub(super) fn start<D: Declaration>(
         stalls,
     });
     let snapshot_hashes = Arc::default();
+    let mut sequencer = Sequencer::new(cursor, config.version, skipped.clone(), shared.signals.guard(""));
+    sequencer.handled_below = handled_below;
     let feeder = Feeder::<D> {
         shared: Arc::clone(shared),
         holds_entry: false,
         consumer,
         wait: wiring.placement.wait.unwrap_or_default(),
         replicate: Replicate::new(replicate),
-        sequencer: Sequencer::new(cursor, config.version, skipped.clone(), shared.signals.guard("")),
+        sequencer,
         handle: Arc::clone(&handle),
         snapshot_hashes: Arc::clone(&snapshot_hashes),
         accepted_below,

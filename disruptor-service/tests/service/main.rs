@@ -3,7 +3,6 @@
 mod bank;
 mod calls;
 mod changes;
-mod checked;
 mod clients;
 mod connection;
 mod context;
@@ -11,6 +10,7 @@ mod effects;
 mod failures;
 mod follow_ups;
 mod recovery;
+mod refusals;
 mod replay;
 mod replication;
 mod retries;

@@ -1,13 +1,14 @@
-//! Which replica reads an output back. The test takes the place of Raft.
+//! Outputs that don't read back, on a leader and a standby. The test takes the place of Raft.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, mpsc};
 use std::thread;
 
-use disruptor_engine::replica::WriteAhead;
+use disruptor_engine::replica::{Batch, WriteAhead};
 use disruptor_service::{
-    CallError, Context, Phase, Service, Start, Stream, disruptor, state_as_json, stored_as_json,
+    CallError, Context, FailureKind, Phase, Sequence, Service, Start, Stream, disruptor, state_as_json,
+    stored_as_json,
 };
 use serde::{Deserialize, Serialize};
 use testkit::{LONG, until};
@@ -17,6 +18,8 @@ use crate::bank::options;
 /// The output of this input doesn't read back.
 const UNREADABLE: u64 = 13;
 
+/// How often the output of this input was read back. Only one test uses it.
+const COUNTED: u64 = 2;
 static READS: AtomicUsize = AtomicUsize::new(0);
 
 #[derive(Serialize, Deserialize)]
@@ -27,13 +30,18 @@ impl TryFrom<u64> for Output {
     type Error = &'static str;
 
     fn try_from(number: u64) -> Result<Self, Self::Error> {
-        READS.fetch_add(1, SeqCst);
+        READS.fetch_add(usize::from(number == COUNTED), SeqCst);
         if number == UNREADABLE { Err("unlucky") } else { Ok(Self(number)) }
     }
 }
 
 #[derive(Clone, Serialize, Deserialize)]
-struct Total(u64);
+struct Total {
+    sum: u64,
+    /// In a fixed build, every output reads back.
+    #[serde(skip)]
+    is_fixed: bool,
+}
 
 stored_as_json!(Output);
 state_as_json!(Total);
@@ -47,85 +55,163 @@ disruptor! {
 }
 
 fn add(state: &mut Total, amount: &u64, total: &mut u64, context: &mut Context) {
-    state.0 += amount;
-    *total = state.0;
-    context.emit(&Output(*amount));
+    state.sum += amount;
+    *total = state.sum;
+    context.emit(&Output(if state.is_fixed { 100 + amount } else { *amount }));
 }
 
-fn open(directory: &Path) -> (Stream, Arc<WriteAhead>) {
-    let log = options().write_ahead("replicate").open(directory.join("log")).expect("opened");
-    let raft = Arc::new(WriteAhead::new(&log));
-    (log, raft)
+/// The fields are dropped in this order, because closing a log waits for its Raft.
+struct Node {
+    service: Service<Sum<()>>,
+    raft: Arc<WriteAhead>,
+    log: Stream,
+    outputs: Stream,
 }
 
-fn start(log: &Stream, directory: &Path, leads: bool) -> (Service<Sum<()>>, Stream) {
-    let service = Sum { add: Total(0) }.service().timeout(LONG).detached();
-    let outputs = options().open(directory.join("outputs")).expect("opened");
-    if leads {
-        log.lead();
-        service.lead();
+impl Node {
+    fn open(directory: &Path, is_fixed: bool) -> Self {
+        let log = options().write_ahead("replicate").open(directory.join("log")).expect("opened");
+        let service = Sum { add: Total { sum: 0, is_fixed } }.service().timeout(LONG).detached();
+        let outputs = options().open(directory.join("outputs")).expect("opened");
+        Self { service, raft: Arc::new(WriteAhead::new(&log)), log, outputs }
     }
-    service.attach(log.clone(), outputs.clone()).expect("attached");
-    service.wait_until_recovered(LONG).expect("recovered");
-    (service, outputs)
+
+    fn lead(&self) {
+        self.log.lead();
+        self.service.lead();
+    }
+
+    fn attach(&self) {
+        self.service.attach(self.log.clone(), self.outputs.clone()).expect("attached");
+        self.service.wait_until_recovered(LONG).expect("recovered");
+    }
+
+    fn outputs(&self) -> Vec<Vec<u8>> {
+        let mut events = self.outputs.consumer(Start::First);
+        std::iter::from_fn(|| Some(events.try_next().expect("readable")?.payload().to_vec())).collect()
+    }
+
+    fn total_after(&self, sequence: Sequence) -> u64 {
+        self.service.request().after(sequence).query(|it: &Total| it.sum).expect("an answer").value
+    }
 }
 
-fn copy_note(from: &Stream, to: &Stream, name: &str) {
-    to.save_note(name, &from.note(name).expect("readable").expect("a note")).expect("saved");
+struct Pair {
+    leader: Node,
+    standby: Node,
+    /// What the leader has committed, and the standby lacks.
+    batches: mpsc::Receiver<Arc<Batch>>,
+    _scratch: tempfile::TempDir,
+}
+
+impl Pair {
+    fn start(is_fixed: [bool; 2]) -> Self {
+        let (scratch, (sender, batches)) = (tempfile::tempdir().expect("a directory"), mpsc::channel());
+        let [leader, standby] =
+            [0, 1].map(|it| Node::open(&scratch.path().join(it.to_string()), is_fixed[it]));
+        let raft = Arc::clone(&leader.raft);
+        thread::spawn(move || {
+            let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+            for batch in std::iter::from_fn(|| runtime.block_on(raft.take())).flatten() {
+                drop(sender.send(Arc::clone(&batch)));
+                drop(raft.commit(&batch));
+            }
+        });
+        leader.lead();
+        leader.attach();
+        let pair = Self { leader, standby, batches, _scratch: scratch };
+        pair.copy_note("manifest");
+        pair.standby.attach();
+        pair
+    }
+
+    fn copy_note(&self, name: &str) {
+        let note = self.leader.log.note(name).expect("readable").expect("a note");
+        self.standby.log.save_note(name, &note).expect("saved");
+    }
+
+    fn copy_entries(&self, last: Sequence) {
+        while self.standby.raft.committed() <= last {
+            self.standby.raft.commit(&self.batches.recv_timeout(LONG).expect("a batch")).expect("committed");
+        }
+    }
+
+    /// Makes a call, tells the standby that the leader has checked it, and returns its sequence.
+    fn call_and_announce(&self, amount: u64) -> Sequence {
+        let sequence = self.leader.service.call(&amount).expect("a reply").sequence;
+        until("the leader has checked the call", || {
+            self.leader.service.call(&0).expect("a reply");
+            self.leader.raft.checked().contains(&sequence)
+        });
+        self.standby.raft.set_checked(self.leader.raft.checked());
+        sequence
+    }
+
+    /// Returns the sequence of the call.
+    fn refuse(&self) -> Sequence {
+        assert!(matches!(self.leader.service.call(&UNREADABLE), Err(CallError::Invalid { .. })));
+        self.leader.service.wait_until_recovered(LONG).expect("recovered");
+        self.leader.service.status().skips[0].sequence
+    }
+
+    fn until_standby_fails(&self, words: &str) -> (FailureKind, Option<Sequence>) {
+        let mut failure = None;
+        until(words, || {
+            failure = self.standby.service.status().failure.filter(|it| it.reason.contains(words));
+            failure.is_some()
+        });
+        failure.map(|it| (it.kind, it.sequence)).expect("it has failed")
+    }
 }
 
 #[test]
 fn a_standby_checks_only_the_outputs_that_its_leader_has_not_or_that_may_be_refused() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let (here, there) = (scratch.path().join("a"), scratch.path().join("b"));
-    let ((log, raft), (copy, follower), (sender, batches)) = (open(&here), open(&there), mpsc::channel());
-    let committer = Arc::clone(&raft);
-    thread::spawn(move || {
-        let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
-        for batch in std::iter::from_fn(|| runtime.block_on(committer.take())).flatten() {
-            drop(sender.send(Arc::clone(&batch)));
-            drop(committer.commit(&batch));
-        }
-    });
-    let (leader, outputs) = start(&log, &here, true);
-    copy_note(&log, &copy, "manifest");
-    let (standby, copied_outputs) = start(&copy, &there, false);
-
-    // Passes the entries on, up to a new call that the leader has checked. Returns its sequence, and the
-    // number of reads before the standby had them.
-    let replicate = || {
-        let last = leader.call(&1).expect("a reply").sequence;
-        until("the leader has checked the call", || {
-            leader.call(&0).expect("a reply");
-            raft.checked().contains(&last)
-        });
-        follower.set_checked(raft.checked());
-        let reads = READS.load(SeqCst);
-        while follower.committed() <= last {
-            follower.commit(&batches.recv().expect("a batch")).expect("committed");
-        }
-        (last, reads)
-    };
-    let total_after = |last| standby.request().after(last).query(|it: &Total| it.0).expect("an answer").value;
-
-    leader.call_batch(&[2; 10]).expect("replies");
-    let (last, reads) = replicate();
-    assert_eq!((total_after(last), READS.load(SeqCst)), (21, reads));
+    let pair = Pair::start([false; 2]);
+    let last = pair.call_and_announce(COUNTED);
+    pair.copy_entries(last);
+    assert_eq!((pair.standby.total_after(last), READS.load(SeqCst)), (2, 1));
 
     // The standby hears of the refusal only after the entries that follow it.
-    assert!(matches!(leader.call(&UNREADABLE), Err(CallError::Invalid { .. })));
-    let (last, _) = replicate();
-    until("the standby has found the fault", || standby.status().phase == Phase::Failed);
-    assert_eq!(standby.status().failure.and_then(|it| it.sequence), Some(leader.status().skips[0].sequence));
-    copy_note(&log, &copy, "decisions");
-    until("the standby has recovered", || standby.status().phase == Phase::Standby);
-    assert_eq!(total_after(last), 22);
-    let read = |stream: &Stream| {
-        let mut events = stream.consumer(Start::First);
-        Vec::from_iter(std::iter::from_fn(|| Some(events.try_next().expect("readable")?.payload().to_vec())))
-    };
+    let (refused, last) = (pair.refuse(), pair.call_and_announce(1));
+    pair.copy_entries(last);
+    assert_eq!(pair.until_standby_fails("unlucky"), (FailureKind::Input, Some(refused)));
+    pair.copy_note("decisions");
+    until("the standby has recovered", || pair.standby.service.status().phase == Phase::Standby);
+    assert_eq!(pair.standby.total_after(last), 3);
     until("the standby has the leader's outputs, up to the last call that it got", || {
-        let copied = read(&copied_outputs);
-        copied.iter().filter(|it| *it == b"1").count() == 2 && read(&outputs).starts_with(&copied)
+        let copied = pair.standby.outputs();
+        copied.contains(&b"1".to_vec()) && pair.leader.outputs().starts_with(&copied)
     });
+}
+
+#[test]
+fn a_new_leader_never_refuses_a_call_that_the_former_one_may_have_answered() {
+    let pair = Pair::start([true, false]);
+    let answered = pair.leader.service.call(&UNREADABLE).expect("a reply").sequence;
+    pair.copy_entries(answered);
+    assert_eq!(pair.until_standby_fails("may have answered it"), (FailureKind::Input, Some(answered)));
+    pair.standby.lead();
+    // A leader records a refusal even while it stops.
+    pair.standby.service.detach();
+    assert_eq!(pair.standby.log.note("decisions").expect("readable"), None);
+}
+
+#[test]
+fn a_standby_that_has_stored_the_output_of_a_refused_call_follows_the_skip_and_reports_its_outputs() {
+    let pair = Pair::start([false, true]);
+    let refused = pair.refuse();
+    pair.copy_entries(refused);
+    assert_eq!(pair.standby.total_after(refused), UNREADABLE);
+    pair.copy_note("decisions");
+    until("the standby has recovered with the skip", || {
+        let status = pair.standby.service.status();
+        status.phase == Phase::Standby && status.skips.len() == 1
+    });
+    assert_eq!(pair.standby.total_after(refused), 0);
+    // The leader logs the hashes of its calls within a second.
+    until("the standby has the leader's hashes", || {
+        pair.batches.try_iter().for_each(|batch| pair.standby.raft.commit(&batch).expect("committed"));
+        pair.standby.service.status().phase == Phase::Failed
+    });
+    assert_eq!(pair.until_standby_fails("has skipped"), (FailureKind::Diverged, Some(refused)));
 }
