@@ -181,6 +181,11 @@ impl Driver<'_> {
             while let Some(message) = link.receive().map_err(|error| broken(http, server, error))? {
                 self.deliver(&message, &link)?;
             }
+            if events.iter().any(|event| event.token() != SOCKET) {
+                // This thread may have preempted the caller that woke it, whose further calls would then need a
+                // sync of their own. On a free core, this returns at once.
+                thread::yield_now();
+            }
             let now = Instant::now();
             if events.iter().any(|event| event.token() == SOCKET) {
                 (active_at, waiting_since) = (now, None);
