@@ -100,6 +100,8 @@ pub enum Code {
     OutcomeUnknown,
     /// An operator has told the service to skip this call, so the call has no effect and no reply.
     CallSkipped,
+    /// The session of the call is over. The call wasn't applied.
+    SessionClosed,
     /// In `problems`: the text isn't valid TOML, YAML or JSON.
     Syntax,
     /// In `problems`: there is no such key.

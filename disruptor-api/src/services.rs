@@ -44,6 +44,10 @@ pub struct ServiceStatus {
     pub build_version: u32,
     /// The number of pending timers.
     pub timers: u64,
+    /// The number of open sessions.
+    pub sessions: u64,
+    /// The number of private messages that were sent to a closed session, or not acknowledged before it closed.
+    pub dropped_messages: u64,
     /// The range of the log that the service is replaying. Absent unless the service is recovering.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub recovery: Option<Recovery>,

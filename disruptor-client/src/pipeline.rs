@@ -90,12 +90,17 @@ impl Pipeline {
     /// Creates a ticket with which a browser can read this pipeline's events. The ticket opens connections
     /// for `ttl`, which is rounded up to whole seconds and can be at most one day.
     pub fn ticket(&self, ttl: Duration) -> Result<Ticket, Error> {
-        self.create_ticket(ttl, false)
+        self.create_ticket(ttl, None)
     }
 
-    pub(crate) fn create_ticket(&self, ttl: Duration, connects: bool) -> Result<Ticket, Error> {
+    /// `purpose` is a query parameter with its value.
+    pub(crate) fn create_ticket(
+        &self,
+        ttl: Duration,
+        purpose: Option<(&'static str, &str)>,
+    ) -> Result<Ticket, Error> {
         let call = self.call("POST /api/v1/disruptor/{pipeline}/tickets").idempotent();
-        let call = call.query(&[("connect", connects.then(|| "true".to_owned()))]);
+        let call = call.query(&Vec::from_iter(purpose.map(|(name, value)| (name, Some(value.to_owned())))));
         self.client.http.json(&call.query(&[("ttl", Some(ttl.as_secs_f64().ceil().to_string()))]))
     }
 

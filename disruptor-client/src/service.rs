@@ -133,7 +133,18 @@ impl Service {
     /// Like [`Pipeline::ticket`], for a browser that connects to this service. Its holder can query the service,
     /// and can call it if this client's token can.
     pub fn ticket(&self, ttl: Duration) -> Result<Ticket, Error> {
-        self.log.create_ticket(ttl, true)
+        self.log.create_ticket(ttl, Some(("connect", "true")))
+    }
+
+    /// Creates a ticket with which an end user calls and queries this service under its own identity. This
+    /// client's token must be an issuer. The user sends the ticket like a token.
+    pub fn user_ticket(&self, subject: &str, ttl: Duration) -> Result<Ticket, Error> {
+        self.log.create_ticket(ttl, Some(("subject", subject)))
+    }
+
+    /// Returns the OpenAPI description of this service, with the schemas of its types.
+    pub fn contract(&self) -> Result<serde_json::Value, Error> {
+        self.log.client.http.json(&self.log.call("GET /api/v1/disruptor/{pipeline}/openapi.json"))
     }
 
     /// Returns the state of the service on this server.

@@ -3,8 +3,10 @@
 use std::fmt;
 use std::fs::File;
 use std::io::{self, Read};
+use std::time::SystemTime;
 
 use disruptor_api::Problem;
+use disruptor_service::Caller;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -74,7 +76,7 @@ impl Token {
     description = "A token as the configuration stores it: its hash, not the token itself."
 )]
 pub(crate) struct Grant {
-    /// The name of the token's holder, for the request log.
+    /// The name of the token's holder, for the request log. Services get it as the caller.
     pub(crate) name: String,
     /// What its holder may do.
     pub(crate) role: Role,
@@ -86,6 +88,13 @@ pub(crate) struct Grant {
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Vec<String>")]
     pub(crate) pipelines: Option<Vec<String>>,
+    /// Trusts the holder to create tickets for any end user of its services, and so to act as that user. Tokens
+    /// with the role `admin` always can.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) issuer: bool,
+    /// In a request with a user's ticket: that user, and when the ticket expires.
+    #[serde(skip)]
+    pub(crate) user: Option<(Caller, SystemTime)>,
 }
 
 /// In YAML, a key whose entries are all commented out is null. That mistake must not remove the limit.
@@ -96,7 +105,26 @@ fn present<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<V
 impl Grant {
     pub(crate) fn new(token: Token, pipelines: Option<Vec<String>>) -> Self {
         let Token { name, role, sha256 } = token;
-        Self { name, role, sha256, pipelines }
+        Self { name, role, sha256, pipelines, issuer: false, user: None }
+    }
+
+    /// Stands for everyone on a server without tokens, as the issuer of users' tickets.
+    pub(crate) fn open() -> Self {
+        Self::new(Token { name: String::new(), role: Role::Admin, sha256: String::new() }, None)
+    }
+
+    pub(crate) fn is_issuer(&self) -> bool {
+        self.issuer || self.role == Role::Admin
+    }
+
+    /// Returns what the holder of a ticket that this token has issued for a user may do.
+    pub(crate) fn for_user(&self, user: &str, service: &str, expiry: SystemTime) -> Self {
+        let (pipelines, user) = (Some(vec![service.to_owned()]), Some((Caller::user(user), expiry)));
+        Self { role: self.role.min(Role::Write), pipelines, issuer: false, user, ..self.clone() }
+    }
+
+    pub(crate) fn caller(&self) -> Caller {
+        self.user.as_ref().map_or_else(|| Caller::token(&self.name), |(user, _)| user.clone())
     }
 
     pub(crate) fn token(&self) -> Token {

@@ -60,7 +60,7 @@ pub use http::openapi;
 pub use local::{Local, try_file};
 pub use released::{Alert, AlertKind, AlertLevel};
 pub use server::Server;
-pub use services::Served;
+pub use services::{QueryInput, Served, WithCaller};
 pub use settings::{ClusterOptions, ClusterSettings, Limits, Settings, Tls};
 
 /// Compiles the example on this docs page.

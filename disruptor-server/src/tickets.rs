@@ -1,8 +1,10 @@
-//! Tickets: short-lived credentials with which a browser reads the events of one pipeline.
+//! Tickets: short-lived credentials with which a browser reads the events of one pipeline, or uses one
+//! service.
 //!
 //! A ticket is `EXPIRY.TOKEN.SIGNATURE`: its expiry in Unix seconds, a short id of its token, and an HMAC of
 //! the expiry, the token's hash and the pipeline's name. Servers store no tickets. The key is a secret of the
-//! server, because the hashes of tokens aren't secret.
+//! server, because the hashes of tokens aren't secret. A user's ticket ends with `.USER`, which is in base64
+//! and signed too.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -22,6 +24,7 @@ use crate::util::lock;
 const SECRET_FILE: &str = "tickets.key";
 
 const MIN_SECRET_BYTES: usize = 16;
+const TOKEN_ID_BYTES: usize = 8;
 
 /// Why a ticket is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,11 +56,21 @@ fn key(secret: &str) -> hmac::Key {
 }
 
 fn token_id(grant: &Grant) -> String {
-    digest(grant.sha256.as_bytes())[..8].to_owned()
+    digest(grant.sha256.as_bytes())[..TOKEN_ID_BYTES].to_owned()
 }
 
-fn signed_text(expiry: &str, grant: &Grant, pipeline: &str) -> String {
-    format!("{expiry}.{}.{pipeline}", grant.sha256)
+/// Only a user's text begins with a letter, and its `user` has no dot. So no two tickets have the same text.
+fn signed_text(expiry: u64, grant: &Grant, (pipeline, user): (&str, Option<&str>)) -> String {
+    let user = user.map_or_else(String::new, |user| format!("user.{user}."));
+    format!("{user}{expiry}.{}.{pipeline}", grant.sha256)
+}
+
+/// Whether a credential has the form of a user's ticket.
+pub(crate) fn names_user(ticket: &str) -> bool {
+    let mut parts = ticket.split('.');
+    parts.next().is_some_and(|expiry| expiry.parse::<u64>().is_ok())
+        && parts.next().is_some_and(|id| id.len() == TOKEN_ID_BYTES)
+        && parts.count() == 2
 }
 
 impl TicketKeys {
@@ -92,29 +105,41 @@ impl TicketKeys {
     }
 
     /// Returns a ticket. The first call may write to the disk.
-    pub(crate) fn issue(&self, grant: &Grant, pipeline: &str, expiry_seconds: u64) -> io::Result<String> {
-        let expiry = expiry_seconds.to_string();
-        let signature = hmac::sign(&self.keys(true)?[0], signed_text(&expiry, grant, pipeline).as_bytes());
-        Ok(format!("{expiry}.{}.{}", token_id(grant), URL_SAFE_NO_PAD.encode(signature)))
+    pub(crate) fn issue(
+        &self,
+        grant: &Grant,
+        (pipeline, user): (&str, Option<&str>),
+        expiry_seconds: u64,
+    ) -> io::Result<String> {
+        let user = user.map(|user| URL_SAFE_NO_PAD.encode(user));
+        let text = signed_text(expiry_seconds, grant, (pipeline, user.as_deref()));
+        let signature = URL_SAFE_NO_PAD.encode(hmac::sign(&self.keys(true)?[0], text.as_bytes()));
+        let user = user.map_or_else(String::new, |user| format!(".{user}"));
+        Ok(format!("{expiry_seconds}.{}.{signature}{user}", token_id(grant)))
     }
 
-    /// Returns the token that a ticket for this pipeline was issued to.
-    pub(crate) fn verify<'a>(
+    /// Returns what the holder of a ticket for this pipeline may do.
+    pub(crate) fn verify(
         &self,
         ticket: &str,
-        grants: &'a [Arc<Grant>],
+        grants: &[Arc<Grant>],
         pipeline: &str,
         now: SystemTime,
-    ) -> Result<&'a Arc<Grant>, Rejection> {
+    ) -> Result<Arc<Grant>, Rejection> {
         let parse = || {
-            let (expiry, rest) = ticket.split_once('.')?;
-            let (id, signature) = rest.split_once('.')?;
+            let mut parts = ticket.splitn(4, '.');
+            let (expiry, id, signature, user) =
+                (parts.next()?.parse().ok()?, parts.next()?, parts.next()?, parts.next());
             let (signature, keys) = (URL_SAFE_NO_PAD.decode(signature).ok()?, self.keys(false).ok()?);
             let grant = grants.iter().filter(|grant| token_id(grant) == id).find(|grant| {
-                let text = signed_text(expiry, grant, pipeline);
+                let text = signed_text(expiry, grant, (pipeline, user));
                 keys.iter().any(|key| hmac::verify(key, text.as_bytes(), &signature).is_ok())
             })?;
-            Some((grant, UNIX_EPOCH.checked_add(Duration::from_secs(expiry.parse().ok()?))?))
+            let expiry = UNIX_EPOCH.checked_add(Duration::from_secs(expiry))?;
+            let Some(user) = user else { return Some((Arc::clone(grant), expiry)) };
+            let user = String::from_utf8(URL_SAFE_NO_PAD.decode(user).ok()?).ok()?;
+            (grant.is_issuer() && grant.covers(pipeline))
+                .then(|| (Arc::new(grant.for_user(&user, pipeline, expiry)), expiry))
         };
         let (grant, expiry) = parse().ok_or(Rejection::Invalid)?;
         if now < expiry { Ok(grant) } else { Err(Rejection::Expired) }
@@ -127,13 +152,17 @@ mod tests {
     use crate::auth::{Role, Token};
 
     fn grants() -> [Arc<Grant>; 1] {
-        [Arc::new(Grant::new(Token::generate("shop", Role::Read).expect("random").1, None))]
+        [Arc::new(Grant::new(Token::generate("shop", Role::Admin).expect("random").1, None))]
     }
 
     #[test]
     fn a_ticket_is_valid_until_it_expires_and_only_if_no_character_is_changed() {
+        [None, Some("anna")].into_iter().for_each(check_ticket);
+    }
+
+    fn check_ticket(user: Option<&str>) {
         let (keys, grants) = (TicketKeys::new(Some(&"a secret".into()), None, Path::new("")), grants());
-        let ticket = keys.issue(&grants[0], "orders", 1_000).expect("a ticket");
+        let ticket = keys.issue(&grants[0], ("orders", user), 1_000).expect("a ticket");
         let verify = |ticket: &str, pipeline, seconds| {
             keys.verify(ticket, &grants, pipeline, UNIX_EPOCH + Duration::from_secs(seconds)).err()
         };
@@ -151,7 +180,8 @@ mod tests {
     fn a_cluster_signs_with_its_first_secret_and_verifies_with_all() {
         let (old, new, grants) = (Secret::from("old"), Secret::from("new"), grants());
         let keys = |secrets: &[Secret]| TicketKeys::new(None, Some(secrets), Path::new(""));
-        let ticket = keys(&[old.clone(), new.clone()]).issue(&grants[0], "orders", 1).expect("a ticket");
+        let ticket =
+            keys(&[old.clone(), new.clone()]).issue(&grants[0], ("orders", None), 1).expect("a ticket");
         let accepts =
             |secrets: &[Secret]| keys(secrets).verify(&ticket, &grants, "orders", UNIX_EPOCH).is_ok();
         assert!(accepts(&[new.clone(), old]) && !accepts(&[new]) && !accepts(&[]));

@@ -1,19 +1,25 @@
 //! Configures and starts a service.
 
+use std::any::Any;
 use std::fmt;
+use std::panic::AssertUnwindSafe;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use disruptor_engine::{Options, WaitStrategy};
 use disruptor_journal::Sequence;
 
-use crate::config::Config;
-use crate::declaration::Declaration;
+use crate::config::{Config, DEFAULT_GRACE, SessionHandler};
+use crate::context::Context;
+use crate::declaration::{Declaration, Keeps};
 use crate::error::Error;
 use crate::replay::Replay;
 use crate::service::Service;
+use crate::session::SessionEvent;
 use crate::shared::Shared;
 use crate::snapshot::first_output;
+use crate::state::State;
 use crate::wiring::Recipe;
 
 /// A service that hasn't started yet. To get one, call `service()` on a declared struct.
@@ -69,6 +75,33 @@ impl<D: Declaration> Builder<D> {
     /// version, and an existing log keeps its version until you call [`upgrade`](Service::upgrade).
     pub fn version(mut self, version: u32) -> Self {
         self.config.version = version.max(1);
+        self
+    }
+
+    /// Gives a [session](Context::session) to each client that asks for one. A client keeps its session if it
+    /// reconnects within `grace`. After a restart or a failover, every client gets the whole period again.
+    pub fn sessions(mut self, grace: Duration) -> Self {
+        self.config.grace = Some(grace);
+        self
+    }
+
+    /// Runs `handler` in the stage that keeps an `S` whenever a session opens or closes, on every worker if
+    /// the stage is a shard. It must be as deterministic as the stage. This turns [sessions](Self::sessions)
+    /// on, by default with a grace period of 10 s.
+    pub fn on_session<S: State, const STAGE: usize>(
+        mut self,
+        handler: impl Fn(&mut S, SessionEvent, &mut Context) + Send + Sync + 'static,
+    ) -> Self
+    where
+        D: Keeps<S, STAGE>,
+    {
+        let erased = move |state: &mut dyn Any, event, context: &mut Context| {
+            handler(state.downcast_mut().expect("the declaration names this type"), event, context);
+        };
+        self.config.grace.get_or_insert(DEFAULT_GRACE);
+        self.config
+            .session_handlers
+            .push((STAGE, SessionHandler(Arc::new(AssertUnwindSafe(Box::new(erased))))));
         self
     }
 

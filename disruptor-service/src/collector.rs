@@ -3,6 +3,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::task::Waker;
 use std::time::SystemTime;
 
 use disruptor_journal::{EncodeBuffer, Sequence};
@@ -58,6 +59,8 @@ pub struct Collector<D: Declaration> {
     /// The lowest sequence among the outputs in `inboxes`.
     next_output: Sequence,
     is_in_batch: bool,
+    /// True if this batch has sent a message or changed a session.
+    has_touched_sessions: bool,
     work: i64,
     buffer: EncodeBuffer,
 }
@@ -73,6 +76,7 @@ impl<D: Declaration> Collector<D> {
             inboxes: vec![(Vec::new(), 0); ports.workers.len()],
             next_output: Sequence::MAX,
             is_in_batch: false,
+            has_touched_sessions: false,
             work: 0,
             buffer: EncodeBuffer::new(),
             setup,
@@ -196,7 +200,13 @@ impl<D: Declaration> Collector<D> {
                     break;
                 }
                 hash = hashes::add(hash, &bytes[*offset..*offset + length]);
-                self.setup.writer.add(output, time);
+                match output.session {
+                    None => self.setup.writer.add(output, time),
+                    Some(session) => {
+                        lock(&self.ports.sessions).push(session, (sequence, time), output.payload);
+                        self.has_touched_sessions = true;
+                    }
+                }
                 *offset += length;
             }
         }
@@ -205,6 +215,10 @@ impl<D: Declaration> Collector<D> {
 
     #[inline(never)]
     fn other(&mut self, header: &Header) -> Result<(), Failure> {
+        if header.has(Header::CHANGES_SESSIONS) {
+            lock(&self.ports.sessions).apply((header.sequence, header.time));
+            self.has_touched_sessions = true;
+        }
         if header.has(Header::ENTRY) {
             self.finish_entry(header, 0);
             self.work += i64::from(header.has(Header::TICK));
@@ -237,7 +251,8 @@ impl<D: Declaration> Collector<D> {
             let clients = clients.clone();
             let clients = Box::new(move || Ok(clients.encode()));
             let (replies, produced, receipt) = (replies.clone(), writer.produced, writer.receipt.clone());
-            self.ports.contribute(Part::Collector { replies, clients, produced, receipt });
+            let sessions = Box::new(lock(&self.ports.sessions).clone());
+            self.ports.contribute(Part::Collector { replies, clients, sessions, produced, receipt });
         }
         Ok(())
     }
@@ -270,7 +285,22 @@ impl<D: Declaration> Collector<D> {
         }
         // This comes last, so that a caller finds the status and the outputs of its call.
         self.answer();
+        if std::mem::take(&mut self.has_touched_sessions) {
+            self.release_messages(next);
+        }
         Ok(())
+    }
+
+    /// Lets the messages follow the replies that were just passed on.
+    #[inline(never)]
+    fn release_messages(&self, next: Sequence) {
+        let mut sessions = lock(&self.ports.sessions);
+        let (woken, must_close) = (sessions.release(next), sessions.next_deadline() == Some(0));
+        drop(sessions);
+        woken.into_iter().for_each(Waker::wake);
+        if must_close {
+            self.ports.signals.supervisor.wake();
+        }
     }
 
     fn flush_outputs(&mut self) -> Result<(), Failure> {

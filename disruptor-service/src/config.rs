@@ -9,7 +9,25 @@ use std::time::Duration;
 
 use disruptor_journal::Sequence;
 
+use crate::context::Context;
+use crate::contract::Contract;
 use crate::placement::Placement;
+use crate::session::SessionEvent;
+
+/// Also applies to the sessions that a build without sessions inherits.
+pub(crate) const DEFAULT_GRACE: Duration = Duration::from_secs(10);
+
+type HandleSession = dyn Fn(&mut dyn Any, SessionEvent, &mut Context) + Send + Sync;
+
+/// A panic in the closure ends the run, which discards the state.
+#[derive(Clone)]
+pub(crate) struct SessionHandler(pub(crate) Arc<AssertUnwindSafe<Box<HandleSession>>>);
+
+impl fmt::Debug for SessionHandler {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("SessionHandler")
+    }
+}
 
 /// Takes the initial state and what the old workers have saved, and returns the same for the new workers.
 type Convert = dyn Fn(&dyn Any, &[Vec<u8>]) -> Result<Vec<Vec<u8>>, String> + Send + Sync;
@@ -32,6 +50,11 @@ pub(crate) struct Config {
     pub(crate) snapshot_interval: Duration,
     pub(crate) timeout: Duration,
     pub(crate) placement: Placement,
+    /// `None` if clients get no sessions.
+    pub(crate) grace: Option<Duration>,
+    /// Each with the index of its stage.
+    pub(crate) session_handlers: Vec<(usize, SessionHandler)>,
+    pub(crate) contract: Contract,
     pub(crate) ignores_snapshots: bool,
     pub(crate) new_stages: Vec<String>,
     pub(crate) removed_stages: Vec<String>,
@@ -54,6 +77,12 @@ pub(crate) struct Config {
     pub(crate) accepted_divergences: Vec<Sequence>,
 }
 
+impl Config {
+    pub(crate) fn grace_nanos(&self) -> u64 {
+        crate::sync::duration_nanos(self.grace.unwrap_or(DEFAULT_GRACE))
+    }
+}
+
 impl Default for Config {
     fn default() -> Self {
         Self {
@@ -62,6 +91,9 @@ impl Default for Config {
             snapshot_interval: Duration::from_secs(300),
             timeout: Duration::from_secs(30),
             placement: Placement::default(),
+            grace: None,
+            session_handlers: Vec::new(),
+            contract: Contract::default(),
             ignores_snapshots: false,
             new_stages: Vec::new(),
             removed_stages: Vec::new(),

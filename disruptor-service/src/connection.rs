@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Instant;
+use std::time::{Duration, Instant, SystemTime};
 
 use disruptor_engine::Receipt;
 use disruptor_journal::{EncodeBuffer, Sequence};
@@ -11,16 +11,34 @@ use crate::callers::Connect;
 use crate::clients::{Mailbox, Resumed};
 use crate::codec::InputChecker;
 use crate::declaration::Declaration;
-use crate::entry::{ClientCall, ENVELOPE_BYTES};
+use crate::entry::{ClientCall, ENVELOPE_BYTES, Entry, SessionEntry};
 use crate::error::CallError;
+use crate::identity::Caller;
 use crate::pending::{Answer, Outcome, promise};
+use crate::session::Session;
+use crate::sessions::{Attached, Attachment, Ending, Message, Resume};
 use crate::shared::Shared;
-use crate::sync::lock;
+use crate::sync::{lock, nanos};
 
 /// The maximum number of calls of one client that aren't acknowledged.
 const MAX_CALLS: usize = 4_096;
 
-/// Logs the calls of one client, and receives their replies.
+/// What a client says when it connects.
+#[derive(Clone, Debug, Default)]
+#[doc(hidden)]
+pub struct Hello {
+    /// Identifies the client. No other caller may be able to choose the same id.
+    pub client: u128,
+    /// A sequence that the client had seen before it first sent its oldest unanswered call, or `None` if it has
+    /// sent no such call.
+    pub since: Option<Sequence>,
+    /// Who the client is.
+    pub caller: Option<Caller>,
+    /// Present if the client wants a session.
+    pub session: Option<Resume>,
+}
+
+/// Logs the calls of one client, and receives their replies and the messages of its session.
 pub struct Connection<D: Declaration> {
     registration: Registration<D>,
     resumed: Resumed<D::Reply>,
@@ -37,6 +55,19 @@ pub struct Connection<D: Declaration> {
     checker: InputChecker<D>,
     buffer: EncodeBuffer,
     causation: String,
+    caller: Option<Caller>,
+    attachment: Option<Attachment>,
+    /// Present if the client's session was closed before it connected.
+    ending: Option<Ending>,
+    acknowledged: u64,
+    /// The replies that precede the messages of the entries below this sequence have been passed on.
+    messages_end: Sequence,
+}
+
+impl<D: Declaration> Drop for Connection<D> {
+    fn drop(&mut self) {
+        self.attachment.iter().for_each(|attachment| attachment.detach(nanos(SystemTime::now())));
+    }
 }
 
 /// Removes the connection from the gate when it is dropped.
@@ -52,34 +83,81 @@ impl<D: Declaration> Drop for Registration<D> {
     }
 }
 
-impl<D: Declaration> Connection<D> {
-    /// See [`Service::connect`](crate::Service::connect).
-    pub(crate) async fn open(
-        shared: &Arc<Shared<D>>,
-        client: u128,
+impl<D: Declaration> Registration<D> {
+    /// Waits until the service has processed the client's earlier calls, and the entry `opening` after them.
+    async fn catch_up(
+        &self,
         since: Option<Sequence>,
-    ) -> Result<Self, CallError> {
-        let registration =
-            Registration { shared: Arc::clone(shared), client, mailbox: Arc::new(Mailbox::new()) };
+        opening: Option<Entry<'_>>,
+    ) -> Result<(Receipt, Answer<Resumed<D::Reply>>), CallError> {
+        let (Self { shared, client, mailbox }, opening) =
+            (self, opening.map(|entry| (entry, Instant::now())));
         let (previous, resumed) = loop {
             let (changed, (promise, resumed)) = (shared.gate.changed(), promise(None));
-            match shared.gate.add_connection(&registration.mailbox, Connect { client, since, promise }) {
+            match shared.gate.add_connection(mailbox, Connect { client: *client, since, promise }, opening) {
                 Ok(previous) => break (previous, resumed),
                 Err(CallError::Busy) => changed.await,
                 Err(error) => return Err(shared.explain(error)),
             }
         };
         shared.send_marker();
-        let Answer { sequence, value: resumed } = resumed.await?;
-        let log = lock(&shared.current).streams.as_ref().map(|streams| streams.log.clone());
-        let log = log.ok_or(CallError::Closed)?;
+        Ok((previous, resumed.await?))
+    }
+
+    /// Looks for the client's session, after [`catch_up`](Self::catch_up).
+    fn attach(&self, resume: Resume, caller: Option<&Caller>) -> Result<Attached, CallError> {
+        let run = lock(&self.shared.current).run.clone();
+        // The end of a run closes the mailbox before the next run begins.
+        let run = run.filter(|_| !self.mailbox.is_closed()).ok_or(CallError::Recovering)?;
+        match Attachment::attach(&run.ports.sessions, self.client, resume) {
+            Attached::Missing => match lock(&run.ports.sessions).exceeded_limit(caller) {
+                Some(limit) => Err(CallError::TooManySessions { limit }),
+                None => Ok(Attached::Missing),
+            },
+            Attached::Closing => {
+                self.shared.signals.supervisor.wake();
+                Err(CallError::Recovering)
+            }
+            attached => Ok(attached),
+        }
+    }
+}
+
+impl<D: Declaration> Connection<D> {
+    /// See [`Service::connect`](crate::Service::connect).
+    pub(crate) async fn open(
+        shared: &Arc<Shared<D>>,
+        Hello { client, since, caller, session }: Hello,
+    ) -> Result<Self, CallError> {
+        let registration =
+            Registration { shared: Arc::clone(shared), client, mailbox: Arc::new(Mailbox::new()) };
+        let limits =
+            lock(&shared.current).streams.as_ref().map(|it| (it.log.ring_size(), it.log.max_event_bytes()));
+        let (ring_slots, max_event_bytes) = limits.ok_or(CallError::Closed)?;
+        let (mut opening, caller_text) = (None, caller.as_ref().map(Caller::as_str));
+        let (previous, Answer { sequence, value: resumed }, attached) = loop {
+            let (previous, resumed) = registration.catch_up(since, opening).await?;
+            // A build without sessions still serves those that it has inherited.
+            let resume = session.filter(|it| it.session.is_some() || shared.config.grace.is_some());
+            match resume.map(|resume| registration.attach(resume, caller.as_ref())).transpose()? {
+                Some(Attached::Missing) => {
+                    opening = Some(Entry::Session(SessionEntry::Open { client }, caller_text))
+                }
+                attached => break (previous, resumed, attached),
+            }
+        };
+        let (attachment, ending) = match attached {
+            Some(Attached::Open(attachment)) => (Some(attachment), None),
+            Some(Attached::Closed(ending)) => (None, Some(ending)),
+            _ => (None, None),
+        };
         Ok(Self {
             registration,
             resumed,
             sequence,
             // Leave room for other clients.
-            max_calls: (log.ring_size() / 2).clamp(1, MAX_CALLS),
-            max_input_bytes: log.max_event_bytes().saturating_sub(ENVELOPE_BYTES),
+            max_calls: (ring_slots / 2).clamp(1, MAX_CALLS),
+            max_input_bytes: max_event_bytes.saturating_sub(ENVELOPE_BYTES + caller_text.map_or(0, str::len)),
             next: 0,
             previous,
             retries: Vec::new(),
@@ -87,13 +165,68 @@ impl<D: Declaration> Connection<D> {
             checker: InputChecker::new(),
             buffer: EncodeBuffer::new(),
             causation: String::new(),
+            caller,
+            attachment,
+            ending,
+            acknowledged: 0,
+            messages_end: 0,
         })
+    }
+
+    /// Returns the client's open session, and its grace period.
+    #[must_use]
+    pub fn session(&self) -> Option<(Session, Duration)> {
+        let grace = Duration::from_nanos(self.registration.shared.config.grace_nanos());
+        self.attachment.as_ref().map(|attachment| (attachment.session, grace))
+    }
+
+    /// Returns how the client's session has ended. The connection then answers only retries.
+    #[must_use]
+    pub fn ending(&self) -> Option<Ending> {
+        self.ending
+    }
+
+    /// Notes that the client needs no more replies below this number, so that no message waits for them.
+    pub fn acknowledge(&mut self, below: u64) {
+        self.acknowledged = below;
+    }
+
+    /// Drops the messages below this number.
+    pub fn acknowledge_messages(&self, below: u64) {
+        self.attachment.iter().for_each(|attachment| attachment.acknowledge(below));
+    }
+
+    /// Closes the session soon, which ends the connection.
+    pub fn leave(&self) {
+        self.attachment.iter().for_each(Attachment::leave);
+        self.registration.shared.signals.supervisor.wake();
+    }
+
+    /// Returns true if a message is due before the reply with this sequence. `None` stands for the end of the
+    /// replies that were [polled](Self::poll_replies).
+    #[inline]
+    #[must_use]
+    pub fn has_messages(&self, before: Option<Sequence>) -> bool {
+        self.attachment.as_ref().is_some_and(|it| it.next_sequence < before.unwrap_or(self.messages_end))
+    }
+
+    /// Passes some of [those messages](Self::has_messages) to `each` with their numbers, until it returns false.
+    pub fn read_messages(&mut self, before: Option<Sequence>, each: impl FnMut(u64, &Message) -> bool) {
+        if let Some(attachment) = &mut self.attachment {
+            attachment.read(before.unwrap_or(self.messages_end), each);
+        }
     }
 
     /// Returns a sequence that is below those of all new calls on this connection.
     #[must_use]
     pub fn sequence(&self) -> Sequence {
         self.sequence
+    }
+
+    /// Returns the sequence of the last entry that the service has processed.
+    #[must_use]
+    pub fn processed(&self) -> Sequence {
+        self.registration.shared.gate.processed() - 1
     }
 
     /// Returns the credit: each call's number must be below the acknowledged number plus this.
@@ -154,7 +287,9 @@ impl<D: Declaration> Connection<D> {
             return Err(CallError::Invalid { reason });
         };
         let number = self.resumed.next.clamp(first, end);
-        if number < end {
+        if number < end && self.ending.is_some() {
+            return Err(CallError::SessionClosed);
+        } else if number < end {
             let Registration { shared, client, mailbox } = &self.registration;
             let call = ClientCall { client: *client, number, acknowledged: acknowledged.min(first) };
             self.causation.clear();
@@ -162,7 +297,7 @@ impl<D: Declaration> Connection<D> {
             let inputs = inputs.skip((number - first) as usize);
             let admitted = shared.gate.admit_from_connection(
                 (mailbox, number),
-                &self.causation,
+                (&self.causation, self.caller.as_ref().map(Caller::as_str)),
                 arrived,
                 inputs,
                 &mut self.previous,
@@ -187,7 +322,15 @@ impl<D: Declaration> Connection<D> {
         context: &mut Context<'_>,
         mut each: impl FnMut(u64, Outcome<D::Reply>),
     ) -> Poll<Result<(), CallError>> {
+        // The collector adds an entry's messages, then its reply, and then releases the messages. Reading in the
+        // opposite order finds everything that must come first.
+        let released = self.attachment.as_ref().map(|attachment| attachment.released(context.waker()));
         let is_over = self.registration.mailbox.take(&mut self.replies, context);
+        if let Some((attachment, released)) = self.attachment.as_mut().zip(released) {
+            attachment.read(-1, |_, _| false);
+            let awaited = self.resumed.first_sequence(self.next.max(self.acknowledged));
+            self.messages_end = awaited.map_or(released, |sequence| sequence.min(released));
+        }
         if self.retries.is_empty() && self.replies.is_empty() {
             return if is_over { Poll::Ready(Err(CallError::Recovering)) } else { Poll::Pending };
         }

@@ -2,23 +2,30 @@
 
 use std::any::{Any, type_name};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use disruptor_journal::{Encode, EncodeBuffer, Sequence};
+use serde::Serialize;
 use twox_hash::XxHash64;
 
 use crate::codec;
 use crate::declaration::Declaration;
 use crate::follow_up::within_limit;
+use crate::identity::{Caller, Identities, Identity};
 use crate::limits::Limits;
 use crate::manifest::Stage;
 use crate::outputs::Output;
+use crate::session::Session;
 use crate::slot::Header;
 use crate::sync::{duration_nanos, nanos, time};
 use crate::timers::Timers;
 
 /// The maximum length of an output's key. The stream's envelope sets this limit.
 const MAX_KEY_BYTES: usize = u16::MAX as usize;
+
+/// A larger message is a mistake. Far smaller ones already close their session.
+const MAX_MESSAGE_BYTES: usize = 1 << 30;
 
 /// How many timers may set one another for the same instant. Later ones wait for the next entry, so that a
 /// cycle ends.
@@ -53,7 +60,7 @@ pub(crate) struct Firing {
     pub(crate) depth: u32,
 }
 
-/// Provides time, ids, random numbers, timers and outputs to a stage. Every replay and every replica gets the
+/// Provides the caller, time, ids, random numbers, timers, outputs and messages to a stage. Every replay and every replica gets the
 /// same values.
 #[derive(Debug)]
 pub struct Context {
@@ -79,6 +86,8 @@ pub struct Context {
     limits: Limits,
     input: InputType,
     buffer: EncodeBuffer,
+    identities: Arc<Identities>,
+    message: Vec<u8>,
 }
 
 impl Context {
@@ -87,6 +96,7 @@ impl Context {
         (worker, workers): (usize, usize),
         limits: Limits,
         input: InputType,
+        identities: Arc<Identities>,
     ) -> Self {
         Self {
             header: Header::default(),
@@ -106,7 +116,47 @@ impl Context {
             limits,
             input,
             buffer: EncodeBuffer::new(),
+            identities,
+            message: Vec::new(),
         }
+    }
+
+    /// Returns who has made the call, or whose session opens or closes. It is `None` in a timer, in a scheduled
+    /// or a follow-up call, and for a client without an identity, which only a server without tokens admits.
+    #[must_use]
+    pub fn caller(&self) -> Option<Caller> {
+        self.identity(|identity| identity.caller.clone())
+    }
+
+    /// Returns the [session](crate::Builder::sessions) in which the call was made, or which opens or closes.
+    #[must_use]
+    pub fn session(&self) -> Option<Session> {
+        self.identity(|identity| identity.session)
+    }
+
+    #[inline]
+    pub(crate) fn identity<T>(&self, read: impl FnOnce(&Identity) -> Option<T>) -> Option<T> {
+        // A timer fires with the header of a later entry, which isn't its cause.
+        let is_identified = self.header.has(Header::IDENTIFIED) && self.firing.is_none();
+        is_identified.then(|| self.identities.read(self.header.timer, read))?
+    }
+
+    /// Sends a message to the client of one session, as JSON. It arrives once, even across reconnects: after the
+    /// replies to this and all earlier calls, and before later ones. A message to a closed session is counted
+    /// and dropped. One that can't be serialized fails like an [output](Self::emit).
+    pub fn send(&mut self, session: Session, message: &(impl Serialize + ?Sized)) {
+        self.has_changes = true;
+        self.message.clear();
+        let error = match serde_json::to_writer(&mut self.message, message) {
+            Ok(()) if self.message.len() <= MAX_MESSAGE_BYTES => {
+                let (sequence, session) = (self.header.sequence, Some(session));
+                return Output { sequence, key: None, session, payload: &self.message }
+                    .encode(&mut self.outputs);
+            }
+            Ok(()) => format!("it has {} bytes", self.message.len()),
+            Err(error) => error.to_string(),
+        };
+        self.fail(Fault::Unstorable(format!("a message can't be sent as JSON: {error}")));
     }
 
     /// Returns the sequence of the current entry in the log.
@@ -290,7 +340,8 @@ impl Context {
                 max_bytes
             ),
             Ok(payload) => {
-                return Output { sequence: self.header.sequence, key, payload }.encode(&mut self.outputs);
+                return Output { sequence: self.header.sequence, key, session: None, payload }
+                    .encode(&mut self.outputs);
             }
         };
         self.fail(Fault::Unstorable(error));

@@ -6,6 +6,8 @@ use disruptor_engine::Event;
 use disruptor_journal::Sequence;
 
 use crate::fields::Fields;
+use crate::identity::Caller;
+use crate::session::{CloseReason, Session};
 
 const PREFIX: &str = "service.";
 const TICK: &str = "service.tick";
@@ -13,11 +15,14 @@ const HASHES: &str = "service.hashes";
 const SNAPSHOT: &str = "service.snapshot";
 const SNAPSHOT_HASH: &str = "service.snapshot-hash";
 const VERSION: &str = "service.version";
+const OPEN: &str = "service.session-open";
+const CLOSE: &str = "service.session-close";
+const RECEIVED: &str = "service.session-received";
 
 /// The `version` of a call without other fields that continues the calls of the previous entry's client.
 pub(crate) const SAME_CLIENT: u32 = 0xD15A_17C0;
 
-/// An upper bound for the size of the envelope of a call without an id.
+/// An upper bound for the size of the envelope of a call without an id and a caller.
 pub(crate) const ENVELOPE_BYTES: usize = 128;
 
 /// Returns true if an event of a service's log is one of the service's own entries, rather than a call.
@@ -33,6 +38,8 @@ pub(crate) enum Entry<'a> {
         input: &'a [u8],
         has_id: bool,
         origin: Origin,
+        /// The event's `key`. A call that continues those of a client has none, and the same caller.
+        caller: Option<&'a str>,
     },
     /// Advances the time, so that timers fire while no calls arrive.
     Tick,
@@ -43,6 +50,16 @@ pub(crate) enum Entry<'a> {
     SnapshotHash(SnapshotHash),
     /// Switches all later entries to this version.
     Version(u32),
+    /// Opens or closes a session of this caller.
+    Session(SessionEntry, Option<&'a str>),
+    /// Lets the standbys drop the messages that clients have received.
+    Received(&'a [u8]),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SessionEntry {
+    Open { client: u128 },
+    Close { client: u128, session: Session, reason: CloseReason },
 }
 
 /// Who made a call. It is stored as the event's `causation`.
@@ -143,19 +160,21 @@ impl<'a> Entry<'a> {
             true if event.only_version() == Some(SAME_CLIENT) => Origin::Connection(None),
             true => return None,
         };
-        Some(Self::Call { input: event.payload(), has_id: false, origin })
+        Some(Self::Call { input: event.payload(), has_id: false, origin, caller: None })
     }
 
     #[inline(never)]
     fn decode_fields(event: &Event<'a>) -> Option<Self> {
-        let input = event.payload();
+        let (input, caller) = (event.payload(), event.key().filter(|key| Caller::is_valid(key)));
         Some(match event.kind().filter(|kind| kind.starts_with(PREFIX)) {
-            None if event.id().is_some() => Self::Call { input, has_id: true, origin: Origin::Client },
+            None if event.id().is_some() => {
+                Self::Call { input, has_id: true, origin: Origin::Client, caller }
+            }
             None => {
                 let origin = event.causation().and_then(Origin::decode).unwrap_or(Origin::Client);
-                Self::Call { input, has_id: false, origin }
+                Self::Call { input, has_id: false, origin, caller }
             }
-            Some(kind) => Self::decode_internal(kind, input)?,
+            Some(kind) => Self::decode_internal(kind, input, caller)?,
         })
     }
 
@@ -174,7 +193,7 @@ impl<'a> Entry<'a> {
     }
 
     /// Decodes an entry that isn't a call.
-    pub(crate) fn decode_internal(kind: &str, payload: &'a [u8]) -> Option<Self> {
+    pub(crate) fn decode_internal(kind: &str, payload: &'a [u8], caller: Option<&'a str>) -> Option<Self> {
         let mut fields = Fields(payload);
         Some(match kind {
             TICK => Self::Tick,
@@ -186,8 +205,24 @@ impl<'a> Entry<'a> {
                 hash: fields.u64()?,
             }),
             VERSION => Self::Version(fields.u32()?),
+            OPEN => Self::Session(SessionEntry::Open { client: fields.u128()? }, caller),
+            CLOSE => {
+                let (client, session) = (fields.u128()?, fields.u64()?.into());
+                Self::Session(
+                    SessionEntry::Close { client, session, reason: CloseReason::from_code(fields.u32()?)? },
+                    caller,
+                )
+            }
+            RECEIVED => Self::Received(payload),
             _ => return None,
         })
+    }
+
+    pub(crate) fn caller(&self) -> Option<&'a str> {
+        match *self {
+            Self::Call { caller, .. } | Self::Session(_, caller) => caller,
+            _ => None,
+        }
     }
 
     /// Returns the kind and the payload of the entry's event.
@@ -202,6 +237,13 @@ impl<'a> Entry<'a> {
                 [&next.to_le_bytes()[..], &build.to_le_bytes(), &hash.to_le_bytes()].concat(),
             ),
             Self::Version(version) => (Some(VERSION), version.to_le_bytes().to_vec()),
+            Self::Session(SessionEntry::Open { client }, _) => (Some(OPEN), client.to_le_bytes().to_vec()),
+            Self::Session(SessionEntry::Close { client, session, reason }, _) => (
+                Some(CLOSE),
+                [&client.to_le_bytes()[..], &session.0.to_le_bytes(), &(reason as u32).to_le_bytes()]
+                    .concat(),
+            ),
+            Self::Received(pairs) => (Some(RECEIVED), pairs.to_vec()),
         }
     }
 }

@@ -34,10 +34,10 @@ pub enum CallError {
     /// The service isn't running.
     #[error("the service isn't running")]
     Closed,
-    /// The id belongs to an earlier call with a different input.
+    /// The id belongs to an earlier call with a different input, or of another caller.
     #[error(
-        "the id belongs to the call at sequence {sequence}, which was accepted with a different input: to \
-         retry that call, send its input; use a new id only for an additional call"
+        "the id belongs to the call at sequence {sequence}, which was accepted with a different input or \
+         caller: to retry that call, send its input; use a new id only for an additional call"
     )]
     IdReused {
         /// The sequence of the earlier call.
@@ -66,6 +66,15 @@ pub enum CallError {
     /// The log rejected the input, for example because the input is too large or the disk is full.
     #[error(transparent)]
     Publish(PublishError),
+    /// The call's session is over, so the call has no effect.
+    #[error("the session is closed: open a new one")]
+    SessionClosed,
+    /// The service or the user has the maximum number of sessions.
+    #[error("another session would exceed the limit of {limit}: close one first")]
+    TooManySessions {
+        /// The limit of the service, or that of one user.
+        limit: usize,
+    },
     /// The query's closure panicked. The state is unchanged, and the service keeps running.
     #[error("the query {reason}")]
     QueryPanicked {

@@ -17,8 +17,9 @@ use futures_timer::Delay;
 
 use crate::callers::{Callers, Connect, Target, Waiting};
 use crate::clients::Mailbox;
-use crate::entry::{Entry, Origin, SAME_CLIENT};
+use crate::entry::{Entry, Origin, SAME_CLIENT, SessionEntry};
 use crate::error::CallError;
+use crate::identity::Caller;
 use crate::pending::{Deadline, Pending, Promise, promise};
 use crate::retry::Reader;
 use crate::sync::{self, duration_nanos, lock, nanos};
@@ -56,7 +57,7 @@ struct Inner<R> {
     is_log_full: bool,
     /// The time of the last call that was published with the hash of its body.
     hashed_at: SystemTime,
-    /// The receipt of the last entry that can change a state: a call of any origin, or a tick.
+    /// The receipt of the last entry that can change a state: a call, a tick, or that of a session.
     last_change: Option<Receipt>,
     /// When the first scheduled call is due, as far as the collector has seen.
     call_due: u64,
@@ -70,7 +71,23 @@ struct Inner<R> {
     connections: HashMap<u128, Arc<Mailbox<R>>>,
 }
 
+/// Returns the event of an entry.
+#[inline]
+fn message<'a>(payload: &'a [u8], caller: Option<&'a str>) -> Message<'a> {
+    caller.into_iter().fold(Message::new(payload), Message::key)
+}
+
 impl<R> Inner<R> {
+    /// Publishes entries that open or close sessions.
+    fn publish_sessions(&mut self, entries: &[Entry<'_>]) -> Result<Receipt, CallError> {
+        let encoded: Vec<_> = entries.iter().map(Entry::encode).collect();
+        let messages = (entries.iter().zip(&encoded))
+            .map(|(entry, (kind, payload))| message(payload, entry.caller()).kind(kind.unwrap_or_default()));
+        let published = self.log.as_mut().ok_or(CallError::Closed)?.try_publish_batch(messages);
+        let receipt = self.note(published)?;
+        Ok(self.last_change.insert(receipt).clone())
+    }
+
     /// Returns true if a call that arrived at this time must wait for a scheduled call that was due by then.
     #[inline]
     fn is_overtaking(&mut self, arrived: Option<Instant>, processed: Sequence) -> bool {
@@ -215,13 +232,13 @@ impl<R> Gate<R> {
     #[inline]
     pub(crate) fn admit(
         &self,
-        input: &[u8],
+        (input, caller): (&[u8], Option<&str>),
         arrived: Option<Instant>,
         deadline: Deadline,
     ) -> Result<Pending<R>, CallError> {
         let inner = &mut *lock(&self.inner);
         inner.check(1, arrived, self.processed())?;
-        inner.publish(None, std::iter::once(input).map(Message::new))?;
+        inner.publish(None, std::iter::once(input).map(|input| message(input, caller)))?;
         Ok(inner.callers.push_single(inner.last.as_ref().expect("it was published"), deadline))
     }
 
@@ -229,11 +246,11 @@ impl<R> Gate<R> {
     pub(crate) fn admit_once(
         &self,
         (id, body_hash): (&str, Option<u32>),
-        input: &[u8],
+        (input, caller): (&[u8], Option<&str>),
         arrived: Option<Instant>,
         deadline: Option<Instant>,
     ) -> Result<(Pending<R>, Admission), CallError> {
-        let (inner, call) = (&mut *lock(&self.inner), std::iter::once(Message::new(input)));
+        let (inner, call) = (&mut *lock(&self.inner), std::iter::once(message(input, caller)));
         inner.check(1, arrived, self.processed())?;
         let log = inner.log.as_mut().ok_or(CallError::Closed)?;
         let published = match body_hash {
@@ -254,12 +271,14 @@ impl<R> Gate<R> {
     pub(crate) fn admit_batch<'a>(
         &self,
         inputs: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
+        caller: Option<&str>,
         arrived: Option<Instant>,
         deadline: Option<Instant>,
     ) -> Result<Pending<Vec<R>>, CallError> {
         let (inner, count) = (&mut *lock(&self.inner), inputs.len());
         inner.check(count, arrived, self.processed())?;
-        let (first, (promise, pending)) = (inner.publish(None, inputs.map(Message::new))?, promise(deadline));
+        let (first, (promise, pending)) =
+            (inner.publish(None, inputs.map(|input| message(input, caller)))?, promise(deadline));
         let target = Target::Batch(promise, Vec::with_capacity(count));
         inner.callers.push(first, inner.last.as_ref().expect("it was published"), target);
         Ok(pending)
@@ -269,7 +288,7 @@ impl<R> Gate<R> {
     pub(crate) fn admit_from_connection<'a>(
         &self,
         (mailbox, number): (&Arc<Mailbox<R>>, u64),
-        causation: &str,
+        (causation, caller): (&str, Option<&str>),
         arrived: Instant,
         inputs: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
         previous: &mut Receipt,
@@ -281,7 +300,7 @@ impl<R> Gate<R> {
         }
         inner.check(inputs.len(), Some(arrived), self.processed())?;
         let calls = inputs.enumerate().map(|(index, input)| match index {
-            0 => Message::new(input).causation(causation),
+            0 => message(input, caller).causation(causation),
             _ => Message::new(input).version(SAME_CLIENT),
         });
         let first = inner.publish(Some(previous), calls)?;
@@ -291,23 +310,53 @@ impl<R> Gate<R> {
     }
 
     /// Replaces a client's connection. The collector answers the request once it has seen every entry that is
-    /// in the log now. Returns the receipt of the last of these entries.
+    /// in the log now, and `opening` after them. Returns the receipt of the last of these entries.
     pub(crate) fn add_connection(
         &self,
         mailbox: &Arc<Mailbox<R>>,
         request: Connect<R>,
+        opening: Option<(Entry<'_>, Instant)>,
     ) -> Result<Receipt, CallError> {
         let inner = &mut *lock(&self.inner);
-        let last =
-            inner.log.as_mut().filter(|_| inner.accepts_calls).ok_or(CallError::Closed)?.last_receipt();
-        let receipt = inner.note(last)?;
-        inner.connections.insert(request.client, Arc::clone(mailbox)).inspect(|earlier| earlier.close());
+        let receipt = if let Some((entry, arrived)) = opening {
+            // A newer connection of this client may have opened the session since this one has looked.
+            if mailbox.is_closed() {
+                return Err(CallError::Recovering);
+            }
+            inner.check(1, Some(arrived), self.processed())?;
+            inner.publish_sessions(&[entry])?
+        } else {
+            let last =
+                inner.log.as_mut().filter(|_| inner.accepts_calls).ok_or(CallError::Closed)?.last_receipt();
+            let receipt = inner.note(last)?;
+            inner.connections.insert(request.client, Arc::clone(mailbox)).inspect(|earlier| earlier.close());
+            receipt
+        };
         inner.callers.connects.push(Waiting {
             end: receipt.sequence() + 1,
             receipt: receipt.clone(),
             request,
         });
         Ok(inner.fence.insert(receipt).clone())
+    }
+
+    /// Ends the connections of these sessions, so that no call follows their closing entries, and writes those.
+    /// They don't wait for room among the calls in flight, which busy clients would never leave.
+    pub(crate) fn close_sessions(
+        &self,
+        closes: &[(SessionEntry, Option<Caller>)],
+        arrived: Instant,
+    ) -> Result<Receipt, CallError> {
+        let inner = &mut *lock(&self.inner);
+        if inner.is_overtaking(Some(arrived), self.processed()) {
+            return Err(CallError::Busy);
+        }
+        let mut entries = Vec::new();
+        for (entry @ (SessionEntry::Close { client, .. } | SessionEntry::Open { client }), caller) in closes {
+            inner.connections.remove(client).inspect(|mailbox| mailbox.close());
+            entries.push(Entry::Session(*entry, caller.as_ref().map(Caller::as_str)));
+        }
+        inner.publish_sessions(&entries)
     }
 
     pub(crate) fn remove_connection(&self, client: u128, mailbox: &Arc<Mailbox<R>>) {

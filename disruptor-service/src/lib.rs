@@ -9,12 +9,14 @@
 //! | `builder`, `service`, `request`, `pending`, `status` | what programs call |
 //! | `state`, `context`, `timers`, `follow_up` | what stateful stages and effects implement and use |
 //! | `declaration`, `expansion`, `wiring`, `slot`, `stages`, `ports` | how the declared stages connect to the service |
-//! | `entry`, `sequencer`, `decisions`, `snapshot` | what is stored, and how it becomes slots and states |
+//! | `entry`, `cursor`, `sequencer`, `decisions`, `snapshot` | what is stored, and how it becomes slots and states |
 //! | `manifest`, `source`, `startup`, `plan`, `watch`, `reshard` | whether a build may run on the stored data, and how it changes that data |
 //! | `queries` | how queries reach the states |
 //! | `codec` | the stored formats, and the check that a value reads back the same |
 //! | `gate`, `callers` | admit calls to the log, and remember who waits for each reply |
 //! | `clients` | numbered calls over a connection, and the replies that their clients haven't acknowledged |
+//! | `identity`, `session`, `sessions`, `local_session` | who calls, and the sessions with their private messages |
+//! | `contract`, `schemas` | the schemas of the types, and whether a build can read the stored ones |
 //! | `retry` | recognises a retry whose bytes differ from those of the first call |
 //! | `collector`, `replies`, `hashes`, `outputs` | the last stage, which delivers replies and outputs |
 //! | `run`, `shared`, `threads` | the threads that recover, feed and supervise the ring |
@@ -31,6 +33,8 @@ mod collector;
 mod config;
 mod connection;
 mod context;
+mod contract;
+mod cursor;
 mod decisions;
 mod declaration;
 mod effect_names;
@@ -42,10 +46,12 @@ mod fields;
 mod follow_up;
 mod gate;
 mod hashes;
+mod identity;
 mod isolation;
 mod limits;
 #[cfg(all(feature = "processes", target_os = "linux"))]
 mod link;
+mod local_session;
 mod machine;
 mod manifest;
 mod on_timer;
@@ -64,8 +70,11 @@ mod request;
 mod reshard;
 mod retry;
 mod run;
+mod schemas;
 mod sequencer;
 mod service;
+mod session;
+mod sessions;
 mod shared;
 pub mod simulation;
 mod slot;
@@ -83,6 +92,7 @@ mod wiring;
 
 pub use builder::Builder;
 pub use context::Context;
+pub use contract::StoredSchema;
 pub use decisions::Skip;
 pub use declaration::{Declaration, Keeps, StageInfo, StageKind};
 pub use disruptor_engine::{Options, Retention, Start, Stream, WaitStrategy};
@@ -92,7 +102,9 @@ pub use entry::is_internal;
 pub use error::{CallError, Error};
 pub use failure::{Failure, FailureKind};
 pub use follow_up::FollowUp;
+pub use identity::Caller;
 pub use isolation::Isolation;
+pub use local_session::{Delivery, LocalSession};
 pub use pending::{Answer, Pending};
 #[cfg(all(feature = "processes", target_os = "linux"))]
 pub use processes::Query;
@@ -100,6 +112,7 @@ pub use replay::{Difference, Replay, StateAt, Verification};
 pub use request::Request;
 pub use reshard::Workers;
 pub use service::Service;
+pub use session::{CloseReason, Session, SessionEvent};
 pub use simulation::Simulation;
 pub use snapshot::{first_output, first_output_for};
 pub use state::State;
@@ -118,8 +131,10 @@ macro_rules! disruptor {
 pub mod __private {
     pub use disruptor_pipeline::__private::*;
 
-    pub use crate::connection::Connection;
+    pub use crate::connection::{Connection, Hello};
+    pub use crate::contract::{Contract, SchemaFn};
     pub use crate::retry::Body;
+    pub use crate::sessions::{Ending, Message, Resume};
 
     #[cfg(all(feature = "processes", target_os = "linux"))]
     pub use crate::__disruptor_with_services as if_processes;
@@ -129,7 +144,10 @@ pub mod __private {
 
     /// What the expansions of `stored_as_json!` and its siblings need.
     pub mod codec {
+        pub use schemars::JsonSchema;
+
         pub use crate::codec::{Binary, Format, Json, Trace, encode, save};
+        pub use crate::contract::{Direction, Layout, StoredType};
 
         /// Finds a state's `on_timer`.
         pub mod timer {
@@ -150,4 +168,8 @@ mod pages {
     struct Services;
     #[doc = include_str!("../../docs/library/testing-services.md")]
     struct Testing;
+    #[doc = include_str!("../../docs/library/sessions.md")]
+    struct Sessions;
+    #[doc = include_str!("../../docs/library/contract.md")]
+    struct Contract;
 }

@@ -1,26 +1,29 @@
 //! Runs a service's stages on the calling thread, without a ring, a disk or a clock. The simulator and the
 //! replay tool use the same stage wrappers and snapshots as a running service.
 
-use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
+use std::sync::{Arc, Mutex};
 
 use disruptor_journal::{EncodeBuffer, Sequence};
 
 use crate::codec::encode_reply;
 use crate::config::Config;
+use crate::cursor::Cursor;
 use crate::decisions::Decisions;
 use crate::declaration::{Declaration, StageKind};
 use crate::effect_names::origin_of;
 use crate::entry::{Entry, Origin};
 use crate::failure::{Failure, FailureKind};
 use crate::hashes;
+use crate::identity::Identity;
 use crate::limits::Limits;
 use crate::manifest::Manifest;
 use crate::outputs::{Output, Produced};
 use crate::plan::{Basis, Plan};
 use crate::ports::{EffectPort, Part, Ports};
 use crate::replies::Replies;
-use crate::sequencer::{Cursor, Sequencer};
+use crate::sequencer::Sequencer;
+use crate::sessions::Sessions;
 use crate::slot::{Header, Slot};
 use crate::snapshot::{Saved, Snapshot};
 use crate::state::State;
@@ -33,7 +36,7 @@ use crate::wiring::{Inline, Recipe, Wiring};
 pub(crate) struct Results {
     /// The encoded reply, if the entry is a call whose reply can be encoded.
     pub(crate) reply: Option<Vec<u8>>,
-    /// The outputs, one after another, as [`Output::encode`] writes them.
+    /// The outputs and the messages, one after another, as [`Output::encode`] writes them.
     outputs: Vec<u8>,
 }
 
@@ -46,8 +49,18 @@ impl Results {
         })
     }
 
+    /// Returns the payloads of the outputs, without the messages.
     pub(crate) fn payloads(&self) -> Vec<Vec<u8>> {
-        self.outputs().map(|(output, _)| output.payload.to_vec()).collect()
+        self.outputs().filter(|(it, _)| it.session.is_none()).map(|(it, _)| it.payload.to_vec()).collect()
+    }
+
+    /// Shows the outputs and the messages.
+    pub(crate) fn show_outputs(&self) -> String {
+        let to = |output: &Output<'_>| output.session.map_or(String::new(), |it| format!(" to session {it}"));
+        format!(
+            "[{}]",
+            self.outputs().map(|(it, _)| show(it.payload) + &to(&it)).collect::<Vec<_>>().join(", ")
+        )
     }
 
     /// Returns the hash that the collector computes for the entry.
@@ -76,9 +89,13 @@ impl<D: Declaration> Machine<D> {
         limits: Limits,
     ) -> Result<Self, Failure> {
         let snapshot = snapshot.map(|(snapshot, _)| Arc::unwrap_or_clone(snapshot));
-        let (cursor, states) = snapshot.map_or((Cursor::START, Vec::new()), |it| (it.cursor, it.states));
-        let basis = Basis { first: cursor.next, manifest, resharded, decisions, limits };
-        Self::wire((recipe, config), cursor, basis, states, Vec::new())
+        let first = snapshot.as_ref().map_or(0, |it| it.cursor.next);
+        Self::wire(
+            (recipe, config),
+            snapshot,
+            Basis { first, manifest, resharded, decisions, limits },
+            Vec::new(),
+        )
     }
 
     /// Returns a machine that only [routes](Self::route) calls, with these stages. Returns `None` if there
@@ -88,24 +105,25 @@ impl<D: Declaration> Machine<D> {
         let (manifest, decisions) = (Manifest::unstarted(D::STAGES), Decisions::default());
         let basis = Basis { first: 0, manifest, resharded: Vec::new(), decisions, limits: Limits::NONE };
         let others = (0..D::STAGES.len()).filter(|stage| !stages.contains(stage)).collect();
-        catch(|| Self::wire((recipe, &Config::default()), Cursor::START, basis, Vec::new(), others))
-            .ok()?
-            .ok()
+        catch(|| Self::wire((recipe, &Config::default()), None, basis, others)).ok()?.ok()
     }
 
     fn wire(
         (recipe, config): (&Recipe<D>, &Config),
-        cursor: Cursor,
+        snapshot: Option<Snapshot>,
         basis: Basis,
-        states: Vec<Saved>,
         left_out: Vec<usize>,
     ) -> Result<Self, Failure> {
         let effects = D::STAGES.iter().enumerate().filter(|(_, info)| info.kind == StageKind::Effect);
         let effects = effects.map(|(stage, _)| EffectPort::new(stage, None)).collect();
         let (sender, parts) = channel();
-        let ports = Arc::new(Ports::new(D::STAGES, effects, Arc::default(), sender));
+        let sessions = snapshot.as_ref().map(Snapshot::sessions).transpose()?.unwrap_or_default();
+        let (start, states) = snapshot.map_or(((Cursor::START, Identity::default()), Vec::new()), |it| {
+            ((it.cursor, it.continued), it.states)
+        });
+        let ports = Arc::new(Ports::new::<D>(effects, sessions, Arc::default(), sender));
         let (skipped, manifest) = (basis.decisions.skipped_inputs(), basis.manifest.clone());
-        let mut sequencer = Sequencer::new(cursor, config.version, skipped, ports.signals.guard(""));
+        let mut sequencer = Sequencer::new(start, config.version, skipped, &ports);
         sequencer.strict_from = manifest.strict_from;
         let mut wiring = Wiring::new(Arc::clone(&ports), basis, states, config);
         wiring.elsewhere = left_out;
@@ -115,7 +133,7 @@ impl<D: Declaration> Machine<D> {
 
     /// Returns the name and the worker of each shard that this input reaches, unless a stage fails.
     pub(crate) fn route(&mut self, input: &[u8]) -> Vec<(&'static str, u32)> {
-        let call = Entry::Call { input, has_id: false, origin: Origin::Client };
+        let call = Entry::Call { input, has_id: false, origin: Origin::Client, caller: None };
         let is_routed = self.sequencer.fill(&mut self.slot, (0, 0), call).is_ok() && self.run_slot().is_ok();
         let reached = self.ports.workers.iter().filter(|port| port.has_ignored_call.set(false) && is_routed);
         reached.map(|port| (D::STAGES[port.stage].name, port.worker as u32)).collect()
@@ -134,6 +152,16 @@ impl<D: Declaration> Machine<D> {
     /// Makes the effects run for all later calls.
     pub(crate) fn lead(&self) {
         self.ports.signals.leads.set(true);
+    }
+
+    pub(crate) fn sessions(&self) -> &Arc<Mutex<Sessions>> {
+        &self.ports.sessions
+    }
+
+    /// Returns whom the last entry concerns.
+    pub(crate) fn identity(&self) -> Identity {
+        let header = Some(&self.slot.header).filter(|header| header.has(Header::IDENTIFIED));
+        header.map(|header| self.ports.identities.read(header.timer, Identity::clone)).unwrap_or_default()
     }
 
     /// Returns when the first timers are due.
@@ -180,6 +208,13 @@ impl<D: Declaration> Machine<D> {
             results.reply = encode_reply(&mut self.buffer, reply, false).ok().map(<[u8]>::to_vec);
         }
         self.ports.workers.iter().for_each(|port| results.outputs.append(&mut lock(&port.outputs)));
+        let (header, mut sessions) = (&self.slot.header, lock(&self.ports.sessions));
+        if header.has(Header::CHANGES_SESSIONS) {
+            sessions.apply((header.sequence, header.time));
+        }
+        for (output, _) in results.outputs() {
+            output.session.inspect(|to| sessions.push(*to, (header.sequence, header.time), output.payload));
+        }
         Ok(results)
     }
 
@@ -208,7 +243,17 @@ impl<D: Declaration> Machine<D> {
             })
         });
         let states = states.collect::<Result<_, Failure>>()?;
-        Ok(Snapshot::new(self.sequencer.cursor, (Produced::NONE, Replies::default()), states, &self.manifest))
+        let snapshot = Snapshot::new(
+            self.sequencer.cursor,
+            (Produced::NONE, Replies::default()),
+            states,
+            &self.manifest,
+        );
+        Ok(Snapshot {
+            continued: self.sequencer.continued(),
+            sessions: lock(self.sessions()).encode(),
+            ..snapshot
+        })
     }
 
     /// Returns a clone of the state of each worker of a stage.

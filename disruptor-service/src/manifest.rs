@@ -6,6 +6,7 @@ use disruptor_engine::Stream;
 use disruptor_journal::Sequence;
 use serde::{Deserialize, Serialize};
 
+use crate::contract::History;
 use crate::declaration::{StageInfo, StageKind};
 use crate::failure::{Failure, FailureKind};
 use crate::source::Source;
@@ -37,6 +38,8 @@ pub(crate) struct Manifest {
     pub(crate) replays_from: Sequence,
     /// The hashes of earlier snapshots cover other stages or other workers.
     pub(crate) hashes_from: Sequence,
+    #[serde(default, skip_serializing_if = "History::is_empty")]
+    pub(crate) schemas: History,
 }
 
 /// A stateful stage or an effect.
@@ -93,6 +96,7 @@ impl Manifest {
             rebuilt_in: 0,
             replays_from: 0,
             hashes_from: 0,
+            schemas: History::default(),
         }
     }
 
@@ -158,6 +162,7 @@ impl Manifest {
             false => one == other,
         };
         (self.rebuilt_at, self.rebuilt_in) == (other.rebuilt_at, other.rebuilt_in)
+            && self.schemas == other.schemas
             && self.stages.len() == other.stages.len()
             && self.stages.iter().zip(&other.stages).all(same)
     }

@@ -15,6 +15,7 @@ use disruptor_journal::Sequence;
 use crate::failure::Failure;
 use crate::fields::Fields;
 use crate::hashes;
+use crate::session::Session;
 
 const CAUSATION_PREFIX: &str = "input:";
 
@@ -30,12 +31,16 @@ const COMPARED_OUTPUTS: Sequence = 16_384;
 
 /// The length that stands for "no key" in an encoded output.
 const NO_KEY: u32 = u32::MAX;
+/// The same for a private message. Its session takes the place of the key.
+const PRIVATE: u32 = u32::MAX - 1;
 
-/// An output on its way from a stage to the collector.
+/// An output or a private message on its way from a stage to the collector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Output<'a> {
     pub(crate) sequence: Sequence,
     pub(crate) key: Option<&'a str>,
+    /// The recipient, if this is a private message.
+    pub(crate) session: Option<Session>,
     pub(crate) payload: &'a [u8],
 }
 
@@ -43,8 +48,12 @@ impl<'a> Output<'a> {
     #[inline]
     pub(crate) fn encode(&self, into: &mut Vec<u8>) {
         into.extend(self.sequence.to_le_bytes());
-        into.extend(self.key.map_or(NO_KEY, |key| key.len() as u32).to_le_bytes());
+        let without_key = if self.session.is_some() { PRIVATE } else { NO_KEY };
+        into.extend(self.key.map_or(without_key, |key| key.len() as u32).to_le_bytes());
         into.extend((self.payload.len() as u32).to_le_bytes());
+        if let Some(session) = self.session {
+            into.extend(session.0.to_le_bytes());
+        }
         into.extend_from_slice(self.key.unwrap_or_default().as_bytes());
         into.extend_from_slice(self.payload);
     }
@@ -54,9 +63,13 @@ impl<'a> Output<'a> {
     pub(crate) fn decode(bytes: &'a [u8]) -> Option<(Self, usize)> {
         let mut fields = Fields(bytes);
         let (sequence, key, payload) = (fields.i64()?, fields.u32()?, fields.u32()?);
-        let key = if key == NO_KEY { None } else { Some(str::from_utf8(fields.take(key as usize)?).ok()?) };
+        let (key, session) = match key {
+            NO_KEY => (None, None),
+            PRIVATE => (None, Some(Session(fields.u64()?))),
+            length => (Some(str::from_utf8(fields.take(length as usize)?).ok()?), None),
+        };
         let payload = fields.take(payload as usize)?;
-        Some((Self { sequence, key, payload }, bytes.len() - fields.0.len()))
+        Some((Self { sequence, key, session, payload }, bytes.len() - fields.0.len()))
     }
 }
 

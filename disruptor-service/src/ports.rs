@@ -12,15 +12,17 @@ use disruptor_engine::{Position, Receipt};
 use disruptor_journal::Sequence;
 use disruptor_pipeline::HandlerResult;
 
-use crate::declaration::{StageInfo, StageKind};
+use crate::cursor::Cursor;
+use crate::declaration::{Declaration, StageKind};
 use crate::entry::{ClientCall, Entry, Origin};
 use crate::failure::Failure;
 use crate::follow_up::FollowUpCall;
+use crate::identity::{Identities, Identity};
 use crate::isolation::{Guard, Isolation};
 use crate::outputs::Produced;
 use crate::queries::Desk;
 use crate::replies::Replies;
-use crate::sequencer::Cursor;
+use crate::sessions::Sessions;
 use crate::status::Warning;
 use crate::sync::{Waker, lock};
 use crate::timers::{self, Due, NEVER, Offer};
@@ -31,13 +33,19 @@ pub(crate) type Frozen = Box<dyn FnOnce() -> Result<Vec<u8>, String> + Send>;
 /// A message to the thread that writes snapshots. Only one snapshot is in progress at a time.
 pub(crate) enum Part {
     /// A snapshot starts. If `is_logged`, the other replicas take a snapshot at the same sequence.
-    Begin { cursor: Cursor, is_logged: bool },
+    Begin { cursor: Cursor, continued: Identity, is_logged: bool },
     /// The state of the worker with this index in [`Ports::workers`].
     State { worker: usize, frozen: Frozen, pause: Duration },
     /// The effect with this index in [`Ports::effects`] has seen every call before the snapshot.
     Effect { effect: usize, is_in_batch: bool },
     /// The collector's state, and the receipt of the last output before the snapshot.
-    Collector { replies: Replies, clients: Frozen, produced: Produced, receipt: Option<Receipt> },
+    Collector {
+        replies: Replies,
+        clients: Frozen,
+        sessions: Box<Sessions>,
+        produced: Produced,
+        receipt: Option<Receipt>,
+    },
     /// The run is over.
     End,
 }
@@ -146,6 +154,9 @@ pub(crate) trait Peers: Any + Send + Sync {
     /// In the main process, adds everything that the stage processes have sent so far to `ports`.
     fn receive(&self, _ports: &Ports) {}
 
+    /// In the main process, sends the stage processes an identity, before its slot is published.
+    fn share(&self, _identity: &Identity) {}
+
     /// In the main process, returns true if a stage process runs this stage.
     fn runs(&self, _stage: usize) -> bool {
         false
@@ -226,6 +237,8 @@ pub(crate) struct Ports {
     pub(crate) hash_records: Mutex<VecDeque<Vec<u8>>>,
     /// The same for the calls that name their client.
     pub(crate) client_calls: Mutex<VecDeque<ClientCall>>,
+    pub(crate) identities: Arc<Identities>,
+    pub(crate) sessions: Arc<Mutex<Sessions>>,
     /// The receipt of the last published output.
     pub(crate) last_output: Mutex<Option<Receipt>>,
     /// True once this replica is the leader and has replayed its log.
@@ -260,13 +273,13 @@ pub(crate) struct Ports {
 }
 
 impl Ports {
-    pub(crate) fn new(
-        stages: &[StageInfo],
+    pub(crate) fn new<D: Declaration>(
         effects: Vec<EffectPort>,
+        sessions: Sessions,
         signals: Arc<Signals>,
         parts: Sender<Part>,
     ) -> Self {
-        let stateful = stages.iter().enumerate().filter(|(_, info)| info.kind == StageKind::State);
+        let stateful = D::STAGES.iter().enumerate().filter(|(_, info)| info.kind == StageKind::State);
         let workers = stateful.flat_map(|(stage, info)| {
             (0..info.workers).map(move |worker| Port {
                 stage,
@@ -288,6 +301,8 @@ impl Ports {
             parts,
             hash_records: Mutex::default(),
             client_calls: Mutex::default(),
+            identities: Arc::new(Identities::new(D::TOPOLOGY.ring)),
+            sessions: Arc::new(Mutex::new(sessions)),
             last_output: Mutex::default(),
             is_live: Flag::default(),
             is_stopping: Flag::default(),
@@ -313,6 +328,12 @@ impl Ports {
         if let Some(peers) = self.peers.get() {
             peers.receive(self);
         }
+    }
+
+    /// Returns the index by which slots refer to the identity, in all processes.
+    pub(crate) fn add_identity(&self, identity: Identity) -> u64 {
+        self.peers.get().inspect(|peers| peers.share(&identity));
+        self.identities.push(identity)
     }
 
     pub(crate) fn is_stage_process(&self) -> bool {

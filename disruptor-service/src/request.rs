@@ -1,5 +1,6 @@
 //! Calls and queries.
 
+use std::borrow::Cow;
 use std::cell::RefCell;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -13,6 +14,7 @@ use crate::codec::{InputChecker, encode_input, is_same_input};
 use crate::declaration::{Declaration, Keeps};
 use crate::error::CallError;
 use crate::gate::{Admission, Changed};
+use crate::identity::Caller;
 use crate::pending::{Answer, Deadline, Pending, promise};
 use crate::ports::Ports;
 use crate::retry::{Body, Claim, Doubt, Sent};
@@ -36,6 +38,7 @@ thread_local! {
 pub struct Request<'a, D: Declaration> {
     shared: &'a Shared<D>,
     id: Option<&'a str>,
+    caller: Option<&'a Caller>,
     timeout: Duration,
     after: Sequence,
     arrived: Option<Instant>,
@@ -50,7 +53,7 @@ struct Inputs {
 
 impl<'a, D: Declaration> Request<'a, D> {
     pub(crate) fn new(shared: &'a Shared<D>) -> Self {
-        Self { shared, id: None, timeout: shared.config.timeout, after: -1, arrived: None }
+        Self { shared, id: None, caller: None, timeout: shared.config.timeout, after: -1, arrived: None }
     }
 
     /// Makes a single call safe to retry. A later call with the same id and input gets the same answer and
@@ -59,6 +62,25 @@ impl<'a, D: Declaration> Request<'a, D> {
     /// [`id_window`](crate::Options::id_window) entries.
     pub fn id(self, id: &'a str) -> Self {
         Self { id: Some(id), ..self }
+    }
+
+    /// Says who makes the call, which your program must have verified. Stages get it from
+    /// [`Context::caller`](crate::Context::caller). Each user has ids of its own. Tokens share theirs, and a
+    /// token that repeats another one's id gets [`CallError::IdReused`].
+    pub fn caller(self, caller: &'a Caller) -> Self {
+        Self { caller: Some(caller), ..self }
+    }
+
+    #[inline]
+    fn caller_text(&self) -> Option<&'a str> {
+        self.caller.map(Caller::as_str)
+    }
+
+    /// Returns the id as the log stores it. An `Idempotency-Key` has no space, so it can't name a user's id.
+    fn logged_id(&self) -> Option<Cow<'a, str>> {
+        let of_user =
+            |id| self.caller.filter(|it| it.is_user()).map(|it| format!("{} {it} {id}", it.name().len()));
+        self.id.map(|id| of_user(id).map_or(Cow::Borrowed(id), Cow::Owned))
     }
 
     /// Sets how long the request may take, instead of the service's [default](crate::Builder::timeout).
@@ -90,8 +112,11 @@ impl<'a, D: Declaration> Request<'a, D> {
             let input = encode_input::<D>(buffer, input).map_err(invalid)?;
             // The first attempt reads no clock. The next one finds the reason if it fails.
             if self.id.is_none()
-                && let Ok(pending) =
-                    self.shared.gate.admit(input, self.arrived, Deadline::After(self.timeout))
+                && let Ok(pending) = self.shared.gate.admit(
+                    (input, self.caller_text()),
+                    self.arrived,
+                    Deadline::After(self.timeout),
+                )
             {
                 return Ok(pending);
             }
@@ -243,9 +268,10 @@ impl<'a, D: Declaration> Request<'a, D> {
         let (gate, arrived) = (&self.shared.gate, self.arrival(deadline));
         let refusal = match input {
             Ok(input) => {
-                let admitted = match self.id {
+                let input = (input, self.caller_text());
+                let admitted = match self.logged_id() {
                     None => gate.admit(input, arrived, Deadline::At(deadline)).map(|it| (it, Admission::New)),
-                    Some(id) => gate.admit_once((id, body.map(Body::hash)), input, arrived, deadline),
+                    Some(id) => gate.admit_once((&id, body.map(Body::hash)), input, arrived, deadline),
                 };
                 match admitted {
                     Ok((pending, admission)) => {
@@ -272,14 +298,15 @@ impl<'a, D: Declaration> Request<'a, D> {
         body: Option<Body<'_>>,
         deadline: Option<Instant>,
     ) -> Result<Option<Sent<D::Reply>>, CallError> {
-        let (Some(id), (promise, pending)) = (self.id, promise(deadline)) else { return Ok(None) };
+        let (Some(id), (promise, pending)) = (self.logged_id(), promise(deadline)) else { return Ok(None) };
         let (gate, refusal) = (&self.shared.gate, || self.shared.refusal());
-        let admitted = gate.admit_retry(id, promise).map_err(|error| self.shared.explain(error))?;
+        let admitted = gate.admit_retry(&id, promise).map_err(|error| self.shared.explain(error))?;
         let Some(sequence) = admitted else { return Ok(None) };
         self.shared.send_marker();
         let log = lock(&self.shared.current).streams.as_ref().map(|streams| streams.log.clone());
         let claim = Claim {
-            id: id.to_owned(),
+            id: id.into_owned(),
+            caller: self.caller.cloned(),
             sequence,
             input: input.map(<[u8]>::to_vec).map_err(str::to_owned),
             body: body.map(|body| body.bytes().to_vec()),
@@ -301,7 +328,8 @@ impl<'a, D: Declaration> Request<'a, D> {
             promise.complete(Ok(Answer::new(gate.processed(), Vec::new())));
             return Ok(pending);
         }
-        gate.admit_batch(inputs, self.arrival(deadline), deadline).map_err(|error| self.shared.explain(error))
+        gate.admit_batch(inputs, self.caller_text(), self.arrival(deadline), deadline)
+            .map_err(|error| self.shared.explain(error))
     }
 
     /// Returns when the request was first tried.

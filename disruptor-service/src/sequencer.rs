@@ -1,29 +1,23 @@
 //! Converts log entries to slots. The result depends only on the log and the operator's decisions.
 
+use std::collections::HashMap;
 use std::ops::Range;
+use std::sync::Arc;
 
 use disruptor_journal::Sequence;
 
+use crate::cursor::{Cursor, check_version};
 use crate::declaration::Declaration;
-use crate::entry::{Entry, Origin};
+use crate::entry::{Entry, Origin, SessionEntry};
 use crate::failure::{Failure, FailureKind};
+use crate::identity::{Caller, Identity};
 use crate::isolation::Guard;
 use crate::manifest::UNRECORDED;
+use crate::ports::Ports;
+use crate::session::{Session, SessionEvent};
+use crate::sessions::Change;
 use crate::slot::{Header, Slot};
-
-/// A position in the log, with the time and the version that apply there.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Cursor {
-    /// The sequence of the next entry.
-    pub(crate) next: Sequence,
-    /// The latest time of all earlier entries, in nanoseconds since 1970.
-    pub(crate) time: u64,
-    pub(crate) version: u32,
-}
-
-impl Cursor {
-    pub(crate) const START: Self = Self { next: 0, time: 0, version: 1 };
-}
+use crate::sync::lock;
 
 pub(crate) struct Sequencer<D: Declaration> {
     pub(crate) cursor: Cursor,
@@ -40,11 +34,24 @@ pub(crate) struct Sequencer<D: Declaration> {
     initial: D::Event,
     /// Runs the code that decodes the inputs.
     guard: Guard,
+    ports: Arc<Ports>,
+    /// The open session of each client.
+    sessions: HashMap<u128, Session>,
+    /// The identity that was last added to the ports, and its index.
+    latest: (Identity, u64),
+    /// [`Header::IDENTIFIED`] if the last call that named its client has the latest identity, and otherwise 0.
+    continued_flag: u32,
 }
 
 impl<D: Declaration> Sequencer<D> {
-    pub(crate) fn new(cursor: Cursor, build: u32, skipped: Vec<Sequence>, guard: Guard) -> Self {
-        Self {
+    /// `continued` is what [`continued`](Self::continued) has returned at this cursor.
+    pub(crate) fn new(
+        (cursor, continued): (Cursor, Identity),
+        build: u32,
+        skipped: Vec<Sequence>,
+        ports: &Arc<Ports>,
+    ) -> Self {
+        let mut sequencer = Self {
             cursor,
             strict_from: UNRECORDED,
             checked: 0..0,
@@ -52,8 +59,67 @@ impl<D: Declaration> Sequencer<D> {
             build,
             skipped,
             initial: D::event(),
-            guard,
+            guard: ports.signals.guard(""),
+            ports: Arc::clone(ports),
+            sessions: lock(&ports.sessions).open(),
+            latest: (Identity::default(), 0),
+            continued_flag: 0,
+        };
+        sequencer.continued_flag =
+            sequencer.identify(continued.caller.as_ref().map(Caller::as_str), continued.session, None);
+        sequencer
+    }
+
+    /// Returns the identity of the next entry, if that continues the calls of a client.
+    pub(crate) fn continued(&self) -> Identity {
+        if self.continued_flag == 0 {
+            Identity::default()
+        } else {
+            Identity { event: None, ..self.latest.0.clone() }
         }
+    }
+
+    /// Makes an identity the latest one, unless it is empty. Returns the flag for its slot.
+    #[inline(never)]
+    fn identify(
+        &mut self,
+        caller: Option<&str>,
+        session: Option<Session>,
+        event: Option<SessionEvent>,
+    ) -> u32 {
+        if caller.is_none() && session.is_none() {
+            return 0;
+        }
+        let latest = &self.latest.0;
+        if (latest.caller.as_ref().map(Caller::as_str), latest.session, latest.event)
+            != (caller, session, event)
+        {
+            let identity = Identity { caller: caller.and_then(Caller::parse), session, event };
+            self.latest = (identity.clone(), self.ports.add_identity(identity));
+        }
+        Header::IDENTIFIED
+    }
+
+    /// Returns the flags of the entry's slot. An entry that would open or close a session again does nothing.
+    #[cold]
+    fn change_session(&mut self, sequence: Sequence, entry: SessionEntry, caller: Option<&str>) -> u32 {
+        let (session, event, change) = match entry {
+            SessionEntry::Open { client } if !self.sessions.contains_key(&client) => {
+                let session = Session(sequence.cast_unsigned());
+                self.sessions.insert(client, session);
+                (session, SessionEvent::Opened(session), Change::Open(client, caller.and_then(Caller::parse)))
+            }
+            SessionEntry::Close { client, session, reason }
+                if self.sessions.get(&client) == Some(&session) =>
+            {
+                self.sessions.remove(&client);
+                (session, SessionEvent::Closed(session, reason), Change::Close(session, reason))
+            }
+            _ => return Header::TICK,
+        };
+        lock(&self.ports.sessions).queue(change);
+        let told = if self.skipped.binary_search(&sequence).is_ok() { 0 } else { Header::SESSION_EVENT };
+        self.identify(caller, Some(session), Some(event)) | told | Header::CHANGES_SESSIONS | Header::TICK
     }
 
     /// Returns the header of a slot that isn't in the log.
@@ -92,6 +158,11 @@ impl<D: Declaration> Sequencer<D> {
                 self.cursor.version = self.cursor.version.max(version);
                 0
             }
+            Entry::Session(change, caller) => self.change_session(sequence, change, caller),
+            Entry::Received(pairs) => {
+                lock(&self.ports.sessions).queue(Change::Received(pairs.to_vec()));
+                Header::CHANGES_SESSIONS
+            }
             Entry::Hashes(_) | Entry::Snapshot | Entry::SnapshotHash(_) => 0,
         };
         self.cursor.next = sequence + 1;
@@ -103,25 +174,23 @@ impl<D: Declaration> Sequencer<D> {
         };
         let is_checked = sequence < self.handled_below || self.checked.contains(&sequence);
         let checked = if is_checked { Header::CHECKED } else { 0 };
-        slot.header = Header { flags: flags | rules | checked | Header::ENTRY, ..self.marker() };
-        match entry {
-            Entry::Call { origin: Origin::Timer { timer, .. }, .. } => {
-                (slot.header.timer, slot.header.flags) = (timer, slot.header.flags | Header::SCHEDULED);
+        let (origin, timer) = match entry {
+            Entry::Call { origin: Origin::Timer { timer, .. }, .. } => (Header::SCHEDULED, Some(timer)),
+            Entry::Call { origin: Origin::Connection(call), caller, .. } => {
+                if let Some(call) = call {
+                    self.continued_flag =
+                        self.identify(caller, self.sessions.get(&call.client).copied(), None);
+                }
+                (Header::FROM_CONNECTION | self.continued_flag, None)
             }
-            Entry::Call { origin: Origin::Connection(_), .. } => slot.header.flags |= Header::FROM_CONNECTION,
-            _ => {}
-        }
+            Entry::Call { caller: caller @ Some(_), .. } => (self.identify(caller, None, None), None),
+            _ => (0, None),
+        };
+        let (flags, timer) =
+            (flags | origin | rules | checked | Header::ENTRY, timer.unwrap_or(self.latest.1));
+        slot.header = Header { flags, timer, ..self.marker() };
         Ok(())
     }
-}
-
-/// Fails if the log has switched to a version that this build doesn't implement.
-pub(crate) fn check_version(version: u32, build: u32) -> Result<(), Failure> {
-    if version <= build {
-        return Ok(());
-    }
-    let reason = format!("the log was upgraded to version {version}, and this build has version {build}");
-    Err(Failure::new(FailureKind::Version, reason))
 }
 
 #[cold]

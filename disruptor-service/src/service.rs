@@ -11,12 +11,15 @@ use disruptor_journal::Sequence;
 use disruptor_pipeline::__private::background;
 use disruptor_pipeline::Monitor;
 
-use crate::connection::Connection;
+use crate::connection::{Connection, Hello};
+use crate::contract::Contract;
 use crate::declaration::{Declaration, Keeps};
 use crate::entry::Entry;
 use crate::error::{CallError, Error};
 use crate::failure::{Failure, FailureKind};
+use crate::identity::Caller;
 use crate::isolation::Isolation;
+use crate::local_session::LocalSession;
 use crate::pending::{Answer, Pending};
 use crate::placement::Placement;
 use crate::replay::Replay;
@@ -100,6 +103,15 @@ impl<D: Declaration> Service<D> {
     /// Starts several calls without waiting for the replies: see [`Request::send_batch`].
     pub fn send_batch(&self, inputs: &[D::Input]) -> Result<Pending<Vec<D::Reply>>, CallError> {
         self.request().send_batch(inputs)
+    }
+
+    /// Opens a session for a client of your own gateway, which must have verified the caller.
+    ///
+    /// # Errors
+    /// Fails like a call, and with [`CallError::Invalid`] unless the service has
+    /// [sessions](crate::Builder::sessions).
+    pub fn open_session(&self, caller: Option<Caller>) -> Result<LocalSession<D>, CallError> {
+        LocalSession::open(&self.0.shared, caller)
     }
 
     /// Reads a stage's state: see [`Request::query`].
@@ -376,15 +388,21 @@ impl<D: Declaration> Service<D> {
     }
 
     /// Ends a client's earlier connection, and returns a new one once the earlier calls are processed. It has
-    /// no timeout. `since` is a sequence that the client had seen before it first sent its oldest unanswered
-    /// call, or `None` if it has sent no such call.
+    /// no timeout.
     ///
     /// # Errors
     /// Returns [`CallError::Interrupted`] if the service has forgotten the client. The outcomes of its sent
     /// calls then stay unknown, and it must connect without them. Otherwise it fails like a call.
     #[doc(hidden)]
-    pub async fn connect(&self, client: u128, since: Option<Sequence>) -> Result<Connection<D>, CallError> {
-        Connection::open(&self.0.shared, client, since).await
+    pub async fn connect(&self, hello: Hello) -> Result<Connection<D>, CallError> {
+        Connection::open(&self.0.shared, hello).await
+    }
+
+    /// Returns the types that the service publishes.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn contract(&self) -> &Contract {
+        &self.0.shared.config.contract
     }
 
     /// Returns a future that completes at the service's next progress or change of phase. Create it before

@@ -138,6 +138,9 @@ impl<D: Declaration> Shared<D> {
         if let Some(run) = &current.run {
             status.version = run.ports.version.get() as u32;
             (status.timers, status.outputs) = (run.ports.timers(), run.ports.outputs.get() as u64);
+            let sessions = lock(&run.ports.sessions);
+            (status.sessions, status.dropped_messages) = (sessions.len(), sessions.dropped());
+            drop(sessions);
             status.warnings.clone_from(&lock(&run.ports.warnings));
             let stalls = lock(&run.stalls);
             let effects = run.ports.effects.iter().zip(&*stalls).map(|(port, stall)| {

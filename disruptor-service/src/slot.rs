@@ -28,7 +28,7 @@ pub struct Header {
     pub(crate) sequence: Sequence,
     /// Nanoseconds since 1970. The time never decreases from one slot to the next.
     pub(crate) time: u64,
-    /// The timer of a scheduled call.
+    /// The timer of a scheduled call, or the index of an [identity](Self::IDENTIFIED).
     pub(crate) timer: u64,
     pub(crate) version: u32,
     pub(crate) flags: u32,
@@ -41,7 +41,7 @@ impl Header {
     /// The call has an id, so its reply is stored for retries.
     pub(crate) const HAS_ID: u32 = 1 << 2;
     pub(crate) const ENDS_BATCH: u32 = 1 << 3;
-    /// The entry was written to fire timers.
+    /// The entry isn't a call, but can change a state: by firing timers, or as the event of a session.
     pub(crate) const TICK: u32 = 1 << 4;
     /// The entry holds the leader's hashes. They are queued in the ports until the collector takes them.
     pub(crate) const HASHES: u32 = 1 << 5;
@@ -64,6 +64,12 @@ impl Header {
     /// A leader has handled the entry, and found that its outputs read back. Other outputs would be a divergence,
     /// which the hashes reveal.
     pub(crate) const CHECKED: u32 = 1 << 14;
+    /// The entry has a caller or a session, which the ports' identities hold.
+    pub(crate) const IDENTIFIED: u32 = 1 << 15;
+    /// The entry changes the table of sessions, in which the change is queued.
+    pub(crate) const CHANGES_SESSIONS: u32 = 1 << 16;
+    /// The stages are told that the entry opens or closes a session.
+    pub(crate) const SESSION_EVENT: u32 = 1 << 17;
 
     #[inline(always)]
     pub(crate) fn has(&self, flags: u32) -> bool {

@@ -41,4 +41,11 @@ pub trait State: Clone + Send + 'static {
         let _ = id;
         context.report_unhandled_timer();
     }
+
+    /// Returns the layout of a state that is saved with the binary codec.
+    #[doc(hidden)]
+    #[must_use]
+    fn layout() -> Option<crate::contract::Layout> {
+        None
+    }
 }

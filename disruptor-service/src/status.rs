@@ -49,6 +49,10 @@ pub struct Status {
     pub build_version: u32,
     /// The number of pending timers.
     pub timers: usize,
+    /// The number of open sessions.
+    pub sessions: usize,
+    /// The number of private messages that were sent to a closed session, or not acknowledged before it closed.
+    pub dropped_messages: u64,
     /// The number of outputs since the start of the log.
     pub outputs: u64,
     /// The latest snapshot that this process has loaded or written.

@@ -2,8 +2,9 @@
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Wake};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// Locks a mutex. The user's code never runs under the service's locks, so poisoning leaves the data valid.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -27,6 +28,27 @@ impl Waker {
     pub(crate) fn wait(&self, timeout: Duration) {
         let waited = self.changed.wait_timeout_while(lock(&self.is_woken), timeout, |is_woken| !*is_woken);
         *waited.unwrap_or_else(PoisonError::into_inner).0 = false;
+    }
+}
+
+impl Wake for Waker {
+    fn wake(self: Arc<Self>) {
+        Waker::wake(&self);
+    }
+}
+
+/// Polls on this thread until the result is ready. Returns `None` at the deadline.
+pub(crate) fn block_on<T>(
+    deadline: Option<Instant>,
+    mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>,
+) -> Option<T> {
+    let woken = Arc::<Waker>::default();
+    let waker = Arc::clone(&woken).into();
+    loop {
+        if let Poll::Ready(result) = poll(&mut Context::from_waker(&waker)) {
+            return Some(result);
+        }
+        woken.wait(deadline.map_or(Some(Duration::MAX), |it| it.checked_duration_since(Instant::now()))?);
     }
 }
 

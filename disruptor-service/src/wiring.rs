@@ -115,10 +115,19 @@ impl<D: Declaration> Wiring<D> {
             initial: Arc::new(Mutex::new(state.clone())),
             pristine,
             state: Some(Box::new(state)),
-            context: Context::new(&recorded, (worker, workers), self.basis.limits, input_type::<D>()),
+            context: Context::new(
+                &recorded,
+                (worker, workers),
+                self.basis.limits,
+                input_type::<D>(),
+                Arc::clone(&self.ports.identities),
+            ),
             ports: Arc::clone(&self.ports),
             port: self.ports.worker(stage, worker),
             skips: self.basis.decisions.of_stage(&recorded.id),
+            session_handlers: (self.config.session_handlers.iter())
+                .filter_map(|(of, handler)| (*of == stage).then(|| handler.clone()))
+                .collect(),
         };
         stateful.context.random_shift_nanos = self.config.random_shift_nanos;
         if let Some(saved) = self.states.iter_mut().filter(|saved| saved.stage == recorded.id).nth(worker) {

@@ -20,8 +20,17 @@ pub(super) fn check_message(message: &[u8]) {
                 frame.encode(&mut encoded);
                 assert_eq!(Frames::new(&encoded).collect::<Vec<_>>(), [Ok(frame)]);
                 assert_eq!(frame.kind(), original[4]);
-                let may_grow =
-                    matches!(frame, Frame::Hello { .. } | Frame::Ack { .. } | Frame::Welcome { .. });
+                let may_grow = matches!(
+                    frame,
+                    Frame::Hello { .. }
+                        | Frame::Ack { .. }
+                        | Frame::Welcome { .. }
+                        | Frame::Resume { .. }
+                        | Frame::Received { .. }
+                        | Frame::Leave
+                        | Frame::Session { .. }
+                        | Frame::Heartbeat { .. }
+                );
                 assert!(if may_grow {
                     original[4..].starts_with(&encoded[4..])
                 } else {

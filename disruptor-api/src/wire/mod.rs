@@ -40,13 +40,23 @@ const HELLO: u8 = 1;
 const CALL: u8 = 2;
 const QUERY: u8 = 3;
 const ACK: u8 = 4;
+const RESUME: u8 = 5;
+const RECEIVED: u8 = 6;
+const LEAVE: u8 = 7;
 const WELCOME: u8 = 129;
 const REPLY: u8 = 130;
 const ANSWER: u8 = 131;
 const ERROR: u8 = 132;
+const SESSION: u8 = 133;
+const MESSAGE: u8 = 134;
+const HEARTBEAT: u8 = 135;
+const CLOSED: u8 = 136;
 
 /// Stands for a hello without `since`. No log has this sequence.
 const NEVER: i64 = i64::MIN;
+
+/// Stands for a session or a count that isn't known.
+const UNKNOWN: u64 = u64::MAX;
 
 /// One frame. A WebSocket message holds any number of whole frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,6 +97,22 @@ pub enum Frame<'a> {
         /// The client needs no reply to a call with a lower number.
         below: u64,
     },
+    /// Asks for a session. It directly follows the hello, in the same message.
+    Resume {
+        /// `None` until a server has named the client's session.
+        session: Option<u64>,
+        /// The number of messages that the client has received.
+        received: u64,
+        /// The `time` of the last one, or 0.
+        time: u64,
+    },
+    /// Lets the service drop messages, and answers a heartbeat.
+    Received {
+        /// The number of messages that the client has received.
+        below: u64,
+    },
+    /// Closes the session.
+    Leave,
     /// The server's first frame.
     Welcome {
         /// The version that the connection uses.
@@ -106,6 +132,36 @@ pub enum Frame<'a> {
     Error {
         /// A [`Refusal`](crate::Refusal) as JSON.
         problem: &'a [u8],
+    },
+    /// Names the client's session. It directly follows the welcome, in the same message.
+    Session {
+        /// The session's id.
+        session: u64,
+        /// After this long without a frame, either side ends the connection.
+        silence_millis: u32,
+    },
+    /// A private message.
+    Message {
+        /// Counts the session's messages from 0.
+        number: u64,
+        /// The log entry that has sent it.
+        sequence: i64,
+        /// That entry's time, in nanoseconds since 1970.
+        time: u64,
+        /// JSON.
+        payload: &'a [u8],
+    },
+    /// Asks the client of a session for a sign of life.
+    Heartbeat {
+        /// A sequence for the `since` of a later hello.
+        sequence: i64,
+    },
+    /// Takes the place of [`Session`](Self::Session) if the client's session is over.
+    Closed {
+        /// The number of messages that the client hasn't received, if the service knows it.
+        missed: Option<u64>,
+        /// `left`, `expired`, `overflow`, `lost` or `unknown`.
+        reason: &'a [u8],
     },
     /// A frame of a later version.
     Unknown {
@@ -194,6 +250,22 @@ impl<'a> Frame<'a> {
                 put!(into: number.to_le_bytes(), status.to_le_bytes(), sequence.to_le_bytes(), payload);
             }
             Self::Error { problem } => put!(into: [ERROR], problem),
+            Self::Resume { session, received, time } => {
+                put!(into: [RESUME], session.unwrap_or(UNKNOWN).to_le_bytes(), received.to_le_bytes());
+                put!(into: time.to_le_bytes());
+            }
+            Self::Received { below } => put!(into: [RECEIVED], below.to_le_bytes()),
+            Self::Leave => into.push(LEAVE),
+            Self::Session { session, silence_millis } => {
+                put!(into: [SESSION], session.to_le_bytes(), silence_millis.to_le_bytes());
+            }
+            Self::Message { number, sequence, time, payload } => {
+                put!(into: [MESSAGE], number.to_le_bytes(), sequence.to_le_bytes(), time.to_le_bytes(), payload);
+            }
+            Self::Heartbeat { sequence } => put!(into: [HEARTBEAT], sequence.to_le_bytes()),
+            Self::Closed { missed, reason } => {
+                put!(into: [CLOSED], missed.unwrap_or(UNKNOWN).to_le_bytes(), reason)
+            }
             Self::Unknown { kind, fields } => put!(into: [kind], fields),
         }
         extend(into).inspect_err(|_| into.truncate(start))?;
@@ -240,6 +312,24 @@ impl<'a> Frame<'a> {
                 if kind == REPLY { Self::Reply(outcome) } else { Self::Answer(outcome) }
             }
             ERROR => Self::Error { problem: rest },
+            RESUME => Self::Resume {
+                session: Some(take!(u64, "session")).filter(|session| *session != UNKNOWN),
+                received: take!(u64, "received"),
+                time: take!(u64, "time"),
+            },
+            RECEIVED => Self::Received { below: take!(u64, "below") },
+            LEAVE => Self::Leave,
+            SESSION => {
+                Self::Session { session: take!(u64, "session"), silence_millis: take!(u32, "silence") }
+            }
+            MESSAGE => {
+                let (number, sequence) = (take!(u64, "number"), take!(i64, "sequence"));
+                Self::Message { number, sequence, time: take!(u64, "time"), payload: rest }
+            }
+            HEARTBEAT => Self::Heartbeat { sequence: take!(i64, "sequence") },
+            CLOSED => {
+                Self::Closed { missed: Some(take!(u64, "missed")).filter(|it| *it != UNKNOWN), reason: rest }
+            }
             kind => Self::Unknown { kind, fields: rest },
         };
         // Only the frames with a payload use what is left.
@@ -259,6 +349,13 @@ impl<'a> Frame<'a> {
             Self::Reply(_) => REPLY,
             Self::Answer(_) => ANSWER,
             Self::Error { .. } => ERROR,
+            Self::Resume { .. } => RESUME,
+            Self::Received { .. } => RECEIVED,
+            Self::Leave => LEAVE,
+            Self::Session { .. } => SESSION,
+            Self::Message { .. } => MESSAGE,
+            Self::Heartbeat { .. } => HEARTBEAT,
+            Self::Closed { .. } => CLOSED,
             Self::Unknown { kind, .. } => *kind,
         }
     }

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use super::check::check_message;
 use super::*;
 
-fn every_kind<'a>(number: u64, sequence: i64, name: &'a str, bytes: &'a [u8]) -> [Frame<'a>; 9] {
+fn every_kind<'a>(number: u64, sequence: i64, name: &'a str, bytes: &'a [u8]) -> [Frame<'a>; 16] {
     [
         Frame::Hello { version: VERSION, client: u128::from(number) << 60, since: Some(sequence >> 1) },
         Frame::Call { number, input: bytes },
@@ -14,6 +14,13 @@ fn every_kind<'a>(number: u64, sequence: i64, name: &'a str, bytes: &'a [u8]) ->
         Frame::Reply(Outcome::reply(number, sequence, bytes)),
         Frame::Answer(Outcome::problem(number, 404, bytes)),
         Frame::Error { problem: bytes },
+        Frame::Resume { session: Some(number / 2), received: number, time: 7 },
+        Frame::Received { below: number },
+        Frame::Leave,
+        Frame::Session { session: number, silence_millis: 9 },
+        Frame::Message { number, sequence, time: 7, payload: bytes },
+        Frame::Heartbeat { sequence },
+        Frame::Closed { missed: None, reason: bytes },
         Frame::Unknown { kind: 200, fields: bytes },
     ]
 }

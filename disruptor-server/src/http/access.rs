@@ -8,6 +8,7 @@ use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
 use disruptor_api::{Definition, Problem};
+use disruptor_service::Caller;
 
 use super::problem::Failure;
 use crate::app::App;
@@ -23,6 +24,9 @@ pub(super) enum Reach {
     Pipeline,
     /// Like `Pipeline`, and a ticket for that pipeline can replace the token.
     PipelineOrTicket,
+    /// Like `Pipeline`, and a user's ticket for that service can replace the token. For GET, so can a ticket for
+    /// connecting.
+    Service,
     /// The handler applies the token's scope, or its response is independent of pipelines.
     Filtered,
     /// Scoped tokens are denied.
@@ -92,6 +96,11 @@ impl<S: Sync> FromRequestParts<S> for Access {
 impl Access {
     pub(super) fn role(&self) -> Role {
         self.0.as_ref().map_or(Role::Admin, |grant| grant.role)
+    }
+
+    /// Returns the identity that a service gets.
+    pub(super) fn caller(&self) -> Option<Caller> {
+        self.0.as_ref().map(|grant| grant.caller())
     }
 
     pub(super) fn is_scoped(&self) -> bool {

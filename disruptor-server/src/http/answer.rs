@@ -83,7 +83,8 @@ where
     let status = response.status().as_u16();
     app.counters.count_answers(status, 1);
     if let Some(line) = line {
-        let by = access.0.as_ref().map_or("-", |grant| &grant.name);
+        let by =
+            access.0.as_ref().map_or("-", |it| it.user.as_ref().map_or(&it.name, |(user, _)| user.as_str()));
         let ms = started.elapsed().as_secs_f64() * 1e3;
         log(format_args!("{} {by} {line} {status} {ms:.1} ms", caller.0));
     }

@@ -14,7 +14,7 @@ use crate::app::{App, Policy};
 use crate::auth::{Grant, Role, digest};
 use crate::clients::Client;
 use crate::settings::Settings;
-use crate::tickets::Rejection;
+use crate::tickets::{Rejection, names_user};
 
 /// Checks a request's token, origin and rate. `client` is `None` if another server forwarded the request and
 /// has already counted it against the real client's limit. The token is stored in `access` even if the
@@ -41,7 +41,7 @@ pub(super) fn check<B>(
     if !page::has(path) {
         check_origin(&settings, headers)?;
     }
-    if !settings.grants.is_empty() && *method != Method::OPTIONS && !page::has(path) {
+    if needs_check(&settings, credential(headers)) && *method != Method::OPTIONS && !page::has(path) {
         authorize(app, &settings, (method, path, headers), access)?;
     }
     let is_unsupported = |name: &&HeaderName| {
@@ -58,6 +58,33 @@ pub(super) fn check<B>(
     Ok(())
 }
 
+fn credential(headers: &HeaderMap) -> &str {
+    headers.get(AUTHORIZATION).and_then(|sent| sent.to_str().ok()).unwrap_or_default()
+}
+
+/// A server without tokens ignores every credential but a user's ticket.
+fn needs_check(policy: &Policy, credential: &str) -> bool {
+    !policy.grants.is_empty()
+        || credential.split_once(' ').is_some_and(|(_, ticket)| names_user(ticket.trim()))
+}
+
+/// Returns the access of a call with this `Authorization`, or `None` if the credential is refused.
+pub(super) fn access_of_call(policy: &Policy, credential: &str, service: &str) -> Option<Access> {
+    let tickets = Tickets { plain: None, of_users: Some(service) };
+    needs_check(policy, credential)
+        .then(|| identify(policy, credential, tickets))
+        .transpose()
+        .ok()
+        .map(Access)
+}
+
+/// What the tickets that a route accepts are signed for.
+#[derive(Clone, Copy, Default)]
+struct Tickets<'a> {
+    plain: Option<&'a str>,
+    of_users: Option<&'a str>,
+}
+
 /// Checks a request against the rule of its route.
 fn authorize(
     app: &App,
@@ -69,13 +96,15 @@ fn authorize(
         Ok(found) => found,
         // The guard responds itself, so that a route outside the table can't be reached.
         Err(methods) => {
-            access.0 = Some(identify(policy, headers, None)?);
+            access.0 = Some(identify(policy, credential(headers), Tickets::default())?);
             return Err(if methods.is_empty() { unknown_route() } else { wrong_method() });
         }
     };
-    let ticket_for = pipeline.as_deref().filter(|_| rule.reach == Reach::PipelineOrTicket);
-    let ticket_for = ticket_for.map(|name| tickets::subject(name, path.ends_with("/connect")));
-    match identify(policy, headers, ticket_for.as_deref()) {
+    let of_users = pipeline.as_deref().filter(|_| rule.reach == Reach::Service);
+    let connects = of_users.is_some() && method.is_safe();
+    let plain = pipeline.as_deref().filter(|_| connects || rule.reach == Reach::PipelineOrTicket);
+    let plain = plain.map(|name| tickets::purpose(name, connects));
+    match identify(policy, credential(headers), Tickets { plain: plain.as_deref(), of_users }) {
         Ok(grant) => access.0 = Some(grant),
         Err(_) if rule.reach == Reach::Public => {}
         Err(failure) => return Err(failure),
@@ -83,7 +112,9 @@ fn authorize(
     access.require(rule.role)?;
     match (rule.reach, pipeline) {
         (Reach::Public | Reach::Filtered, _) => Ok(()),
-        (Reach::Pipeline | Reach::PipelineOrTicket, Some(name)) => access.require_pipeline(app, &name),
+        (Reach::Pipeline | Reach::PipelineOrTicket | Reach::Service, Some(name)) => {
+            access.require_pipeline(app, &name)
+        }
         _ => access.require_server(),
     }
 }
@@ -96,39 +127,49 @@ pub(super) fn allowed_methods(path: &str) -> Option<HeaderValue> {
     names.join(",").try_into().ok()
 }
 
-/// Returns a request's token. `ticket_for` is the subject of the tickets that the route accepts.
-fn identify(policy: &Policy, headers: &HeaderMap, ticket_for: Option<&str>) -> Result<Arc<Grant>, Failure> {
+/// Returns what the holder of a credential may do.
+fn identify(policy: &Policy, credential: &str, tickets: Tickets<'_>) -> Result<Arc<Grant>, Failure> {
     const SEND_TOKEN: &str = "send the header `Authorization: Bearer TOKEN`";
-    const RENEW: &str = "create a new ticket, and reconnect with `last_event_id`";
-    let sent = headers.get(AUTHORIZATION).and_then(|sent| sent.to_str().ok()).unwrap_or_default();
-    let found = match (sent.split_once(' '), ticket_for) {
-        (Some((scheme, secret)), _) if scheme.eq_ignore_ascii_case("bearer") => {
-            let help = "add the token's hash to `server.tokens` in the configuration";
-            policy
-                .grant(&digest(secret.trim().as_bytes()))
-                .ok_or(("the server doesn't know this token", help))
+    let verify = |ticket, grants: &[Arc<Grant>], purpose, renew| {
+        policy.ticket_keys.verify(ticket, grants, purpose, SystemTime::now()).map_err(|rejection| match rejection {
+            Rejection::Expired => ("the ticket has expired", renew),
+            Rejection::Invalid => (
+                "the ticket is invalid: it is for another pipeline or route, its token was removed, or a server \
+                 with another `ticket_secret` issued it",
+                renew,
+            ),
+        })
+    };
+    let (scheme, secret) = credential.split_once(' ').map_or(("", ""), |(scheme, it)| (scheme, it.trim()));
+    let (is_bearer, is_ticket) = (scheme.eq_ignore_ascii_case("bearer"), scheme == tickets::SCHEME);
+    let token = is_bearer.then(|| policy.grant(&digest(secret.as_bytes()))).flatten();
+    let found = match (token, tickets) {
+        (Some(grant), _) => Ok(Arc::clone(grant)),
+        // Generated clients can send only bearer tokens.
+        (None, Tickets { of_users, .. }) if (is_bearer || is_ticket) && names_user(secret) => {
+            let open = Vec::from_iter(policy.grants.is_empty().then(|| Arc::new(Grant::open())));
+            let issuers = if open.is_empty() { &policy.grants } else { &open };
+            let service =
+                of_users.ok_or(("a user's ticket allows only calling and querying its service", SEND_TOKEN));
+            service.and_then(|service| verify(secret, issuers, service, "get a new ticket from your backend"))
         }
-        (Some((tickets::SCHEME, ticket)), Some(pipeline)) => {
-            let verified = policy.ticket_keys.verify(ticket, &policy.grants, pipeline, SystemTime::now());
-            verified.map_err(|rejection| match rejection {
-                Rejection::Expired => ("the ticket has expired", RENEW),
-                Rejection::Invalid => (
-                    "the ticket is invalid: it is for another pipeline or route, its token was removed, or \
-                     a server with another `ticket_secret` issued it",
-                    RENEW,
-                ),
-            })
+        _ if is_bearer => Err((
+            "the server doesn't know this token",
+            "add the token's hash to `server.tokens` in the configuration",
+        )),
+        (_, Tickets { plain: Some(purpose), .. }) if is_ticket => {
+            verify(secret, &policy.grants, purpose, "create a new ticket, and reconnect with `last_event_id`")
         }
-        (Some((tickets::SCHEME, _)), None) => {
+        _ if is_ticket => {
             Err(("a ticket allows only reading events, or connecting to a service", SEND_TOKEN))
         }
-        (_, Some(_)) => Err((
+        (_, Tickets { plain: Some(_), .. }) => Err((
             "the request has no token",
             "send the header `Authorization: Bearer TOKEN`; in a browser, use a ticket from POST …/tickets",
         )),
         _ => Err(("the request has no token", SEND_TOKEN)),
     };
-    found.cloned().map_err(|(detail, help)| Failure::new(StatusCode::UNAUTHORIZED, detail).help(help))
+    found.map_err(|(detail, help)| Failure::new(StatusCode::UNAUTHORIZED, detail).help(help))
 }
 
 /// Returns a future that completes when a reload takes away a request's permission for its pipeline. Requests
@@ -155,7 +196,8 @@ pub(super) fn loss_of_role(
         let is_allowed = || {
             let policy = app.settings();
             let current = Access(policy.grant(&grant.sha256).cloned());
-            let is_known = current.0.is_some() || policy.grants.is_empty();
+            let may_issue = |current: &Arc<Grant>| grant.user.is_none() || current.is_issuer();
+            let is_known = current.0.as_ref().is_some_and(may_issue) || policy.grants.is_empty();
             is_known && current.role() >= role && current.allows(&app, &pipeline)
         };
         while is_allowed() && reloads.changed().await.is_ok() {}

@@ -85,12 +85,11 @@ impl utoipa::Modify for Token {
             .description(Some("A ticket for this pipeline, in place of a token."))
             .schema(Some(<String as utoipa::PartialSchema>::schema()))
             .build();
-        for (_, path, _) in
-            LINES.iter().filter(|line| line.2.iter().any(|it| it.reach == Reach::PipelineOrTicket))
-        {
+        let takes_ticket = |rule: &Rule| matches!(rule.reach, Reach::PipelineOrTicket | Reach::Service);
+        for (_, path, _) in LINES.iter().filter(|line| line.0 == "get" && line.2.iter().any(takes_ticket)) {
             let operation = api.paths.paths.get_mut(*path).and_then(|path| path.get.as_mut());
             operation
-                .expect("tickets are only for GET")
+                .expect("the route has this method")
                 .parameters
                 .get_or_insert_default()
                 .push(ticket.clone().into());
@@ -221,10 +220,11 @@ routes! {
     post "/api/v1/disruptor/{pipeline}/groups/{group}/nack" => groups::nack_events [Write, Pipeline],
     post "/api/v1/disruptor/{pipeline}/groups/{group}/reject" => groups::reject_events [Write, Pipeline],
     post "/api/v1/disruptor/{pipeline}/groups/{group}/rewind" => groups::rewind_group [Admin, Pipeline],
-    post "/api/v1/disruptor/{pipeline}/call" => service::call [Write, Pipeline],
-    post "/api/v1/disruptor/{pipeline}/query" => service::query [Read, Pipeline],
-    post "/api/v1/disruptor/{pipeline}/query/{name}" => service::named_query [Read, Pipeline],
-    get "/api/v1/disruptor/{pipeline}/connect" => service::connect [Read, PipelineOrTicket],
+    post "/api/v1/disruptor/{pipeline}/call" => service::call [Write, Service],
+    post "/api/v1/disruptor/{pipeline}/query" => service::query [Read, Service],
+    post "/api/v1/disruptor/{pipeline}/query/{name}" => service::named_query [Read, Service],
+    get "/api/v1/disruptor/{pipeline}/connect" => service::connect [Read, Service],
+    get "/api/v1/disruptor/{pipeline}/openapi.json" => service::service_contract [Read, Pipeline],
     get "/api/v1/disruptor/{pipeline}/service" => service::service_status [Read, Pipeline],
     post "/api/v1/disruptor/{pipeline}/service/skip" => service::skip_input [Admin, Pipeline],
     post "/api/v1/disruptor/{pipeline}/service/accept-divergence" => service::accept_divergence [Admin, Pipeline],

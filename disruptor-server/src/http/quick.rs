@@ -33,7 +33,7 @@ use super::forward::Caller;
 use super::headers::{IDEMPOTENCY_KEY, wants_lines};
 use super::publish::{self, PublishQuery};
 use super::service::{self, Route};
-use super::{OnLogged, Shared};
+use super::{Access, OnLogged, Shared};
 use crate::clients::Client;
 use gather::Gather;
 use output::{Answer, Output, collect};
@@ -67,7 +67,7 @@ where
     let (logged, pause) = (Logged::default(), app.settings().limits.pause.0);
     let on_logged = &|| logged.set(true);
     let start = |request, now| -> BoxFuture<'_, Answer> {
-        let route = move |request, caller, _| route(app, caller, request, on_logged);
+        let route = move |request, caller, access| route(app, (caller, access), request, on_logged);
         // The future has several KiB. This way, it is built in its box instead of being copied there.
         let answer = async move { collect(answer(app, client, request, now, route).await).await };
         let boxed = Box::write(Box::new_uninit(), answer);
@@ -182,13 +182,26 @@ fn needs_earlier_results(request: &Request<Bytes>) -> bool {
         || [IF_MATCH, CONTENT_ENCODING].iter().any(|it| request.headers().contains_key(it))
 }
 
-async fn route(app: &Shared, caller: Caller, request: Request<Bytes>, on_logged: OnLogged<'_>) -> Response {
+async fn route(
+    app: &Shared,
+    (caller, access): (Caller, Access),
+    request: Request<Bytes>,
+    on_logged: OnLogged<'_>,
+) -> Response {
     let (parts, body) = request.into_parts();
     let (path, headers) = (parts.uri.path(), &parts.headers);
     if let Some(found) = service::find_route(path) {
-        return service::respond(app, found, Default::default(), caller, headers, body.into(), on_logged)
-            .await
-            .unwrap_or_else(IntoResponse::into_response);
+        return service::respond(
+            app,
+            found,
+            Default::default(),
+            (caller, access),
+            headers,
+            body.into(),
+            on_logged,
+        )
+        .await
+        .unwrap_or_else(IntoResponse::into_response);
     }
     let (pipeline, query) = (publish::find_pipeline(path).unwrap_or_default(), PublishQuery::default());
     publish::publish_to(app, pipeline, caller, query, headers, body.into(), on_logged)

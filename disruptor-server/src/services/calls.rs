@@ -4,12 +4,12 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use disruptor_api::wire::{Frame, Outcome};
 use disruptor_engine::{PublishError, Sequence};
-use disruptor_service::__private::Connection;
-use disruptor_service::{Answer, CallError, Declaration};
+use disruptor_service::__private::{Connection, Ending};
+use disruptor_service::{Answer, CallError, Declaration, Session};
 
 use super::served::{Formats, RequestError, Syntax};
 
@@ -19,10 +19,23 @@ const MAX_KEPT_BYTES: usize = 256 << 10;
 /// The calls in flight are limited so that their replies take about this much memory.
 const MAX_REPLIES_BYTES: usize = 4 << 20;
 
+#[derive(Clone, Copy)]
+pub(crate) enum SessionState {
+    None,
+    /// With its grace period.
+    Open(Session, Duration),
+    Closed(Ending),
+}
+
 /// A [`Connection`] with its types erased. A call is first staged, then admitted, and then has an outcome.
 pub(crate) trait Calls: Send {
     fn sequence(&self) -> Sequence;
+    /// Returns a sequence below those of all calls that the client will send from now on.
+    fn processed(&self) -> Sequence;
     fn credit(&self) -> usize;
+    fn session(&self) -> SessionState;
+    fn acknowledge_messages(&self, below: u64);
+    fn leave(&self);
     /// Returns how many calls may be unanswered. It is below the credit while replies are large.
     fn window(&self) -> usize;
     /// Whether the service may already have this call, which then must not be refused.
@@ -36,9 +49,9 @@ pub(crate) trait Calls: Send {
     /// Drops the staged calls, and returns their number.
     fn discard(&mut self) -> usize;
     /// Collects the outcomes that have arrived. An error means that no more will.
-    fn poll_outcomes(&mut self, context: &mut Context<'_>) -> Result<(), CallError>;
-    /// Appends replies as frames while the message is shorter than `max_bytes`, and returns their number. It
-    /// stops after a call without a reply, and also returns that call.
+    fn poll_outcomes(&mut self, acknowledged: u64, context: &mut Context<'_>) -> Result<(), CallError>;
+    /// Appends replies and private messages as frames while the message is shorter than `max_bytes`, and returns
+    /// the number of replies. It stops after a call without a reply, and also returns that call.
     fn write_replies(
         &mut self,
         message: &mut Vec<u8>,
@@ -88,8 +101,25 @@ impl<D: Declaration> Calls for TypedCalls<D> {
         self.connection.sequence()
     }
 
+    fn processed(&self) -> Sequence {
+        self.connection.processed()
+    }
+
     fn credit(&self) -> usize {
         self.connection.max_calls()
+    }
+
+    fn session(&self) -> SessionState {
+        let open = self.connection.session().map(|(session, grace)| SessionState::Open(session, grace));
+        open.or(self.connection.ending().map(SessionState::Closed)).unwrap_or(SessionState::None)
+    }
+
+    fn acknowledge_messages(&self, below: u64) {
+        self.connection.acknowledge_messages(below);
+    }
+
+    fn leave(&self) {
+        self.connection.leave();
     }
 
     fn window(&self) -> usize {
@@ -104,6 +134,8 @@ impl<D: Declaration> Calls for TypedCalls<D> {
         let most = self.connection.max_input_bytes();
         let input = if self.connection.is_retry(number) {
             &[]
+        } else if self.connection.ending().is_some() {
+            return Err(CallError::SessionClosed.into());
         } else if self.formats.syntax == Syntax::Encoded {
             self.connection.check(body)?;
             body
@@ -145,7 +177,8 @@ impl<D: Declaration> Calls for TypedCalls<D> {
         self.staged.drain(..).len()
     }
 
-    fn poll_outcomes(&mut self, context: &mut Context<'_>) -> Result<(), CallError> {
+    fn poll_outcomes(&mut self, acknowledged: u64, context: &mut Context<'_>) -> Result<(), CallError> {
+        self.connection.acknowledge(acknowledged);
         let mut keep =
             |number, outcome: Result<_, _>| self.outcomes.push_back((number, outcome.map_err(Box::new)));
         while let Poll::Ready(result) = self.connection.poll_replies(context, &mut keep) {
@@ -159,10 +192,20 @@ impl<D: Declaration> Calls for TypedCalls<D> {
         message: &mut Vec<u8>,
         max_bytes: usize,
     ) -> (usize, Option<(u64, RequestError)>) {
-        let (mut replies, start) = (0, message.len());
-        while message.len() < max_bytes
-            && let Some((number, outcome)) = self.outcomes.pop_front()
-        {
+        let (mut replies, mut replies_bytes) = (0, 0);
+        while message.len() < max_bytes {
+            let before =
+                self.outcomes.front().map(|(_, it)| it.as_ref().map_or(-1, |answer| answer.sequence));
+            if self.connection.has_messages(before) {
+                self.connection.read_messages(before, |number, it| {
+                    Frame::Message { number, sequence: it.sequence, time: it.time, payload: &it.json }
+                        .encode(message);
+                    message.len() < max_bytes
+                });
+                continue;
+            }
+            let Some((number, outcome)) = self.outcomes.pop_front() else { break };
+            let start = message.len();
             let written = outcome.map_err(|error| RequestError::Service(*error)).and_then(|answer| {
                 let sequence = answer.sequence;
                 Frame::Reply(Outcome::reply(number, sequence, b""))
@@ -172,14 +215,14 @@ impl<D: Declaration> Calls for TypedCalls<D> {
             if let Err(error) = written {
                 return (replies, Some((number, error)));
             }
-            replies += 1;
+            (replies, replies_bytes) = (replies + 1, replies_bytes + message.len() - start);
         }
-        self.reply_bytes = (message.len() - start).checked_div(replies).unwrap_or(self.reply_bytes);
+        self.reply_bytes = usize::checked_div(replies_bytes, replies).unwrap_or(self.reply_bytes);
         (replies, None)
     }
 
     fn has_outcomes(&self) -> bool {
-        !self.outcomes.is_empty()
+        !self.outcomes.is_empty() || self.connection.has_messages(None)
     }
 
     fn held_bytes(&self) -> usize {

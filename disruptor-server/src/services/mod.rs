@@ -8,6 +8,8 @@
 //! |---|---|
 //! | `served` | what users pass to the builder; converts between HTTP bodies and the service's types |
 //! | `calls` | the calls in flight on one client's connection |
+//! | `query_input` | what the function of a query takes |
+//! | `contract` | the service's types as OpenAPI |
 //! | `host` | runs a service while both of its pipelines are open |
 //! | `placement` | applies the configured cores and wait strategies |
 //! | `replica` | whether this server's replica may lead |
@@ -15,9 +17,11 @@
 //! | `log_stages` | the lag and latency of `journal` and `replicate` |
 
 mod calls;
+mod contract;
 mod host;
 mod log_stages;
 mod placement;
+mod query_input;
 mod replica;
 mod report;
 mod served;
@@ -30,9 +34,10 @@ use disruptor_api::{Consistency, Definition, Problem};
 use disruptor_engine::{ConsumeError, Sequence, Start, Stream};
 use disruptor_service::{Phase, is_internal};
 
-pub(crate) use calls::Calls;
+pub(crate) use calls::{Calls, SessionState};
 pub(crate) use host::{Link, LogState, ServiceHost};
 pub(crate) use log_stages::log_latencies;
+pub use query_input::{QueryInput, WithCaller};
 pub(crate) use replica::OutputsState;
 pub use served::Served;
 pub(crate) use served::{Action, Backend, Changed, QueryLimits, Replied, RequestError, Responding};

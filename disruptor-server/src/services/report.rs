@@ -133,6 +133,8 @@ impl ServiceHost {
             version: status.version,
             build_version: status.build_version,
             timers: status.timers as u64,
+            sessions: status.sessions as u64,
+            dropped_messages: status.dropped_messages,
             recovery: (status.phase == Phase::Recovering).then(|| build!(Recovery {
                 from,
                 to,

@@ -10,23 +10,34 @@ use std::time::{Duration, Instant};
 
 use disruptor_engine::{Stream, WaitStrategy};
 use disruptor_runtime::{Monitor, Sequence};
-use disruptor_service::__private::Body;
+use disruptor_service::__private::{Body, Hello, SchemaFn};
 use disruptor_service::{
-    BoxError, CallError, Declaration, Error, FailureKind, Isolation, Keeps, Phase, Service, StageInfo, State,
-    Status,
+    BoxError, CallError, Caller, Declaration, Error, FailureKind, Isolation, Keeps, Phase, Service,
+    StageInfo, State, Status,
 };
 use disruptor_topology::Topology;
 use futures_util::future::BoxFuture;
+use schemars::{JsonSchema, SchemaGenerator};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::calls::{Calls, TypedCalls};
+use super::contract::Published;
+use super::query_input::QueryInput;
 
 type Parse<T> = Box<dyn Fn(&[u8]) -> Result<T, BoxError> + Send + Sync>;
 /// Appends a reply as JSON.
 type Show<T> = Box<dyn Fn(T, &mut Vec<u8>) -> serde_json::Result<()> + Send + Sync>;
 /// Returns an error if the body isn't of the query's type.
-type Query<D> = Box<dyn Fn(Service<D>, &[u8], QueryLimits) -> Result<Responding, String> + Send + Sync>;
+type Query<D> =
+    Box<dyn Fn(Service<D>, &[u8], Option<&Caller>, QueryLimits) -> Result<Responding, String> + Send + Sync>;
+
+struct Added<D: Declaration> {
+    name: Option<String>,
+    query: Query<D>,
+    /// The schemas of the body and of the result.
+    schemas: Option<[SchemaFn; 2]>,
+}
 
 /// A request that the service has accepted.
 pub(crate) type Responding = BoxFuture<'static, Result<Replied, RequestError>>;
@@ -77,8 +88,8 @@ pub(crate) type Changed = BoxFuture<'static, ()>;
 pub struct Served<D: Declaration> {
     service: Service<D>,
     formats: Arc<Formats<D>>,
-    /// The queries in the order in which they were added, with their names.
-    queries: Vec<(Option<String>, Query<D>)>,
+    /// The queries in the order in which they were added.
+    queries: Vec<Added<D>>,
 }
 
 /// Converts between what clients send and receive, and the service's own types.
@@ -154,7 +165,8 @@ impl<D: Declaration> Served<D> {
     }
 
     /// Answers `POST …/query` with this function, which receives a stage's state and the request's JSON. The
-    /// stage waits for the function, so it delays calls while it runs.
+    /// stage waits for the function, so it delays calls while it runs. To learn who asks, let it take
+    /// [`WithCaller<Q>`](crate::WithCaller) instead of `Q`.
     ///
     /// For several queries, use [`named_query`](Self::named_query). If you add several without a name, the
     /// last one whose type can be parsed from the body answers.
@@ -162,7 +174,7 @@ impl<D: Declaration> Served<D> {
     where
         D: Keeps<S, STAGE>,
         S: State,
-        Q: DeserializeOwned + Send + 'static,
+        Q: QueryInput + Send + 'static,
         R: Serialize + Send + 'static,
     {
         self.add_query::<S, Q, R, STAGE>(None, read)
@@ -179,10 +191,31 @@ impl<D: Declaration> Served<D> {
     where
         D: Keeps<S, STAGE>,
         S: State,
-        Q: DeserializeOwned + Send + 'static,
+        Q: QueryInput + Send + 'static,
         R: Serialize + Send + 'static,
     {
         self.add_query::<S, Q, R, STAGE>(Some(name.into()), read)
+    }
+
+    /// Like [`named_query`](Self::named_query), and the service's OpenAPI describes the body and the result.
+    pub fn typed_query<S, Q, R, const STAGE: usize>(
+        self,
+        name: impl Into<String>,
+        read: impl Fn(&S, Q) -> R + Send + Sync + 'static,
+    ) -> Self
+    where
+        D: Keeps<S, STAGE>,
+        S: State,
+        Q: QueryInput<Body: JsonSchema> + Send + 'static,
+        R: Serialize + JsonSchema + Send + 'static,
+    {
+        self.named_query::<S, Q, R, STAGE>(name, read).describe_last::<Q::Body, R>()
+    }
+
+    fn describe_last<Q: JsonSchema, R: JsonSchema>(mut self) -> Self {
+        let last = self.queries.last_mut().expect("a query was just added");
+        last.schemas = Some([SchemaGenerator::subschema_for::<Q>, SchemaGenerator::subschema_for::<R>]);
+        self
     }
 
     fn add_query<S, Q, R, const STAGE: usize>(
@@ -193,19 +226,20 @@ impl<D: Declaration> Served<D> {
     where
         D: Keeps<S, STAGE>,
         S: State,
-        Q: DeserializeOwned + Send + 'static,
+        Q: QueryInput + Send + 'static,
         R: Serialize + Send + 'static,
     {
         let read = Arc::new(read);
-        let query: Query<D> = Box::new(move |service, body, QueryLimits { after, timeout, arrived }| {
-            let (read, query) = (Arc::clone(&read), parse_query::<Q>(body)?);
-            Ok(Box::pin(async move {
-                let request = service.request().arrived(arrived).after(after).timeout(timeout);
-                let answer = request.query_async::<S, R, STAGE>(move |state| read(state, query)).await?;
-                to_json(answer.sequence, &answer.value)
-            }))
-        });
-        self.queries.push((name, query));
+        let query: Query<D> =
+            Box::new(move |service, body, caller, QueryLimits { after, timeout, arrived }| {
+                let (read, query) = (Arc::clone(&read), Q::new(parse_query(body)?, caller));
+                Ok(Box::pin(async move {
+                    let request = service.request().arrived(arrived).after(after).timeout(timeout);
+                    let answer = request.query_async::<S, R, STAGE>(move |state| read(state, query)).await?;
+                    to_json(answer.sequence, &answer.value)
+                }))
+            });
+        self.queries.push(Added { name, query, schemas: None });
         self
     }
 
@@ -219,7 +253,7 @@ impl<D: Declaration> Served<D> {
     where
         D: Keeps<S, STAGE>,
         S: State,
-        Q: DeserializeOwned + Send + Sync + 'static,
+        Q: QueryInput + Send + Sync + 'static,
         P: Send + 'static,
         R: Serialize,
     {
@@ -237,11 +271,28 @@ impl<D: Declaration> Served<D> {
     where
         D: Keeps<S, STAGE>,
         S: State,
-        Q: DeserializeOwned + Send + Sync + 'static,
+        Q: QueryInput + Send + Sync + 'static,
         P: Send + 'static,
         R: Serialize,
     {
         self.add_workers_query::<S, Q, P, R, STAGE>(Some(name.into()), read, combine)
+    }
+
+    /// Like [`typed_query`](Self::typed_query), for a stage with several workers.
+    pub fn typed_query_workers<S, Q, P, R, const STAGE: usize>(
+        self,
+        name: impl Into<String>,
+        read: impl Fn(&S, &Q) -> P + Send + Sync + 'static,
+        combine: impl Fn(Vec<P>) -> R + Send + Sync + 'static,
+    ) -> Self
+    where
+        D: Keeps<S, STAGE>,
+        S: State,
+        Q: QueryInput<Body: JsonSchema> + Send + Sync + 'static,
+        P: Send + 'static,
+        R: Serialize + JsonSchema,
+    {
+        self.named_query_workers::<S, Q, P, R, STAGE>(name, read, combine).describe_last::<Q::Body, R>()
     }
 
     fn add_workers_query<S, Q, P, R, const STAGE: usize>(
@@ -253,21 +304,23 @@ impl<D: Declaration> Served<D> {
     where
         D: Keeps<S, STAGE>,
         S: State,
-        Q: DeserializeOwned + Send + Sync + 'static,
+        Q: QueryInput + Send + Sync + 'static,
         P: Send + 'static,
         R: Serialize,
     {
         let (read, combine) = (Arc::new(read), Arc::new(combine));
-        let query: Query<D> = Box::new(move |service, body, QueryLimits { after, timeout, arrived }| {
-            let (read, combine, query) = (Arc::clone(&read), Arc::clone(&combine), parse_query::<Q>(body)?);
-            Ok(Box::pin(async move {
-                let request = service.request().arrived(arrived).after(after).timeout(timeout);
-                let parts =
-                    request.query_workers_async::<S, P, STAGE>(move |state| read(state, &query)).await?;
-                to_json(parts.sequence, &combine(parts.value))
-            }))
-        });
-        self.queries.push((name, query));
+        let query: Query<D> =
+            Box::new(move |service, body, caller, QueryLimits { after, timeout, arrived }| {
+                let (read, combine, query) =
+                    (Arc::clone(&read), Arc::clone(&combine), Q::new(parse_query(body)?, caller));
+                Ok(Box::pin(async move {
+                    let request = service.request().arrived(arrived).after(after).timeout(timeout);
+                    let parts =
+                        request.query_workers_async::<S, P, STAGE>(move |state| read(state, &query)).await?;
+                    to_json(parts.sequence, &combine(parts.value))
+                }))
+            });
+        self.queries.push(Added { name, query, schemas: None });
         self
     }
 }
@@ -392,14 +445,26 @@ pub(crate) trait Backend: fmt::Debug + Send + Sync {
     /// Blocks until the action is complete.
     fn operate(&self, action: Action) -> Result<(), Error>;
     /// Tries once to append a call to the log, without blocking. The returned future has no timeout.
-    fn call(&self, body: &[u8], id: Option<&str>, arrived: Instant) -> Result<Responding, RequestError>;
+    fn call(
+        &self,
+        body: &[u8],
+        id: Option<&str>,
+        caller: Option<&Caller>,
+        arrived: Instant,
+    ) -> Result<Responding, RequestError>;
     /// Opens a client's connection, once the calls of its earlier connection are processed or lost.
-    fn connect(&self, client: u128, since: Option<Sequence>) -> Connecting<'_>;
+    fn connect(&self, hello: Hello) -> Connecting<'_>;
+    fn published(&self) -> Published;
     /// Call this before the attempt that may have to be repeated.
     fn changed(&self) -> Changed;
     fn query_names(&self) -> Vec<String>;
-    fn query(&self, name: Option<&str>, body: &[u8], limits: QueryLimits)
-    -> Result<Responding, RequestError>;
+    fn query(
+        &self,
+        name: Option<&str>,
+        body: &[u8],
+        caller: Option<&Caller>,
+        limits: QueryLimits,
+    ) -> Result<Responding, RequestError>;
 }
 
 impl<D: Declaration> Backend for Served<D> {
@@ -463,10 +528,17 @@ impl<D: Declaration> Backend for Served<D> {
         }
     }
 
-    fn call(&self, body: &[u8], id: Option<&str>, arrived: Instant) -> Result<Responding, RequestError> {
+    fn call(
+        &self,
+        body: &[u8],
+        id: Option<&str>,
+        caller: Option<&Caller>,
+        arrived: Instant,
+    ) -> Result<Responding, RequestError> {
         let input = self.formats.parse(body);
         let request =
             id.into_iter().fold(self.service.request().arrived(arrived), |request, id| request.id(id));
+        let request = caller.into_iter().fold(request, |request, caller| request.caller(caller));
         // The caller applies the timeout with tokio's timer, which avoids waking another thread for each
         // call.
         let body = Body::new(body, self.formats.syntax == Syntax::Json);
@@ -478,9 +550,9 @@ impl<D: Declaration> Backend for Served<D> {
         }))
     }
 
-    fn connect(&self, client: u128, since: Option<Sequence>) -> Connecting<'_> {
+    fn connect(&self, hello: Hello) -> Connecting<'_> {
         Box::pin(async move {
-            let connection = self.service.connect(client, since).await?;
+            let connection = self.service.connect(hello).await?;
             Ok(Box::new(TypedCalls::new(connection, Arc::clone(&self.formats))) as Box<dyn Calls>)
         })
     }
@@ -490,20 +562,38 @@ impl<D: Declaration> Backend for Served<D> {
     }
 
     fn query_names(&self) -> Vec<String> {
-        self.queries.iter().filter_map(|(name, _)| name.clone()).collect()
+        self.queries.iter().filter_map(|added| added.name.clone()).collect()
+    }
+
+    fn published(&self) -> Published {
+        let (contract, syntax) = (self.service.contract(), self.formats.syntax);
+        // The user's own conversions, and bytes, look different over HTTP than their types say.
+        let is_reply_json = syntax != Syntax::Custom && TypeId::of::<D::Reply>() != TypeId::of::<Vec<u8>>();
+        Published {
+            input: match syntax {
+                Syntax::Json => contract.input,
+                Syntax::Encoded => contract.raw_input,
+                Syntax::Custom => None,
+            },
+            reply: contract.reply.filter(|_| is_reply_json),
+            output: contract.output,
+            message: contract.message,
+            queries: self.queries.iter().map(|added| (added.name.clone(), added.schemas)).collect(),
+        }
     }
 
     fn query(
         &self,
         name: Option<&str>,
         body: &[u8],
+        caller: Option<&Caller>,
         limits: QueryLimits,
     ) -> Result<Responding, RequestError> {
         // The last query comes first, because earlier releases kept only that one.
-        let mut queries = self.queries.iter().rev().filter(|(known, _)| known.as_deref() == name);
+        let mut queries = self.queries.iter().rev().filter(|added| added.name.as_deref() == name);
         let mut reasons = Vec::new();
         let responding = loop {
-            match queries.next().map(|(_, query)| query(self.service.clone(), body, limits)) {
+            match queries.next().map(|added| (added.query)(self.service.clone(), body, caller, limits)) {
                 Some(Ok(responding)) => break responding,
                 Some(Err(reason)) => reasons.push(reason),
                 None if reasons.is_empty() => return Err(RequestError::NoQuery),

@@ -128,6 +128,11 @@ impl<R: Clone> Resumed<R> {
         })
     }
 
+    /// Returns the sequence of the first stored call from this number on.
+    pub(crate) fn first_sequence(&self, number: u64) -> Option<Sequence> {
+        self.calls.get(self.calls.partition_point(|call| call.number < number)).map(|call| call.sequence)
+    }
+
     /// Frees the replies below this number.
     pub(crate) fn acknowledge(&mut self, number: u64) {
         if self.calls.back().is_some_and(|last| last.number < number) {

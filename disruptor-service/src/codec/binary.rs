@@ -51,6 +51,10 @@ impl Format for Binary {
         }
     }
 
+    fn layout<T: DeserializeOwned>() -> Option<crate::contract::Layout> {
+        Some(crate::contract::Layout::of::<T>())
+    }
+
     fn explain(written: &Trace, read: Result<&Trace, &str>) -> String {
         match read {
             Ok(read) => {

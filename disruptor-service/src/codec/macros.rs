@@ -84,6 +84,23 @@ macro_rules! __stored_as {
             }
         }
 
+        // With `for`, the bound may be false, and the type then has no schema.
+        impl $crate::StoredSchema for $type
+        where
+            for<'disruptor> $type: $crate::__private::codec::JsonSchema,
+        {
+            #[inline]
+            fn stored_type(
+                direction: $crate::__private::codec::Direction,
+            ) -> $crate::__private::codec::StoredType {
+                use $crate::__private::codec as __codec;
+                __codec::StoredType::of::<Self>(
+                    <__codec::$format as __codec::Format>::layout::<Self>(),
+                    direction,
+                )
+            }
+        }
+
         impl $crate::FromBytes for $type {
             fn decode_new(bytes: &[u8]) -> ::std::result::Result<Self, $crate::BoxError> {
                 <$crate::__private::codec::$format as $crate::__private::codec::Format>::read(bytes)
@@ -138,6 +155,11 @@ macro_rules! __state_as {
                     *self =
                         <$crate::__private::codec::$format as $crate::__private::codec::Format>::read(bytes)?;
                     ::std::result::Result::Ok(())
+                }
+
+                #[inline]
+                fn layout() -> ::std::option::Option<$crate::__private::codec::Layout> {
+                    <$crate::__private::codec::$format as $crate::__private::codec::Format>::layout::<Self>()
                 }
 
                 fn on_timer(&mut self, id: u64, context: &mut $crate::Context) {

@@ -44,6 +44,12 @@ pub trait Format {
     /// Decodes exactly one value.
     fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, BoxError>;
 
+    /// Returns what the format depends on beyond a type's JSON Schema.
+    #[must_use]
+    fn layout<T: DeserializeOwned>() -> Option<crate::contract::Layout> {
+        None
+    }
+
     /// Says why a value doesn't read back, and how to fix that. `read` is the result of decoding it.
     fn explain(written: &Trace, read: Result<&Trace, &str>) -> String;
 }

@@ -184,8 +184,13 @@ fn a_timer_reaches_only_the_states_own_method_with_the_right_signature() {
 
     let manifest =
         crate::manifest::Manifest::unstarted(&[crate::StageInfo::new("", crate::StageKind::State, 1)]);
-    let mut context =
-        Context::new(&manifest.stages[0], (0, 1), crate::limits::Limits::NONE, ("", |_, _| None));
+    let mut context = Context::new(
+        &manifest.stages[0],
+        (0, 1),
+        crate::limits::Limits::NONE,
+        ("", |_, _| None),
+        crate::identity::Identities::new(1).into(),
+    );
     context.header.flags = crate::slot::Header::STRICT;
     let (mut handles, mut unrelated, mut ignores) = (Handles(0), Unrelated(0), Ignores(0));
     State::on_timer(&mut handles, 7, &mut context);

@@ -13,6 +13,7 @@ use disruptor_journal::Sequence;
 use super::message::{self, Down, QueryError, Status, Up};
 use super::socket::is_readable;
 use crate::failure::{Failure, FailureKind};
+use crate::identity::Identity;
 use crate::ports::{Flag, Part, Peers, Ports};
 use crate::sync::lock;
 
@@ -40,6 +41,11 @@ impl Peers for Links {
 
     fn receive(&self, ports: &Ports) {
         self.0.iter().for_each(|link| link.receive(ports));
+    }
+
+    fn share(&self, identity: &Identity) {
+        // A send error closes the connection, and the link's thread then ends the run.
+        self.0.iter().for_each(|link| drop(link.send(&Down::Identity(identity.clone()), &[])));
     }
 
     fn runs(&self, stage: usize) -> bool {

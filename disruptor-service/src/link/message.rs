@@ -14,12 +14,13 @@ use crate::declaration::{Declaration, StageInfo};
 use crate::failure::{Failure, FailureKind};
 use crate::fields::Fields;
 use crate::follow_up::FollowUpCall;
+use crate::identity::Identity;
 use crate::plan::Basis;
 use crate::status::Warning;
 use crate::timers::{Due, Offer};
 
 /// Changes whenever a message or the header of a slot changes.
-const PROTOCOL: u32 = 2;
+const PROTOCOL: u32 = 3;
 
 const LENGTHS_BYTES: usize = 16;
 
@@ -54,6 +55,7 @@ pub(crate) enum Down {
     /// The ring exists, and all parts of the snapshot have been sent.
     Start(Box<Start>),
     Status(Status),
+    Identity(Identity),
     /// The payload is an encoded query.
     Ask {
         id: u64,

@@ -113,7 +113,7 @@ impl<D: Declaration> Builder<D> {
         let (stream, (sender, parts)) = (*reader.get_ref(), channel());
         let effects = (0..D::STAGES.len()).filter(|stage| D::STAGES[*stage].kind == StageKind::Effect);
         let effects = effects.map(|stage| EffectPort::new(stage, None)).collect();
-        let ports = Arc::new(Ports::new(D::STAGES, effects, Arc::default(), sender));
+        let ports = Arc::new(Ports::new::<D>(effects, Default::default(), Arc::default(), sender));
         let writer = stream.try_clone().map_err(|error| format!("cannot duplicate a socket: {error}"))?;
         let uplink = &Arc::new(Uplink::new(writer, &ports));
         ports.peers.get_or_init(|| Arc::clone(uplink) as _);
@@ -142,6 +142,7 @@ impl<D: Declaration> Builder<D> {
             while let Ok((message, payload)) = message::read(&mut reader) {
                 match message {
                     Down::Status(status) => apply(&status, ports),
+                    Down::Identity(identity) => _ = ports.identities.push(identity),
                     Down::Ask { id, worker, name } => {
                         queue(&self.config, (uplink, ports), (id, worker), &name, payload)
                     }
@@ -150,6 +151,7 @@ impl<D: Declaration> Builder<D> {
             }
             ports.is_stopping.set(true);
             drop(stream.shutdown(Shutdown::Both));
+            ports.identities.close();
             (launched.join)(HALT_TIMEOUT);
             ports.contribute(Part::End);
         });

@@ -17,6 +17,7 @@ pub use body::Body;
 pub(crate) use reader::Reader;
 
 use crate::error::CallError;
+use crate::identity::Caller;
 use crate::pending::{Answer, Pending, promise};
 
 /// Stands for a deadline that is too far away to compute.
@@ -25,6 +26,7 @@ const NO_TIMEOUT: Duration = Duration::from_secs(1 << 30);
 /// What a call claims to have sent before.
 pub(crate) struct Claim {
     pub(crate) id: String,
+    pub(crate) caller: Option<Caller>,
     /// The entry that has this id.
     pub(crate) sequence: Sequence,
     /// The encoded input, or why this build can't make an input of the request.
@@ -52,6 +54,15 @@ impl Claim {
             // After a disk failure or a failover, the sequence may belong to another call.
             Ok(Some(entry)) if entry.sequence != sequence || entry.id() != Some(&self.id) => {
                 Err(CallError::interrupted("the log has lost the first call with this id"))
+            }
+            // Only the program itself has no identity, and entries without one may be older than identities.
+            Ok(Some(entry))
+                if entry
+                    .key()
+                    .zip(self.caller.as_ref())
+                    .is_some_and(|(first, own)| first != own.as_str()) =>
+            {
+                Err(CallError::IdReused { sequence })
             }
             Ok(Some(entry)) if self.matches(entry.payload(), entry.version()) => Ok(()),
             Ok(Some(_)) => Err(match &self.input {

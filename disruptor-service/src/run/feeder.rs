@@ -334,7 +334,11 @@ impl<D: Declaration> Feeder<D> {
         if ports.is_snapshotting.set(true) {
             return 0;
         }
-        ports.contribute(Part::Begin { cursor: self.sequencer.cursor, is_logged });
+        ports.contribute(Part::Begin {
+            cursor: self.sequencer.cursor,
+            continued: self.sequencer.continued(),
+            is_logged,
+        });
         Header::SNAPSHOT
     }
 }

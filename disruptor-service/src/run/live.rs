@@ -9,6 +9,7 @@ use disruptor_engine::{Receipt, Stream};
 use disruptor_journal::Sequence;
 
 use super::own_calls::OwnCalls;
+use super::sessions::SessionWriter;
 use super::{effects, stand_in};
 use crate::declaration::Declaration;
 use crate::entry::Entry;
@@ -19,7 +20,7 @@ use crate::shared::{RunHandle, Shared, Stop};
 use crate::source::Source;
 use crate::startup::pending_effect;
 use crate::status::Phase;
-use crate::sync::lock;
+use crate::sync::{lock, nanos};
 
 /// The longest time for which the supervisor sleeps. A failed effect is noticed within this time.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -57,6 +58,7 @@ pub(super) struct Run<D: Declaration> {
     threads: Vec<JoinHandle<()>>,
     join: Box<dyn FnOnce(Duration)>,
     own_calls: OwnCalls,
+    sessions: SessionWriter,
     has_stand_in: bool,
     /// The last snapshot request. `None` once that request has passed through the ring.
     snapshot_request: Option<Receipt>,
@@ -87,6 +89,7 @@ impl<D: Declaration> Run<D> {
             threads,
             join,
             own_calls,
+            sessions: SessionWriter::default(),
             has_stand_in: false,
             snapshot_request,
             snapshot,
@@ -238,6 +241,7 @@ impl<D: Declaration> Run<D> {
         }
         // Overdue timers of all workers fire before the first call.
         self.own_calls.write::<D>((gate, &self.handle, &self.log), POLL_INTERVAL)?;
+        lock(&self.handle.ports.sessions).lead(nanos(SystemTime::now()), self.shared.config.grace_nanos());
         gate.accept_calls(true);
         self.shared.update(|current| current.status.phase = Phase::Live);
         Ok(())
@@ -274,7 +278,9 @@ impl<D: Declaration> Run<D> {
             self.make_checkpoint()?;
             backoff.reset();
         }
-        self.own_calls.write::<D>((&self.shared.gate, &self.handle, &self.log), POLL_INTERVAL)
+        let parts = (&*self.shared.gate, &*self.handle, &self.log);
+        let sleep = self.own_calls.write::<D>(parts, POLL_INTERVAL)?;
+        self.sessions.write(parts, sleep)
     }
 
     fn request_snapshot(&mut self) {

@@ -18,6 +18,7 @@ mod gather;
 mod live;
 mod own_calls;
 mod recover;
+mod sessions;
 mod snapshots;
 mod stand_in;
 
@@ -139,8 +140,8 @@ fn run_until_stopped<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Streams)
 fn refusal<D: Declaration>(shared: &Shared<D>, streams: &Streams, failure: &mut Failure) -> Option<Sequence> {
     let sequence = failure.sequence.filter(|_| failure.is_refusal)?;
     if streams.log.has_quorum() && lock(&shared.current).live_from.is_none_or(|from| sequence < from) {
-        failure.reason += "; another server led when this call arrived, and may have answered it, so first check \
-                           that all servers have the same build and the same `max_event`";
+        failure.reason += "; the call arrived before this server last became the leader, and may have been answered, \
+                           so first check that all servers have the same build and the same `max_event`";
         return None;
     }
     (checks::is_handled(streams, sequence) == Ok(false)).then_some(sequence)

@@ -141,14 +141,14 @@ impl OwnCalls {
 }
 
 /// Makes the collector wake the supervisor once it reaches `end`. Returns a zero sleep if it has already.
-fn wake_after<R>(gate: &Gate<R>, handle: &RunHandle, end: Sequence) -> Option<Duration> {
+pub(super) fn wake_after<R>(gate: &Gate<R>, handle: &RunHandle, end: Sequence) -> Option<Duration> {
     let wake_at = &handle.ports.wake_at_sequence;
     wake_at.set(wake_at.get().min(end));
     (gate.processed() >= end).then_some(Duration::ZERO)
 }
 
 /// Returns when to try a rejected write again. A full disk recovers by itself, but a smaller limit doesn't.
-fn retry_after(error: CallError, max_sleep: Duration) -> Result<Duration, Failure> {
+pub(super) fn retry_after(error: CallError, max_sleep: Duration) -> Result<Duration, Failure> {
     match error {
         CallError::Busy => Ok(RETRY_INTERVAL),
         CallError::Publish(error @ PublishError::TooLarge { .. }) => {

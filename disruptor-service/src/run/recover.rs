@@ -13,6 +13,7 @@ use super::live::{Preconditions, Run};
 use super::snapshots::SnapshotWriter;
 use crate::clients::Clients;
 use crate::collector::Setup;
+use crate::cursor::Cursor;
 use crate::decisions::Decisions;
 use crate::declaration::Declaration;
 use crate::effect_names::origin_of;
@@ -24,7 +25,7 @@ use crate::placement::pin;
 use crate::plan::{Basis, Plan};
 use crate::ports::Ports;
 use crate::replies::Replies;
-use crate::sequencer::{Cursor, Sequencer};
+use crate::sequencer::Sequencer;
 use crate::shared::{RunHandle, Shared, Streams};
 use crate::snapshot::{Snapshot, Store};
 use crate::startup::{judge, survey};
@@ -61,6 +62,8 @@ pub(super) fn start<D: Declaration>(
         bytes: *bytes,
         pause: Duration::ZERO,
     });
+    let sessions = loaded.as_ref().map(|(it, _)| it.sessions()).transpose()?.unwrap_or_default();
+    let continued = loaded.as_ref().map(|(it, _)| it.continued.clone()).unwrap_or_default();
     let (cursor, produced, replies, states, clients) = match loaded {
         Some((it, _)) => (it.cursor, it.produced, it.replies, it.states, it.clients),
         None => (Cursor::START, Produced::NONE, Replies::default(), Vec::new(), Vec::new()),
@@ -84,9 +87,9 @@ pub(super) fn start<D: Declaration>(
     });
 
     let (sender, parts) = channel();
-    let ports = Arc::new(Ports::new(
-        D::STAGES,
+    let ports = Arc::new(Ports::new::<D>(
         effects::open::<D>(log, &manifest)?,
+        sessions,
         Arc::clone(&shared.signals),
         sender,
     ));
@@ -137,7 +140,7 @@ pub(super) fn start<D: Declaration>(
         stalls,
     });
     let snapshot_hashes = Arc::default();
-    let mut sequencer = Sequencer::new(cursor, config.version, skipped.clone(), shared.signals.guard(""));
+    let mut sequencer = Sequencer::new((cursor, continued), config.version, skipped.clone(), &handle.ports);
     sequencer.handled_below = handled_below;
     let feeder = Feeder::<D> {
         shared: Arc::clone(shared),

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant, SystemTime};
 use disruptor_engine::{Position, Stream};
 use disruptor_journal::Sequence;
 
+use crate::cursor::Cursor;
 use crate::declaration::Declaration;
 use crate::entry::{Entry, SnapshotHash};
 use crate::failure::Failure;
@@ -14,7 +15,6 @@ use crate::hashes::SnapshotHashes;
 use crate::outputs::{self, Produced};
 use crate::ports::{EffectPort, Part};
 use crate::replies::Replies;
-use crate::sequencer::Cursor;
 use crate::shared::{RunHandle, Shared};
 use crate::snapshot::{Sample, Saved, Snapshot, Store};
 use crate::startup::{recent_inputs, sample};
@@ -41,11 +41,12 @@ pub(super) struct SnapshotWriter<D: Declaration> {
 
 impl<D: Declaration> SnapshotWriter<D> {
     pub(super) fn run(mut self, parts: &Receiver<Part>) {
-        while let Ok(Part::Begin { cursor, is_logged }) = parts.recv() {
+        while let Ok(Part::Begin { cursor, continued, is_logged }) = parts.recv() {
             let is_live = self.handle.ports.is_live.get();
             let Some(collected) = self.collect(parts, cursor) else { return };
-            let saved =
-                collected.and_then(|(snapshot, pause)| self.save(snapshot, pause, is_logged, is_live));
+            let saved = collected.and_then(|(snapshot, pause)| {
+                self.save(Snapshot { continued, ..snapshot }, pause, is_logged, is_live)
+            });
             self.handle.ports.is_snapshotting.set(false);
             self.shared.update(|current| match saved {
                 Ok(None) => {}
@@ -70,13 +71,14 @@ impl<D: Declaration> SnapshotWriter<D> {
         let mut unfinished = None;
         let mut states = vec![Ok(Vec::new()); ports.workers.len()];
         let (mut collected, mut longest) = ((Replies::default(), Produced::NONE, None), Duration::ZERO);
-        let mut encoded_clients = Ok(Vec::new());
+        let (mut encoded_clients, mut encoded_sessions) = (Ok(Vec::new()), Vec::new());
         for _ in 0..ports.workers.len() + ports.effects.len() + 1 {
             match parts.recv().ok()? {
                 Part::State { worker, frozen, pause } => {
                     (states[worker], longest) = (frozen(), longest.max(pause))
                 }
-                Part::Collector { replies, clients, produced, receipt } => {
+                Part::Collector { replies, clients, sessions, produced, receipt } => {
+                    encoded_sessions = sessions.encode();
                     (collected, encoded_clients) = ((replies, produced, receipt), clients())
                 }
                 Part::Effect { effect, is_in_batch } => {
@@ -117,7 +119,8 @@ impl<D: Declaration> SnapshotWriter<D> {
             });
             let snapshot =
                 Snapshot::new(cursor, (produced, replies), states.collect::<Result<_, _>>()?, &manifest);
-            Ok((Snapshot { clients: encoded_clients.map_err(Failure::storage)?, ..snapshot }, longest))
+            let clients = encoded_clients.map_err(Failure::storage)?;
+            Ok((Snapshot { clients, sessions: encoded_sessions, ..snapshot }, longest))
         };
         Some(finish())
     }

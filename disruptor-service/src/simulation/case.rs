@@ -8,6 +8,7 @@ use disruptor_journal::EncodeBuffer;
 use super::{Counterexample, Fault, Generator, Random};
 use crate::codec;
 use crate::declaration::Declaration;
+use crate::identity::Caller;
 use crate::machine::{parse_shown, show};
 
 /// The steps of one simulated history. As text, a case has one step on each line:
@@ -15,6 +16,8 @@ use crate::machine::{parse_shown, show};
 /// | step | what happens |
 /// |---|---|
 /// | `call INPUT` | a call with this encoded input, as text or as `0x` and hexadecimal digits |
+/// | `client N CALLER` | client `N` connects as this caller unless it is connected, and makes the following calls |
+/// | `read N`, `disconnect N`, `leave N` | the client reads its messages, loses its connection, or closes its session |
 /// | `retry N` | a client retries the call that was made `N` calls ago |
 /// | `wait N` | `N` milliseconds of virtual time pass, and timers fire |
 /// | `outage N` | `N` milliseconds pass without a leader, so timers fire late |
@@ -32,6 +35,10 @@ pub struct Case(pub(super) Vec<Step>);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Step {
     Call(Vec<u8>),
+    Client(u64, Caller),
+    Read(u64),
+    Disconnect(u64),
+    Leave(u64),
     Retry(u64),
     Wait(u64),
     Outage(u64),
@@ -65,14 +72,24 @@ impl Case {
 
     pub(super) fn generate<D: Declaration>(
         random: &mut Random,
-        steps: usize,
+        (steps, callers): (usize, &[Caller]),
         generate: &mut Generator<D>,
     ) -> Result<Self, Counterexample> {
         let (mut case, mut buffer) = (Vec::new(), EncodeBuffer::new());
         // Each case has its own time scale, from milliseconds to weeks, so that timers of any length both
         // fire and get cancelled.
         let max_millis = 10_u64.pow(random.number(1..10) as u32);
-        for _ in 0..steps {
+        for step in 0..steps {
+            if !callers.is_empty() {
+                let client = random.number(0..callers.len() as u64);
+                match if step == 0 { 0 } else { random.number(0..100) } {
+                    0..50 => case.push(Step::Client(client, callers[client as usize].clone())),
+                    50..70 => case.push(Step::Read(client)),
+                    70..80 => case.push(Step::Disconnect(client)),
+                    80..84 => case.push(Step::Leave(client)),
+                    _ => {}
+                }
+            }
             case.push(match random.number(0..100) {
                 0..70 => Step::Call(
                     codec::encode_input::<D>(&mut buffer, &generate(random)).map(<[u8]>::to_vec).map_err(
@@ -105,6 +122,12 @@ impl fmt::Display for Case {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.iter().try_for_each(|step| match step {
             Step::Call(input) => writeln!(f, "call {}", show(input)),
+            Step::Client(client, caller) => {
+                writeln!(f, "client {client} {}", show(caller.as_str().as_bytes()))
+            }
+            Step::Read(client) => writeln!(f, "read {client}"),
+            Step::Disconnect(client) => writeln!(f, "disconnect {client}"),
+            Step::Leave(client) => writeln!(f, "leave {client}"),
             Step::Retry(calls) => writeln!(f, "retry {calls}"),
             Step::Wait(millis) => writeln!(f, "wait {millis}"),
             Step::Outage(millis) => writeln!(f, "outage {millis}"),
@@ -128,6 +151,16 @@ impl FromStr for Case {
             let (word, rest) = line.split_once(' ').map_or((line, ""), |(word, rest)| (word, rest.trim()));
             Some(match (word, rest.parse().ok()) {
                 ("call", _) => Step::Call(parse_shown(rest)?),
+                ("client", _) => {
+                    let (client, caller) = rest.split_once(' ')?;
+                    Step::Client(
+                        client.parse().ok()?,
+                        Caller::parse(str::from_utf8(&parse_shown(caller.trim())?).ok()?)?,
+                    )
+                }
+                ("read", client) => Step::Read(client?),
+                ("disconnect", client) => Step::Disconnect(client?),
+                ("leave", client) => Step::Leave(client?),
                 ("retry", calls) => Step::Retry(calls?),
                 ("wait", millis) => Step::Wait(millis?),
                 ("outage", millis) => Step::Outage(millis?),

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant, SystemTime};
 use super::Fault;
 use super::replica::{Checks, Disk, Found};
 use crate::declaration::Declaration;
-use crate::machine::{Results, show, show_all};
+use crate::machine::{Results, show};
 use crate::sync::nanos;
 
 /// The extremes are this far from the real clock: 7,000 days, which keeps the time of day and the weekday.
@@ -100,7 +100,7 @@ pub(super) fn check<D: Declaration>(checks: &Checks<D>, disk: &Disk) -> Result<(
 
 fn found(sequence: usize, before: &Results, after: &Results) -> Found {
     let [before, after] = [before, after]
-        .map(|it| format!("{} {}", show(it.reply.as_deref().unwrap_or_default()), show_all(&it.payloads())));
+        .map(|it| format!("{} {}", show(it.reply.as_deref().unwrap_or_default()), it.show_outputs()));
     let text = format!(
         "The reply or the outputs at sequence {sequence} change as real time passes.\n  \
          at first: {before}\n  a moment later: {after}\n\

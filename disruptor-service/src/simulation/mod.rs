@@ -1,6 +1,7 @@
 //! Tests a service's determinism and invariants on one thread, with virtual time and without I/O.
 
 mod case;
+mod clients;
 mod clock;
 mod process;
 mod random;
@@ -23,6 +24,7 @@ use world::World;
 
 use crate::builder::Builder;
 use crate::declaration::{Declaration, Keeps};
+use crate::identity::Caller;
 use crate::state::State;
 
 /// How many times [`Simulation::replay`] runs a case. A fault that depends on a `HashMap`'s iteration order
@@ -45,6 +47,7 @@ pub struct Simulation<D: Declaration> {
     generate: Box<Generator<D>>,
     seeds: Range<u64>,
     steps: usize,
+    callers: Vec<Caller>,
     checks_clock: bool,
     /// `None` means that a second process runs if this is a test.
     has_second_process: Option<bool>,
@@ -70,6 +73,10 @@ pub struct Report {
     pub own_calls: u64,
     /// The number of times that a [second process](Simulation::second_process) has repeated a case.
     pub processes: u64,
+    /// The number of sessions. Each was closed once.
+    pub sessions: u64,
+    /// The number of private messages that clients have read.
+    pub messages: u64,
 }
 
 /// The kinds of fault that a simulation finds.
@@ -86,6 +93,8 @@ pub enum Fault {
     Failure,
     /// The service would refuse an input, or an input or a reply changes when it is encoded and decoded.
     Encoding,
+    /// A session didn't close exactly once, or a client didn't get exactly its own messages.
+    Delivery,
 }
 
 /// A fault, and the shortest known case that reproduces it. Print it with `{}`.
@@ -120,6 +129,7 @@ impl<D: Declaration> Simulation<D> {
             generate: Box::new(generate),
             seeds: 0..50,
             steps: 200,
+            callers: Vec::new(),
             checks_clock: true,
             has_second_process: None,
         }
@@ -133,6 +143,13 @@ impl<D: Declaration> Simulation<D> {
     /// Sets the number of steps in a case. About 70 % of the steps are calls. The default is 200.
     pub fn steps(self, steps: usize) -> Self {
         Self { steps, ..self }
+    }
+
+    /// Adds a client for each of these callers. The clients make the calls, and come and go. By default, calls
+    /// have no caller, unless the service has sessions: it then gets the users `anna`, `ben` and `cleo`.
+    pub fn clients(mut self, callers: impl IntoIterator<Item = Caller>) -> Self {
+        self.callers.extend(callers);
+        self
     }
 
     /// Disables the checks for stages that read the real clock, which saves one second of real time. By
@@ -205,12 +222,16 @@ impl<D: Declaration> Simulation<D> {
     pub fn run(mut self) -> Result<Report, Counterexample> {
         let (mut report, mut last) = (Report::default(), None);
         self.prepare_second_process();
+        if self.callers.is_empty() && (self.checks.service)().config.grace.is_some() {
+            self.callers.extend(["anna", "ben", "cleo"].map(Caller::user));
+        }
         let run = |seed, case: Result<&Case, Counterexample>, report: &mut Report| {
             let found = case.and_then(|case| World::run(&self.checks, case, report));
             found.map_err(|found| Counterexample { seed: Some(seed), ..shrink::shrink(&self.checks, found) })
         };
         for seed in self.seeds.clone() {
-            let case = Case::generate::<D>(&mut Random::new(seed), self.steps, &mut self.generate);
+            let case =
+                Case::generate::<D>(&mut Random::new(seed), (self.steps, &self.callers), &mut self.generate);
             // A new log begins at the build's version. Every other case begins at 1 instead, as an old log
             // does.
             let upgrades =

@@ -16,7 +16,8 @@ use super::replica::{Checks, Disk, Found, Logged, Written};
 use crate::declaration::Declaration;
 use crate::entry::{Entry, Origin};
 use crate::fields::{Fields, put_bytes};
-use crate::machine::{Results, show, show_all};
+use crate::identity::Caller;
+use crate::machine::{Results, show};
 
 /// Set in the second process, to the number of the simulation that it repeats.
 const VARIABLE: &str = "DISRUPTOR_SIMULATION";
@@ -118,7 +119,7 @@ fn first_line(text: &str) -> String {
 
 /// Returns one line for an entry's results.
 fn describe(results: &Results) -> String {
-    format!("{} {}", show(results.reply.as_deref().unwrap_or_default()), show_all(&results.payloads()))
+    format!("{} {}", show(results.reply.as_deref().unwrap_or_default()), results.show_outputs())
 }
 
 /// The second process's part. Its first line only says that it has reached the simulation.
@@ -146,9 +147,11 @@ fn encode(disk: &Disk, snapshot: &[u8]) -> Vec<u8> {
     put_bytes(&mut bytes, snapshot);
     for Logged { time, written, .. } in &disk.log {
         let (kind, payload) = written.entry().encode();
-        let causation = if let Written::Call(origin, _) = written { origin.encode() } else { String::new() };
+        let causation = if let Written::Call(origin, ..) = written { origin.encode() } else { String::new() };
+        let caller = written.entry().caller().unwrap_or_default();
         bytes.extend(time.to_le_bytes());
-        for field in [kind.unwrap_or_default().as_bytes(), causation.as_bytes(), &payload] {
+        for field in [kind.unwrap_or_default().as_bytes(), causation.as_bytes(), caller.as_bytes(), &payload]
+        {
             put_bytes(&mut bytes, field);
         }
     }
@@ -160,14 +163,19 @@ fn decode(bytes: &[u8]) -> Option<(Disk, &[u8])> {
     let snapshot = fields.bytes()?;
     while !fields.0.is_empty() {
         let (time, kind) = (fields.u64()?, str::from_utf8(fields.bytes()?).ok()?);
-        let (causation, payload) = (str::from_utf8(fields.bytes()?).ok()?, fields.bytes()?);
+        let causation = str::from_utf8(fields.bytes()?).ok()?;
+        let (caller, payload) = (Caller::parse(str::from_utf8(fields.bytes()?).ok()?), fields.bytes()?);
         let written = match kind {
-            "" => Written::Call(Origin::decode(causation).unwrap_or(Origin::Client), payload.to_vec()),
-            _ => Written::Other(match Entry::decode_internal(kind, payload)? {
-                Entry::Version(version) => Entry::Version(version),
-                Entry::Tick => Entry::Tick,
-                _ => Entry::Snapshot,
-            }),
+            "" => {
+                Written::Call(Origin::decode(causation).unwrap_or(Origin::Client), caller, payload.to_vec())
+            }
+            _ => match Entry::decode_internal(kind, payload, None)? {
+                Entry::Version(version) => Written::Other(Entry::Version(version)),
+                Entry::Tick => Written::Other(Entry::Tick),
+                Entry::Session(entry, _) => Written::Session(entry, caller),
+                Entry::Received(pairs) => Written::Received(pairs.to_vec()),
+                _ => Written::Other(Entry::Snapshot),
+            },
         };
         disk.log.push(Logged { time, written, results: Results::default() });
     }

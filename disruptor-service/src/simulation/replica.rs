@@ -10,10 +10,11 @@ use super::{Fault, View};
 use crate::builder::Builder;
 use crate::decisions::Decisions;
 use crate::declaration::Declaration;
-use crate::entry::{Entry, Origin};
+use crate::entry::{Entry, Origin, SessionEntry};
 use crate::failure::Failure;
+use crate::identity::Caller;
 use crate::limits::Limits;
-use crate::machine::{Machine, Results, show, show_all};
+use crate::machine::{Machine, Results, show};
 use crate::manifest;
 use crate::snapshot::{NOTES, WorkerState};
 use crate::source::Source;
@@ -48,16 +49,21 @@ impl From<Failure> for Found {
 /// An entry that a simulation can write.
 #[derive(Clone, Debug)]
 pub(super) enum Written {
-    Call(Origin, Vec<u8>),
+    Call(Origin, Option<Caller>, Vec<u8>),
+    Session(SessionEntry, Option<Caller>),
+    Received(Vec<u8>),
     Other(Entry<'static>),
 }
 
 impl Written {
     pub(super) fn entry(&self) -> Entry<'_> {
         match self {
-            Self::Call(origin, input) => {
-                Entry::Call { input, has_id: *origin == Origin::Client, origin: *origin }
+            Self::Call(origin, caller, input) => {
+                let caller = caller.as_ref().map(Caller::as_str);
+                Entry::Call { input, has_id: *origin == Origin::Client, origin: *origin, caller }
             }
+            Self::Session(entry, caller) => Entry::Session(*entry, caller.as_ref().map(Caller::as_str)),
+            Self::Received(pairs) => Entry::Received(pairs),
             Self::Other(entry) => *entry,
         }
     }
@@ -128,6 +134,8 @@ impl<D: Declaration> Checks<D> {
         service.config.random_shift_nanos = shift;
         // The program may rebuild at its next start, but later starts depend on snapshots, so test those too.
         service.config.ignores_snapshots = false;
+        // All replicas have the same types, and describing them would take longer than the rest of a start.
+        service.config.contract.parts.clear();
         let (build, decisions) = ((&service.recipe, &service.config), Decisions::default());
         let plan =
             judge(D::STAGES, &service.config, survey(&(disk, snapshot), build, &decisions, None)?, true)?;
@@ -179,8 +187,17 @@ impl<D: Declaration> Replica<D> {
                 return Err(self.differs("the reply", sequence, &one, &other));
             }
             if results != *expected {
-                let [one, other] = [expected, &results].map(|it| show_all(&it.payloads()));
-                return Err(self.differs("the outputs or their keys", sequence, &one, &other));
+                let [one, other] = [expected, &results].map(Results::show_outputs);
+                return Err(self.differs(
+                    if results.outputs().chain(expected.outputs()).any(|(it, _)| it.session.is_some()) {
+                        "the outputs or the messages"
+                    } else {
+                        "the outputs or their keys"
+                    },
+                    sequence,
+                    &one,
+                    &other,
+                ));
             }
         }
         Ok(())

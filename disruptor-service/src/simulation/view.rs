@@ -4,9 +4,12 @@ use std::fmt;
 use std::time::SystemTime;
 
 use disruptor_journal::{Decode, Sequence};
+use serde::de::DeserializeOwned;
 
 use crate::declaration::{Declaration, Keeps};
+use crate::identity::Caller;
 use crate::machine::{Machine, Results};
+use crate::session::{Session, SessionEvent};
 use crate::state::State;
 use crate::sync::time;
 
@@ -54,7 +57,41 @@ impl<D: Declaration> View<'_, D> {
                 .map(|()| value)
                 .unwrap_or_else(|error| panic!("cannot decode an output: {error}"))
         };
-        self.results.outputs().map(|(output, _)| decode(output.payload)).collect()
+        self.results
+            .outputs()
+            .filter(|(it, _)| it.session.is_none())
+            .map(|(it, _)| decode(it.payload))
+            .collect()
+    }
+
+    /// Decodes the entry's private messages, and returns each with its recipient.
+    ///
+    /// # Panics
+    /// Panics if a message isn't a `T`.
+    #[must_use]
+    pub fn messages<T: DeserializeOwned>(&self) -> Vec<(Session, T)> {
+        let decode = |json| {
+            serde_json::from_slice(json).unwrap_or_else(|error| panic!("cannot decode a message: {error}"))
+        };
+        self.results.outputs().filter_map(|(it, _)| Some((it.session?, decode(it.payload)))).collect()
+    }
+
+    /// Returns the entry's [caller](crate::Context::caller).
+    #[must_use]
+    pub fn caller(&self) -> Option<Caller> {
+        self.machine.identity().caller
+    }
+
+    /// Returns the entry's [session](crate::Context::session).
+    #[must_use]
+    pub fn session(&self) -> Option<Session> {
+        self.machine.identity().session
+    }
+
+    /// Returns what the entry does to its session, unless it is a call.
+    #[must_use]
+    pub fn session_event(&self) -> Option<SessionEvent> {
+        self.machine.identity().event
     }
 
     /// Returns the sequence of the last entry.

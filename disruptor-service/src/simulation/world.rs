@@ -6,12 +6,14 @@ use std::time::Duration;
 use disruptor_journal::{BoxError, EncodeBuffer, Sequence};
 
 use super::case::Step;
+use super::clients::Clients;
 use super::replica::{Checks, Disk, Found, Logged, Replica, Written};
 use super::{Case, Counterexample, Fault, Report, View, clock};
 use crate::declaration::Declaration;
-use crate::entry::{Entry, Origin};
+use crate::entry::{Entry, Origin, SessionEntry};
+use crate::identity::Caller;
 use crate::machine::{Machine, Results, show};
-use crate::sync::catch;
+use crate::sync::{catch, lock};
 use crate::timers::{Firing, NEVER};
 
 /// The virtual time at the start of a case: 1 January 2030, in nanoseconds since 1970.
@@ -56,6 +58,11 @@ pub(super) struct World<'a, D: Declaration> {
     max_input_bytes: usize,
     /// The cause of the last follow-up call that each effect has in the log.
     followed_up: BTreeMap<u64, (Sequence, u32)>,
+    clients: Clients,
+    /// The client that makes the calls.
+    current: Option<(u64, Caller)>,
+    /// `None` if the service has no sessions.
+    grace_nanos: Option<u64>,
 }
 
 impl<'a, D: Declaration> World<'a, D> {
@@ -67,7 +74,8 @@ impl<'a, D: Declaration> World<'a, D> {
                 steps += 1;
                 world.step(step, report)?;
             }
-            world.compare_states()
+            world.compare_states()?;
+            world.end_sessions(report)
         });
         result.map_err(|Found(fault, description)| Counterexample {
             fault,
@@ -81,6 +89,7 @@ impl<'a, D: Declaration> World<'a, D> {
         let (mut disk, service) = (Disk::default(), (checks.service)());
         let leader = checks.start(&disk, None)?;
         leader.machine.lead();
+        lock(leader.machine.sessions()).lead(START_NANOS, service.config.grace_nanos());
         disk.manifest = Some(leader.machine.manifest.encode());
         Ok(Self {
             checks,
@@ -96,6 +105,9 @@ impl<'a, D: Declaration> World<'a, D> {
             max_version: service.config.version,
             max_input_bytes: service.log.max_event_bytes(),
             followed_up: BTreeMap::new(),
+            clients: Clients::default(),
+            current: None,
+            grace_nanos: service.config.grace.map(|_| service.config.grace_nanos()),
         })
     }
 
@@ -114,14 +126,18 @@ impl<'a, D: Declaration> World<'a, D> {
                     let text = format!("An input has {bytes} bytes, and the log's `max_event` allows {max}.");
                     return Err(Found(Fault::Encoding, text));
                 }
-                for _ in 0..MAX_OWN_CALL_ROUNDS {
-                    // Plain timers need no tick here, because the call itself fires them.
-                    if self.leader.machine.due().call <= self.clock {
-                        self.fire(report)?;
-                    }
-                }
-                self.append(Written::Call(Origin::Client, input.clone()), self.clock)?;
+                let origin = self.connect(report)?;
+                self.fire_due_calls(report)?;
+                let caller = self.current.as_ref().map(|(_, caller)| caller.clone());
+                self.append(Written::Call(origin, caller, input.clone()), self.clock)?;
             }
+            Step::Client(client, caller) => {
+                self.current = Some((*client, caller.clone()));
+                self.connect(report)?;
+            }
+            Step::Read(client) => report.messages += self.clients.read(*client)?,
+            Step::Disconnect(client) => self.clients.disconnect(*client, self.clock),
+            Step::Leave(client) => self.clients.leave(*client),
             Step::Retry(calls) => {
                 let mut replies =
                     self.disk.log.iter().rev().filter_map(|logged| logged.results.reply.as_deref());
@@ -133,12 +149,13 @@ impl<'a, D: Declaration> World<'a, D> {
             Step::Wait(millis) => {
                 let until = self.clock.saturating_add(nanos(millis));
                 for _ in 0..MAX_TICKS {
+                    let expiry = lock(self.leader.machine.sessions()).next_deadline().unwrap_or(NEVER);
                     let due = self.leader.machine.due().first();
-                    if due > until || due == NEVER {
+                    if due.min(expiry) > until || due.min(expiry) == NEVER {
                         break;
                     }
-                    self.clock = self.clock.max(due);
-                    self.fire(report)?;
+                    self.clock = self.clock.max(due.min(expiry));
+                    if due <= expiry { self.fire(report)? } else { self.close_sessions(report)? }
                 }
                 self.clock = until;
             }
@@ -156,6 +173,10 @@ impl<'a, D: Declaration> World<'a, D> {
                 self.take_over(self.end().saturating_sub_unsigned(*entries))?;
             }
             Step::Follow => {
+                let received = lock(self.leader.machine.sessions()).take_received(usize::MAX);
+                if !received.is_empty() {
+                    self.append(Written::Received(received), self.clock)?;
+                }
                 self.effects_done = self.end();
                 self.standby.follow(&self.disk.log, self.effects_done)?;
             }
@@ -184,7 +205,56 @@ impl<'a, D: Declaration> World<'a, D> {
                 }
             }
         }
+        self.close_sessions(report)?;
         self.log_follow_ups(report)
+    }
+
+    /// Writes the scheduled calls that come before a client's entry. That entry itself fires the plain timers.
+    fn fire_due_calls(&mut self, report: &mut Report) -> Result<(), Found> {
+        for _ in 0..MAX_OWN_CALL_ROUNDS {
+            if self.leader.machine.due().call <= self.clock {
+                self.fire(report)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Connects the current client if the service has sessions, and returns the origin of its calls.
+    fn connect(&mut self, report: &mut Report) -> Result<Origin, Found> {
+        let Some((client, caller)) = self.current.clone().filter(|_| self.grace_nanos.is_some()) else {
+            return Ok(Origin::Client);
+        };
+        self.close_sessions(report)?;
+        if let Some(id) = self.clients.connect(client, &caller, self.leader.machine.sessions(), self.clock)? {
+            report.sessions += 1;
+            self.fire_due_calls(report)?;
+            self.append(
+                Written::Session(SessionEntry::Open { client: id }, Some(caller.clone())),
+                self.clock,
+            )?;
+            self.clients.connect(client, &caller, self.leader.machine.sessions(), self.clock)?;
+        }
+        Ok(self.clients.origin(client))
+    }
+
+    fn close_sessions(&mut self, report: &mut Report) -> Result<(), Found> {
+        let due = lock(self.leader.machine.sessions()).due(self.clock, usize::MAX);
+        due.into_iter().try_for_each(|(entry, caller)| {
+            self.fire_due_calls(report)?;
+            self.append(Written::Session(entry, caller), self.clock)
+        })
+    }
+
+    /// Lets the connected clients read the rest, and then lets all sessions expire.
+    fn end_sessions(&mut self, report: &mut Report) -> Result<(), Found> {
+        let Some(grace_nanos) = self.grace_nanos else { return Ok(()) };
+        for client in self.clients.all() {
+            report.messages += self.clients.read(client)?;
+            self.clients.disconnect(client, self.clock);
+        }
+        self.clock = self.clock.saturating_add(grace_nanos);
+        self.close_sessions(report)?;
+        self.clients.check_all_closed()
     }
 
     /// Writes what fires the first timer.
@@ -197,7 +267,7 @@ impl<'a, D: Declaration> World<'a, D> {
         report.own_calls += calls.len() as u64;
         calls
             .into_iter()
-            .try_for_each(|(origin, time, input)| self.append(Written::Call(origin, input), time))
+            .try_for_each(|(origin, time, input)| self.append(Written::Call(origin, None, input), time))
     }
 
     /// Writes the follow-up calls of the leader's effects, apart from those that a repeated effect has made.
@@ -211,7 +281,7 @@ impl<'a, D: Declaration> World<'a, D> {
                 if self.followed_up.get(&effect).is_none_or(|last| cause > *last) && self.end() < max_end {
                     self.followed_up.insert(effect, cause);
                     report.own_calls += 1;
-                    self.append(Written::Call(origin, input), self.clock)?;
+                    self.append(Written::Call(origin, None, input), self.clock)?;
                 }
             }
         }
@@ -232,7 +302,10 @@ impl<'a, D: Declaration> World<'a, D> {
         self.effects_done = self.effects_done.max(from);
         self.leader.follow(&self.disk.log, self.effects_done)?;
         self.leader.machine.lead();
-        self.leader.follow(&self.disk.log, self.disk.log.len() as Sequence)
+        self.leader.follow(&self.disk.log, self.disk.log.len() as Sequence)?;
+        self.clients.all().into_iter().for_each(|client| self.clients.disconnect(client, self.clock));
+        lock(self.leader.machine.sessions()).lead(self.clock, self.grace_nanos.unwrap_or(0));
+        Ok(())
     }
 
     fn append(&mut self, written: Written, time: u64) -> Result<(), Found> {
@@ -241,7 +314,7 @@ impl<'a, D: Declaration> World<'a, D> {
         self.reference.check_reply().map_err(unstorable)?;
         let (mut event, reply) = (D::event(), results.reply.as_deref().map(decode_reply::<D>).transpose()?);
         let call = match (&written, &reply) {
-            (Written::Call(_, input), Some(reply)) => {
+            (Written::Call(.., input), Some(reply)) => {
                 decode("An input", input, || D::decode_input(&mut event, input))?;
                 Some((&*D::input(&mut event), reply))
             }
@@ -249,6 +322,7 @@ impl<'a, D: Declaration> World<'a, D> {
         };
         self.checks
             .check_invariants(View { machine: &mut self.reference, call, results: &results }, "after")?;
+        self.clients.observe(self.reference.identity().event, &results)?;
         self.disk.log.push(Logged { time, written, results });
         let end = self.end();
         self.twin.follow(&self.disk.log, end)?;

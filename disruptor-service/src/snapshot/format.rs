@@ -2,15 +2,18 @@
 
 use disruptor_journal::Sequence;
 
+use crate::cursor::Cursor;
 use crate::failure::{Failure, FailureKind};
 use crate::fields::{Fields, put_bytes};
 use crate::hashes;
+use crate::identity::{Caller, Identity};
 use crate::manifest::Manifest;
 use crate::outputs::Produced;
 use crate::replies::Replies;
-use crate::sequencer::Cursor;
+use crate::sessions::Sessions;
 
 const FORMAT: u32 = 1;
+const NO_SESSION: u64 = u64::MAX;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Snapshot {
@@ -24,6 +27,10 @@ pub(crate) struct Snapshot {
     pub(crate) samples: Vec<Sample>,
     /// The encoded [clients](crate::clients::Clients). It is empty if an older build wrote the snapshot.
     pub(crate) clients: Vec<u8>,
+    /// The identity of the next entry, if that continues the calls of a client.
+    pub(crate) continued: Identity,
+    /// The encoded [sessions](crate::sessions::Sessions).
+    pub(crate) sessions: Vec<u8>,
 }
 
 /// The ids, timers and state of one worker. A stage's workers are stored in order.
@@ -58,6 +65,8 @@ impl Snapshot {
             manifest: Some(manifest.clone()),
             samples: Vec::new(),
             clients: Vec::new(),
+            continued: Identity::default(),
+            sessions: Vec::new(),
         }
     }
 
@@ -92,8 +101,14 @@ impl Snapshot {
                 bytes.extend(worker.to_le_bytes());
             }
         }
-        if !self.clients.is_empty() {
+        let has_callers = self.continued != Identity::default() || !self.sessions.is_empty();
+        if !self.clients.is_empty() || has_callers {
             put_bytes(&mut bytes, &self.clients);
+        }
+        if has_callers {
+            put_bytes(&mut bytes, self.continued.caller.as_ref().map_or("", Caller::as_str).as_bytes());
+            bytes.extend(self.continued.session.map_or(NO_SESSION, u64::from).to_le_bytes());
+            put_bytes(&mut bytes, &self.sessions);
         }
         bytes
     }
@@ -126,6 +141,8 @@ impl Snapshot {
                 manifest: None,
                 samples: Vec::new(),
                 clients: Vec::new(),
+                continued: Identity::default(),
+                sessions: Vec::new(),
             };
             if fields.0.is_empty() {
                 return Some(snapshot);
@@ -139,9 +156,19 @@ impl Snapshot {
             if !fields.0.is_empty() {
                 snapshot.clients = fields.bytes()?.to_vec();
             }
+            if !fields.0.is_empty() {
+                snapshot.continued.caller = Caller::parse(&text(&mut fields)?);
+                snapshot.continued.session =
+                    Some(fields.u64()?).filter(|id| *id != NO_SESSION).map(Into::into);
+                snapshot.sessions = fields.bytes()?.to_vec();
+            }
             Some(snapshot)
         };
         read().ok_or_else(unknown_format)
+    }
+
+    pub(crate) fn sessions(&self) -> Result<Sessions, Failure> {
+        Sessions::decode(&self.sessions, self.cursor.next).ok_or_else(unknown_format)
     }
 
     /// Returns a hash of the states. It leaves out the stored replies, whose number depends on settings.

@@ -8,6 +8,7 @@ use disruptor_journal::{BoxError, Sequence};
 use disruptor_pipeline::HandlerResult;
 
 use super::{Returns, describe, stop};
+use crate::config::SessionHandler;
 use crate::context::{Context, Fault, Firing};
 use crate::failure::{Failure, FailureKind};
 use crate::isolation::Guard;
@@ -41,6 +42,7 @@ pub struct Stateful<S> {
     /// The index in [`Ports::workers`].
     pub(crate) port: usize,
     pub(crate) skips: Vec<(Sequence, FailureKind)>,
+    pub(crate) session_handlers: Vec<SessionHandler>,
 }
 
 impl<S: State> Stateful<S> {
@@ -68,7 +70,7 @@ impl<S: State> Stateful<S> {
                 self.pass_on_changes(FailureKind::Input)?;
             }
         } else {
-            self.handle_other(&state);
+            self.handle_other(&mut state)?;
         }
         self.state = Some(state);
         if end_of_batch {
@@ -213,7 +215,19 @@ impl<S: State> Stateful<S> {
     }
 
     #[inline(never)]
-    fn handle_other(&self, state: &S) {
+    fn handle_other(&mut self, state: &mut S) -> HandlerResult {
+        let Header { sequence, flags, .. } = self.context.header;
+        if flags & Header::SESSION_EVENT != 0 && sequence >= self.first && !self.session_handlers.is_empty() {
+            let handle = || {
+                let event = self.context.identity(|identity| identity.event).expect("the entry has an event");
+                self.session_handlers
+                    .iter()
+                    .for_each(|handler| (handler.0.0)(state, event, &mut self.context));
+            };
+            let handled = self.guard.run(sequence, FailureKind::Input, handle);
+            handled.map_err(|reason| stop(&self.ports, self.failure(FailureKind::Input, reason)))?;
+            self.pass_on_changes(FailureKind::Input)?;
+        }
         let (header, port) = (&self.context.header, &self.ports.workers[self.port]);
         if header.is_call() {
             port.has_ignored_call.set(true);
@@ -224,6 +238,7 @@ impl<S: State> Stateful<S> {
         if header.has(Header::SNAPSHOT) {
             self.freeze(state);
         }
+        Ok(())
     }
 
     /// Hands a copy of the state to the thread that writes snapshots.

@@ -5,12 +5,13 @@ use disruptor_journal::Sequence;
 use super::Survey;
 use super::survey::Candidate;
 use crate::config::Config;
+use crate::contract::STATE_PREFIX;
+use crate::cursor::check_version;
 use crate::declaration::{StageInfo, StageKind};
 use crate::effect_names::{EFFECT_PREFIX, position_name};
 use crate::failure::{Failure, FailureKind};
 use crate::manifest::{Manifest, Stage, UNRECORDED};
 use crate::plan::Plan;
-use crate::sequencer::check_version;
 use crate::snapshot::Snapshot;
 
 /// Returns how this build starts on the surveyed data, or why it must not.
@@ -70,6 +71,7 @@ pub(crate) fn judge(
         stage.shard_key = info.shard_key.map(str::to_owned);
         new.stages.push(stage);
     }
+    judge_types(&mut new, config, is_empty)?;
     // A stage that starts at the end of the log adds nothing to the earlier hashes.
     let saved_ids = |it: &Manifest| -> Vec<String> {
         let is_saved = |stage: &&Stage| !stage.is_effect && old.stages.iter().any(|it| it.id == stage.id);
@@ -95,6 +97,23 @@ pub(crate) fn judge(
     let has_changed = old.generation > 0 && stateful(&new) != stateful(old);
     let needs_snapshot = !is_empty && (rebuilds || has_changed || !resharded.is_empty());
     Ok(Plan { manifest: new, snapshot: chosen.map(|it| (it.snapshot, it.bytes)), resharded, needs_snapshot })
+}
+
+/// Adds the build's schemas to the manifest, unless its types can't read the stored data.
+fn judge_types(
+    Manifest { stages, schemas, .. }: &mut Manifest,
+    config: &Config,
+    is_empty: bool,
+) -> Result<(), Failure> {
+    let is_loaded = |id| !config.ignores_snapshots && stages.iter().any(|stage| stage.id == id);
+    schemas.0.retain(|key, _| {
+        !is_empty && key.strip_prefix(STATE_PREFIX).is_none_or(|id| is_loaded(id.to_owned()))
+    });
+    let key_of = |part: &str| {
+        let stage = stages.iter().find(|stage| part.strip_prefix(STATE_PREFIX) == Some(&stage.name));
+        stage.map_or_else(|| part.to_owned(), |stage| format!("{STATE_PREFIX}{}", stage.id))
+    };
+    schemas.admit(&config.contract, key_of).map_err(|reason| Failure::new(FailureKind::Settings, reason))
 }
 
 /// Returns the index of the newest snapshot from which the log and the outputs can continue.

@@ -4,7 +4,7 @@ use std::future::poll_fn;
 use std::ops::Range;
 use std::time::Instant;
 
-use disruptor_service::__private::Connection;
+use disruptor_service::__private::{Connection, Hello};
 use disruptor_service::{Answer, CallError, Sequence};
 
 use crate::bank::{Bank, BankService, Command, Reply};
@@ -19,7 +19,7 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
 
 impl Client {
     pub(crate) fn connect(bank: &BankService, id: u128, since: Option<Sequence>) -> Result<Self, CallError> {
-        block_on(bank.connect(id, since)).map(Self)
+        block_on(bank.connect(Hello { client: id, since, ..Hello::default() })).map(Self)
     }
 
     /// Sends the same command with each of these numbers.

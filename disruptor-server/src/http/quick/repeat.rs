@@ -4,9 +4,10 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Instant, SystemTime};
 
 use axum::response::IntoResponse;
+use disruptor_service::Caller;
 use futures_util::future::BoxFuture;
 
 use super::MAX_HEADERS;
@@ -14,6 +15,7 @@ use super::output::{Answer, collect};
 use crate::app::{App, Policy};
 use crate::clients::Client;
 use crate::http::body::{COPIES, FREE_BYTES};
+use crate::http::guard;
 use crate::http::publish::check_key;
 use crate::http::service::{self, Route};
 use crate::traces;
@@ -40,6 +42,8 @@ pub(super) struct Repeats {
     /// The head of the newest request, which hasn't passed the checks yet.
     proposed: Option<(Head, Arc<Policy>)>,
     checked: Option<(Head, Arc<Policy>)>,
+    /// The caller of the checked head, and when its ticket expires.
+    identity: (Option<Caller>, Option<SystemTime>),
 }
 
 impl Repeats {
@@ -56,8 +60,11 @@ impl Repeats {
 
     /// Notes that this server has logged the newest request.
     pub(super) fn confirm(&mut self) {
-        if self.proposed.is_some() {
-            self.checked = self.proposed.take();
+        if let Some((head, policy)) = self.proposed.take() {
+            let credential = str::from_utf8(&head.text[head.credential.clone()]).unwrap_or_default();
+            let Some(access) = guard::access_of_call(&policy, credential, &head.service) else { return };
+            let expiry = access.0.as_ref().and_then(|grant| Some(grant.user.as_ref()?.1));
+            (self.checked, self.identity) = (Some((head, policy)), (access.caller(), expiry));
         }
     }
 
@@ -76,8 +83,12 @@ impl Repeats {
         if !is_small || !needs_no_conversion(body) || !Arc::ptr_eq(policy, &app.settings()) {
             return None;
         }
+        let (caller, expiry) = &self.identity;
+        if expiry.is_some_and(|expiry| SystemTime::now() >= expiry) {
+            return None;
+        }
         let may_call = || client.may_call(arrived, policy.limits.requests);
-        let replied = service::try_call(app, &head.service, (body, id), arrived, &may_call)?;
+        let replied = service::try_call(app, &head.service, (body, id), caller.as_ref(), arrived, &may_call)?;
         self.proposed = None;
         let answer = async move {
             let answer = match replied.await {
@@ -109,6 +120,8 @@ pub(super) struct Head {
     text: Box<[u8]>,
     /// The values that may differ, in the order of the text.
     fields: Vec<(Field, Range<usize>)>,
+    /// The value of the first `Authorization`, which is the one that counts.
+    credential: Range<usize>,
     service: String,
 }
 
@@ -129,6 +142,12 @@ impl Head {
         let mut request = httparse::Request::new(&mut headers);
         let parsed = request.parse(&read[..read.len().min(MAX_HEAD_BYTES)]).ok()?;
         let httparse::Status::Complete(end) = parsed else { return None };
+        let place = |value: &[u8]| {
+            let start = value.as_ptr().addr() - read.as_ptr().addr();
+            start..start + value.len()
+        };
+        let credential = request.headers.iter().find(|it| it.name.eq_ignore_ascii_case("authorization"));
+        let credential = credential.filter(|it| !it.value.is_empty()).map_or(0..0, |it| place(it.value));
         let mut fields = Vec::new();
         for header in request.headers.iter() {
             let is = |name: &str| header.name.eq_ignore_ascii_case(name);
@@ -141,10 +160,9 @@ impl Head {
             if header.value.is_empty() || fields.iter().any(|(known, _)| *known == field) {
                 return None;
             }
-            let start = header.value.as_ptr().addr() - read.as_ptr().addr();
-            fields.push((field, start..start + header.value.len()));
+            fields.push((field, place(header.value)));
         }
-        Some(Self { text: read[..end].into(), fields, service: service.to_owned() })
+        Some(Self { text: read[..end].into(), fields, credential, service: service.to_owned() })
     }
 
     /// Returns the call at the start of `read`, if it is complete and has this head.

@@ -1,6 +1,7 @@
 //! Calling and querying services.
 
 mod connect;
+mod contract;
 mod operate;
 
 use std::sync::Arc;
@@ -22,7 +23,7 @@ use super::body::read_all;
 use super::forward::Caller;
 use super::problem::{Failure, OtherResponses};
 use super::publish::idempotency_key;
-use super::{OnLogged, Path, Query, Shared, find};
+use super::{Access, OnLogged, Path, Query, Shared, find};
 use crate::app::App;
 use crate::pipelines::Hosted;
 use crate::services::{
@@ -31,6 +32,7 @@ use crate::services::{
 };
 
 pub(super) use connect::{__path_connect, connect};
+pub(super) use contract::{__path_service_contract, service_contract};
 pub(super) use operate::*;
 
 const DEFAULT_TIMEOUT_SECONDS: f64 = 20.0;
@@ -86,7 +88,7 @@ struct Reply {
 struct CallHeaders {
     /// Makes a call safe to retry: a call with the same key and input gets the first call's response, and has
     /// no second effect, even on a newer build of the service. A call with the same key and a different
-    /// input gets 422.
+    /// input or token name gets 422. Each end user has keys of its own.
     #[param(
         rename = "Idempotency-Key",
         required = false,
@@ -121,12 +123,12 @@ pub(super) async fn call(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
     Query(options): Query<CallOptions>,
-    Extension(caller): Extension<Caller>,
+    (Extension(caller), access): (Extension<Caller>, Access),
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Failure> {
     let options = QueryOptions { timeout: options.timeout, ..QueryOptions::default() };
-    respond(&app, (&pipeline, Route::Call), options, caller, &headers, body, &|| ()).await
+    respond(&app, (&pipeline, Route::Call), options, (caller, access), &headers, body, &|| ()).await
 }
 
 /// Query a service
@@ -149,11 +151,11 @@ pub(super) async fn query(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
     Query(options): Query<QueryOptions>,
-    Extension(caller): Extension<Caller>,
+    (Extension(caller), access): (Extension<Caller>, Access),
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Failure> {
-    respond(&app, (&pipeline, Route::Query(None)), options, caller, &headers, body, &|| ()).await
+    respond(&app, (&pipeline, Route::Query(None)), options, (caller, access), &headers, body, &|| ()).await
 }
 
 /// Run a named query of a service
@@ -179,11 +181,12 @@ pub(super) async fn named_query(
     State(app): State<Shared>,
     Path((pipeline, name)): Path<(String, String)>,
     Query(options): Query<QueryOptions>,
-    Extension(caller): Extension<Caller>,
+    (Extension(caller), access): (Extension<Caller>, Access),
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Failure> {
-    respond(&app, (&pipeline, Route::Query(Some(&name))), options, caller, &headers, body, &|| ()).await
+    respond(&app, (&pipeline, Route::Query(Some(&name))), options, (caller, access), &headers, body, &|| ())
+        .await
 }
 
 /// The routes that clients of a service use.
@@ -212,7 +215,7 @@ pub(super) async fn respond(
     app: &App,
     (name, route): (&str, Route<'_>),
     options: QueryOptions,
-    caller: Caller,
+    (caller, access): (Caller, Access),
     headers: &HeaderMap,
     body: Body,
     on_logged: OnLogged<'_>,
@@ -228,11 +231,11 @@ pub(super) async fn respond(
     })?;
     check_size(&body, max_bytes)?;
     let body = decode(body, headers)?;
-    let arrived = Instant::now();
+    let (arrived, identity) = (Instant::now(), access.caller());
     let replied = match route {
         Route::Call if body.is_empty() => return Err(no_input()),
         Route::Call => {
-            let call = || service.backend.call(&body, id, arrived);
+            let call = || service.backend.call(&body, id, identity.as_ref(), arrived);
             match send_patiently(app, &service, (arrived, timeout), call).await {
                 Ok(responding) => {
                     on_logged();
@@ -246,7 +249,7 @@ pub(super) async fn respond(
             if options.linearizable {
                 limits.after = limits.after.max(read_index(app, &service, limits).await?);
             }
-            run_query(app, &service, name, &body, limits).await
+            run_query(app, &service, (name, identity.as_ref()), &body, limits).await
         }
     };
     let mut response = Response::new(replied.map_err(|error| failure(&service, route, error))?.text.into());
@@ -260,13 +263,14 @@ pub(super) fn try_call(
     app: &App,
     name: &str,
     (body, id): (&[u8], Option<&str>),
+    identity: Option<&disruptor_service::Caller>,
     arrived: Instant,
     may_call: &dyn Fn() -> bool,
 ) -> Option<impl Future<Output = Result<Vec<u8>, Failure>> + use<>> {
     let hosted = app.pipelines.get(name)?;
     let fits = body.len() <= hosted.pipeline.stream().max_event_bytes();
     let service = Arc::clone(hosted.pipeline.service().filter(|_| fits && may_call())?);
-    let responding = service.backend.call(body, id, arrived).ok()?;
+    let responding = service.backend.call(body, id, identity, arrived).ok()?;
     Some(async move {
         let replied =
             wait_for_reply(responding, arrived + Duration::from_secs_f64(DEFAULT_TIMEOUT_SECONDS)).await;
@@ -296,11 +300,11 @@ async fn read_index(app: &App, service: &ServiceHost, limits: QueryLimits) -> Re
 async fn run_query(
     app: &App,
     service: &ServiceHost,
-    name: Option<&str>,
+    (name, identity): (Option<&str>, Option<&disruptor_service::Caller>),
     body: &[u8],
     limits: QueryLimits,
 ) -> Result<Replied, RequestError> {
-    let query = || service.backend.query(name, body, limits);
+    let query = || service.backend.query(name, body, identity, limits);
     let mut responding = send_patiently(app, service, (limits.arrived, limits.timeout), query).await?;
     if limits.after >= 0 {
         let mut stops = app.stops();
@@ -413,7 +417,7 @@ pub(super) fn gone(app: &App, hosted: &Hosted, wanted: Sequence, first: Sequence
 }
 
 /// Returns the service whose log this pipeline is.
-fn service_of(hosted: &Hosted) -> Result<Arc<ServiceHost>, Failure> {
+pub(super) fn service_of(hosted: &Hosted) -> Result<Arc<ServiceHost>, Failure> {
     hosted.pipeline.service().cloned().ok_or_else(|| {
         let name = hosted.pipeline.spec().name.as_str();
         let (detail, help) = match hosted.pipeline.spec().service.as_deref() {
@@ -546,8 +550,9 @@ fn failure(service: &ServiceHost, route: Route<'_>, error: RequestError) -> Fail
             }
         }
         CallError::IdReused { sequence } => {
-            let detail =
-                format!("the Idempotency-Key belongs to call {sequence}, which has a different input");
+            let detail = format!(
+                "the Idempotency-Key belongs to call {sequence}, which has a different input or caller"
+            );
             let help = "that call was accepted, so don't send it again with a new key: repeat its body to \
                         get its reply, and use a new key only for an additional call";
             unprocessable(Code::IdempotencyKeyReused, detail).help(help)
@@ -558,6 +563,14 @@ fn failure(service: &ServiceHost, route: Route<'_>, error: RequestError) -> Fail
         )
         .help("use a new Idempotency-Key to send the input again"),
         CallError::Invalid { reason } => Failure::bad_request(reason).code(Code::InvalidInput),
+        CallError::SessionClosed => {
+            Failure::new(StatusCode::GONE, "the session is closed, so the call has no effect")
+                .code(Code::SessionClosed)
+                .help("connect as a new client")
+        }
+        error @ CallError::TooManySessions { .. } => {
+            Failure::new(StatusCode::TOO_MANY_REQUESTS, error.to_string()).retry(Duration::from_secs(1))
+        }
         CallError::Publish(error) => error.into(),
         error => internal(error.to_string()),
     }

@@ -52,6 +52,13 @@ pub(super) struct Exchange<'a> {
     for_requests: Wait,
     for_service: Wait,
     for_socket: Wait,
+    /// Present if the client has a session: for how long it may be silent.
+    silence: Option<Duration>,
+    since_heartbeat: Duration,
+    /// True if the client has asked to close its session, which waits for its staged calls.
+    is_leaving: bool,
+    /// False while frames of the client may be waiting for the server.
+    is_drained: bool,
 }
 
 impl<'a> Exchange<'a> {
@@ -61,6 +68,7 @@ impl<'a> Exchange<'a> {
         inbox: Inbox,
         calls: Result<Box<dyn Calls>, Failure>,
         credit: usize,
+        silence: Option<Duration>,
     ) -> Self {
         Self {
             peer,
@@ -76,10 +84,14 @@ impl<'a> Exchange<'a> {
             end: None,
             requests: 0,
             outcomes: 0,
-            ticks: Ticks::new(peer.app.settings().limits.pause.0),
+            ticks: Ticks::new(silence.unwrap_or(peer.app.settings().limits.pause.0)),
             for_requests: Wait::default(),
             for_service: Wait::default(),
             for_socket: Wait::default(),
+            silence,
+            since_heartbeat: Duration::ZERO,
+            is_leaving: false,
+            is_drained: false,
         }
     }
 
@@ -109,6 +121,7 @@ impl<'a> Exchange<'a> {
         self.socket.account(self.calls.as_ref().map_or(0, |calls| calls.held_bytes()));
         while let Some(tick) = self.ticks.poll(context) {
             self.check_progress(tick)?;
+            self.send_heartbeat(tick, context)?;
         }
         Ok(())
     }
@@ -123,11 +136,14 @@ impl<'a> Exchange<'a> {
     /// Admits the requests that have arrived, up to one batch. Returns whether there were any.
     fn receive(&mut self, context: &mut Context<'_>) -> Result<bool, End> {
         let before = self.requests;
+        self.is_drained = false;
         if self.end.is_some() || !self.admit(context) {
             return Ok(false);
         }
         let read = self.read(context);
-        self.admit(context);
+        if self.admit(context) && std::mem::take(&mut self.is_leaving) {
+            self.calls.iter().for_each(|calls| calls.leave());
+        }
         match read {
             Err(End::Gone) => return Err(End::Gone),
             Err(end) => self.finish(end),
@@ -139,12 +155,17 @@ impl<'a> Exchange<'a> {
     fn read(&mut self, context: &mut Context<'_>) -> Result<(), End> {
         let (peer, window) = (self.peer, self.calls.as_ref().map_or(self.credit, |calls| calls.window()));
         // A client can acknowledge replies that it hasn't read, so the credit alone doesn't bound the calls.
-        while self.unanswered < window
+        while (self.unanswered < window || self.silence.is_some() && !self.inbox.has_requests())
             && self.queries.len() <= MAX_QUERIES
             && self.refused.is_none()
             && self.socket.may_grow(self.calls.as_ref().map_or(0, |calls| calls.staged_bytes()))
-            && self.inbox.poll_frame(peer, self.socket, context)?.is_ready()
         {
+            if self.inbox.poll_frame(peer, self.socket, context)?.is_pending() {
+                self.is_drained = !self.inbox.is_throttled();
+                break;
+            } else if self.unanswered >= window && self.inbox.has_requests() {
+                break;
+            }
             match self.inbox.next_request(self.credit)? {
                 Some(Frame::Call { number, input }) => match stage(peer, &mut self.calls, number, input) {
                     Ok(()) => self.unanswered += 1,
@@ -154,6 +175,11 @@ impl<'a> Exchange<'a> {
                     let query = start_query(peer, name, body, after, timeout_millis);
                     self.queries.push(Box::pin(async move { (number, async { query?.await }.await) }));
                 }
+                Some(Frame::Received { below }) => {
+                    self.calls.iter().for_each(|calls| calls.acknowledge_messages(below));
+                    continue;
+                }
+                Some(Frame::Leave) => self.is_leaving = true,
                 _ => continue,
             }
             self.requests += 1;
@@ -187,7 +213,7 @@ impl<'a> Exchange<'a> {
     /// Sends the outcomes that have arrived, as far as the socket takes them. Returns whether there were any.
     fn send(&mut self, context: &mut Context<'_>) -> Result<bool, End> {
         if let Some(calls) = self.calls.as_mut().ok().filter(|_| self.expects_outcomes)
-            && let Err(error) = calls.poll_outcomes(context)
+            && let Err(error) = calls.poll_outcomes(self.inbox.acknowledged, context)
         {
             self.expects_outcomes = false;
             self.finish(self.peer.interruption(error));
@@ -241,9 +267,23 @@ impl<'a> Exchange<'a> {
         true
     }
 
+    /// Asks a client with a session for a sign of life. A browser answers even while it throttles a page's timers.
+    fn send_heartbeat(&mut self, tick: Duration, context: &mut Context<'_>) -> Result<(), End> {
+        self.since_heartbeat += tick;
+        if self.silence.is_some_and(|silence| self.since_heartbeat + tick > silence / 3)
+            && self.socket.backlog().is_none()
+        {
+            self.since_heartbeat = Duration::ZERO;
+            let sequence = self.calls.as_ref().map_or(-1, |calls| calls.processed());
+            Frame::Heartbeat { sequence }.encode(self.socket.outgoing());
+            return self.send(context).map(drop);
+        }
+        Ok(())
+    }
+
     /// Ends the connection if the client doesn't read or sends nothing, or the service doesn't reply.
     fn check_progress(&mut self, tick: Duration) -> Result<(), End> {
-        let mut limit = self.peer.app.settings().limits.pause.0;
+        let mut limit = self.silence.unwrap_or(self.peer.app.settings().limits.pause.0);
         if self.peer.app.is_stopping() || self.socket.is_in_the_way() {
             limit = limit.min(SHORT_TIMEOUT);
         }
@@ -260,7 +300,12 @@ impl<'a> Exchange<'a> {
             return Err(self.peer.failure(error).into());
         }
         let is_idle = !self.is_waiting() && backlog.is_none() && !self.inbox.is_throttled();
-        if self.for_requests.stuck(is_idle.then_some(self.requests), tick) >= limit {
+        // Outgoing messages prove nothing, because the kernel takes them for a client that is long gone.
+        let progress = match self.silence {
+            Some(_) => self.is_drained.then_some(self.inbox.messages),
+            None => is_idle.then_some(self.requests),
+        };
+        if self.for_requests.stuck(progress, tick) >= limit {
             return Err(End::Idle);
         }
         Ok(())
@@ -299,7 +344,8 @@ fn start_query<'a>(
         if after == LINEARIZABLE {
             limits.after = read_index(&peer.app, &peer.service, limits).await?;
         }
-        let replied = run_query(&peer.app, &peer.service, name, &body, limits).await;
+        let replied =
+            run_query(&peer.app, &peer.service, (name, peer.identity.as_ref()), &body, limits).await;
         replied.map_err(|error| failure(&peer.service, Route::Query(name), error))
     })
 }

@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use disruptor_api::wire::{Frame, Frames, VERSION};
+use disruptor_service::__private::{Hello, Resume};
 use tokio::time::{Sleep, sleep_until};
 
 use super::Peer;
@@ -21,7 +22,7 @@ pub(super) struct Inbox {
     /// Where the next frame of `message` begins.
     offset: usize,
     /// The number of messages so far.
-    messages: u64,
+    pub(super) messages: u64,
     /// When the last message arrived, or the rate limit last allowed a part of it.
     pub(super) arrived: Instant,
     /// The remaining calls and queries of `message` that the rate limit has allowed, and the others.
@@ -49,8 +50,8 @@ impl Inbox {
         }
     }
 
-    /// Takes the first message, and returns the client's id and `since` from its hello.
-    pub(super) fn begin(&mut self, message: Bytes) -> Result<(u128, Option<i64>), Failure> {
+    /// Takes the first message, and returns its hello.
+    pub(super) fn begin(&mut self, message: Bytes) -> Result<Hello, Failure> {
         self.accept(message)?;
         let mut frames = Frames::new(&self.message);
         match frames.next() {
@@ -59,7 +60,12 @@ impl Inbox {
             }
             Some(Ok(Frame::Hello { client, since, .. })) => {
                 self.offset = frames.offset();
-                Ok((client, since))
+                let mut session = None;
+                if let Some(Ok(Frame::Resume { session: id, received, time })) = frames.next() {
+                    self.offset = frames.offset();
+                    session = Some(Resume { session: id.map(Into::into), received, time });
+                }
+                Ok(Hello { client, since, caller: None, session })
             }
             _ => Err(self.violation(0, "the first frame isn't a hello", "begin with a frame of kind 1")),
         }
@@ -93,6 +99,11 @@ impl Inbox {
         Poll::Ready(())
     }
 
+    /// Whether the rest of the current message has calls or queries.
+    pub(super) fn has_requests(&self) -> bool {
+        self.allowed + self.waiting > 0
+    }
+
     /// Whether requests wait for the rate limit.
     pub(super) fn is_throttled(&self) -> bool {
         self.next_second.is_some()
@@ -114,7 +125,7 @@ impl Inbox {
         self.poll_allowance(peer, context).map(Ok)
     }
 
-    /// Takes the next frame, and returns it if it is a call or a query.
+    /// Takes the next frame, and returns it unless it acknowledges replies.
     #[inline]
     pub(super) fn next_request(&mut self, credit: usize) -> Result<Option<Frame<'_>>, Failure> {
         let (mut frames, start) = (Frames::at(&self.message, self.offset), self.offset);
@@ -126,6 +137,7 @@ impl Inbox {
                 self.next_call = number + 1
             }
             Frame::Query { .. } => {}
+            Frame::Received { .. } | Frame::Leave => return Ok(Some(frame)),
             Frame::Ack { below } if below >= self.acknowledged => {
                 (self.acknowledged, self.next_call) = (below, self.next_call.max(below));
                 return Ok(None);
@@ -155,9 +167,13 @@ impl Inbox {
                 "acknowledge the lowest number whose reply you still need",
             ),
             Frame::Hello { .. } => ("this is a second hello".to_owned(), "send one hello on each connection"),
+            Frame::Resume { .. } => (
+                "this frame asks for a session too late".to_owned(),
+                "send it directly after the hello, in the same message",
+            ),
             frame => (
                 format!("a client can't send frames of kind {}", frame.kind()),
-                "send a call (2), a query (3) or an acknowledgement (4)",
+                "send a call (2), a query (3), an acknowledgement (4 or 6), or leave (7)",
             ),
         };
         self.violation(offset, cause, help)

@@ -24,8 +24,10 @@ use axum::response::Response;
 use disruptor_api::Code;
 use disruptor_api::wire::{self, Frame};
 use disruptor_engine::memory::{Account, Use};
-use disruptor_service::CallError;
+use disruptor_service::__private::Hello;
+use disruptor_service::{CallError, CloseReason};
 use hyper::upgrade::OnUpgrade;
+use sha2::{Digest, Sha256};
 
 use super::{DEFAULT_TIMEOUT_SECONDS, RECOVERY_TIMEOUT, Route, failure, service_of, wait_for_change};
 use crate::auth::Role;
@@ -35,7 +37,7 @@ use crate::http::connection::Connection;
 use crate::http::forward::Caller;
 use crate::http::problem::{Failure, OtherResponses};
 use crate::http::{Path, Shared, find, guard, upgrade};
-use crate::services::{Calls, RequestError, ServiceHost};
+use crate::services::{Calls, RequestError, ServiceHost, SessionState};
 use exchange::Exchange;
 use inbox::Inbox;
 use socket::{End, Socket};
@@ -46,11 +48,15 @@ const SERVICE_TIMEOUT: Duration = Duration::from_secs(DEFAULT_TIMEOUT_SECONDS as
 /// The credit of a token that may only query. Its calls are refused one by one.
 const READER_CREDIT: usize = 64;
 
+/// However short the grace period is, a connection with a session may be silent for this long.
+const MIN_SILENCE: Duration = Duration::from_secs(1);
+
 /// What stays the same while a client is connected.
 struct Peer {
     app: Shared,
     service: Arc<ServiceHost>,
     caller: Caller,
+    identity: Option<disruptor_service::Caller>,
     account: Account,
     /// The size of the largest input or query.
     max_body_bytes: usize,
@@ -73,11 +79,21 @@ impl Peer {
     /// Converts the error with which the service ends an open connection.
     fn interruption(&self, error: CallError) -> End {
         if error == CallError::Recovering && self.service.outage().is_none() {
-            let detail =
-                "a failover, a recovery or a newer connection of this client has ended the connection";
+            let detail = "a failover, a recovery, the end of the session or a newer connection of this client has ended \
+                 the connection";
             return Failure::later(detail).help("connect again, and send the unanswered calls again").into();
         }
         self.failure(error).into()
+    }
+
+    /// Ties a client's id to its identity, so that nobody reaches another's replies or session with an id from
+    /// the log.
+    fn identify(&self, hello: Hello) -> Hello {
+        let Some(identity) = &self.identity else { return hello };
+        let hash =
+            Sha256::new().chain_update(hello.client.to_le_bytes()).chain_update(identity.as_str()).finalize();
+        let client = u128::from_le_bytes(*hash.first_chunk().expect("it has 32 bytes"));
+        Hello { client, caller: Some(identity.clone()), ..hello }
     }
 
     fn max_message_bytes(&self) -> usize {
@@ -88,7 +104,7 @@ impl Peer {
 /// Connect to a service
 ///
 /// Opens a WebSocket that carries many calls and queries at the same time, and on which calls can be sent
-/// again without being applied twice. `docs/reference/protocol.md` describes its frames. Calls need the role
+/// again without being applied twice. It can also carry a session's messages. `docs/reference/protocol.md` describes its frames. Calls need the role
 /// `write`.
 #[utoipa::path(
     get,
@@ -115,7 +131,7 @@ pub(in crate::http) async fn connect(
     let account = app.memory.account(&pipeline).with_client(caller.0);
     let memory = app.memory.client(caller.0).try_reserve(Use::Connections, socket::BASE_BYTES);
     let memory = memory.ok_or_else(|| refuse(&app, "the server has no memory for another connection now"))?;
-    let may_call = access.require(Role::Write);
+    let (may_call, identity) = (access.require(Role::Write), access.caller());
     if let Some(grant) = access.0.filter(|_| may_call.is_ok()) {
         connection.close_after(guard::loss_of_role(&app, grant, Role::Write, pipeline.clone()));
     }
@@ -123,7 +139,7 @@ pub(in crate::http) async fn connect(
     let max_request_bytes =
         max_request_bytes.min(BodyMemory::new(&app, &pipeline, caller).max_bytes() / COPIES);
     let max_body_bytes = hosted.pipeline.stream().max_event_bytes().min(max_request_bytes);
-    let peer = Peer { app, service, caller, account, max_body_bytes };
+    let peer = Peer { app, service, caller, identity, account, max_body_bytes };
     tokio::spawn(async move {
         let _held = (connection, memory);
         // The upgrade fails if the client has disconnected.
@@ -144,9 +160,9 @@ async fn serve(peer: &Peer, socket: &mut Socket, may_call: Result<(), Failure>) 
     let greet = async {
         let hello = poll_fn(|context| socket.poll_message(peer, context));
         let hello = tokio::time::timeout(peer.app.settings().limits.pause.0, hello).await;
-        let (client, since) = inbox.begin(hello.map_err(|_| End::Idle)??)?;
+        let hello = peer.identify(inbox.begin(hello.map_err(|_| End::Idle)??)?);
         Ok::<_, End>(match may_call {
-            Ok(()) => Ok(open(peer, client, since).await?),
+            Ok(()) => Ok(Box::pin(open(peer, hello)).await?),
             Err(forbidden) => Err(forbidden),
         })
     };
@@ -163,18 +179,32 @@ async fn serve(peer: &Peer, socket: &mut Socket, may_call: Result<(), Failure>) 
         sequence,
     };
     welcome.encode(socket.outgoing());
+    let silence = match calls.as_ref().map_or(SessionState::None, |calls| calls.session()) {
+        SessionState::None => None,
+        SessionState::Open(session, grace) => {
+            let silence = grace.max(MIN_SILENCE).min(peer.app.settings().limits.pause.0);
+            let silence_millis = u32::try_from(silence.as_millis()).unwrap_or(u32::MAX);
+            Frame::Session { session: session.into(), silence_millis }.encode(socket.outgoing());
+            Some(silence)
+        }
+        SessionState::Closed(ending) => {
+            let reason = ending.reason.map_or("unknown", CloseReason::as_str).as_bytes();
+            Frame::Closed { missed: ending.missed, reason }.encode(socket.outgoing());
+            None
+        }
+    };
     // `stopped` has registered this task's waker, so a shutdown wakes the exchange.
-    let mut exchange = Exchange::new(peer, socket, inbox, calls, credit);
+    let mut exchange = Exchange::new(peer, socket, inbox, calls, credit, silence);
     Ok(poll_fn(|context| exchange.poll(context)).await)
 }
 
 /// Opens the client's connection to the service, and waits briefly for a recovery. Clients give up their
 /// calls if this fails with an unknown outcome, so only a forgotten client may get that error.
-async fn open(peer: &Peer, client: u128, since: Option<i64>) -> Result<Box<dyn Calls>, Failure> {
+async fn open(peer: &Peer, hello: Hello) -> Result<Box<dyn Calls>, Failure> {
     let (backend, deadline) = (&peer.service.backend, Instant::now() + RECOVERY_TIMEOUT);
     loop {
         let changed = backend.changed();
-        let opened = tokio::time::timeout(SERVICE_TIMEOUT, backend.connect(client, since)).await;
+        let opened = tokio::time::timeout(SERVICE_TIMEOUT, backend.connect(hello.clone())).await;
         match opened.map_err(|_| Failure::later("the service hasn't finished its earlier calls"))? {
             Err(CallError::Recovering) if wait_for_change(&peer.app, changed, deadline).await => {}
             opened => return opened.map_err(|error| peer.failure(error)),

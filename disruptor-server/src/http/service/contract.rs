@@ -1,0 +1,29 @@
+//! Serves a service's contract.
+
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::Response;
+
+use super::service_of;
+use crate::http::problem::{Failure, OtherResponses, json};
+use crate::http::{Path, Shared, find};
+
+/// Get a service's contract
+///
+/// An OpenAPI 3.1 description of the service's call and queries, with the types that its program has given
+/// schemas. The schemas `ServiceOutput` and `ServiceMessage` describe its outputs and its private messages.
+#[utoipa::path(
+    get,
+    path = "/api/v1/disruptor/{pipeline}/openapi.json",
+    tag = "services",
+    params(("pipeline" = String, Path, description = "The name of the service")),
+    responses((status = 200, description = "The OpenAPI description", body = Object), OtherResponses),
+)]
+pub(in crate::http) async fn service_contract(
+    State(app): State<Shared>,
+    Path(pipeline): Path<String>,
+) -> Result<Response, Failure> {
+    let service = service_of(&*find(&app, &pipeline)?)?;
+    let version = service.backend.status().build_version;
+    Ok(json(StatusCode::OK, &service.backend.published().openapi(&service.name, version)))
+}

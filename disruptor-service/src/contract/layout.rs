@@ -1,0 +1,87 @@
+//! The order and the kinds of a type's parts, on which the binary codec depends.
+
+use std::collections::BTreeMap;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::json::Breaks;
+use super::trace::{self, Node, UNKNOWN};
+
+/// Further parts are unknown. Only types that contain each other in many ways have this many.
+const MAX_NODES: usize = 10_000;
+
+/// Each of these integers is a varint that the later ones read.
+const WIDTHS: [[&str; 4]; 2] = [["u16", "u32", "u64", "u128"], ["i16", "i32", "i64", "i128"]];
+
+/// For each part of a type, by its positions such as `.0.2`: its kind, followed by the names of its own parts.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Layout(BTreeMap<String, Vec<String>>);
+
+impl Layout {
+    /// Asks a type's `Deserialize` what it expects.
+    #[must_use]
+    pub fn of<T: DeserializeOwned>() -> Self {
+        let (mut layout, mut paths) = (BTreeMap::new(), std::collections::VecDeque::from([Vec::new()]));
+        while let Some(path) = paths.pop_front() {
+            let Node { kind, names } =
+                if layout.len() < MAX_NODES { trace::node::<T>(&path) } else { Node::unknown() };
+            paths.extend((0..names.len()).map(|index| [&path[..], &[index]].concat()));
+            let key = path.iter().fold(String::new(), |key, index| format!("{key}.{index}"));
+            layout.insert(key, [kind].into_iter().chain(names).collect());
+        }
+        Self(layout)
+    }
+
+    pub(super) fn is_complete(&self) -> bool {
+        self.0.values().all(|node| node.first().is_some_and(|kind| kind != UNKNOWN))
+    }
+
+    /// Returns what `new` would misread in data of this layout.
+    pub(super) fn compare(&self, new: &Self, path: &str) -> Breaks {
+        let (mut breaks, mut places) = (Breaks::new(), vec![(String::new(), path.to_owned())]);
+        while let Some((key, path)) = places.pop() {
+            let nodes = [self, new].map(|layout| layout.0.get(&key).and_then(|node| node.split_first()));
+            let [Some((old_kind, old_names)), Some((kind, names))] = nodes else { continue };
+            let width = |widths: &[&str], kind| widths.iter().position(|it| it == kind);
+            let is_wider =
+                WIDTHS.iter().any(|it| width(it, old_kind).is_some_and(|old| Some(old) < width(it, kind)));
+            let part = |name: &String| {
+                if name == "[]" || name.is_empty() {
+                    format!("{path}{name}")
+                } else {
+                    format!("{path}.{name}")
+                }
+            };
+            let moved = old_names
+                .iter()
+                .enumerate()
+                .find(|(at, name)| names.contains(name) && names.get(*at) != Some(name));
+            let gone =
+                old_names.iter().find(|name| !names.contains(name)).filter(|_| names.len() < old_names.len());
+            let added =
+                names.iter().find(|name| !old_names.contains(name)).filter(|_| names.len() > old_names.len());
+            let (path, reason) = if old_kind != kind && !is_wider {
+                (path.clone(), format!("is stored as {old_kind}, and is now {kind}"))
+            } else if let Some(name) = gone {
+                (part(name), "is in stored data, and the binary codec can't skip it".to_owned())
+            } else if let Some(name) = added.filter(|_| kind != "enum") {
+                (
+                    part(name),
+                    "isn't in stored data, and the binary codec has no defaults: add a variant instead"
+                        .to_owned(),
+                )
+            } else if let Some((_, name)) = moved {
+                (part(name), "has moved, and the binary codec stores only positions".to_owned())
+            } else {
+                places.extend(
+                    old_names.iter().enumerate().map(|(at, name)| (format!("{key}.{at}"), part(name))),
+                );
+                continue;
+            };
+            breaks.insert(path, reason);
+        }
+        breaks
+    }
+}

@@ -1,0 +1,90 @@
+//! A connection's place in the messages of its session.
+
+use std::sync::{Arc, Mutex};
+use std::task::Waker;
+
+use disruptor_journal::Sequence;
+
+use super::presence::Verdict;
+use super::{Ending, Message, Resume, Sessions};
+use crate::session::{CloseReason, Session};
+use crate::sync::lock;
+
+/// The maximum number of messages that are taken under one lock, which the collector needs too.
+const MAX_TAKEN_MESSAGES: usize = 256;
+
+/// What a client finds when it asks for its session.
+pub(crate) enum Attached {
+    Open(Attachment),
+    Missing,
+    /// Ask again once the session is closed.
+    Closing,
+    Closed(Ending),
+}
+
+pub(crate) struct Attachment {
+    sessions: Arc<Mutex<Sessions>>,
+    pub(crate) session: Session,
+    connection: u64,
+    /// The number of the next message to pass on.
+    next: u64,
+    /// The sequence of that message when it was last looked for, or `Sequence::MAX`.
+    pub(crate) next_sequence: Sequence,
+}
+
+impl Attachment {
+    pub(crate) fn attach(sessions: &Arc<Mutex<Sessions>>, client: u128, resume: Resume) -> Attached {
+        match lock(sessions).attach(client, resume) {
+            Verdict::Attached { session, connection } => Attached::Open(Self {
+                sessions: Arc::clone(sessions),
+                session,
+                connection,
+                next: resume.received,
+                next_sequence: Sequence::MAX,
+            }),
+            Verdict::Missing => Attached::Missing,
+            Verdict::Closing => Attached::Closing,
+            Verdict::Closed(ending) => Attached::Closed(ending),
+        }
+    }
+
+    /// Returns the sequence below which all replies are in their mailboxes, and wakes the task at the next
+    /// message.
+    pub(crate) fn released(&self, waker: &Waker) -> Sequence {
+        let mut sessions = lock(&self.sessions);
+        if let Some(record) = sessions.attached(self.session, self.connection) {
+            record.waker.get_or_insert_with(|| waker.clone()).clone_from(waker);
+        }
+        sessions.released
+    }
+
+    /// Passes on the next messages of the entries below `end`, with their numbers, until `each` returns false.
+    /// Some may remain even so.
+    pub(crate) fn read(&mut self, end: Sequence, mut each: impl FnMut(u64, &Message) -> bool) {
+        let sessions = lock(&self.sessions);
+        let record = sessions.records.get(&self.session);
+        let peek = |number| record.and_then(|record| record.message(number));
+        for _ in 0..MAX_TAKEN_MESSAGES {
+            let Some(message) = peek(self.next).filter(|message| message.sequence < end) else { break };
+            self.next += 1;
+            if !each(self.next - 1, message) {
+                break;
+            }
+        }
+        self.next_sequence = peek(self.next).map_or(Sequence::MAX, |message| message.sequence);
+    }
+
+    /// Drops the messages below this number, as far as they were passed on.
+    pub(crate) fn acknowledge(&self, below: u64) {
+        lock(&self.sessions).acknowledge(self.session, below.min(self.next));
+    }
+
+    pub(crate) fn leave(&self) {
+        lock(&self.sessions).condemn(self.session, CloseReason::Left);
+    }
+
+    /// Starts the grace period.
+    pub(crate) fn detach(&self, now: u64) {
+        lock(&self.sessions).detach(self.session, self.connection, now);
+    }
+}

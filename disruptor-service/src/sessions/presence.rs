@@ -1,0 +1,285 @@
+//! The leader's decisions: who may attach to a session, and which sessions must close. It does no I/O.
+
+use std::collections::BTreeSet;
+
+use super::table::{Record, Sessions};
+use crate::entry::SessionEntry;
+use crate::identity::Caller;
+use crate::session::{CloseReason, Session};
+
+const MAX_SESSIONS: usize = 100_000;
+const MAX_USER_SESSIONS: usize = 100;
+
+/// Above these sizes of unacknowledged messages, the session closes, or the sessions with the most do.
+const MAX_SESSION_BYTES: usize = 8 << 20;
+const MAX_TOTAL_BYTES: usize = 256 << 20;
+
+/// Where a client stands in its session.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[doc(hidden)]
+pub struct Resume {
+    /// `None` until the client has been told its session.
+    pub session: Option<Session>,
+    /// The number of messages that it has received.
+    pub received: u64,
+    /// The [time](super::Message::time) of the last one, or 0.
+    pub time: u64,
+}
+
+/// What a client is told about its closed session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Ending {
+    /// `None` if the service has forgotten the session, or never had it.
+    pub reason: Option<CloseReason>,
+    /// The number of messages that the client hasn't received, if the service knows it.
+    pub missed: Option<u64>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Presence {
+    /// This replica doesn't lead, or the session is closed.
+    Unknown,
+    /// The number identifies the connection.
+    Connected(u64),
+    /// The session expires at this time.
+    Absent(u64),
+    /// No connection may attach, because the closing entry may be in the log already.
+    Closing(CloseReason),
+}
+
+impl Presence {
+    fn deadline(self) -> Option<u64> {
+        match self {
+            Self::Absent(deadline) => Some(deadline),
+            Self::Closing(_) => Some(0),
+            Self::Unknown | Self::Connected(_) => None,
+        }
+    }
+}
+
+/// What only the leader keeps.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Leader {
+    grace_nanos: u64,
+    connections: u64,
+    /// A session stays here until its closing entry is applied, so a lost entry is written again.
+    deadlines: BTreeSet<(u64, Session)>,
+    /// The sessions with acknowledgements that the standbys don't know.
+    unlogged: BTreeSet<Session>,
+}
+
+/// The answer to a client that asks for its session.
+pub(super) enum Verdict {
+    Attached {
+        session: Session,
+        connection: u64,
+    },
+    Missing,
+    /// Ask again once the session is closed.
+    Closing,
+    Closed(Ending),
+}
+
+impl Sessions {
+    /// Makes this replica decide. No client could connect before, so each gets the whole grace period.
+    pub(crate) fn lead(&mut self, now: u64, grace_nanos: u64) {
+        self.leader = Some(Leader { grace_nanos, ..Leader::default() });
+        self.open().into_values().for_each(|session| self.start_grace(session, now));
+    }
+
+    pub(super) fn set_presence(&mut self, session: Session, presence: Presence) {
+        let Some((leader, record)) = self.leader.as_mut().zip(self.records.get_mut(&session)) else { return };
+        if let Some(deadline) = std::mem::replace(&mut record.presence, presence).deadline() {
+            leader.deadlines.remove(&(deadline, session));
+        }
+        leader.deadlines.extend(presence.deadline().map(|deadline| (deadline, session)));
+    }
+
+    pub(super) fn start_grace(&mut self, session: Session, now: u64) {
+        let grace_nanos = self.leader.as_ref().map_or(0, |leader| leader.grace_nanos);
+        self.set_presence(session, Presence::Absent(now.saturating_add(grace_nanos)));
+    }
+
+    /// Decides to close an open session. The first reason stays.
+    pub(super) fn condemn(&mut self, session: Session, reason: CloseReason) {
+        if let Some(Record { presence: Presence::Connected(_) | Presence::Absent(_), .. }) =
+            self.records.get(&session)
+        {
+            self.set_presence(session, Presence::Closing(reason));
+        }
+    }
+
+    pub(super) fn check_backlog(&mut self, session: Session) {
+        if self.records[&session].bytes > MAX_SESSION_BYTES {
+            self.condemn(session, CloseReason::Overflow);
+        }
+    }
+
+    /// Returns the limit that another session of this caller would exceed.
+    pub(crate) fn exceeded_limit(&self, caller: Option<&Caller>) -> Option<usize> {
+        let own = caller.filter(|caller| caller.is_user()).and_then(|caller| self.by_caller.get(caller));
+        let of_user = own.is_some_and(|own| *own >= MAX_USER_SESSIONS).then_some(MAX_USER_SESSIONS);
+        of_user.or((self.len() >= MAX_SESSIONS).then_some(MAX_SESSIONS))
+    }
+
+    pub(super) fn attach(&mut self, client: u128, resume: Resume) -> Verdict {
+        let found = self.by_client.get(&client).filter(|own| resume.session.is_none_or(|it| it == **own));
+        let Some((&session, record)) = found.map(|session| (session, &self.records[session])) else {
+            let forgotten = Verdict::Closed(Ending { reason: None, missed: None });
+            return if resume.session.is_some() { forgotten } else { Verdict::Missing };
+        };
+        let last = resume.received.checked_sub(1).and_then(|last| record.message(last));
+        let is_same_history = last.is_some_and(|last| last.time == resume.time)
+            || (resume.received, resume.time) == record.acknowledged;
+        match (record.closed, record.presence) {
+            (Some(_), _) if resume.session.is_none() => Verdict::Missing,
+            (Some((reason, _)), _) => {
+                let missed = record.sent.checked_sub(resume.received).filter(|_| reason != CloseReason::Lost);
+                Verdict::Closed(Ending { reason: Some(reason), missed })
+            }
+            (None, Presence::Closing(_) | Presence::Unknown) => Verdict::Closing,
+            (None, _) if !is_same_history => {
+                self.condemn(session, CloseReason::Lost);
+                Verdict::Closing
+            }
+            (None, _) => {
+                let leader = self.leader.as_mut().expect("only a leader knows a presence");
+                leader.connections += 1;
+                let connection = leader.connections;
+                self.set_presence(session, Presence::Connected(connection));
+                self.acknowledge(session, resume.received);
+                Verdict::Attached { session, connection }
+            }
+        }
+    }
+
+    /// Starts the grace period, unless a newer connection has the session.
+    pub(super) fn detach(&mut self, session: Session, connection: u64, now: u64) {
+        if let Some(record) = self.attached(session, connection) {
+            record.waker = None;
+            self.start_grace(session, now);
+        }
+    }
+
+    pub(super) fn attached(&mut self, session: Session, connection: u64) -> Option<&mut Record> {
+        self.records.get_mut(&session).filter(|record| record.presence == Presence::Connected(connection))
+    }
+
+    pub(super) fn acknowledge(&mut self, session: Session, below: u64) {
+        if self.trim(session, below) {
+            self.leader.iter_mut().for_each(|leader| _ = leader.unlogged.insert(session));
+        }
+    }
+
+    /// Returns when the next session must close, which is 0 if that is decided.
+    pub(crate) fn next_deadline(&self) -> Option<u64> {
+        let first = self.leader.as_ref()?.deadlines.first().map(|(deadline, _)| *deadline);
+        if self.bytes > MAX_TOTAL_BYTES { Some(0) } else { first }
+    }
+
+    /// Returns the entries that close the sessions that are due, with their callers.
+    pub(crate) fn due(&mut self, now: u64, max_entries: usize) -> Vec<(SessionEntry, Option<Caller>)> {
+        if self.bytes > MAX_TOTAL_BYTES {
+            let mut by_size: Vec<_> = self.records.iter().map(|(id, record)| (record.bytes, *id)).collect();
+            by_size.sort_unstable();
+            let mut left_bytes = self.bytes;
+            while let Some((bytes, session)) = by_size.pop().filter(|_| left_bytes > MAX_TOTAL_BYTES / 10 * 9)
+            {
+                left_bytes -= bytes;
+                self.condemn(session, CloseReason::Overflow);
+            }
+        }
+        let deadlines = self.leader.iter().flat_map(|leader| &leader.deadlines);
+        let due: Vec<_> =
+            deadlines.take_while(|(deadline, _)| *deadline <= now).take(max_entries).copied().collect();
+        let entry = |(_, session)| {
+            self.condemn(session, CloseReason::Expired);
+            let Record { client, caller, presence: Presence::Closing(reason), .. } = &self.records[&session]
+            else {
+                unreachable!("a session with a deadline is open")
+            };
+            (SessionEntry::Close { client: *client, session, reason: *reason }, caller.clone())
+        };
+        due.into_iter().map(entry).collect()
+    }
+
+    /// Takes new acknowledgements, as the payload of an entry. It is empty if there are none.
+    pub(crate) fn take_received(&mut self, max_bytes: usize) -> Vec<u8> {
+        let mut pairs = Vec::new();
+        while pairs.len() + 2 * size_of::<u64>() <= max_bytes
+            && let Some(session) = self.leader.as_mut().and_then(|leader| leader.unlogged.pop_first())
+        {
+            if let Some(record) = self.records.get(&session) {
+                pairs.extend([session.0, record.acknowledged.0].into_iter().flat_map(u64::to_le_bytes));
+            }
+        }
+        pairs
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Change;
+    use super::*;
+
+    fn with_sessions(count: u64) -> Sessions {
+        let mut sessions = Sessions::default();
+        sessions.lead(0, 10);
+        for id in 0..count {
+            sessions.queue(Change::Open(id.into(), Some(Caller::user("anna"))));
+            sessions.apply((id.cast_signed(), 0));
+        }
+        sessions
+    }
+
+    /// Closes the sessions that are due, and returns them.
+    fn close_due(sessions: &mut Sessions, now: u64) -> Vec<(u64, CloseReason)> {
+        let due = sessions.due(now, usize::MAX);
+        let close = |(entry, _)| {
+            let SessionEntry::Close { session, reason, .. } = entry else { unreachable!() };
+            sessions.queue(Change::Close(session, reason));
+            sessions.apply((999, now));
+            (session.0, reason)
+        };
+        due.into_iter().map(close).collect()
+    }
+
+    #[test]
+    fn a_client_from_another_history_loses_its_session() {
+        for (received, time, fits) in [(0, 0, true), (1, 7, true), (1, 8, false), (2, 7, false)] {
+            let mut sessions = with_sessions(1);
+            sessions.push(Session(0), (1, 7), b"1");
+            let mut sessions = Sessions::decode(&sessions.encode(), 2).expect("it decodes");
+            sessions.lead(100, 10);
+            let verdict = sessions.attach(0, Resume { session: Some(Session(0)), received, time });
+            assert_eq!(matches!(verdict, Verdict::Attached { .. }), fits);
+            assert_eq!(
+                close_due(&mut sessions, 109),
+                Vec::from_iter((!fits).then_some((0, CloseReason::Lost)))
+            );
+        }
+    }
+
+    #[test]
+    fn an_old_connection_does_not_start_the_grace_period_of_a_new_one() {
+        let mut sessions = with_sessions(1);
+        (0..2).for_each(|_| _ = sessions.attach(0, Resume::default()));
+        sessions.detach(Session(0), 1, 50);
+        assert_eq!(sessions.next_deadline(), None);
+        sessions.detach(Session(0), 2, 50);
+        assert_eq!(close_due(&mut sessions, 59), []);
+        assert_eq!(close_due(&mut sessions, 60), [(0, CloseReason::Expired)]);
+    }
+
+    #[test]
+    fn the_largest_backlogs_go_first_and_a_user_has_a_limit() {
+        let (mut sessions, large) = (with_sessions(100), vec![0; MAX_SESSION_BYTES / 2]);
+        let limits = [Caller::user("anna"), Caller::user("ben")].map(|it| sessions.exceeded_limit(Some(&it)));
+        assert_eq!(limits, [Some(MAX_USER_SESSIONS), None]);
+        (0..100).for_each(|id| sessions.push(Session(id), (100, 0), if id < 64 { &large } else { b"1" }));
+        let closed = close_due(&mut sessions, 0);
+        assert!(closed.iter().all(|(id, reason)| *id < 64 && *reason == CloseReason::Overflow));
+        assert_eq!((closed.len(), sessions.dropped(), sessions.len()), (7, 7, 93));
+    }
+}

@@ -1,0 +1,274 @@
+//! The sessions and their unacknowledged messages. `docs/reference/formats.md` specifies how a snapshot stores
+//! them.
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::sync::Arc;
+use std::task::Waker;
+
+use disruptor_journal::Sequence;
+
+use super::presence::{Leader, Presence};
+use crate::fields::{Fields, put_bytes};
+use crate::identity::Caller;
+use crate::session::{CloseReason, Session};
+
+/// What a message counts in addition to its JSON.
+const MESSAGE_OVERHEAD_BYTES: usize = 64;
+
+/// A client that returns within this time after the close, by the log's time, learns what it has missed.
+const CLOSED_KEPT_NANOS: u64 = 600 * 1_000_000_000;
+const MAX_CLOSED_SESSIONS: usize = 100_000;
+
+/// Stands for the reason of a session that is open.
+const OPEN: u32 = u32::MAX;
+
+/// A private message.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Message {
+    /// The entry that has sent it.
+    pub sequence: Sequence,
+    /// The time of that entry, which tells it from an entry with the same sequence in another history.
+    pub time: u64,
+    /// The message itself.
+    pub json: Arc<[u8]>,
+}
+
+impl Message {
+    fn bytes(&self) -> usize {
+        self.json.len() + MESSAGE_OVERHEAD_BYTES
+    }
+}
+
+/// What an entry does to the sessions.
+#[derive(Clone, Debug)]
+pub(crate) enum Change {
+    Open(u128, Option<Caller>),
+    Close(Session, CloseReason),
+    /// For some sessions: the id, and the number of messages that the client has acknowledged.
+    Received(Vec<u8>),
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Record {
+    pub(super) client: u128,
+    pub(super) caller: Option<Caller>,
+    /// The number of acknowledged messages, and the time of the last one.
+    pub(super) acknowledged: (u64, u64),
+    /// The number of messages that the stages have sent.
+    pub(super) sent: u64,
+    /// The messages after the acknowledged ones, while the session is open.
+    pub(super) messages: VecDeque<Message>,
+    pub(super) bytes: usize,
+    pub(super) closed: Option<(CloseReason, u64)>,
+    pub(super) presence: Presence,
+    /// The task of the connection, while it waits for messages.
+    pub(super) waker: Option<Waker>,
+}
+
+impl Record {
+    fn new(client: u128, caller: Option<Caller>) -> Self {
+        let (acknowledged, sent, messages, bytes, closed, waker) = Default::default();
+        Self {
+            client,
+            caller,
+            acknowledged,
+            sent,
+            messages,
+            bytes,
+            closed,
+            presence: Presence::Unknown,
+            waker,
+        }
+    }
+
+    /// Returns the message with this number, unless it is acknowledged.
+    pub(super) fn message(&self, number: u64) -> Option<&Message> {
+        self.messages.get(usize::try_from(number.checked_sub(self.acknowledged.0)?).ok()?)
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Sessions {
+    /// The open and the recently closed sessions.
+    pub(super) records: BTreeMap<Session, Record>,
+    /// The latest session of each client.
+    pub(super) by_client: HashMap<u128, Session>,
+    /// The number of open sessions of each caller.
+    pub(super) by_caller: HashMap<Caller, usize>,
+    closed: VecDeque<Session>,
+    /// The changes whose slots haven't reached the collector yet.
+    changes: VecDeque<Change>,
+    pub(super) bytes: usize,
+    dropped: u64,
+    /// The replies of all entries below this sequence are in their mailboxes, so their messages may follow.
+    pub(super) released: Sequence,
+    /// The tasks to wake at the next release.
+    woken: Vec<Waker>,
+    pub(super) leader: Option<Leader>,
+}
+
+impl Sessions {
+    /// Returns the number of open sessions.
+    pub(crate) fn len(&self) -> usize {
+        self.records.len() - self.closed.len()
+    }
+
+    /// Returns the number of messages that were sent to a closed session, or not acknowledged before it closed.
+    pub(crate) fn dropped(&self) -> u64 {
+        self.dropped
+    }
+
+    /// Returns the open session of each client.
+    pub(crate) fn open(&self) -> HashMap<u128, Session> {
+        let open = self.records.iter().filter(|(_, record)| record.closed.is_none());
+        open.map(|(session, record)| (record.client, *session)).collect()
+    }
+
+    pub(crate) fn queue(&mut self, change: Change) {
+        self.changes.push_back(change);
+    }
+
+    /// Applies the oldest queued change, which is that of this entry.
+    pub(crate) fn apply(&mut self, (sequence, time): (Sequence, u64)) {
+        match self.changes.pop_front().expect("the sequencer has queued the entry's change") {
+            Change::Open(client, caller) => {
+                let session = Session(sequence.cast_unsigned());
+                self.insert(session, Record::new(client, caller));
+                self.start_grace(session, time);
+            }
+            Change::Close(session, reason) => self.close(session, reason, time),
+            Change::Received(pairs) => {
+                let mut fields = Fields(&pairs);
+                while let Some((session, below)) = fields.u64().zip(fields.u64()) {
+                    self.trim(Session(session), below);
+                }
+            }
+        }
+        self.forget(time);
+    }
+
+    fn insert(&mut self, session: Session, record: Record) {
+        if let Some(caller) = record.caller.as_ref().filter(|_| record.closed.is_none()) {
+            *self.by_caller.entry(caller.clone()).or_default() += 1;
+        }
+        self.closed.extend(record.closed.map(|_| session));
+        self.bytes += record.bytes;
+        self.by_client.insert(record.client, session);
+        self.records.insert(session, record);
+    }
+
+    fn close(&mut self, session: Session, reason: CloseReason, time: u64) {
+        self.set_presence(session, Presence::Unknown);
+        let record = self.records.get_mut(&session).expect("the sequencer closes only open sessions");
+        assert!(record.closed.replace((reason, time)).is_none(), "a session closes once");
+        self.dropped += std::mem::take(&mut record.messages).len() as u64;
+        self.bytes -= std::mem::take(&mut record.bytes);
+        self.woken.extend(record.waker.take());
+        if let Some(caller) = record.caller.take()
+            && self.by_caller.get_mut(&caller).is_some_and(|count| std::mem::replace(count, *count - 1) == 1)
+        {
+            self.by_caller.remove(&caller);
+        }
+        self.closed.push_back(session);
+    }
+
+    fn forget(&mut self, now: u64) {
+        while let Some(&session) = self.closed.front() {
+            let Record { client, closed, .. } = self.records[&session];
+            let is_recent = closed.is_some_and(|(_, time)| now.saturating_sub(time) < CLOSED_KEPT_NANOS);
+            if is_recent && self.closed.len() <= MAX_CLOSED_SESSIONS {
+                break;
+            }
+            self.closed.pop_front();
+            self.records.remove(&session);
+            if self.by_client.get(&client) == Some(&session) {
+                self.by_client.remove(&client);
+            }
+        }
+    }
+
+    /// Drops the messages below this number. Returns true if there were any.
+    pub(super) fn trim(&mut self, session: Session, below: u64) -> bool {
+        let Some(record) = self.records.get_mut(&session) else { return false };
+        let before = record.acknowledged.0;
+        while record.acknowledged.0 < below
+            && let Some(message) = record.messages.pop_front()
+        {
+            record.acknowledged = (record.acknowledged.0 + 1, message.time);
+            record.bytes -= message.bytes();
+            self.bytes -= message.bytes();
+        }
+        record.messages.shrink_to(4 + 4 * record.messages.len());
+        record.acknowledged.0 > before
+    }
+
+    /// Adds a message of the entry with this sequence and time.
+    pub(crate) fn push(&mut self, session: Session, (sequence, time): (Sequence, u64), json: &[u8]) {
+        let record = self.records.get_mut(&session).map(|record| {
+            record.sent += 1;
+            record
+        });
+        let Some(record) = record.filter(|record| record.closed.is_none()) else { return self.dropped += 1 };
+        let message = Message { sequence, time, json: json.into() };
+        record.bytes += message.bytes();
+        self.bytes += message.bytes();
+        record.messages.push_back(message);
+        self.woken.extend(record.waker.take());
+        self.check_backlog(session);
+    }
+
+    /// Lets connections send the messages of the entries below `next`. Returns the tasks to wake.
+    pub(crate) fn release(&mut self, next: Sequence) -> Vec<Waker> {
+        self.released = next;
+        std::mem::take(&mut self.woken)
+    }
+
+    /// Returns no bytes if there has never been a session or a message.
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let mut into = Vec::new();
+        if self.dropped > 0 || !self.records.is_empty() {
+            into.extend(self.dropped.to_le_bytes());
+        }
+        for (session, record) in &self.records {
+            into.extend(record.client.to_le_bytes());
+            put_bytes(&mut into, record.caller.as_ref().map_or("", Caller::as_str).as_bytes());
+            let (reason, closed_at) = record.closed.map_or((OPEN, 0), |(reason, time)| (reason as u32, time));
+            into.extend(reason.to_le_bytes());
+            let Record { acknowledged: (acknowledged, last_time), sent, .. } = *record;
+            let head = [session.0, closed_at, acknowledged, last_time, sent, record.messages.len() as u64];
+            into.extend(head.into_iter().flat_map(u64::to_le_bytes));
+            for Message { sequence, time, json } in &record.messages {
+                into.extend(sequence.to_le_bytes());
+                into.extend(time.to_le_bytes());
+                put_bytes(&mut into, json);
+            }
+        }
+        into
+    }
+
+    /// Reverses [`encode`](Self::encode), for a snapshot of the entries below `next`.
+    pub(crate) fn decode(bytes: &[u8], next: Sequence) -> Option<Self> {
+        let mut fields = Fields(bytes);
+        let mut sessions = Self { dropped: fields.u64().unwrap_or(0), released: next, ..Self::default() };
+        while !fields.0.is_empty() {
+            let mut record =
+                Record::new(fields.u128()?, Caller::parse(str::from_utf8(fields.bytes()?).ok()?));
+            let (reason, session, closed_at) = (fields.u32()?, Session(fields.u64()?), fields.u64()?);
+            if reason != OPEN {
+                record.closed = Some((CloseReason::from_code(reason)?, closed_at));
+            }
+            (record.acknowledged, record.sent) = ((fields.u64()?, fields.u64()?), fields.u64()?);
+            for _ in 0..fields.u64()? {
+                let message =
+                    Message { sequence: fields.i64()?, time: fields.u64()?, json: fields.bytes()?.into() };
+                record.bytes += message.bytes();
+                record.messages.push_back(message);
+            }
+            sessions.insert(session, record);
+        }
+        let Self { closed, records, .. } = &mut sessions;
+        closed.make_contiguous().sort_by_key(|session| records[session].closed.map(|(_, time)| time));
+        Some(sessions)
+    }
+}

@@ -1,0 +1,135 @@
+//! Simulated clients. They read from the leader's real sessions, and compare that with what the stages of the
+//! reference have sent.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use disruptor_journal::Sequence;
+
+use super::Fault;
+use super::replica::Found;
+use crate::entry::{ClientCall, Origin};
+use crate::identity::Caller;
+use crate::machine::Results;
+use crate::session::{Session, SessionEvent};
+use crate::sessions::{Attached, Attachment, Resume, Sessions};
+
+#[derive(Default)]
+pub(super) struct Clients {
+    clients: BTreeMap<u64, Client>,
+    /// The number of ids that clients have taken. Each session has a new one.
+    ids: u128,
+    /// The messages of each open session, from its start.
+    open: BTreeMap<Session, Vec<Vec<u8>>>,
+}
+
+struct Client {
+    id: u128,
+    caller: Caller,
+    resume: Resume,
+    attachment: Option<Attachment>,
+}
+
+fn fault<T>(text: String) -> Result<T, Found> {
+    Err(Found(Fault::Delivery, text))
+}
+
+impl Clients {
+    pub(super) fn all(&self) -> Vec<u64> {
+        self.clients.keys().copied().collect()
+    }
+
+    /// Notes what an entry has done in the reference.
+    pub(super) fn observe(&mut self, event: Option<SessionEvent>, results: &Results) -> Result<(), Found> {
+        let is_repeated = match event {
+            Some(SessionEvent::Opened(session)) => self.open.insert(session, Vec::new()).is_some(),
+            Some(SessionEvent::Closed(session, _)) => self.open.remove(&session).is_none(),
+            None => false,
+        };
+        for (output, _) in results.outputs() {
+            let messages = output.session.and_then(|session| self.open.get_mut(&session));
+            messages.into_iter().for_each(|messages| messages.push(output.payload.to_vec()));
+        }
+        if is_repeated { fault(format!("The stages got {event:?} twice.")) } else { Ok(()) }
+    }
+
+    /// Resumes a client's session. Returns the id for which a session must be opened first, if it has none.
+    pub(super) fn connect(
+        &mut self,
+        number: u64,
+        caller: &Caller,
+        sessions: &Arc<Mutex<Sessions>>,
+        now: u64,
+    ) -> Result<Option<u128>, Found> {
+        self.disconnect(number, now);
+        let client = self.clients.get_mut(&number).filter(|client| client.caller == *caller);
+        if let Some(client) = client {
+            let is_open = client.resume.session.is_some_and(|session| self.open.contains_key(&session));
+            match Attachment::attach(sessions, client.id, client.resume) {
+                Attached::Open(attachment) => {
+                    client.resume.session = Some(attachment.session);
+                    client.attachment = Some(attachment);
+                    return Ok(None);
+                }
+                _ if is_open => return fault(format!("Client {number} can't resume its open session.")),
+                _ => {}
+            }
+        }
+        self.ids += 1;
+        let client =
+            Client { id: self.ids, caller: caller.clone(), resume: Resume::default(), attachment: None };
+        self.clients.insert(number, client);
+        Ok(Some(self.ids))
+    }
+
+    pub(super) fn origin(&self, number: u64) -> Origin {
+        Origin::Connection(Some(ClientCall { client: self.clients[&number].id, number: 0, acknowledged: 0 }))
+    }
+
+    pub(super) fn disconnect(&mut self, number: u64, now: u64) {
+        self.clients
+            .get_mut(&number)
+            .and_then(|client| client.attachment.take())
+            .inspect(|it| it.detach(now));
+    }
+
+    pub(super) fn leave(&self, number: u64) {
+        self.clients.get(&number).and_then(|client| client.attachment.as_ref()).inspect(|it| it.leave());
+    }
+
+    /// Reads all messages of a connected client, and returns their number. The last one isn't acknowledged, as
+    /// if that were still on its way.
+    pub(super) fn read(&mut self, number: u64) -> Result<u64, Found> {
+        let Some(Client { resume, attachment: Some(attachment), .. }) = self.clients.get_mut(&number) else {
+            return Ok(0);
+        };
+        let Some(sent) = self.open.get(&attachment.session) else { return Ok(0) };
+        let (expected, mut found) = (&sent[resume.received as usize..], Vec::new());
+        loop {
+            attachment.read(Sequence::MAX, |number, message| {
+                (resume.received, resume.time) = (number + 1, message.time);
+                found.push(message.json.to_vec());
+                true
+            });
+            if attachment.next_sequence == Sequence::MAX {
+                break;
+            }
+        }
+        attachment.acknowledge(resume.received.saturating_sub(1));
+        if found == expected {
+            return Ok(found.len() as u64);
+        }
+        fault(format!(
+            "Client {number} got {} messages that aren't the {} sent to it.",
+            found.len(),
+            expected.len()
+        ))
+    }
+
+    pub(super) fn check_all_closed(&self) -> Result<(), Found> {
+        self.open
+            .keys()
+            .next()
+            .map_or(Ok(()), |session| fault(format!("Session {session} was never closed.")))
+    }
+}

@@ -1,0 +1,3 @@
+//! An auction.
+
+fn main() {}
