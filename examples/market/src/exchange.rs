@@ -12,7 +12,7 @@ use crate::analytics::{Analytics, Figures};
 use crate::matching::Matching;
 use crate::message::{Command, Market, Symbol};
 use crate::migration::Opening;
-use crate::service::{Gate, Orders, OrdersService};
+use crate::service::{Gate, Orders, OrdersService, on_session};
 use crate::storage::Storage;
 
 /// How long a call or a stop may take.
@@ -21,6 +21,9 @@ const TIMEOUT: Duration = Duration::from_secs(600);
 const CALLS_PER_SNAPSHOT: u64 = 250_000;
 /// How many calls, and how many outputs, may wait for the disk.
 const RING_SLOTS: usize = 1 << 14;
+/// How long sessions outlast a crash. It is short, because their orders can trade, and no client can return
+/// to its session.
+const SESSION_GRACE: Duration = Duration::from_secs(2);
 
 /// A running exchange.
 #[derive(Debug)]
@@ -39,6 +42,7 @@ pub struct Exchange {
 /// Returns an error if the directory can't be used, or if the recovery fails.
 pub fn start_orders(directory: &Path, matching: Matching) -> Result<OrdersService, BoxError> {
     let service = Orders { matching }.service().timeout(TIMEOUT).snapshot_every(CALLS_PER_SNAPSHOT);
+    let service = service.sessions(SESSION_GRACE).on_session(on_session);
     let stream = Options::new().ring(RING_SLOTS);
     Ok(service.log(stream.clone()).outputs(stream).start(directory)?)
 }
@@ -55,7 +59,7 @@ pub fn replay(directory: &Path) -> Result<Replay<Orders<()>>, BoxError> {
         );
     }
     let Opening { matching, .. } = Opening::of(directory, &orders)?;
-    Ok(Orders { matching }.service().replay(orders))
+    Ok(Orders { matching }.service().on_session(on_session).replay(orders))
 }
 
 impl Exchange {

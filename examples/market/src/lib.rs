@@ -4,7 +4,8 @@
 //! |---|---|---|
 //! | ingestion | `ingestion/` | receives commands over FIX and WebSocket, and from CSV files |
 //! | order path | `service.rs` | journals, decodes, checks and executes the commands, and replies |
-//! | | `risk.rs`, `matching.rs`, `book.rs`, `tickets.rs` | the limits, and the state machine with its parts |
+//! | | `risk.rs`, `matching.rs`, `book.rs` | the limits, and the state machine with its parts |
+//! | | `tickets.rs`, `owners.rs` | which FIX client or session owns an order |
 //! | analytics | `analytics.rs` | computes bars, VWAP and volatility |
 //! | storage | `storage.rs` | writes trades and bars to SQLite and to compressed files |
 //!
@@ -18,6 +19,7 @@ pub mod ingestion;
 pub mod matching;
 pub mod message;
 pub mod migration;
+mod owners;
 pub mod risk;
 pub mod service;
 pub mod storage;

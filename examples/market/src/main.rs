@@ -26,7 +26,8 @@ Runs a small exchange: a declared service that matches orders, and two agents th
   market --replay --data DIR         checks that this build gives the recorded replies and trades
   market --state-at N --data DIR     shows the saved state after the sequence N
 
-Started again with the same DIR, it continues where it stopped, also after a crash.";
+Started again with the same DIR, it continues where it stopped, also after a crash.
+A WebSocket client that opens /session also gets its fills, and its orders are canceled when it disconnects.";
 
 /// The feed generates this many orders at a time.
 const MAX_FEED_ORDERS: u64 = 100_000;

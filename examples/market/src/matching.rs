@@ -5,11 +5,13 @@
 
 use std::collections::BTreeMap;
 
+use disruptor_service::Session;
 use serde::{Deserialize, Serialize};
 
 use crate::book::{Books, Change, Fill};
 use crate::message::client::{Action, Execution, Request, Ticket};
-use crate::message::{Command, Market, Order, Refusal, Reply, Symbol, Twap};
+use crate::message::{Command, Filled, Market, Order, Refusal, Reply, Symbol, Twap};
+use crate::owners::{Owner, Owners};
 use crate::risk::{Exposures, HIGH_EXPOSURE};
 use crate::tickets::{Tickets, report};
 use crate::totals::Totals;
@@ -24,6 +26,9 @@ pub trait Venue {
 
     /// Schedules a call to [`Matching::place_part`] with this id. `due` is in milliseconds since 1970.
     fn set_timer(&mut self, id: u64, due: u64);
+
+    /// Sends a fill to the session that owns the order. A venue without sessions needn't implement this.
+    fn send_fill(&mut self, _owner: Session, _fill: &Filled) {}
 }
 
 /// The state of the matching stage.
@@ -50,6 +55,9 @@ pub struct Accounts {
     /// The number of trades.
     pub trades: u64,
     tickets: Tickets,
+    /// A snapshot stores these separately, so that a state without sessions keeps its bytes and its hash.
+    #[serde(skip)]
+    pub(crate) owners: Owners,
 }
 
 impl Accounts {
@@ -70,6 +78,7 @@ impl Accounts {
         if let Some(report) = self.tickets.update(order, event, new_id) {
             venue.emit(&report);
         }
+        self.owners.update(order, event, venue);
     }
 }
 
@@ -86,11 +95,31 @@ impl Matching {
     /// Executes a command, unless the risk stage has refused the command.
     #[inline]
     pub fn execute(&mut self, command: &Command, refusal: Option<Refusal>, venue: &mut impl Venue) -> Reply {
+        self.execute_in(None, command, refusal, venue)
+    }
+
+    /// Like [`execute`](Self::execute), but new orders belong to the session, if there is one.
+    #[inline]
+    pub fn execute_in(
+        &mut self,
+        session: Option<Session>,
+        command: &Command,
+        refusal: Option<Refusal>,
+        venue: &mut impl Venue,
+    ) -> Reply {
         match (command, refusal) {
-            (Command::New(order), _) => self.place(order, refusal, None, venue),
-            (Command::Twap(twap), None) => self.spread(self.next_id, twap, venue),
-            (Command::Twap(twap), Some(_)) => self.place(&twap.part, refusal, None, venue),
+            (Command::New(order), _) => {
+                let owner = session.map(|session| Owner { session, part_of: None });
+                self.place(order, refusal, None, owner, venue)
+            }
+            (Command::Twap(twap), None) => self.spread(self.next_id, twap, session, venue),
+            (Command::Twap(twap), Some(_)) => self.place(&twap.part, refusal, None, None, venue),
             (Command::Client(request), _) => self.serve(request, refusal, venue),
+            (&(Command::Cancel { id, .. } | Command::Move { id, .. }), None)
+                if self.accounts.owners.is_foreign(id, session) =>
+            {
+                refused(id, Refusal::Unknown)
+            }
             (&Command::Cancel { id, account }, None) => self.cancel(id, account, None, venue),
             (&Command::Move { id, account, price }, None) => {
                 self.amend(Change { id, account, price, quantity: None, time: venue.time() }, None, venue)
@@ -106,6 +135,16 @@ impl Matching {
                 Reply::default()
             }
             (Command::Malformed, None) => refused(0, Refusal::Malformed),
+        }
+    }
+
+    /// Cancels the open orders of a session, and the parts of its large orders that aren't placed yet.
+    pub fn close_session(&mut self, session: Session, venue: &mut impl Venue) {
+        for id in self.accounts.owners.ids_of(session) {
+            let order = self.twaps.get(&id).map(|(_, twap)| &twap.part).or_else(|| self.books.find(id));
+            if let Some(&Order { account, .. }) = order {
+                self.cancel(id, account, None, venue);
+            }
         }
     }
 
@@ -126,6 +165,7 @@ impl Matching {
         order: &Order,
         refusal: Option<Refusal>,
         request: Option<&Request>,
+        owner: Option<Owner>,
         venue: &mut impl Venue,
     ) -> Reply {
         let time = if order.time == 0 { venue.time() } else { order.time };
@@ -136,6 +176,9 @@ impl Matching {
         }
         if let Some(request) = request {
             venue.emit(&self.accounts.tickets.open(request, order));
+        }
+        if let Some(owner) = owner {
+            self.accounts.owners.orders.insert(order.id, owner);
         }
         self.trade(order, venue)
     }
@@ -160,6 +203,7 @@ impl Matching {
         let is_twap = self.twaps.get(&id).is_some_and(|(_, twap)| twap.part.account == account);
         if is_twap {
             self.twaps.remove(&id);
+            self.accounts.owners.twaps.remove(&id);
         }
         let Some(order) = self.books.cancel(id, account) else {
             return Reply { id, refusal: (!is_twap).then_some(Refusal::Unknown), ..Reply::default() };
@@ -188,8 +232,9 @@ impl Matching {
 
     /// Places the next part of a large order, unless the large order was canceled.
     pub fn place_part(&mut self, id: u64, venue: &mut impl Venue) {
+        let session = self.accounts.owners.twaps.remove(&id);
         if let Some((_, twap)) = self.twaps.remove(&id)
-            && let Some(refusal) = self.spread(id, &twap, venue).refusal
+            && let Some(refusal) = self.spread(id, &twap, session, venue).refusal
         {
             // Report the refusal as an alert, because a timer placed this part and no caller is waiting for a
             // reply.
@@ -198,15 +243,17 @@ impl Matching {
         }
     }
 
-    fn spread(&mut self, id: u64, twap: &Twap, venue: &mut impl Venue) -> Reply {
+    fn spread(&mut self, id: u64, twap: &Twap, session: Option<Session>, venue: &mut impl Venue) -> Reply {
         if twap.parts > 1 {
             // Wait at least 1 ms. Otherwise a large order with very many parts would block all other
             // commands.
             let due = venue.time().saturating_add(twap.pause.max(1));
             self.twaps.insert(id, (due, Twap { parts: twap.parts - 1, ..*twap }));
+            self.accounts.owners.twaps.extend(session.map(|session| (id, session)));
             venue.set_timer(id, due);
         }
-        self.place(&twap.part, None, None, venue)
+        let owner = session.map(|session| Owner { session, part_of: Some(id) });
+        self.place(&twap.part, None, None, owner, venue)
     }
 
     /// Executes the request of a FIX client. Unless the request is a duplicate, the client gets a report.
@@ -224,7 +271,7 @@ impl Matching {
         let refusal = refusal.or(duplicate);
         let (reply, ticket) = match request.action {
             Action::New | Action::Immediate => {
-                let mut reply = self.place(&request.order, refusal, Some(request), venue);
+                let mut reply = self.place(&request.order, refusal, Some(request), None, venue);
                 if request.action == Action::Immediate && reply.resting > 0 {
                     reply = self.cancel(reply.id, request.order.account, None, venue);
                 }

@@ -3,11 +3,11 @@
 use std::collections::VecDeque;
 use std::time::{Duration, UNIX_EPOCH};
 
-use disruptor_service::{BoxError, Context, Pending, State, disruptor};
+use disruptor_service::{BoxError, Context, LocalSession, Pending, Session, SessionEvent, State, disruptor};
 
 use crate::matching::{Matching, Venue};
 use crate::message::packet::{Replies, marshal, unmarshal};
-use crate::message::{Command, Market, Refusal, Reply};
+use crate::message::{Command, Filled, Market, Refusal, Reply};
 use crate::risk;
 
 /// The maximum number of commands in a packet. A full packet is about as large as an Ethernet frame.
@@ -18,6 +18,9 @@ const BATCH_COMMANDS: usize = 2_048;
 const MAX_BATCHES_IN_FLIGHT: usize = 30;
 /// The version of the snapshot's format.
 const SNAPSHOT_FORMAT: u8 = 1;
+/// The same format, followed by the owners of orders. It is used only while a session owns an order, because
+/// logs hold the hashes of their snapshots, and a replay must arrive at the same bytes.
+const SNAPSHOT_FORMAT_WITH_OWNERS: u8 = 2;
 
 /// A slot of the order path's ring.
 #[derive(Debug, Default)]
@@ -58,20 +61,36 @@ fn execute(
     replies: &mut Replies,
     context: &mut Context,
 ) {
+    let session = context.session();
     for (command, refusal) in commands.iter().zip(refusals) {
-        replies.0.push(matching.execute(command, *refusal, context));
+        replies.0.push(matching.execute_in(session, command, *refusal, context));
+    }
+}
+
+/// Cancels a session's orders, whether its client has left or the session has expired after a crash.
+pub fn on_session(matching: &mut Matching, event: SessionEvent, context: &mut Context) {
+    if let SessionEvent::Closed(session, _) = event {
+        matching.close_session(session, context);
     }
 }
 
 impl State for Matching {
     fn save(&self, into: &mut Vec<u8>) -> Result<(), BoxError> {
-        into.push(SNAPSHOT_FORMAT);
-        Ok(postcard::to_io(self, into).map(drop)?)
+        match &self.accounts.owners {
+            owners if owners.is_empty() => postcard::to_io(&(SNAPSHOT_FORMAT, self), into)?,
+            owners => postcard::to_io(&(SNAPSHOT_FORMAT_WITH_OWNERS, self, owners), into)?,
+        };
+        Ok(())
     }
 
     fn load(&mut self, bytes: &[u8]) -> Result<(), BoxError> {
-        let bytes = bytes.strip_prefix(&[SNAPSHOT_FORMAT]).ok_or("the snapshot has an unknown format")?;
-        *self = postcard::from_bytes(bytes)?;
+        match bytes {
+            [SNAPSHOT_FORMAT, bytes @ ..] => *self = postcard::from_bytes(bytes)?,
+            [SNAPSHOT_FORMAT_WITH_OWNERS, bytes @ ..] => {
+                (*self, self.accounts.owners) = postcard::from_bytes(bytes)?
+            }
+            _ => return Err("the snapshot has an unknown format".into()),
+        }
         Ok(())
     }
 
@@ -92,6 +111,10 @@ impl Venue for Context {
 
     fn set_timer(&mut self, id: u64, due: u64) {
         Context::set_timer(self, id, UNIX_EPOCH + Duration::from_millis(due));
+    }
+
+    fn send_fill(&mut self, owner: Session, fill: &Filled) {
+        self.send(owner, fill);
     }
 }
 
@@ -115,6 +138,14 @@ impl Gate {
     #[must_use]
     pub fn without_packing(self) -> Self {
         Self { packet_commands: 1, ..self }
+    }
+
+    /// Opens a session, which gets the fills of its orders. Dropping it cancels those orders.
+    ///
+    /// # Errors
+    /// Fails like [`call`](Self::call), or if too many sessions are open.
+    pub fn open_session(&self) -> Result<LocalSession<Orders<()>>, BoxError> {
+        Ok(self.orders.open_session(None)?)
     }
 
     /// Submits a command, and returns its reply once the command is durable and executed.

@@ -68,6 +68,23 @@ pub struct Reply {
     pub refusal: Option<Refusal>,
 }
 
+/// Tells a session that one of its orders has traded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub struct Filled {
+    /// The order's id.
+    #[serde(rename = "fill")]
+    pub id: u64,
+    /// The id of the large order, if the order is a part of one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub part_of: Option<u64>,
+    /// The price of the trade.
+    pub price: u64,
+    /// The quantity of the trade.
+    pub quantity: u64,
+    /// The order's unfilled quantity.
+    pub left: u64,
+}
+
 /// The reason for refusing a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {

@@ -35,17 +35,29 @@ pub(crate) fn serve(data: &Path) -> (Process, [u16; 3]) {
     (process, ports)
 }
 
-pub(crate) struct Json(WebSocket<TcpStream>);
+pub(crate) struct Json(pub(crate) WebSocket<TcpStream>);
 
 impl Json {
     pub(crate) fn connect(port: u16) -> Self {
+        Self::open(port, "/")
+    }
+
+    pub(crate) fn open(port: u16, path: &str) -> Self {
         let connection = TcpStream::connect(("127.0.0.1", port)).expect("the exchange listens");
-        Self(tungstenite::client("ws://localhost/", connection).expect("a handshake").0)
+        Self(tungstenite::client(format!("ws://localhost{path}"), connection).expect("a handshake").0)
+    }
+
+    pub(crate) fn send(&mut self, text: &str) {
+        self.0.send(Message::text(text)).expect("sent");
+    }
+
+    pub(crate) fn read(&mut self) -> String {
+        self.0.read().expect("a response").to_string()
     }
 
     pub(crate) fn ask(&mut self, text: &str) -> String {
-        self.0.send(Message::text(text)).expect("sent");
-        self.0.read().expect("a response").to_string()
+        self.send(text);
+        self.read()
     }
 }
 
