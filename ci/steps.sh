@@ -30,6 +30,8 @@ step_lint() {
   mapfile -t python < <(scripts '*.py' '^#!.*\bpython')
   ruff check --no-cache "${python[@]}"
   ruff format --no-cache --check "${python[@]}"
+  # The tests of the Python client import it, and the servers of `ci/clients`.
+  local -x MYPYPATH=clients/python:disruptor-server/tests/clients
   # Scripts import their neighbours, and names repeat between directories.
   for directory in $(dirname "${python[@]}" | sort -u); do
     printf '%s\n' "${python[@]}" | grep -x "${directory//./\\.}/[^/]*" |
@@ -146,4 +148,5 @@ step_packages() { build_programs && ci/quickstart "$DISRUPTOR"; }
 step_api() { build_programs && ci/api; }
 step_page() { build_programs && ci/page; }
 step_clients() { build_programs && ci/clients; }
+step_sessions() { build_programs && ci/sessions; }
 step_cluster() { build_programs && ci/cluster; }

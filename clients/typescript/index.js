@@ -1,43 +1,55 @@
 // A client for a service's connection. docs/reference/protocol.md describes the frames and the rules.
 
 const VERSION = 1;
-const [HELLO, CALL, QUERY, ACKNOWLEDGEMENT, RESUME, RECEIVED, LEAVE] = [1, 2, 3, 4, 5, 6, 7];
-const [WELCOME, REPLY, ANSWER, ERROR, SESSION, MESSAGE, HEARTBEAT, CLOSED] = [129, 130, 131, 132, 133, 134, 135, 136];
-const [NEVER, NONE, LINEARIZABLE] = [-(2n ** 63n), 2n ** 64n - 1n, -2];
-// Every server takes a message of this size. The overhead covers a request's head and the acknowledgements.
-const [BATCH_BYTES, OVERHEAD_BYTES] = [64 << 10, 64];
+const HELLO = 1, CALL = 2, QUERY = 3, ACKNOWLEDGEMENT = 4, RESUME = 5, RECEIVED = 6, LEAVE = 7;
+const WELCOME = 129, REPLY = 130, ANSWER = 131, ERROR = 132;
+const SESSION = 133, MESSAGE = 134, HEARTBEAT = 135, CLOSED = 136;
+const NEVER = -(2n ** 63n), NONE = 2n ** 64n - 1n, LINEARIZABLE = -2;
+// Every server takes a message of this size.
+const BATCH_BYTES = 64 << 10;
 // With more queries in flight, the server would stop reading the answers to its heartbeats.
 const MAX_QUERIES = 256;
-const [QUERY_TIMEOUT_MILLIS, MIN_PATIENCE_MILLIS, MAX_PATIENCE_MILLIS] = [20_000, 2_000, 30_000];
-const [MIN_DELAY_MILLIS, MAX_DELAY_MILLIS] = [50, 2_000];
+const QUERY_TIMEOUT_MILLIS = 20_000, MIN_PATIENCE_MILLIS = 2_000, MAX_PATIENCE_MILLIS = 30_000;
+const MIN_DELAY_MILLIS = 50, MAX_DELAY_MILLIS = 2_000;
 // A function may return a ticket that is just expiring, so it gets further chances.
 const MAX_REFUSED_TOKENS = 3;
 const TICKET = /^\d+\.[0-9a-f]{8}\.[\w-]{43}(\.[\w-]+)?$/;
-const [encoder, decoder] = [new TextEncoder(), new TextDecoder()];
+const encoder = new TextEncoder(), decoder = new TextDecoder();
 
-/**
- * @typedef {{ status: number, code: string, detail: string, help?: string }} Problem
- * @typedef {{ parse(text: string): any, stringify(value: any): string }} Json
- */
-/**
- * @template T
- * @typedef {{ sequence: number, reply: T }} Replied
- */
+/** @template T @typedef {{ sequence: number, reply: T }} Replied */
 /**
  * @template Message
  * @typedef {object} Options
- * @property {string | (() => string | Promise<string>)} [token] A token or a ticket. A function runs for each attempt to connect.
- * @property {(message: Message, sequence: number) => unknown} [onMessage] If it returns a promise, the next message waits for that.
- * @property {(error: ServiceError) => void} [onClose] Runs once, after the last message. After `close()`, the reason is `left`.
- * @property {number} [retryForMillis] For how long a request, or `close()`, is retried. The default is 30,000.
+ * @property {string | (() => string | Promise<string>)} [token] A function runs for each attempt to connect.
+ * @property {(message: Message, sequence: number) => unknown} [onMessage] Its promise delays the next one.
+ * @property {(error: ServiceError) => void} [onClose] Runs once, after the last message.
+ * @property {number} [retryForMillis] For how long a request, or `close()`, is retried.
  * @property {new (url: string, options?: any) => any} [WebSocket] The default is the global one.
- * @property {Json} [json] The default reads integers beyond 2⁵³ as `bigint`, and writes a `bigint` as a number.
+ * @property {{ parse(text: string): any, stringify(value: any): string }} [json] The default knows `bigint`.
+ */
+/**
+ * @typedef {object} Pending A call or a query that has no outcome yet.
+ * @property {Uint8Array} bytes
+ * @property {(replied: Replied<any>) => void} resolve
+ * @property {(error: unknown) => void} reject
+ * @property {bigint} [since] The last sequence that the client had seen when it first sent this call.
+ * @property {number} [failingSince]
+ * @property {boolean} [isSent]
+ */
+/**
+ * @typedef {{ socket: WebSocket, credit: number, maxBytes: number, unsent: number, acknowledged: number,
+ *   received: number, hasLeft?: boolean }} Link A socket that has been welcomed, and what was sent on it.
  */
 
 /** A refusal by the server, or a failure of the connection. Match on `code`. */
 export class ServiceError extends Error {
-  /** @param {Problem & { reason?: string, missed?: number }} problem */
-  constructor({ status, code, detail, help, reason, missed }) {
+  /** @type {string | undefined} Why it has closed: `left`, `expired`, `overflow`, `lost` or `unknown`. */
+  reason;
+  /** @type {number | undefined} How many messages the closed session didn't get, if the service can tell. */
+  missed;
+
+  /** @param {{ status: number, code: string, detail: string, help?: string }} problem */
+  constructor({ status, code, detail, help }) {
     super(help ? `${detail}; ${help}` : detail);
     this.name = "ServiceError";
     /** As in HTTP, or 0 if no server has responded. */
@@ -45,35 +57,31 @@ export class ServiceError extends Error {
     this.code = code;
     this.detail = detail;
     this.help = help;
-    /** Why the session has closed: `left`, `expired`, `overflow`, `lost` or `unknown`. */
-    this.reason = reason;
-    /** The number of messages that the closed session didn't get, if the service can tell. */
-    this.missed = missed;
   }
 }
 
 /** @type {(status: number, code: string, detail: string, help?: string) => ServiceError} */
 const failure = (status, code, detail, help) => new ServiceError({ status, code, detail, help });
-/** @type {(reason: string, missed?: number) => ServiceError} */
-const closed = (reason, missed) =>
-  new ServiceError({ status: 410, code: "session_closed", detail: `the session has closed: ${reason}`, help: "create a new connection", reason, missed });
-/** @param {ServiceError} error */
-const isTemporary = ({ status }) => [0, 408, 429].includes(status) || status >= 500;
-/** @param {number} failures */
-const delayMillis = (failures) => Math.random() * Math.min(MIN_DELAY_MILLIS * 2 ** failures, MAX_DELAY_MILLIS);
 
-// Node.js 20 and older browsers don't show a number's text to a reviver, so large integers pass as marked strings.
-const MARK = crypto.getRandomValues(new Uint32Array(4)).join("-") + ":";
-/** @type {Json} */
+/** @param {string} reason @param {number} [missed] */
+function closed(reason, missed) {
+  const error = failure(410, "session_closed", `the session has closed: ${reason}`, "connect anew");
+  return Object.assign(error, { reason, missed });
+}
+
+// Node.js 20 hides a number's text from a reviver, so large integers pass as marked strings.
+const MARK = `${crypto.getRandomValues(new Uint32Array(4)).join("-")}:`;
+const MARKED = new RegExp(`"${MARK}(-?\\d+)"`, "g"), LITERAL = /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g;
+/** @type {NonNullable<Options<unknown>["json"]>} */
 const exactJson = {
   parse(text) {
     if (!/\d{16}/.test(text)) return JSON.parse(text);
-    const mark = (/** @type {string} */ it) => (/^-?\d+$/.test(it) && !Number.isSafeInteger(+it) ? `"${MARK}${it}"` : it);
-    const marked = text.replace(/"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g, mark);
-    return JSON.parse(marked, (_, it) => (typeof it === "string" && it.startsWith(MARK) ? BigInt(it.slice(MARK.length)) : it));
+    const isLarge = (/** @type {string} */ it) => /^-?\d+$/.test(it) && !Number.isSafeInteger(+it);
+    return JSON.parse(text.replace(LITERAL, (it) => (isLarge(it) ? `"${MARK}${it}"` : it)), (_, it) =>
+      typeof it === "string" && it.startsWith(MARK) ? BigInt(it.slice(MARK.length)) : it);
   },
   stringify: (value) =>
-    JSON.stringify(value, (_, it) => (typeof it === "bigint" ? MARK + it : it)).replace(new RegExp(`"${MARK}(-?\\d+)"`, "g"), "$1"),
+    JSON.stringify(value, (_, it) => (typeof it === "bigint" ? MARK + it : it)).replace(MARKED, "$1"),
 };
 
 /** @param {Uint8Array[]} parts */
@@ -82,29 +90,17 @@ function join(parts) {
   parts.reduce((at, part) => (joined.set(part, at), at + part.length), 0);
   return joined;
 }
-/** @type {(bytes: number, value: number | bigint) => Uint8Array} */
+
+/** @param {number} bytes @param {number | bigint} value */
 function int(bytes, value) {
   const view = new DataView(new ArrayBuffer(8));
   view.setBigInt64(0, BigInt(value), true);
   return new Uint8Array(view.buffer, 0, bytes);
 }
-/** @type {(kind: number, ...fields: Uint8Array[]) => Uint8Array} */
-const frame = (kind, ...fields) => join([int(4, fields.reduce((bytes, it) => bytes + it.length, 1)), int(1, kind), ...fields]);
 
-/** A call or a query that has no outcome yet. */
-class Pending {
-  /** @type {bigint | undefined} The last sequence that the client had seen when it first sent this call. */
-  since;
-  /** @type {number | undefined} */
-  failingSince;
-  isSent = false;
-  /** @param {Uint8Array} bytes @param {(replied: Replied<any>) => void} resolve @param {(error: unknown) => void} reject */
-  constructor(bytes, resolve, reject) {
-    this.bytes = bytes;
-    this.resolve = resolve;
-    this.reject = reject;
-  }
-}
+/** @type {(kind: number, ...fields: Uint8Array[]) => Uint8Array} */
+const frame = (kind, ...fields) =>
+  join([int(4, fields.reduce((bytes, it) => bytes + it.length, 1)), int(1, kind), ...fields]);
 
 /**
  * A session with a service. It connects at once, and reconnects until the session is over.
@@ -113,23 +109,19 @@ class Pending {
  * @template [Message=unknown]
  */
 export class Connection {
-  /** @type {string[]} */ #urls;
   #options; #json; #WebSocket; #retryForMillis; #done;
   #client = crypto.getRandomValues(new Uint8Array(16));
   /** @type {Map<number, Pending>} */ #calls = new Map();
   /** @type {Map<number, Pending>} */ #queries = new Map();
-  #nextCall = 0; #nextQuery = 0; #firstCall = 0; #seen = NEVER; #failures = 0;
-  #session = NONE; #hasSaidHello = false; #wasWelcomed = false;
-  #patienceMillis = MIN_PATIENCE_MILLIS; #silenceMillis = MAX_PATIENCE_MILLIS;
+  #nextCall = 0; #nextQuery = 0; #firstCall = 0; #seen = NEVER; #isFlushDue = false;
+  /** @type {Link | undefined} */ #link;
+  #failures = 0; #patienceMillis = MIN_PATIENCE_MILLIS; #silenceMillis = MAX_PATIENCE_MILLIS;
+  #session = NONE;
+  /** True from the first hello until a welcome shows that there is no session. */ #mayHaveSession = false;
   /** @type {{ sequence: number, time: bigint, text: string }[]} */ #inbox = [];
-  #received = 0; #receivedTime = 0n; #isHandling = false; #isFlushDue = false;
-  /**
-   * The socket that has been welcomed, and what was sent on it.
-   * @type {{ socket: WebSocket, credit: number, maxBytes: number, unsent: number, acknowledged: number, received: number, hasLeft: boolean } | undefined}
-   */
-  #link;
+  #received = 0; #receivedTime = 0n; #isHandling = false;
   /** @type {number | undefined} */ #leavingSince;
-  /** @type {ServiceError | undefined} Why no more requests are accepted, once the server has said so. */ #end;
+  /** @type {ServiceError | undefined} */ #end;
   #wake = () => {};
   #onHandled = () => {};
 
@@ -140,16 +132,16 @@ export class Connection {
    */
   constructor(urls, service, options = {}) {
     const path = `/api/v1/disruptor/${encodeURIComponent(service)}/connect`;
-    this.#urls = [urls].flat().map((url) => url.replace(/\/+$/, "") + path);
-    if (!this.#urls.length || !this.#urls.every((url) => /^https?:$/.test(new URL(url).protocol))) {
+    const servers = [urls].flat().map((url) => new URL(url.replace(/\/+$/, "") + path));
+    if (!servers.length || !servers.every((url) => /^https?:$/.test(url.protocol))) {
       throw new TypeError("a connection needs one or more URLs of the form http(s)://host:port");
     }
     this.#WebSocket = options.WebSocket ?? globalThis.WebSocket;
-    if (!this.#WebSocket) throw new TypeError("there is no global WebSocket: pass that of the package `ws` as the option `WebSocket`");
+    if (!this.#WebSocket) throw new TypeError("pass the option `WebSocket`, as from the package `ws`");
     this.#options = options;
     this.#json = options.json ?? exactJson;
     this.#retryForMillis = options.retryForMillis ?? 30_000;
-    this.#done = this.#run();
+    this.#done = this.#run(servers);
   }
 
   /** The session's id as the service sees it, once the server has named it. */
@@ -158,13 +150,13 @@ export class Connection {
   }
 
   /**
-   * Calls are applied once, in the order in which they are made. Only after the code `outcome_unknown`, or a status
-   * of 500, may a call that has failed have been applied.
+   * Applies a call once, in the order in which calls are made. It may have been applied although it fails
+   * with `outcome_unknown` or the status 500.
    * @param {Input} input It is sent as JSON, unless it is a `Uint8Array`.
    * @returns {Promise<Replied<Reply>>}
    */
   call(input) {
-    return this.#add(this.#calls, this.#nextCall++, (number) => frame(CALL, int(8, number), this.#encode(input)));
+    return this.#add(this.#calls, this.#nextCall++, () => [this.#encode(input)]);
   }
 
   /**
@@ -175,13 +167,12 @@ export class Connection {
    * @returns {Promise<Replied<Answer>>}
    */
   query(name = "", body = undefined, { after = -1 } = {}) {
-    return this.#add(this.#queries, this.#nextQuery++, (number) => {
-      const [text, sequence] = [encoder.encode(name), after === "linearizable" ? LINEARIZABLE : after];
-      return frame(QUERY, int(8, number), int(8, sequence), int(4, QUERY_TIMEOUT_MILLIS), int(2, text.length), text, this.#encode(body));
-    });
+    const text = encoder.encode(name), sequence = after === "linearizable" ? LINEARIZABLE : after;
+    const head = () => [int(8, sequence), int(4, QUERY_TIMEOUT_MILLIS), int(2, text.length), text];
+    return this.#add(this.#queries, this.#nextQuery++, () => [...head(), this.#encode(body)]);
   }
 
-  /** Waits for the requests in flight, and leaves the session. If no server can be reached, the session expires instead. */
+  /** Waits for the requests in flight, and leaves. If no server can be reached, the session expires. */
   async close() {
     this.#leavingSince ??= performance.now();
     this.#schedule();
@@ -190,126 +181,128 @@ export class Connection {
 
   /** @param {unknown} value */
   #encode(value) {
-    return value instanceof Uint8Array ? value : encoder.encode(value === undefined ? "" : this.#json.stringify(value));
+    if (value instanceof Uint8Array) return value;
+    return encoder.encode(value === undefined ? "" : this.#json.stringify(value));
   }
 
-  /** @param {Map<number, Pending>} table @param {number} number @param {(number: number) => Uint8Array} encode */
-  #add(table, number, encode) {
+  /** @param {Map<number, Pending>} table @param {number} number @param {() => Uint8Array[]} fields */
+  #add(table, number, fields) {
     return new Promise((resolve, reject) => {
       if (this.#end || this.#leavingSince !== undefined) throw this.#end ?? closed("left");
-      table.set(number, new Pending(encode(number), resolve, reject));
+      const bytes = frame(table === this.#calls ? CALL : QUERY, int(8, number), ...fields());
+      table.set(number, { bytes, resolve, reject });
       this.#schedule();
     });
   }
 
-  #isIdle() {
-    return this.#calls.size + this.#queries.size === 0;
-  }
+  #isIdle = () => this.#calls.size + this.#queries.size === 0;
+  #isLeaving = () => this.#isIdle() && this.#leavingSince !== undefined && !this.#end;
+  #isOverdue = (/** @type {Pending} */ request) =>
+    performance.now() - (request.failingSince ??= performance.now()) >= this.#retryForMillis;
+  #nextDelayMillis = () =>
+    Math.random() * Math.min(MIN_DELAY_MILLIS * 2 ** ++this.#failures, MAX_DELAY_MILLIS);
 
-  async #run() {
-    let server = 0, refusals = 0, /** @type {string | undefined} */ location;
+  /** @param {URL[]} servers */
+  async #run(servers) {
+    let /** @type {URL | undefined} */ redirect, next = 0, refusals = 0;
     for (;;) {
-      const { error, redirect } = await this.#attempt(location ?? this.#urls[server++ % this.#urls.length] ?? "");
-      location = redirect;
+      const ended = await this.#attempt(new URL(redirect ?? servers[next++ % servers.length] ?? ""));
+      // A redirect to a server that redirects again mustn't keep the client from the others.
+      redirect = redirect ? undefined : ended.redirect;
+      const { error } = ended, hadLink = this.#link !== undefined;
+      this.#link = undefined;
       refusals = error.status === 401 ? refusals + 1 : 0;
-      const mayRenew = refusals > 0 && refusals < MAX_REFUSED_TOKENS && typeof this.#options.token === "function";
-      const isFinal = !isTemporary(error) && !mayRenew;
+      const mayRenew = refusals && refusals < MAX_REFUSED_TOKENS && typeof this.#options.token === "function";
+      const isFinal = !(mayRenew || [0, 408, 429].includes(error.status) || error.status >= 500);
       if (isFinal) this.#end ??= error;
       for (const table of [this.#calls, this.#queries]) {
         for (const [number, request] of table) {
-          const isForgotten = !this.#link && error.code === "outcome_unknown" && request.since !== undefined;
-          if (this.#isOverdue(request) || isFinal || isForgotten || error.code === "service_failed") this.#giveUp(table, number, error);
+          const isForgotten = !hadLink && error.code === "outcome_unknown" && request.since !== undefined;
+          const isHopeless = isFinal || isForgotten || error.code === "service_failed";
+          if (isHopeless || this.#isOverdue(request)) this.#giveUp(table, number, error);
         }
       }
-      const hadLink = this.#link !== undefined;
-      this.#link = undefined;
       // Without a session, only a request needs a connection.
-      const hasNoSession = this.#session === NONE && (this.#wasWelcomed || !this.#hasSaidHello);
-      if (hasNoSession && hadLink && this.#isIdle() && !this.#end && this.#leavingSince === undefined) {
+      if (hadLink && !this.#mayHaveSession && this.#isIdle() && !this.#end && !this.#isLeaving()) {
         await new Promise((resolve) => (this.#wake = () => resolve(undefined)));
       }
-      if (this.#isIdle() && this.#leavingSince !== undefined) {
-        if (hasNoSession) this.#end ??= closed("left", 0);
-        if (performance.now() - this.#leavingSince >= this.#retryForMillis) this.#end ??= error;
+      if (this.#isLeaving()) {
+        if (!this.#mayHaveSession) this.#end = closed("left", 0);
+        else if (performance.now() - (this.#leavingSince ?? 0) >= this.#retryForMillis) this.#end = error;
       }
       if (this.#isIdle() && this.#end) break;
-      await new Promise((resolve) => setTimeout(resolve, delayMillis(this.#failures++)));
+      await new Promise((resolve) => setTimeout(resolve, this.#nextDelayMillis()));
     }
     // `close()` doesn't wait for a handler, because that handler may be waiting for `close()`.
     const end = this.#end;
-    this.#onHandled = () => ((this.#onHandled = () => {}), queueMicrotask(() => this.#options.onClose?.(end)));
+    const handled = new Promise((resolve) => (this.#onHandled = () => resolve(undefined)));
+    handled.then(() => this.#options.onClose?.(end));
     this.#deliver(Infinity);
-  }
-
-  /** @param {Pending} request */
-  #isOverdue(request) {
-    return performance.now() - (request.failingSince ??= performance.now()) >= this.#retryForMillis;
   }
 
   /** @param {Map<number, Pending>} table @param {number} number @param {ServiceError} error */
   #giveUp(table, number, error) {
-    const request = table.get(number);
+    const request = table.get(number), help = "query the service to learn whether it has applied the call";
+    const doubt = failure(504, "outcome_unknown", `the call may have been applied: ${error.detail}`, help);
     table.delete(number);
-    const help = "query the service to learn whether it has applied the call";
-    if (request?.since !== undefined) error = failure(504, "outcome_unknown", `the call may have been applied: ${error.detail}`, help);
-    request?.reject(error);
+    request?.reject(request.since === undefined ? error : doubt);
   }
 
   /**
-   * Uses one socket until it fails.
-   * @param {string} address
-   * @returns {Promise<{ error: ServiceError, redirect?: string }>}
+   * Uses one socket until it fails, or is no longer needed.
+   * @param {URL} url
+   * @returns {Promise<{ error: ServiceError, redirect?: URL }>}
    */
-  #attempt(address) {
+  #attempt(url) {
     return new Promise((resolve) => {
-      const url = new URL(address), aborter = new AbortController();
-      let /** @type {WebSocket | undefined} */ socket, /** @type {ReturnType<typeof setTimeout>} */ timer;
-      const end = (/** @type {unknown} */ cause, /** @type {string | undefined} */ redirect = undefined) => {
+      const aborter = new AbortController();
+      let /** @type {WebSocket & { terminate?(): void }} */ socket, /** @type {any} */ timer;
+      const end = (/** @type {unknown} */ cause) => {
         clearTimeout(timer);
         aborter.abort();
-        if (socket) socket.onopen = socket.onmessage = socket.onclose = null;
+        if (socket) Object.assign(socket, { onopen: null, onmessage: null, onclose: null, onerror() {} });
         // A closing handshake with a silent server would keep Node.js running.
-        if (socket && "terminate" in socket && typeof socket.terminate === "function") socket.terminate();
-        else socket?.close();
+        (socket?.terminate ?? socket?.close)?.call(socket);
+        if (cause instanceof ServiceError) return resolve({ error: cause });
+        const redirect = cause instanceof URL ? cause : undefined;
+        const why = redirect ? "it isn't the leader" : cause instanceof Error ? cause.message : cause;
         const help = "check the URL, and for a web page that `server.origins` lists its origin";
-        const detail = `no connection to ${url.origin}: ${cause instanceof Error ? cause.message : cause}`;
-        resolve({ error: cause instanceof ServiceError ? cause : failure(0, "unreachable", detail, help), redirect });
+        const error = failure(0, "unreachable", `no connection to ${url.origin}: ${why}`, help);
+        resolve({ error, redirect });
       };
       const listen = () => {
         clearTimeout(timer);
-        timer = setTimeout(() => {
-          // A slow network looks like a dead server, so each attempt in vain gets more time.
-          if (!this.#link) this.#patienceMillis = Math.min(2 * this.#patienceMillis, MAX_PATIENCE_MILLIS);
-          end("it is silent");
-        }, this.#link ? this.#silenceMillis : this.#patienceMillis);
+        timer = setTimeout(end, this.#silenceMillis, "it is silent");
       };
       const open = async () => {
-        const token = typeof this.#options.token === "function" ? await this.#options.token() : this.#options.token;
+        const { token: given } = this.#options, token = typeof given === "function" ? await given() : given;
         if (aborter.signal.aborted) return;
         const headers = token && !TICKET.test(token) ? { Authorization: `Bearer ${token}` } : undefined;
         if (token && !headers) url.searchParams.set("ticket", token);
         try {
-          socket = /** @type {WebSocket} */ (new this.#WebSocket(url.href.replace("http", "ws"), headers && { headers }));
-        } catch (error) {
-          if (headers) throw failure(400, "bad_request", "this WebSocket can't send the token", "in a browser, use a ticket");
-          throw failure(400, "bad_request", `the WebSocket refuses ${url.origin}: ${/** @type {Error} */ (error).name}`);
+          socket = new this.#WebSocket(url.href.replace("http", "ws"), headers && { headers });
+        } catch {
+          const help = headers ? "in a browser, use a ticket" : "a page on HTTPS needs a server on HTTPS";
+          throw failure(400, "bad_request", `this WebSocket refuses to connect to ${url.origin}`, help);
         }
         socket.binaryType = "arraybuffer";
         // Some implementations report a failed upgrade only as an error, and others also as a close.
         socket.onerror = socket.onclose = () => {
-          if (socket) [socket.onerror, socket.onclose] = [() => {}, null];
-          explain(url, headers, aborter.signal).then(([cause, redirect]) => end(cause, redirect), end);
+          socket.onclose = null;
+          explain(url, headers, aborter.signal).then(end, end);
         };
         socket.onopen = () => {
-          if (socket) socket.onerror = socket.onclose = () => aborter.signal.aborted || end("it has closed the connection");
+          socket.onerror = socket.onclose = () => end("it has closed the connection");
+          [this.#patienceMillis, this.#mayHaveSession] = [MIN_PATIENCE_MILLIS, true];
+          listen();
           const since = [...this.#calls.values()].find((call) => call.since !== undefined)?.since ?? NEVER;
-          const resume = frame(RESUME, int(8, this.#session), int(8, this.#received), int(8, this.#receivedTime));
-          socket?.send(join([frame(HELLO, int(2, VERSION), this.#client, int(8, since)), resume]));
-          this.#hasSaidHello = true;
+          const place = [this.#session, this.#received, this.#receivedTime].map((it) => int(8, it));
+          const hello = frame(HELLO, int(2, VERSION), this.#client, int(8, since));
+          socket.send(join([hello, frame(RESUME, ...place)]));
         };
         socket.onmessage = ({ data }) => {
           try {
-            this.#read(/** @type {WebSocket} */ (socket), data);
+            this.#read(socket, data);
             listen();
             this.#schedule();
           } catch (error) {
@@ -318,57 +311,65 @@ export class Connection {
         };
       };
       this.#wake = () => {
-        const isOver = this.#end || (this.#leavingSince !== undefined && this.#session === NONE && (this.#link || !this.#hasSaidHello));
-        if (isOver && this.#isIdle()) end("the client has closed it");
+        if (this.#end ? this.#isIdle() : this.#isLeaving() && !this.#mayHaveSession) end("it isn't needed");
       };
-      listen();
+      timer = setTimeout(() => {
+        // A slow network looks like a dead machine, so the next attempt gets more time.
+        this.#patienceMillis = Math.min(2 * this.#patienceMillis, MAX_PATIENCE_MILLIS);
+        end("it doesn't respond");
+      }, this.#patienceMillis);
       open().catch(end);
     });
   }
 
   /** @param {WebSocket} socket @param {ArrayBuffer} data */
   #read(socket, data) {
-    for (let at = 0, bytes; at < data.byteLength; at += 4 + bytes) {
-      bytes = new DataView(data).getUint32(at, true);
-      const kind = new DataView(data).getUint8(at + 4), view = new DataView(data, at + 5, bytes - 1);
-      const u64 = (/** @type {number} */ offset) => view.getBigUint64(offset, true);
-      const i64 = (/** @type {number} */ offset) => view.getBigInt64(offset, true);
-      const text = (/** @type {number} */ offset) => decoder.decode(new Uint8Array(data, at + 5 + offset, bytes - 1 - offset));
-      if (kind === ERROR) throw new ServiceError(JSON.parse(text(0)));
+    for (let at = 0; at < data.byteLength; ) {
+      const head = new DataView(data, at), kind = head.getUint8(4);
+      const view = new DataView(data, at + 5, head.getUint32(0, true) - 1);
+      at += 5 + view.byteLength;
+      const u64 = (offset = 0) => view.getBigUint64(offset, true);
+      const i64 = (offset = 0) => view.getBigInt64(offset, true);
+      const text = (offset = 0) => decoder.decode(data.slice(view.byteOffset + offset, at));
+      if (kind === ERROR) throw new ServiceError(JSON.parse(text()));
       if (kind === WELCOME) {
-        const [credit, maxBytes] = [view.getUint32(2, true), view.getUint32(6, true) - OVERHEAD_BYTES];
-        this.#link = { socket, credit, maxBytes, unsent: 0, acknowledged: 0, received: this.#received, hasLeft: false };
-        [this.#seen, this.#wasWelcomed, this.#patienceMillis] = [i64(10), true, MIN_PATIENCE_MILLIS];
-        this.#silenceMillis = MAX_PATIENCE_MILLIS;
+        const credit = view.getUint32(2, true), maxBytes = view.getUint32(6, true);
+        this.#link = { socket, credit, maxBytes, unsent: 0, acknowledged: 0, received: this.#received };
+        [this.#seen, this.#mayHaveSession] = [i64(10), this.#session !== NONE];
         this.#queries.forEach((query) => (query.isSent = false));
       } else if (kind === SESSION) {
-        // The server repeats the messages that weren't handled.
-        [this.#session, this.#silenceMillis, this.#inbox] = [u64(0), view.getUint32(8, true), []];
+        [this.#session, this.#silenceMillis, this.#mayHaveSession] = [u64(), view.getUint32(8, true), true];
+        this.#inbox = []; // The server repeats the messages that weren't handled.
       } else if (kind === CLOSED) {
-        this.#end ??= closed(text(8), u64(0) === NONE ? undefined : Math.max(0, Number(u64(0)) - this.#inbox.length));
+        const missed = u64() === NONE ? undefined : Math.max(0, Number(u64()) - this.#inbox.length);
+        this.#end ??= closed(text(8), missed);
       } else if (kind === HEARTBEAT && this.#link) {
         [this.#link.received, this.#failures] = [-1, 0];
-        if (i64(0) > this.#seen) this.#seen = i64(0);
+        if (i64() > this.#seen) this.#seen = i64();
       } else if (kind === MESSAGE) {
         this.#inbox.push({ sequence: Number(i64(8)), time: u64(16), text: text(24) });
         // One task for each message keeps its place among the code that awaits replies.
         queueMicrotask(() => this.#deliver(1));
       } else if (kind === REPLY || kind === ANSWER) {
-        this.#settle(kind === REPLY ? this.#calls : this.#queries, Number(u64(0)), view.getUint16(8, true), i64(10), text(18));
+        const status = view.getUint16(8, true);
+        if (kind === REPLY && status === 200 && i64(10) > this.#seen) this.#seen = i64(10);
+        this.#settle(kind === REPLY ? this.#calls : this.#queries, Number(u64()), status, i64(10), text(18));
       }
     }
   }
 
-  /** @param {Map<number, Pending>} table @param {number} number @param {number} status @param {bigint} sequence @param {string} payload */
+  /**
+   * @param {Map<number, Pending>} table @param {number} number
+   * @param {number} status @param {bigint} sequence @param {string} payload
+   */
   #settle(table, number, status, sequence, payload) {
     const request = table.get(number);
     if (!request) return;
     if (table === this.#queries && [429, 502, 503].includes(status) && !this.#isOverdue(request)) {
-      return void setTimeout(() => ((request.isSent = false), this.#schedule()), delayMillis(this.#failures++));
+      return void setTimeout(() => ((request.isSent = false), this.#schedule()), this.#nextDelayMillis());
     }
     table.delete(number);
     this.#failures = 0;
-    if (table === this.#calls && status === 200 && sequence > this.#seen) this.#seen = sequence;
     try {
       if (status !== 200) throw new ServiceError(JSON.parse(payload));
       request.resolve({ sequence: Number(sequence), reply: this.#json.parse(payload) });
@@ -377,7 +378,10 @@ export class Connection {
     }
   }
 
-  /** Hands out messages. Between two sockets they wait, because the hello has told the server where to continue. @param {number} count */
+  /**
+   * Between two sockets the messages wait, because the hello has told the server where to continue.
+   * @param {number} count
+   */
   #deliver(count) {
     for (; count > 0 && !this.#isHandling && (this.#link || this.#end); count--) {
       const message = this.#inbox.shift();
@@ -385,15 +389,13 @@ export class Connection {
       [this.#received, this.#receivedTime] = [this.#received + 1, message.time];
       this.#schedule();
       // As with an event listener, a handler's error is reported as uncaught, and the next message follows.
-      let result;
       try {
-        result = this.#options.onMessage?.(this.#json.parse(message.text), message.sequence);
-      } catch (error) {
-        void Promise.reject(error);
-      }
-      if (result instanceof Promise) {
+        const result = this.#options.onMessage?.(this.#json.parse(message.text), message.sequence);
+        if (!(result instanceof Promise)) continue;
         this.#isHandling = true;
-        void result.finally(() => ((this.#isHandling = false), this.#deliver(Infinity)));
+        result.finally(() => ((this.#isHandling = false), this.#deliver(Infinity)));
+      } catch (error) {
+        Promise.reject(error);
       }
     }
   }
@@ -402,66 +404,75 @@ export class Connection {
   #schedule() {
     if (this.#isFlushDue) return;
     this.#isFlushDue = true;
-    queueMicrotask(() => ((this.#isFlushDue = false), this.#flush(), this.#wake()));
+    queueMicrotask(() => {
+      this.#isFlushDue = false;
+      if (this.#link?.socket.readyState === 1) sendAll(this.#link.socket, this.#dueFrames(this.#link));
+      this.#wake();
+    });
   }
 
-  #flush() {
-    const link = this.#link;
-    if (link?.socket.readyState !== 1) return;
-    let /** @type {Uint8Array[]} */ batch = [], batchBytes = 0;
-    const push = (/** @type {Uint8Array} */ bytes) => {
-      if (batch.length && batchBytes + bytes.length > BATCH_BYTES) {
-        link.socket.send(join(batch));
-        [batch, batchBytes] = [[], 0];
-      }
-      batch.push(bytes);
-      batchBytes += bytes.length;
-    };
-    const send = (/** @type {Map<number, Pending>} */ table, /** @type {number} */ number, /** @type {Pending} */ request) => {
-      if (request.bytes.length > link.maxBytes) {
-        const detail = `the request has ${request.bytes.length} bytes, and the server takes at most ${link.maxBytes}`;
-        this.#giveUp(table, number, failure(413, "too_large", detail, "send less data, or raise the service's `max_event`"));
-        return this.#schedule();
-      }
-      if (table === this.#calls) request.since ??= this.#seen;
-      request.isSent = true;
-      push(request.bytes);
-    };
+  /** @param {Link} link */
+  *#dueFrames(link) {
     while (this.#firstCall < this.#nextCall && !this.#calls.has(this.#firstCall)) this.#firstCall++;
-    if (link.acknowledged < this.#firstCall) push(frame(ACKNOWLEDGEMENT, int(8, (link.acknowledged = this.#firstCall))));
-    if (link.received < this.#received) push(frame(RECEIVED, int(8, (link.received = this.#received))));
-    const end = Math.min(this.#nextCall, link.acknowledged + link.credit);
-    for (link.unsent = Math.max(link.unsent, this.#firstCall); link.unsent < end; link.unsent++) {
+    const first = this.#firstCall, end = Math.min(this.#nextCall, first + link.credit);
+    if (link.acknowledged < first) yield frame(ACKNOWLEDGEMENT, int(8, (link.acknowledged = first)));
+    if (link.received < this.#received) yield frame(RECEIVED, int(8, (link.received = this.#received)));
+    for (link.unsent = Math.max(link.unsent, first); link.unsent < end; link.unsent++) {
       const call = this.#calls.get(link.unsent);
-      if (call) send(this.#calls, link.unsent, call);
+      if (!call || !this.#fits(link, this.#calls, link.unsent)) continue;
+      call.since ??= this.#seen;
+      yield call.bytes;
     }
     let queries = 0;
     for (const [number, query] of this.#queries) {
       if (++queries > MAX_QUERIES) break;
-      if (!query.isSent) send(this.#queries, number, query);
+      if (query.isSent || !this.#fits(link, this.#queries, number)) continue;
+      query.isSent = true;
+      yield query.bytes;
     }
-    if (this.#leavingSince !== undefined && this.#isIdle() && this.#session !== NONE && !this.#end && !link.hasLeft) {
+    if (this.#isLeaving() && this.#session !== NONE && !link.hasLeft) {
       link.hasLeft = true;
-      push(frame(LEAVE));
+      yield frame(LEAVE);
     }
-    if (batch.length) link.socket.send(join(batch));
+  }
+
+  /** @param {Link} link @param {Map<number, Pending>} table @param {number} number */
+  #fits({ maxBytes }, table, number) {
+    const bytes = table.get(number)?.bytes.length ?? 0;
+    if (bytes <= maxBytes) return true;
+    const detail = `the request has ${bytes} bytes, and the limit is ${maxBytes}`;
+    this.#giveUp(table, number, failure(413, "too_large", detail, "send less data"));
+    this.#schedule();
+    return false;
   }
 }
 
+/** @param {WebSocket} socket @param {Iterable<Uint8Array>} frames */
+function sendAll(socket, frames) {
+  let /** @type {Uint8Array[]} */ batch = [], bytes = 0;
+  for (const frame of frames) {
+    if (batch.length && bytes + frame.length > BATCH_BYTES) {
+      socket.send(join(batch));
+      [batch, bytes] = [[], 0];
+    }
+    batch.push(frame);
+    bytes += frame.length;
+  }
+  if (batch.length) socket.send(join(batch));
+}
+
 /**
- * A WebSocket doesn't reveal why its upgrade has failed, so this asks for the same URL over HTTP.
+ * A WebSocket hides why its upgrade has failed, so this asks over HTTP. Returns a cause or the leader's URL.
  * @param {URL} url @param {Record<string, string> | undefined} headers @param {AbortSignal} signal
- * @returns {Promise<[cause: unknown, redirect?: string]>}
  */
 async function explain(url, headers, signal) {
   const response = await fetch(url, { headers, signal, redirect: "manual" });
-  const location = response.status === 307 && response.headers.get("Location");
-  if (location) {
-    const target = new URL(location, url);
-    // The token must not leave TLS.
-    if ([url.protocol, "https:"].includes(target.protocol)) return ["it isn't the leader", target.origin + target.pathname];
+  const target = new URL(response.headers.get("Location") ?? "", url);
+  // The token must not leave TLS.
+  if (response.status === 307 && [url.protocol, "https:"].includes(target.protocol)) {
+    return new URL(target.pathname, target);
   }
   const problem = await response.json().catch(() => undefined);
   // This request is no upgrade, so a server that has no other objection calls it bad.
-  return [problem?.code && response.status > 400 ? new ServiceError(problem) : "the upgrade to a WebSocket has failed"];
+  return problem?.code && response.status > 400 ? new ServiceError(problem) : "the upgrade has failed";
 }

@@ -69,7 +69,6 @@ class _Link:
     credit: int
     max_bytes: int
     received: int
-    silence_seconds: float = MAX_PATIENCE_SECONDS
     unsent: int = 0
     acknowledged: int = 0
     has_left: bool = False
@@ -102,7 +101,8 @@ class Connection(Generic[InputT, ReplyT, MessageT]):
         self._calls: dict[int, _Request] = {}
         self._queries: dict[int, _Request] = {}
         self._first_call = self._next_call = self._next_query = self._failures = 0
-        self._seen, self._patience_seconds = wire.NEVER, MIN_PATIENCE_SECONDS
+        self._seen = wire.NEVER
+        self._patience_seconds, self._silence_seconds = MIN_PATIENCE_SECONDS, MAX_PATIENCE_SECONDS
         # The sequence, time and JSON of each message. The server closes a session before this grows large.
         self._inbox: deque[tuple[int, int, bytes]] = deque()
         self._received = self._received_time = 0
@@ -235,40 +235,33 @@ class Connection(Generic[InputT, ReplyT, MessageT]):
 
     async def _attempt(self, url: str) -> ServiceError:
         """Use one socket until it fails, or is no longer needed."""
-        cause = "the client has closed it"
+        loop, socket, writer = asyncio.get_running_loop(), None, None
         try:
-            async with (
-                asyncio.timeout(self._patience_seconds) as silence,
-                contextlib.AsyncExitStack() as stack,
-            ):
+            async with asyncio.timeout(self._patience_seconds) as silence:
                 token = self._token() if callable(self._token) else self._token
                 token = await token if inspect.isawaitable(token) else token
                 socket = await wire.open_socket(url, token, self._tls)
-                # A closing handshake with a silent server would delay the next attempt.
-                stack.callback(socket.transport.abort)
+                self._patience_seconds, self._may_have_session = MIN_PATIENCE_SECONDS, True
                 since = next((it.since for it in self._calls.values() if it.since is not None), wire.NEVER)
                 resume = frame(wire.RESUME, "QQQ", self._session, self._received, self._received_time)
-                self._may_have_session = True
                 await socket.send(frame(wire.HELLO, "H16sq", wire.VERSION, self._client, since) + resume)
-                writer = asyncio.create_task(self._write(socket))
-                stack.callback(writer.cancel)
+                writer = loop.create_task(self._write(socket))
                 while True:
+                    silence.reschedule(loop.time() + self._silence_seconds)
                     self._read(await socket.recv(decode=False))
-                    if self._link:
-                        silence.reschedule(asyncio.get_running_loop().time() + self._link.silence_seconds)
         except ServiceError as error:
             return error
-        except TimeoutError:
-            # A slow network looks like a dead server, so each attempt in vain gets more time.
-            cause, self._patience_seconds = (
-                "it is silent",
-                min(2 * self._patience_seconds, MAX_PATIENCE_SECONDS),
-            )
         except Exception as error:  # noqa: BLE001 - the token's function can raise anything
-            cause = str(error) or type(error).__name__
-        return ServiceError(
-            0, "unreachable", f"no connection to {url}: {cause}", "check that the server runs"
-        )
+            if isinstance(error, TimeoutError) and not socket:
+                # A slow network looks like a dead machine, so the next attempt gets more time.
+                self._patience_seconds = min(2 * self._patience_seconds, MAX_PATIENCE_SECONDS)
+            detail = f"no connection to {url}: {str(error) or type(error).__name__}"
+            return ServiceError(0, "unreachable", detail, "check the URL, and that the server runs")
+        finally:
+            if writer:
+                writer.cancel()
+            if socket:
+                socket.transport.abort()  # A closing handshake would wait for a silent server.
 
     def _read(self, message: bytes) -> None:
         for kind, fields in wire.split(message):
@@ -277,7 +270,6 @@ class Connection(Generic[InputT, ReplyT, MessageT]):
             if kind == wire.WELCOME:
                 _, credit, max_bytes, self._seen = struct.unpack_from("<HIIq", fields)
                 self._link, self._may_have_session = _Link(credit, max_bytes, self._received), False
-                self._patience_seconds = MIN_PATIENCE_SECONDS
                 for query in self._queries.values():
                     query.is_sent = False
             elif kind in {wire.REPLY, wire.ANSWER}:
@@ -290,7 +282,7 @@ class Connection(Generic[InputT, ReplyT, MessageT]):
     def _read_of_session(self, link: _Link, kind: int, fields: bytes) -> None:
         if kind == wire.SESSION:
             self._session, silence_millis = struct.unpack_from("<QI", fields)
-            link.silence_seconds, self._may_have_session = silence_millis / 1000, True
+            self._silence_seconds, self._may_have_session = silence_millis / 1000, True
             self._inbox.clear()  # The server repeats the messages that weren't taken.
         elif kind == wire.MESSAGE:
             _, sequence, sent_at = struct.unpack_from("<QqQ", fields)

@@ -1,4 +1,4 @@
-"""Real servers on loopback, for the tests that `ci/clients` runs."""
+"""Real servers on loopback, for the tests that `ci/clients` and `ci/sessions` run."""
 
 import http.client
 import json
@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 
 T = TypeVar("T")
 
-# The directory with the manual's programs, which `ci/clients` has extracted and compiled.
+# The directory with the manual's programs, which that script has extracted and compiled.
 PROGRAMS = Path(os.environ["CLIENTS"])
 ORDERS = "/api/v1/disruptor/orders"
 # A wait fails after this many polls, so a stalled machine doesn't use up the limit.
@@ -80,17 +80,25 @@ class Process:
 class Server(Process):
     """A `disruptor serve` process, which keeps its port and its data through restarts."""
 
-    def __init__(self, test: unittest.TestCase, *options: str) -> None:
-        """Start a server, and wait until it responds."""
-        self.port = free_port()
+    def __init__(
+        self, test: unittest.TestCase, *options: str, program: Sequence[str] = (), token: str = ""
+    ) -> None:
+        """Start a server, or a service's program, and wait until it responds."""
+        self.port, self.token = free_port(), token
         self.url = f"http://127.0.0.1:{self.port}"
-        serve = [os.environ["DISRUPTOR"], "serve", "--bind", f"127.0.0.1:{self.port}", *options]
+        serve = [
+            *(program or [os.environ["DISRUPTOR"], "serve"]),
+            "--bind",
+            f"127.0.0.1:{self.port}",
+            *options,
+        ]
         super().__init__(test, lambda directory: [*serve, "--data", directory / "data"])
         self.call("GET", "/api/v1/version")
 
     def attempt(self, method: str, path: str, body: object = None, key: str = "") -> list[Any]:
         """Return a list with the response, or an empty list if a retry may succeed."""
         headers = {"Content-Type": "application/json"} | ({"Idempotency-Key": key} if key else {})
+        headers |= {"Authorization": f"Bearer {self.token}"} if self.token else {}
         data = None if body is None else json.dumps(body).encode()
         request = urllib.request.Request(self.url + path, data, headers, method=method)  # noqa: S310
         try:

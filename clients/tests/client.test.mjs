@@ -1,0 +1,199 @@
+// The TypeScript client, one ability at a time. test_programs.py starts the server.
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { readFileSync } from "node:fs";
+import { createServer } from "node:http";
+import { test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { Connection } from "disruptor-pipeline";
+import puppeteer from "puppeteer-core";
+import WebSocket from "ws";
+
+/** @import { Options, ServiceError } from "disruptor-pipeline" */
+
+const { SERVER = "", TOKEN = "", PAGE_PORT } = process.env;
+/** @type {(text?: string, count?: number, to?: number | bigint) => unknown} */
+const tell = (text = "", count = 1, to = undefined) => ({ tell: { text, count, to } });
+const range = (/** @type {number} */ length) => Array.from({ length }, (_, index) => index);
+
+/** @param {string} path @returns {Promise<any>} */
+async function post(path, token = TOKEN) {
+  const headers = { Authorization: `Bearer ${token}`, Connection: "close" };
+  return (await fetch(`${SERVER}/api/v1/disruptor/switchboard/${path}`, { method: "POST", headers })).json();
+}
+const line = async (session = -1) => (await post("query/lines")).reply[session];
+
+/** @param {() => unknown} condition */
+async function until(condition) {
+  while (!(await condition())) await sleep(20);
+}
+
+/** Connects through a network that the test can break. @param {Options<any>} options */
+function connect(options = {}, service = "switchboard") {
+  const network = { isUp: true, sockets: /** @type {Socket[]} */ ([]) };
+  class Socket extends WebSocket {
+    isDeaf = false;
+    /** @param {string} url @param {any} options */
+    constructor(url, options) {
+      assert(!url.includes(TOKEN));
+      super(url, options);
+      network.sockets.push(this);
+      if (!network.isUp) queueMicrotask(() => this.terminate());
+    }
+    /** @override @param {string} event @param {any[]} values */
+    emit(event, ...values) {
+      return !this.isDeaf && super.emit(event, ...values);
+    }
+  }
+  /** @type {any[]} */
+  const notes = [];
+  /** @type {(error: ServiceError) => void} */
+  let onClose = () => {};
+  /** @type {Promise<ServiceError>} */
+  const ended = new Promise((resolve) => (onClose = resolve));
+  const defaults = { WebSocket: Socket, token: TOKEN, retryForMillis: Infinity, onClose };
+  const onMessage = (/** @type {unknown} */ note) => notes.push(note);
+  /** @type {Connection<unknown, any, any>} */
+  const board = new Connection(SERVER, service, { ...defaults, onMessage, ...options });
+  const cut = () => network.sockets.forEach((it) => it.terminate());
+  const deafen = () => network.sockets.forEach((it) => (it.isDeaf = true));
+  return { board, notes, ended, network, cut, deafen };
+}
+
+test("more requests than the credit allows keep the order of the log", async () => {
+  /** @type {string[]} */
+  const seen = [];
+  const { board, ended } = connect({ onMessage: (note) => seen.push(`message ${note.text}`) });
+  const call = async (/** @type {number} */ it) =>
+    seen.push(`reply ${(await board.call(tell(`${it}`))).reply.calls - 1}`);
+  await Promise.all(range(5000).map(call));
+  await until(() => seen.length === 10_000);
+  assert.deepEqual(seen, range(5000).flatMap((it) => [`reply ${it}`, `message ${it}`]));
+  const answers = await Promise.all(range(300).map(() => board.query("me", null, { after: "linearizable" })));
+  assert(answers.every((it) => it.reply === "token:backend"));
+  await board.close();
+  assert.deepEqual([(await ended).reason, (await line(board.session)).closed], ["left", ["left"]]);
+  await assert.rejects(board.call(tell()), { status: 410, code: "session_closed" });
+});
+
+test("a refused request leaves the others alone", async () => {
+  const { board } = connect();
+  await assert.rejects(board.call({ whisper: 1 }), { status: 400, code: "invalid_input" });
+  await assert.rejects(board.call(new Uint8Array(20 << 20)), { status: 413, code: "too_large" });
+  assert.equal((await board.call(tell())).reply.calls, 1);
+  await board.close();
+});
+
+test("a refused upgrade is explained", async () => {
+  await assert.rejects(connect({ token: "wrong" }).board.call(tell()), { code: "unauthorized" });
+  assert.equal((await connect({ token: () => "wrong" }).ended).status, 401);
+  assert.equal((await connect({}, "other").ended).code, "pipeline_not_found");
+});
+
+test("closing at once needs no server", async () => {
+  const { board, ended } = connect({ token: () => new Promise(() => {}) });
+  await board.close();
+  assert.equal((await ended).reason, "left");
+});
+
+test("large integers are exact", async () => {
+  // The switchboard has no large numbers, so the socket swaps one in for a text of the same length.
+  const [text, number] = ["x".repeat(18), 2n ** 64n - 1n];
+  class Socket extends WebSocket {
+    /** @override @param {string} event @param {any[]} values */
+    emit(event, ...values) {
+      const bytes = Buffer.from(event === "message" ? values[0] : []);
+      if (bytes.includes(text)) bytes.write(`${number}`, bytes.indexOf(text) - 1);
+      return super.emit(event, ...values);
+    }
+  }
+  const { board, notes } = connect({ WebSocket: Socket });
+  await Promise.all([tell("", 1, number), tell(text), tell(`"${number}\\`)].map((it) => board.call(it)));
+  await until(() => notes.length === 2);
+  assert.deepEqual(notes.map((it) => it.text), [number, `"${number}\\`]);
+  await board.close();
+});
+
+test("an expired ticket is renewed", async () => {
+  const old = (await post("tickets?subject=anna&ttl=1")).ticket;
+  await until(async () => (await post("query/me", old)).status === 401);
+  let attempts = 0;
+  const token = async () => (attempts++ % 2 ? (await post("tickets?subject=anna")).ticket : old);
+  const { board, cut } = connect({ token });
+  for (const calls of [1, 2, 3, 4]) {
+    const { reply } = await board.call(tell());
+    assert.deepEqual(reply, { caller: "user:anna", session: board.session, calls });
+    cut();
+  }
+  await board.close();
+});
+
+test("a slow reader is told what it has missed", async () => {
+  let [handled, release] = [0, () => {}];
+  const blocked = new Promise((resolve) => (release = () => resolve(undefined)));
+  const { board, ended } = connect({ onMessage: (note) => (assert.equal(note.number, handled++), blocked) });
+  await assert.rejects(async () => {
+    for (;;) await board.call(tell("x".repeat(50_000), 20));
+  }, { code: "session_closed" });
+  release();
+  const { reason, missed } = await ended;
+  assert.deepEqual([reason, missed], ["overflow", (await line(board.session)).messages - handled]);
+});
+
+test("a reader that keeps up never overflows", async () => {
+  const { board } = connect();
+  for (let calls = 0; calls < 200; calls++) await board.call(tell("x".repeat(50_000)));
+  await board.close();
+});
+
+test("silence is noticed, and a lost reply is repeated", async () => {
+  const { board, notes, deafen } = connect();
+  await board.call(tell());
+  deafen();
+  assert.equal((await board.call(tell())).reply.calls, 2);
+  await until(() => notes.length === 2);
+  await board.close();
+  assert.deepEqual(notes.map((it) => it.number), [0, 1]);
+});
+
+test("only a call that was sent has an unknown outcome", async () => {
+  const { board, network, deafen } = connect({ retryForMillis: 0 });
+  await until(() => board.session !== undefined && network.sockets.at(-1)?.readyState === WebSocket.OPEN);
+  deafen();
+  network.isUp = false;
+  await assert.rejects(board.call(tell()), { status: 504, code: "outcome_unknown" });
+  await assert.rejects(board.call(tell()), { status: 0, code: "unreachable" });
+  await board.close();
+});
+
+test("a page imports the module as it is", async (context) => {
+  const script = readFileSync(new URL(import.meta.resolve("disruptor-pipeline")));
+  const site = createServer(({ url }, response) => {
+    response.setHeader("Content-Type", url === "/index.js" ? "text/javascript" : "text/html");
+    response.end(url === "/index.js" ? script : "");
+  });
+  await once(site.listen(Number(PAGE_PORT), "127.0.0.1"), "listening");
+  context.after(() => site.close());
+  // Chromium refuses its sandbox to root.
+  const args = process.getuid?.() === 0 ? ["--no-sandbox"] : [];
+  const browser = await puppeteer.launch({ executablePath: process.env.CHROMIUM, args, timeout: 120_000 });
+  context.after(() => browser.close());
+  const page = await browser.newPage();
+  await page.goto(`http://127.0.0.1:${PAGE_PORT}`, { timeout: 0 });
+  /** @param {string} server @param {string} token @param {string} ticket @param {string} path */
+  async function use(server, token, ticket, path) {
+    const { Connection } = await import(path);
+    const open = (/** @type {object} */ options) => new Connection(server, "switchboard", options);
+    const refusal = (/** @type {string} */ token) => new Promise((onClose) => open({ token, onClose }));
+    let onMessage;
+    const note = new Promise((resolve) => (onMessage = resolve));
+    const board = open({ token: async () => ticket, onMessage, retryForMillis: Infinity });
+    const { reply } = await board.call({ tell: { count: 1, text: "grüß dich" } });
+    const { text } = await note;
+    await board.close();
+    return [text, reply.caller, (await refusal(`${ticket}x`)).code, (await refusal(token)).help];
+  }
+  const { ticket } = await post("tickets?subject=ben");
+  const seen = await page.evaluate(use, SERVER, TOKEN, ticket, "/index.js");
+  assert.deepEqual(seen, ["grüß dich", "user:ben", "unauthorized", "in a browser, use a ticket"]);
+});

@@ -1,0 +1,148 @@
+"""Switchboards, and a network that a test can break."""
+
+import asyncio
+import contextlib
+import hashlib
+import json
+import os
+import tempfile
+import time
+import unittest
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from disruptor_pipeline import Connection
+from servers import Server, free_port, until
+
+SERVICE = "/api/v1/disruptor/switchboard"
+TOKEN = "only-for-these-tests"  # noqa: S105
+# Longer than any test, so that no outcome depends on the machine's speed.
+FOREVER_SECONDS = 3600
+PAUSE_SECONDS = 0.1
+
+Board = Connection[Any, Any, Any]
+
+
+def start(
+    test: unittest.TestCase, *options: str, grace_seconds: int = FOREVER_SECONDS, **settings: object
+) -> Server:
+    """Start a switchboard that requires `TOKEN`. The settings are those of `server` in its configuration."""
+    tokens = [{"name": "backend", "role": "admin", "sha256": hashlib.sha256(TOKEN.encode()).hexdigest()}]
+    config = Path(test.enterContext(tempfile.TemporaryDirectory())) / "config.json"
+    config.write_text(json.dumps({"server": {"tokens": tokens, **settings}}))
+    program = ["env", f"GRACE_MILLIS={grace_seconds * 1000}", "SNAPSHOT_CALLS=500", os.environ["SWITCHBOARD"]]
+    return Server(test, f"--config={config}", *options, program=program, token=TOKEN)
+
+
+def start_raft(
+    test: unittest.TestCase, *, grace_seconds: int = FOREVER_SECONDS, redirect: bool = False
+) -> list[Server]:
+    """Start three switchboards, and wait until one of them leads."""
+    peers = ",".join(f"{name}=127.0.0.1:{free_port()}" for name in "abc")
+    servers = [
+        start(
+            test,
+            f"--node={name}",
+            f"--peers={peers}",
+            grace_seconds=grace_seconds,
+            cluster={"redirect": redirect},
+        )
+        for name in "abc"
+    ]
+    leader(servers)
+    return servers
+
+
+def leader(servers: list[Server]) -> Server:
+    """Wait until one of these servers says that it leads."""
+
+    def leads(server: Server) -> bool:
+        views = server.attempt("GET", "/api/v1/cluster")
+        return any(it["role"] == "leader" for view in views for it in view["pipelines"])
+
+    return until("a server leads", lambda: next(filter(leads, servers), None))
+
+
+def ticket(server: Server, user: str, ttl_seconds: int = FOREVER_SECONDS) -> str:
+    """Do what a backend does after a login."""
+    return str(server.call("POST", f"{SERVICE}/tickets?subject={user}&ttl={ttl_seconds}")["ticket"])
+
+
+def lines(server: Server) -> dict[int, Any]:
+    """Return what the service has recorded about each session."""
+    found = server.call("POST", f"{SERVICE}/query/lines?linearizable=true")["reply"]
+    return {int(session): line for session, line in found.items()}
+
+
+async def eventually(what: str, condition: Callable[[], object]) -> None:
+    """Poll in a thread, so that the clients keep running."""
+
+    def poll() -> object:
+        time.sleep(PAUSE_SECONDS)  # This leaves the processor to them and the servers.
+        return condition()
+
+    await asyncio.to_thread(until, what, poll)
+
+
+def tell(text: str = "", count: int = 1, to: int | None = None) -> object:
+    """Return the command that sends messages."""
+    return {"tell": {"to": to, "count": count, "text": text}}
+
+
+class Network:
+    """Relays connections to servers, through `urls`."""
+
+    def __init__(self, test: unittest.IsolatedAsyncioTestCase) -> None:
+        """Create a network that ends with the test."""
+        self.test = test
+        self.urls: list[str] = []
+        self.is_up = True
+        self.writers: set[asyncio.StreamWriter] = set()
+        # What is sent to these vanishes, and they aren't closed.
+        self.deaf: set[asyncio.StreamWriter] = set()
+        self.clients: set[asyncio.StreamWriter] = set()
+        test.addCleanup(self.cut)
+
+    async def reach(self, *servers: Server) -> "Network":
+        """Listen for each server."""
+        for server in servers:
+
+            async def relay(
+                reader: asyncio.StreamReader, writer: asyncio.StreamWriter, to: Server = server
+            ) -> None:
+                with contextlib.suppress(OSError, asyncio.CancelledError), contextlib.closing(writer):
+                    back, forth = await asyncio.open_connection("127.0.0.1", to.port)
+                    if not self.is_up:
+                        forth.close()
+                    else:
+                        self.writers |= {writer, forth}
+                        self.clients.add(writer)
+                        await asyncio.gather(self._copy(reader, forth), self._copy(back, writer))
+
+            port = free_port()
+            self.test.addCleanup((await asyncio.start_server(relay, "127.0.0.1", port)).close)
+            self.urls.append(f"http://127.0.0.1:{port}")
+        return self
+
+    async def _copy(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.suppress(OSError):
+            while data := await reader.read(1 << 16):
+                if writer not in self.deaf and not writer.is_closing():
+                    writer.write(data)
+        if writer not in self.deaf:
+            writer.close()
+
+    def cut(self) -> None:
+        """Reset the open connections."""
+        while self.writers:
+            self.writers.pop().transport.abort()
+
+    def drop_replies(self) -> None:
+        """Lose what the servers send on the open connections."""
+        self.deaf |= self.clients
+
+    def vanish(self) -> None:
+        """Lose everything on the open connections, and refuse new ones."""
+        self.deaf |= self.writers
+        self.is_up = False

@@ -1,0 +1,140 @@
+"""The Python client, one ability at a time."""
+
+import asyncio
+import itertools
+import unittest
+from collections.abc import Awaitable
+from typing import Any
+
+from disruptor_pipeline import Connection, ServiceError
+from rig import FOREVER_SECONDS, SERVICE, TOKEN, Board, Network, eventually, lines, start, tell, ticket
+
+
+class Python(unittest.IsolatedAsyncioTestCase):
+    async def asyncSetUp(self) -> None:
+        asyncio.get_running_loop().set_debug(False)
+
+    def connect(self, urls: str | list[str], **options: Any) -> Board:  # noqa: ANN401
+        return Connection(
+            urls, "switchboard", **{"token": TOKEN, "retry_for_seconds": FOREVER_SECONDS, **options}
+        )
+
+    async def fails(self, request: Awaitable[object], code: str) -> ServiceError:
+        with self.assertRaises(ServiceError) as raised:
+            await request
+        self.assertEqual(raised.exception.code, code, raised.exception)
+        return raised.exception
+
+    async def test_more_requests_than_the_credit_allows_keep_their_order(self) -> None:
+        server = start(self)
+        async with self.connect(server.url) as board:
+            replies = await asyncio.gather(*(board.call(tell(str(it))) for it in range(5000)))
+            self.assertEqual([it.reply["calls"] for it in replies], list(range(1, 5001)))
+            for number, replied in enumerate(replies):
+                message = await anext(board)
+                self.assertEqual((message.sequence, message.data["text"]), (replied.sequence, str(number)))
+            answers = await asyncio.gather(*(board.query("me", after="linearizable") for _ in range(300)))
+            self.assertEqual({it.reply for it in answers}, {"token:backend"})
+        self.assertEqual([it async for it in board], [])
+        self.assertEqual([it["closed"] for it in lines(server).values()], [["left"]])
+        self.assertEqual((await self.fails(board.call(tell()), "session_closed")).reason, "left")
+
+    async def test_a_refused_request_leaves_the_others_alone(self) -> None:
+        async with self.connect(start(self).url) as board:
+            self.assertEqual((await self.fails(board.call({"whisper": 1}), "invalid_input")).status, 400)
+            await self.fails(board.call(tell("x" * (20 << 20))), "too_large")
+            with self.assertRaises(TypeError):
+                await board.call(object())
+            self.assertEqual((await board.call(tell())).reply["calls"], 1)
+
+    async def test_credentials(self) -> None:
+        server = start(self)
+        await self.fails(self.connect(server.url, token=TOKEN[1:]).call(tell()), "unauthorized")
+        await self.fails(anext(self.connect(server.url, token=lambda: "wrong")), "unauthorized")
+        await self.fails(Connection(server.url, "other", token=TOKEN).query(), "pipeline_not_found")
+        plain = server.call("POST", f"{SERVICE}/tickets?connect=true")["ticket"]
+        async with self.connect(server.url, token=plain) as board:
+            self.assertEqual((await board.query("me")).reply, "token:backend")
+
+    async def test_an_expired_ticket_is_renewed(self) -> None:
+        server = start(self)
+        old = ticket(server, "anna", ttl_seconds=1)
+        with self.assertRaisesRegex(ServiceError, "expired"):
+            while True:
+                async with self.connect(server.url, token=old) as board:
+                    await board.query("me")
+                await asyncio.sleep(0.2)
+        tickets = itertools.cycle([old, ticket(server, "anna")])
+
+        async def renew() -> str:
+            return next(tickets)
+
+        network = await Network(self).reach(server)
+        async with self.connect(network.urls, token=renew) as board:
+            for calls in range(1, 5):
+                expected = {"caller": "user:anna", "calls": calls}
+                self.assertLessEqual(expected.items(), (await board.call(tell())).reply.items())
+                network.cut()
+
+    async def test_a_slow_reader_is_told_what_it_has_missed(self) -> None:
+        server = start(self)
+        async with self.connect(server.url) as board, self.connect(server.url) as sender:
+            await board.call(tell())
+            while not lines(server)[board.session or 0]["closed"]:
+                await sender.call(tell("x" * 50_000, 20, board.session))
+            error = await self.fails(board.call(tell()), "session_closed")
+            numbers = []
+            with self.assertRaises(ServiceError) as raised:
+                async for message in board:
+                    numbers.append(message.data["number"])  # noqa: PERF401
+        sent, end = lines(server)[board.session or 0]["messages"], raised.exception
+        self.assertEqual(numbers, list(range(len(numbers))))
+        self.assertEqual((error.status, end.reason, end.missed), (410, "overflow", sent - len(numbers)))
+
+    async def test_a_reader_that_keeps_up_never_overflows(self) -> None:
+        async with self.connect(start(self).url) as board:
+            for number in range(200):
+                await board.call(tell("x" * 50_000))
+                self.assertEqual((await anext(board)).data["number"], number)
+
+    async def test_silence_is_noticed_and_a_lost_reply_is_repeated(self) -> None:
+        network = await Network(self).reach(start(self, limits={"read_timeout": "2 s"}))
+        async with self.connect(network.urls) as board:
+            await board.call(tell())
+            network.drop_replies()
+            self.assertEqual((await board.call(tell())).reply["calls"], 2)
+            self.assertEqual([(await anext(board)).data["number"] for _ in range(2)], [0, 1])
+
+    async def test_only_a_call_that_was_sent_has_an_unknown_outcome(self) -> None:
+        server = start(self)
+        network = await Network(self).reach(server)
+        async with self.connect(network.urls, retry_for_seconds=0) as board:
+            await eventually("it has a session", lambda: board.session is not None)
+            network.drop_replies()
+            call = asyncio.create_task(board.call(tell()))
+            await eventually("it is applied", lambda: lines(server)[board.session or 0]["calls"])
+            network.is_up = False
+            network.cut()
+            await self.fails(call, "outcome_unknown")
+            await self.fails(board.call(tell()), "unreachable")
+            network.is_up = True
+            self.assertEqual((await anext(board)).data["number"], 0)
+            self.assertEqual((await board.call(tell())).reply["calls"], 2)
+
+    async def test_calls_get_their_true_outcome_after_the_session_has_expired(self) -> None:
+        server = start(self, grace_seconds=2)
+        network = await Network(self).reach(server)
+        async with self.connect(network.urls) as board:
+            await board.query("me")
+            network.drop_replies()
+            network.is_up = False
+            first = asyncio.create_task(board.call(tell()))
+            await eventually("it expires", lambda: lines(server)[board.session or 0]["closed"])
+            second = asyncio.create_task(board.call(tell()))
+            network.is_up = True
+            await self.fails(second, "session_closed")
+            # On a stalled machine, the session can expire before the first call arrives.
+            applied = lines(server)[board.session or 0]["calls"]
+            await (first if applied else self.fails(first, "session_closed"))
+            end = await self.fails(anext(board), "session_closed")
+            self.assertEqual((end.reason, end.missed), ("expired", applied))
