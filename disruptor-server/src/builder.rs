@@ -23,6 +23,7 @@ pub struct Builder {
     pub(crate) data: PathBuf,
     pub(crate) config: Option<PathBuf>,
     pub(crate) tokens: Vec<Grant>,
+    pub(crate) origins: Vec<String>,
     pub(crate) pipelines: Vec<Definition>,
     pub(crate) kinds: StageKinds,
     pub(crate) services: Vec<(String, Arc<dyn Backend>)>,
@@ -43,6 +44,7 @@ impl Default for Builder {
             data: "data".into(),
             config: None,
             tokens: Vec::new(),
+            origins: Vec::new(),
             pipelines: Vec::new(),
             kinds: StageKinds::default(),
             services: Vec::new(),
@@ -104,6 +106,13 @@ impl Builder {
     /// ```
     pub fn scoped_token(mut self, token: Token, pipelines: impl IntoIterator<Item: Into<String>>) -> Self {
         self.tokens.push(Grant::new(token, Some(pipelines.into_iter().map(Into::into).collect())));
+        self
+    }
+
+    /// Lets web pages from this origin, such as `https://shop.example`, call the server, in addition to those in
+    /// `server.origins`.
+    pub fn origin(mut self, origin: impl Into<String>) -> Self {
+        self.origins.push(origin.into());
         self
     }
 

@@ -352,6 +352,7 @@ fn read_config(builder: &Builder) -> Result<(Config, StageKinds), Error> {
     }
     config.cluster_options = builder.cluster_options.clone().or(config.cluster_options);
     config.server.tokens.extend(builder.tokens.iter().map(Grant::token));
+    config.server.origins.extend(builder.origins.iter().cloned());
     config.options.grants.extend(builder.tokens.iter().cloned());
     let problems = check_scopes(&config.options.grants);
     if !problems.is_empty() {

@@ -128,6 +128,13 @@ impl Context {
         self.identity(|identity| identity.caller.clone())
     }
 
+    /// Returns true if a client has made the call, with or without an identity. Use this to refuse clients the
+    /// inputs that only your scheduled calls and follow-up calls may have.
+    #[must_use]
+    pub fn is_from_client(&self) -> bool {
+        self.header.has(Header::FROM_CLIENT) && self.firing.is_none()
+    }
+
     /// Returns the [session](crate::Builder::sessions) in which the call was made, or which opens or closes.
     #[must_use]
     pub fn session(&self) -> Option<Session> {

@@ -47,6 +47,8 @@ struct Inner<D: Declaration> {
     first: u64,
     sent: usize,
     replies: VecDeque<Result<Answer<D::Reply>, CallError>>,
+    /// True once the gateway has closed the session. Every new connection then leaves too.
+    is_closing: bool,
 }
 
 impl<D: Declaration> Inner<D> {
@@ -73,10 +75,16 @@ impl<D: Declaration> Inner<D> {
                 }
             }
         }
+        if self.is_closing {
+            connection.leave();
+        }
         Ok(self.connection.as_mut().expect("it is connected"))
     }
 
     fn try_send(&mut self, shared: &Arc<Shared<D>>, input: &D::Input) -> Result<(), CallError> {
+        if self.is_closing {
+            return Err(CallError::SessionClosed);
+        }
         let (number, waiting) = (self.first + self.unanswered.len() as u64, self.unanswered.len());
         let (first, connection) = (self.first, self.flush(shared)?);
         let since = connection.processed();
@@ -121,6 +129,10 @@ impl<D: Declaration> Inner<D> {
             // The later calls may have been sent before this reply was seen, but the log has them after it.
             self.hello.since = outcome.as_ref().map_or(self.hello.since, |answer| Some(answer.sequence));
             (self.first, self.sent) = (self.first + 1, self.sent - 1);
+            if self.unanswered.len() >= connection.max_calls() {
+                // A sender waits for this room.
+                shared.gate.changed.notify(usize::MAX);
+            }
             self.unanswered.pop_front();
             return Poll::Ready(Ok(Delivery::Reply(outcome)));
         } else if connection.ending().is_some() {
@@ -138,7 +150,8 @@ impl<D: Declaration> LocalSession<D> {
         let hello =
             Hello { client: fastrand::u128(..), since: None, caller, session: Some(Resume::default()) };
         let (unanswered, replies) = Default::default();
-        let mut inner = Inner { hello, connection: None, unanswered, first: 0, sent: 0, replies };
+        let mut inner =
+            Inner { hello, connection: None, unanswered, first: 0, sent: 0, replies, is_closing: false };
         let opened = Request::new(shared).retry(|_| inner.flush(shared).map(|it| it.session()))?;
         let reason = "the service has no sessions: call `sessions` or `on_session` on its builder".to_owned();
         let (session, _) = opened.ok_or(CallError::Invalid { reason })?;
@@ -176,10 +189,14 @@ impl<D: Declaration> LocalSession<D> {
         }
     }
 
-    /// Closes the session after the calls that were sent. If the service is recovering, the session expires
-    /// instead. Messages that haven't been received are dropped.
+    /// Closes the session after the calls that were sent. If the service is recovering, the next `receive`
+    /// does that, or else the session expires. Messages that haven't been received are dropped.
     pub fn close(&self) {
-        lock(&self.inner).connection.iter().for_each(Connection::leave);
+        let mut inner = lock(&self.inner);
+        inner.is_closing = true;
+        // An error means that the service is recovering or has stopped.
+        drop(inner.flush(&self.shared));
+        self.shared.gate.changed.notify(usize::MAX);
     }
 }
 

@@ -215,6 +215,7 @@ impl<D: Declaration> Machine<D> {
         for (output, _) in results.outputs() {
             output.session.inspect(|to| sessions.push(*to, (header.sequence, header.time), output.payload));
         }
+        sessions.release(header.sequence + 1);
         Ok(results)
     }
 

@@ -67,6 +67,7 @@ fn measure(Case { nodes, load, side }: Case, directory: &Path, options: &Options
     let mut cluster: Box<dyn Cluster> = match side {
         Side::Floor => Box::new(floor::Floor::start(directory, nodes)?),
         Side::Ours => Box::new(ours::Ours::start(&options.program, directory, nodes)?),
+        Side::User => Box::new(ours::Ours::start(&options.program, directory, nodes)?.with_user()?),
         Side::Other => {
             let program = options.other.as_ref().ok_or("the side `other` needs --other PROGRAM")?;
             Box::new(ours::Ours::start(program, directory, nodes)?)

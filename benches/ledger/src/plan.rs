@@ -6,6 +6,8 @@ use std::fmt;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Side {
     Ours,
+    /// Our ledger, called with the ticket of a user.
+    User,
     /// A second build of our ledger. It is called only over HTTP, which every release speaks.
     Other,
     Peer,
@@ -13,11 +15,12 @@ pub(crate) enum Side {
 }
 
 impl Side {
-    pub(crate) const ALL: [Self; 4] = [Self::Ours, Self::Other, Self::Peer, Self::Floor];
+    pub(crate) const ALL: [Self; 5] = [Self::Ours, Self::User, Self::Other, Self::Peer, Self::Floor];
 
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Ours => "ours",
+            Self::User => "user",
             Self::Other => "other",
             Self::Peer => "peer",
             Self::Floor => "floor",
@@ -29,7 +32,7 @@ impl Side {
             Self::Ours => true,
             Self::Other => load.is_http,
             Self::Peer => !load.is_http,
-            Self::Floor => !load.kills_leader,
+            Self::User | Self::Floor => !load.kills_leader,
         }
     }
 }

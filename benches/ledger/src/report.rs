@@ -108,6 +108,7 @@ impl Report {
             let comparisons = [
                 (true, "calls/s", RATE, Side::Peer),
                 (case.load == Load::DEEP, "calls/s", RATE, Side::Floor),
+                (true, "calls/s", RATE, Side::User),
                 (true, "calls/s", RATE, Side::Other),
                 (case.load.is_http, "processor time", PROCESSOR, Side::Floor),
                 (true, "processor time", PROCESSOR, Side::Other),

@@ -77,7 +77,9 @@ impl Published {
         let written = written.iter().map(|(name, schema)| (rename(name), schema.clone()));
         let schemas = document["components"]["schemas"].as_object_mut().expect("it is an object");
         schemas.extend(written.chain(read.clone()).chain([("ServiceProblem".to_owned(), problem())]));
-        with_references(document, &rename)
+        let mut document = with_references(document, &rename);
+        name_variants(document["components"]["schemas"].as_object_mut().expect("it is an object"));
+        document
     }
 }
 
@@ -89,10 +91,40 @@ fn with_references(mut value: Value, rename: &dyn Fn(&str) -> String) -> Value {
         Value::Object(fields) => fields.values_mut().for_each(change),
         _ => {}
     }
+    // Generators ignore `patternProperties`, and would read a map with integer keys as empty.
+    let patterns = value.get("patternProperties").and_then(Value::as_object).filter(|it| it.len() == 1);
+    if let Some((pattern, values)) = patterns.and_then(|it| it.clone().into_iter().next())
+        && value["additionalProperties"] == false
+        && value.get("properties").is_none()
+    {
+        value.as_object_mut().expect("it has fields").remove("patternProperties");
+        (value["propertyNames"], value["additionalProperties"]) = (json!({"pattern": pattern}), values);
+    }
     if let Some(name) = value.get("$ref").and_then(|it| it.as_str()?.strip_prefix(WRITTEN)) {
         value["$ref"] = format!("{SCHEMAS}{}", rename(name)).into();
     }
     value
+}
+
+/// Gives each variant with fields a schema of its own, such as `CommandBid`. Generators would number these, and
+/// some fail on them.
+fn name_variants(schemas: &mut Map<String, Value>) {
+    for (name, mut schema) in schemas.clone() {
+        for variant in schema.get_mut("oneOf").and_then(Value::as_array_mut).into_iter().flatten() {
+            let Some(fields) = variant["properties"].as_object() else { continue };
+            let tag = fields.values().find_map(|field| field["const"].as_str());
+            let tag = tag.or(fields.keys().next().map(String::as_str)).unwrap_or_default();
+            let words = tag.split(|sign: char| !sign.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
+            let own = words.fold(name.clone(), |own, word| own + &word[..1].to_uppercase() + &word[1..]);
+            if own.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+                && !schemas.contains_key(&own)
+            {
+                let reference = json!({"$ref": format!("{SCHEMAS}{own}")});
+                schemas.insert(own, std::mem::replace(variant, reference));
+            }
+        }
+        schemas.insert(name, schema);
+    }
 }
 
 fn parameter(name: &str, place: &str, kind: &str, description: &str) -> Value {

@@ -1,5 +1,6 @@
 //! A declared service behind the server's routes.
 
+mod callers;
 mod connect;
 mod pipelined;
 

@@ -103,8 +103,8 @@ pub(crate) struct Sessions {
     dropped: u64,
     /// The replies of all entries below this sequence are in their mailboxes, so their messages may follow.
     pub(super) released: Sequence,
-    /// The tasks to wake at the next release.
-    woken: Vec<Waker>,
+    /// The sessions that have got messages since the last release.
+    touched: Vec<Session>,
     pub(super) leader: Option<Leader>,
 }
 
@@ -164,7 +164,7 @@ impl Sessions {
         assert!(record.closed.replace((reason, time)).is_none(), "a session closes once");
         self.dropped += std::mem::take(&mut record.messages).len() as u64;
         self.bytes -= std::mem::take(&mut record.bytes);
-        self.woken.extend(record.waker.take());
+        record.waker = None;
         if let Some(caller) = record.caller.take()
             && self.by_caller.get_mut(&caller).is_some_and(|count| std::mem::replace(count, *count - 1) == 1)
         {
@@ -214,14 +214,17 @@ impl Sessions {
         record.bytes += message.bytes();
         self.bytes += message.bytes();
         record.messages.push_back(message);
-        self.woken.extend(record.waker.take());
+        if self.touched.last() != Some(&session) {
+            self.touched.push(session);
+        }
         self.check_backlog(session);
     }
 
     /// Lets connections send the messages of the entries below `next`. Returns the tasks to wake.
     pub(crate) fn release(&mut self, next: Sequence) -> Vec<Waker> {
         self.released = next;
-        std::mem::take(&mut self.woken)
+        // A task may have polled since its message was added, so only now is its waker final.
+        self.touched.drain(..).filter_map(|session| self.records.get_mut(&session)?.waker.take()).collect()
     }
 
     /// Returns no bytes if there has never been a session or a message.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use disruptor_ipc::{Shareable, Text};
-use disruptor_service::{BoxError, Builder, Context, FollowUp, Query, State, disruptor};
+use disruptor_service::{BoxError, Builder, Context, FollowUp, Query, SessionEvent, State, disruptor};
 use serde::{Deserialize, Serialize};
 
 pub(crate) const ACCOUNTS: u64 = 8;
@@ -59,6 +59,9 @@ impl Ledger {
         assert!(*amount != POISON, "poison");
         *balance = self.balances[*account as usize];
         context.emit(&format!("booked {amount}"));
+        if let Some((session, caller)) = context.session().zip(context.caller()) {
+            context.send(session, &caller);
+        }
         for next in (1..3).filter(|_| *amount == CHAINED) {
             context.schedule(next, UNIX_EPOCH, &deposit(next, CHAINED + next));
         }
@@ -122,6 +125,10 @@ impl Query for Calls {
     }
 }
 
+fn greet(_: &mut Count, _: SessionEvent, context: &mut Context) {
+    context.send(context.session().unwrap(), "hello");
+}
+
 /// Returns the service with all handlers. The effect appends each amount to the file `notified`.
 pub(crate) fn bank(directory: &Path) -> Builder<Bank<(), (), ()>> {
     let file = Arc::new(File::options().create(true).append(true).open(directory.join("notified")).unwrap());
@@ -135,7 +142,7 @@ pub(crate) fn bank(directory: &Path) -> Builder<Bank<(), (), ()>> {
         Ok((&*file).write_all(format!("{amount}\n").as_bytes())?)
     };
     let bank = Bank { book: Ledger::default(), count: Count(0), notify };
-    bank.service().answers::<Balance>().answers::<Calls>().timeout(Duration::from_secs(120))
+    bank.service().answers::<Balance>().answers::<Calls>().on_session(greet).timeout(Duration::from_secs(120))
 }
 
 /// Returns the amounts that the effect has seen, in order.

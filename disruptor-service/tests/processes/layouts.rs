@@ -5,10 +5,11 @@ use std::path::Path;
 
 use disruptor_ipc::Shareable;
 use disruptor_service::{
-    CallError, Elsewhere, Error, FailureKind, Options, Phase, Query, disruptor, first_output,
+    CallError, Caller, Delivery, Elsewhere, Error, FailureKind, Options, Phase, Query, disruptor,
+    first_output,
 };
 use serde::{Deserialize, Serialize};
-use testkit::until;
+use testkit::{LONG, until};
 
 use super::bank::{
     Balance, Bank, BankService, CHAINED, Calls, Count, POISON, UNSENDABLE, bank, deposit, notified, outputs,
@@ -53,6 +54,27 @@ fn scheduled_calls_and_follow_ups_come_from_other_processes() {
     until("all calls have arrived", || notified(directory.path()).len() == 4);
     service.stop().unwrap();
     assert!(notified(directory.path()).into_iter().eq(CHAINED..CHAINED + 4));
+}
+
+#[test]
+fn callers_and_sessions_reach_other_processes() {
+    let directory = tempfile::tempdir().unwrap();
+    let _stages = Process::stages(directory.path(), "book count notify");
+    let bank = Bank { book: Elsewhere, count: Elsewhere, notify: Elsewhere };
+    let service = bank.service().sessions(LONG).timeout(LONG).spawn(directory.path().join("bank")).unwrap();
+    let sessions =
+        ["anna", "ben"].map(|name| (name, service.open_session(Some(Caller::user(name))).unwrap()));
+    // The callers alternate for more than a whole ring.
+    (0..50)
+        .for_each(|account| sessions.iter().for_each(|(_, it)| it.send(&deposit(account % 8, 1)).unwrap()));
+    for (name, session) in sessions {
+        let messages = (0..101).filter_map(|_| match session.receive(LONG).unwrap() {
+            Some(Delivery::Message(json)) => Some(json),
+            _ => None,
+        });
+        let own = std::iter::repeat_n(format!(r#""user:{name}""#), 50);
+        assert!(messages.eq([r#""hello""#.to_owned()].into_iter().chain(own)));
+    }
 }
 
 #[test]

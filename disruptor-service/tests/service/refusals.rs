@@ -189,7 +189,7 @@ fn a_new_leader_never_refuses_a_call_that_the_former_one_may_have_answered() {
     let pair = Pair::start([true, false]);
     let answered = pair.leader.service.call(&UNREADABLE).expect("a reply").sequence;
     pair.copy_entries(answered);
-    assert_eq!(pair.until_standby_fails("may have answered it"), (FailureKind::Input, Some(answered)));
+    assert_eq!(pair.until_standby_fails("may have been answered"), (FailureKind::Input, Some(answered)));
     pair.standby.lead();
     // A leader records a refusal even while it stops.
     pair.standby.service.detach();

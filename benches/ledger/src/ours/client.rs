@@ -19,9 +19,16 @@ struct Booking {
 }
 
 /// The client begins with the first server. After a failover, it finds the leader and resends its calls.
-pub(super) fn callers(servers: &[SocketAddr], transfer: String, load: Load) -> Outcome<Vec<Caller>> {
+pub(super) fn callers(
+    servers: &[SocketAddr],
+    ticket: Option<&str>,
+    transfer: String,
+    load: Load,
+) -> Outcome<Vec<Caller>> {
     let others = servers[1..].iter().map(SocketAddr::to_string);
-    let ledger = Client::builder(servers[0].to_string()).other_servers(others).build()?.service("ledger");
+    let builder = Client::builder(servers[0].to_string()).other_servers(others);
+    let ledger =
+        ticket.into_iter().fold(builder, |builder, ticket| builder.token(ticket)).build()?.service("ledger");
     // The peer's command is encoded only once, too.
     let transfer = RawValue::from_string(transfer)?;
     let caller = |_| -> Caller {

@@ -11,11 +11,17 @@ use crate::process::retry;
 
 /// Returns a caller for one call at a time, which begins with the first server. `number` makes its keys
 /// unique.
-pub(super) fn caller(servers: Vec<SocketAddr>, transfer: String, number: usize) -> Caller {
+pub(super) fn caller(
+    servers: Vec<SocketAddr>,
+    ticket: Option<&str>,
+    transfer: String,
+    number: usize,
+) -> Caller {
+    let credential = ticket.map_or_else(String::new, |ticket| format!("Authorization: Bearer {ticket}\r\n"));
     let (mut node, mut connection, mut calls) = (0, None, 0);
     Box::new(move |_| {
         calls += 1;
-        let key = format!("Idempotency-Key: {number}-{calls}\r\n");
+        let key = format!("{credential}Idempotency-Key: {number}-{calls}\r\n");
         // After an error, the caller sends the same call to the next server.
         booked(retry("reply", || {
             let open = connection.take().map_or_else(|| Connection::open(servers[node]), Ok);

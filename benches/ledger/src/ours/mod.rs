@@ -21,6 +21,7 @@ pub(crate) const USER_CODE: &str = include_str!("../../../../examples/ledger/src
 pub(crate) struct Ours {
     servers: Vec<Process>,
     addresses: Vec<SocketAddr>,
+    ticket: Option<String>,
 }
 
 impl Ours {
@@ -44,12 +45,20 @@ impl Ours {
             command.arg("--config").arg(&config);
             servers.push(Process::start(&command, &data.with_extension("log"))?);
         }
-        let ours = Self { servers, addresses };
+        let ours = Self { servers, addresses, ticket: None };
         retry("leader", || {
             ours.addresses.iter().try_for_each(|address| balance(*address).map(drop))?;
             ours.leader_index()
         })?;
         Ok(ours)
+    }
+
+    /// Gives all calls an identity.
+    pub(crate) fn with_user(self) -> Outcome<Self> {
+        let mut leader = Connection::open(self.addresses[self.leader_index()?])?;
+        let created =
+            leader.request("POST /api/v1/disruptor/ledger/tickets?subject=anna@example.com", "", "")?;
+        Ok(Self { ticket: Some(created["ticket"].as_str().ok_or("there is no ticket")?.to_owned()), ..self })
     }
 
     /// Returns the index of the leader, once every server is a voter.
@@ -74,10 +83,10 @@ impl Cluster for Ours {
         addresses.rotate_left(self.leader_index()?);
         let transfer = json!({"from": "bank", "to": PAYEE, "amount": 1}).to_string();
         if !load.is_http {
-            return client::callers(&addresses, transfer, load);
+            return client::callers(&addresses, self.ticket.as_deref(), transfer, load);
         }
         Ok((0..load.callers)
-            .map(|number| http::caller(addresses.clone(), transfer.clone(), number))
+            .map(|number| http::caller(addresses.clone(), self.ticket.as_deref(), transfer.clone(), number))
             .collect())
     }
 

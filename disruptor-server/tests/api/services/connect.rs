@@ -12,13 +12,13 @@ use super::*;
 
 const HELLO: Frame<'_> = Frame::Hello { version: VERSION, client: 7, since: None };
 
-struct Peer {
+pub(super) struct Peer {
     socket: WebSocket<TcpStream>,
     /// The frames that have arrived, as JSON.
     received: VecDeque<Value>,
 }
 
-fn encode(frames: &[Frame<'_>]) -> Vec<u8> {
+pub(super) fn encode(frames: &[Frame<'_>]) -> Vec<u8> {
     let mut message = Vec::new();
     frames.iter().for_each(|frame| frame.encode(&mut message));
     message
@@ -34,7 +34,11 @@ fn query(number: u64, name: &str, after: i64) -> Vec<u8> {
 
 impl Peer {
     /// Returns the status if the upgrade is refused.
-    fn upgrade(server: SocketAddr, query: &str, headers: &[(&'static str, &str)]) -> Result<Self, u16> {
+    pub(super) fn upgrade(
+        server: SocketAddr,
+        query: &str,
+        headers: &[(&'static str, &str)],
+    ) -> Result<Self, u16> {
         let stream = TcpStream::connect(server).expect("connected");
         stream.set_read_timeout(Some(LONG)).and(stream.set_nodelay(true)).expect("set");
         let mut request = format!("ws://{server}{TILL}/connect{query}").into_client_request().expect("a URL");
@@ -62,12 +66,12 @@ impl Peer {
         Self::upgrade(server, "", &[]).expect("upgraded").greet(client, since)
     }
 
-    fn send(&mut self, message: Vec<u8>) {
+    pub(super) fn send(&mut self, message: Vec<u8>) {
         self.socket.send(Message::binary(message)).expect("sent");
     }
 
     /// Returns the next frame, the close code, or null if the connection has broken.
-    fn next(&mut self) -> Value {
+    pub(super) fn next(&mut self) -> Value {
         while self.received.is_empty() {
             let message = match self.socket.read() {
                 Ok(Message::Close(frame)) => return json!({"close": frame.map(|it| u16::from(it.code))}),
@@ -77,13 +81,14 @@ impl Peer {
                 }
                 Err(_) => return Value::Null,
             };
-            self.received.extend(Frames::new(&message).map(|frame| describe(frame.expect("a frame"))));
+            let frames = Frames::new(&message).map(|frame| frame.expect("a frame"));
+            self.received.extend(frames.filter(|it| !matches!(it, Frame::Heartbeat { .. })).map(describe));
         }
         self.received.pop_front().expect("there is one")
     }
 
     /// Returns the next outcomes by their number: a reply, or the code of a problem.
-    fn outcomes(&mut self, count: usize) -> Vec<Value> {
+    pub(super) fn outcomes(&mut self, count: usize) -> Vec<Value> {
         let mut frames: Vec<_> = (0..count).map(|_| self.next()).collect();
         assert!(frames.iter().all(|frame| frame["number"].is_u64()), "{frames:?}");
         frames.sort_by_key(|frame| frame["number"].as_u64());
@@ -91,7 +96,7 @@ impl Peer {
     }
 
     /// Returns the problem that ends the connection.
-    fn error(&mut self) -> Value {
+    pub(super) fn error(&mut self) -> Value {
         let error =
             std::iter::repeat_with(|| self.next()).find(|it| it["version"].is_null()).expect("endless");
         let status = error["error"]["status"].as_u64().unwrap_or_else(|| panic!("{error}"));
@@ -110,6 +115,9 @@ fn describe(frame: Frame<'_>) -> Value {
             json!({"kind": frame.kind(), "number": it.number, "sequence": it.sequence, "payload": parse(it.payload)})
         }
         Frame::Error { problem } => json!({"error": parse(problem)}),
+        Frame::Session { session, .. } => json!({"session": session}),
+        Frame::Message { payload, .. } => json!({"message": parse(payload)}),
+        Frame::Closed { missed, reason } => json!({"closed": str::from_utf8(reason).ok(), "missed": missed}),
         frame => panic!("{frame:?}"),
     }
 }

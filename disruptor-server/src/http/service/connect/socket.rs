@@ -25,8 +25,9 @@ use super::Peer;
 use crate::http::body::refuse;
 use crate::http::problem::Failure;
 
-/// The library clears this many bytes before each read, so a larger buffer would slow down single calls.
-const READ_BYTES: usize = 16 << 10;
+/// The library clears this many bytes before each read, so a larger buffer would slow down single calls. It is
+/// also the largest part of an idle connection's memory.
+const READ_BYTES: usize = 8 << 10;
 
 /// A batch of calls or of replies ends at the small size, until the connection has filled such a batch and the
 /// budget has room for the large one.
