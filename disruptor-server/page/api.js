@@ -1,5 +1,7 @@
 // Requests to the server. `GET /api/v1/openapi.json` describes the responses.
 
+/** @import { Schema } from "./examples.js" */
+
 /**
  * @typedef {object} StageStatus
  * @property {string} name
@@ -53,6 +55,7 @@
  * @property {string} outputs
  * @property {number} version
  * @property {number} timers
+ * @property {number} [sessions]
  * @property {{from: number, to: number, progress: number}} [recovery]
  * @property {{sequence: number, bytes: number, time: string, pause: number}} [snapshot]
  * @property {number[]} skips
@@ -277,6 +280,15 @@ export async function readCluster() {
 
 /** @type {(pipeline: string) => Promise<Topology>} */
 export const readTopology = (pipeline) => read(`${address(pipeline)}/topology`);
+
+/**
+ * A service's OpenAPI document.
+ * @typedef {{requestBody?: {content: Record<string, {schema: Schema}>}}} Operation
+ * @typedef {{paths: Record<string, {post: Operation}>, components: {schemas: Record<string, Schema>}}} Contract
+ */
+
+/** @type {(service: string) => Promise<Contract>} */
+export const readContract = (service) => read(`${address(service)}/openapi.json`);
 
 /**
  * Indents the first value of a JSON text. Parsing the text would round large numbers.

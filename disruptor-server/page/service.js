@@ -1,10 +1,12 @@
 // A service: its phase, recovery and snapshots, and the form for calls and queries.
 
-import { address, request } from "./api.js";
-import { act, find, setText } from "./dom.js";
+import { Refused, address, readContract, request } from "./api.js";
+import { act, find, make, setText } from "./dom.js";
+import { examplesOf } from "./examples.js";
 import { count, duration, moment } from "./figures.js";
 
-/** @import { PipelineStatus } from "./api.js" */
+/** @import { Contract, PipelineStatus } from "./api.js" */
+/** @import { Example } from "./examples.js" */
 
 const summary = find("service-summary", HTMLElement);
 const progress = find("service-progress", HTMLProgressElement);
@@ -14,11 +16,16 @@ const snapshot = find("service-snapshot", HTMLButtonElement);
 const form = find("call", HTMLFormElement);
 const data = find("call-data", HTMLTextAreaElement);
 const query = find("call-name", HTMLSelectElement);
+const example = find("call-example", HTMLSelectElement);
 const status = find("call-status", HTMLElement);
 
 let name = "";
 /** The idempotency key, which makes it safe to press the button again after a failure. */
 let attempt = "";
+/** @type {Contract | undefined} */
+let contract;
+/** The state of the service for which the contract was requested. */
+let requested = "";
 
 /**
  * Shows the service whose log or outputs this pipeline holds. For other pipelines, it hides these parts.
@@ -31,8 +38,9 @@ export function updateService({ name: pipeline, service, outputs_of: owner }) {
   find("outputs-of", HTMLElement).hidden = !owner;
   link(find("outputs-of-service", HTMLAnchorElement), owner ?? "");
   if (pipeline !== name) {
-    [name, attempt] = [pipeline, ""];
+    [name, attempt, requested, contract] = [pipeline, "", "", undefined];
     form.reset();
+    offerExamples();
     setText(status, "");
     setText(find("service-status", HTMLElement), "");
   }
@@ -40,12 +48,14 @@ export function updateService({ name: pipeline, service, outputs_of: owner }) {
     return;
   }
   offerQueries(service.queries ?? []);
-  const { phase, processed, committed, version, timers, recovery, skips } = service;
+  const { phase, processed, committed, version, timers, sessions, recovery, skips } = service;
+  void loadContract(JSON.stringify([name, phase, version, service.queries]));
   const doing = recovery
     ? `The service is replaying the log from ${recovery.from} to ${recovery.to}, and is at ${processed}.`
     : `The service has applied ${processed} of ${committed} log entries.`;
   const skipped = skips.length > 0 ? ` Skipped inputs: ${skips.join(", ")}.` : "";
-  setText(summary, `Phase: ${phase}. Version: ${version}. Timers: ${count(timers)}. ${doing}${skipped}`);
+  const open = `Timers: ${count(timers)}.${sessions ? ` Open sessions: ${count(sessions)}.` : ""}`;
+  setText(summary, `Phase: ${phase}. Version: ${version}. ${open} ${doing}${skipped}`);
   progress.hidden = !recovery;
   progress.value = recovery?.progress ?? 0;
   link(outputs, service.outputs);
@@ -65,6 +75,60 @@ function offerQueries(names) {
   if ([...query.options].map((option) => option.value).join() !== ["", ...names].join()) {
     query.replaceChildren(new Option("none", ""), ...names.map((it) => new Option(it)));
   }
+}
+
+/**
+ * Reads the contract again whenever the service's state suggests another build.
+ * @param {string} state
+ */
+async function loadContract(state) {
+  if (state === requested) {
+    return;
+  }
+  requested = state;
+  try {
+    const loaded = await readContract(name);
+    if (state === requested) {
+      contract = loaded;
+      offerExamples();
+    }
+  } catch (error) {
+    // The form works without examples. The next refresh tries again, unless there is no contract.
+    if (state === requested && !(error instanceof Refused && error.status === 404)) {
+      requested = "";
+    }
+  }
+}
+
+/**
+ * Returns the examples for a route's body. A route without a schema has none.
+ * @param {string} route
+ * @returns {Example[]}
+ */
+function examplesFor(route) {
+  const operation = contract?.paths[`/api/v1/disruptor/${name}/${route}`]?.post;
+  if (!contract || !operation) {
+    return [];
+  }
+  const schema = operation.requestBody?.content["application/json"]?.schema;
+  if (schema === undefined) {
+    return [{ name: "no body", text: "" }];
+  }
+  return Object.keys(schema).length > 0 ? examplesOf(schema, contract.components.schemas) : [];
+}
+
+/** Lists the examples for a call and for the chosen query. Only the button changes the user's text. */
+function offerExamples() {
+  const chosen = example.selectedOptions[0]?.text;
+  const option = (/** @type {Example} */ it) => new Option(it.name, it.text, false, it.name === chosen);
+  const groups = [
+    { label: "Call", examples: examplesFor("call") },
+    { label: `Query ${query.value}`, examples: examplesFor(query.value ? `query/${query.value}` : "query") },
+  ].filter(({ examples }) => examples.length > 0);
+  example.replaceChildren(
+    ...groups.map(({ label, examples }) => make("optgroup", { label }, ...examples.map(option))),
+  );
+  find("call-examples", HTMLElement).hidden = groups.length === 0;
 }
 
 /**
@@ -101,6 +165,20 @@ async function send(route) {
 }
 
 data.addEventListener("input", () => (attempt = ""));
+query.addEventListener("change", () => {
+  offerExamples();
+  // Someone who has chosen a query wants its example next.
+  const first = example.querySelector("optgroup[label^=Query] option");
+  if (first instanceof HTMLOptionElement) {
+    first.selected = true;
+  }
+});
+find("call-use", HTMLButtonElement).addEventListener("click", () => {
+  // The same text keeps its idempotency key, so that a retry stays safe.
+  attempt = data.value === example.value ? attempt : "";
+  data.value = example.value;
+  data.focus();
+});
 form.addEventListener("submit", (event) => {
   event.preventDefault();
   const button = /** @type {HTMLButtonElement} */ (event.submitter);

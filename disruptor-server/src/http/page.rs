@@ -9,7 +9,7 @@ use axum::routing::get;
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The dashboard's files, each as path, content type and content.
-const FILES: [(&str, &str, &str); 21] = [
+const FILES: [(&str, &str, &str); 22] = [
     ("/", "text/html; charset=utf-8", include_str!("../../page/index.html")),
     ("/page/style.css", "text/css; charset=utf-8", include_str!("../../page/style.css")),
     ("/page/alerts.js", SCRIPT, include_str!("../../page/alerts.js")),
@@ -22,6 +22,7 @@ const FILES: [(&str, &str, &str); 21] = [
     ("/page/dom.js", SCRIPT, include_str!("../../page/dom.js")),
     ("/page/editor.js", SCRIPT, include_str!("../../page/editor.js")),
     ("/page/events.js", SCRIPT, include_str!("../../page/events.js")),
+    ("/page/examples.js", SCRIPT, include_str!("../../page/examples.js")),
     ("/page/figures.js", SCRIPT, include_str!("../../page/figures.js")),
     ("/page/graph.js", SCRIPT, include_str!("../../page/graph.js")),
     ("/page/groups.js", SCRIPT, include_str!("../../page/groups.js")),
