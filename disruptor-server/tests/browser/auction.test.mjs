@@ -1,0 +1,198 @@
+// The example `auction` in a real browser: its own page, and the dashboard's examples for its contract.
+// `ci/page` runs these tests.
+
+import assert from "node:assert/strict";
+import { spawn } from "node:child_process";
+import { once } from "node:events";
+import { mkdtemp, rm } from "node:fs/promises";
+import { tmpdir } from "node:os";
+import { dirname, join } from "node:path";
+import { createInterface } from "node:readline";
+import { describe, it } from "node:test";
+
+import { browser, withServer } from "./browser.mjs";
+import { Tab } from "./tab.mjs";
+
+/**
+ * Runs a test with the auction on free ports, and gives it the URL that the auction has printed.
+ * @param {(url: string) => Promise<void>} test
+ */
+async function withAuction(test) {
+  const data = await mkdtemp(join(tmpdir(), "auction-"));
+  const program = join(dirname(process.env.DISRUPTOR ?? "target/debug/disruptor"), "auction");
+  const words = ["--port", "0", "--server-port", "0", "--data", data];
+  const child = spawn(program, words, { stdio: ["ignore", "pipe", "inherit"] });
+  const ended = once(child, "exit");
+  try {
+    const { value: line } = await createInterface({ input: child.stdout })[Symbol.asyncIterator]().next();
+    const url = /http:\S+/.exec(line)?.[0];
+    assert.ok(url, `the auction has printed ${line}`);
+    await test(url);
+  } finally {
+    child.kill("SIGKILL");
+    await ended;
+    await rm(data, { recursive: true, force: true });
+  }
+}
+
+/** @type {(url: string, user: string) => Promise<Tab>} */
+async function logIn(url, user) {
+  const tab = await Tab.open(browser, url);
+  await submit(tab, "#login input", user);
+  await tab.see("#greeting", user);
+  return tab;
+}
+
+/** @type {(tab: Tab, field: string, text: string) => Promise<void>} */
+async function submit(tab, field, text) {
+  await tab.paste(field, text);
+  await tab.press("Enter");
+}
+
+/**
+ * Uses the keyboard, because each new event moves the dashboard's buttons.
+ * @type {(tab: Tab, button: string) => Promise<void>}
+ */
+async function push(tab, button) {
+  await tab.page.focus(button);
+  await tab.press("Enter");
+}
+
+/** @type {(tab: Tab, item: string, seconds: number) => Promise<void>} */
+async function offer(tab, item, seconds) {
+  await tab.paste("[name=item]", item);
+  await submit(tab, "[name=seconds]", String(seconds));
+  await tab.see("#lots", item);
+}
+
+describe("the auction", { concurrency: 3 }, () => {
+  it("two bidders outbid each other, and the winner pays", () =>
+    withAuction(async (url) => {
+      const vase = "<b>vase</b>";
+      const [anna, phone, ben] = await Promise.all([
+        logIn(url, "Anna & Co"),
+        logIn(url, "Anna & Co"),
+        logIn(url, "Ben"),
+      ]);
+      // This lot outlasts the test, so no bid races with its timer.
+      await offer(anna, vase, 60_000);
+      await submit(anna, "#lot-1 input", "10");
+      await ben.see("#lot-1", `${vase}: 10 from another bidder`);
+      await submit(ben, "#lot-1 input", "10");
+      await ben.see("#problem", "bid more than 10");
+      await submit(ben, "#lot-1 input", "12");
+      await ben.see("#lot-1", "12 from you");
+      await phone.see("#notices", `You were outbid on ${vase} with 12.`);
+      await phone.close();
+      await submit(anna, "#lot-1 input", "15");
+      await ben.see("#notices", "with 15");
+
+      // A timer starts with the first bid, so this bid can't be late.
+      await offer(anna, "clock", 1);
+      await submit(ben, "#lot-2 input", "7");
+      await ben.see("#lot-2", "clock: sold to you for 7, paid");
+      await anna.see("#lot-2", "clock: sold for 7, paid");
+      assert.deepEqual(await anna.texts("#notices p"), [`You were outbid on ${vase} with 12.`]);
+      assert.deepEqual(await ben.texts("#notices p"), [
+        "You have won clock for 7.",
+        `You were outbid on ${vase} with 15.`,
+      ]);
+      await ben.checkLayout();
+      await Promise.all([anna.close(), ben.close()]);
+    }));
+
+  it("the dashboard offers a valid example for each command and for the query", () =>
+    withAuction(async (url) => {
+      const anna = await logIn(url, "anna");
+      const server = await anna.page.$eval("a", (link) => link.href);
+      const tab = await Tab.open(browser, `${server}#/pipelines/auction`, { phone: true });
+      await tab.see("#service-summary", "Open sessions: 1.");
+      await tab.see("#call-example", "offerbidclosepaid");
+
+      await tab.paste("#call-data", "my own text");
+      await tab.page.select("#call-name", "lots");
+      assert.equal(await tab.value("#call-data"), "my own text");
+      await push(tab, "#call-use");
+      await push(tab, "#call [value=query]");
+      await tab.see("#call-status", '"reply":[]');
+
+      /** @type {[object, string][]} */
+      const calls = [
+        [{ offer: { item: "text", seconds: 1 } }, '"price":0'],
+        [{ close: { lot: 1 } }, "only the service sends this command"],
+        [{ bid: { lot: 1, amount: 1 } }, "log in to bid"],
+        [{ paid: { lot: 1 } }, "only the service sends this command"],
+      ];
+      for (const [input, reply] of calls) {
+        await tab.page.select("#call-example", JSON.stringify(input));
+        await push(tab, "#call-use");
+        assert.deepEqual(JSON.parse(await tab.value("#call-data")), input);
+        await push(tab, "#call [value=call]");
+        await tab.see("#call-status", reply);
+      }
+      await tab.checkLayout();
+      await Promise.all([anna.close(), tab.close()]);
+    }));
+
+  it("the dashboard builds examples for other schemas, and offers none without a schema", () =>
+    withServer(
+      {},
+      async (tab, server) => {
+        const loaded = tab.page.waitForResponse((response) => response.url().endsWith("/openapi.json"));
+        await tab.page.goto(`${server.url}/#/pipelines/ledger`);
+        await (await loaded).text();
+        assert.doesNotMatch(await tab.see("#service-summary", "Phase: live"), /sessions/);
+        const found = await tab.page.evaluate(
+          async (module, cases, schemas) => {
+            const { examplesOf } = await import(module);
+            return cases.map(([schema]) => examplesOf(schema, schemas).map(Object.values).flat());
+          },
+          "/page/examples.js",
+          CASES,
+          SCHEMAS,
+        );
+        const expected = CASES.map(([, ...namesAndTexts]) => namesAndTexts);
+        assert.deepEqual(found, expected);
+        assert.deepEqual(await tab.texts("#call-examples"), []);
+      },
+      { example: "ledger" },
+    ));
+});
+
+/** @type {(name: string) => object} */
+const named = (name) => ({ $ref: `#/components/schemas/${name}` });
+/** @type {(properties: object) => object} */
+const struct = (properties) => ({ type: "object", properties, required: Object.keys(properties) });
+/** @type {(...prefixItems: object[]) => object} */
+const tuple = (...prefixItems) => ({ type: "array", prefixItems, minItems: prefixItems.length });
+
+const SCHEMAS = {
+  Sum: { oneOf: [struct({ add: tuple(named("Sum"), named("Sum")) }), struct({ is: { type: "number" } })] },
+  Tree: struct({
+    children: { type: "array", items: named("Tree") },
+    up: { anyOf: [named("Tree"), { type: "null" }] },
+  }),
+  Endless: struct({ next: named("Endless") }),
+  Size: struct({ size: { type: "integer", minimum: 5 } }),
+};
+
+/** Each schema, and then the name and the text of each of its examples. @type {[object, ...string[]][]} */
+const CASES = [
+  [named("Sum"), "add", '{"add":[{"is":1},{"is":1}]}', "is", '{"is":1}'],
+  [struct({ tree: named("Tree") }), "tree", '{"tree":{"children":[],"up":null}}'],
+  [named("Endless")],
+  [{ type: "string", enum: ["on", "off"] }, "on", '"on"', "off", '"off"'],
+  [{ type: ["boolean", "null"] }, "boolean", "false", "null", "null"],
+  [{ ...struct({ type: { const: "grow" } }), ...named("Size") }, "grow", '{"type":"grow","size":5}'],
+  [{ allOf: [named("Size"), struct({ size: { minimum: 7, multipleOf: 5 } })] }, "size", '{"size":10}'],
+  [{ ...struct({ a: true }), properties: { a: true, optional: true } }, "a", '{"a":null}'],
+  [
+    tuple({ type: "integer", maximum: -3 }, { type: "number", exclusiveMinimum: 0, exclusiveMaximum: 1 }),
+    "array",
+    "[-3,0.5]",
+  ],
+  [{ type: "array", items: { type: "string", maxLength: 1 }, minItems: 2 }, "array", '["t","t"]'],
+  [{ type: "string", format: "date-time" }, "string", '"2030-01-31T12:00:00Z"'],
+  [{ type: "string", pattern: "^(token|user):" }, "string", '"token:text"'],
+  [{ type: "string", pattern: "^[A-Z]{3}-\\d+(\\.\\d+)?$" }, "string", '"AAA-1"'],
+];

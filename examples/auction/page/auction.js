@@ -1,0 +1,102 @@
+// The auction's page. Whatever users have typed gets into it as text only.
+
+// This path fits both the repository and the backend's routes, because a URL ignores `..` at its root.
+import { Connection } from "../../../clients/typescript/index.js";
+
+/**
+ * @typedef {{id: number, item: string, seconds: number, price: number, leader: string | null,
+ *   is_sold: boolean, is_paid: boolean}} Lot
+ * @typedef {{kind: "changed"} | {kind: "outbid" | "won", item: string, amount: number}} Notice
+ */
+
+/** @type {(selector: string, parent?: ParentNode) => HTMLElement} */
+const find = (selector, parent = document) => /** @type {HTMLElement} */ (parent.querySelector(selector));
+
+/** @type {Connection<object, {Ok?: unknown, Err?: string}, Notice>} */
+let auction;
+/** The sequence of the lots on the page. */
+let shown = -1;
+
+/** @param {unknown} error */
+function complain(error) {
+  find("#problem").textContent = error instanceof Error ? error.message : String(error);
+}
+
+/**
+ * @param {HTMLElement} form
+ * @param {(fields: Record<string, FormDataEntryValue>) => Promise<void>} action
+ */
+function onSubmit(form, action) {
+  form.addEventListener("submit", (event) => {
+    event.preventDefault();
+    complain("");
+    action(Object.fromEntries(new FormData(/** @type {HTMLFormElement} */ (form)))).catch(complain);
+  });
+}
+
+/** @param {object} command */
+async function call(command) {
+  const { reply } = await auction.call(command);
+  complain(reply.Err ?? "");
+}
+
+async function refresh() {
+  const { sequence, reply } = await auction.query("lots");
+  // The answers to two queries can overtake each other.
+  if (sequence < shown) {
+    return;
+  }
+  shown = sequence;
+  for (const lot of /** @type {Lot[]} */ (reply)) {
+    const row = find(`#lot-${lot.id}`) ?? addRow(lot.id);
+    // The service names the leader only to the leader.
+    const leads = lot.leader !== null;
+    const open = `${lot.price} from ${leads ? "you" : "another bidder"}, open for ${lot.seconds} s`;
+    const sold = `sold ${leads ? "to you " : ""}for ${lot.price}, ${lot.is_paid ? "paid" : "not paid yet"}`;
+    find("span", row).textContent = `${lot.item}: ${lot.is_sold ? sold : lot.price ? open : "no bid yet"}`;
+    find("form", row).hidden = lot.is_sold;
+  }
+}
+
+/**
+ * A row stays once it exists, so that a refresh doesn't erase a bid that is being typed.
+ * @param {number} lot
+ */
+function addRow(lot) {
+  const { content } = /** @type {HTMLTemplateElement} */ (find("#lot"));
+  const row = find("li", document.importNode(content, true));
+  row.id = `lot-${lot}`;
+  onSubmit(find("form", row), ({ amount }) => call({ bid: { lot, amount: Number(amount) } }));
+  find("#lots").prepend(row);
+  return row;
+}
+
+/** @param {Notice} notice */
+function onMessage(notice) {
+  if (notice.kind === "changed") {
+    refresh().catch(complain);
+    return;
+  }
+  const line = document.createElement("p");
+  line.textContent =
+    notice.kind === "won"
+      ? `You have won ${notice.item} for ${notice.amount}.`
+      : `You were outbid on ${notice.item} with ${notice.amount}.`;
+  find("#notices").prepend(line);
+}
+
+onSubmit(find("#login"), async ({ user }) => {
+  // Tickets expire, so the client asks for a new one whenever it connects.
+  const token = async () => {
+    const response = await fetch("/login", { method: "POST", body: String(user) });
+    return response.ok ? response.text() : Promise.reject(new Error(await response.text()));
+  };
+  const onClose = (/** @type {Error} */ error) => complain(`Reload the page: ${error.message}`);
+  const server = find("#server").getAttribute("href") ?? "";
+  find("#login").hidden = true;
+  auction = new Connection(server, "auction", { token, onMessage, onClose });
+  await refresh();
+  find("#greeting").textContent = `You are bidding as ${user}.`;
+  find("#room").hidden = false;
+});
+onSubmit(find("#offer"), ({ item, seconds }) => call({ offer: { item, seconds: Number(seconds) } }));
