@@ -376,8 +376,8 @@ describe("dashboard", { concurrency: 4 }, () => {
       await tab.see("#copies tr", "node-0");
       await tab.click("#copies a", "orders");
       await tab.see("#copy", "This is a standby replica. node-0 leads the pipeline");
-      // Its stages don't run here, which is no problem.
-      assert.deepEqual(await tab.texts(ALERTS), []);
+      // Its stages don't run here, which is no problem. On a slow machine, an alert lasts until it follows.
+      await tab.until(ALERTS, (alerts) => alerts.length === 0);
       await tab.click("#cluster-link");
       await tab.click("#copies button", "Make this server the leader");
       await tab.see("#copies-status", "This server leads orders now.");
