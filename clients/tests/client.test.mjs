@@ -140,6 +140,22 @@ test("a slow reader is told what it has missed", async () => {
   assert.deepEqual([reason, missed], ["overflow", (await line(board.session)).messages - handled]);
 });
 
+test("messages that wait for the handler aren't doubled by a reconnect", async () => {
+  let release = () => {};
+  const blocked = new Promise((resolve) => (release = () => resolve(undefined)));
+  /** @type {number[]} */
+  const numbers = [];
+  const { board, cut } = connect({ onMessage: (note) => (numbers.push(note.number), blocked) });
+  await board.call(tell("", 3));
+  await board.call(tell("", 0));
+  cut();
+  await board.call(tell());
+  release();
+  await until(() => numbers.length >= 4);
+  await board.close();
+  assert.deepEqual(numbers, range(4));
+});
+
 test("a reader that keeps up never overflows", async () => {
   const { board } = connect();
   for (let calls = 0; calls < 200; calls++) await board.call(tell("x".repeat(50_000)));
