@@ -11,7 +11,7 @@ import WebSocket from "ws";
 
 /** @import { Options, ServiceError } from "disruptor-pipeline" */
 
-const { SERVER = "", TOKEN = "", PAGE_PORT } = process.env;
+const { SERVER = "", TOKEN = "", READ_TOKEN = "", PAGE_PORT } = process.env;
 /** @type {(text?: string, count?: number, to?: number | bigint) => unknown} */
 const tell = (text = "", count = 1, to = undefined) => ({ tell: { text, count, to } });
 const range = (/** @type {number} */ length) => Array.from({ length }, (_, index) => index);
@@ -29,7 +29,7 @@ async function until(condition) {
 }
 
 /** Connects through a network that the test can break. @param {Options<any>} options */
-function connect(options = {}, service = "switchboard") {
+function connect(options = {}, service = "switchboard", urls = [SERVER]) {
   const network = { isUp: true, sockets: /** @type {Socket[]} */ ([]) };
   class Socket extends WebSocket {
     isDeaf = false;
@@ -54,7 +54,7 @@ function connect(options = {}, service = "switchboard") {
   const defaults = { WebSocket: Socket, token: TOKEN, retryForMillis: Infinity, onClose };
   const onMessage = (/** @type {unknown} */ note) => notes.push(note);
   /** @type {Connection<unknown, any, any>} */
-  const board = new Connection(SERVER, service, { ...defaults, onMessage, ...options });
+  const board = new Connection(urls, service, { ...defaults, onMessage, ...options });
   const cut = () => network.sockets.forEach((it) => it.terminate());
   const deafen = () => network.sockets.forEach((it) => (it.isDeaf = true));
   return { board, notes, ended, network, cut, deafen };
@@ -158,7 +158,73 @@ test("messages that wait for the handler aren't doubled by a reconnect", async (
 
 test("a reader that keeps up never overflows", async () => {
   const { board } = connect();
-  for (let calls = 0; calls < 200; calls++) await board.call(tell("x".repeat(50_000)));
+  for (let calls = 0; calls < 35; calls++) await board.call(tell("x".repeat(50_000), 20));
+  await board.call(tell());
+  await board.close();
+});
+
+test("at most 4 MiB of calls are unanswered", async () => {
+  const { board, network, deafen } = connect({ retryForMillis: 0 }), input = tell("x".repeat(50_000), 0);
+  await until(() => board.session !== undefined && network.sockets.at(-1)?.readyState === WebSocket.OPEN);
+  deafen();
+  network.isUp = false;
+  const codes = Promise.all(range(100).map(() => board.call(input).catch((error) => error.code)));
+  const sent = Math.floor((4 << 20) / 50_000);
+  assert.deepEqual(await codes, range(100).map((it) => (it < sent ? "outcome_unknown" : "unreachable")));
+  await board.close();
+  const other = connect().board;
+  await Promise.all(range(100).map(() => other.call(input)));
+  await other.close();
+});
+
+test("a message may take longer than the silence", async () => {
+  // It holds the message back for five of the client's writes, of which three fit into the silence.
+  class Socket extends WebSocket {
+    /** @type {any[][]} */ held = [];
+    writes = 0;
+    /** @override @param {string} event @param {any[]} values */
+    emit(event, ...values) {
+      const bytes = Buffer.from(event === "message" ? values[0] : []);
+      // A shorter silence, in the frame after the welcome, makes the test faster.
+      if (bytes[4] === 129) bytes.writeUInt32LE(300, 36);
+      if (bytes.includes("slow") || (bytes.length && this.held.length)) return this.held.push(values) > 0;
+      return super.emit(event, ...values);
+    }
+    /** @override @param {any} data */
+    send(data) {
+      super.send(data);
+      if (!this.held.length || ++this.writes < 5) return;
+      this.held.splice(0).forEach((values) => super.emit("message", ...values));
+    }
+  }
+  const { board, notes } = connect({ WebSocket: Socket }), sender = connect().board;
+  await board.query("me");
+  await sender.call(tell("slow", 1, board.session));
+  await until(() => notes.length);
+  await Promise.all([board.close(), sender.close()]);
+});
+
+test("a session that isn't resumed ends", async () => {
+  let token = TOKEN;
+  const { board, ended, cut } = connect({ token: () => token });
+  await board.query("me");
+  token = READ_TOKEN;
+  cut();
+  assert.match((await ended).detail, /may only query/);
+  await assert.rejects(board.call(tell()), { code: "session_closed", reason: "unknown" });
+});
+
+test("another server is tried first, even after a redirect", async (context) => {
+  const standby = createServer(({ url }, reply) => reply.writeHead(307, { Location: SERVER + url }).end());
+  await once(standby.listen(0, "127.0.0.1"), "listening");
+  context.after(() => standby.close());
+  const { port } = /** @type {import("node:net").AddressInfo} */ (standby.address());
+  const { board, network, cut } = connect({}, "switchboard", [`http://127.0.0.1:${port}`, SERVER]);
+  await board.call(tell());
+  const attempts = network.sockets.length;
+  cut();
+  await board.call(tell());
+  assert.equal(new URL(network.sockets[attempts]?.url ?? "").port, `${port}`);
   await board.close();
 });
 

@@ -17,9 +17,12 @@ from servers import Server, free_port, until
 
 SERVICE = "/api/v1/disruptor/switchboard"
 TOKEN = "only-for-these-tests"  # noqa: S105
+READ_TOKEN = "only-for-queries"  # noqa: S105
 # Longer than any test, so that no outcome depends on the machine's speed.
 FOREVER_SECONDS = 3600
 PAUSE_SECONDS = 0.1
+# A client writes three times within the silence, so this takes longer.
+SLOW_WRITES = 5
 
 Board = Connection[Any, Any, Any]
 
@@ -28,7 +31,10 @@ def start(
     test: unittest.TestCase, *options: str, grace_seconds: int = FOREVER_SECONDS, **settings: object
 ) -> Server:
     """Start a switchboard that requires `TOKEN`. The settings are those of `server` in its configuration."""
-    tokens = [{"name": "backend", "role": "admin", "sha256": hashlib.sha256(TOKEN.encode()).hexdigest()}]
+    tokens = [
+        {"name": name, "role": role, "sha256": hashlib.sha256(token.encode()).hexdigest()}
+        for name, role, token in [("backend", "admin", TOKEN), ("viewer", "read", READ_TOKEN)]
+    ]
     config = Path(test.enterContext(tempfile.TemporaryDirectory())) / "config.json"
     config.write_text(json.dumps({"server": {"tokens": tokens, **settings}}))
     program = ["env", f"GRACE_MILLIS={grace_seconds * 1000}", "SNAPSHOT_CALLS=500", os.environ["SWITCHBOARD"]]
@@ -146,3 +152,31 @@ class Network:
         """Lose everything on the open connections, and refuse new ones."""
         self.deaf |= self.writers
         self.is_up = False
+
+
+class SlowNetwork(Network):
+    """Holds back a server's word `slow` until the client has written `SLOW_WRITES` more times."""
+
+    def __init__(self, test: unittest.IsolatedAsyncioTestCase) -> None:
+        """Create a network for one client."""
+        super().__init__(test)
+        self.held: dict[asyncio.StreamWriter, bytes] = {}
+        self.writes = 0
+
+    async def _copy(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.suppress(OSError), contextlib.closing(writer):
+            while (data := await reader.read(1 << 16)) and not writer.is_closing():
+                if writer not in self.clients:
+                    writer.write(data)
+                    self.writes += 1
+                    while self.writes >= SLOW_WRITES and self.held:
+                        client, held = self.held.popitem()
+                        client.write(held)
+                elif writer in self.held:
+                    self.held[writer] += data
+                else:
+                    before, word, after = data.partition(b"slow")
+                    writer.write(before)
+                    if word:
+                        self.held[writer], self.writes = word + after, 0
+        self.held.pop(writer, None)

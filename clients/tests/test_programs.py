@@ -6,7 +6,7 @@ import subprocess
 import sys
 import unittest
 
-from rig import SERVICE, TOKEN, start, start_raft
+from rig import READ_TOKEN, SERVICE, TOKEN, start, start_raft
 from servers import PROGRAMS, free_port
 
 GENERATED_PYTHON = """
@@ -36,7 +36,7 @@ void (() => client.POST(CALL, { body: { shout: { text: 1 } } }));
 
 class Programs(unittest.TestCase):
     def execute(self, *command: str, **variables: str) -> str:
-        environment = {**os.environ, "TOKEN": TOKEN, **variables}
+        environment = {**os.environ, "TOKEN": TOKEN, "READ_TOKEN": READ_TOKEN, **variables}
         done = subprocess.run(
             command, cwd=PROGRAMS, env=environment, capture_output=True, text=True, check=False
         )

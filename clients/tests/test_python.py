@@ -7,7 +7,20 @@ from collections.abc import Awaitable
 from typing import Any
 
 from disruptor_pipeline import Connection, ServiceError
-from rig import FOREVER_SECONDS, SERVICE, TOKEN, Board, Network, eventually, lines, start, tell, ticket
+from rig import (
+    FOREVER_SECONDS,
+    READ_TOKEN,
+    SERVICE,
+    TOKEN,
+    Board,
+    Network,
+    SlowNetwork,
+    eventually,
+    lines,
+    start,
+    tell,
+    ticket,
+)
 
 
 class Python(unittest.IsolatedAsyncioTestCase):
@@ -93,9 +106,57 @@ class Python(unittest.IsolatedAsyncioTestCase):
 
     async def test_a_reader_that_keeps_up_never_overflows(self) -> None:
         async with self.connect(start(self).url) as board:
-            for number in range(200):
-                await board.call(tell("x" * 50_000))
-                self.assertEqual((await anext(board)).data["number"], number)
+            for first in range(0, 700, 20):
+                await board.call(tell("x" * 50_000, 20))
+                for number in range(first, first + 20):
+                    self.assertEqual((await anext(board)).data["number"], number)
+
+    async def test_at_most_4_mib_of_calls_are_unanswered(self) -> None:
+        server = start(self)
+        network = await Network(self).reach(server)
+        async with self.connect(network.urls, retry_for_seconds=0) as board:
+            await eventually("it has a session", lambda: board.session is not None)
+            network.drop_replies()
+            calls = [asyncio.create_task(board.call(tell("x" * 50_000, 0))) for _ in range(100)]
+            await eventually("one is applied", lambda: lines(server)[board.session or 0]["calls"])
+            network.cut()
+            for number, call in enumerate(calls):
+                await self.fails(call, "outcome_unknown" if number < (4 << 20) // 50_000 else "unreachable")
+        async with self.connect(server.url) as board:
+            await asyncio.gather(*(board.call(tell("x" * 50_000, 0)) for _ in range(100)))
+
+    async def test_a_message_may_take_longer_than_the_silence(self) -> None:
+        network = await SlowNetwork(self).reach(start(self, limits={"read_timeout": "1 s"}))
+        async with self.connect(network.urls) as board:
+            await board.call(tell("slow"))
+            self.assertEqual((await anext(board)).data["text"], "slow")
+
+    async def test_a_session_that_is_not_resumed_ends(self) -> None:
+        network, token = await Network(self).reach(start(self)), TOKEN
+        async with self.connect(network.urls, token=lambda: token) as board:
+            await board.query("me")
+            token = READ_TOKEN
+            network.cut()
+            self.assertIn("may only query", (await self.fails(anext(board), "session_closed")).detail)
+
+    async def test_another_server_is_tried_first_even_after_a_redirect(self) -> None:
+        network, redirects = await Network(self).reach(start(self)), []
+
+        async def redirect(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            redirects.append(await reader.readuntil(b"\r\n\r\n"))
+            location = f"Location: {network.urls[0]}{SERVICE}/connect"
+            writer.write(f"HTTP/1.1 307 Moved\r\n{location}\r\nContent-Length: 0\r\n\r\n".encode())
+            writer.close()
+
+        standby = await asyncio.start_server(redirect, "127.0.0.1", 0)
+        self.addCleanup(standby.close)
+        urls = [f"http://127.0.0.1:{standby.sockets[0].getsockname()[1]}", *network.urls]
+        async with self.connect(urls) as board:
+            await board.call(tell())
+            redirects.clear()
+            network.cut()
+            await board.call(tell())
+            self.assertTrue(redirects)
 
     async def test_silence_is_noticed_and_a_lost_reply_is_repeated(self) -> None:
         network = await Network(self).reach(start(self, limits={"read_timeout": "2 s"}))

@@ -9,6 +9,8 @@ const NEVER = -(2n ** 63n), NONE = 2n ** 64n - 1n, LINEARIZABLE = -2;
 const BATCH_BYTES = 64 << 10;
 // With more queries in flight, the server would stop reading the answers to its heartbeats.
 const MAX_QUERIES = 256;
+// The acknowledgements of messages queue behind the calls, so more calls could make the session overflow.
+const MAX_UNANSWERED_BYTES = 4 << 20;
 const QUERY_TIMEOUT_MILLIS = 20_000, MIN_PATIENCE_MILLIS = 2_000, MAX_PATIENCE_MILLIS = 30_000;
 const MIN_DELAY_MILLIS = 50, MAX_DELAY_MILLIS = 2_000;
 // A function may return a ticket that is just expiring, so it gets further chances.
@@ -30,6 +32,7 @@ const encoder = new TextEncoder(), decoder = new TextDecoder();
 /**
  * @typedef {object} Pending A call or a query that has no outcome yet.
  * @property {Uint8Array} bytes
+ * @property {number} offset The bytes of all earlier calls.
  * @property {(replied: Replied<any>) => void} resolve
  * @property {(error: unknown) => void} reject
  * @property {bigint} [since] The last sequence that the client had seen when it first sent this call.
@@ -69,6 +72,12 @@ function closed(reason, missed) {
   return Object.assign(error, { reason, missed });
 }
 
+function notResumed() {
+  const detail = "the session can't be resumed: the token may only query, or the service has no sessions now";
+  const error = failure(410, "session_closed", detail, "check the token's role, and connect anew");
+  return Object.assign(error, { reason: "unknown" });
+}
+
 // Node.js 20 hides a number's text from a reviver, so large integers pass as marked strings.
 const MARK = `${crypto.getRandomValues(new Uint32Array(4)).join("-")}:`;
 const MARKED = new RegExp(`"${MARK}(-?\\d+)"`, "g"), LITERAL = /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g;
@@ -98,7 +107,7 @@ function int(bytes, value) {
   return new Uint8Array(view.buffer, 0, bytes);
 }
 
-/** @type {(kind: number, ...fields: Uint8Array[]) => Uint8Array} */
+/** @type {(kind: number, ...fields: Uint8Array[]) => Uint8Array<ArrayBuffer>} */
 const frame = (kind, ...fields) =>
   join([int(4, fields.reduce((bytes, it) => bytes + it.length, 1)), int(1, kind), ...fields]);
 
@@ -113,9 +122,12 @@ export class Connection {
   #client = crypto.getRandomValues(new Uint8Array(16));
   /** @type {Map<number, Pending>} */ #calls = new Map();
   /** @type {Map<number, Pending>} */ #queries = new Map();
-  #nextCall = 0; #nextQuery = 0; #firstCall = 0; #seen = NEVER; #isFlushDue = false;
+  #nextCall = 0; #nextQuery = 0; #firstCall = 0; #callBytes = 0; #seen = NEVER; #isFlushDue = false;
   /** @type {Link | undefined} */ #link;
   #failures = 0; #patienceMillis = MIN_PATIENCE_MILLIS; #silenceMillis = MAX_PATIENCE_MILLIS;
+  #silenceFactor = 1;
+  /** Whether this socket has brought a reply, a message or a heartbeat. */ #hasHeard = false;
+  /** @type {any} */ #lifeTimer;
   #session = NONE;
   /** True from the first hello until a welcome shows that there is no session. */ #mayHaveSession = false;
   /** @type {{ sequence: number, time: bigint, text: string }[]} */ #inbox = [];
@@ -190,7 +202,8 @@ export class Connection {
     return new Promise((resolve, reject) => {
       if (this.#end || this.#leavingSince !== undefined) throw this.#end ?? closed("left");
       const bytes = frame(table === this.#calls ? CALL : QUERY, int(8, number), ...fields());
-      table.set(number, { bytes, resolve, reject });
+      table.set(number, { bytes, offset: this.#callBytes, resolve, reject });
+      if (table === this.#calls) this.#callBytes += bytes.length;
       this.#schedule();
     });
   }
@@ -206,7 +219,10 @@ export class Connection {
   async #run(servers) {
     let /** @type {URL | undefined} */ redirect, next = 0, refusals = 0;
     for (;;) {
-      const ended = await this.#attempt(new URL(redirect ?? servers[next++ % servers.length] ?? ""));
+      const url = new URL(redirect ?? servers[next++ % servers.length] ?? "");
+      const ended = await this.#attempt(url);
+      // After a redirect, the next server may be the one that has just ended the connection.
+      if (servers[next % servers.length]?.host === url.host) next++;
       // A redirect to a server that redirects again mustn't keep the client from the others.
       redirect = redirect ? undefined : ended.redirect;
       const { error } = ended, hadLink = this.#link !== undefined;
@@ -259,6 +275,7 @@ export class Connection {
       let /** @type {WebSocket & { terminate?(): void }} */ socket, /** @type {any} */ timer;
       const end = (/** @type {unknown} */ cause) => {
         clearTimeout(timer);
+        clearTimeout(this.#lifeTimer);
         aborter.abort();
         if (socket) Object.assign(socket, { onopen: null, onmessage: null, onclose: null, onerror() {} });
         // A closing handshake with a silent server would keep Node.js running.
@@ -272,7 +289,10 @@ export class Connection {
       };
       const listen = () => {
         clearTimeout(timer);
-        timer = setTimeout(end, this.#silenceMillis, "it is silent");
+        timer = setTimeout(() => {
+          if (!this.#hasHeard) this.#silenceFactor *= 2; // A large message on a slow link looks like silence.
+          end("it is silent");
+        }, this.#silenceMillis * this.#silenceFactor);
       };
       const open = async () => {
         const { token: given } = this.#options, token = typeof given === "function" ? await given() : given;
@@ -293,12 +313,13 @@ export class Connection {
         };
         socket.onopen = () => {
           socket.onerror = socket.onclose = () => end("it has closed the connection");
-          [this.#patienceMillis, this.#mayHaveSession] = [MIN_PATIENCE_MILLIS, true];
+          [this.#patienceMillis, this.#mayHaveSession, this.#hasHeard] = [MIN_PATIENCE_MILLIS, true, false];
           listen();
           const since = [...this.#calls.values()].find((call) => call.since !== undefined)?.since ?? NEVER;
           const place = [this.#session, this.#received, this.#receivedTime].map((it) => int(8, it));
           const hello = frame(HELLO, int(2, VERSION), this.#client, int(8, since));
           socket.send(join([hello, frame(RESUME, ...place)]));
+          this.#postponeSignOfLife(socket);
         };
         socket.onmessage = ({ data }) => {
           try {
@@ -332,17 +353,20 @@ export class Connection {
       const i64 = (offset = 0) => view.getBigInt64(offset, true);
       const text = (offset = 0) => decoder.decode(data.slice(view.byteOffset + offset, at));
       if (kind === ERROR) throw new ServiceError(JSON.parse(text()));
+      if ([REPLY, MESSAGE, HEARTBEAT].includes(kind)) [this.#hasHeard, this.#silenceFactor] = [true, 1];
       if (kind === WELCOME) {
         const credit = view.getUint32(2, true), maxBytes = view.getUint32(6, true);
         this.#link = { socket, credit, maxBytes, unsent: 0, acknowledged: 0, received: this.#received };
-        [this.#seen, this.#mayHaveSession] = [i64(10), this.#session !== NONE];
+        [this.#seen, this.#mayHaveSession] = [i64(10), false];
         this.#queries.forEach((query) => (query.isSent = false));
       } else if (kind === SESSION) {
         [this.#session, this.#silenceMillis, this.#mayHaveSession] = [u64(), view.getUint32(8, true), true];
         this.#inbox = []; // The server repeats the messages that weren't handled.
+        this.#postponeSignOfLife(socket);
       } else if (kind === CLOSED) {
         const missed = u64() === NONE ? undefined : Math.max(0, Number(u64()) - this.#inbox.length);
         this.#end ??= closed(text(8), missed);
+        this.#mayHaveSession = true;
       } else if (kind === HEARTBEAT && this.#link) {
         [this.#link.received, this.#failures] = [-1, 0];
         if (i64() > this.#seen) this.#seen = i64();
@@ -356,6 +380,20 @@ export class Connection {
         this.#settle(kind === REPLY ? this.#calls : this.#queries, Number(u64()), status, i64(10), text(18));
       }
     }
+    if (this.#session !== NONE && !this.#mayHaveSession) throw notResumed();
+  }
+
+  /**
+   * The heartbeats, and even the welcome, can be stuck behind a large message.
+   * @param {WebSocket} socket
+   */
+  #postponeSignOfLife(socket) {
+    clearTimeout(this.#lifeTimer);
+    if (this.#session === NONE || this.#end) return;
+    this.#lifeTimer = setTimeout(() => {
+      this.#postponeSignOfLife(socket);
+      if (socket.readyState === 1) socket.send(frame(RECEIVED, int(8, this.#received)));
+    }, this.#silenceMillis / 3);
   }
 
   /**
@@ -406,7 +444,11 @@ export class Connection {
     this.#isFlushDue = true;
     queueMicrotask(() => {
       this.#isFlushDue = false;
-      if (this.#link?.socket.readyState === 1) sendAll(this.#link.socket, this.#dueFrames(this.#link));
+      if (this.#link?.socket.readyState === 1) {
+        const frames = [...this.#dueFrames(this.#link)];
+        sendAll(this.#link.socket, frames);
+        if (frames.length) this.#postponeSignOfLife(this.#link.socket);
+      }
       this.#wake();
     });
   }
@@ -417,8 +459,10 @@ export class Connection {
     const first = this.#firstCall, end = Math.min(this.#nextCall, first + link.credit);
     if (link.acknowledged < first) yield frame(ACKNOWLEDGEMENT, int(8, (link.acknowledged = first)));
     if (link.received < this.#received) yield frame(RECEIVED, int(8, (link.received = this.#received)));
+    const maxOffset = (this.#calls.get(first)?.offset ?? 0) + MAX_UNANSWERED_BYTES;
     for (link.unsent = Math.max(link.unsent, first); link.unsent < end; link.unsent++) {
       const call = this.#calls.get(link.unsent);
+      if (call && link.unsent > first && call.offset + call.bytes.length > maxOffset) break;
       if (!call || !this.#fits(link, this.#calls, link.unsent)) continue;
       call.since ??= this.#seen;
       yield call.bytes;

@@ -11,11 +11,11 @@ import ssl
 import struct
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Any, Generic, Literal, Self, TypeVar
-from urllib.parse import quote
+from urllib.parse import quote, urlsplit
 
 from websockets.asyncio.client import ClientConnection
 
@@ -29,6 +29,8 @@ MessageT = TypeVar("MessageT")
 
 # With more queries in flight, the server would stop reading the answers to its heartbeats.
 MAX_QUERIES = 256
+# The acknowledgements of messages queue behind the calls, so more calls could make the session overflow.
+MAX_UNANSWERED_BYTES = 4 << 20
 QUERY_TIMEOUT_MILLIS = 20_000
 MIN_PATIENCE_SECONDS, MAX_PATIENCE_SECONDS = 2.0, 30.0
 MIN_DELAY_SECONDS, MAX_DELAY_SECONDS = 0.05, 2.0
@@ -56,6 +58,8 @@ class Message(Generic[T]):
 class _Request:
     frame: bytes
     outcome: asyncio.Future[Replied[Any]]
+    # The bytes of all earlier calls.
+    offset: int
     # The last sequence that the client had seen when it first sent this call.
     since: int | None = None
     failing_since: float | None = None
@@ -100,9 +104,13 @@ class Connection(Generic[InputT, ReplyT, MessageT]):
         self._client, self._session = secrets.token_bytes(16), wire.NONE
         self._calls: dict[int, _Request] = {}
         self._queries: dict[int, _Request] = {}
-        self._first_call = self._next_call = self._next_query = self._failures = 0
+        self._first_call = self._next_call = self._next_query = self._call_bytes = self._failures = 0
         self._seen = wire.NEVER
         self._patience_seconds, self._silence_seconds = MIN_PATIENCE_SECONDS, MAX_PATIENCE_SECONDS
+        self._silence_factor = 1
+        # The host that the last attempt has reached, and whether it sent a reply, a message or a heartbeat.
+        self._host: str | None = None
+        self._has_heard = False
         # The sequence, time and JSON of each message. The server closes a session before this grows large.
         self._inbox: deque[tuple[int, int, bytes]] = deque()
         self._received = self._received_time = 0
@@ -167,7 +175,8 @@ class Connection(Generic[InputT, ReplyT, MessageT]):
     async def _ask(self, table: dict[int, _Request], number: int, data: bytes) -> Replied[Any]:
         if self._end or self._leaving_since:
             raise (self._end or wire.closed("left")).with_traceback(None)
-        table[number] = request = _Request(data, asyncio.get_running_loop().create_future())
+        table[number] = request = _Request(data, asyncio.get_running_loop().create_future(), self._call_bytes)
+        self._call_bytes += len(data) if table is self._calls else 0
         self._has_work.set()
         try:
             return await request.outcome
@@ -189,6 +198,10 @@ class Connection(Generic[InputT, ReplyT, MessageT]):
     async def _run(self) -> None:
         refusals = 0
         for url in itertools.cycle(self._urls):
+            last_host, self._host = self._host, None
+            # After a redirect, the next server may be the one that has just ended the connection.
+            if urlsplit(url).netloc == last_host:
+                continue
             error = await self._attempt(url)
             refusals = refusals + 1 if error.status == HTTPStatus.UNAUTHORIZED else 0
             self._fail_requests(error, may_renew=callable(self._token) and 0 < refusals < MAX_REFUSED_TOKENS)
@@ -236,18 +249,20 @@ class Connection(Generic[InputT, ReplyT, MessageT]):
     async def _attempt(self, url: str) -> ServiceError:
         """Use one socket until it fails, or is no longer needed."""
         loop, socket, writer = asyncio.get_running_loop(), None, None
+        self._has_heard = False
         try:
             async with asyncio.timeout(self._patience_seconds) as silence:
                 token = self._token() if callable(self._token) else self._token
                 token = await token if inspect.isawaitable(token) else token
                 socket = await wire.open_socket(url, token, self._tls)
+                self._host = socket.request.headers["Host"] if socket.request else None
                 self._patience_seconds, self._may_have_session = MIN_PATIENCE_SECONDS, True
                 since = next((it.since for it in self._calls.values() if it.since is not None), wire.NEVER)
                 resume = frame(wire.RESUME, "QQQ", self._session, self._received, self._received_time)
                 await socket.send(frame(wire.HELLO, "H16sq", wire.VERSION, self._client, since) + resume)
                 writer = loop.create_task(self._write(socket))
                 while True:
-                    silence.reschedule(loop.time() + self._silence_seconds)
+                    silence.reschedule(loop.time() + self._silence_seconds * self._silence_factor)
                     self._read(await socket.recv(decode=False))
         except ServiceError as error:
             return error
@@ -255,6 +270,8 @@ class Connection(Generic[InputT, ReplyT, MessageT]):
             if isinstance(error, TimeoutError) and not socket:
                 # A slow network looks like a dead machine, so the next attempt gets more time.
                 self._patience_seconds = min(2 * self._patience_seconds, MAX_PATIENCE_SECONDS)
+            elif isinstance(error, TimeoutError) and not self._has_heard:
+                self._silence_factor *= 2  # A large message on a slow link looks like silence.
             detail = f"no connection to {url}: {str(error) or type(error).__name__}"
             return ServiceError(0, "unreachable", detail, "check the URL, and that the server runs")
         finally:
@@ -267,6 +284,8 @@ class Connection(Generic[InputT, ReplyT, MessageT]):
         for kind, fields in wire.split(message):
             if kind == wire.ERROR:
                 raise wire.problem(fields)
+            if kind in {wire.REPLY, wire.MESSAGE, wire.HEARTBEAT}:
+                self._has_heard, self._silence_factor = True, 1
             if kind == wire.WELCOME:
                 _, credit, max_bytes, self._seen = struct.unpack_from("<HIIq", fields)
                 self._link, self._may_have_session = _Link(credit, max_bytes, self._received), False
@@ -276,6 +295,8 @@ class Connection(Generic[InputT, ReplyT, MessageT]):
                 self._settle(self._calls if kind == wire.REPLY else self._queries, fields)
             elif self._link:
                 self._read_of_session(self._link, kind, fields)
+        if self.session is not None and not self._may_have_session:
+            raise wire.not_resumed()
         self._has_work.set()
         self._has_news.set()
 
@@ -316,6 +337,7 @@ class Connection(Generic[InputT, ReplyT, MessageT]):
 
     async def _write(self, socket: ClientConnection) -> None:
         """Send what has accumulated. The reader learns of a failure from the socket."""
+        sent_at = time.monotonic()
         with contextlib.suppress(Exception):
             while not (
                 self._is_idle() and (self._end or (self._leaving_since and not self._may_have_session))
@@ -323,7 +345,15 @@ class Connection(Generic[InputT, ReplyT, MessageT]):
                 self._has_work.clear()
                 for batch in wire.batches(self._due_frames(self._link) if self._link else []):
                     await socket.send(batch)
-                await self._has_work.wait()
+                    sent_at = time.monotonic()
+                pause_seconds = sent_at + self._silence_seconds / 3 - time.monotonic()
+                try:
+                    async with asyncio.timeout(None if self.session is None or self._end else pause_seconds):
+                        await self._has_work.wait()
+                except TimeoutError:
+                    # The heartbeats, and even the welcome, can be stuck behind a large message.
+                    await socket.send(frame(wire.RECEIVED, "Q", self._received))
+                    sent_at = time.monotonic()
         socket.transport.close()
 
     def _due_frames(self, link: _Link) -> list[bytes]:
@@ -336,10 +366,7 @@ class Connection(Generic[InputT, ReplyT, MessageT]):
         if link.received < self._received:
             link.received = self._received
             frames.append(frame(wire.RECEIVED, "Q", link.received))
-        start, link.unsent = link.unsent, min(self._next_call, link.acknowledged + link.credit)
-        due = [
-            (self._calls, it) for it in range(max(start, self._first_call), link.unsent) if it in self._calls
-        ]
+        due = [(self._calls, it) for it in self._due_calls(link)]
         due += [(self._queries, it) for it in itertools.islice(self._queries, MAX_QUERIES)]
         for table, number in due:
             request = table[number]
@@ -356,3 +383,14 @@ class Connection(Generic[InputT, ReplyT, MessageT]):
             link.has_left = True
             frames.append(frame(wire.LEAVE))
         return frames
+
+    def _due_calls(self, link: _Link) -> Iterator[int]:
+        """Yield the unsent calls that the credit and the limit of bytes allow. The oldest always goes."""
+        link.unsent = max(link.unsent, self._first_call)
+        while link.unsent < min(self._next_call, link.acknowledged + link.credit):
+            if call := self._calls.get(link.unsent):
+                first = self._calls[self._first_call]
+                if call is not first and call.offset + len(call.frame) - first.offset > MAX_UNANSWERED_BYTES:
+                    return
+                yield link.unsent
+            link.unsent += 1

@@ -53,6 +53,13 @@ def closed(reason: str, missed: int | None = None) -> ServiceError:
     return error
 
 
+def not_resumed() -> ServiceError:
+    detail = "the session can't be resumed: the token may only query, or the service has no sessions now"
+    error = ServiceError(410, "session_closed", detail, "check the token's role, and connect anew")
+    error.reason = "unknown"
+    return error
+
+
 def frame(kind: int, layout: str = "", *fields: int | bytes, rest: bytes = b"") -> bytes:
     head = struct.pack(f"<B{layout}", kind, *fields)
     return struct.pack("<I", len(head) + len(rest)) + head + rest
