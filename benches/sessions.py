@@ -37,10 +37,10 @@ HELLO = frames(struct.pack("<BH16sq", 1, 1, b"", -(2**63)), struct.pack("<BqQQ",
 RECEIVED = frames(struct.pack("<BQ", 6, 0))
 
 
-def request(http: HTTPConnection, method: str, path: str) -> Any:
+def request(http: HTTPConnection, method: str, path: str) -> dict[str, Any]:
     """Return the JSON of a response."""
     http.request(method, SERVICE + path)
-    return json.load(http.getresponse())
+    return dict(json.load(http.getresponse()))
 
 
 def connect(http: HTTPConnection, user: int) -> socket.socket:
@@ -94,7 +94,7 @@ def main() -> None:
     """Start a server, and measure it."""
     if len(sys.argv) not in (2, 3):
         sys.exit(__doc__)
-    sessions = int(sys.argv[2]) if len(sys.argv) == 3 else 10_000
+    sessions = int(sys.argv[2]) if sys.argv[2:] else 10_000
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]

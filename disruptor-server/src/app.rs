@@ -174,6 +174,7 @@ impl App {
 
     /// Ends all open event streams, and makes every connection close after its current request.
     pub(crate) fn stop(&self) {
+        self.pipelines.kinds().services.all().for_each(|service| service.backend.hold_sessions());
         self.is_stopping.store(true, Ordering::Relaxed);
         self.stops.send_replace(true);
     }

@@ -16,7 +16,7 @@ use crate::error::CallError;
 use crate::identity::Caller;
 use crate::pending::{Answer, Outcome, promise};
 use crate::session::Session;
-use crate::sessions::{Attached, Attachment, Ending, Message, Resume};
+use crate::sessions::{Attached, Attachment, Ending, Hold, Message, Resume};
 use crate::shared::Shared;
 use crate::sync::{lock, nanos};
 
@@ -134,6 +134,8 @@ impl<D: Declaration> Connection<D> {
         let limits =
             lock(&shared.current).streams.as_ref().map(|it| (it.log.ring_size(), it.log.max_event_bytes()));
         let (ring_slots, max_event_bytes) = limits.ok_or(CallError::Closed)?;
+        let run = session.and_then(|_| lock(&shared.current).run.clone());
+        let _hold = run.and_then(|run| Hold::new(&run.ports.sessions, client));
         let (mut opening, caller_text) = (None, caller.as_ref().map(Caller::as_str));
         let (previous, Answer { sequence, value: resumed }, attached) = loop {
             let (previous, resumed) = registration.catch_up(since, opening).await?;

@@ -113,6 +113,7 @@ pub use request::Request;
 pub use reshard::Workers;
 pub use service::Service;
 pub use session::{CloseReason, Session, SessionEvent};
+pub use sessions::Ending;
 pub use simulation::Simulation;
 pub use snapshot::{first_output, first_output_for};
 pub use state::State;
@@ -134,7 +135,7 @@ pub mod __private {
     pub use crate::connection::{Connection, Hello};
     pub use crate::contract::{Contract, SchemaFn};
     pub use crate::retry::Body;
-    pub use crate::sessions::{Ending, Message, Resume};
+    pub use crate::sessions::{Message, Resume};
 
     #[cfg(all(feature = "processes", target_os = "linux"))]
     pub use crate::__disruptor_with_services as if_processes;

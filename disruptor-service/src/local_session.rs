@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::fmt;
+use std::hash::{BuildHasher, RandomState};
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
@@ -16,7 +17,7 @@ use crate::identity::Caller;
 use crate::pending::Answer;
 use crate::request::Request;
 use crate::session::Session;
-use crate::sessions::Resume;
+use crate::sessions::{Ending, Resume};
 use crate::shared::Shared;
 use crate::sync::{block_on, lock};
 
@@ -31,7 +32,8 @@ pub enum Delivery<R> {
 }
 
 /// A [session](crate::Builder::sessions) of one client of your own gateway. One thread can send while another
-/// receives. It outlasts a recovery of the service, and dropping it closes the session.
+/// receives. Keep one waiting in [`receive`](Self::receive), which resumes the session after a recovery of the
+/// service. Dropping it closes the session.
 pub struct LocalSession<D: Declaration> {
     shared: Arc<Shared<D>>,
     session: Session,
@@ -147,8 +149,10 @@ impl<D: Declaration> Inner<D> {
 
 impl<D: Declaration> LocalSession<D> {
     pub(crate) fn open(shared: &Arc<Shared<D>>, caller: Option<Caller>) -> Result<Self, CallError> {
-        let hello =
-            Hello { client: fastrand::u128(..), since: None, caller, session: Some(Resume::default()) };
+        // The id gives access to the session, so it can't come from a generator that the program may seed.
+        let random = RandomState::new();
+        let client = u128::from(random.hash_one(0)) << 64 | u128::from(random.hash_one(1));
+        let hello = Hello { client, since: None, caller, session: Some(Resume::default()) };
         let (unanswered, replies) = Default::default();
         let mut inner =
             Inner { hello, connection: None, unanswered, first: 0, sent: 0, replies, is_closing: false };
@@ -187,6 +191,13 @@ impl<D: Declaration> LocalSession<D> {
             Err(CallError::Busy | CallError::Recovering) => Ok(None),
             received => received,
         }
+    }
+
+    /// Returns why the session is over and how many messages it has missed, once [`receive`](Self::receive) has
+    /// returned [`CallError::SessionClosed`].
+    #[must_use]
+    pub fn ending(&self) -> Option<Ending> {
+        lock(&self.inner).connection.as_ref()?.ending()
     }
 
     /// Closes the session after the calls that were sent. If the service is recovering, the next `receive`

@@ -174,6 +174,8 @@ pub(crate) struct Signals {
     /// Wakes the supervisor.
     pub(crate) supervisor: Waker,
     pub(crate) leads: Flag,
+    /// True once the server accepts no more connections, so that no session may expire.
+    pub(crate) is_unreachable: Flag,
     pub(crate) isolation: Mutex<Option<Arc<dyn Isolation>>>,
 }
 

@@ -7,7 +7,7 @@ use std::{env, fs};
 use schemars::{JsonSchema, SchemaGenerator};
 
 use crate::builder::Builder;
-use crate::contract::{Direction, History, STATE_PREFIX, StoredSchema, StoredType};
+use crate::contract::{Direction, History, RAW_INPUT, STATE_PREFIX, StoredSchema, StoredType};
 use crate::declaration::{Declaration, Keeps};
 use crate::state::State;
 
@@ -39,7 +39,7 @@ impl<D: Declaration> Builder<D> {
     {
         self.config.contract.raw_input = Some(SchemaGenerator::subschema_for::<T>);
         // Clients have written these bytes, so they may be anything that the type accepts.
-        self.config.contract.add("raw_input", |_| as_json::<T>(Direction::Read));
+        self.config.contract.add(RAW_INPUT, |_| as_json::<T>(Direction::Read));
         self
     }
 

@@ -361,6 +361,7 @@ impl<D: Declaration> Service<D> {
             .check(D::STAGES, &shared.config)
             .and_then(|()| lock(&shared.placement).check())
             .map_err(|reason| Error::Rejected { reason })?;
+        shared.signals.is_unreachable.set(false);
         // The first call starts the measuring.
         drop(streams.log.latencies());
         shared.update(|it| (it.streams, it.status.phase) = (Some(streams.clone()), Phase::Recovering));
@@ -396,6 +397,13 @@ impl<D: Declaration> Service<D> {
     #[doc(hidden)]
     pub async fn connect(&self, hello: Hello) -> Result<Connection<D>, CallError> {
         Connection::open(&self.0.shared, hello).await
+    }
+
+    /// Stops the grace periods of the sessions until the next [`attach`](Self::attach), because their clients
+    /// can't connect any more.
+    #[doc(hidden)]
+    pub fn hold_sessions(&self) {
+        self.0.shared.signals.is_unreachable.set(true);
     }
 
     /// Returns the types that the service publishes.

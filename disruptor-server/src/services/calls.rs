@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use disruptor_api::wire::{Frame, Outcome};
 use disruptor_engine::{PublishError, Sequence};
-use disruptor_service::__private::{Connection, Ending};
-use disruptor_service::{Answer, CallError, Declaration, Session};
+use disruptor_service::__private::Connection;
+use disruptor_service::{Answer, CallError, Declaration, Ending, Session};
 
 use super::served::{Formats, RequestError, Syntax};
 

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
 use disruptor_api::Definition;
 use disruptor_engine::{Options, Sequence, Stream};
@@ -23,6 +24,16 @@ pub(crate) struct ServiceHost {
     /// The last failure that was written to the server's log.
     pub(super) logged: Mutex<String>,
     pub(super) log_stages: LogStages,
+    pub(crate) leader_check: Mutex<LeaderCheck>,
+}
+
+/// How the checks that this server still leads have gone. All connections with a session share them.
+#[derive(Debug, Default)]
+pub(crate) struct LeaderCheck {
+    pub(crate) is_running: bool,
+    pub(crate) began: Option<Instant>,
+    /// When the first check since the last success began.
+    pub(crate) unconfirmed_since: Option<Instant>,
 }
 
 /// The service is attached if and only if both streams are present and the log is usable.
@@ -56,8 +67,8 @@ impl Streams {
 
 impl ServiceHost {
     pub(super) fn new(name: &str, backend: Arc<dyn Backend>) -> Self {
-        let (streams, replica, logged, log_stages) = Default::default();
-        Self { name: name.to_owned(), backend, streams, replica, logged, log_stages }
+        let (streams, replica, logged, log_stages, leader_check) = Default::default();
+        Self { name: name.to_owned(), backend, streams, replica, logged, log_stages, leader_check }
     }
 
     /// Adjusts the options of the outputs stream. If the stream is new and the log's snapshot covers earlier

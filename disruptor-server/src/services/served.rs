@@ -454,6 +454,7 @@ pub(crate) trait Backend: fmt::Debug + Send + Sync {
     ) -> Result<Responding, RequestError>;
     /// Opens a client's connection, once the calls of its earlier connection are processed or lost.
     fn connect(&self, hello: Hello) -> Connecting<'_>;
+    fn hold_sessions(&self);
     fn published(&self) -> Published;
     /// Call this before the attempt that may have to be repeated.
     fn changed(&self) -> Changed;
@@ -563,6 +564,10 @@ impl<D: Declaration> Backend for Served<D> {
 
     fn query_names(&self) -> Vec<String> {
         self.queries.iter().filter_map(|added| added.name.clone()).collect()
+    }
+
+    fn hold_sessions(&self) {
+        self.service.hold_sessions();
     }
 
     fn published(&self) -> Published {

@@ -1,14 +1,16 @@
 //! The schemas of all builds that have written data, and whether a build can read all of them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::json::{self, Breaks};
+use super::json::{self, Breaks, OldData};
 use super::{Contract, Direction, StoredType};
 
 /// The part of a stage's state is this, followed by the stage.
 pub(crate) const STATE_PREFIX: &str = "state.";
+
+pub(crate) const RAW_INPUT: &str = "raw_input";
 
 /// The maximum number of changes that a refusal lists.
 const MAX_LISTED_BREAKS: usize = 10;
@@ -16,7 +18,16 @@ const MAX_LISTED_BREAKS: usize = 10;
 /// For each part, the types that it has had, oldest first. The log may still hold data of the first one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub(crate) struct History(pub(crate) BTreeMap<String, Vec<StoredType>>);
+pub(crate) struct History(pub(crate) BTreeMap<String, Vec<Written>>);
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Written {
+    #[serde(flatten)]
+    stored: StoredType,
+    /// The later changes that were confirmed. Another text for a reason would ask for the confirmation again.
+    #[serde(default, skip_serializing_if = "Breaks::is_empty")]
+    accepted: Breaks,
+}
 
 impl History {
     pub(crate) fn is_empty(&self) -> bool {
@@ -29,28 +40,43 @@ impl History {
         contract: &Contract,
         key_of: impl Fn(&str) -> String,
     ) -> Result<(), String> {
-        let mut refused = Breaks::new();
+        let mut refused = BTreeMap::new();
         for (name, describe) in &contract.parts {
             let (written, read) = (describe(Direction::Written), describe(Direction::Read));
             let types = self.0.entry(key_of(name)).or_default();
-            let previous = types.last().filter(|_| !types.contains(&written)).cloned();
-            types.retain(|old| {
+            let is_known = types.iter().any(|it| it.stored == written);
+            let (count, confirmed) =
+                (types.len(), types.iter().flat_map(|it| it.accepted.clone()).collect::<BTreeSet<_>>());
+            for (index, Written { stored, accepted }) in types.iter_mut().enumerate() {
+                let data =
+                    OldData { is_previous: !is_known && index + 1 == count, is_raw: name == RAW_INPUT };
                 let mut breaks = Breaks::new();
-                if *old != written {
-                    compare((old, &read), name, Some(old) == previous.as_ref(), &mut breaks);
+                if *stored == written {
+                    // This build writes such data again.
+                    accepted.clear();
+                } else {
+                    compare((stored, &read), name, data, &mut breaks);
                 }
-                let is_readable = breaks.is_empty();
-                refused
-                    .extend(breaks.into_iter().filter(|(path, _)| !contract.accepted_paths.contains(path)));
-                is_readable
-            });
-            if !types.contains(&written) {
-                types.push(written);
+                for (path, reason) in breaks {
+                    // Each change at a path needs its own confirmation, so that a forgotten one accepts no other.
+                    let confirmation =
+                        match confirmed.iter().filter(|(at, why)| *at == path && *why != reason).count() {
+                            0 => path.clone(),
+                            earlier => format!("{path}#{}", earlier + 1),
+                        };
+                    if accepted.get(&path) == Some(&reason) || contract.accepted_paths.contains(&confirmation)
+                    {
+                        accepted.insert(path, reason);
+                    } else {
+                        refused.entry(path).or_insert((reason, confirmation));
+                    }
+                }
             }
+            types.extend((!is_known).then(|| Written { stored: written, accepted: Breaks::new() }));
         }
-        let Some(first) = refused.keys().next() else { return Ok(()) };
+        let Some((_, first)) = refused.values().next() else { return Ok(()) };
         let listed =
-            refused.iter().take(MAX_LISTED_BREAKS).map(|(path, reason)| format!("`{path}` {reason}"));
+            refused.iter().take(MAX_LISTED_BREAKS).map(|(path, (reason, _))| format!("`{path}` {reason}"));
         let more = refused.len().checked_sub(MAX_LISTED_BREAKS + 1).map(|more| format!("{} more", more + 1));
         Err(format!(
             "this build's types can't read the stored ones: {}; if the build does read that data, or none is \
@@ -60,21 +86,17 @@ impl History {
     }
 }
 
-/// `is_previous` says that no build lies between the two.
-fn compare(types: (&StoredType, &StoredType), path: &str, is_previous: bool, breaks: &mut Breaks) {
+fn compare(types: (&StoredType, &StoredType), path: &str, data: OldData, breaks: &mut Breaks) {
     match types {
-        (StoredType::Json(old), StoredType::Json(new)) => {
-            breaks.extend(json::compare(old, new, path, is_previous))
-        }
+        (StoredType::Json(old), StoredType::Json(new)) => breaks.extend(json::compare(old, new, path, data)),
+        // The layout shows positions and widths, and the schema shows what a type checks.
         (StoredType::Binary(old, old_schema), StoredType::Binary(new, new_schema)) => {
+            breaks.extend(json::compare(old_schema, new_schema, path, data));
             breaks.extend(old.compare(new, path));
-            if !old.is_complete() || !new.is_complete() {
-                breaks.extend(json::compare(old_schema, new_schema, path, is_previous));
-            }
         }
         (StoredType::Result(old), StoredType::Result(new)) => {
             for (side, types) in ["Ok", "Err"].into_iter().zip(old.iter().zip(new.iter())) {
-                compare(types, &format!("{path}.{side}"), is_previous, breaks);
+                compare(types, &format!("{path}.{side}"), data, breaks);
             }
         }
         (StoredType::Plain(old), StoredType::Plain(new)) if old == new => {}

@@ -14,7 +14,7 @@ pub(super) type Breaks = BTreeMap<String, String>;
 const MAX_UNION_DEPTH: usize = 32;
 
 /// The keywords that the comparison understands.
-const UNDERSTOOD: [&str; 10] = [
+const UNDERSTOOD: [&str; 9] = [
     "type",
     "const",
     "properties",
@@ -24,7 +24,6 @@ const UNDERSTOOD: [&str; 10] = [
     "patternProperties",
     "items",
     "prefixItems",
-    "$defs",
 ];
 
 /// One form that a value can take: a schema without references and unions.
@@ -114,6 +113,7 @@ fn forms(root: &Value, schema: &Value, depth: usize) -> Vec<Form> {
         Value::Null | Value::Bool(true) => Map::new(),
         _ => return Vec::new(),
     };
+    keywords.remove("$defs");
     let mut list = |keyword| match keywords.remove(keyword) {
         Some(Value::Array(items)) => Some(items),
         other => other.map(|item| vec![item]),
@@ -153,44 +153,62 @@ fn name_variant(form: Form) -> Form {
     Form { variant: form.variant.clone().or(name), ..form }
 }
 
-/// `is_previous` says that no build lies between the two, so a field that replaces another one was renamed.
-pub(super) fn compare(old: &Value, new: &Value, path: &str, is_previous: bool) -> Breaks {
-    let mut comparison = Comparison::new((old, new), is_previous);
-    comparison.schemas(old, new, path, false);
+/// What is known about the old data, apart from its schema.
+#[derive(Clone, Copy)]
+pub(super) struct OldData {
+    /// No build lies between the two, so a field that replaces another one was renamed.
+    pub(super) is_previous: bool,
+    /// Clients have written it, so it may have any field that the old type ignored.
+    pub(super) is_raw: bool,
+}
+
+pub(super) fn compare(old: &Value, new: &Value, path: &str, data: OldData) -> Breaks {
+    let mut comparison = Comparison { roots: (old, new), data, open: HashSet::new(), breaks: Breaks::new() };
+    comparison.schemas(old, new, path, [false; 2]);
     comparison.breaks
 }
 
+/// For the old and the new type: true inside an enum whose content serde buffers. That buffer can produce
+/// neither integers of 128 bits nor integer keys.
+type Buffered = [bool; 2];
+
 struct Comparison<'a> {
     roots: (&'a Value, &'a Value),
-    is_previous: bool,
+    data: OldData,
     /// The pairs that are being compared, which ends the recursion of a recursive type.
-    open: HashSet<(String, String)>,
+    open: HashSet<(String, String, Buffered)>,
     breaks: Breaks,
 }
 
-impl<'a> Comparison<'a> {
-    fn new(roots: (&'a Value, &'a Value), is_previous: bool) -> Self {
-        Self { roots, is_previous, open: HashSet::new(), breaks: Breaks::new() }
-    }
+/// Returns the index of the new form that is meant to read the data of an old one.
+fn counterpart(olds: &[Form], index: usize, news: &[Form]) -> Option<usize> {
+    let form = &olds[index];
+    let is_like = |other: &Form| other.kind() == form.kind() && other.variant == form.variant;
+    let like = || (0..news.len()).filter(|at| is_like(&news[*at]));
+    // A string can replace an enum, but no other form can replace one variant.
+    let may_be_plain = form.variant.is_none() || news.iter().all(|it| it.variant.is_none());
+    let is_plain = |it: &Form| may_be_plain && it.variant.is_none() && ["", form.kind()].contains(&it.kind());
+    (like().find(|at| news[*at].keywords == form.keywords))
+        .or_else(|| like().nth(olds[..index].iter().filter(|it| is_like(it)).count()))
+        .or_else(|| news.iter().position(is_plain))
+}
 
+impl Comparison<'_> {
     fn refuse(&mut self, path: &str, reason: impl Into<String>) {
         self.breaks.entry(path.to_owned()).or_insert_with(|| reason.into());
     }
 
-    /// `is_buffered` is true inside the enums whose content serde buffers.
-    fn schemas(&mut self, old: &Value, new: &Value, path: &str, is_buffered: bool) {
-        if !self.open.insert((old.to_string(), new.to_string())) {
+    fn schemas(&mut self, old: &Value, new: &Value, path: &str, buffered: Buffered) {
+        if !self.open.insert((old.to_string(), new.to_string(), buffered)) {
             return;
         }
         let (olds, news) = (forms(self.roots.0, old, 0), forms(self.roots.1, new, 0));
-        let is_untagged = news.iter().filter(|it| it.variant.is_none() && it.kind() != "null").count() > 1;
+        let is_untagged = |forms: &[Form]| {
+            let values = || forms.iter().filter(|it| it.kind() != "null");
+            values().count() > 1 && values().any(|it| it.variant.is_none())
+        };
         for (index, form) in olds.iter().enumerate() {
-            let is_like = |other: &&Form| other.kind() == form.kind() && other.variant == form.variant;
-            // Serde takes the first untagged variant that fits, so these must keep their order.
-            let earlier = olds[..index].iter().filter(is_like).count();
-            let plain =
-                || news.iter().find(|it| it.variant.is_none() && ["", form.kind()].contains(&it.kind()));
-            let Some(found) = news.iter().filter(is_like).nth(earlier).or_else(plain) else {
+            let Some(at) = counterpart(&olds, index, &news) else {
                 match (&form.variant, news.iter().find(|it| it.kind() != "null")) {
                     (Some(name), _) => self.refuse(
                         &format!("{path}.{name}"),
@@ -204,22 +222,47 @@ impl<'a> Comparison<'a> {
             // The only field of an externally tagged variant adds the name to the path.
             let has_tag = form.variant.as_ref().filter(|name| form.get("properties").get(name).is_none());
             let path = has_tag.map_or_else(|| path.to_owned(), |name| format!("{path}.{name}"));
-            self.forms(form, found, &path, is_buffered || is_untagged || has_tag.is_some());
-            let shadows = form.variant.is_none() && olds[index + 1..].iter().any(|it| is_like(&it));
-            if shadows && form.keywords != found.keywords {
+            let inner = [(buffered[0], &olds), (buffered[1], &news)]
+                .map(|(outer, all)| outer || has_tag.is_some() || is_untagged(all));
+            self.forms(form, &news[at], &path, inner);
+            // Serde takes the first untagged variant that fits, so whatever comes first must be what came first.
+            let may_fit = |it: &&Form| {
+                ["", form.kind()].contains(&it.kind()) && (it.variant.is_none() || form.variant.is_none())
+            };
+            let came_first = |it: &Form| olds[..index].iter().any(|old| self.is_same(old, it));
+            if !news[..at].iter().filter(may_fit).all(came_first) {
                 self.refuse(
                     &path,
-                    "has a changed untagged variant, which could take the data of a later one",
+                    "has a new or changed untagged variant, which could take the data of a later one",
                 );
             }
         }
         // Types without references can't recur, and each of their places should be named.
         if !old.to_string().contains("$ref") {
-            self.open.remove(&(old.to_string(), new.to_string()));
+            self.open.remove(&(old.to_string(), new.to_string(), buffered));
         }
     }
 
-    fn forms(&mut self, old: &Form, new: &Form, path: &str, is_buffered: bool) {
+    /// Returns true if two forms are equal, and so are all types to which they refer.
+    fn is_same(&self, old: &Form, new: &Form) -> bool {
+        let (mut left, mut seen) = (vec![Value::Object(old.keywords.clone())], HashSet::new());
+        while let Some(value) = left.pop() {
+            if let Some(reference) = value["$ref"].as_str().filter(|it| seen.insert((*it).to_owned())) {
+                let target = resolve(self.roots.0, reference);
+                if target != resolve(self.roots.1, reference) {
+                    return false;
+                }
+                left.extend(target.cloned());
+            }
+            let fields = value.as_object().into_iter().flatten().filter(|(key, _)| *key != "$defs");
+            left.extend(
+                fields.map(|(_, inner)| inner).chain(value.as_array().into_iter().flatten()).cloned(),
+            );
+        }
+        old.keywords == new.keywords
+    }
+
+    fn forms(&mut self, old: &Form, new: &Form, path: &str, buffered: Buffered) {
         let is_number = new.kind() == "number";
         for (keyword, value) in
             new.keywords.iter().filter(|(keyword, _)| !UNDERSTOOD.contains(&keyword.as_str()))
@@ -236,14 +279,14 @@ impl<'a> Comparison<'a> {
             "number" => {
                 let ((old_low, old_high), (low, high)) = (old.range(), new.range());
                 let loses_fraction = old.get("type") == "number" && new.get("type") == "integer";
-                // Serde's buffer can't produce integers of 128 bits.
                 let is_wide = |form: &Form| form.describe().ends_with("128");
-                if old_low < low
-                    || old_high > high
-                    || loses_fraction
-                    || is_buffered && is_wide(new) && !is_wide(old)
-                {
+                if old_low < low || old_high > high || loses_fraction {
                     self.refuse(path, changed(old, new));
+                } else if buffered[1] && is_wide(new) && !(buffered[0] && is_wide(old)) {
+                    self.refuse(
+                        path,
+                        "has 128 bits, which serde can't read inside a tagged or untagged enum",
+                    );
                 }
             }
             "array" => {
@@ -255,15 +298,22 @@ impl<'a> Comparison<'a> {
                     (prefix(old).max(prefix(new)), old.get("maxItems").as_u64().unwrap_or(u64::MAX));
                 for at in (0..=listed).filter(|at| (*at as u64) < most) {
                     let path = if at < listed { format!("{path}.{at}") } else { format!("{path}[]") };
-                    self.schemas(&item(old, at), &item(new, at), &path, is_buffered);
+                    self.schemas(&item(old, at), &item(new, at), &path, buffered);
                 }
             }
-            "object" => self.objects(old, new, path, is_buffered),
+            "object" => self.objects(old, new, path, buffered),
             _ => {}
         }
     }
 
-    fn objects(&mut self, old: &Form, new: &Form, path: &str, is_buffered: bool) {
+    fn objects(&mut self, old: &Form, new: &Form, path: &str, buffered: Buffered) {
+        if buffered == [false, true]
+            && new.entries("patternProperties").any(|(key, _)| key.ends_with(r"\d+$"))
+        {
+            self.refuse(path, "has integer keys, which serde can't read inside a tagged or untagged enum");
+        } else if self.data.is_raw && old.others().is_null() && *new.others() == false {
+            self.refuse(path, "now denies unknown fields, which clients may have sent");
+        }
         let is_map = |form: &Form| !matches!(form.others(), Value::Null | Value::Bool(false));
         let is_new = |name: &String| old.get("properties").get(name).is_none();
         for (name, field) in new.entries("properties") {
@@ -271,7 +321,7 @@ impl<'a> Comparison<'a> {
             if new.requires(name) && !old.requires(name) {
                 self.refuse(&path, "is required, but stored data can lack it: add `#[serde(default)]`");
             } else if let Some(old) = old.get("properties").get(name).or(is_map(old).then(|| old.others())) {
-                self.schemas(old, field, &path, is_buffered);
+                self.schemas(old, field, &path, buffered);
             }
         }
         for (name, field) in
@@ -280,10 +330,10 @@ impl<'a> Comparison<'a> {
             let (path, added) =
                 (format!("{path}.{name}"), new.entries("properties").find(|(name, _)| is_new(name)));
             if is_map(new) {
-                self.schemas(field, new.others(), &path, is_buffered);
+                self.schemas(field, new.others(), &path, buffered);
             } else if *new.others() == false {
                 self.refuse(&path, "is in stored data, and the type now denies it");
-            } else if let Some((added, _)) = added.filter(|_| self.is_previous) {
+            } else if let Some((added, _)) = added.filter(|_| self.data.is_previous) {
                 self.refuse(
                     &path,
                     format!("is gone and `{added}` is new; if it was renamed, its value would be lost"),
@@ -297,7 +347,7 @@ impl<'a> Comparison<'a> {
             let same =
                 [pattern, signed.as_deref()].into_iter().find_map(|it| new.get("patternProperties").get(it?));
             match same.or(is_map(new).then(|| new.others())) {
-                Some(new) => self.schemas(values, new, &format!("{path}[]"), is_buffered),
+                Some(new) => self.schemas(values, new, &format!("{path}[]"), buffered),
                 None => self.refuse(path, "is a map, and the type no longer takes all its keys"),
             }
         }

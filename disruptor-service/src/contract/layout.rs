@@ -6,7 +6,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::json::Breaks;
-use super::trace::{self, Node, UNKNOWN};
+use super::trace::{self, Node};
 
 /// Further parts are unknown. Only types that contain each other in many ways have this many.
 const MAX_NODES: usize = 10_000;
@@ -34,10 +34,6 @@ impl Layout {
         Self(layout)
     }
 
-    pub(super) fn is_complete(&self) -> bool {
-        self.0.values().all(|node| node.first().is_some_and(|kind| kind != UNKNOWN))
-    }
-
     /// Returns what `new` would misread in data of this layout.
     pub(super) fn compare(&self, new: &Self, path: &str) -> Breaks {
         let (mut breaks, mut places) = (Breaks::new(), vec![(String::new(), path.to_owned())]);
@@ -58,14 +54,14 @@ impl Layout {
                 .iter()
                 .enumerate()
                 .find(|(at, name)| names.contains(name) && names.get(*at) != Some(name));
-            let gone =
-                old_names.iter().find(|name| !names.contains(name)).filter(|_| names.len() < old_names.len());
+            // A renamed part can't be told from one that another has replaced.
+            let gone = old_names.iter().find(|name| !names.contains(name));
             let added =
                 names.iter().find(|name| !old_names.contains(name)).filter(|_| names.len() > old_names.len());
             let (path, reason) = if old_kind != kind && !is_wider {
                 (path.clone(), format!("is stored as {old_kind}, and is now {kind}"))
             } else if let Some(name) = gone {
-                (part(name), "is in stored data, and the binary codec can't skip it".to_owned())
+                (part(name), "is in stored data, and is gone or renamed".to_owned())
             } else if let Some(name) = added.filter(|_| kind != "enum") {
                 (
                     part(name),

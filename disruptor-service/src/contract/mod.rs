@@ -18,7 +18,7 @@ use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-pub(crate) use history::{History, STATE_PREFIX};
+pub(crate) use history::{History, RAW_INPUT, STATE_PREFIX};
 pub use layout::Layout;
 
 /// Adds a type to a generator's definitions, and returns the schema that refers to it.
@@ -62,7 +62,7 @@ pub enum Direction {
 pub enum StoredType {
     /// A JSON Schema.
     Json(Value),
-    /// Postcard. The schema stands in for the parts of the layout that are unknown.
+    /// Postcard, and the JSON Schema of the same type.
     Binary(Layout, Value),
     /// The name of a type that the journal encodes itself.
     Plain(String),

@@ -15,7 +15,7 @@ use serde::de::{
 use crate::sync::catch;
 
 /// The kind of a part that can't be reached.
-pub(super) const UNKNOWN: &str = "unknown";
+const UNKNOWN: &str = "unknown";
 
 /// Ends the making of a value whose first variant contains itself.
 const MAX_DEPTH: usize = 64;

@@ -17,6 +17,9 @@ const MAX_CLOSED_TOGETHER: usize = 1_024;
 /// How often acknowledgements are logged. Until then, only the leader has dropped the messages.
 const RECEIVED_INTERVAL: Duration = Duration::from_millis(100);
 
+/// A longer pause of the supervisor means that the process was frozen, or that the clock was set.
+const MAX_PAUSE_NANOS: i64 = 1_000_000_000;
+
 #[derive(Default)]
 pub(super) struct SessionWriter {
     /// The receipt of the last closing entry, until it is processed or lost.
@@ -26,6 +29,8 @@ pub(super) struct SessionWriter {
     /// Acknowledgements for which the log had no room.
     received: Vec<u8>,
     received_at: Option<Instant>,
+    /// The time of the last round.
+    ran_at: Option<u64>,
 }
 
 impl SessionWriter {
@@ -36,6 +41,11 @@ impl SessionWriter {
         max_sleep: Duration,
     ) -> Result<Duration, Failure> {
         let (sessions, now) = (&handle.ports.sessions, SystemTime::now());
+        let pause =
+            self.ran_at.replace(nanos(now)).map_or(0, |last| nanos(now).wrapping_sub(last).cast_signed());
+        if !(0..MAX_PAUSE_NANOS).contains(&pause) || handle.ports.signals.is_unreachable.get() {
+            lock(sessions).postpone(pause);
+        }
         if self.received_at.is_none_or(|at| at.elapsed() >= RECEIVED_INTERVAL) {
             self.received_at = Some(Instant::now());
             loop {

@@ -2,13 +2,14 @@
 
 use std::sync::{Arc, Mutex};
 use std::task::Waker;
+use std::time::SystemTime;
 
 use disruptor_journal::Sequence;
 
 use super::presence::Verdict;
 use super::{Ending, Message, Resume, Sessions};
 use crate::session::{CloseReason, Session};
-use crate::sync::lock;
+use crate::sync::{lock, nanos};
 
 /// The maximum number of messages that are taken under one lock, which the collector needs too.
 const MAX_TAKEN_MESSAGES: usize = 256;
@@ -20,6 +21,22 @@ pub(crate) enum Attached {
     /// Ask again once the session is closed.
     Closing,
     Closed(Ending),
+}
+
+/// Keeps a session from expiring while its client has returned, but waits for the service.
+pub(crate) struct Hold(Arc<Mutex<Sessions>>, (Session, u64));
+
+impl Hold {
+    pub(crate) fn new(sessions: &Arc<Mutex<Sessions>>, client: u128) -> Option<Self> {
+        lock(sessions).connect(client).map(|held| Self(Arc::clone(sessions), held))
+    }
+}
+
+impl Drop for Hold {
+    fn drop(&mut self) {
+        let Self(sessions, (session, connection)) = self;
+        lock(sessions).detach(*session, *connection, nanos(SystemTime::now()));
+    }
 }
 
 pub(crate) struct Attachment {

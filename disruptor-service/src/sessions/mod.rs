@@ -13,7 +13,7 @@ mod attachment;
 mod presence;
 mod table;
 
-pub(crate) use attachment::{Attached, Attachment};
+pub(crate) use attachment::{Attached, Attachment, Hold};
 pub use presence::{Ending, Resume};
 pub use table::Message;
 pub(crate) use table::{Change, Sessions};

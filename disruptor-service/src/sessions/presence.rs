@@ -11,7 +11,7 @@ const MAX_SESSIONS: usize = 100_000;
 const MAX_USER_SESSIONS: usize = 100;
 
 /// Above these sizes of unacknowledged messages, the session closes, or the sessions with the most do.
-const MAX_SESSION_BYTES: usize = 8 << 20;
+const MAX_SESSION_BYTES: usize = 32 << 20;
 const MAX_TOTAL_BYTES: usize = 256 << 20;
 
 /// Where a client stands in its session.
@@ -144,12 +144,29 @@ impl Sessions {
                 Verdict::Closing
             }
             (None, _) => {
-                let leader = self.leader.as_mut().expect("only a leader knows a presence");
-                leader.connections += 1;
-                let connection = leader.connections;
-                self.set_presence(session, Presence::Connected(connection));
+                let (_, connection) = self.connect(client).expect("the session is open");
                 self.acknowledge(session, resume.received);
                 Verdict::Attached { session, connection }
+            }
+        }
+    }
+
+    /// Gives a client's open session to a new connection, and returns that connection's number too.
+    pub(super) fn connect(&mut self, client: u128) -> Option<(Session, u64)> {
+        let session = *self.by_client.get(&client)?;
+        let is_open = matches!(self.records[&session].presence, Presence::Connected(_) | Presence::Absent(_));
+        let leader = self.leader.as_mut().filter(|_| is_open)?;
+        leader.connections += 1;
+        let connection = leader.connections;
+        self.set_presence(session, Presence::Connected(connection));
+        Some((session, connection))
+    }
+
+    /// Moves the ends of all grace periods, for time in which no client could connect.
+    pub(crate) fn postpone(&mut self, nanos: i64) {
+        for (deadline, session) in self.leader.as_ref().map(|it| it.deadlines.clone()).unwrap_or_default() {
+            if self.records[&session].presence == Presence::Absent(deadline) {
+                self.set_presence(session, Presence::Absent(deadline.saturating_add_signed(nanos)));
             }
         }
     }
@@ -268,13 +285,14 @@ mod tests {
         sessions.detach(Session(0), 1, 50);
         assert_eq!(sessions.next_deadline(), None);
         sessions.detach(Session(0), 2, 50);
-        assert_eq!(close_due(&mut sessions, 59), []);
-        assert_eq!(close_due(&mut sessions, 60), [(0, CloseReason::Expired)]);
+        sessions.postpone(100);
+        assert_eq!(close_due(&mut sessions, 159), []);
+        assert_eq!(close_due(&mut sessions, 160), [(0, CloseReason::Expired)]);
     }
 
     #[test]
     fn the_largest_backlogs_go_first_and_a_user_has_a_limit() {
-        let (mut sessions, large) = (with_sessions(100), vec![0; MAX_SESSION_BYTES / 2]);
+        let (mut sessions, large) = (with_sessions(100), vec![0; MAX_TOTAL_BYTES / 64]);
         let limits = [Caller::user("anna"), Caller::user("ben")].map(|it| sessions.exceeded_limit(Some(&it)));
         assert_eq!(limits, [Some(MAX_USER_SESSIONS), None]);
         (0..100).for_each(|id| sessions.push(Session(id), (100, 0), if id < 64 { &large } else { b"1" }));

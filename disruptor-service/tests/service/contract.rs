@@ -114,15 +114,32 @@ fn no_change_that_breaks_json_is_accepted() {
         { struct T(BTreeMap<String, u8>); } T([("a".into(), 1)].into()) => { struct T(BTreeMap<u8, u8>); } None, "output";
         { struct T { #[serde(flatten)] e: E } enum E { A(u8), B(u8) } } T { e: E::B(1) }
             => { struct T { #[serde(flatten)] e: E } enum E { A(u8) } } None, "output.B";
+        { #[serde(untagged)] enum T { A(u32), B(String) } } T::A(7)
+            => { #[serde(untagged)] enum T { A(u32), B(String), C(f64) } } Some(T::A(7)), "";
+        { #[serde(untagged)] enum T { A(u32), B(String) } } T::A(7)
+            => { #[serde(untagged)] enum T { C(f64), A(u32), B(String) } } Some(T::A(7)), "output";
+        { #[serde(untagged)] enum T { A(E), B(String) } enum E { Red } } T::A(E::Red)
+            => { #[serde(untagged)] enum T { B(String), A(E) } enum E { Red } } Some(T::A(E::Red)), "output.Red";
+        { #[serde(untagged)] enum T { A { i: I }, B { i: [u64; 1] } } struct I([u8; 1]); } T::B { i: [999] }
+            => { #[serde(untagged)] enum T { A { i: I }, B { i: [u64; 1] } } struct I([u64; 1]); } Some(T::B { i: [999] }), "output";
+        { struct T { m: BTreeMap<u8, u8> } } T { m: [(1, 2)].into() }
+            => { #[serde(untagged)] enum T { A { m: BTreeMap<u8, u8> }, B(u8) } } Some(T::A { m: [(1, 2)].into() }), "output.m";
+        { struct T { #[serde(flatten)] e: Option<E> } enum E { A(u8), B(u8) } } T { e: Some(E::B(1)) }
+            => { struct T { #[serde(flatten)] e: Option<E> } enum E { A(u8) } } None, "output.B";
         { struct T { a: u8 } } T { a: 1 } => { struct T { #[serde(alias = "a")] b: u8 } } Some(T { b: 1 }), "output.b";
     };
-    assert_eq!(count(&verdicts), [6, 20, 1]);
+    assert_eq!(count(&verdicts), [7, 25, 1]);
 }
 
 #[test]
 fn no_change_that_breaks_binary_data_is_accepted() {
     let verdicts = changes! { stored_as_binary:
-        { enum T { A, B { a: u16 } } } T::B { a: 300 } => { enum T { X, B { x: u64 }, C } } Some(T::B { x: 300 }), "";
+        { enum T { A, B { a: u16 } } } T::B { a: 300 } => { enum T { A, B { a: u64 }, C } } Some(T::B { a: 300 }), "";
+        { enum T { A, B } } T::B => { enum T { A, C } } None, "output.B";
+        { enum T { #[serde(alias = "X")] A, B } } T::B => { enum T { A, C, B } } Some(T::B), "output.X";
+        { struct T { a: u32 } } T { a: 0 } => { struct T { a: NonZeroU32 } } None, "output.a";
+        { struct T(Vec<u8>); } T(vec![1, 1]) => { struct T(BTreeSet<u8>); } None, "output";
+        { struct T { a: u8 } } T { a: 1 } => { struct T { b: u8 } } Some(T { b: 1 }), "output.a";
         { enum T { End, Pair(Box<T>, Box<T>) } } T::End => { enum T { End, Pair(Box<T>, Box<T>), More } } Some(T::End), "";
         { struct T { a: u8 } } T { a: 1 } => { struct T { a: u8, #[serde(default)] b: u8 } } Some(T { a: 1, b: 0 }), "output.b";
         { struct T { a: u8, b: u8 } } T { a: 1, b: 2 } => { struct T { a: u8 } } Some(T { a: 1 }), "output.b";
@@ -136,7 +153,7 @@ fn no_change_that_breaks_binary_data_is_accepted() {
             None, "output[]";
         { struct T(Caller, u64); } T(Caller::user("a"), 1 << 40) => { struct T(Caller, u32); } None, "output.1";
     };
-    assert_eq!(count(&verdicts), [2, 9, 0]);
+    assert_eq!(count(&verdicts), [2, 13, 1]);
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
@@ -157,7 +174,13 @@ struct Third {
     note: Option<String>,
 }
 
-stored_as_json!(First, Second, Third);
+#[derive(Serialize, Deserialize, JsonSchema)]
+struct Fourth {
+    kept: u8,
+    note: Option<bool>,
+}
+
+stored_as_json!(First, Second, Third, Fourth);
 
 #[test]
 fn a_build_must_read_the_data_of_all_earlier_ones_unless_the_change_is_accepted() {
@@ -180,6 +203,10 @@ fn a_build_must_read_the_data_of_all_earlier_ones_unless_the_change_is_accepted(
     );
     assert_eq!(run(jar().output_schema::<Third>().accept_type_change("output.note")), Ok(4));
     assert_eq!(run(jar().output_schema::<Third>()), Ok(5));
+    let forgotten = || jar().output_schema::<Fourth>().accept_type_change("output.note");
+    assert!(run(forgotten()).expect_err("it is another change").contains(r#"("output.note#2")"#));
+    assert_eq!(run(forgotten().accept_type_change("output.note#2")), Ok(6));
+    assert_eq!(run(jar().output_schema::<Fourth>()), Ok(7));
 }
 
 #[test]

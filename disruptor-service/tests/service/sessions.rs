@@ -237,6 +237,30 @@ fn after_a_restart_messages_wait_for_the_resent_calls_and_an_absent_client_expir
 }
 
 #[test]
+fn a_session_does_not_expire_while_its_client_waits_for_the_service() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let chat = chat(Duration::from_secs(1)).start(&scratch).expect("started");
+    let old = connect(&chat, Resume::default(), None);
+    let resume = Resume { session: old.session().map(|(session, _)| session), ..Resume::default() };
+    let [(began, has_begun), (end, may_end)] = [(); 2].map(|()| std::sync::mpsc::channel());
+    std::thread::scope(|scope| {
+        // A query that doesn't return holds up the stage, as a disk that hangs would.
+        scope.spawn(|| chat.query(move |_: &Room| began.send(()).is_ok() && may_end.recv().is_ok()));
+        has_begun.recv().expect("the query runs");
+        let _call = chat.send(&Command::Remind).expect("sent");
+        let hello =
+            Hello { client: 1, since: None, caller: Some(Caller::user("anna")), session: Some(resume) };
+        let mut opening = std::pin::pin!(chat.connect(hello));
+        assert!(opening.as_mut().poll(&mut Task::from_waker(Waker::noop())).is_pending());
+        drop(old);
+        std::thread::sleep(Duration::from_millis(1_500));
+        end.send(()).expect("the query waits");
+        let opened = tokio::runtime::Builder::new_current_thread().build().expect("built").block_on(opening);
+        assert_eq!(opened.expect("connected").session().map(|(session, _)| session), resume.session);
+    });
+}
+
+#[test]
 fn a_snapshot_between_the_calls_of_one_message_keeps_their_caller() {
     let scratch = tempfile::tempdir().expect("a directory");
     let first = chat(LONG).start(&scratch).expect("started");
@@ -258,12 +282,25 @@ fn a_client_that_does_not_read_loses_its_session_and_delays_nobody() {
     let scratch = tempfile::tempdir().expect("a directory");
     let chat = chat(LONG).start(&scratch).expect("started");
     let (deaf, ben) = (enter(&chat, "deaf"), enter(&chat, "ben"));
-    for _ in 0..12 {
+    for _ in 0..34 {
         ben.send(&Command::Shout(1 << 20)).expect("sent");
         assert_eq!([(); 2].map(|()| next(&ben).len()), ["reply".len(), (1 << 20) + 2]);
     }
     until("the session closes", || room(&chat).closed == [(deaf.id(), CloseReason::Overflow)]);
-    assert!(deaf.receive(LONG) == Err(CallError::SessionClosed) && chat.status().dropped_messages >= 8);
+    assert!(deaf.receive(LONG) == Err(CallError::SessionClosed) && chat.status().dropped_messages >= 32);
+    let ending = deaf.ending().expect("it is over");
+    assert!(ending.reason == Some(CloseReason::Overflow) && ending.missed >= Some(31), "{ending:?}");
+}
+
+#[test]
+fn a_program_that_seeds_its_random_numbers_gets_separate_sessions() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let chat = chat(LONG).start(&scratch).expect("started");
+    let [anna, ben] = ["anna", "ben"].map(|name| {
+        fastrand::seed(1);
+        chat.open_session(Some(Caller::user(name))).expect("opened")
+    });
+    assert_ne!(anna.id(), ben.id());
 }
 
 #[test]

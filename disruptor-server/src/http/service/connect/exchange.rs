@@ -13,7 +13,7 @@ use futures_util::{FutureExt, StreamExt};
 use super::inbox::Inbox;
 use super::patience::{Ticks, Wait};
 use super::socket::{End, Socket};
-use super::{Peer, SERVICE_TIMEOUT};
+use super::{Peer, SERVICE_TIMEOUT, leadership};
 use crate::http::body::{COPIES, refuse};
 use crate::http::problem::Failure;
 use crate::http::service::{Route, check_size, check_timeout, failure, no_input, read_index, run_query};
@@ -232,7 +232,7 @@ impl<'a> Exchange<'a> {
 
     /// Appends some outcomes to the message. Returns false if there are none.
     fn write_outcomes(&mut self, context: &mut Context<'_>) -> bool {
-        let (max_bytes, counters) = (self.socket.batch_bytes(), &self.peer.app.counters);
+        let (max_bytes, counters) = (self.socket.outgoing_bytes(), &self.peer.app.counters);
         let message = self.socket.outgoing();
         let write_failure = |is_call: bool, number, failure: Failure, into: &mut _| {
             let problem = failure.to_line();
@@ -290,6 +290,11 @@ impl<'a> Exchange<'a> {
         if self.end.is_none() && self.socket.hoards_memory() {
             self.finish(refuse(&self.peer.app, "other requests need the memory of this connection").into());
         }
+        if self.silence.is_some_and(|silence| leadership::is_in_doubt(self.peer, silence)) {
+            return Err(Failure::later("no majority confirms this leader")
+                .help("connect to another server")
+                .into());
+        }
         let backlog = self.socket.backlog();
         if self.for_socket.stuck(backlog, tick) >= limit {
             return Err(End::Gone);
@@ -302,7 +307,7 @@ impl<'a> Exchange<'a> {
         let is_idle = !self.is_waiting() && backlog.is_none() && !self.inbox.is_throttled();
         // Outgoing messages prove nothing, because the kernel takes them for a client that is long gone.
         let progress = match self.silence {
-            Some(_) => self.is_drained.then_some(self.inbox.messages),
+            Some(_) => self.is_drained.then_some(self.socket.received_bytes()),
             None => is_idle.then_some(self.requests),
         };
         if self.for_requests.stuck(progress, tick) >= limit {

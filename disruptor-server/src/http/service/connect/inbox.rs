@@ -22,7 +22,7 @@ pub(super) struct Inbox {
     /// Where the next frame of `message` begins.
     offset: usize,
     /// The number of messages so far.
-    pub(super) messages: u64,
+    messages: u64,
     /// When the last message arrived, or the rate limit last allowed a part of it.
     pub(super) arrived: Instant,
     /// The remaining calls and queries of `message` that the rate limit has allowed, and the others.

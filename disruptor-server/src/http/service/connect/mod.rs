@@ -5,10 +5,12 @@
 //! | `socket` | messages within the memory budget, and the closing handshake |
 //! | `inbox` | the order and the rate of a client's frames |
 //! | `exchange` | calls and queries from the inbox to the service, and their outcomes to the socket |
+//! | `leadership` | whether this server may still keep a session's connection |
 //! | `patience` | when to give up on a client or on the service |
 
 mod exchange;
 mod inbox;
+mod leadership;
 mod patience;
 mod socket;
 
@@ -185,6 +187,7 @@ async fn serve(peer: &Peer, socket: &mut Socket, may_call: Result<(), Failure>) 
             let silence = grace.max(MIN_SILENCE).min(peer.app.settings().limits.pause.0);
             let silence_millis = u32::try_from(silence.as_millis()).unwrap_or(u32::MAX);
             Frame::Session { session: session.into(), silence_millis }.encode(socket.outgoing());
+            socket.keep_messages_small();
             Some(silence)
         }
         SessionState::Closed(ending) => {

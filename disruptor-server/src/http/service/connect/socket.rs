@@ -84,6 +84,7 @@ pub(super) struct Socket {
     /// The number of fragments that the kernel has accepted.
     fragments: u64,
     large_batches: Option<Reservation>,
+    has_small_messages: bool,
     /// Covers what exceeds the batches, such as one large reply.
     excess: Reservation,
 }
@@ -97,7 +98,7 @@ impl Socket {
             .max_frame_size(Some(peer.max_message_bytes()))
             .max_message_size(Some(peer.max_message_bytes()));
         let memory = peer.account.empty(Use::Requests);
-        let stream = Metered { stream: TokioIo::new(stream), message_bytes: 0, memory };
+        let stream = Metered { stream: TokioIo::new(stream), message_bytes: 0, received_bytes: 0, memory };
         Self {
             stream: WebSocketStream::from_raw_socket(stream, Role::Server, Some(config)).await,
             outgoing: Vec::new(),
@@ -106,6 +107,7 @@ impl Socket {
             is_flushed: true,
             fragments: 0,
             large_batches: None,
+            has_small_messages: false,
             excess: peer.account.empty(Use::Requests),
         }
     }
@@ -167,9 +169,24 @@ impl Socket {
         bytes < self.batch_bytes()
     }
 
+    /// A client sees only whole messages, so on a slow link it would take a large one for silence.
+    pub(super) fn keep_messages_small(&mut self) {
+        self.has_small_messages = true;
+    }
+
+    /// Returns the size at which an outgoing message ends.
+    pub(super) fn outgoing_bytes(&self) -> usize {
+        if self.has_small_messages { SMALL_BATCH_BYTES } else { self.batch_bytes() }
+    }
+
     /// Whether more frames may be appended.
     pub(super) fn has_room(&mut self) -> bool {
-        self.may_grow(self.outgoing.len())
+        let bytes = self.outgoing.len();
+        if self.has_small_messages { bytes < SMALL_BATCH_BYTES } else { self.may_grow(bytes) }
+    }
+
+    pub(super) fn received_bytes(&self) -> u64 {
+        self.stream.get_ref().received_bytes
     }
 
     /// Counts the buffers against the budget. `other_bytes` is the size of the connection's other buffers.
@@ -258,6 +275,7 @@ struct Metered {
     stream: TokioIo<Upgraded>,
     /// The number of bytes that were read since the last complete message.
     message_bytes: usize,
+    received_bytes: u64,
     memory: Reservation,
 }
 
@@ -270,6 +288,7 @@ impl AsyncRead for Metered {
         let before = into.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(context, into))?;
         self.message_bytes += into.filled().len() - before;
+        self.received_bytes += (into.filled().len() - before) as u64;
         // The buffer grows by doubling.
         let needed = (2 * self.message_bytes.saturating_sub(READ_BYTES)).next_multiple_of(STEP_BYTES);
         let fits = needed <= self.memory.bytes() || self.memory.try_resize(needed);

@@ -1,0 +1,32 @@
+//! Notices that another server leads while this one can't tell, because it is cut off or its disk hangs. The
+//! grace periods have begun there, so heartbeats from here would cost the clients their sessions.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use disruptor_cluster::replication::Role;
+
+use super::Peer;
+use crate::util::lock;
+
+/// Returns true if no majority has confirmed this leader for a quarter of a session's `silence`. Call this at
+/// every tick, because it also starts the checks.
+pub(super) fn is_in_doubt(peer: &Peer, silence: Duration) -> bool {
+    let Some(cluster) = peer.app.cluster.as_ref().filter(|cluster| cluster.is_raft()) else { return false };
+    let (mut check, now) = (lock(&peer.service.leader_check), Instant::now());
+    let age = check.began.map_or(Duration::MAX, |began| now - began);
+    if !check.is_running && age >= silence / 10 {
+        // A failure from before all connections were gone says nothing about now.
+        let since = check.unconfirmed_since.filter(|_| age < 2 * silence).unwrap_or(now);
+        (check.is_running, check.began, check.unconfirmed_since) = (true, Some(now), Some(since));
+        let (cluster, service) = (Arc::clone(cluster), Arc::clone(&peer.service));
+        tokio::spawn(async move {
+            let read = tokio::time::timeout(silence, cluster.read_index(&service.name)).await;
+            let leads = cluster.status(&service.name).is_none_or(|status| status.role == Role::Leader);
+            let mut check = lock(&service.leader_check);
+            check.is_running = false;
+            check.unconfirmed_since.take_if(|_| leads && matches!(read, Ok(Ok(_))));
+        });
+    }
+    check.unconfirmed_since.is_some_and(|since| now - since >= silence / 4)
+}
