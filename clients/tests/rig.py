@@ -25,6 +25,7 @@ PAUSE_SECONDS = 0.1
 SLOW_WRITES = 5
 
 Board = Connection[Any, Any, Any]
+HUNG_DISK_FLAGS: dict[Server, Path] = {}
 
 
 def start(
@@ -37,12 +38,27 @@ def start(
     ]
     config = Path(test.enterContext(tempfile.TemporaryDirectory())) / "config.json"
     config.write_text(json.dumps({"server": {"tokens": tokens, **settings}}))
-    program = ["env", f"GRACE_MILLIS={grace_seconds * 1000}", "SNAPSHOT_CALLS=500", os.environ["SWITCHBOARD"]]
-    return Server(test, f"--config={config}", *options, program=program, token=TOKEN)
+    flag = config.with_name("hung")
+    disk = [f"LD_PRELOAD={os.environ['CLIENTS']}/hung_disk.so", f"HUNG_DISK={flag}"]
+    environment = [f"GRACE_MILLIS={grace_seconds * 1000}", "SNAPSHOT_CALLS=500", *disk]
+    program = ["env", *environment, os.environ["SWITCHBOARD"]]
+    server = Server(test, f"--config={config}", *options, program=program, token=TOKEN)
+    HUNG_DISK_FLAGS[server] = flag
+    return server
+
+
+def hang_disk(test: unittest.TestCase, server: Server) -> None:
+    """Let no sync of this server return until the test ends."""
+    HUNG_DISK_FLAGS[server].touch()
+    test.addCleanup(HUNG_DISK_FLAGS[server].unlink)
 
 
 def start_raft(
-    test: unittest.TestCase, *, grace_seconds: int = FOREVER_SECONDS, redirect: bool = False
+    test: unittest.TestCase,
+    *,
+    grace_seconds: int = FOREVER_SECONDS,
+    redirect: bool = False,
+    read_timeout: str = "1 min",
 ) -> list[Server]:
     """Start three switchboards, and wait until one of them leads."""
     peers = ",".join(f"{name}=127.0.0.1:{free_port()}" for name in "abc")
@@ -53,6 +69,7 @@ def start_raft(
             f"--peers={peers}",
             grace_seconds=grace_seconds,
             cluster={"redirect": redirect},
+            limits={"read_timeout": read_timeout},
         )
         for name in "abc"
     ]

@@ -16,8 +16,11 @@ from rig import (
     Network,
     SlowNetwork,
     eventually,
+    hang_disk,
+    leader,
     lines,
     start,
+    start_raft,
     tell,
     ticket,
 )
@@ -157,6 +160,18 @@ class Python(unittest.IsolatedAsyncioTestCase):
             network.cut()
             await board.call(tell())
             self.assertTrue(redirects)
+
+    async def test_an_idle_client_leaves_a_leader_whose_disk_hangs(self) -> None:
+        servers = start_raft(self, read_timeout="4 s")
+        old = leader(servers)
+        others = [it.url for it in servers if it is not old]
+        async with self.connect([old.url, *others]) as idle, self.connect(others) as busy:
+            await asyncio.gather(idle.call(tell(count=0)), busy.call(tell(count=0)))
+            hang_disk(self, old)
+            await busy.call(tell(count=0))
+            await asyncio.to_thread(leader, [it for it in servers if it is not old])
+            await busy.call(tell("moved", to=idle.session))
+            self.assertEqual((await anext(idle)).data["text"], "moved")
 
     async def test_silence_is_noticed_and_a_lost_reply_is_repeated(self) -> None:
         network = await Network(self).reach(start(self, limits={"read_timeout": "2 s"}))

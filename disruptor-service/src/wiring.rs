@@ -126,7 +126,8 @@ impl<D: Declaration> Wiring<D> {
             port: self.ports.worker(stage, worker),
             skips: self.basis.decisions.of_stage(&recorded.id),
             session_handlers: (self.config.session_handlers.iter())
-                .filter_map(|(of, handler)| (*of == stage).then(|| handler.clone()))
+                .filter(|(of, _)| *of == stage)
+                .map(|(_, handler)| handler.clone())
                 .collect(),
         };
         stateful.context.random_shift_nanos = self.config.random_shift_nanos;

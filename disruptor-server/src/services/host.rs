@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use disruptor_api::Definition;
 use disruptor_engine::{Options, Sequence, Stream};
@@ -31,6 +31,8 @@ pub(crate) struct ServiceHost {
 #[derive(Debug, Default)]
 pub(crate) struct LeaderCheck {
     pub(crate) is_running: bool,
+    /// How long the connections may be silent, once there has been one.
+    pub(crate) silence: Option<Duration>,
     pub(crate) began: Option<Instant>,
     /// When the first check since the last success began.
     pub(crate) unconfirmed_since: Option<Instant>,

@@ -205,11 +205,11 @@ impl Sessions {
 
     /// Adds a message of the entry with this sequence and time.
     pub(crate) fn push(&mut self, session: Session, (sequence, time): (Sequence, u64), json: &[u8]) {
-        let record = self.records.get_mut(&session).map(|record| {
-            record.sent += 1;
-            record
-        });
-        let Some(record) = record.filter(|record| record.closed.is_none()) else { return self.dropped += 1 };
+        let Some(record) = self.records.get_mut(&session) else { return self.dropped += 1 };
+        record.sent += 1;
+        if record.closed.is_some() {
+            return self.dropped += 1;
+        }
         let message = Message { sequence, time, json: json.into() };
         record.bytes += message.bytes();
         self.bytes += message.bytes();

@@ -290,10 +290,8 @@ impl<'a> Exchange<'a> {
         if self.end.is_none() && self.socket.hoards_memory() {
             self.finish(refuse(&self.peer.app, "other requests need the memory of this connection").into());
         }
-        if self.silence.is_some_and(|silence| leadership::is_in_doubt(self.peer, silence)) {
-            return Err(Failure::later("no majority confirms this leader")
-                .help("connect to another server")
-                .into());
+        if let Some(silence) = self.silence {
+            leadership::confirm(self.peer, silence)?;
         }
         let backlog = self.socket.backlog();
         if self.for_socket.stuck(backlog, tick) >= limit {

@@ -7,13 +7,15 @@ use std::time::{Duration, Instant};
 use disruptor_cluster::replication::Role;
 
 use super::Peer;
+use crate::http::problem::Failure;
 use crate::util::lock;
 
-/// Returns true if no majority has confirmed this leader for a quarter of a session's `silence`. Call this at
-/// every tick, because it also starts the checks.
-pub(super) fn is_in_doubt(peer: &Peer, silence: Duration) -> bool {
-    let Some(cluster) = peer.app.cluster.as_ref().filter(|cluster| cluster.is_raft()) else { return false };
+/// Fails if no majority has confirmed this leader for a quarter of a session's `silence`. Call this at every
+/// tick, because it also starts the checks.
+pub(super) fn confirm(peer: &Peer, silence: Duration) -> Result<(), Failure> {
+    let Some(cluster) = peer.app.cluster.as_ref().filter(|cluster| cluster.is_raft()) else { return Ok(()) };
     let (mut check, now) = (lock(&peer.service.leader_check), Instant::now());
+    check.silence = Some(silence);
     let age = check.began.map_or(Duration::MAX, |began| now - began);
     if !check.is_running && age >= silence / 10 {
         // A failure from before all connections were gone says nothing about now.
@@ -28,5 +30,19 @@ pub(super) fn is_in_doubt(peer: &Peer, silence: Duration) -> bool {
             check.unconfirmed_since.take_if(|_| leads && matches!(read, Ok(Ok(_))));
         });
     }
-    check.unconfirmed_since.is_some_and(|since| now - since >= silence / 4)
+    if check.unconfirmed_since.is_some_and(|since| now - since >= silence / 4) {
+        return Err(Failure::later("no majority confirms this leader").help("connect to another server"));
+    }
+    Ok(())
+}
+
+/// Ends when [`confirm`] fails, so that a returning client doesn't spend its grace period waiting here.
+pub(super) async fn doubt(peer: &Peer) -> Failure {
+    let Some(silence) = lock(&peer.service.leader_check).silence else { return std::future::pending().await };
+    loop {
+        tokio::time::sleep(silence / 10).await;
+        if let Err(failure) = confirm(peer, silence) {
+            return failure;
+        }
+    }
 }

@@ -207,7 +207,10 @@ async fn open(peer: &Peer, hello: Hello) -> Result<Box<dyn Calls>, Failure> {
     let (backend, deadline) = (&peer.service.backend, Instant::now() + RECOVERY_TIMEOUT);
     loop {
         let changed = backend.changed();
-        let opened = tokio::time::timeout(SERVICE_TIMEOUT, backend.connect(hello.clone())).await;
+        let opened = tokio::select! {
+            opened = tokio::time::timeout(SERVICE_TIMEOUT, backend.connect(hello.clone())) => opened,
+            failure = leadership::doubt(peer), if hello.session.is_some() => return Err(failure),
+        };
         match opened.map_err(|_| Failure::later("the service hasn't finished its earlier calls"))? {
             Err(CallError::Recovering) if wait_for_change(&peer.app, changed, deadline).await => {}
             opened => return opened.map_err(|error| peer.failure(error)),
