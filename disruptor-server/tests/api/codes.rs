@@ -83,7 +83,7 @@ fn each_problem_of_a_definition_has_its_code() {
 #[test]
 fn the_manual_lists_every_code() {
     let source = include_str!("../../../disruptor-api/src/error.rs");
-    let manual = include_str!("../../../docs/server/http.md").replace('_', "");
+    let manual = include_str!("../../../docs/reference/http.md").replace('_', "");
     let variants =
         source.lines().skip_while(|line| *line != "pub enum Code {").take_while(|line| *line != "}");
     let codes: Vec<_> = variants.filter_map(|line| line.trim().strip_suffix(',')).collect();
@@ -91,5 +91,5 @@ fn the_manual_lists_every_code() {
         |code: &&str| !code.contains(' ') && !manual.contains(&format!("`{}`", code.to_lowercase()));
     let missing: Vec<_> =
         codes.iter().copied().filter(|code| *code != "Unknown").filter(is_missing).collect();
-    assert!(codes.len() > 30 && missing.is_empty(), "add {missing:?} to docs/server/http.md");
+    assert!(codes.len() > 30 && missing.is_empty(), "add {missing:?} to docs/reference/http.md");
 }

@@ -9,7 +9,7 @@
 //! | analytics | `analytics.rs` | computes bars, VWAP and volatility |
 //! | storage | `storage.rs` | writes trades and bars to SQLite and to compressed files |
 //!
-//! `docs/library/exchange.md` walks through the code.
+//! `README.md` walks through the code.
 
 pub mod analytics;
 pub mod book;

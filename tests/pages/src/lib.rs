@@ -9,10 +9,6 @@ mod agents {}
 mod builder {}
 #[doc = include_str!("../../../docs/reference/compile-errors.md")]
 mod compile_errors {}
-#[doc = include_str!("../../../docs/library/editors.md")]
-mod editors {}
-#[doc = include_str!("../../../docs/library/failures.md")]
-mod failures {}
 #[doc = include_str!("../../../docs/library/pipelines.md")]
 mod guide {}
 #[doc = include_str!("../../../docs/library/journal.md")]
@@ -21,12 +17,8 @@ mod journal {}
 mod journal_first_page {}
 #[doc = include_str!("../../../docs/reference/language.md")]
 mod language {}
-#[doc = include_str!("../../../docs/library/migration.md")]
-mod migration {}
 #[doc = include_str!("../../../docs/library/pollers.md")]
 mod pollers {}
-#[doc = include_str!("../../../docs/library/publishing.md")]
-mod publishing {}
 #[doc = include_str!("../../../docs/library/streams.md")]
 mod streams {}
 #[doc = include_str!("../../../docs/start/rust.md")]
