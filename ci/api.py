@@ -5,6 +5,8 @@ from typing import Any
 
 import schemathesis
 
+MAX_SUBJECT_BYTES = 256
+
 
 @schemathesis.serializer("application/x-ndjson")
 def lines(_: schemathesis.SerializationContext, value: Any) -> bytes:  # noqa: ANN401
@@ -21,6 +23,10 @@ def field_values(value: object) -> list[object]:
 @schemathesis.hook
 def filter_case(_: schemathesis.HookContext, case: schemathesis.Case[Any]) -> bool:
     """Leave out single values, so that the checks of their routes can stay strict."""
+    if case.path.endswith("/tickets"):
+        # JSON Schema limits a string's characters, and the server limits its bytes.
+        subject = str((case.query or {}).get("subject", ""))
+        return not len(subject) <= MAX_SUBJECT_BYTES < len(subject.encode(errors="replace"))
     if "/service/" not in case.path and "/groups/" not in case.path:
         return True
     values = field_values(case.body)

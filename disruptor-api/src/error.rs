@@ -160,7 +160,7 @@ pub struct Refusal {
     #[serde(default)]
     #[cfg_attr(feature = "utoipa", schema(required, example = 404))]
     pub status: u16,
-    /// The kind of the error, for programs. `docs/server/http.md` lists the codes; newer servers may have
+    /// The kind of the error, for programs. `docs/reference/http.md` lists the codes; newer servers may have
     /// more.
     #[serde(default)]
     #[cfg_attr(feature = "utoipa", schema(required, value_type = String))]
@@ -204,7 +204,7 @@ pub struct Refusal {
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct Problem {
-    /// The kind of the error, for programs. `docs/server/http.md` lists the codes; newer servers may have
+    /// The kind of the error, for programs. `docs/reference/http.md` lists the codes; newer servers may have
     /// more.
     #[serde(default)]
     #[cfg_attr(feature = "utoipa", schema(required, value_type = String))]

@@ -43,8 +43,9 @@ pub(super) struct TicketQuery {
     #[param(required = false)]
     connect: Option<bool>,
     /// Create a ticket for this end user, who can then call and query the service, and nothing else. The service
-    /// gets `user:SUBJECT` as the caller. Your token needs the role `admin`, or `issuer` in its configuration.
-    #[param(required = false, value_type = String, min_length = 1, max_length = 256)]
+    /// gets `user:SUBJECT` as the caller. The subject has at most 256 bytes. Your token needs the role `admin`, or
+    /// `issuer` in its configuration.
+    #[param(required = false, value_type = String, min_length = 1, max_length = 256, pattern = r"^[^\x00-\x1f\x7f-\x9f\ufffd]*$")]
     subject: Option<String>,
 }
 
