@@ -33,15 +33,35 @@ pub(super) enum Reach {
     Server,
 }
 
+/// Which server of a cluster serves a route. The others forward or redirect its requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ServedBy {
+    /// The server that gets the request. Its handler may still ask a leader.
+    Any,
+    /// The leader of the pipeline in the path.
+    Leader,
+    /// The leader, or any server while the pipeline is unavailable. If every replica has diverged, the operator
+    /// chooses the next leader this way.
+    LeaderIfAny,
+    /// The leader, to which a browser's WebSocket is always forwarded, because it can't follow a redirect.
+    Connection,
+    /// The server that runs the pipeline's stages and groups: its leader, or for outputs, their service's. A read
+    /// is never redirected, and any server answers it while there is no leader.
+    Stages,
+    /// The same without any redirect, because each server may number its dead letters differently.
+    StagesWithoutRedirect,
+}
+
 /// What a route requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Rule {
     pub(super) role: Role,
     pub(super) reach: Reach,
+    pub(super) served_by: ServedBy,
 }
 
-/// A line of the route table: the method in lower case, the path, and the rule if the line declares one.
-pub(super) type Line = (&'static str, &'static str, &'static [Rule]);
+/// A line of the route table: the method in lower case, the path, and the rule.
+pub(super) type Line = (&'static str, &'static str, Rule);
 
 /// The methods that a path accepts, each with its rule.
 type Methods = [(Method, Rule)];
@@ -56,10 +76,8 @@ impl Rules {
             if lines[..index].iter().any(|line| line.1 == *path) {
                 continue;
             }
-            let methods = lines.iter().filter(|line| line.1 == *path).map(|(method, _, declared)| {
-                let role = if *method == "get" { Role::Read } else { Role::Admin };
-                let rule = declared.first().copied().unwrap_or(Rule { role, reach: Reach::Server });
-                (method.to_ascii_uppercase().parse().expect("the table has valid methods"), rule)
+            let methods = lines.iter().filter(|line| line.1 == *path).map(|(method, _, rule)| {
+                (method.to_ascii_uppercase().parse().expect("the table has valid methods"), *rule)
             });
             router.insert(*path, methods.collect()).expect("the router accepts the same paths");
         }
@@ -178,13 +196,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_route_without_a_rule_is_closed_to_scoped_tokens() {
-        let rules = Rules::new(&[("get", "/new/{pipeline}", &[]), ("post", "/new/{pipeline}", &[])]);
+    fn a_request_gets_the_rule_of_its_method_and_a_decoded_name() {
+        let rule = |role| Rule { role, reach: Reach::Server, served_by: ServedBy::Any };
+        let path = "/new/{pipeline}";
+        let rules = Rules::new(&[("get", path, rule(Role::Read)), ("post", path, rule(Role::Admin))]);
         for (method, role) in
             [(Method::GET, Role::Read), (Method::HEAD, Role::Read), (Method::POST, Role::Admin)]
         {
-            let (rule, name) = rules.find(&method, "/new/%6Frders").expect("a route");
-            assert_eq!((rule, name.as_deref()), (Rule { role, reach: Reach::Server }, Some("orders")));
+            let (found, name) = rules.find(&method, "/new/%6Frders").expect("a route");
+            assert_eq!((found, name.as_deref()), (rule(role), Some("orders")));
         }
     }
 }

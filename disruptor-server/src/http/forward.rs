@@ -19,13 +19,14 @@ use futures_util::StreamExt;
 use http_body_util::BodyExt;
 use hyper::upgrade::OnUpgrade;
 
+use super::access::ServedBy;
 use super::body::refuse;
 use super::connection::Connection;
 use super::headers::{
     ACCEL_BUFFERING, CLOUD_EVENT_PREFIX, DRY_RUN, IDEMPOTENCY_KEY, IDEMPOTENCY_PART, LAST_EVENT_ID,
 };
 use super::problem::Failure;
-use super::{Shared, upgrade};
+use super::{RULES, Shared, upgrade};
 use crate::app::App;
 use crate::cluster::Cluster;
 
@@ -97,37 +98,19 @@ pub(super) enum Detour {
 
 /// Decides where a request goes. Returns `None` if this server serves it.
 pub(super) async fn detour(app: &App, method: &Method, uri: &Uri, headers: &HeaderMap) -> Option<Detour> {
-    // Only routes below a pipeline are forwarded. Any server can create, change or delete the pipeline
-    // itself.
-    let (name, rest) = uri.path().strip_prefix("/api/v1/disruptor/")?.split_once('/')?;
-    // Dead letters may have different numbers on different servers, so even requests that only read them go
-    // to the leader.
-    let is_letter = rest == "dead" || rest.starts_with("dead/");
-    let reads = matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS);
-    // A standby doesn't know about all pending events of a group.
-    let is_group = rest == "groups" || rest.starts_with("groups/");
-    let connects = rest == "connect" && *method == Method::GET;
-    let reads = reads && !connects;
-    if reads && !is_letter && !is_group {
-        return None;
-    }
-    let owner = match rest {
-        // Every replica of a service answers queries, and restarts by itself.
-        "query" | "service/restart" => return None,
-        _ if rest.starts_with("query/") => return None,
-        // Every server issues tickets.
-        "tickets" => return None,
-        // If every replica has diverged, there is no leader to forward to. The operator chooses the new
-        // leader by sending this request to it.
-        "service/accept-divergence" if !app.cluster.as_ref()?.is_available(name) => return None,
-        // The stages and groups of a service's outputs run on the service's leader.
-        _ if is_group || is_letter || matches!(rest, "start" | "stop") => {
-            app.pipelines.get(name).and_then(|it| it.pipeline.spec().service.clone())
-        }
-        _ => None,
+    let cluster = app.cluster.as_ref()?;
+    let (rule, name) = RULES.find(method, uri.path()).ok()?;
+    let name = &*name?;
+    let reads = method.is_safe() && rule.served_by != ServedBy::Connection;
+    let service = || app.pipelines.get(name).and_then(|it| it.pipeline.spec().service.clone());
+    let (owner, can_redirect) = match rule.served_by {
+        ServedBy::Any => return None,
+        ServedBy::LeaderIfAny if !cluster.is_available(name) => return None,
+        ServedBy::Leader | ServedBy::LeaderIfAny => (None, true),
+        ServedBy::Connection => (None, !headers.contains_key(ORIGIN)),
+        ServedBy::Stages => (service(), !reads),
+        ServedBy::StagesWithoutRedirect => (service(), false),
     };
-    // A browser's WebSocket can't follow a redirect.
-    let can_redirect = !(is_letter || reads || connects && headers.contains_key(ORIGIN));
     Some(match Leader::find(app, owner.as_deref().unwrap_or(name), headers).await.transpose()? {
         Err(_) if reads => return None,
         Err(failure) => Detour::Respond(failure.into_response()),

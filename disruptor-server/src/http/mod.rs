@@ -52,7 +52,7 @@ use utoipa::OpenApi;
 
 use crate::app::App;
 use crate::pipelines::Hosted;
-use access::{Access, Line, Reach, Rule, Rules};
+use access::{Access, Line, Reach, Rule, Rules, ServedBy};
 use encoding::Encoded;
 pub(crate) use listen::serve;
 use problem::Failure;
@@ -86,7 +86,7 @@ impl utoipa::Modify for Token {
             .schema(Some(<String as utoipa::PartialSchema>::schema()))
             .build();
         let takes_ticket = |rule: &Rule| matches!(rule.reach, Reach::PipelineOrTicket | Reach::Service);
-        for (_, path, _) in LINES.iter().filter(|line| line.0 == "get" && line.2.iter().any(takes_ticket)) {
+        for (_, path, _) in LINES.iter().filter(|line| line.0 == "get" && takes_ticket(&line.2)) {
             let operation = api.paths.paths.get_mut(*path).and_then(|path| path.get.as_mut());
             operation
                 .expect("the route has this method")
@@ -155,10 +155,9 @@ impl utoipa::Modify for AcceptJson {
 /// Declares the router and the OpenAPI description from one table. The server serves the description from a
 /// generated file, so the code that builds the description isn't linked into the binary.
 ///
-/// A line ends with its rule: the role that the route needs, and its [`Reach`]. Without a rule, a route is
-/// denied to scoped tokens, and needs the role `read` for GET and `admin` for other methods.
+/// A line ends with its rule: the role that the route needs, its [`Reach`], and what it is [`ServedBy`].
 macro_rules! routes {
-    ($($method:ident $path:literal => $module:ident::$function:ident $([$role:ident, $reach:ident])?,)*) => {
+    ($($method:ident $path:literal => $module:ident::$function:ident [$role:ident, $reach:ident, $by:ident],)*) => {
         #[derive(OpenApi)]
         #[openapi(
             info(
@@ -185,8 +184,8 @@ macro_rules! routes {
         struct Api;
 
         const LINES: &[Line] = &[
-            $((stringify!($method), $path, &[$(Rule { role: crate::Role::$role, reach: Reach::$reach })?]),)*
-            ("get", "/api/v1/openapi.json", &[Rule { role: crate::Role::Read, reach: Reach::Filtered }]),
+            $((stringify!($method), $path, Rule { role: crate::Role::$role, reach: Reach::$reach, served_by: ServedBy::$by }),)*
+            ("get", "/api/v1/openapi.json", Rule { role: crate::Role::Read, reach: Reach::Filtered, served_by: ServedBy::Any }),
         ];
 
         fn operations() -> Router<Shared> {
@@ -205,68 +204,68 @@ macro_rules! routes {
 }
 
 routes! {
-    post "/api/v1/disruptor/{pipeline}/events" => publish::publish [Write, Pipeline],
-    get "/api/v1/disruptor/{pipeline}/events" => read::read [Read, PipelineOrTicket],
-    post "/api/v1/disruptor/{pipeline}/tickets" => tickets::create_ticket [Read, Pipeline],
-    post "/api/v1/disruptor/{pipeline}/events/batch" => publish::publish_batch [Write, Pipeline],
-    post "/api/v1/events/batch" => publish::publish_to_several [Write, Filtered],
-    get "/api/v1/disruptor/{pipeline}/groups" => groups::list_groups [Read, Pipeline],
-    put "/api/v1/disruptor/{pipeline}/groups/{group}" => groups::put_group [Write, Pipeline],
-    get "/api/v1/disruptor/{pipeline}/groups/{group}" => groups::get_group [Read, Pipeline],
-    delete "/api/v1/disruptor/{pipeline}/groups/{group}" => groups::delete_group [Admin, Pipeline],
-    post "/api/v1/disruptor/{pipeline}/groups/{group}/pull" => groups::pull_events [Write, Pipeline],
-    post "/api/v1/disruptor/{pipeline}/groups/{group}/ack" => groups::ack_events [Write, Pipeline],
-    post "/api/v1/disruptor/{pipeline}/groups/{group}/extend" => groups::extend_events [Write, Pipeline],
-    post "/api/v1/disruptor/{pipeline}/groups/{group}/nack" => groups::nack_events [Write, Pipeline],
-    post "/api/v1/disruptor/{pipeline}/groups/{group}/reject" => groups::reject_events [Write, Pipeline],
-    post "/api/v1/disruptor/{pipeline}/groups/{group}/rewind" => groups::rewind_group [Admin, Pipeline],
-    post "/api/v1/disruptor/{pipeline}/call" => service::call [Write, Service],
-    post "/api/v1/disruptor/{pipeline}/query" => service::query [Read, Service],
-    post "/api/v1/disruptor/{pipeline}/query/{name}" => service::named_query [Read, Service],
-    get "/api/v1/disruptor/{pipeline}/connect" => service::connect [Read, Service],
-    get "/api/v1/disruptor/{pipeline}/openapi.json" => service::service_contract [Read, Pipeline],
-    get "/api/v1/disruptor/{pipeline}/service" => service::service_status [Read, Pipeline],
-    post "/api/v1/disruptor/{pipeline}/service/skip" => service::skip_input [Admin, Pipeline],
-    post "/api/v1/disruptor/{pipeline}/service/accept-divergence" => service::accept_divergence [Admin, Pipeline],
-    post "/api/v1/disruptor/{pipeline}/service/restart" => service::restart_service [Admin, Pipeline],
-    post "/api/v1/disruptor/{pipeline}/service/snapshot" => service::take_snapshot [Admin, Pipeline],
-    post "/api/v1/disruptor/{pipeline}/service/upgrade" => service::upgrade_service [Admin, Pipeline],
-    post "/api/v1/disruptor" => manage::create [Admin, Filtered],
-    get "/api/v1/disruptor" => manage::list [Read, Filtered],
-    get "/api/v1/disruptor/{pipeline}" => manage::get [Read, Pipeline],
-    delete "/api/v1/disruptor/{pipeline}" => manage::delete [Admin, Pipeline],
-    put "/api/v1/disruptor/{pipeline}" => change::change [Admin, Pipeline],
-    post "/api/v1/disruptor/{pipeline}/start" => manage::start [Admin, Pipeline],
-    post "/api/v1/disruptor/{pipeline}/stop" => manage::stop [Admin, Pipeline],
-    get "/api/v1/disruptor/{pipeline}/topology" => manage::topology [Read, Pipeline],
-    post "/api/v1/validate" => manage::validate [Admin, Filtered],
-    get "/api/v1/disruptor/{pipeline}/dead" => dead::list [Read, Pipeline],
-    get "/api/v1/agents" => agents::list_agents [Read, Server],
-    post "/api/v1/agents/{agent}/restart" => agents::restart_agent [Admin, Server],
-    post "/api/v1/disruptor/{pipeline}/dead/{number}" => dead::resend [Admin, Pipeline],
-    post "/api/v1/disruptor/{pipeline}/dead/{number}/retry" => dead::retry [Admin, Pipeline],
-    delete "/api/v1/disruptor/{pipeline}/dead/{number}" => dead::dismiss [Admin, Pipeline],
-    get "/api/v1/backup" => backup::list_backup_sources [Admin, Server],
-    get "/api/v1/backup/{pipeline}/state" => backup::export_state [Admin, Server],
-    get "/api/v1/backup/{pipeline}/end" => backup::export_end [Admin, Server],
-    get "/api/v1/backup/{pipeline}/events" => backup::export_events [Admin, Server],
-    put "/api/v1/backup/{pipeline}" => backup::restore_pipeline [Admin, Server],
-    get "/api/v1/cluster" => cluster::show [Read, Filtered],
-    post "/api/v1/cluster/pipelines/{pipeline}/promote" => cluster::promote [Admin, Pipeline],
-    post "/api/v1/cluster/pipelines/{pipeline}/resolve" => cluster::resolve [Admin, Pipeline],
-    post "/api/v1/cluster/join" => cluster::join [Admin, Server],
-    post "/api/v1/cluster/leave" => cluster::leave [Admin, Server],
-    post "/api/v1/cluster/migrate" => cluster::migrate [Admin, Server],
-    post "/api/v1/cluster/recover" => cluster::recover [Admin, Server],
-    get "/api/v1/disruptor/{pipeline}/health" => health::pipeline_health [Read, Pipeline],
-    get "/api/v1/disruptor/{pipeline}/metrics" => health::pipeline_metrics [Read, Pipeline],
-    get "/api/v1/disruptor/{pipeline}/history" => watch::pipeline_history [Read, Pipeline],
-    get "/api/v1/history" => watch::history [Read, Filtered],
-    get "/api/v1/alerts" => watch::alerts [Read, Filtered],
-    get "/api/v1/overview" => watch::overview [Read, Filtered],
-    get "/health" => health::health [Read, Public],
-    get "/metrics" => health::metrics [Read, Filtered],
-    get "/api/v1/version" => health::version [Read, Filtered],
+    post "/api/v1/disruptor/{pipeline}/events" => publish::publish [Write, Pipeline, Leader],
+    get "/api/v1/disruptor/{pipeline}/events" => read::read [Read, PipelineOrTicket, Any],
+    post "/api/v1/disruptor/{pipeline}/tickets" => tickets::create_ticket [Read, Pipeline, Any],
+    post "/api/v1/disruptor/{pipeline}/events/batch" => publish::publish_batch [Write, Pipeline, Leader],
+    post "/api/v1/events/batch" => publish::publish_to_several [Write, Filtered, Any],
+    get "/api/v1/disruptor/{pipeline}/groups" => groups::list_groups [Read, Pipeline, Stages],
+    put "/api/v1/disruptor/{pipeline}/groups/{group}" => groups::put_group [Write, Pipeline, Stages],
+    get "/api/v1/disruptor/{pipeline}/groups/{group}" => groups::get_group [Read, Pipeline, Stages],
+    delete "/api/v1/disruptor/{pipeline}/groups/{group}" => groups::delete_group [Admin, Pipeline, Stages],
+    post "/api/v1/disruptor/{pipeline}/groups/{group}/pull" => groups::pull_events [Write, Pipeline, Stages],
+    post "/api/v1/disruptor/{pipeline}/groups/{group}/ack" => groups::ack_events [Write, Pipeline, Stages],
+    post "/api/v1/disruptor/{pipeline}/groups/{group}/extend" => groups::extend_events [Write, Pipeline, Stages],
+    post "/api/v1/disruptor/{pipeline}/groups/{group}/nack" => groups::nack_events [Write, Pipeline, Stages],
+    post "/api/v1/disruptor/{pipeline}/groups/{group}/reject" => groups::reject_events [Write, Pipeline, Stages],
+    post "/api/v1/disruptor/{pipeline}/groups/{group}/rewind" => groups::rewind_group [Admin, Pipeline, Stages],
+    post "/api/v1/disruptor/{pipeline}/call" => service::call [Write, Service, Leader],
+    post "/api/v1/disruptor/{pipeline}/query" => service::query [Read, Service, Any],
+    post "/api/v1/disruptor/{pipeline}/query/{name}" => service::named_query [Read, Service, Any],
+    get "/api/v1/disruptor/{pipeline}/connect" => service::connect [Read, Service, Connection],
+    get "/api/v1/disruptor/{pipeline}/openapi.json" => service::service_contract [Read, Pipeline, Any],
+    get "/api/v1/disruptor/{pipeline}/service" => service::service_status [Read, Pipeline, Any],
+    post "/api/v1/disruptor/{pipeline}/service/skip" => service::skip_input [Admin, Pipeline, Leader],
+    post "/api/v1/disruptor/{pipeline}/service/accept-divergence" => service::accept_divergence [Admin, Pipeline, LeaderIfAny],
+    post "/api/v1/disruptor/{pipeline}/service/restart" => service::restart_service [Admin, Pipeline, Any],
+    post "/api/v1/disruptor/{pipeline}/service/snapshot" => service::take_snapshot [Admin, Pipeline, Leader],
+    post "/api/v1/disruptor/{pipeline}/service/upgrade" => service::upgrade_service [Admin, Pipeline, Leader],
+    post "/api/v1/disruptor" => manage::create [Admin, Filtered, Any],
+    get "/api/v1/disruptor" => manage::list [Read, Filtered, Any],
+    get "/api/v1/disruptor/{pipeline}" => manage::get [Read, Pipeline, Any],
+    delete "/api/v1/disruptor/{pipeline}" => manage::delete [Admin, Pipeline, Any],
+    put "/api/v1/disruptor/{pipeline}" => change::change [Admin, Pipeline, Any],
+    post "/api/v1/disruptor/{pipeline}/start" => manage::start [Admin, Pipeline, Stages],
+    post "/api/v1/disruptor/{pipeline}/stop" => manage::stop [Admin, Pipeline, Stages],
+    get "/api/v1/disruptor/{pipeline}/topology" => manage::topology [Read, Pipeline, Any],
+    post "/api/v1/validate" => manage::validate [Admin, Filtered, Any],
+    get "/api/v1/disruptor/{pipeline}/dead" => dead::list [Read, Pipeline, StagesWithoutRedirect],
+    get "/api/v1/agents" => agents::list_agents [Read, Server, Any],
+    post "/api/v1/agents/{agent}/restart" => agents::restart_agent [Admin, Server, Any],
+    post "/api/v1/disruptor/{pipeline}/dead/{number}" => dead::resend [Admin, Pipeline, StagesWithoutRedirect],
+    post "/api/v1/disruptor/{pipeline}/dead/{number}/retry" => dead::retry [Admin, Pipeline, StagesWithoutRedirect],
+    delete "/api/v1/disruptor/{pipeline}/dead/{number}" => dead::dismiss [Admin, Pipeline, StagesWithoutRedirect],
+    get "/api/v1/backup" => backup::list_backup_sources [Admin, Server, Any],
+    get "/api/v1/backup/{pipeline}/state" => backup::export_state [Admin, Server, Any],
+    get "/api/v1/backup/{pipeline}/end" => backup::export_end [Admin, Server, Any],
+    get "/api/v1/backup/{pipeline}/events" => backup::export_events [Admin, Server, Any],
+    put "/api/v1/backup/{pipeline}" => backup::restore_pipeline [Admin, Server, Any],
+    get "/api/v1/cluster" => cluster::show [Read, Filtered, Any],
+    post "/api/v1/cluster/pipelines/{pipeline}/promote" => cluster::promote [Admin, Pipeline, Any],
+    post "/api/v1/cluster/pipelines/{pipeline}/resolve" => cluster::resolve [Admin, Pipeline, Any],
+    post "/api/v1/cluster/join" => cluster::join [Admin, Server, Any],
+    post "/api/v1/cluster/leave" => cluster::leave [Admin, Server, Any],
+    post "/api/v1/cluster/migrate" => cluster::migrate [Admin, Server, Any],
+    post "/api/v1/cluster/recover" => cluster::recover [Admin, Server, Any],
+    get "/api/v1/disruptor/{pipeline}/health" => health::pipeline_health [Read, Pipeline, Any],
+    get "/api/v1/disruptor/{pipeline}/metrics" => health::pipeline_metrics [Read, Pipeline, Any],
+    get "/api/v1/disruptor/{pipeline}/history" => watch::pipeline_history [Read, Pipeline, Any],
+    get "/api/v1/history" => watch::history [Read, Filtered, Any],
+    get "/api/v1/alerts" => watch::alerts [Read, Filtered, Any],
+    get "/api/v1/overview" => watch::overview [Read, Filtered, Any],
+    get "/health" => health::health [Read, Public, Any],
+    get "/metrics" => health::metrics [Read, Filtered, Any],
+    get "/api/v1/version" => health::version [Read, Filtered, Any],
 }
 
 static RULES: LazyLock<Rules> = LazyLock::new(|| Rules::new(LINES));
