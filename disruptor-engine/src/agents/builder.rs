@@ -21,6 +21,7 @@ use super::options::AgentOptions;
 use super::output::Output;
 use super::places::{Cores, Places};
 use super::publisher::{StreamPublisher, Target};
+use super::resize::Workers;
 use super::routing::{Route, Taken};
 use super::shared::Shared;
 use super::{Backend, Engine, MessageType, TypedPublisher, durable, memory, resize};
@@ -51,9 +52,6 @@ impl<M: MessageType> fmt::Debug for EngineBuilder<M> {
         f.debug_struct("EngineBuilder").field("agents", &self.agents).finish_non_exhaustive()
     }
 }
-
-/// The names of each agent's workers. An agent without workers counts as its own worker.
-pub(super) type Workers = BTreeMap<String, Vec<String>>;
 
 impl<M: MessageType> EngineBuilder<M> {
     pub(super) fn new() -> Self {

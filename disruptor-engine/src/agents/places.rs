@@ -3,8 +3,8 @@
 use disruptor_runtime::{PlaceError, ThreadPlace};
 
 use super::MessageType;
-use super::builder::Workers;
 use super::options::AgentOptions;
+use super::resize::Workers;
 use crate::Error;
 
 /// Cores for the agents that have none of their own.

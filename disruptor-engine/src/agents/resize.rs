@@ -1,9 +1,13 @@
 //! Changes the number of a durable agent's workers without losing a message.
 
-use super::builder::Workers;
+use std::collections::BTreeMap;
+
 use crate::consumer::Start;
 use crate::error::Error;
 use crate::stream::Stream;
+
+/// The names of each agent's workers. An agent without workers counts as its own worker.
+pub(super) type Workers = BTreeMap<String, Vec<String>>;
 
 /// If the number of workers has changed, makes all workers resume at the slowest worker's position. This is
 /// needed because any message may now belong to a different worker.

@@ -16,7 +16,6 @@ use std::time::{Duration, Instant, SystemTime};
 use disruptor_journal::{Journal, Suspended};
 use disruptor_runtime::Sequence;
 
-use super::writer::Stopped;
 use super::{State, Stream, StreamCore};
 use crate::idle::{CROWDED_TIMEOUT, Permit};
 use crate::lock::lock;
@@ -27,6 +26,12 @@ const FIRST_EVENT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A stream stops counting as waking once it has been active for this long.
 const SETTLING_TIME: Duration = Duration::from_millis(100);
+
+/// Why a writer has stopped without a failure.
+pub(super) enum Stopped {
+    Closed,
+    Idle,
+}
 
 /// The bounds of the interval at which an active stream checks whether it can go idle.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_micros(100);

@@ -15,8 +15,7 @@ use disruptor_journal::Tail;
 use disruptor_runtime::__private::background;
 use disruptor_runtime::Sequence;
 
-use super::open::STACK_BYTES;
-use super::{Stream, StreamCore};
+use super::{STACK_BYTES, Stream, StreamCore};
 use crate::envelope::{Event, nanos};
 use crate::index::{self, Direction, Hit, HitReader, Index};
 use crate::lock::lock;

@@ -50,6 +50,10 @@ use crate::lock::lock;
 use crate::registry::{ConsumerInfo, Consumers, Named};
 use crate::{Error, Options};
 
+/// The stack size of a stream's threads. The threads run no recursive code, and the default of 2 MiB would
+/// count against limits such as `ulimit -d`.
+const STACK_BYTES: usize = 512 << 10;
+
 /// A durable, ordered stream of events in a directory.
 ///
 /// A clone is another handle to the same stream. Dropping the last handle closes the stream, after all

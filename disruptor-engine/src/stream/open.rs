@@ -9,12 +9,12 @@ use std::thread;
 use disruptor_journal::{Journal, Suspended, Tail};
 use disruptor_runtime::__private::background;
 
-use super::idle::{Activity, Idle, Idleness};
+use super::idle::{Activity, Idle, Idleness, Stopped};
 use super::queue::Queue;
 use super::window::Window;
 use super::write_ahead::Unwritten;
-use super::writer::{Stopped, Writer};
-use super::{Ids, Notes, Signal, StreamCore, Timers, lock, timer};
+use super::writer::Writer;
+use super::{Ids, Notes, STACK_BYTES, Signal, StreamCore, Timers, lock, timer};
 use crate::envelope::Event;
 use crate::registry::Consumers;
 use crate::{Error, Options};
@@ -44,10 +44,6 @@ impl fmt::Debug for State {
         }
     }
 }
-
-/// The stack size of a stream's threads. The threads run no recursive code, and the default of 2 MiB would
-/// count against limits such as `ulimit -d`.
-pub(super) const STACK_BYTES: usize = 512 << 10;
 
 /// Opens a stream. Unless the stream starts idle, this also starts its threads.
 pub(super) fn start(options: Options, directory: &Path) -> Result<Arc<StreamCore>, Error> {

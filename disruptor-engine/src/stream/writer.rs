@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use disruptor_journal::{Encoder, Journal, Retention};
 
-use super::idle::Activity;
+use super::idle::{Activity, Stopped};
 use super::lookup::UpdateTrigger;
 use super::queue::{FULL_BATCH_BYTES, Queue, Taken, Waiting};
 use super::window::Batch;
@@ -22,12 +22,6 @@ const SIZE_RETENTION_PERIOD: Duration = Duration::from_secs(1);
 
 const MIN_RETENTION_PERIOD: Duration = Duration::from_millis(20);
 const MAX_RETENTION_PERIOD: Duration = Duration::from_secs(60);
-
-/// Why a writer has stopped without a failure.
-pub(super) enum Stopped {
-    Closed,
-    Idle,
-}
 
 pub(super) struct Writer {
     core: Arc<StreamCore>,
