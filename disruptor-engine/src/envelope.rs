@@ -20,6 +20,7 @@ use twox_hash::XxHash64;
 
 use crate::PublishError;
 use crate::attributes::{self, Attributes};
+use crate::fields::Fields;
 use crate::idempotency::{IdempotencyKey, Mark};
 
 const VERSION: u8 = 1;
@@ -466,26 +467,17 @@ fn time(nanos: [u8; 8]) -> SystemTime {
     UNIX_EPOCH + Duration::from_nanos(u64::from_le_bytes(nanos))
 }
 
-struct Fields<'a>(&'a [u8]);
-
 impl<'a> Fields<'a> {
-    #[inline]
-    fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
-        let (array, rest) = self.0.split_first_chunk()?;
-        self.0 = rest;
-        Some(*array)
-    }
-
     /// Reads a whole event.
     fn message(mut self) -> Option<Message<'a>> {
         let [version, flags] = self.array()?;
         if version != VERSION {
             return None;
         }
-        let nanos = u64::from_le_bytes(self.array()?);
+        let nanos = self.u64()?;
         let mut text = |flag| if flags & flag == 0 { Some(None) } else { self.text().map(Some) };
         let (key, id, kind) = (text(KEY)?, text(ID)?, text(KIND)?);
-        let version = if flags & EVENT_VERSION == 0 { None } else { Some(u32::from_le_bytes(self.array()?)) };
+        let version = if flags & EVENT_VERSION == 0 { None } else { Some(self.u32()?) };
         let mut text = |flag| if flags & flag == 0 { Some(None) } else { self.text().map(Some) };
         let (correlation, causation) = (text(CORRELATION)?, text(CAUSATION)?);
         let (attributes, correlation) = correlation.map_or((None, None), attributes::split);
@@ -507,9 +499,7 @@ impl<'a> Fields<'a> {
 
     fn text(&mut self) -> Option<&'a str> {
         let length = u16::from_le_bytes(self.array()?);
-        let (text, rest) = self.0.split_at_checked(length.into())?;
-        self.0 = rest;
-        str::from_utf8(text).ok()
+        str::from_utf8(self.take(length.into())?).ok()
     }
 }
 

@@ -32,6 +32,8 @@ mod consumer;
 mod dead;
 mod envelope;
 mod error;
+#[doc(hidden)]
+pub mod fields;
 pub mod files;
 mod group;
 #[doc(hidden)]

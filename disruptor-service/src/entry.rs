@@ -3,9 +3,9 @@
 use std::fmt::Write;
 
 use disruptor_engine::Event;
+use disruptor_engine::fields::Fields;
 use disruptor_journal::Sequence;
 
-use crate::fields::Fields;
 use crate::identity::Caller;
 use crate::session::{CloseReason, Session};
 

@@ -3,12 +3,12 @@
 
 use std::collections::VecDeque;
 
+use disruptor_engine::fields::Fields;
 use disruptor_journal::Sequence;
 use twox_hash::XxHash64;
 
 use crate::entry::SnapshotHash;
 use crate::failure::{Failure, FailureKind};
-use crate::fields::Fields;
 
 /// The maximum number of entries that one record of hashes covers.
 pub(crate) const MAX_RECORD_ENTRIES: usize = 8_192;

@@ -42,7 +42,6 @@ mod entry;
 mod error;
 mod expansion;
 mod failure;
-mod fields;
 mod follow_up;
 mod gate;
 mod hashes;

@@ -9,11 +9,11 @@ use std::ops::Range;
 use std::thread;
 use std::time::Duration;
 
+use disruptor_engine::fields::Fields;
 use disruptor_engine::{Event, Message, Publisher, Receipt, Start, Stream};
 use disruptor_journal::Sequence;
 
 use crate::failure::Failure;
-use crate::fields::Fields;
 use crate::hashes;
 use crate::session::Session;
 

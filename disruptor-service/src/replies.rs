@@ -2,9 +2,8 @@
 
 use std::collections::VecDeque;
 
+use disruptor_engine::fields::{Fields, put_bytes};
 use disruptor_journal::Sequence;
-
-use crate::fields::{Fields, put_bytes};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Replies {

@@ -3,10 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use disruptor_engine::fields::{Fields, put_bytes};
 use serde::{Deserialize, Serialize};
 
 use crate::entry::Origin;
-use crate::fields::{Fields, put_bytes};
 
 /// The due time of a stage that has no timer.
 pub(crate) const NEVER: u64 = u64::MAX;

@@ -6,12 +6,12 @@
 
 use std::collections::{HashMap, VecDeque};
 
+use disruptor_engine::fields::{Fields, put_bytes};
 use disruptor_journal::{BoxError, EncodeBuffer, Sequence};
 
 use crate::codec::encode_reply;
 use crate::entry::ClientCall;
 use crate::error::CallError;
-use crate::fields::{Fields, put_bytes};
 use crate::pending::{Answer, Outcome};
 use crate::sync::catch;
 

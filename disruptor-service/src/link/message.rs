@@ -6,13 +6,13 @@ use std::any::Any;
 use std::io::{self, Read, Write};
 use std::time::Duration;
 
+use disruptor_engine::fields::Fields;
 use disruptor_journal::Sequence;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::declaration::{Declaration, StageInfo};
 use crate::failure::{Failure, FailureKind};
-use crate::fields::Fields;
 use crate::follow_up::FollowUpCall;
 use crate::identity::Identity;
 use crate::plan::Basis;

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 use std::task::Waker;
 
+use disruptor_engine::fields::{Fields, put_bytes};
 use disruptor_journal::Sequence;
 
 use super::presence::{Leader, Presence};
-use crate::fields::{Fields, put_bytes};
 use crate::identity::Caller;
 use crate::session::{CloseReason, Session};
 

@@ -9,13 +9,13 @@ use std::io::{self, Read, Write};
 use std::process::{Command, Stdio};
 use std::thread;
 
+use disruptor_engine::fields::{Fields, put_bytes};
 use disruptor_journal::Sequence;
 
 use super::Fault;
 use super::replica::{Checks, Disk, Found, Logged, Written};
 use crate::declaration::Declaration;
 use crate::entry::{Entry, Origin};
-use crate::fields::{Fields, put_bytes};
 use crate::identity::Caller;
 use crate::machine::{Results, show};
 

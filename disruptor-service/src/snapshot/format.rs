@@ -1,10 +1,10 @@
 //! The stored format of a snapshot. `docs/reference/formats.md` specifies it.
 
+use disruptor_engine::fields::{Fields, put_bytes};
 use disruptor_journal::Sequence;
 
 use crate::cursor::Cursor;
 use crate::failure::{Failure, FailureKind};
-use crate::fields::{Fields, put_bytes};
 use crate::hashes;
 use crate::identity::{Caller, Identity};
 use crate::manifest::Manifest;

@@ -1,10 +1,10 @@
 //! One worker's part of a snapshot, and the check that its state reads back.
 
+use disruptor_engine::fields::Fields;
 use disruptor_journal::BoxError;
 use twox_hash::XxHash64;
 
 use crate::codec;
-use crate::fields::Fields;
 use crate::state::State;
 use crate::sync::catch;
 use crate::timers::Timers;
