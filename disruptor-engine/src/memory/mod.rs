@@ -16,33 +16,33 @@
 //!
 //! All reservations share one lock, so make one reservation per request or batch, never one per event.
 
-mod ledger;
+mod accounting;
 mod reservation;
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Arc, Mutex};
 
-pub use ledger::{Usage, Use};
+pub use accounting::{Usage, Use};
 pub use reservation::Reservation;
 
 use crate::lock::lock;
-use ledger::{Ledger, Owners};
+use accounting::{Accounting, Owners};
 
 /// A limit on memory. A clone is another handle to the same budget. The default budget is unlimited, and
 /// counts nothing.
 #[derive(Clone, Debug, Default)]
-pub struct Budget(Option<Arc<Mutex<Ledger>>>);
+pub struct Budget(Option<Arc<Mutex<Accounting>>>);
 
 impl Budget {
     /// Creates a budget of this many bytes.
     #[must_use]
     pub fn new(limit_bytes: usize) -> Self {
-        Self(Some(Arc::new(Mutex::new(Ledger::new(limit_bytes)))))
+        Self(Some(Arc::new(Mutex::new(Accounting::new(limit_bytes)))))
     }
 
     /// Changes the limit. Existing reservations stay valid. An unlimited budget stays unlimited.
     pub fn set_limit(&self, limit_bytes: usize) {
-        self.change(|ledger| ledger.set_limit(limit_bytes));
+        self.change(|accounting| accounting.set_limit(limit_bytes));
     }
 
     /// Returns the account of a pipeline. Equal names share an account.
@@ -60,26 +60,26 @@ impl Budget {
     /// Returns how much of the budget is in use.
     #[must_use]
     pub fn usage(&self) -> Usage {
-        self.read(Ledger::usage).unwrap_or_else(|| Ledger::new(usize::MAX).usage())
+        self.read(Accounting::usage).unwrap_or_else(|| Accounting::new(usize::MAX).usage())
     }
 
     /// Returns the highest total since the previous call.
     #[must_use]
     pub fn take_peak_bytes(&self) -> usize {
-        self.change(Ledger::take_peak).unwrap_or(0)
+        self.change(Accounting::take_peak).unwrap_or(0)
     }
 
-    fn read<T>(&self, read: impl FnOnce(&Ledger) -> T) -> Option<T> {
-        self.0.as_ref().map(|ledger| read(&lock(ledger)))
+    fn read<T>(&self, read: impl FnOnce(&Accounting) -> T) -> Option<T> {
+        self.0.as_ref().map(|accounting| read(&lock(accounting)))
     }
 
-    /// Applies `change` to the ledger, and then wakes the waiters whose reservations were granted as a
+    /// Applies `change` to the accounting, and then wakes the waiters whose reservations were granted as a
     /// result.
-    fn change<T>(&self, change: impl FnOnce(&mut Ledger) -> T) -> Option<T> {
-        let mut ledger = lock(self.0.as_ref()?);
-        let result = change(&mut ledger);
-        let granted = ledger.take_granted();
-        drop(ledger);
+    fn change<T>(&self, change: impl FnOnce(&mut Accounting) -> T) -> Option<T> {
+        let mut accounting = lock(self.0.as_ref()?);
+        let result = change(&mut accounting);
+        let granted = accounting.take_granted();
+        drop(accounting);
         granted.into_iter().for_each(std::task::Waker::wake);
         Some(result)
     }
@@ -130,19 +130,19 @@ impl Account {
     /// Returns the number of bytes that all accounts together may reserve for this purpose.
     #[must_use]
     pub fn share(&self, purpose: Use) -> usize {
-        self.budget.read(|ledger| ledger.share(purpose)).unwrap_or(usize::MAX)
+        self.budget.read(|accounting| accounting.share(purpose)).unwrap_or(usize::MAX)
     }
 
     /// Returns the number of bytes that all accounts together have reserved for this purpose.
     #[must_use]
     pub fn used(&self, purpose: Use) -> usize {
-        self.budget.read(|ledger| ledger.used(purpose)).unwrap_or(0)
+        self.budget.read(|accounting| accounting.used(purpose)).unwrap_or(0)
     }
 
     /// Whether any reservation for this purpose is waiting for memory.
     #[must_use]
     pub fn is_contended(&self, purpose: Use) -> bool {
-        self.budget.read(|ledger| ledger.is_contended(purpose)).unwrap_or(false)
+        self.budget.read(|accounting| accounting.is_contended(purpose)).unwrap_or(false)
     }
 }
 

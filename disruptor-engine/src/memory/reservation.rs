@@ -6,7 +6,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
-use super::ledger::Resize;
+use super::accounting::Resize;
 use super::{Account, Use};
 
 /// Bytes that count against a budget until this value is dropped.
@@ -42,7 +42,7 @@ impl Reservation {
     /// Changes the size, even if the budget has no room. Use this for memory that is already allocated.
     pub fn resize(&mut self, bytes: usize) {
         if bytes != self.bytes {
-            self.account.budget.change(|ledger| ledger.apply(self.to(bytes)));
+            self.account.budget.change(|accounting| accounting.apply(self.to(bytes)));
             self.bytes = bytes;
         }
     }
@@ -56,8 +56,10 @@ impl Reservation {
             return true;
         }
         let resize = self.to(bytes);
-        let granted =
-            self.account.budget.change(|ledger| ledger.has_room(resize).then(|| ledger.apply(resize)));
+        let granted = self
+            .account
+            .budget
+            .change(|accounting| accounting.has_room(resize).then(|| accounting.apply(resize)));
         let is_granted = granted.is_none_or(|granted| granted.is_some());
         if is_granted {
             self.bytes = bytes;
@@ -95,7 +97,7 @@ impl Drop for Reservation {
     }
 }
 
-/// A future that waits in the ledger's queue. The new size counts against the budget as soon as the ledger
+/// A future that waits in the accounting's queue. The new size counts against the budget as soon as the accounting
 /// grants the ticket.
 struct Growth<'a> {
     reservation: &'a mut Reservation,
@@ -113,9 +115,9 @@ impl Future for Growth<'_> {
             return Poll::Ready(());
         }
         let (resize, waker) = (reservation.to(*bytes), context.waker());
-        let queued = reservation.account.budget.change(|ledger| match *ticket {
-            None => ledger.grant_or_queue(resize, waker),
-            Some(ticket) => ledger.is_queued(resize.purpose, ticket, waker).then_some(ticket),
+        let queued = reservation.account.budget.change(|accounting| match *ticket {
+            None => accounting.grant_or_queue(resize, waker),
+            Some(ticket) => accounting.is_queued(resize.purpose, ticket, waker).then_some(ticket),
         });
         *ticket = queued.flatten();
         if ticket.is_some() {
@@ -129,7 +131,9 @@ impl Future for Growth<'_> {
 impl Drop for Growth<'_> {
     fn drop(&mut self) {
         let (Some(ticket), purpose) = (self.ticket, self.reservation.purpose) else { return };
-        if self.reservation.account.budget.change(|ledger| ledger.cancel(purpose, ticket)) == Some(false) {
+        if self.reservation.account.budget.change(|accounting| accounting.cancel(purpose, ticket))
+            == Some(false)
+        {
             self.reservation.bytes = self.bytes;
         }
     }

@@ -279,9 +279,9 @@ impl Follower {
                 }
                 return Ok(is_complete);
             }
-            Err(Failure::Io(Stop::Error(reason))) => (reason, false),
-            Err(Failure::Content(Stop::Error(reason))) => (reason, true),
-            Err(Failure::Io(Stop::Asked) | Failure::Content(Stop::Asked)) => return Err(Stop::Asked),
+            Err(ReadError::Io(Stop::Error(reason))) => (reason, false),
+            Err(ReadError::Content(Stop::Error(reason))) => (reason, true),
+            Err(ReadError::Io(Stop::Asked) | ReadError::Content(Stop::Asked)) => return Err(Stop::Asked),
         };
         // Wait at least ten times as long as this attempt took. Each attempt decodes a CSV file from its
         // start, which can be slow.
@@ -292,8 +292,8 @@ impl Follower {
         Ok(true)
     }
 
-    fn read(&mut self, number: u64, entry: &Entry) -> Result<bool, Failure> {
-        let io = |error| Failure::Io(unreadable(entry)(error));
+    fn read(&mut self, number: u64, entry: &Entry) -> Result<bool, ReadError> {
+        let io = |error| ReadError::Io(unreadable(entry)(error));
         let fingerprint = self.known(number).fingerprint.expect("the scan has taken it");
         let tail = self.tails.remove(&number);
         let content = match entry.open() {
@@ -307,8 +307,8 @@ impl Follower {
             Some(tail) => tail,
             None => {
                 if self.known.inherit(number) {
-                    self.store().map_err(Failure::Io)?;
-                    self.positions.wait_for_replicas(&self.feed.progress).map_err(Failure::Io)?;
+                    self.store().map_err(ReadError::Io)?;
+                    self.positions.wait_for_replicas(&self.feed.progress).map_err(ReadError::Io)?;
                 }
                 let known = self.known.get(number).expect("the scan has found it");
                 let (options, name) = (options(&self.input, known), entry.path.display().to_string());
@@ -318,7 +318,7 @@ impl Follower {
                 if !content.is_compressed && !content.starts_with(&fingerprint).map_err(io)? {
                     return Ok(false);
                 }
-                tail.map_err(Failure::Content)?
+                tail.map_err(ReadError::Content)?
             }
         };
         tail.follow(entry);
@@ -338,10 +338,10 @@ impl Follower {
             tail.reading.decoder.push(chunk);
             self.publish(number, &mut tail)?;
             if self.feed.progress.is_stopped() {
-                return Err(Failure::Io(Stop::Asked));
+                return Err(ReadError::Io(Stop::Asked));
             }
             if self.has_store_interval_passed() {
-                self.store().map_err(Failure::Io)?;
+                self.store().map_err(ReadError::Io)?;
             }
         }
         let is_named = matches!(entry.role, Role::Named);
@@ -370,12 +370,12 @@ impl Follower {
         Ok(true)
     }
 
-    fn publish(&mut self, number: u64, tail: &mut Tail) -> Result<(), Failure> {
+    fn publish(&mut self, number: u64, tail: &mut Tail) -> Result<(), ReadError> {
         let known = self.known.get(number).expect("the scan has found it");
         let before = (known.published, known.consumed());
         let result = tail.publish(known, &mut self.feed);
         self.has_advanced |= before != (known.published, known.consumed());
-        result.map_err(Failure::Content)
+        result.map_err(ReadError::Content)
     }
 
     /// Reports the files that can't be read. Under `disruptor run`, an unreadable file stops the input.
@@ -412,7 +412,7 @@ impl Follower {
 }
 
 /// Why a file can't be read further.
-enum Failure {
+enum ReadError {
     Io(Stop),
     Content(Stop),
 }

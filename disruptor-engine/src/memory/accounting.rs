@@ -107,7 +107,7 @@ pub(super) struct Resize {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Ledger {
+pub(super) struct Accounting {
     limit: usize,
     total: usize,
     peak: usize,
@@ -122,7 +122,7 @@ pub(super) struct Ledger {
     granted: Vec<Waker>,
 }
 
-impl Ledger {
+impl Accounting {
     pub(super) fn new(limit: usize) -> Self {
         Self { limit, ..Self::default() }
     }
