@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use disruptor_cluster::replication::{Consistency, Role};
+use disruptor_cluster::replication::{Consistency, Readiness, Role};
 use disruptor_engine::Start;
 use testkit::{LONG, until, within};
 
@@ -126,6 +126,8 @@ fn a_former_leader_cuts_its_tail_after_a_long_absence() {
             second.wait_to_have(next);
         }
 
+        // On a busy machine, it could otherwise take a pause of the leader for its failure.
+        first.set_readiness(Readiness::Barred("it only catches up".to_owned()));
         first.resume(&server);
         first.wait_to_have(43);
         assert_eq!(first.events()[..3], ["1", "2", "3"]);
