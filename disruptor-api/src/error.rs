@@ -100,8 +100,6 @@ pub enum Code {
     OutcomeUnknown,
     /// An operator has told the service to skip this call, so the call has no effect and no reply.
     CallSkipped,
-    /// The session of the call is over. The call wasn't applied.
-    SessionClosed,
     /// In `problems`: the text isn't valid TOML, YAML or JSON.
     Syntax,
     /// In `problems`: there is no such key.
@@ -118,10 +116,13 @@ pub enum Code {
     NotAllowed,
     /// In `problems`: a secret is `***`, the placeholder that servers show instead of its value.
     MissingSecret,
+    /// The session of the call is over. The call wasn't applied.
+    SessionClosed = 52,
     /// The code is missing, or unknown to this version. Servers never send this.
+    // Programs can cast a code to its number, so this keeps its released one, although serde needs it last.
     #[default]
     #[serde(other)]
-    Unknown,
+    Unknown = 51,
 }
 
 impl Code {

@@ -86,7 +86,8 @@ fn the_manual_lists_every_code() {
     let manual = include_str!("../../../docs/reference/http.md").replace('_', "");
     let variants =
         source.lines().skip_while(|line| *line != "pub enum Code {").take_while(|line| *line != "}");
-    let codes: Vec<_> = variants.filter_map(|line| line.trim().strip_suffix(',')).collect();
+    let codes: Vec<_> =
+        variants.filter_map(|line| line.trim().strip_suffix(',')?.split(" = ").next()).collect();
     let is_missing =
         |code: &&str| !code.contains(' ') && !manual.contains(&format!("`{}`", code.to_lowercase()));
     let missing: Vec<_> =
