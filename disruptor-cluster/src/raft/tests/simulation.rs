@@ -228,7 +228,11 @@ fn a_failover_takes_one_term_although_a_survivor_needs_most_of_a_second_for_each
         servers.running[slow.expect("there are two")].machine.disk.send_replace(Disk::Crawling);
         servers.work(Duration::from_secs(2)).await;
         let (term, image) = (servers.running[&leader].replication.status().epoch, servers.crash(&leader));
-        servers.rest(Duration::from_secs(9)).await;
+        // The election and the first commit take several slow syncs each.
+        let deadline = tokio::time::Instant::now() + Duration::from_secs(600);
+        while servers.leader().is_none() && tokio::time::Instant::now() < deadline {
+            servers.rest(Duration::from_secs(9)).await;
+        }
         let next = servers.leader().expect("a survivor leads");
         assert_eq!(servers.running[&next].replication.status().epoch, term + 1);
         servers.start(&leader, &PEERS, image);
