@@ -46,16 +46,23 @@ fn new_public_types_can_grow() {
             continue;
         }
         let package = manifest.split("\nname = \"").nth(1).and_then(|rest| rest.split('"').next());
+        let lib = fs::read_to_string(folder.join("src/lib.rs")).expect("a source");
         for path in sources(&folder.join("src")) {
             let text = fs::read_to_string(&path).expect("a source");
             if !text.contains("pub struct") && !text.contains("pub enum") {
                 continue;
             }
             let file = syn::parse_file(&text).expect("Rust");
+            // A hidden module is exempt in a file of its own too, unless the crate exports its types.
+            let module = path.file_stem().expect("it has a name").to_string_lossy();
+            let is_hidden = path.parent() == Some(&folder.join("src"))
+                && lib.contains(&format!("#[doc(hidden)]\npub mod {module};"))
+                && !lib.contains(&format!("pub use {module}::"));
             for name in closed_types(&file.items) {
                 let line = format!("{} {name}", package.expect("a name"));
                 match released.iter().position(|known| *known == line) {
                     Some(index) => _ = released.remove(index),
+                    None if is_hidden => {}
                     None => closed += &format!("\n{line} in {}", path.display()),
                 }
             }
