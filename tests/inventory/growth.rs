@@ -9,7 +9,7 @@ use syn::{Attribute, Item, Visibility};
 use crate::source::{crates, is_test, sources};
 
 /// The exhaustive types that have already been released, one per line. Making one of them non-exhaustive
-/// would itself be a breaking change.
+/// would itself be a breaking change. The engine's hidden `Fields` is listed too, because services construct it.
 const RELEASED: &str = include_str!("closed_types.txt");
 
 /// Returns whether these attributes make a type non-exhaustive or exclude it from the public API.
@@ -46,23 +46,16 @@ fn new_public_types_can_grow() {
             continue;
         }
         let package = manifest.split("\nname = \"").nth(1).and_then(|rest| rest.split('"').next());
-        let lib = fs::read_to_string(folder.join("src/lib.rs")).expect("a source");
         for path in sources(&folder.join("src")) {
             let text = fs::read_to_string(&path).expect("a source");
             if !text.contains("pub struct") && !text.contains("pub enum") {
                 continue;
             }
             let file = syn::parse_file(&text).expect("Rust");
-            // A hidden module is exempt in a file of its own too, unless the crate exports its types.
-            let module = path.file_stem().expect("it has a name").to_string_lossy();
-            let is_hidden = path.parent() == Some(&folder.join("src"))
-                && lib.contains(&format!("#[doc(hidden)]\npub mod {module};"))
-                && !lib.contains(&format!("pub use {module}::"));
             for name in closed_types(&file.items) {
                 let line = format!("{} {name}", package.expect("a name"));
                 match released.iter().position(|known| *known == line) {
                     Some(index) => _ = released.remove(index),
-                    None if is_hidden => {}
                     None => closed += &format!("\n{line} in {}", path.display()),
                 }
             }
