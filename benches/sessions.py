@@ -7,19 +7,17 @@
 Each session has its own user and its own connection, and answers the server's heartbeats.
 """
 
-import json
-import os
 import resource
 import selectors
 import socket
 import struct
-import subprocess
 import sys
-import tempfile
 import time
 from http.client import HTTPConnection
 from pathlib import Path
-from typing import Any
+
+sys.path.append(str(Path(__file__).resolve().parents[1] / "tests/python"))
+from testkit import Server, until
 
 SERVICE = "/api/v1/disruptor/switchboard"
 IDLE_SECONDS = 20
@@ -37,15 +35,9 @@ HELLO = frames(struct.pack("<BH16sq", 1, 1, b"", -(2**63)), struct.pack("<BqQQ",
 RECEIVED = frames(struct.pack("<BQ", 6, 0))
 
 
-def request(http: HTTPConnection, method: str, path: str) -> dict[str, Any]:
-    """Return the JSON of a response."""
-    http.request(method, SERVICE + path)
-    return dict(json.load(http.getresponse()))
-
-
-def connect(http: HTTPConnection, user: int) -> socket.socket:
+def connect(server: Server, http: HTTPConnection, user: int) -> socket.socket:
     """Return a connection that has asked for a session."""
-    ticket = request(http, "POST", f"/tickets?subject={user}")["ticket"]
+    ticket = server.request("POST", f"{SERVICE}/tickets?subject={user}", connection=http).json()["ticket"]
     connection = socket.create_connection((http.host, http.port))
     connection.sendall(
         f"GET {SERVICE}/connect?ticket={ticket} HTTP/1.1\r\nHost: localhost\r\nConnection: upgrade\r\n"
@@ -65,27 +57,28 @@ def answer(selector: selectors.BaseSelector, timeout_seconds: float) -> None:
         key.data.sendall(RECEIVED)
 
 
-def usage(process: int) -> tuple[float, float]:
-    """Return a process's resident MiB, and its processor seconds."""
-    fields = Path(f"/proc/{process}/stat").read_text().rsplit(")", 1)[1].split()
-    seconds = (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-    return int(fields[21]) * resource.getpagesize() / 2**20, seconds
-
-
-def measure(process: int, http: HTTPConnection, sessions: int) -> None:
+def measure(server: Server, sessions: int) -> None:
     """Open the sessions, and print what they cost."""
-    selector, (empty, _) = selectors.DefaultSelector(), usage(process)
+    http = server.connect()
+
+    def count_open() -> int:
+        return int(server.request("GET", f"{SERVICE}/service", connection=http).json()["sessions"])
+
+    until(
+        "the service is live", lambda: server.request("GET", f"{SERVICE}/service").json()["phase"] == "live"
+    )
+    selector, empty = selectors.DefaultSelector(), server.status("VmRSS") / 1024
     for user in range(sessions):
-        connection = connect(http, user)
+        connection = connect(server, http, user)
         selector.register(connection, selectors.EVENT_READ, connection)
         if user % GROUP == 0:
             answer(selector, 0)
-    while request(http, "GET", "/service")["sessions"] < sessions:
+    while count_open() < sessions:
         answer(selector, 0.1)
-    (_, before), end = usage(process), time.monotonic() + IDLE_SECONDS
+    before, end = server.processor_seconds(), time.monotonic() + IDLE_SECONDS
     while time.monotonic() < end:
         answer(selector, 0.1)
-    (full, after), still_open = usage(process), request(http, "GET", "/service")["sessions"]
+    full, after, still_open = server.status("VmRSS") / 1024, server.processor_seconds(), count_open()
     share = 100 * (after - before) / IDLE_SECONDS
     print(f"{still_open} sessions: {full:.0f} MiB ({empty:.0f} MiB without), {share:.1f} % of a core")
 
@@ -96,18 +89,8 @@ def main() -> None:
         sys.exit(__doc__)
     sessions = int(sys.argv[2]) if sys.argv[2:] else 10_000
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
-    with tempfile.TemporaryDirectory() as directory:
-        config = Path(directory, "config.json")
-        config.write_text(json.dumps({"server": {"limits": {"connections": sessions + 100}}}))
-        flags = ["--bind", f"127.0.0.1:{port}", "--data", f"{directory}/data", "--config", str(config)]
-        with subprocess.Popen([sys.argv[1], *flags]) as server:
-            try:
-                time.sleep(2)
-                measure(server.pid, HTTPConnection("127.0.0.1", port), sessions)
-            finally:
-                server.kill()
+    with Server([sys.argv[1]], config={"server": {"limits": {"connections": sessions + 100}}}) as server:
+        measure(server, sessions)
 
 
 main()

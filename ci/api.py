@@ -1,9 +1,15 @@
-"""Teaches schemathesis to send lines of JSON, and which values to leave out: see ci/api."""
+"""Runs schemathesis for ci/api, and teaches it to send lines of JSON and which values to leave out."""
 
 import json
+import subprocess
+import sys
+from pathlib import Path
 from typing import Any
 
 import schemathesis
+
+sys.path.append(str(Path(__file__).resolve().parents[1] / "tests/python"))
+from testkit import Server, require
 
 MAX_SUBJECT_BYTES = 256
 
@@ -37,3 +43,21 @@ def filter_case(_: schemathesis.HookContext, case: schemathesis.Case[Any]) -> bo
     # A duration is a string, but 0 needs no unit. Describing that would make every client's type a union.
     delay = case.body.get("delay") if isinstance(case.body, dict) else None
     return not (has_whole_float or has_huge_integer or (type(delay) is int and delay == 0))
+
+
+def main(program: str, *options: str) -> None:
+    """Start the program with the pipelines and the group of ci/api.toml, and check it."""
+    with Server([program]) as server:
+        for name in ("orders", "changed"):
+            server.request("POST", "/api/v1/disruptor", {"name": name}).check()
+        server.request("PUT", "/api/v1/disruptor/orders/groups/billing").check()
+        command = ["schemathesis", "--config-file=ci/api.toml", "run", "disruptor-server/openapi.json"]
+        command += [f"--url={server.url}", "--continue-on-failure", "--warnings=off", *options]
+        status = subprocess.call(command)
+        require(server.child.poll() is None, "the server has ended")
+    sys.exit(status)
+
+
+# schemathesis imports this file for its hooks.
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -7,22 +7,18 @@ It needs Linux, and starts the server with the usual soft limit of 1,024 open fi
 """
 
 import argparse
-import http.client
-import json
-import os
 import resource
 import signal
-import socket
 import statistics
-import subprocess
 import sys
-import tempfile
 import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from http import HTTPStatus
 from pathlib import Path
+
+sys.path.append(str(Path(__file__).resolve().parents[1] / "tests/python"))
+import testkit
 
 PIPELINES = "/api/v1/disruptor"
 IDLE_SECONDS = 10
@@ -30,45 +26,19 @@ CLIENTS = 32
 LATENCY_SAMPLES = 25
 
 
-class Server:
-    """A `disruptor serve` on a free loopback port."""
+class Server(testkit.Server):
+    """A server to which each thread keeps a connection, so that no measurement includes connecting."""
 
-    def __init__(self, program: str, data: Path) -> None:
-        """Start the server, and wait for its first response."""
-        with socket.socket() as probe:
-            probe.bind(("127.0.0.1", 0))
-            self.port: int = probe.getsockname()[1]
-        self.local = threading.local()
-        began = time.monotonic()
-        command = [program, "serve", "--bind", f"127.0.0.1:{self.port}", "--data", str(data)]
-        self.process = subprocess.Popen(command, stdout=subprocess.DEVNULL)
-        while not self.answers():
-            if self.process.poll() is not None:
-                sys.exit("the server has exited")
-            time.sleep(0.005)
-        self.start_seconds = time.monotonic() - began
+    def await_ready(self) -> None:
+        """Wait for the first response."""
+        super().await_ready()
+        self.reconnect()
 
-    def answers(self) -> bool:
-        """Return whether the server responds."""
-        try:
-            self.call("GET", "/health")
-        except OSError:
-            del self.local.connection
-            return False
-        return True
-
-    def call(self, method: str, path: str, body: object = None) -> bytes:
-        """Send a request on this thread's connection. Exit unless the request succeeds."""
+    def call(self, method: str, path: str, body: object = None) -> testkit.Response:
+        """Send a request on this thread's connection. It must succeed."""
         if not hasattr(self.local, "connection"):
-            self.local.connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=300)
-        connection = self.local.connection
-        data = None if body is None else json.dumps(body).encode()
-        connection.request(method, path, data, {"Content-Type": "application/json"})
-        response = connection.getresponse()
-        text: bytes = response.read()
-        if response.status >= HTTPStatus.BAD_REQUEST:
-            sys.exit(f"{method} {path}: {response.status} {text.decode()}")
-        return text
+            self.local.connection = self.connect()
+        return self.request(method, path, body, connection=self.local.connection).check()
 
     def publish(self, number: int) -> float:
         """Publish an event, and return the milliseconds until its acknowledgement."""
@@ -81,26 +51,9 @@ class Server:
         self.local = threading.local()
         self.call("GET", "/health")
 
-    def status(self, key: str) -> int:
-        """Return a number from the status file of the process."""
-        lines = Path(f"/proc/{self.process.pid}/status").read_text().splitlines()
-        return next(int(line.split()[1]) for line in lines if line.startswith(f"{key}:"))
-
-    def cpu_seconds(self) -> float:
-        """Return the CPU time that the server has used."""
-        fields = Path(f"/proc/{self.process.pid}/stat").read_text().rsplit(")", 1)[1].split()
-        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-
     def files(self) -> int:
         """Return the number of open files."""
-        return len(list(Path(f"/proc/{self.process.pid}/fd").iterdir()))
-
-    def stop(self, how: signal.Signals) -> float:
-        """Stop the server, and return how many seconds that took."""
-        began = time.monotonic()
-        self.process.send_signal(how)
-        self.process.wait()
-        return time.monotonic() - began
+        return len(list(Path(f"/proc/{self.child.pid}/fd").iterdir()))
 
 
 class Report:
@@ -140,22 +93,23 @@ def measure_idle(report: Report, server: Server, name: str, count: int) -> None:
 
 
 def check_handled(server: Server, events: int) -> None:
-    """Wait until the filters have handled all events. Exit if the pipelines have other events."""
-    deadline = time.monotonic() + 60
-    while True:
-        statuses = json.loads(server.call("GET", PIPELINES))
-        found = sum(it["events"] for it in statuses), sum(it["stages"][0]["position"] for it in statuses)
-        if found == (events, events):
-            return
-        if time.monotonic() > deadline:
-            sys.exit(f"{events} events were acknowledged, {found[0]} are stored and {found[1]} handled")
-        time.sleep(0.2)
+    """Wait until the filters have handled all events. Fail if the pipelines have other events."""
+
+    def count() -> tuple[int, int]:
+        statuses = server.call("GET", PIPELINES).json()
+        return sum(it["events"] for it in statuses), sum(it["stages"][0]["position"] for it in statuses)
+
+    testkit.until(
+        lambda: f"the {events} acknowledged events are stored and handled: the counts are {count()}",
+        lambda: count() == (events, events),
+        pause_seconds=0.2,
+    )
 
 
-def measure(program: str, data: Path, count: int) -> bool:
+def measure(program: str, count: int) -> bool:
     """Run all measurements, and return whether they have met their targets."""
-    report, server = Report(), Server(program, data)
-    try:
+    report = Report()
+    with Server([program, "serve"]) as server:
 
         def create(number: int) -> None:
             definition = {"name": f"tenant-{number}", "stages": {"check": {"filter": ".amount > 0"}}}
@@ -164,10 +118,10 @@ def measure(program: str, data: Path, count: int) -> bool:
         burst(report, server, f"creating {count} pipelines", count, create)
         burst(report, server, "an event for each", count, server.publish)
         measure_idle(report, server, "idle", count)
-        before = server.cpu_seconds()
+        before = server.processor_seconds()
         time.sleep(IDLE_SECONDS)
-        report.show("idle: percent of a core", (server.cpu_seconds() - before) / IDLE_SECONDS * 100)
-        blocks = sum(path.lstat().st_blocks for path in data.rglob("*"))
+        report.show("idle: percent of a core", (server.processor_seconds() - before) / IDLE_SECONDS * 100)
+        blocks = sum(path.lstat().st_blocks for path in server.data.rglob("*"))
         report.show("idle: KiB on disk for each pipeline", blocks / 2 / count)
 
         server.reconnect()
@@ -179,9 +133,13 @@ def measure(program: str, data: Path, count: int) -> bool:
 
         events = count + 2 * len(pairs)
         for how in signal.SIGKILL, signal.SIGTERM:
-            report.show(f"{how.name}: seconds to stop", server.stop(how))
-            began, server = time.monotonic(), Server(program, data)
-            report.show("restart: seconds to the first response", server.start_seconds, 1)
+            began = time.monotonic()
+            server.stop(how)
+            report.show(f"{how.name}: seconds to stop", time.monotonic() - began)
+            began = time.monotonic()
+            server.start()
+            server.await_ready()
+            report.show("restart: seconds to the first response", time.monotonic() - began, 1)
             report.show("restart: ms for an event to the last pipeline", server.publish(count - 1))
             server.call("GET", PIPELINES)
             report.show("restart: seconds until all pipelines are listed", time.monotonic() - began)
@@ -190,8 +148,6 @@ def measure(program: str, data: Path, count: int) -> bool:
         burst(report, server, "an event for each", count, server.publish)
         server.reconnect()
         check_handled(server, events + count)
-    finally:
-        server.stop(signal.SIGKILL)
     return report.has_passed
 
 
@@ -203,8 +159,7 @@ def main() -> None:
     arguments = parser.parse_args()
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(1024, hard), hard))
-    with tempfile.TemporaryDirectory() as scratch:
-        sys.exit(not measure(arguments.program, Path(scratch) / "data", arguments.pipelines))
+    sys.exit(not measure(arguments.program, arguments.pipelines))
 
 
 if __name__ == "__main__":

@@ -31,7 +31,7 @@ step_lint() {
   ruff check --no-cache "${python[@]}"
   ruff format --no-cache --check "${python[@]}"
   # The tests of the Python client import it, and the servers of `ci/clients`.
-  local -x MYPYPATH=clients/python:disruptor-server/tests/clients
+  local -x MYPYPATH=clients/python:tests/python
   # Scripts import their neighbours, and names repeat between directories.
   for directory in $(dirname "${python[@]}" | sort -u); do
     printf '%s\n' "${python[@]}" | grep -x "${directory//./\\.}/[^/]*" |

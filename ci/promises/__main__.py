@@ -86,7 +86,7 @@ def main() -> None:
             record(programs, RELEASES / arguments.record)
         else:
             check(programs)
-    except (BrokenPromiseError, OSError, ValueError) as error:
+    except (AssertionError, OSError, ValueError) as error:
         sys.exit(f"promises: {error}")
 
 

@@ -11,7 +11,7 @@ from server import Programs, Server
 
 def back_up(programs: Programs, directory: Path, server: Server) -> None:
     """Add a backup to the directory."""
-    programs.run(directory, "--url", f"http://127.0.0.1:{server.port}", "backup", "backups")
+    programs.run(directory, "--url", server.url, "backup", "backups")
 
 
 def write(programs: Programs, directory: Path) -> None:

@@ -1,13 +1,12 @@
 """Three replicas of a service and of a pipeline with groups, and the store of their nats-server."""
 
-import socket
 from contextlib import ExitStack
 from pathlib import Path
 
 import groups
 import service
 from responses import Responses
-from server import API, Programs, Server
+from server import API, Programs, Server, free_address
 
 NODES = "abc"
 ALL_EVENTS = groups.KEYS * groups.EVENTS_PER_KEY + 2
@@ -20,12 +19,7 @@ class Cluster(ExitStack):
         """Choose the addresses for gossip, and start the nats-server."""
         super().__init__()
         self.programs, self.directory = programs, directory
-        self.gossip: dict[str, str] = {}
-        with ExitStack() as probes:
-            for name in NODES:
-                probe = probes.enter_context(socket.socket(type=socket.SOCK_DGRAM))
-                probe.bind(("127.0.0.1", 0))
-                self.gossip[name] = f"127.0.0.1:{probe.getsockname()[1]}"
+        self.gossip = {name: free_address() for name in NODES}
         (directory / "nats").mkdir(exist_ok=True)
         self.nats = self.enter_context(programs.serve_nats(directory / "nats"))
 
@@ -33,7 +27,7 @@ class Cluster(ExitStack):
         """Start a server of the service."""
         (self.directory / name).mkdir(exist_ok=True)
         options = [
-            *("--cluster", f"--node={name}", f"--nats=nats://127.0.0.1:{self.nats.port}"),
+            *("--cluster", f"--node={name}", f"--nats={self.nats.url}"),
             f"--cluster-bind={self.gossip[name]}",
             *(f"--seed={address}" for address in self.gossip.values()),
         ]

@@ -23,7 +23,7 @@ def fill(server: Server, consistency: str = "local") -> None:
         server.call("POST", f"{ACCOUNTS}/events?key=account-{number % KEYS}", event, key=f"event-{number}")
     attributes = {"specversion": "1.0", "id": "7", "source": "/bank", "type": "fee", "region": "north"}
     headers = {f"ce-{name}": value for name, value in attributes.items()}
-    server.attempt("POST", f"{ACCOUNTS}/events", '{"amount": 1}', headers)
+    server.request("POST", f"{ACCOUNTS}/events", {"amount": 1}, headers)
     server.await_events("accounts", KEYS * EVENTS_PER_KEY + 1)
 
     settings = {"ack_wait": "7 days", "attempts": 3, "max_pending": 500, "after": "positive"}

@@ -1,84 +1,65 @@
 """Runs the servers of the programs under test on free ports of the loopback interface."""
 
-import json
 import re
+import signal
 import subprocess
-import time
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, closing, contextmanager
+import sys
+from collections.abc import Callable
 from dataclasses import dataclass
 from http import HTTPStatus
-from http.client import HTTPConnection
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
-T = TypeVar("T")
+sys.path.append(str(Path(__file__).resolve().parents[2] / "tests/python"))
+import testkit
 
 API = "/api/v1/disruptor"
-TIMEOUT_SECONDS = 120
 # A release finishes writing its data within this time, so timers and leases end while the data is at rest.
 SOON_SECONDS = 20
 # A recovery or an election is under way.
 TRANSIENT_STATUSES = {HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT}
 
 
-class BrokenPromiseError(Exception):
+class BrokenPromiseError(AssertionError):
     """The binary behaves differently from the release."""
 
 
-def until(what: Callable[[], str], condition: Callable[[], T | None]) -> T:
-    """Poll until the condition returns a true value, and return that value. `what` describes a timeout."""
-    deadline = time.monotonic() + TIMEOUT_SECONDS
-    while not (result := condition()):
-        if time.monotonic() > deadline:
-            raise BrokenPromiseError(what())
-        time.sleep(0.05)
-    return result
+def poll(
+    send: Callable[[], testkit.Response], is_final: Callable[[testkit.Response], object]
+) -> testkit.Response:
+    """Repeat a request until its response is final, and return that response."""
+    last: testkit.Response
+
+    def attempt() -> testkit.Response | None:
+        nonlocal last
+        last = send()
+        return last if is_final(last) else None
+
+    return testkit.until(lambda: f"the response is as expected: {last}", attempt, pause_seconds=0.05)
 
 
-@dataclass
-class Server:
-    """A running server."""
-
-    process: subprocess.Popen[bytes]
-    port: int
-    output: Path
-
-    def attempt(self, method: str, path: str, body: str | None, headers: dict[str, str]) -> tuple[int, str]:
-        """Send a request once, and return the status and the body of its response."""
-        with closing(HTTPConnection("127.0.0.1", self.port, timeout=TIMEOUT_SECONDS)) as connection:
-            connection.request(method, path, body, {"Content-Type": "application/json"} | headers)
-            response = connection.getresponse()
-            return response.status, response.read().decode()
+class Server(testkit.Server):
+    """A server whose responses are kept as text. A lost connection breaks a promise, so it isn't retried."""
 
     def call(self, method: str, path: str, body: str | None = None, key: str | None = None) -> str:
         """Send a request, with `key` as its idempotency key, and return the body of its response."""
-        status, text = 0, ""
-
-        def is_final() -> bool:
-            nonlocal status, text
-            status, text = self.attempt(method, path, body, {"Idempotency-Key": key} if key else {})
-            return status not in TRANSIENT_STATUSES or "service_failed" in text
-
-        def describe() -> str:
-            return f"{method} {path}: status {status}: {text}"
-
-        until(describe, is_final)
-        if status >= HTTPStatus.MULTIPLE_CHOICES:
-            raise BrokenPromiseError(describe())
-        return text
+        data, headers = None if body is None else body.encode(), {"Idempotency-Key": key} if key else {}
+        response = poll(
+            lambda: self.request(method, path, data, headers),
+            lambda it: it.status not in TRANSIENT_STATUSES or "service_failed" in it.text,
+        )
+        return response.check().text
 
     def get_when(self, path: str, condition: Callable[[Any], object]) -> Any:  # noqa: ANN401
         """Poll a route until its response meets the condition, and return that response."""
-        text = ""
+        return poll(
+            lambda: self.request("GET", path), lambda it: it.status == HTTPStatus.OK and condition(it.json())
+        ).json()
 
-        def holds() -> bool:
-            nonlocal text
-            status, text = self.attempt("GET", path, None, {})
-            return status == HTTPStatus.OK and bool(condition(json.loads(text)))
-
-        until(lambda: f"GET {path} doesn't reach the expected state: {text}", holds)
-        return json.loads(text)
+    def await_output(self, end: str) -> list[str]:
+        """Wait until the standard output ends with this text, and return its lines."""
+        testkit.until(f"the server prints {end!r}", lambda: self.output().endswith(end))
+        return self.output().splitlines()
 
     def await_events(self, pipeline: str, count: int) -> None:
         """Wait until a pipeline has this many events, and its stages have handled them."""
@@ -90,33 +71,6 @@ class Server:
     def metrics(self) -> set[str]:
         """Return the names of the metrics."""
         return set(re.findall(r"^# TYPE (\S+)", self.call("GET", "/metrics"), re.MULTILINE))
-
-    def kill(self) -> None:
-        """End the server without letting it save anything."""
-        self.process.kill()
-        self.process.wait()
-
-
-@contextmanager
-def listening(command: list[str], directory: Path, announcement: str) -> Iterator[Server]:
-    """Run a command in `directory`. `announcement` is the pattern that precedes the address in its log."""
-    log, output = directory / "stderr", directory / "stdout"
-    with log.open("w") as errors, output.open("w") as printed:
-        process = subprocess.Popen(command, cwd=directory, stdout=printed, stderr=errors, env={})
-
-    def describe() -> str:
-        return f"`{Path(command[0]).name}` doesn't start: {log.read_text()}"
-
-    def address() -> re.Match[str] | None:
-        if process.poll() is not None:
-            raise BrokenPromiseError(describe())
-        return re.search(rf"{announcement}127\.0\.0\.1:(\d+)\D", log.read_text())
-
-    try:
-        yield Server(process, int(until(describe, address)[1]), output)
-    finally:
-        process.terminate()
-        process.wait()
 
 
 @dataclass
@@ -135,13 +89,16 @@ class Programs:
             message = f"`disruptor {' '.join(arguments)}` fails: {ran.stdout}{ran.stderr}"
             raise BrokenPromiseError(message)
 
-    def serve(self, directory: Path, *more: str, service: bool = False) -> AbstractContextManager[Server]:
-        """Run `disruptor serve` or the service in `directory`, with its data in `data` there."""
+    def serve(self, directory: Path, *more: str, service: bool = False) -> Server:
+        """Return `disruptor serve` or the service, to run in `directory` with its data in `data` there."""
         program = [str(self.warehouse)] if service else [str(self.disruptor), "serve"]
-        options = ["--bind", "127.0.0.1:0", "--data", "data", *more]
-        return listening([*program, *options], directory, r"listening on \S*")
+        return Server([*program, *more], cwd=directory, env={}, stop_signal=signal.SIGTERM)
 
-    def serve_nats(self, directory: Path) -> AbstractContextManager[Server]:
-        """Run a nats-server in `directory`, with its store in `data` there."""
-        options = ["--addr", "127.0.0.1", "--port", "-1", "--jetstream", "--store_dir", "data"]
-        return listening([str(self.nats), *options], directory, "client connections on ")
+    def serve_nats(self, directory: Path) -> testkit.Nats:
+        """Return a nats-server, to run in `directory` with its store in `data` there."""
+        return testkit.Nats([self.nats], cwd=directory, env={}, stop_signal=signal.SIGTERM)
+
+
+def free_address() -> str:
+    """Return an address for gossip."""
+    return f"{testkit.HOST}:{testkit.free_port()}"

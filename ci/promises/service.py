@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 
 from responses import Responses
-from server import API, SOON_SECONDS, BrokenPromiseError, Programs, Server, until
+from server import API, SOON_SECONDS, BrokenPromiseError, Programs, Server
 
 WAREHOUSE = f"{API}/warehouse"
 ITEMS = ["bolt", "nut", "washer", "screw", "nail", "rivet", "größe"]
@@ -36,7 +36,7 @@ def snapshot_and_skip(server: Server) -> None:
     order_each(server, 1)
     server.call("POST", f"{WAREHOUSE}/call", order("bolt", 100, SOON_SECONDS), key="expires")
     server.call("POST", f"{WAREHOUSE}/service/snapshot")
-    server.attempt("POST", f"{WAREHOUSE}/call", order("nut", 0), {})
+    server.request("POST", f"{WAREHOUSE}/call", order("nut", 0).encode())
     failure = server.get_when(f"{WAREHOUSE}/service", lambda it: "failure" in it)["failure"]
     server.call("POST", f"{WAREHOUSE}/service/skip", json.dumps({"sequence": failure["sequence"]}))
     server.get_when(f"{WAREHOUSE}/service", lambda it: "failure" not in it)
@@ -88,6 +88,4 @@ def observe(programs: Programs, directory: Path, seen: Responses) -> None:
     with programs.serve(directory, service=True) as server:
         read(server, seen)
         resume(server, seen)
-        last = f"3 of {ITEMS[-1]}\n"
-        until(lambda: "the effect doesn't run", lambda: server.output.read_text().endswith(last))
-        seen["what the effect has printed"] = server.output.read_text().splitlines()
+        seen["what the effect has printed"] = server.await_output(f"3 of {ITEMS[-1]}\n")

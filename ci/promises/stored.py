@@ -13,7 +13,7 @@ import groups
 import pipelines
 import service
 from responses import Responses, differences
-from server import SOON_SECONDS, BrokenPromiseError, Programs
+from server import SOON_SECONDS, Programs
 
 # Each module has `write`, which the release runs once, and `observe`, which every later version runs.
 KINDS = {"pipelines": pipelines, "groups": groups, "service": service, "backup": backup, "cluster": cluster}
@@ -37,8 +37,6 @@ def record(programs: Programs, release: Path) -> None:
         with tempfile.TemporaryDirectory() as name:
             directory = Path(name)
             module.write(programs, directory)
-            for printed in (*directory.rglob("stdout"), *directory.rglob("stderr")):
-                printed.unlink()
             with tarfile.open(release / f"{kind}.tar.gz", "w:gz") as packed:
                 for part in sorted(directory.iterdir()):
                     packed.add(part, part.name)
@@ -58,5 +56,5 @@ def breaks(programs: Programs, release: Path) -> Iterator[str]:
         before = json.loads((release / f"{kind}.json").read_text())
         try:
             yield from differences(f"stored {kind}:", before, observe(programs, release, kind))
-        except BrokenPromiseError as error:
+        except AssertionError as error:
             yield f"stored {kind}: {error}"

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import hashlib
-import json
 import os
 import tempfile
 import time
@@ -12,9 +11,12 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from disruptor_pipeline import Connection
-from servers import Server, free_port, until
+from testkit import RestartableServer, free_port, until
 
+from disruptor_pipeline import Connection
+
+# The directory where `ci/sessions` has installed the packages, and the manual's programs.
+PROGRAMS = Path(os.environ["CLIENTS"])
 SERVICE = "/api/v1/disruptor/switchboard"
 TOKEN = "only-for-these-tests"  # noqa: S105
 READ_TOKEN = "only-for-queries"  # noqa: S105
@@ -25,32 +27,32 @@ PAUSE_SECONDS = 0.1
 SLOW_WRITES = 5
 
 Board = Connection[Any, Any, Any]
-HUNG_DISK_FLAGS: dict[Server, Path] = {}
 
 
 def start(
     test: unittest.TestCase, *options: str, grace_seconds: int = FOREVER_SECONDS, **settings: object
-) -> Server:
+) -> RestartableServer:
     """Start a switchboard that requires `TOKEN`. The settings are those of `server` in its configuration."""
     tokens = [
         {"name": name, "role": role, "sha256": hashlib.sha256(token.encode()).hexdigest()}
         for name, role, token in [("backend", "admin", TOKEN), ("viewer", "read", READ_TOKEN)]
     ]
-    config = Path(test.enterContext(tempfile.TemporaryDirectory())) / "config.json"
-    config.write_text(json.dumps({"server": {"tokens": tokens, **settings}}))
-    flag = config.with_name("hung")
-    disk = [f"LD_PRELOAD={os.environ['CLIENTS']}/hung_disk.so", f"HUNG_DISK={flag}"]
-    environment = [f"GRACE_MILLIS={grace_seconds * 1000}", "SNAPSHOT_CALLS=500", *disk]
-    program = ["env", *environment, os.environ["SWITCHBOARD"]]
-    server = Server(test, f"--config={config}", *options, program=program, token=TOKEN)
-    HUNG_DISK_FLAGS[server] = flag
-    return server
+    flag = Path(test.enterContext(tempfile.TemporaryDirectory())) / "hung"
+    env = os.environ | {
+        "GRACE_MILLIS": str(grace_seconds * 1000),
+        "SNAPSHOT_CALLS": "500",
+        "LD_PRELOAD": str(PROGRAMS / "hung_disk.so"),
+        "HUNG_DISK": str(flag),
+    }
+    command, config = [os.environ["SWITCHBOARD"], *options], {"server": {"tokens": tokens, **settings}}
+    return test.enterContext(RestartableServer(command, config=config, env=env, token=TOKEN))
 
 
-def hang_disk(test: unittest.TestCase, server: Server) -> None:
+def hang_disk(test: unittest.TestCase, server: RestartableServer) -> None:
     """Let no sync of this server return until the test ends."""
-    HUNG_DISK_FLAGS[server].touch()
-    test.addCleanup(HUNG_DISK_FLAGS[server].unlink)
+    flag = Path((server.env or {})["HUNG_DISK"])
+    flag.touch()
+    test.addCleanup(flag.unlink)
 
 
 def start_raft(
@@ -59,7 +61,7 @@ def start_raft(
     grace_seconds: int = FOREVER_SECONDS,
     redirect: bool = False,
     read_timeout: str = "1 min",
-) -> list[Server]:
+) -> list[RestartableServer]:
     """Start three switchboards, and wait until one of them leads."""
     peers = ",".join(f"{name}=127.0.0.1:{free_port()}" for name in "abc")
     servers = [
@@ -77,22 +79,22 @@ def start_raft(
     return servers
 
 
-def leader(servers: list[Server]) -> Server:
+def leader(servers: list[RestartableServer]) -> RestartableServer:
     """Wait until one of these servers says that it leads."""
 
-    def leads(server: Server) -> bool:
+    def leads(server: RestartableServer) -> bool:
         views = server.attempt("GET", "/api/v1/cluster")
         return any(it["role"] == "leader" for view in views for it in view["pipelines"])
 
     return until("a server leads", lambda: next(filter(leads, servers), None))
 
 
-def ticket(server: Server, user: str, ttl_seconds: int = FOREVER_SECONDS) -> str:
+def ticket(server: RestartableServer, user: str, ttl_seconds: int = FOREVER_SECONDS) -> str:
     """Do what a backend does after a login."""
     return str(server.call("POST", f"{SERVICE}/tickets?subject={user}&ttl={ttl_seconds}")["ticket"])
 
 
-def lines(server: Server) -> dict[int, Any]:
+def lines(server: RestartableServer) -> dict[int, Any]:
     """Return what the service has recorded about each session."""
     found = server.call("POST", f"{SERVICE}/query/lines?linearizable=true")["reply"]
     return {int(session): line for session, line in found.items()}
@@ -127,12 +129,12 @@ class Network:
         self.clients: set[asyncio.StreamWriter] = set()
         test.addCleanup(self.cut)
 
-    async def reach(self, *servers: Server) -> "Network":
+    async def reach(self, *servers: RestartableServer) -> "Network":
         """Listen for each server."""
         for server in servers:
 
             async def relay(
-                reader: asyncio.StreamReader, writer: asyncio.StreamWriter, to: Server = server
+                reader: asyncio.StreamReader, writer: asyncio.StreamWriter, to: RestartableServer = server
             ) -> None:
                 with contextlib.suppress(OSError, asyncio.CancelledError), contextlib.closing(writer):
                     back, forth = await asyncio.open_connection("127.0.0.1", to.port)

@@ -8,9 +8,10 @@ import unittest
 from collections import Counter
 from typing import Any
 
+from testkit import RestartableServer
+
 from disruptor_pipeline import Connection, ServiceError
-from rig import FOREVER_SECONDS, Board, Network, eventually, leader, lines, start_raft, tell, ticket
-from servers import PROGRAMS, Server
+from rig import FOREVER_SECONDS, PROGRAMS, Board, Network, eventually, leader, lines, start_raft, tell, ticket
 
 FAILOVERS = 2
 GRACE_SECONDS = 6
@@ -73,7 +74,7 @@ class Crowd(unittest.IsolatedAsyncioTestCase):
         for token in await self.log_in(kind, count):
             self.visits.append(asyncio.create_task(visit(random.sample(urls, 3), token, self.sessions, stop)))
 
-    async def all_make_calls(self, server: Server) -> set[str]:
+    async def all_make_calls(self, server: RestartableServer) -> set[str]:
         """Wait until each user has made another call or is gone, and return the former."""
         before = await asyncio.to_thread(lines, server)
         active: set[str] = set()

@@ -6,8 +6,9 @@ import subprocess
 import sys
 import unittest
 
-from rig import READ_TOKEN, SERVICE, TOKEN, start, start_raft
-from servers import PROGRAMS, free_port
+from testkit import free_port
+
+from rig import PROGRAMS, READ_TOKEN, SERVICE, TOKEN, start, start_raft
 
 GENERATED_PYTHON = """
 import os, sys

@@ -10,7 +10,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from itertools import pairwise
 from math import inf
 
-from servers import NETWORK_ERRORS
+from testkit import NETWORK_ERRORS
 
 
 @dataclass

@@ -7,14 +7,14 @@ import sys
 import unittest
 from pathlib import Path
 
-from servers import ORDERS, PROGRAMS, Server
+from servers import ORDERS, PROGRAMS, serve
 
 API = json.loads((Path(__file__).parents[2] / "openapi.json").read_text())
 
 
 class Generated(unittest.TestCase):
     def check_program(self, *command: str | Path) -> None:
-        server = Server(self, "orders")
+        server = serve(self, "orders")
         output = subprocess.run([*command, server.url], stdout=subprocess.PIPE, text=True, check=True).stdout
         self.assertEqual(output, "read 0 ann 5\nread 1 ann 0\ndead 1 group:billing no quantity\n")
         group = server.call("GET", f"{ORDERS}/groups/billing")

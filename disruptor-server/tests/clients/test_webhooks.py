@@ -3,18 +3,17 @@
 import base64
 import json
 import os
-import tempfile
 import threading
 import unittest
 from dataclasses import dataclass
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from pathlib import Path
 from urllib.parse import quote, unquote
 
 from standardwebhooks.webhooks import Webhook, WebhookVerificationError
+from testkit import RestartableServer, until
 
-from servers import ORDERS, Server, start_cluster, until
+from servers import ORDERS, serve, start_cluster
 
 
 def new_secret() -> str:
@@ -46,9 +45,7 @@ class Receiver(ThreadingHTTPServer):
         self.requests: list[Request] = []
         self.failing = ""
         self.url = f"http://127.0.0.1:{self.server_port}/"
-        config = Path(test.enterContext(tempfile.TemporaryDirectory())) / "config.json"
-        config.write_text(json.dumps({"allow": {"targets": [f"127.0.0.1:{self.server_port}"]}}))
-        self.option = f"--config={config}"
+        self.config = {"allow": {"targets": [f"127.0.0.1:{self.server_port}"]}}
         threading.Thread(target=self.serve_forever).start()
         test.addCleanup(self.server_close)
         test.addCleanup(self.shutdown)
@@ -80,7 +77,7 @@ class Handler(BaseHTTPRequestHandler):
 class Webhooks(unittest.TestCase):
     def test_signatures_are_valid_throughout_a_rotation(self) -> None:
         receiver, old, new = Receiver(self), new_secret(), new_secret()
-        server, key = Server(self, receiver.option), "Zoë 100%\r\nx: y"
+        server, key = serve(self, config=receiver.config), "Zoë 100%\r\nx: y"
         server.call("POST", "/api/v1/disruptor", {"name": "orders"})
         steps: list[tuple[dict[str, object], list[bool]]] = [
             ({"secret": old}, [True, False]),
@@ -101,7 +98,7 @@ class Webhooks(unittest.TestCase):
 
     def test_ids_and_the_order_of_keys_survive_a_restart(self) -> None:
         receiver = Receiver(self)
-        server = Server(self, receiver.option)
+        server = serve(self, config=receiver.config)
         secret = self.hold_up_one_key(receiver, server, "local")
         server.kill()
         receiver.failing = ""
@@ -110,7 +107,7 @@ class Webhooks(unittest.TestCase):
 
     def test_ids_and_the_order_of_keys_survive_a_failover(self) -> None:
         receiver = Receiver(self)
-        servers = start_cluster(self, receiver.option)
+        servers = start_cluster(self, receiver.config)
 
         def pipelines() -> list[dict[str, str]]:
             return list(servers["a"].call("GET", "/api/v1/cluster")["pipelines"])
@@ -121,7 +118,7 @@ class Webhooks(unittest.TestCase):
         receiver.failing = ""
         self.check_deliveries(receiver, next(iter(servers.values())), secret)
 
-    def hold_up_one_key(self, receiver: Receiver, server: Server, consistency: str) -> str:
+    def hold_up_one_key(self, receiver: Receiver, server: RestartableServer, consistency: str) -> str:
         """Publish three events for each of three keys, while the first key fails. Return the secret."""
         secret, receiver.failing = new_secret(), "0"
         definition = receiver.definition(secret=secret, concurrency=4, attempts=10**6, max_backoff="200 ms")
@@ -137,7 +134,7 @@ class Webhooks(unittest.TestCase):
             receiver.wait_for(str(number).encode())
         return secret
 
-    def check_deliveries(self, receiver: Receiver, server: Server, secret: str) -> None:
+    def check_deliveries(self, receiver: Receiver, server: RestartableServer, secret: str) -> None:
         until("all is handled", lambda: server.call("GET", ORDERS)["status"]["stages"][0]["position"] == 9)
         self.assertTrue(all(it.is_signed_by(secret) for it in receiver.requests))
         ids = {(it.headers["webhook-id"], int(it.body)) for it in receiver.requests}

@@ -13,8 +13,10 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
+from testkit import Process, RestartableServer, until
+
 from recorder import Exchange, Recorder, find_violations
-from servers import ORDERS, PROGRAMS, Process, Server, start_cluster, until
+from servers import ORDERS, PROGRAMS, serve, start_cluster
 
 SEED = int(os.getenv("SEED", "1"))
 ROUNDS = int(os.getenv("ROUNDS", "1"))
@@ -24,13 +26,15 @@ MOMENTS = ("pulled", "acking", "acked")
 
 
 def start_worker(test: unittest.TestCase, language: str, urls: list[str]) -> Process:
-    return Process(test, lambda _: [*WORKERS[language], *urls])
+    return test.enterContext(Process([*WORKERS[language], *urls]))
 
 
 class Scenario:
     """Four workers and a publisher, which use all servers."""
 
-    def __init__(self, test: unittest.TestCase, servers: dict[str, Server], consistency: str) -> None:
+    def __init__(
+        self, test: unittest.TestCase, servers: dict[str, RestartableServer], consistency: str
+    ) -> None:
         self.test, self.servers, self.random = test, servers, random.Random(SEED)
         self.first = next(iter(servers.values()))
         self.first.call("POST", "/api/v1/disruptor", {"name": "orders", "consistency": consistency})
@@ -139,7 +143,7 @@ class Scenario:
 
 class Workers(unittest.TestCase):
     def test_workers_and_a_single_server_are_killed(self) -> None:
-        Scenario(self, {"a": Server(self)}, "local").run(["worker", "leader"] * 2)
+        Scenario(self, {"a": serve(self)}, "local").run(["worker", "leader"] * 2)
 
     def test_workers_leaders_and_standbys_are_killed(self) -> None:
         Scenario(self, start_cluster(self), "quorum").run(["worker", "leader", "leader", "standby"])
@@ -150,7 +154,7 @@ class Workers(unittest.TestCase):
                 self.check_errors(language)
 
     def check_errors(self, language: str) -> None:
-        server = Server(self, "orders")
+        server = serve(self, "orders")
         server.call("PUT", GROUP, {})
         server.call("POST", f"{ORDERS}/events", "first")
         server.kill()
