@@ -2,15 +2,13 @@
 // `ci/page` runs these tests.
 
 import assert from "node:assert/strict";
-import { spawn } from "node:child_process";
-import { once } from "node:events";
 import { mkdtemp, rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
-import { dirname, join } from "node:path";
-import { createInterface } from "node:readline";
+import { join } from "node:path";
 import { describe, it } from "node:test";
 
 import { browser, withServer } from "./browser.mjs";
+import { launch, programPath } from "./server.mjs";
 import { Tab } from "./tab.mjs";
 
 /**
@@ -19,18 +17,14 @@ import { Tab } from "./tab.mjs";
  */
 async function withAuction(test) {
   const data = await mkdtemp(join(tmpdir(), "auction-"));
-  const program = join(dirname(process.env.DISRUPTOR ?? "target/debug/disruptor"), "auction");
   const words = ["--port", "0", "--server-port", "0", "--data", data];
-  const child = spawn(program, words, { stdio: ["ignore", "pipe", "inherit"] });
-  const ended = once(child, "exit");
+  const { found: line, stop } = await launch(programPath("auction"), words, /(.+)/, "stdout");
   try {
-    const { value: line } = await createInterface({ input: child.stdout })[Symbol.asyncIterator]().next();
     const url = /http:\S+/.exec(line)?.[0];
     assert.ok(url, `the auction has printed ${line}`);
     await test(url);
   } finally {
-    child.kill("SIGKILL");
-    await ended;
+    await stop("SIGKILL");
     await rm(data, { recursive: true, force: true });
   }
 }

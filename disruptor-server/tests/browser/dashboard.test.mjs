@@ -6,7 +6,7 @@ import assert from "node:assert/strict";
 import { describe, it } from "node:test";
 
 import { browser, withServer } from "./browser.mjs";
-import { Nats, Server, Target, freePort, history, startProxy } from "./server.mjs";
+import { Server, Target, freePort, history, startNats, startProxy } from "./server.mjs";
 import { Tab } from "./tab.mjs";
 
 /** All alerts but one: the disk of the machine that runs the tests may be nearly full. */
@@ -348,12 +348,11 @@ describe("dashboard", { concurrency: 4 }, () => {
 
   const nats = process.env.NATS_SERVER ?? "";
   it("a cluster: who leads what, and what to do while a server is down", { skip: !nats }, async () => {
-    const carrier = new Nats();
     const ports = [await freePort(), await freePort()];
-    const address = await carrier.start(nats);
+    const carrier = await startNats(nats);
     const [first, second] = await Promise.all(
       ports.map((port, index) => {
-        const words = ["--cluster", "--node", `node-${index}`, "--nats", address];
+        const words = ["--cluster", "--node", `node-${index}`, "--nats", carrier.url];
         words.push("--cluster-bind", `127.0.0.1:${port}`, "--seed", `127.0.0.1:${ports[1 - index]}`);
         // Only the test may move the leadership, however slow the machine is.
         return Server.start({ server: { cluster: { lease: "1 min", balance: false } } }, {}, words);

@@ -1,11 +1,49 @@
 // A real `disruptor serve` with data of its own, and a web server that its `http` stages send events to.
 
 import { spawn } from "node:child_process";
+import { once } from "node:events";
 import { mkdtemp, rm, writeFile } from "node:fs/promises";
 import { createServer, request } from "node:http";
 import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
 import { createInterface } from "node:readline";
+
+/**
+ * Starts a program, and waits for a line that matches. Returns the pattern's group, and a way to stop it.
+ * @param {string} program
+ * @param {string[]} words
+ * @param {RegExp} pattern
+ * @param {"stdout" | "stderr"} [stream] Where the program prints that line.
+ */
+export async function launch(program, words, pattern, stream = "stderr") {
+  const child = spawn(program, words, { stdio: ["ignore", "pipe", "pipe"] });
+  const ended = once(child, "exit");
+  const stop = async (/** @type {NodeJS.Signals} */ signal) => {
+    child.kill(signal);
+    await ended;
+  };
+  if (stream === "stdout") {
+    child.stderr.pipe(process.stderr);
+  } else {
+    child.stdout.resume();
+  }
+  let log = "";
+  for await (const line of createInterface({ input: child[stream] })) {
+    const found = pattern.exec(line)?.[1];
+    if (found) {
+      child[stream].resume();
+      return { found, stop };
+    }
+    log += `\n${line}`;
+  }
+  throw new Error(`${program} has ended without listening${log}`);
+}
+
+/** Returns the path of `disruptor`, or of an example beside it. @param {string} [example] */
+export function programPath(example) {
+  const disruptor = process.env.DISRUPTOR ?? "target/debug/disruptor";
+  return example ? join(dirname(disruptor), example) : disruptor;
+}
 
 /** The target of `http` stages. It answers with this status, or not at all while that is 0. */
 export class Target {
@@ -25,9 +63,7 @@ export class Target {
 
   /** Starts it on a free port, and returns its address without the path. */
   async start() {
-    await new Promise((resolve) => this.#server.listen(0, "127.0.0.1", () => resolve(undefined)));
-    const address = this.#server.address();
-    return typeof address === "object" && address ? `127.0.0.1:${address.port}` : "";
+    return `127.0.0.1:${await listen(this.#server)}`;
   }
 
   stop() {
@@ -54,14 +90,13 @@ export async function startProxy(url) {
     });
     incoming.pipe(outgoing.on("error", () => response.destroy()));
   });
-  await new Promise((resolve) => proxy.listen(0, "127.0.0.1", () => resolve(undefined)));
-  const { port } = /** @type {import("node:net").AddressInfo} */ (proxy.address());
+  const port = await listen(proxy);
   return { url: `http://127.0.0.1:${port}/events`, stop: () => proxy.close().closeAllConnections() };
 }
 
 /** A server on a free port. */
 export class Server {
-  /** @type {import("node:child_process").ChildProcess | undefined} */
+  /** @type {Awaited<ReturnType<typeof launch>> | undefined} */
   #process;
   #bind = "127.0.0.1:0";
   /** The token for the test's own requests. */
@@ -97,34 +132,17 @@ export class Server {
 
   /** Starts the process, or starts it again with the same address and data. */
   async resume() {
-    const disruptor = process.env.DISRUPTOR ?? "target/debug/disruptor";
-    const program = this.example ? join(dirname(disruptor), this.example) : disruptor;
     const config = join(this.data, "server.config");
     const words = ["--bind", this.#bind, "--data", this.data, "--config", config, ...this.options];
-    const child = spawn(program, this.example ? words : ["serve", ...words], {
-      stdio: ["ignore", "ignore", "pipe"],
-    });
-    this.#process = child;
-    for await (const line of createInterface({ input: child.stderr })) {
-      const address = /^listening on ([\d.:]+)/.exec(line)?.[1];
-      if (address) {
-        [this.#bind, this.url] = [address, `http://${address}`];
-        child.stderr.resume();
-        return;
-      }
-      console.error(line);
-    }
-    throw new Error(`${program} has ended without listening`);
+    const command = this.example ? words : ["serve", ...words];
+    this.#process = await launch(programPath(this.example), command, /^listening on ([\d.:]+)/);
+    this.#bind = this.#process.found;
+    this.url = `http://${this.#bind}`;
   }
 
   /** Stops the process as systemd does, and keeps the data. */
   async pause() {
-    const child = this.#process;
-    if (child && child.exitCode === null) {
-      const ended = new Promise((resolve) => child.once("exit", resolve));
-      child.kill("SIGTERM");
-      await ended;
-    }
+    await this.#process?.stop("SIGTERM");
   }
 
   async stop() {
@@ -170,40 +188,26 @@ export class Server {
   }
 }
 
-/** The NATS server that carries the events of a cluster. */
-export class Nats {
-  /** @type {import("node:child_process").ChildProcess | undefined} */
-  #process;
+/** Starts the NATS server that carries the events of a cluster. @param {string} program */
+export async function startNats(program) {
+  const data = await mkdtemp(join(tmpdir(), "dashboard-nats-"));
+  const words = ["--addr", "127.0.0.1", "--port", "-1", "--jetstream", "--store_dir", data];
+  const { found, stop } = await launch(program, words, /Listening for client connections on ([\d.:]+)/);
+  return { url: `nats://${found}`, stop: () => stop("SIGKILL").then(() => rm(data, { recursive: true })) };
+}
 
-  /** @param {string} program */
-  async start(program) {
-    this.data = await mkdtemp(join(tmpdir(), "dashboard-nats-"));
-    const words = ["--addr", "127.0.0.1", "--port", "-1", "--jetstream", "--store_dir", this.data];
-    const child = spawn(program, words, { stdio: ["ignore", "ignore", "pipe"] });
-    this.#process = child;
-    for await (const line of createInterface({ input: child.stderr })) {
-      const address = /Listening for client connections on ([\d.:]+)/.exec(line)?.[1];
-      if (address) {
-        child.stderr.resume();
-        return `nats://${address}`;
-      }
-    }
-    throw new Error(`${program} has ended without listening`);
-  }
-
-  async stop() {
-    this.#process?.kill("SIGKILL");
-    await rm(this.data ?? "", { recursive: true, force: true });
-  }
+/** Listens on a free port, and returns it. @param {import("node:http").Server} server */
+async function listen(server) {
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  return /** @type {import("node:net").AddressInfo} */ (server.address()).port;
 }
 
 /** Returns a port that is free. */
 export async function freePort() {
   const server = createServer();
-  await new Promise((resolve) => server.listen(0, "127.0.0.1", () => resolve(undefined)));
-  const address = server.address();
-  await new Promise((resolve) => server.close(resolve));
-  return typeof address === "object" && address ? address.port : 0;
+  const port = await listen(server);
+  await once(server.close(), "close");
+  return port;
 }
 
 /**
