@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::env;
 use std::fmt;
 use std::os::unix::process::ExitStatusExt as _;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use disruptor_crash::{Kill, Session, directory, point, tell};
 use disruptor_ipc::{Died, Error, OnDeath, Options, Processes, Ring, Shareable, Text};
 use disruptor_pipeline::{Failure, Sequence, StateSnapshot, disruptor};
 use tempfile::TempDir;
-use testkit::{LONG, Patience};
+use testkit::{LONG, Patience, Process};
 
 /// A half-written event can be recognised by its text, and by its doubled value.
 #[derive(Debug, Default, PartialEq, Shareable)]
@@ -125,7 +125,7 @@ fn handle(options: Options) -> Result<(), Failure> {
 /// A process, with its reports.
 struct Life {
     part: &'static str,
-    child: Child,
+    child: Process,
     session: Session,
     told: Vec<String>,
     has_ended: bool,
@@ -149,13 +149,6 @@ impl Life {
         (self.has_ended, self.was_killed) = (true, status.signal() == Some(9));
         assert!(status.success() || self.was_killed, "`{}` has failed: {status}", self.part);
         self.was_killed
-    }
-}
-
-impl Drop for Life {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 
@@ -189,7 +182,7 @@ impl Run {
         let kill = self.kills.get(part).filter(|_| self.of(part).next().is_none());
         let reports = self.folder.path().join(self.lives.len().to_string());
         let session = Session::prepare(&mut command, self.folder.path(), &reports, kill).expect("a folder");
-        let child = command.spawn().expect("it starts");
+        let child = Process::spawn(&mut command);
         self.lives.push(Life { part, child, session, told: Vec::new(), has_ended: false, was_killed: false });
     }
 

@@ -11,7 +11,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use client::{Answer, begin, read_head};
+use client::{Json, Response, begin, read_head};
 use disruptor_server::pipeline::{BoxError, Event, Stage, Verdict};
 use disruptor_server::{ClusterSettings, Role, Server, Token};
 use serde_json::{Value, json};
@@ -85,7 +85,7 @@ impl Stage for Count {
     }
 }
 
-fn call(server: SocketAddr, request: &str, headers: &[&str], body: &str) -> Answer {
+fn call(server: SocketAddr, request: &str, headers: &[&str], body: &str) -> Response {
     begin(server, request, headers, body.as_bytes()).end()
 }
 
@@ -270,11 +270,11 @@ impl Pair {
         self.servers[node].as_ref().expect("it runs")
     }
 
-    fn call(&self, node: usize, request: &str, headers: &[&str], body: &str) -> Answer {
+    fn call(&self, node: usize, request: &str, headers: &[&str], body: &str) -> Response {
         call(self.server(node).address(), request, &[headers, &[&self.admin]].concat(), body)
     }
 
-    fn get(&self, node: usize, path: &str) -> Answer {
+    fn get(&self, node: usize, path: &str) -> Response {
         self.call(node, &format!("GET {path}"), &[], "")
     }
 

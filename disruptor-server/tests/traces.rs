@@ -6,7 +6,7 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::mpsc::channel;
 
 use disruptor_server::Server;
-use testkit::{LONG, within};
+use testkit::{LONG, http, within};
 
 /// Reads a request, answers it, and returns its head and body.
 fn serve(mut connection: TcpStream) -> (String, Vec<u8>) {
@@ -48,16 +48,10 @@ fn requests_and_events_reach_the_collector_with_their_trace() {
             .traces(format!("http://{address}/"))
             .start()
             .expect("started");
-        let mut client = TcpStream::connect(server.address()).expect("it listens");
         let trace = "0af7651916cd43dd8448eb211c80319c";
-        write!(
-            client,
-            "POST /api/v1/disruptor/orders/events?correlation=basket-7&until=check HTTP/1.1\r\nHost: localhost\r\n\
-             traceparent: 00-{trace}-b7ad6b7169203331-01\r\nContent-Length: 7\r\nConnection: close\r\n\r\n{{\"a\":2}}"
-        )
-        .expect("it listens");
-        let answer = std::io::read_to_string(client).expect("it answers");
-        assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+        let request = "POST /api/v1/disruptor/orders/events?correlation=basket-7&until=check";
+        let parent = format!("traceparent: 00-{trace}-b7ad6b7169203331-01");
+        http::call(server.address(), request, &[&parent], br#"{"a":2}"#).expect(200);
         // Stopping the server flushes the remaining spans.
         server.stop(LONG).expect("nobody is busy");
         let (head, body) = batches.recv_timeout(LONG).expect("it comes");

@@ -7,12 +7,13 @@
 //! reads their ids from the response, acknowledges them, and waits for that response too.
 
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{TcpListener, TcpStream};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::net::TcpStream;
+use std::process::{Command, Stdio};
+use std::time::Instant;
 use std::{env, thread};
 
 use memchr::memmem;
+use testkit::{Process, free_port};
 
 type Outcome<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
@@ -34,15 +35,14 @@ enum Kind {
 }
 
 struct Server {
-    process: Child,
+    _process: Process,
     port: u16,
     _directory: tempfile::TempDir,
 }
 
 impl Server {
     fn start(kind: Kind, program: &str) -> Outcome<Self> {
-        let (directory, port) =
-            (tempfile::tempdir()?, TcpListener::bind("127.0.0.1:0")?.local_addr()?.port());
+        let (directory, port) = (tempfile::tempdir()?, free_port());
         let mut command = Command::new(if kind == Kind::Redis { "redis-server" } else { program });
         match kind {
             Kind::Redis => command
@@ -51,32 +51,16 @@ impl Server {
                 .args(["--auto-aof-rewrite-percentage", "0", "--dir"]),
             _ => command.args(["serve", "bench", "--bind", &format!("127.0.0.1:{port}"), "--data"]),
         };
-        let process = command.arg(directory.path()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
-        Ok(Self { process, port, _directory: directory })
+        command.arg(directory.path()).stdout(Stdio::null()).stderr(Stdio::null());
+        let mut process = Process::from(command.spawn()?);
+        process.wait_for_port(port)?;
+        Ok(Self { _process: process, port, _directory: directory })
     }
 
     fn connect(&self) -> Outcome<Connection> {
-        let began = Instant::now();
-        loop {
-            match TcpStream::connect(("127.0.0.1", self.port)) {
-                Ok(stream) => {
-                    stream.set_nodelay(true)?;
-                    return Ok(Connection {
-                        stream: BufReader::with_capacity(1 << 16, stream),
-                        bytes: Vec::new(),
-                    });
-                }
-                Err(error) if began.elapsed() > Duration::from_secs(30) => return Err(error.into()),
-                Err(_) => thread::sleep(Duration::from_millis(20)),
-            }
-        }
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
+        let stream = TcpStream::connect(("127.0.0.1", self.port))?;
+        stream.set_nodelay(true)?;
+        Ok(Connection { stream: BufReader::with_capacity(1 << 16, stream), bytes: Vec::new() })
     }
 }
 

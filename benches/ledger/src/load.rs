@@ -6,9 +6,11 @@ use std::sync::{Barrier, OnceLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use testkit::Process;
+
 use crate::Outcome;
 use crate::plan::Load;
-use crate::process::{Process, retry};
+use crate::process::retry;
 use crate::usage::Usage;
 
 /// Starts the given number of calls, and waits until at least the oldest call in flight has its reply.

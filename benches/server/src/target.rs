@@ -2,12 +2,13 @@
 
 use std::fs;
 use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use memchr::memmem;
+use testkit::{Process, free_port};
 
 use crate::Outcome;
 
@@ -28,14 +29,14 @@ pub(crate) enum Kind {
 pub(crate) struct Target {
     pub(crate) kind: Kind,
     address: String,
-    process: Child,
+    process: Process,
 }
 
 impl Target {
     /// Starts the server on a free port, with its files in this directory.
     pub(crate) fn start(kind: Kind, directory: &Path) -> Outcome<Self> {
         fs::create_dir_all(directory)?;
-        let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
+        let port = free_port();
         let address = format!("127.0.0.1:{port}");
         let beside = |name: &str| Ok::<_, std::io::Error>(std::env::current_exe()?.with_file_name(name));
         let mut command = match kind {
@@ -53,15 +54,9 @@ impl Target {
                 .arg("--dir")
                 .arg(directory),
         };
-        let process = command.stdout(Stdio::null()).spawn()?;
+        let mut process = Process::from(command.stdout(Stdio::null()).spawn()?);
+        process.wait_for_port(port)?;
         let target = Self { kind, address, process };
-        let started = Instant::now();
-        while let Err(error) = target.connect() {
-            if started.elapsed() > Duration::from_secs(30) {
-                return Err(format!("{kind:?} doesn't listen: {error}").into());
-            }
-            std::thread::sleep(Duration::from_millis(20));
-        }
         if kind == Kind::Ours {
             target
                 .call(&http("POST", "/api/v1/disruptor", "application/json", b"{\"name\": \"bench\"}"), 1)?;
@@ -137,13 +132,6 @@ impl Target {
         let after_name = stat.rsplit_once(')').ok_or("no name")?.1;
         let fields: Vec<&str> = after_name.split_whitespace().collect();
         Ok(fields[11].parse::<u64>()? + fields[12].parse::<u64>()?)
-    }
-}
-
-impl Drop for Target {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
     }
 }
 

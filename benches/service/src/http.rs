@@ -1,12 +1,13 @@
 //! Compares calls to `examples/ledger` with publishing the same JSON to a plain pipeline of the same server.
 //! Each call also emits an output event, which the server syncs to a second journal.
 
-use std::io::{BufRead, BufReader};
+use std::net::SocketAddr;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use testkit::Process;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -15,24 +16,12 @@ use crate::{Outcome, print_rounds};
 const CLIENTS: usize = 64;
 const TRANSFER: &str = r#"{"from": "bank", "to": "ben", "amount": 5}"#;
 
-/// Kills the server when it is dropped.
-struct Ledger(Child);
-
-impl Drop for Ledger {
-    fn drop(&mut self) {
-        let _ = self.0.kill().and_then(|()| self.0.wait());
-    }
-}
-
 pub(crate) fn compare(directory: &Path, rounds: usize, scale: f64) -> Outcome<()> {
     let config = directory.join("server.toml");
     std::fs::write(&config, "[[pipelines]]\nname = \"plain\"\n")?;
     let mut command = Command::new(std::env::current_exe()?.with_file_name("ledger"));
     command.args(["--bind", "127.0.0.1:0", "--data"]).arg(directory.join("data")).arg("--config").arg(config);
-    let mut ledger = Ledger(command.stderr(Stdio::piped()).spawn()?);
-    let mut line = String::new();
-    BufReader::new(ledger.0.stderr.as_mut().expect("it is piped")).read_line(&mut line)?;
-    let address = line.strip_prefix("listening on ").and_then(|rest| rest.split(',').next()).ok_or(&*line)?;
+    let (_ledger, address) = Process::serve(&mut command);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
     println!("{:44} {:>10} {:>10}   calls / publishing", "", "publishing", "calls");
     for (name, has_keys) in [("64 clients: k/s", false), ("64 clients, with Idempotency-Key: k/s", true)] {
@@ -51,7 +40,7 @@ pub(crate) fn compare(directory: &Path, rounds: usize, scale: f64) -> Outcome<()
 
 /// Each client sends a request, waits for the response, and continues. Returns thousands of responses per
 /// second. `keys` is the prefix of the idempotency keys, if the requests have keys.
-async fn closed_loop(address: &str, route: &str, keys: Option<usize>, limit: Duration) -> Outcome<f64> {
+async fn closed_loop(address: SocketAddr, route: &str, keys: Option<usize>, limit: Duration) -> Outcome<f64> {
     let head: Arc<str> = Arc::from(format!(
         "POST /api/v1/disruptor/{route} HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n\
          Content-Length: {}\r\n",

@@ -1,30 +1,25 @@
 //! Tests `disruptor cluster demo`.
 
-use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use serde_json::Value;
-use testkit::{until, within};
+use testkit::{Process, until, within};
 
 use crate::common::Server;
 
 /// The demo process, which is killed when the test ends.
 struct Demo {
-    child: Child,
+    process: Process,
     urls: Vec<String>,
 }
 
 impl Demo {
     /// Starts the demo, and waits until it has listed this many processes.
     fn start(mut command: Command, processes: usize) -> Self {
-        let child = command.stdout(Stdio::piped()).spawn().expect("the program");
-        let mut demo = Self { child, urls: Vec::new() };
-        let lines = BufReader::new(demo.child.stdout.take().expect("its output")).lines().take(processes);
-        let url = |line: String| line.split_whitespace().nth(1).expect("an address").to_owned();
-        demo.urls = lines.map(|line| url(line.expect("a line"))).collect();
-        assert_eq!(demo.urls.len(), processes);
-        demo
+        let mut process = Process::spawn(command.stdout(Stdio::piped()));
+        let url = |_| process.line().split_whitespace().nth(1).expect("an address").to_owned();
+        Self { urls: (0..processes).map(url).collect(), process }
     }
 
     /// Publishes through the first server, and waits until the last one has `count` events.
@@ -38,17 +33,9 @@ impl Demo {
     }
 
     fn end(mut self) {
-        let urls = std::mem::take(&mut self.urls);
-        drop(self);
+        self.process.kill();
         let listens = |url: &String| TcpStream::connect(url.split_once("://").expect("a scheme").1).is_ok();
-        until("all processes have ended", || !urls.iter().any(listens));
-    }
-}
-
-impl Drop for Demo {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        until("all processes have ended", || !self.urls.iter().any(listens));
     }
 }
 

@@ -3,8 +3,8 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 use std::ops::Deref;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::path::PathBuf;
+use std::process::Command;
 use std::time::Duration;
 use std::{fs, thread};
 
@@ -132,22 +132,19 @@ impl Node {
             cluster["keep"] = "1 MiB".into();
         }
         let config = json!({"server": {"cluster": cluster}, "pipelines": pipelines});
-        fs::write(directory.path().join("config.json"), config.to_string()).expect("written");
-        let (process, url) = Self::serve(directory.path());
-        Self(Server { process, url, directory })
-    }
-
-    fn serve(directory: &Path) -> (Child, String) {
-        serve(directory, "127.0.0.1:0", &["--config", directory.join("config.json").to_str().expect("UTF-8")])
+        let file = directory.path().join("config.json");
+        fs::write(&file, config.to_string()).expect("written");
+        Self(Server::configured(directory, &file))
     }
 
     pub(crate) fn kill(&mut self) {
-        self.0.process.kill().expect("it runs");
-        self.0.process.wait().expect("it has ended");
+        self.0.process.kill();
     }
 
     pub(crate) fn resume(&mut self) {
-        (self.0.process, self.0.url) = Self::serve(self.directory.path());
+        let config = self.directory.path().join("config.json");
+        let arguments = ["--config", config.to_str().expect("UTF-8")];
+        (self.0.process, self.0.url) = serve(self.directory.path(), "127.0.0.1:0", &arguments);
     }
 
     pub(crate) fn path(&self, inside: &str) -> PathBuf {

@@ -8,15 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
-use testkit::{until, within};
+use testkit::{Process, http, until, within};
 
-use crate::common::PROGRAM;
+use crate::common::serve_model;
 
 /// Whether a filter drops the event with this number.
 type Drops = fn(u64) -> bool;
@@ -61,47 +59,26 @@ fn receive(connection: &TcpStream, receiver: &Mutex<Receiver>) -> Option<()> {
     input.get_mut().write_all(response.as_bytes()).ok()
 }
 
-struct Server(Child, SocketAddr);
+struct Server(Process, SocketAddr);
 
 impl Server {
     fn start(directory: &Path) -> Self {
-        let program = std::env::var_os("DISRUPTOR_PROGRAM").unwrap_or(PROGRAM.into());
-        let mut command = Command::new(program);
-        command.args(["serve", "--bind", "127.0.0.1:0", "--data", "data", "--config", "server.json"]);
-        let mut process = command.current_dir(directory).stderr(Stdio::piped()).spawn().expect("the program");
-        let mut lines = BufReader::new(process.stderr.take().expect("its log")).lines().map_while(Result::ok);
-        let address = lines.find_map(|line| {
-            let rest = line.split_once("listening on ")?.1;
-            rest.trim_start_matches("http://").split(',').next()?.parse().ok()
-        });
-        std::thread::spawn(move || lines.for_each(drop));
-        Self(process, address.expect("it listens"))
+        let (process, address) = serve_model(directory);
+        Self(process, address)
     }
 
     /// Makes a request that must succeed, and returns the lines of the response.
     fn call(&self, method: &str, path: &str, body: &Value) -> Vec<Value> {
         let body = if body.is_null() { String::new() } else { body.to_string() };
-        let mut connection = TcpStream::connect(self.1).expect("it listens");
-        let head =
-            format!("Host: 127.0.0.1\r\nContent-Type: application/json\r\nContent-Length: {}", body.len());
-        let request = format!("{method} /api/v1/disruptor{path} HTTP/1.0\r\n{head}\r\n\r\n{body}");
-        connection.write_all(request.as_bytes()).expect("sent");
-        let response = std::io::read_to_string(connection).expect("a response");
-        let (head, body) = response.split_once("\r\n\r\n").expect("a head");
-        assert!(head[9..].starts_with('2'), "{method} {path}: {response}");
-        serde_json::Deserializer::from_str(body).into_iter().map(|line| line.expect("JSON")).collect()
+        let request = format!("{method} /api/v1/disruptor{path}");
+        let response = http::call(self.1, &request, &["Content-Type: application/json"], body.as_bytes());
+        assert!(response.status / 100 == 2, "{request}: {}{}", response.head, response.text());
+        serde_json::Deserializer::from_str(response.text()).into_iter().map(|it| it.expect("JSON")).collect()
     }
 
     fn stages(&self) -> Vec<Value> {
         serde_json::from_value(self.call("GET", "/orders", &Value::Null)[0]["status"]["stages"].take())
             .expect("a list")
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
     }
 }
 
@@ -243,8 +220,7 @@ fn run(seed: u64) -> Vec<String> {
             "filter" => model.filter = random.usize(..=FILTERS.len()).checked_sub(1),
             "rename" => model.webhook = format!("notify_{step}"),
             "restart" | "kill" => {
-                let signal = if chosen == "kill" { Signal::KILL } else { Signal::TERM };
-                kill_process(Pid::from_child(&model.server.0), signal).expect("it runs");
+                model.server.0.signal(if chosen == "kill" { "KILL" } else { "TERM" });
                 model.server.0.wait().expect("it has ended");
                 model.server = Server::start(scratch.path());
                 model.was_killed |= chosen == "kill";

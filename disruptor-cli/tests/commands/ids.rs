@@ -48,7 +48,7 @@ fn an_input_longer_than_the_window_of_ids_is_never_published_twice() {
     let command = ["event", "batch", "orders", file.to_str().expect("UTF-8"), "--id", "day"];
     server.run(&command);
     assert!(server.run(&command).contains("DUPLICATE"));
-    server.process.kill().and_then(|()| server.process.wait()).expect("ended");
+    server.process.kill();
     (server.process, server.url) = serve(server.directory.path(), "127.0.0.1:0", &[]);
     let refused = errors(&server.command(&command).output().expect("the program"));
     assert!(refused.contains("all events of the original request are stored"), "{refused}");
@@ -75,7 +75,7 @@ fn a_client_that_reconnects_notices_that_its_pipeline_was_replaced() {
     let orders = Client::new(&server.url).expect("an address").pipeline("orders");
     let mut events = orders.read().follow().events::<u32>();
     assert_eq!(events.next().expect("an event").expect("read").data, 1);
-    server.process.kill().and_then(|()| server.process.wait()).expect("ended");
+    server.process.kill();
     server.process = serve(&server.directory.path().join("other"), &server.url, &[]).0;
     server.run(&["event", "publish", "orders", "7", "8"]);
     assert_eq!(events.next().expect("an error").expect_err("no event").status(), Some(410));
@@ -86,9 +86,7 @@ fn events_from_arguments_wait_for_a_rate_limit_and_a_failure_counts_those_before
     let directory = tempfile::tempdir().expect("a directory");
     let config = directory.path().join("config.toml");
     std::fs::write(&config, "server.limits.requests = 3\n").expect("written");
-    let (process, url) =
-        serve(directory.path(), "127.0.0.1:0", &["--config", config.to_str().expect("UTF-8")]);
-    let server = Server { process, url, directory };
+    let server = Server::configured(directory, &config);
     let refused = server.fail(&["event", "publish", "orders", "1", "2", "3", "4", "5", "{]"], 2);
     assert!(refused.contains("5 events"), "{refused}");
     assert_eq!(server.data("orders"), ["1", "2", "3", "4", "5"]);

@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
-use crate::common::{PROGRAM, Server, errors, serve};
+use crate::common::{PROGRAM, Server, errors};
 use disruptor_engine::{AgentOptions, Engine};
 use serde_json::Value;
 
@@ -99,8 +99,7 @@ fn a_token_is_checked_stored_and_used_for_its_server_only() {
     let token: Value = serde_json::from_slice(&token.expect("the program").stdout).expect("JSON");
     let file = directory.path().join("disruptor.json");
     fs::write(&file, format!(r#"{{"server": {{"tokens": [{}]}}}}"#, token["entry"])).expect("written");
-    let (process, url) = serve(directory.path(), "127.0.0.1:0", &["--config", file.to_str().expect("UTF-8")]);
-    let server = Server { process, url, directory };
+    let server = Server::configured(directory, &file);
     let run = |arguments: &[&str], input: &str| {
         let mut command = server.command(arguments);
         command
@@ -247,8 +246,7 @@ fn a_scoped_token_sees_only_its_pipelines_and_creates_tickets() {
     let config =
         serde_json::json!({"server": {"tokens": [token["entry"]]}, "pipelines": [{"name": "audit"}]});
     fs::write(&file, config.to_string()).expect("written");
-    let (process, url) = serve(directory.path(), "127.0.0.1:0", &["--config", file.to_str().expect("UTF-8")]);
-    let server = Server { process, url, directory };
+    let server = Server::configured(directory, &file);
     let run = |arguments: &[&str]| {
         let output = server
             .command(arguments)
@@ -274,9 +272,7 @@ fn apply_reports_a_new_secret_and_diff_says_that_it_cannot_see_one() {
     let directory = tempfile::tempdir().expect("a directory");
     let config = directory.path().join("server.yaml");
     fs::write(&config, "allow: {targets: ['127.0.0.1:1']}").expect("written");
-    let arguments = ["--config", config.to_str().expect("UTF-8")];
-    let (process, url) = crate::common::serve(directory.path(), "127.0.0.1:0", &arguments);
-    let server = Server { process, url, directory };
+    let server = Server::configured(directory, &config);
     let run = |command: &str, secret: &str| {
         let stage = format!("{{http: {{url: 'http://127.0.0.1:1', headers: {{authorization: {secret}}}}}}}");
         server.feed(&["pipeline", command, "-"], format!("name: orders\nstages: {{a: {stage}}}").as_bytes())

@@ -87,8 +87,7 @@ fn following_goes_on_after_a_restart_without_a_gap() {
     let mut lines = BufReader::new(follow.stdout.take().expect("its output")).lines();
     let mut next = || lines.next().expect("a line").expect("UTF-8");
     assert_eq!([next(), next()], ["1", "2"]);
-    server.process.kill().expect("killed");
-    server.process.wait().expect("ended");
+    server.process.kill();
     let address = server.url.clone();
     server.process = serve(server.directory.path(), &address, &[]).0;
     server.run(&["event", "publish", "orders", "3", "4"]);
@@ -141,8 +140,7 @@ fn pipelines_are_drawn_checked_and_measured() {
 fn a_journal_is_checked_printed_and_copied_without_a_server() {
     let mut server = Server::start();
     server.run(&["event", "publish", "orders", r#"{"n":1}"#, "two", "--key", "acc-7"]);
-    server.process.kill().expect("killed");
-    server.process.wait().expect("ended");
+    server.process.kill();
     let path = |name: &str| server.directory.path().join(name).to_str().expect("UTF-8").to_owned();
     let (data, export, copy) = (path("data/orders"), path("orders.ndjson"), path("copy"));
     assert!(server.run(&["journal", "verify", &data]).starts_with("whole: 2 events"));
@@ -175,8 +173,7 @@ fn a_token_that_does_not_allow_something_has_its_own_exit_code() {
     let token: Value = serde_json::from_slice(&token.expect("the program").stdout).expect("JSON");
     let file = directory.path().join("disruptor.json");
     fs::write(&file, format!(r#"{{"server": {{"tokens": [{}]}}}}"#, token["entry"])).expect("written");
-    let (process, url) = serve(directory.path(), "127.0.0.1:0", &["--config", file.to_str().expect("UTF-8")]);
-    let server = Server { process, url, directory };
+    let server = Server::configured(directory, &file);
     assert!(server.fail(&["pipeline", "list"], 4).contains("DISRUPTOR_TOKEN"));
     let token = token["token"].as_str().expect("a text");
     assert!(server.run(&["pipeline", "list", "--token", token]).contains("orders"));

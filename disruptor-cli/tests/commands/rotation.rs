@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpStream;
+use std::io::Write;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::thread::sleep;
 use std::time::Duration;
 
@@ -16,9 +16,9 @@ use fastrand::Rng;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde_json::{Value, json};
-use testkit::Patience;
+use testkit::{Patience, Process, http};
 
-use crate::common::PROGRAM;
+use crate::common::serve_model;
 
 const MODES: [&str; 4] = ["create", "copytruncate", "copy", "renamecopy"];
 const FORMATS: [&str; 3] = ["json", "csv", "text"];
@@ -203,12 +203,14 @@ impl Log {
     }
 
     /// Waits until every line is published, and checks that there are no duplicates.
-    fn verify(&mut self, server: &Running) {
+    fn verify(&mut self, (_, server): &(Process, SocketAddr)) {
+        let pipeline = format!("/api/v1/disruptor/{}", self.name);
+        let get = |path: &str| http::get(*server, &format!("{pipeline}{path}"));
         self.end_line();
         let mut patience = Patience::default();
         loop {
             let mut counts = BTreeMap::new();
-            for event in server.get(&format!("{}/events?bare=true", self.name)).lines() {
+            for event in get("/events?bare=true").text().lines() {
                 let event: Value = serde_json::from_str(event).expect("JSON");
                 let number = match event.as_str() {
                     Some(line) if line.starts_with("# a setting") => continue,
@@ -222,43 +224,9 @@ impl Log {
             let twice = counts.iter().find(|(_, count)| **count > 1);
             assert_eq!(twice, None, "a line is published twice: {self:?}");
             let Some(missing) = (0..self.written).find(|number| !counts.contains_key(number)) else { return };
-            patience.check(&format!("line {missing} is missing: {self:?}: {}", server.get(&self.name)));
+            patience.check(&format!("line {missing} is missing: {self:?}: {}", get("").text()));
             sleep(Duration::from_millis(100));
         }
-    }
-}
-
-struct Running {
-    process: Child,
-    address: String,
-}
-
-impl Running {
-    fn start(root: &Path) -> Self {
-        let mut command = Command::new(std::env::var("DISRUPTOR_PROGRAM").unwrap_or(PROGRAM.to_owned()));
-        command.args(["serve", "--bind", "127.0.0.1:0", "--data", "data", "--config", "server.json"]);
-        let mut process = command.current_dir(root).stderr(Stdio::piped()).spawn().expect("the program");
-        let mut log = BufReader::new(process.stderr.take().expect("piped")).lines().map_while(Result::ok);
-        let address = |line: String| Some(line.split_once("listening on ")?.1.split(',').next()?.to_owned());
-        let address = log.find_map(address).expect("the server listens");
-        std::thread::spawn(move || log.count());
-        Self { process, address }
-    }
-
-    fn get(&self, path: &str) -> String {
-        let (mut stream, mut response) =
-            (TcpStream::connect(&self.address).expect("connected"), String::new());
-        write!(stream, "GET /api/v1/disruptor/{path} HTTP/1.0\r\nHost: {}\r\n\r\n", self.address)
-            .expect("sent");
-        stream.read_to_string(&mut response).expect("a response");
-        response.split_once("\r\n\r\n").expect("a body").1.to_owned()
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
     }
 }
 
@@ -272,7 +240,7 @@ fn run_model(uses_logrotate: bool) {
     let pipelines: Vec<_> = logs.iter().map(Log::definition).collect();
     let config = json!({"allow": {"read": read}, "pipelines": pipelines});
     fs::write(root.join("server.json"), config.to_string()).expect("written");
-    let mut server = Some(Running::start(&root));
+    let mut server = Some(serve_model(&root));
     // Wait until each input has scanned its directory once. An input would treat files that were rotated
     // before its first scan as old files.
     logs.iter_mut().for_each(|log| log.verify(server.as_ref().expect("it runs")));
@@ -318,10 +286,10 @@ fn run_model(uses_logrotate: bool) {
         sleep(Duration::from_millis(rng.u64(..120)));
         if rng.u8(..6) == 0 {
             logs.iter_mut().for_each(|log| log.history.push(if server.is_some() { "KILL" } else { "START" }));
-            server = if server.take().is_some() { None } else { Some(Running::start(&root)) };
+            server = if server.take().is_some() { None } else { Some(serve_model(&root)) };
         }
     }
-    let server = server.unwrap_or_else(|| Running::start(&root));
+    let server = server.unwrap_or_else(|| serve_model(&root));
     // The second round checks that no duplicates arrived after the first round.
     for _ in 0..2 {
         logs.iter_mut().for_each(|log| log.write(&mut rng));

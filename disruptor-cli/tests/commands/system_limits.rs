@@ -1,8 +1,10 @@
 //! A server under a low limit of open files.
 
-use std::io::{Read, Write};
+use std::io::{self, Read};
 use std::net::TcpStream;
 use std::process::Command;
+
+use testkit::http::{Response, call_on};
 
 use crate::common::{PROGRAM, Server, errors, serve_with};
 
@@ -43,20 +45,15 @@ fn the_server_raises_its_limit_of_files_and_explains_the_limit_that_it_cannot_ra
 }
 
 fn connect(server: &Server) -> TcpStream {
-    TcpStream::connect(server.url.trim_start_matches("http://")).expect("a connection")
+    TcpStream::connect(server.address()).expect("a connection")
 }
 
-/// Sends a request, and returns the whole response.
-fn send(mut stream: TcpStream, method: &str, path: &str, body: &str) -> String {
-    let request = format!(
-        "{method} /api/v1/disruptor{path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\
-         Content-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
-        body.len()
-    );
-    let mut response = String::new();
-    // The server may reset a connection that it has refused. The callers check the response.
-    let _ = stream.write_all(request.as_bytes());
-    let _ = stream.read_to_string(&mut response);
+/// Makes a request. This can fail, because the server may reset a connection that it has refused.
+fn send(mut stream: TcpStream, method: &str, path: &str, body: &str) -> io::Result<Response> {
+    let headers = ["Connection: close", "Content-Type: application/json"];
+    let response = call_on(&stream, &format!("{method} /api/v1/disruptor{path}"), &headers, body.as_bytes());
+    // Wait for the server to close the connection, so that it no longer counts against the limit.
+    let _ = stream.read_to_end(&mut Vec::new());
     response
 }
 
@@ -73,18 +70,18 @@ fn pipelines_with_dead_letters_and_file_stages_can_wake_at_the_limit_and_reopen(
     // The limit leaves room for 31 new pipelines: `orders` reserves one file descriptor, each new pipeline
     // reserves two, and the server keeps 32 free.
     for number in 0..31 {
-        let response = create(number);
-        assert!(response.starts_with("HTTP/1.1 201"), "{response}");
+        create(number).expect("a response").expect(201);
     }
     let larger = definition(0, r#","g":{"file":{}},"h":{"file":{}}"#);
     for response in [create(31), send(connect(&server), "PUT", "/p0", &larger)] {
-        assert!(response.starts_with("HTTP/1.1 507") && response.contains("reserve 63 files"), "{response}");
+        let response = response.expect("a response").expect(507);
+        assert!(response.text().contains("reserve 63 files"), "{}", response.text());
     }
     let publish_to_all = |server: &Server| {
         for path in (0..31).map(|number| format!("/p{number}/events/batch")) {
             // The map fails on the first event, which becomes a dead letter.
             let publish = || send(connect(server), "POST", &path, r#"[1,{"a":1}]"#);
-            testkit::until("the pipeline's turn", || publish().starts_with("HTTP/1.1 200"));
+            testkit::until("the pipeline's turn", || publish().is_ok_and(|it| it.status == 200));
         }
     };
     publish_to_all(&server);
@@ -93,10 +90,11 @@ fn pipelines_with_dead_letters_and_file_stages_can_wake_at_the_limit_and_reopen(
         testkit::until("a dead letter and a file", || exists("stream/dead") && exists("files/f"));
     }
     publish_to_all(&server);
-    testkit::until("the deletion", || send(connect(&server), "DELETE", "/p0", "").starts_with("HTTP/1.1 20"));
-    testkit::until("room for a pipeline", || create(0).starts_with("HTTP/1.1 201"));
-    server.process.kill().expect("killed");
-    server.process.wait().expect("ended");
+    testkit::until("the deletion", || {
+        send(connect(&server), "DELETE", "/p0", "").is_ok_and(|it| it.status / 10 == 20)
+    });
+    testkit::until("room for a pipeline", || create(0).is_ok_and(|it| it.status == 201));
+    server.process.kill();
     // Allow a few more file descriptors than the active pipelines need, because opening a pipeline briefly
     // uses extra ones.
     (server.process, server.url) = serve_with(limited(116, 116), server.directory.path(), "127.0.0.1:0", &[]);
@@ -106,13 +104,14 @@ fn pipelines_with_dead_letters_and_file_stages_can_wake_at_the_limit_and_reopen(
 #[test]
 fn connections_leave_enough_files_to_wake_a_pipeline() {
     let server = start(96, 96);
-    assert!(send(connect(&server), "POST", "", r#"{"name":"p"}"#).starts_with("HTTP/1.1 201"));
+    send(connect(&server), "POST", "", r#"{"name":"p"}"#).expect("a response").expect(201);
     let publisher = connect(&server);
     let silent: Vec<_> = (0..110).map(|_| connect(&server)).collect();
-    let refusal = send(connect(&server), "GET", "", "");
-    assert!(refusal.starts_with("HTTP/1.1 503") && refusal.contains("LimitNOFILE"), "{refusal}");
-    let response = send(publisher, "POST", "/p/events", "1");
-    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+    let refusal = send(connect(&server), "GET", "", "").expect("a response").expect(503);
+    assert!(refusal.text().contains("LimitNOFILE"), "{}", refusal.text());
+    send(publisher, "POST", "/p/events", "1").expect("a response").expect(200);
     drop(silent);
-    testkit::until("a free connection", || send(connect(&server), "GET", "", "").starts_with("HTTP/1.1 200"));
+    testkit::until("a free connection", || {
+        send(connect(&server), "GET", "", "").is_ok_and(|it| it.status == 200)
+    });
 }

@@ -3,11 +3,11 @@
 
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
 
 use serde_json::json;
-use testkit::until;
+use testkit::{Process, until};
 
 use crate::common::{PROGRAM, Server, serve};
 
@@ -21,19 +21,12 @@ fn readiness_is_sent_to_a_socket_with_a_path_and_to_an_abstract_one() {
     ] {
         let systemd = UnixDatagram::bind_addr(&address.expect("an address")).expect("bound");
         systemd.set_read_timeout(Some(Duration::from_secs(60))).expect("set");
-        let mut server = Command::new(PROGRAM)
-            .args(["serve", "--bind", "127.0.0.1:0", "--data"])
-            .arg(scratch.path().join("data"))
-            .env("NOTIFY_SOCKET", variable)
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
-            .expect("the program");
+        let mut command = Command::new(PROGRAM);
+        command.args(["serve", "--bind", "127.0.0.1:0", "--data"]).arg(scratch.path().join("data"));
+        let _server = Process::serve(command.env("NOTIFY_SOCKET", variable));
         let mut text = [0; 100];
-        let received = systemd.recv(&mut text);
-        server.kill().expect("killed");
-        server.wait().expect("ended");
-        assert_eq!(&text[..received.expect("received")], b"READY=1\n");
+        let bytes = systemd.recv(&mut text).expect("received");
+        assert_eq!(&text[..bytes], b"READY=1\n");
     }
 }
 
@@ -55,8 +48,7 @@ fn a_stop_lets_a_program_finish_its_event() {
     let mut server = Server { process, url, directory };
     server.run(&["event", "publish", "pay", "1"]);
     until("the program has the event", || seen.exists());
-    let stop = Command::new("sh").args(["-c", "kill $0", &server.process.id().to_string()]).status();
-    assert!(stop.expect("a shell").success());
+    server.process.signal("TERM");
     until("the server stops listening", || std::net::TcpStream::connect(&server.url).is_err());
     std::fs::write(gate, "").expect("written");
     assert!(server.process.wait().expect("ended").success());

@@ -7,26 +7,22 @@ use std::net::{Shutdown, TcpStream};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde_json::{Value, json};
-use testkit::{Patience, within};
+use testkit::{Patience, http, within};
 
 use crate::common::{Server, errors};
 
-/// Sends bytes, and returns the complete response.
-fn exchange(address: &str, bytes: &[u8], closes: bool) -> String {
+/// Sends bytes to a TCP input, and returns all its responses.
+fn exchange(address: &str, bytes: &[u8]) -> String {
     let (mut stream, mut response) = (TcpStream::connect(address).expect("connected"), String::new());
     stream.write_all(bytes).expect("sent");
-    if closes {
-        stream.shutdown(Shutdown::Write).expect("closed");
-    }
+    stream.shutdown(Shutdown::Write).expect("closed");
     stream.read_to_string(&mut response).expect("a response");
     response
 }
 
-fn post(server: &Server, target: &str, body: &str) -> String {
-    let (address, length) = (server.url.trim_start_matches("http://"), body.len());
-    let head = format!("Host: {address}\r\nContent-Type: text/csv\r\nContent-Length: {length}");
-    let request = format!("POST /api/v1/disruptor/{target} HTTP/1.0\r\n{head}\r\n\r\n{body}");
-    exchange(address, request.as_bytes(), false)
+fn post(server: &Server, target: &str, body: &str) -> http::Response {
+    let request = format!("POST /api/v1/disruptor/{target}");
+    http::call(server.address(), &request, &["Content-Type: text/csv"], body.as_bytes())
 }
 
 /// Ingests the CSV text in every supported way, and returns the name, the events and the errors for each way.
@@ -68,7 +64,7 @@ fn by_every_way(
     server.run(&["pipeline", "create", "http"]);
     let query = option.as_ref().map(|(key, value, _)| format!("&{key}={value}")).unwrap_or_default();
     let response = post(&server, &format!("http/events?format=csv{query}"), table);
-    results.push(("http", server.data("http"), response));
+    results.push(("http", server.data("http"), response.text().to_owned()));
 
     let input = json!({"tcp": {"bind": "127.0.0.1:0", "answers": true, "form": "csv", "csv": csv}});
     server.run(&["pipeline", "apply", &definition("tcp", input)]);
@@ -81,7 +77,7 @@ fn by_every_way(
             None => patience.check("the input listens"),
         }
     };
-    let responses = exchange(&address, table.as_bytes(), true);
+    let responses = exchange(&address, table.as_bytes());
     results.push(("tcp", server.data("tcp"), responses));
     results
 }
@@ -126,9 +122,9 @@ fn table_with_an_error_publishes_nothing_and_plain_csv_is_one_event() {
     assert!(
         errors(&server.feed(&["event", "batch", "orders", "-"], table.as_bytes())).contains("zip:string")
     );
-    assert!(post(&server, "orders/events?format=csv", table).contains(" 400 "));
-    assert!(post(&server, "orders/events?types=zip:string", table).contains("need `format=csv`"));
-    assert!(post(&server, "orders/events", table).contains(r#"{"sequence":0,"events":1}"#));
+    post(&server, "orders/events?format=csv", table).expect(400);
+    assert!(post(&server, "orders/events?types=zip:string", table).text().contains("need `format=csv`"));
+    assert!(post(&server, "orders/events", table).text().contains(r#"{"sequence":0,"events":1}"#));
 }
 
 #[test]

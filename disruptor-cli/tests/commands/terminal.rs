@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::common::{PROGRAM, Server, serve};
+use crate::common::{PROGRAM, Server};
 use pty_process::Size;
 use pty_process::blocking::{Command, Pty, open};
 use serde_json::json;
@@ -21,9 +21,7 @@ fn start_with_slow_stage() -> (Server, TcpListener) {
     let directory = tempfile::tempdir().expect("a directory");
     let config = directory.path().join("config.json");
     std::fs::write(&config, json!({"allow": {"targets": [target]}}).to_string()).expect("written");
-    let (process, url) =
-        serve(directory.path(), "127.0.0.1:0", &["--config", config.to_str().expect("UTF-8")]);
-    let server = Server { process, url, directory };
+    let server = Server::configured(directory, &config);
     let definition = json!({
         "name": "orders",
         "flow": "< journal -> check -> enrich -> score -> store >",

@@ -1,10 +1,12 @@
 //! The environment variables of OpenTelemetry.
 
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::net::UnixDatagram;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::thread;
+
+use testkit::Process;
 
 use crate::common::PROGRAM;
 
@@ -26,15 +28,12 @@ fn exported(variables: &[(&str, &str)]) -> String {
     command.envs(variables.iter().map(|(name, value)| (name, value.replace("URL", &url))));
     let ready = directory.path().join("ready");
     let notifications = UnixDatagram::bind(&ready).expect("bound");
-    let mut server = command.env("NOTIFY_SOCKET", ready).stderr(Stdio::piped()).spawn().expect("the program");
-    let mut log = BufReader::new(server.stderr.take().expect("its log")).lines().map_while(Result::ok);
-    let address =
-        log.find_map(|line| Some(line.split_once("listening on ")?.1.split_once(',')?.0.to_owned()));
-    let client = disruptor_client::Client::new(address.expect("it listens")).expect("an address");
+    let (mut server, address) = Process::serve(command.env("NOTIFY_SOCKET", ready));
+    let client = disruptor_client::Client::new(address.to_string()).expect("an address");
     client.version().expect("it responds");
     notifications.recv(&mut [0; 64]).expect("it handles signals from now on");
     // The server flushes its remaining spans when it stops.
-    assert!(Command::new("kill").arg(server.id().to_string()).status().expect("kill").success());
+    server.signal("TERM");
     assert!(server.wait().expect("it ends").success());
     // Unblocks a collector that has received no request.
     drop(TcpStream::connect(collector));

@@ -2,17 +2,19 @@
 
 #![allow(dead_code, reason = "each test uses a part")]
 
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::Write;
+use std::net::SocketAddr;
 use std::path::Path;
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Command, Output, Stdio};
 
 use tempfile::TempDir;
+use testkit::Process;
 
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_disruptor");
 
 /// A server that is killed when the test ends.
 pub(crate) struct Server {
-    pub(crate) process: Child,
+    pub(crate) process: Process,
     pub(crate) url: String,
     pub(crate) directory: TempDir,
 }
@@ -22,6 +24,17 @@ impl Server {
         let directory = tempfile::tempdir().expect("a directory");
         let (process, url) = serve(directory.path(), "127.0.0.1:0", &[]);
         Self { process, url, directory }
+    }
+
+    /// Starts a server with this configuration file.
+    pub(crate) fn configured(directory: TempDir, config: &Path) -> Self {
+        let (process, url) =
+            serve(directory.path(), "127.0.0.1:0", &["--config", config.to_str().expect("UTF-8")]);
+        Self { process, url, directory }
+    }
+
+    pub(crate) fn address(&self) -> SocketAddr {
+        self.url.parse().expect("an address")
     }
 
     pub(crate) fn command(&self, arguments: &[&str]) -> Command {
@@ -62,15 +75,8 @@ impl Server {
     }
 }
 
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-    }
-}
-
 /// Starts a server, and waits until it prints its address.
-pub(crate) fn serve(directory: &Path, address: &str, more: &[&str]) -> (Child, String) {
+pub(crate) fn serve(directory: &Path, address: &str, more: &[&str]) -> (Process, String) {
     serve_with(Command::new(PROGRAM), directory, address, more)
 }
 
@@ -80,17 +86,18 @@ pub(crate) fn serve_with(
     directory: &Path,
     address: &str,
     more: &[&str],
-) -> (Child, String) {
+) -> (Process, String) {
     command.args(["serve", "orders", "--bind", address, "--data"]).arg(directory.join("data")).args(more);
-    let mut process = command.stderr(Stdio::piped()).spawn().expect("the program");
-    let mut line = String::new();
-    let mut reader = BufReader::new(process.stderr.take().expect("its errors"));
-    // A server in a cluster may log something first.
-    while !line.contains("listening on ") && reader.read_line(&mut line).expect("a line") > 0 {}
-    let address = line.split_once("listening on ").and_then(|(_, rest)| rest.split(',').next());
-    let address = address.unwrap_or_else(|| panic!("no address in: {line}")).to_owned();
-    std::thread::spawn(move || reader.read_to_end(&mut vec![]));
-    (process, address)
+    let (process, address) = Process::serve(&mut command);
+    (process, address.to_string())
+}
+
+/// Starts the server of a model test, with the `server.json` in its directory. `DISRUPTOR_PROGRAM` selects
+/// another build.
+pub(crate) fn serve_model(directory: &Path) -> (Process, SocketAddr) {
+    let mut command = Command::new(std::env::var_os("DISRUPTOR_PROGRAM").unwrap_or(PROGRAM.into()));
+    command.args(["serve", "--bind", "127.0.0.1:0", "--data", "data", "--config", "server.json"]);
+    Process::serve(command.current_dir(directory))
 }
 
 pub(crate) fn errors(output: &Output) -> String {

@@ -17,7 +17,7 @@ use disruptor_client::{Client, Code, PipelineState};
 use disruptor_server::{DataDirectory, Role, Server, Token};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use testkit::until;
+use testkit::{http, until};
 
 use super::{listen, read_request};
 
@@ -91,15 +91,8 @@ impl Site {
         files
     }
 
-    /// Sends a raw request, and returns the response.
-    fn send(&self, head: &str, body: &[u8]) -> String {
-        let mut stream = TcpStream::connect(self.server.address()).expect("connected");
-        let head = format!(
-            "{head}\r\nHost: localhost\r\nConnection: close\r\nContent-Length: {}\r\n\r\n",
-            body.len()
-        );
-        stream.write_all(&[head.as_bytes(), body].concat()).expect("sent");
-        std::io::read_to_string(stream).expect("a response")
+    fn send(&self, request: &str, headers: &[&str], body: &[u8]) -> http::Response {
+        http::call(self.server.address(), request, headers, body)
     }
 
     /// Returns a client whose requests pass through a proxy. Before each request, the proxy calls `before`
@@ -475,15 +468,17 @@ fn a_reader_resumes_only_within_the_restored_events() {
     site.back_up();
     site.publish("orders", 2..4);
     let ids = [0, 1, 2, 3].map(|from| {
-        let head = format!("GET /api/v1/disruptor/orders/events?from={from}&limit=1 HTTP/1.0");
-        let event = site.send(&format!("{head}\r\nAccept: text/event-stream"), b"");
-        event.lines().filter_map(|line| line.strip_prefix("id: ")).next_back().expect("an id").to_owned()
+        let request = format!("GET /api/v1/disruptor/orders/events?from={from}&limit=1 HTTP/1.0");
+        let event = site.send(&request, &["Accept: text/event-stream"], b"");
+        event.text().lines().rev().find_map(|line| line.strip_prefix("id: ")).expect("an id").to_owned()
     });
     let between = site.restored(1);
     between.publish("orders", 12..15);
     let other = between.restored(between.back_up().number);
-    let resume =
-        |id| other.send(&format!("GET /api/v1/disruptor/orders/events HTTP/1.0\r\nLast-Event-ID: {id}"), b"");
+    let resume = |id| {
+        let header = format!("Last-Event-ID: {id}");
+        other.send("GET /api/v1/disruptor/orders/events", &[&header], b"").text().to_owned()
+    };
     assert!(resume(&ids[1]).contains("\"data\":12"), "{}", resume(&ids[1]));
     assert!(resume(&ids[2]).contains("pipeline_replaced") && resume(&ids[3]).contains("pipeline_replaced"));
 }
@@ -610,15 +605,15 @@ fn invalid_records_create_nothing_and_names_never_become_paths() {
         ("b", complete.clone()),
         ("../x", records(&json!({"name": "../x"}), &[event])),
     ] {
-        let response = site.send(&format!("PUT /api/v1/backup/{} HTTP/1.1", name.replace('/', "%2F")), &body);
-        assert!(response.starts_with("HTTP/1.1 4"), "{response}");
+        let response = site.send(&format!("PUT /api/v1/backup/{}", name.replace('/', "%2F")), &[], &body);
+        assert_eq!(response.status / 100, 4, "{}", response.text());
         assert!(directory.restore(name, &mut &body[..]).is_err());
     }
     assert!(
         site.client.pipelines().expect("listed").is_empty() && has_only(&site.path("data/.restoring"), &[])
     );
     assert!(has_only(site.scratch.path(), &["data", "config.json"]) && has_only(offline.path(), &["data"]));
-    assert!(site.send("PUT /api/v1/backup/a HTTP/1.1", &complete).starts_with("HTTP/1.1 201"));
+    site.send("PUT /api/v1/backup/a", &[], &complete).expect(201);
     assert_eq!(site.data("a"), [5]);
 
     // This server calls its pipeline `../../x`.

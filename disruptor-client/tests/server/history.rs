@@ -9,7 +9,6 @@ mod small_disk;
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::Write;
-use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -20,7 +19,7 @@ use disruptor_client::{Client, Error, Group, Pipeline};
 use disruptor_journal::tools::Truncation;
 use disruptor_server::{DataDirectory, Server};
 use serde_json::json;
-use testkit::{LONG, until};
+use testkit::{LONG, http, until};
 
 use self::small_disk::SmallDisk;
 
@@ -262,11 +261,10 @@ impl World {
         let with_key: Vec<_> = events.iter().copied().filter(|it| key(*it) == Some("a")).collect();
         assert_eq!(numbers(self.orders().read().key("a")), with_key);
 
-        let mut stream = TcpStream::connect(self.address()).expect("connected");
         let id = self.reader.as_ref().map_or("", |reader| &reader.id);
-        let head = "GET /api/v1/disruptor/orders/events?follow=false HTTP/1.0\r\nAccept: text/event-stream";
-        write!(stream, "{head}\r\nLast-Event-ID: {id}\r\n\r\n").expect("sent");
-        let response = std::io::read_to_string(stream).expect("a response");
+        let request = "GET /api/v1/disruptor/orders/events?follow=false HTTP/1.0";
+        let headers = ["Accept: text/event-stream", &format!("Last-Event-ID: {id}")];
+        let response = http::call(self.address(), request, &headers, b"").text().to_owned();
         if response.contains("pipeline_replaced") {
             let reader = self.reader.take().expect("only a reader that resumes is refused");
             return assert!(reader.may_be_unknown || !self.model.has(reader.last), "{response}");

@@ -2,14 +2,14 @@
 
 use std::env;
 use std::fs;
-use std::io::{BufRead, BufReader, Write as _};
+use std::io::Write as _;
 use std::panic::Location;
 use std::path::Path;
-use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
+use std::process::{ChildStdin, Command, Stdio};
 use std::time::Duration;
 
 use disruptor_ipc::Options;
-use testkit::until;
+use testkit::{Process, until};
 
 const PART: &str = "DISRUPTOR_TEST_PART";
 const FOLDER: &str = "DISRUPTOR_TEST_FOLDER";
@@ -28,8 +28,7 @@ pub(crate) fn options(name: &str) -> Options {
 
 /// Another process, which is killed when the test ends.
 pub(crate) struct Other {
-    pub(crate) child: Child,
-    says: BufReader<ChildStdout>,
+    pub(crate) child: Process,
     pub(crate) hears: Option<ChildStdin>,
 }
 
@@ -38,25 +37,17 @@ impl Other {
     #[track_caller]
     pub(crate) fn start(part: &str, folder: &Path) -> Self {
         let module = Path::new(Location::caller().file()).file_stem().expect("a file").display();
-        let mut child = Command::new(env::current_exe().expect("this program"))
-            .args(["--exact", &format!("{module}::part"), "--nocapture", "--test-threads=1", "-q"])
-            .env(PART, part)
-            .env(FOLDER, folder)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .expect("it starts");
-        let says = BufReader::new(child.stdout.take().expect("piped"));
-        let hears = child.stdin.take();
-        Self { child, says, hears }
+        let mut command = Command::new(env::current_exe().expect("this program"));
+        command.args(["--exact", &format!("{module}::part"), "--nocapture", "--test-threads=1", "-q"]);
+        command.env(PART, part).env(FOLDER, folder);
+        let mut child = Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::piped()));
+        Self { hears: child.stdin.take(), child }
     }
 
     /// Returns the next line that the part prints.
     pub(crate) fn line(&mut self) -> String {
         loop {
-            let mut line = String::new();
-            let length = self.says.read_line(&mut line).expect("text");
-            assert!(length > 0, "the other process has ended: {:?}", self.child.wait());
+            let line = self.child.line();
             let line = line.trim();
             // The test harness prints lines of its own.
             if !line.is_empty() && !line.starts_with("running ") {
@@ -72,31 +63,17 @@ impl Other {
 
     /// Kills the process and waits for its end.
     pub(crate) fn kill(&mut self) {
-        self.child.kill().expect("it is this test's own process");
-        self.child.wait().expect("it ends");
+        self.child.kill();
     }
 
     /// Stops the process, and waits until all of its threads have stopped.
     pub(crate) fn stop(&self) {
-        self.signal("-STOP");
+        self.child.signal("STOP");
         until("all threads are stopped", || {
             let threads = fs::read_dir(format!("/proc/{}/task", self.child.id())).expect("it lives");
             let mut states = threads.flatten().map(|thread| fs::read_to_string(thread.path().join("stat")));
             states.all(|state| state.is_ok_and(|state| state.contains(") T ")))
         });
-    }
-
-    /// Sends the process a signal, named as for the `kill` command.
-    pub(crate) fn signal(&self, name: &str) {
-        let sent = Command::new("kill").args([name, &self.child.id().to_string()]).status();
-        assert!(sent.expect("it runs").success());
-    }
-}
-
-impl Drop for Other {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 

@@ -453,7 +453,7 @@ fn process_that_is_stopped_counts_as_alive() {
         // Sleep long enough for several liveness checks. None of them may report the other process as dead.
         assert!(running.monitor().is_open() && ring.wait_ready(Duration::ZERO).is_ok());
         std::thread::sleep(Duration::from_millis(350));
-        book.signal("-CONT");
+        book.child.signal("CONT");
         drop(producer);
         assert_eq!((book.line(), book.line()), ("0: 0 0".to_owned(), "joined".to_owned()));
         running.join().expect("it was never dead");
@@ -519,7 +519,7 @@ fn dropped_pipeline_does_not_wait_for_a_process_that_is_stopped() {
         producer.publish(|trade| trade.number = 7).expect("it is open");
         drop((producer, running));
         assert_eq!(ring.owners()[2].status, Status::Stopped);
-        book.signal("-CONT");
+        book.child.signal("CONT");
         assert_eq!((book.line(), book.line()), ("0: 7 14".to_owned(), "joined".to_owned()));
     });
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
-use crate::client::{call, get};
+use crate::client::{Json, call, get};
 use disruptor_engine::{AgentOptions, Context, Engine};
 use disruptor_server::Server;
 

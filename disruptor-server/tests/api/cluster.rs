@@ -5,7 +5,7 @@ use std::time::Duration;
 use disruptor_server::Server;
 use testkit::free_port;
 
-use crate::client::call;
+use crate::client::{Json, call};
 
 #[test]
 fn intervals_of_gossip_are_checked_at_the_start() {

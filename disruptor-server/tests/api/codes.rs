@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use serde_json::{Value, json};
 
-use crate::client::{call, curl, start};
+use crate::client::{Json, call, curl, start};
 
 #[track_caller]
 fn code(server: SocketAddr, request: &str, headers: &[&str], body: &[u8]) -> (u16, Value) {

@@ -1,18 +1,18 @@
 //! Stages that end the server's process. The server runs in a child, which is this test program.
 
 use std::fs;
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use disruptor_server::Server;
 use disruptor_server::pipeline::{Event, Verdict};
 use rustix::process::{Signal, getpid, kill_process};
 use serde_json::{Value, json};
-use testkit::{until, within};
+use testkit::{Process, until, within};
 
-use crate::client::{curl, get};
+use crate::client::{Json, curl, get, try_call};
 
 mod service;
 
@@ -71,16 +71,16 @@ fn child() {
 
 /// Restarts the server whenever it has died, as systemd does.
 struct Supervised {
+    child: Process,
     scratch: tempfile::TempDir,
-    child: Child,
     deaths: usize,
 }
 
-fn spawn(directory: &Path) -> Child {
+fn spawn(directory: &Path) -> Process {
     let _ = fs::remove_file(directory.join("address"));
     let mut command = Command::new(std::env::current_exe().expect("a path"));
     command.args(["--exact", "crashes::child", "--ignored"]).env(DIRECTORY, directory).current_dir(directory);
-    command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("started")
+    Process::spawn(command.stdout(Stdio::null()).stderr(Stdio::null()))
 }
 
 impl Supervised {
@@ -123,22 +123,10 @@ impl Supervised {
     }
 }
 
-impl Drop for Supervised {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
 /// Returns a JSON response, or null if the server dies first.
 fn try_get(address: SocketAddr, path: &str) -> Value {
-    use std::io::{Read, Write};
-    let mut response = String::new();
-    let _ = TcpStream::connect(address).and_then(|mut stream| {
-        write!(stream, "GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n")?;
-        stream.read_to_string(&mut response)
-    });
-    response.split_once("\r\n\r\n").and_then(|(_, body)| serde_json::from_str(body).ok()).unwrap_or_default()
+    let response = try_call(address, &format!("GET {path}"), &[], b"");
+    response.ok().and_then(|it| serde_json::from_slice(&it.body).ok()).unwrap_or_default()
 }
 
 fn stage(address: SocketAddr, pipeline: &str) -> Value {
@@ -200,8 +188,7 @@ fn an_operators_kills_make_no_dead_letter() {
         let sign = server.scratch.path().join("at-7");
         for _ in 0..3 {
             server.until("the stage is in the event", |_| sign.exists());
-            server.child.kill().expect("killed");
-            server.child.wait().expect("a status");
+            server.child.kill();
             fs::remove_file(&sign).expect("removed");
         }
         server.create("fixed");
@@ -220,7 +207,7 @@ fn a_stage_halts_if_it_crashes_on_every_event_or_when_it_starts() {
 
         let mut server = Supervised::start(&[("orders", "1")]);
         server.create("bad-start");
-        server.child.kill().expect("killed");
+        server.child.kill();
         server.until("the stage halts", |address| has_alert(address, "the last time while starting"));
         assert!(dead_letters(&server, "orders").is_empty());
     });

@@ -5,7 +5,7 @@ use std::time::Duration;
 use disruptor_server::Server;
 use testkit::until;
 
-use crate::client::{call, start};
+use crate::client::{Json, call, start};
 
 #[test]
 fn a_second_server_is_refused_until_the_first_has_stopped() {

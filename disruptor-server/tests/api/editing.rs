@@ -5,7 +5,7 @@ use std::net::TcpListener;
 use disruptor_server::Server;
 use serde_json::{Value, json};
 
-use crate::client::{Answer, call, get};
+use crate::client::{Json, Response, call, get};
 
 const ORDERS: &str = "/api/v1/disruptor/orders";
 
@@ -23,7 +23,7 @@ fn start(directory: &std::path::Path) -> (Server, TcpListener) {
 }
 
 /// Sends the definition of `details` with its revision, after setting the value at `pointer`.
-fn edit(server: &Server, details: &Value, pointer: &str, value: Value) -> Answer {
+fn edit(server: &Server, details: &Value, pointer: &str, value: Value) -> Response {
     let mut definition = details["definition"].clone();
     *definition.pointer_mut(pointer).expect("the key exists") = value;
     let request = format!("PUT {ORDERS}?revision={}", details["revision"].as_str().expect("a revision"));

@@ -8,7 +8,7 @@ use testkit::{LONG, within};
 use tungstenite::stream::MaybeTlsStream;
 use tungstenite::{Message, WebSocket};
 
-use crate::client::{EVENTS, Live, begin, call, curl, get, read_head, start};
+use crate::client::{EVENTS, Json, Live, begin, call, curl, get, read_head, start};
 
 const SERVER_SENT: &str = "Accept: text/event-stream";
 const PIPELINE: &str = "/api/v1/disruptor/orders";

@@ -7,7 +7,7 @@ use disruptor_server::Server;
 use testkit::until;
 
 use self::small_disk::SmallDisk;
-use crate::client::{EVENTS, call, curl, get, start};
+use crate::client::{EVENTS, Json, call, curl, get, start};
 
 const ORDERS: &str = "/api/v1/disruptor/orders";
 

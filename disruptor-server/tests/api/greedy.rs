@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use testkit::{LONG, until, within};
 
-use crate::client::{begin, call, curl, get, start};
+use crate::client::{Json, begin, call, curl, get, start};
 
 /// With `"slow": true`, this compares 2^60 pairs of numbers.
 const SLOW: &str = "def big: reduce range(60) as $_ (1; [., .]); (.slow | not) or big == big";

@@ -7,9 +7,9 @@ use std::thread;
 use serde_json::{Value, json};
 use testkit::{LONG, until, within};
 
-use crate::client::{Answer, call, get, start};
+use crate::client::{Json, Response, call, get, start};
 
-fn request(server: SocketAddr, method: &str, path: &str, body: &str) -> Answer {
+fn request(server: SocketAddr, method: &str, path: &str, body: &str) -> Response {
     call(server, &format!("{method} /api/v1/disruptor/orders{path}"), &[], body.as_bytes())
 }
 

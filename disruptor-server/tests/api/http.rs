@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::thread;
 use std::time::Duration;
 
-use crate::client::{EVENTS, Live, begin, call, curl, get, read_head, start};
+use crate::client::{EVENTS, Json, Live, begin, call, curl, get, read_head, start};
 use disruptor_server::pipeline::Definition;
 use disruptor_server::{Role, Server, Token};
 use serde_json::{Value, json};

@@ -9,13 +9,13 @@ use std::thread;
 use serde_json::{Value, json};
 use testkit::LONG;
 
-use crate::client::{Answer, EVENTS, call, curl, get, read_head, start};
+use crate::client::{EVENTS, Json, Response, call, curl, get, read_head, start};
 
 const JSON: &str = "Content-Type: application/json";
 const LINES: &str = "Content-Type: application/x-ndjson";
 const SEVERAL: &str = "/api/v1/events/batch";
 
-fn post(server: SocketAddr, path: &str, key: &str, header: &str, body: &str) -> Answer {
+fn post(server: SocketAddr, path: &str, key: &str, header: &str, body: &str) -> Response {
     call(server, &format!("POST {path}"), &[&format!("Idempotency-Key: {key}"), header], body.as_bytes())
 }
 
@@ -24,7 +24,7 @@ fn stored(server: SocketAddr, pipeline: &str) -> Value {
 }
 
 #[track_caller]
-fn assert_reused(answer: Answer) {
+fn assert_reused(answer: Response) {
     let problem = answer.expect(422).json();
     assert_eq!((&problem["code"], &problem["stored"]), (&json!("idempotency_key_reused"), &Value::Null));
 }

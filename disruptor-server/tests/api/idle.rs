@@ -12,7 +12,7 @@ use disruptor_server::{Builder, Server};
 use serde_json::{Value, json};
 use testkit::{LONG, until};
 
-use crate::client::{EVENTS, begin, call, curl, get};
+use crate::client::{EVENTS, Json, begin, call, curl, get};
 
 const PIPELINES: &str = "/api/v1/disruptor";
 const ORDERS: &str = "/api/v1/disruptor/orders";

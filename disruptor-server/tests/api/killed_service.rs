@@ -2,10 +2,10 @@
 //! service did with a simple model. `KILLS=200` makes the run longer.
 
 use std::collections::BTreeMap;
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::io::Read;
+use std::net::SocketAddr;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::RwLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
@@ -15,9 +15,9 @@ use disruptor_server::{Served, Server};
 use disruptor_service::{BoxError, Context, State, disruptor, stored_as_json};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use testkit::until;
+use testkit::{Process, until};
 
-use crate::client::{curl, get};
+use crate::client::{Json, call_on, connect, curl, get};
 
 const TEST: &str = "killed_service::replies_balances_timers_and_outputs_survive_sigkill";
 const DATA_VARIABLE: &str = "KILLED_SERVICE_DATA";
@@ -123,25 +123,17 @@ fn serve(data: &Path) {
     std::io::stdin().read_to_end(&mut Vec::new()).expect("read");
 }
 
-struct Program(Child);
-
-impl Program {
-    fn spawn(data: &Path) -> Self {
-        let mut command = Command::new(std::env::current_exe().expect("this program"));
-        command.args(["--exact", TEST, "--nocapture"]).env(DATA_VARIABLE, data);
-        Self(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("spawned"))
-    }
-
-    fn address(&mut self) -> SocketAddr {
-        let mut lines = BufReader::new(self.0.stdout.as_mut().expect("piped")).lines().map_while(Result::ok);
-        lines.find_map(|line| line.strip_prefix("address ")?.parse().ok()).expect("the service started")
-    }
+fn spawn(data: &Path) -> Process {
+    let mut command = Command::new(std::env::current_exe().expect("this program"));
+    command.args(["--exact", TEST, "--nocapture"]).env(DATA_VARIABLE, data);
+    Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::piped()))
 }
 
-impl Drop for Program {
-    fn drop(&mut self) {
-        self.0.kill().expect("killed");
-        self.0.wait().expect("exited");
+fn address_of(program: &mut Process) -> SocketAddr {
+    loop {
+        if let Some(address) = program.line().strip_prefix("address ") {
+            return address.parse().expect("an address");
+        }
     }
 }
 
@@ -153,24 +145,16 @@ struct Response {
 
 /// Sends a call until it gets a reply. `address` is `None` while no server runs.
 fn call(address: &RwLock<Option<SocketAddr>>, order: &Order) -> Response {
-    let body = json!(order).to_string();
-    let request = format!(
-        "POST {ESCROW}/call HTTP/1.1\r\nHost: localhost\r\nIdempotency-Key: order-{}\r\n\
-         Content-Length: {}\r\n\r\n{body}",
-        order.id,
-        body.len()
-    );
+    let (key, body) = (format!("Idempotency-Key: order-{}", order.id), json!(order).to_string());
     let attempt = || {
         // Hold the lock while connecting, so that the server can't be killed meanwhile. Another test could
         // then take over its port, and receive this request.
-        let mut stream = address.read().expect("no panic").and_then(|it| TcpStream::connect(it).ok())?;
-        stream.write_all(request.as_bytes()).ok()?;
-        let mut lines = BufReader::new(stream).lines().map_while(Result::ok);
-        let status = lines.next()?;
-        let body = lines.find(|line| line.starts_with('{'))?;
-        assert!(["200", "503", "504"].iter().any(|code| status.contains(code)), "{status} {body}");
+        let stream = address.read().expect("no panic").and_then(|it| connect(it).ok())?;
+        let response = call_on(&stream, &format!("POST {ESCROW}/call"), &[&key], body.as_bytes()).ok()?;
+        let (status, body) = (response.status, response.text());
+        assert!([200, 503, 504].contains(&status), "{status} {body}");
         assert!(!body.contains("service_failed"), "{body}");
-        serde_json::from_str(&body).ok()
+        serde_json::from_str(body).ok()
     };
     let mut response = None;
     until("a reply", || {
@@ -245,19 +229,19 @@ fn replies_balances_timers_and_outputs_survive_sigkill() {
         let clients: Vec<_> = (0..CLIENTS).map(|number| scope.spawn(move || client(number))).collect();
         let mut random = fastrand::Rng::with_seed(kills);
         for kill in 0..kills {
-            let mut program = Program::spawn(scratch.path());
+            let mut program = spawn(scratch.path());
             if kill % 4 == 3 {
                 // This kill lands somewhere in the startup or the recovery.
                 thread::sleep(Duration::from_micros(random.u64(..40_000)));
                 continue;
             }
-            *address.write().expect("no panic") = Some(program.address());
+            *address.write().expect("no panic") = Some(address_of(&mut program));
             let goal = answered.load(Ordering::Relaxed) + random.u64(10..80);
             until("more replies", || answered.load(Ordering::Relaxed) >= goal);
             *address.write().expect("no panic") = None;
         }
-        let mut program = Program::spawn(scratch.path());
-        let server = program.address();
+        let mut program = spawn(scratch.path());
+        let server = address_of(&mut program);
         *address.write().expect("no panic") = Some(server);
         has_ended.store(true, Ordering::Relaxed);
         let calls = clients.into_iter().flat_map(|client| client.join().expect("no panic"));

@@ -3,7 +3,7 @@
 use disruptor_journal::tools::Truncation;
 use testkit::{LONG, until, within};
 
-use crate::client::{call, curl, get, start};
+use crate::client::{Json, call, curl, get, start};
 
 #[test]
 fn an_event_that_several_stages_gave_up_on_is_resent_once_unless_its_data_changes() {

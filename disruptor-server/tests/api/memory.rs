@@ -11,7 +11,7 @@ use socket2::{Domain, Socket, Type};
 use tempfile::TempDir;
 use testkit::{LONG, until};
 
-use crate::client::{Answer, EVENTS, call, curl, get, read_head};
+use crate::client::{EVENTS, Json, Response, call, curl, get, read_head};
 
 const JSON: &str = "Content-Type: application/json";
 const LINES: &str = "Content-Type: application/x-ndjson";
@@ -59,7 +59,7 @@ fn array(events: usize) -> Vec<u8> {
     format!("[{}]", vec![event(MIB / 4); events].join(",")).into_bytes()
 }
 
-fn publish(server: SocketAddr, pipeline: &str, media: &str, body: &[u8]) -> Answer {
+fn publish(server: SocketAddr, pipeline: &str, media: &str, body: &[u8]) -> Response {
     call(server, &format!("POST /api/v1/disruptor/{pipeline}/events"), &[media], body)
 }
 
@@ -81,7 +81,7 @@ fn send_head(server: SocketAddr, host: u8, request: &str, headers: &str) -> TcpS
 }
 
 #[track_caller]
-fn assert_refused(answer: Answer) {
+fn assert_refused(answer: Response) {
     let answer = answer.expect(503);
     assert_eq!(
         (answer.json()["code"].as_str(), answer.header("retry-after")),

@@ -11,7 +11,7 @@ use disruptor_server::{Builder, Server};
 use serde_json::{Value, json};
 use testkit::until;
 
-use crate::client::{EVENTS, curl, get};
+use crate::client::{EVENTS, Json, curl, get};
 
 fn builder(scratch: &tempfile::TempDir) -> Builder {
     Server::builder().bind("127.0.0.1:0").data(scratch.path())

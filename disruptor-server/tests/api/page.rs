@@ -1,6 +1,6 @@
 //! The dashboard through a real socket.
 
-use crate::client::{call, get, start};
+use crate::client::{Json, call, get, start};
 use disruptor_server::{Role, Server, Token};
 
 #[test]

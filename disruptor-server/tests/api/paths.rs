@@ -11,7 +11,7 @@ use proptest::sample::select;
 use proptest::test_runner::{Config, RngAlgorithm, TestError, TestRng, TestRunner};
 use testkit::LONG;
 
-use crate::client::{EVENTS, get, read_head};
+use crate::client::{EVENTS, Json, get, read_head};
 
 const TARGETS: &[&str] = &[
     "/api/v1/disruptor/missing/events",

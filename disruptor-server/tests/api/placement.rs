@@ -9,7 +9,7 @@ use disruptor_service::disruptor;
 use serde_json::Value;
 use testkit::until;
 
-use crate::client::curl;
+use crate::client::{Json, curl};
 
 disruptor! {
     struct Probe;

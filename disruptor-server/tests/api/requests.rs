@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::client::{EVENTS, call, curl, get, start, upload};
+use crate::client::{EVENTS, Json, call, curl, get, start, upload};
 
 const ORDERS: &str = "/api/v1/disruptor/orders";
 

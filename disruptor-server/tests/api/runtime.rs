@@ -8,7 +8,7 @@ use testkit::within;
 use tokio::runtime::Builder;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::client::{EVENTS, curl, get, start};
+use crate::client::{EVENTS, Json, curl, get, start};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -6,7 +6,7 @@ use disruptor_server::{Role, Server, Token};
 use serde_json::{Value, json};
 use testkit::until;
 
-use crate::client::{Answer, call};
+use crate::client::{Json, Response, call};
 
 /// A server with the pipelines `orders` and `team-a`, which the scoped token covers, and `secret-plans`.
 struct Shared {
@@ -34,11 +34,11 @@ impl Shared {
         Self { server: server.expect("started"), operator, scoped }
     }
 
-    fn operator(&self, request: &str, body: &str) -> Answer {
+    fn operator(&self, request: &str, body: &str) -> Response {
         call(self.server.address(), request, &[&self.operator], body.as_bytes())
     }
 
-    fn scoped(&self, request: &str, body: &str) -> Answer {
+    fn scoped(&self, request: &str, body: &str) -> Response {
         call(self.server.address(), request, &[&self.scoped], body.as_bytes())
     }
 }
@@ -228,7 +228,7 @@ fn the_public_health_route_names_only_pipelines_that_the_caller_may_see() {
         std::fs::write(&stream, "not a directory").expect("written");
     }
     let shared = Shared::start(scratch.path(), Role::Read);
-    let names = |answer: Answer| {
+    let names = |answer: Response| {
         answer.json()["problems"].as_object().expect("a map").keys().cloned().collect::<Vec<_>>()
     };
     until("both fail", || names(shared.operator("GET /health", "")) == ["secret-broken", "team-broken"]);

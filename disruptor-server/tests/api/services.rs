@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use testkit::until;
 
-use crate::client::{Answer, call, curl, get};
+use crate::client::{Json, Response, call, curl, get};
 
 const TILL: &str = "/api/v1/disruptor/till";
 const POISON: i64 = 13;
@@ -108,7 +108,7 @@ fn wait_for(server: SocketAddr, phase: &str) -> Value {
     status(server)
 }
 
-fn post(server: SocketAddr, route: &str, body: impl ToString) -> Answer {
+fn post(server: SocketAddr, route: &str, body: impl ToString) -> Response {
     curl(server, &format!("{TILL}/{route}"), body.to_string())
 }
 
@@ -116,7 +116,7 @@ fn sell(server: SocketAddr, amount: i64) -> Value {
     post(server, "call", json!({"amount": amount})).expect(200).json()
 }
 
-fn sell_once(server: SocketAddr, key: &str, amount: i64, query: &str) -> Answer {
+fn sell_once(server: SocketAddr, key: &str, amount: i64, query: &str) -> Response {
     let (key, body) = (format!("Idempotency-Key: {key}"), json!({"amount": amount}).to_string());
     call(server, &format!("POST {TILL}/call{query}"), &[&key], body.as_bytes())
 }
@@ -125,7 +125,7 @@ fn total(server: SocketAddr) -> Value {
     post(server, "query", "").expect(200).json()["reply"].take()
 }
 
-fn code(response: Answer) -> (u16, String) {
+fn code(response: Response) -> (u16, String) {
     (response.status, response.json()["code"].as_str().unwrap_or_default().to_owned())
 }
 

@@ -7,9 +7,9 @@ use std::thread;
 use disruptor_journal::tools::Truncation;
 use serde_json::{Value, json};
 
-use crate::client::{Answer, EVENTS, begin, call, curl, get, start};
+use crate::client::{EVENTS, Json, Response, begin, call, curl, get, start};
 
-fn post(server: SocketAddr, query: &str, headers: &[&str], body: &str) -> Answer {
+fn post(server: SocketAddr, query: &str, headers: &[&str], body: &str) -> Response {
     call(server, &format!("POST {EVENTS}?{query}"), headers, body.as_bytes())
 }
 
@@ -19,7 +19,7 @@ fn sequences(server: SocketAddr, query: &str) -> Value {
 }
 
 #[track_caller]
-fn assert_conflict(answer: Answer, actual: i64) {
+fn assert_conflict(answer: Response, actual: i64) {
     let problem = answer.expect(412).json();
     assert_eq!((&problem["code"], &problem["actual"]), (&json!("precondition_failed"), &json!(actual)));
 }

@@ -9,7 +9,7 @@ use ruzstd::encoding::{CompressionLevel, compress_to_vec};
 use serde_json::{Value, json};
 use testkit::until;
 
-use crate::client::{Answer, EVENTS, call, curl, get, read_head, start};
+use crate::client::{EVENTS, Json, Response, call, curl, get, read_head, start};
 
 const JSON: &str = "Content-Type: application/json";
 const LINES: &str = "Content-Type: application/x-ndjson";
@@ -24,7 +24,7 @@ fn zstd(text: &[u8]) -> Vec<u8> {
     compress_to_vec(text, CompressionLevel::Fastest)
 }
 
-fn post(server: SocketAddr, headers: &[&str], body: &[u8]) -> Answer {
+fn post(server: SocketAddr, headers: &[&str], body: &[u8]) -> Response {
     call(server, &format!("POST {EVENTS}"), headers, body)
 }
 
@@ -83,7 +83,7 @@ fn limits_apply_after_decompression() {
         [&b"\x28\xb5\x2f\xfd\x00\x38"[..], &[2, 0, 16, byte].repeat(blocks), &[3, 0, 16, byte]].concat()
     };
     let encoding = "Content-Encoding: zstd";
-    let detail = |answer: Answer| answer.expect(413).json()["detail"].to_string();
+    let detail = |answer: Response| answer.expect(413).json()["detail"].to_string();
     assert!(
         detail(post(address, &[encoding, "Content-Type: text/plain"], &bomb(8, b'x')))
             .contains("an event has")

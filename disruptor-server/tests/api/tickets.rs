@@ -8,7 +8,7 @@ use disruptor_server::{Role, Server, Token};
 use serde_json::{Value, json};
 use testkit::{LONG, until};
 
-use crate::client::{EVENTS, begin, call, get};
+use crate::client::{EVENTS, Json, begin, call, get};
 
 const ORIGIN: &str = "Origin: https://shop.example";
 

@@ -7,7 +7,7 @@ use disruptor_server::Server;
 use serde_json::json;
 use testkit::until;
 
-use crate::client::{EVENTS, call, curl, get};
+use crate::client::{EVENTS, Json, call, curl, get};
 use crate::idle::has_thread;
 use crate::target::Target;
 

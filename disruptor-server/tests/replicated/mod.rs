@@ -13,6 +13,8 @@ use rig::{BONUS, OUTPUTS, POISON, SERVICE, Sum, TIMER, Total, Trio};
 use serde_json::json;
 use testkit::{until, within};
 
+use crate::client::Json;
+
 #[test]
 fn a_standby_takes_over_without_a_replay_and_continues_everything_once() {
     within("a standby takes over without a replay, and continues everything once", || {

@@ -11,7 +11,7 @@ use disruptor_service::{BoxError, Context, State, disruptor};
 use serde_json::{Value, json};
 use testkit::{Nats, Patience, until};
 
-use crate::client::Answer;
+use crate::client::{Json, Response};
 use crate::free_port;
 
 pub(super) const NODES: [&str; 3] = ["a", "b", "c"];
@@ -202,15 +202,15 @@ impl Trio {
         self.servers[node].as_ref().expect("it runs").address()
     }
 
-    pub(super) fn request(&self, node: usize, request: &str, headers: &[&str], body: &str) -> Answer {
+    pub(super) fn request(&self, node: usize, request: &str, headers: &[&str], body: &str) -> Response {
         crate::call(self.address(node), request, headers, body)
     }
 
-    pub(super) fn get(&self, node: usize, path: &str) -> Answer {
+    pub(super) fn get(&self, node: usize, path: &str) -> Response {
         self.request(node, &format!("GET {path}"), &[], "")
     }
 
-    pub(super) fn post(&self, node: usize, path: &str, body: &str) -> Answer {
+    pub(super) fn post(&self, node: usize, path: &str, body: &str) -> Response {
         self.request(node, &format!("POST {path}"), &[], body)
     }
 

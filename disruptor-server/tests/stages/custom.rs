@@ -1,6 +1,5 @@
 //! Custom stages with state: after failures, restarts and kills, and when their definition changes.
 
-use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -8,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use disruptor_engine::{BoxError, Event, Outcome};
 use disruptor_server::pipeline::{Pipeline, Stage, StageKinds, Verdict, replayed};
-use testkit::{LONG, within};
+use testkit::{LONG, Process, within};
 
 use super::{await_error, create, definition, publish, settle};
 
@@ -110,11 +109,9 @@ fn state_survives_a_kill() {
         let scratch = tempfile::tempdir().expect("a directory");
         let mut command = Command::new(std::env::current_exe().expect("this program"));
         command.args(["--exact", "custom::state_survives_a_kill", "--nocapture"]).env(CHILD, scratch.path());
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("started");
-        let mut lines = BufReader::new(child.stdout.take().expect("its output")).lines();
-        assert!(lines.any(|line| line.expect("text") == "handled"));
-        child.kill().expect("it runs");
-        child.wait().expect("it has ended");
+        let mut child = Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::piped()));
+        while child.line() != "handled" {}
+        child.kill();
         let pipeline = Pipeline::open(scratch.path(), &kinds()).expect("opened");
         assert_eq!(sums(&pipeline, ["saved", "replayed"]), ["10", "10"]);
     });

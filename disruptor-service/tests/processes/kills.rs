@@ -9,7 +9,7 @@ use std::{env, thread};
 use disruptor_service::CallError;
 
 use super::bank::{ACCOUNTS, Balance, BankService, Calls, bank, deposit, notified, outputs};
-use super::process::{Process, role};
+use super::process::{role, start_stages, start_test};
 
 /// The number of calls in flight.
 const WINDOW: u64 = 8;
@@ -88,12 +88,12 @@ fn survives_kills(layout: &[&str], mut seed: u64) {
     let directory = tempfile::tempdir().unwrap();
     let directory = directory.path();
     let start = |at: usize| match at {
-        0 => Process::start("kills::main_process", directory, layout[0]),
-        _ => Process::stages(directory, layout[at]),
+        0 => start_test("kills::main_process", directory, layout[0]),
+        _ => start_stages(directory, layout[at]),
     };
     let mut processes: Vec<_> = (0..layout.len()).map(start).collect();
-    let all_run = |processes: &mut [Process]| {
-        processes.iter_mut().for_each(|process| assert_eq!(process.0.try_wait().unwrap(), None));
+    let all_run = |processes: &mut [testkit::Process]| {
+        processes.iter_mut().for_each(|process| assert_eq!(process.try_wait().unwrap(), None));
     };
     for kill in 0..kills {
         // Every third kill doesn't wait for progress, so it tends to hit a recovery.
@@ -108,16 +108,13 @@ fn survives_kills(layout: &[&str], mut seed: u64) {
             if kill < layout.len() as u64 { 1 << kill } else { 1 + random((1 << layout.len()) - 1) };
         all_run(&mut processes);
         for at in (0..layout.len()).filter(|at| victims >> at & 1 == 1) {
-            processes[at].0.kill().unwrap();
-            processes[at].0.wait().unwrap();
+            processes[at].kill();
             processes[at] = start(at);
         }
     }
     File::create(directory.join("finish")).unwrap();
-    testkit::until("the main process has checked the results", || {
-        processes[0].0.try_wait().unwrap().is_some()
-    });
-    assert!(processes[0].0.wait().unwrap().success());
+    testkit::until("the main process has checked the results", || processes[0].try_wait().unwrap().is_some());
+    assert!(processes[0].wait().unwrap().success());
 
     // After a kill, the effect may repeat a few calls, but it must never skip one.
     let notified = notified(directory);

@@ -14,7 +14,7 @@ use testkit::{LONG, until};
 use super::bank::{
     Balance, Bank, BankService, CHAINED, Calls, Count, POISON, UNSENDABLE, bank, deposit, notified, outputs,
 };
-use super::process::Process;
+use super::process::start_stages;
 
 /// Starts the main process, with `parse` as its only stage.
 fn spawn(directory: &Path) -> BankService {
@@ -32,9 +32,9 @@ fn the_service_waits_for_its_processes_and_names_the_missing_stages() {
     // This path is much longer than the maximum length of a Unix socket address.
     let directory = &directory.path().join("long".repeat(40));
     std::fs::create_dir(directory).unwrap();
-    let (_first, service) = (Process::stages(directory, "book count"), spawn(directory));
+    let (_first, service) = (start_stages(directory, "book count"), spawn(directory));
     until("one stage is missing", || service.status().missing_stages == ["notify"]);
-    let second = Process::stages(directory, "notify");
+    let second = start_stages(directory, "notify");
     assert_eq!(service.call(&deposit(1, 5)).unwrap().value, 5);
 
     drop(second);
@@ -48,8 +48,7 @@ fn the_service_waits_for_its_processes_and_names_the_missing_stages() {
 #[test]
 fn scheduled_calls_and_follow_ups_come_from_other_processes() {
     let directory = tempfile::tempdir().unwrap();
-    let (_stages, service) =
-        (Process::stages(directory.path(), "book count notify"), spawn(directory.path()));
+    let (_stages, service) = (start_stages(directory.path(), "book count notify"), spawn(directory.path()));
     service.call(&deposit(0, CHAINED)).unwrap();
     until("all calls have arrived", || notified(directory.path()).len() == 4);
     service.stop().unwrap();
@@ -59,7 +58,7 @@ fn scheduled_calls_and_follow_ups_come_from_other_processes() {
 #[test]
 fn callers_and_sessions_reach_other_processes() {
     let directory = tempfile::tempdir().unwrap();
-    let _stages = Process::stages(directory.path(), "book count notify");
+    let _stages = start_stages(directory.path(), "book count notify");
     let bank = Bank { book: Elsewhere, count: Elsewhere, notify: Elsewhere };
     let service = bank.service().sessions(LONG).timeout(LONG).spawn(directory.path().join("bank")).unwrap();
     let sessions =
@@ -80,9 +79,9 @@ fn callers_and_sessions_reach_other_processes() {
 #[test]
 fn a_spare_process_takes_over() {
     let directory = tempfile::tempdir().unwrap();
-    let (first, service) = (Process::stages(directory.path(), "book count notify"), spawn(directory.path()));
+    let (first, service) = (start_stages(directory.path(), "book count notify"), spawn(directory.path()));
     assert_eq!(service.call(&deposit(1, 5)).unwrap().value, 5);
-    let _spare = Process::stages(directory.path(), "book count notify");
+    let _spare = start_stages(directory.path(), "book count notify");
     assert_eq!(service.call(&deposit(1, 6)).unwrap().value, 11);
     drop(first);
     until("the death is noticed", || service.status().lost_process.is_some());
@@ -93,7 +92,7 @@ fn a_spare_process_takes_over() {
 fn stages_move_between_processes_without_a_repeated_effect_or_output() {
     let directory = tempfile::tempdir().unwrap();
     let (directory, data) = (directory.path(), directory.path().join("bank"));
-    let _stages = Process::stages(directory, "parse book count notify");
+    let _stages = start_stages(directory, "parse book count notify");
     let layouts: [&[&str]; 4] = [&[], &["parse", "book", "count", "notify"], &["book"], &["notify", "count"]];
     for (calls, stages) in (1..).zip(layouts) {
         let service = bank(directory).stages(stages.iter().copied()).start(&data).unwrap();
@@ -119,8 +118,7 @@ impl Query for Unknown {
 #[test]
 fn queries_of_a_remote_state_are_values() {
     let directory = tempfile::tempdir().unwrap();
-    let (_stages, service) =
-        (Process::stages(directory.path(), "book count notify"), spawn(directory.path()));
+    let (_stages, service) = (start_stages(directory.path(), "book count notify"), spawn(directory.path()));
     for calls in 1..=20 {
         let sequence = service.call(&deposit(1, calls)).unwrap().sequence;
         let answer = service.ask(Calls).unwrap();
@@ -140,8 +138,7 @@ fn queries_of_a_remote_state_are_values() {
 #[test]
 fn a_remote_failure_names_its_sequence_and_can_be_skipped() {
     let directory = tempfile::tempdir().unwrap();
-    let (_stages, service) =
-        (Process::stages(directory.path(), "book count notify"), spawn(directory.path()));
+    let (_stages, service) = (start_stages(directory.path(), "book count notify"), spawn(directory.path()));
     for (amount, kind, stage) in
         [(POISON, FailureKind::Input, "book"), (UNSENDABLE, FailureKind::Effect, "notify")]
     {
@@ -172,7 +169,7 @@ fn a_remote_effect_waits_until_its_replica_leads() {
     until_phase(&service, Phase::Failed);
     drop(service);
 
-    let _stages = Process::stages(directory, "notify");
+    let _stages = start_stages(directory, "notify");
     let standby = bank(directory).stages(["parse", "book", "count"]).socket_directory(&data).detached();
     let log = Options::new().open(data.join("log")).unwrap();
     let outputs =

@@ -2,35 +2,25 @@
 
 use std::env;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
+
+use testkit::Process;
 
 use super::bank::bank;
 
-/// A process that is killed when the value is dropped.
-pub(crate) struct Process(pub Child);
-
-impl Process {
-    /// Runs the test with this name, which finds its directory and its stages in the environment.
-    pub(crate) fn start(test: &str, directory: &Path, stages: &str) -> Self {
-        let mut command = Command::new(env::current_exe().unwrap());
-        command
-            .args([test, "--exact", "--nocapture"])
-            .env("BANK_DIRECTORY", directory)
-            .env("BANK_STAGES", stages);
-        Self(command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap())
-    }
-
-    /// Starts a stage process.
-    pub(crate) fn stages(directory: &Path, stages: &str) -> Self {
-        Self::start("process::stage_process", directory, stages)
-    }
+/// Runs the test with this name, which finds its directory and its stages in the environment.
+pub(crate) fn start_test(test: &str, directory: &Path, stages: &str) -> Process {
+    let mut command = Command::new(env::current_exe().unwrap());
+    command
+        .args([test, "--exact", "--nocapture"])
+        .env("BANK_DIRECTORY", directory)
+        .env("BANK_STAGES", stages);
+    Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::null()))
 }
 
-impl Drop for Process {
-    fn drop(&mut self) {
-        drop(self.0.kill());
-        drop(self.0.wait());
-    }
+/// Starts a stage process.
+pub(crate) fn start_stages(directory: &Path, stages: &str) -> Process {
+    start_test("process::stage_process", directory, stages)
 }
 
 /// Returns the directory and the stages of a process that a test has started. Such a process exits when the

@@ -1,30 +1,29 @@
 //! Runs the ledger as users do, and calls it with the typed client.
 
-use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 
 use disruptor_client::api::ServicePhase;
 use disruptor_client::{Client, Code, Service};
 use serde::Deserialize;
 use serde_json::{Value, json};
+use testkit::Process;
 
 /// The program is killed when this is dropped.
-struct Ledger(Child, Service);
+struct Ledger {
+    _process: Process,
+    service: Service,
+}
 
 impl Ledger {
     fn start(data: &Path) -> Self {
         let mut command = Command::new(env!("CARGO_BIN_EXE_ledger"));
-        command.args(["--bind", "127.0.0.1:0", "--data"]).arg(data);
-        let (mut child, mut line) = (command.stderr(Stdio::piped()).spawn().expect("spawned"), String::new());
-        BufReader::new(child.stderr.as_mut().expect("piped")).read_line(&mut line).expect("a line");
-        let address =
-            line.strip_prefix("listening on ").and_then(|rest| rest.split(',').next()).expect(&line);
-        Self(child, Client::new(address).expect("a client").service("ledger"))
+        let (_process, address) = Process::serve(command.args(["--bind", "127.0.0.1:0", "--data"]).arg(data));
+        Self { _process, service: Client::new(address.to_string()).expect("a client").service("ledger") }
     }
 
     fn pay(&self, from: &str, to: &str, amount: u64) -> Value {
-        self.1.call(&json!({"from": from, "to": to, "amount": amount})).expect("a reply").reply
+        self.service.call(&json!({"from": from, "to": to, "amount": amount})).expect("a reply").reply
     }
 
     fn balance(&self, account: &str) -> i128 {
@@ -32,14 +31,7 @@ impl Ledger {
         struct Balance {
             balance: i128,
         }
-        self.1.query::<Balance>(&json!({"account": account})).expect("a reply").reply.balance
-    }
-}
-
-impl Drop for Ledger {
-    fn drop(&mut self) {
-        self.0.kill().expect("killed");
-        self.0.wait().expect("exited");
+        self.service.query::<Balance>(&json!({"account": account})).expect("a reply").reply.balance
     }
 }
 
@@ -60,16 +52,16 @@ fn transfers_follow_the_rules_and_survive_a_kill() {
     ] {
         assert_eq!(&ledger.pay(from, to, amount), expected, "{amount} from {from} to {to}");
     }
-    assert!(ledger.1.snapshot().expect("a snapshot").snapshot.is_some());
+    assert!(ledger.service.snapshot().expect("a snapshot").snapshot.is_some());
     let transfer = json!({"from": "anna", "to": "ben", "amount": 2});
-    let first = ledger.1.request().id("rent").call::<Value>(&transfer).expect("a reply");
+    let first = ledger.service.request().id("rent").call::<Value>(&transfer).expect("a reply");
     drop(ledger);
 
     let ledger = Ledger::start(scratch.path());
-    assert_eq!(ledger.1.request().id("rent").call(&transfer).expect("a reply"), first);
+    assert_eq!(ledger.service.request().id("rent").call(&transfer).expect("a reply"), first);
     let rich = 2 * i128::from(u64::MAX);
     assert_eq!(["anna", "ben", "rich", "bank"].map(|it| ledger.balance(it)), [0, 7, rich, -7 - rich]);
-    let outputs = || ledger.1.outputs().read().events::<Value>().count();
+    let outputs = || ledger.service.outputs().read().events::<Value>().count();
     testkit::until("the outputs", || outputs() >= 7);
     assert_eq!(outputs(), 7);
 
@@ -93,11 +85,15 @@ fn invalid_input_gets_a_reply_that_says_so() {
     let amounts = ["-5", "1.5", "1e30", "18446744073709551616", "\"5\"", "null", "5, \"currency\": \"EUR\""];
     let others = [&b"{}"[..], b"{", b"from=bank&to=ben&amount=5", b"\x80\x81 \xff"].map(<[u8]>::to_vec);
     for body in amounts.map(with_amount).into_iter().chain(others) {
-        let reply = ledger.1.request().call_bytes::<Value>("application/json", &body).expect("a reply").reply;
+        let reply =
+            ledger.service.request().call_bytes::<Value>("application/json", &body).expect("a reply").reply;
         let error = reply["error"].as_str().unwrap_or_default();
         assert!(reply["ok"] == false && error.starts_with("invalid transfer"), "{body:?}: {reply}");
     }
-    let error = ledger.1.query::<Value>(&json!({"acount": "ben"})).expect_err("a misspelt field");
+    let error = ledger.service.query::<Value>(&json!({"acount": "ben"})).expect_err("a misspelt field");
     assert_eq!(error.code(), Some(Code::InvalidInput));
-    assert_eq!((ledger.balance("ben"), ledger.1.status().expect("a status").phase), (0, ServicePhase::Live));
+    assert_eq!(
+        (ledger.balance("ben"), ledger.service.status().expect("a status").phase),
+        (0, ServicePhase::Live)
+    );
 }

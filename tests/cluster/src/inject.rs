@@ -133,7 +133,7 @@ impl Fault {
                 let reported =
                     wait(&format!("{node} to report its disk"), || client.reports_disk(index_of(*node)))
                         .and_then(|()| continues_without(servers, *node));
-                servers.release_disk()?;
+                servers.release_disk();
                 reported?;
             }
             Self::Lag { lags, forgets, has_backup } => end_lag(servers, *lags, *forgets, *has_backup)?,

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io;
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Command, ExitStatus, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -12,6 +12,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::time::clock_getcpuclockid;
 use nix::unistd::Pid;
 use serde_json::Value;
+use testkit::Process;
 
 use crate::config::Changes;
 use crate::network::{Host, Hosts, Network};
@@ -93,7 +94,12 @@ pub(crate) struct Access {
     pub(crate) backend: Backend,
 }
 
+/// The fields are dropped in order: the tracer before the node that it holds, and the servers before their
+/// network.
 pub(crate) struct Servers {
+    /// The process that holds back a node's syncs.
+    pub(crate) tracer: Option<Process>,
+    running: Vec<(Host, Process)>,
     /// The simulated network. If `None`, all servers use this machine's network.
     network: Option<Network>,
     pub(crate) programs: Programs,
@@ -101,9 +107,6 @@ pub(crate) struct Servers {
     /// The token of the clients, as a configuration lists it.
     pub(crate) token_entry: Value,
     pub(crate) changes: Changes,
-    running: Vec<(Host, Child)>,
-    /// The process that holds back a node's syncs.
-    pub(crate) tracer: Option<Child>,
 }
 
 impl Servers {
@@ -183,7 +186,7 @@ impl Servers {
             Some(network) => network.spawn(host, command),
             None => command.spawn(),
         };
-        self.running.push((host, child?));
+        self.running.push((host, child?.into()));
         if is_nats {
             self.wait_for_port(host);
         }
@@ -269,15 +272,6 @@ impl Servers {
             self.start_one(*host)?;
         }
         Ok(ended)
-    }
-}
-
-impl Drop for Servers {
-    fn drop(&mut self) {
-        for child in self.tracer.iter_mut().chain(self.running.iter_mut().map(|(_, child)| child)) {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
     }
 }
 

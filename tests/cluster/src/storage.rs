@@ -78,13 +78,13 @@ impl Servers {
             "-etrace=fsync,fdatasync",
             "-einject=fsync,fdatasync:delay_enter=600s",
         ]);
-        self.tracer = Some(strace.arg(format!("-p{process}")).spawn()?);
+        self.tracer = Some(strace.arg(format!("-p{process}")).spawn()?.into());
         Ok(())
     }
 
     /// Lets the syncs continue. The kernel resumes a process whose tracer has died.
-    pub(crate) fn release_disk(&mut self) -> io::Result<()> {
-        self.tracer.take().map_or(Ok(()), |mut it| it.kill().and_then(|()| it.wait().map(drop)))
+    pub(crate) fn release_disk(&mut self) {
+        self.tracer = None;
     }
 
     pub(crate) fn fill_disk(&self, node: Host) -> io::Result<()> {

@@ -4,7 +4,9 @@
 
 mod activity;
 mod fuzz;
+pub mod http;
 mod nats;
+mod process;
 mod stress;
 mod waits;
 
@@ -12,6 +14,7 @@ use std::net::TcpListener;
 
 pub use fuzz::fuzz;
 pub use nats::Nats;
+pub use process::Process;
 pub use stress::scaled;
 pub use waits::{LONG, Patience, skip, until, wait, within};
 

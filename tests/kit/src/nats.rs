@@ -1,16 +1,15 @@
 //! A nats-server on loopback, which a test can kill and restart.
 
 use std::fs;
-use std::net::TcpStream;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 
-use crate::{free_port, until};
+use crate::{Process, free_port};
 
 /// A nats-server. It is killed when this value is dropped, or when the thread that started it exits.
 #[derive(Debug)]
 pub struct Nats {
-    child: Option<Child>,
+    process: Option<Process>,
     directory: PathBuf,
     port: u16,
 }
@@ -22,7 +21,7 @@ impl Nats {
     /// Starts a server with this configuration on a free port. It runs in `directory`, which is created.
     #[must_use]
     pub fn start(directory: &Path, config: &str) -> Self {
-        let mut nats = Self { child: None, directory: directory.to_owned(), port: free_port() };
+        let mut nats = Self { process: None, directory: directory.to_owned(), port: free_port() };
         nats.configure(config);
         nats.resume();
         nats
@@ -44,26 +43,22 @@ impl Nats {
     /// If it doesn't start.
     pub fn resume(&mut self) {
         let binary = std::env::var_os("NATS_SERVER").expect("run the test through `ci/nats`");
-        let mut command = Command::new("setpriv");
-        command.args(["--pdeathsig", "KILL"]).arg(binary).args(["--config", "nats.conf"]);
-        command.current_dir(&self.directory).stdout(Stdio::null()).stderr(Stdio::null());
-        self.child = Some(command.spawn().expect("nats-server starts"));
-        until("nats-server to listen", || TcpStream::connect(("127.0.0.1", self.port)).is_ok());
+        let mut command = Process::tied_to_thread(binary);
+        command.args(["--config", "nats.conf"]).current_dir(&self.directory);
+        let process =
+            self.process.insert(Process::spawn(command.stdout(Stdio::null()).stderr(Stdio::null())));
+        process.wait_for_port(self.port).expect("nats-server starts");
     }
 
     /// Kills the server. Its data stays.
     pub fn kill(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            // It may have exited already.
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+        self.process = None;
     }
 
     /// The process, unless it was killed.
     #[must_use]
     pub fn process(&self) -> Option<&Child> {
-        self.child.as_ref()
+        self.process.as_deref()
     }
 
     /// The port for clients.
@@ -76,11 +71,5 @@ impl Nats {
     #[must_use]
     pub fn url(&self) -> String {
         format!("nats://127.0.0.1:{}", self.port)
-    }
-}
-
-impl Drop for Nats {
-    fn drop(&mut self) {
-        self.kill();
     }
 }

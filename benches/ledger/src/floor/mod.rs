@@ -9,12 +9,12 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
 
-use testkit::free_port;
+use testkit::{Process, free_port};
 
 use crate::Outcome;
 use crate::load::{Caller, Cluster};
 use crate::plan::Load;
-use crate::process::{Process, retry};
+use crate::process::{retry, spawn};
 pub(crate) use server::serve;
 
 /// The first argument with which the benchmark starts itself as a node of the floor.
@@ -44,7 +44,7 @@ impl Floor {
             } else {
                 &addresses[index..=index]
             });
-            Process::start(&command, &data.with_extension("log"))
+            spawn(&command, &data.with_extension("log"))
         };
         Ok(Self { servers: (0..nodes).map(start).collect::<Outcome<_>>()?, leader: addresses[0].clone() })
     }
@@ -68,7 +68,7 @@ impl Cluster for Floor {
     }
 
     fn processes(&self) -> Vec<u32> {
-        self.servers.iter().map(Process::id).collect()
+        self.servers.iter().map(|server| server.id()).collect()
     }
 }
 

@@ -8,11 +8,11 @@ use std::path::Path;
 use std::process::Command;
 
 use serde_json::json;
-use testkit::free_port;
+use testkit::{Process, free_port};
 
 use crate::load::{Caller, Cluster};
 use crate::plan::Load;
-use crate::process::{Process, retry};
+use crate::process::{retry, spawn};
 use crate::{Outcome, PAYEE};
 use http::Connection;
 
@@ -43,7 +43,7 @@ impl Ours {
             }
             command.arg("--bind").arg(address.to_string()).arg("--data").arg(&data);
             command.arg("--config").arg(&config);
-            servers.push(Process::start(&command, &data.with_extension("log"))?);
+            servers.push(spawn(&command, &data.with_extension("log"))?);
         }
         let ours = Self { servers, addresses, ticket: None };
         retry("leader", || {
@@ -100,7 +100,7 @@ impl Cluster for Ours {
     }
 
     fn processes(&self) -> Vec<u32> {
-        self.servers.iter().map(Process::id).collect()
+        self.servers.iter().map(|server| server.id()).collect()
     }
 }
 

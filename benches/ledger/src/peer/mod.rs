@@ -9,14 +9,14 @@ use std::thread;
 
 use bincode::config::standard;
 use bincode::serde::{decode_from_slice, encode_to_vec};
-use testkit::free_port;
+use testkit::{Process, free_port};
 use uc_gateway::{Edge, EdgeConfig, Member};
 use uc_node::{Node, config_file};
 use uc_remote::{Consistency, RemoteClient, RemoteConfig};
 
 use crate::load::{Caller, Cluster};
 use crate::plan::Load;
-use crate::process::{Process, retry};
+use crate::process::{retry, spawn};
 use crate::{Outcome, PAYEE};
 use ledger::Transfer;
 
@@ -79,7 +79,7 @@ impl Peer {
             std::fs::write(data.with_extension("toml"), config)?;
             let mut command = Command::new(std::env::current_exe()?);
             command.arg(SERVE).arg(data.with_extension("toml")).args(&gateways);
-            servers.push(Process::start(&command, &data.with_extension("log"))?);
+            servers.push(spawn(&command, &data.with_extension("log"))?);
         }
         let peer = Self { servers, gateways };
         retry("leader", || peer.balance())?;
@@ -125,6 +125,6 @@ impl Cluster for Peer {
     }
 
     fn processes(&self) -> Vec<u32> {
-        self.servers.iter().map(Process::id).collect()
+        self.servers.iter().map(|server| server.id()).collect()
     }
 }

@@ -1,8 +1,6 @@
 //! Services that end the server's process.
 
 use std::fs;
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -12,7 +10,7 @@ use serde_json::{Value, json};
 use testkit::within;
 
 use super::{Supervised, has_alert, obey, stage, try_get};
-use crate::client::curl;
+use crate::client::{Json, curl, try_call};
 
 const ORDERS: &str = "/api/v1/disruptor/orders";
 
@@ -94,11 +92,9 @@ fn start(files: &[&str], input: &str) -> Supervised {
     files.iter().for_each(|file| fs::write(scratch.path().join(file), "").expect("written"));
     let mut server = Supervised::start_in(scratch, &[("other", "1")]);
     server.until_service("the service is live", |service| service["phase"] == "live");
-    let mut stream = TcpStream::connect(server.address().expect("it listens")).expect("connected");
-    write!(stream, "POST {ORDERS}/call HTTP/1.0\r\nContent-Length: {}\r\n\r\n{input}", input.len())
-        .expect("sent");
+    let address = server.address().expect("it listens");
     // The server may die before it responds.
-    drop(stream.read_to_end(&mut Vec::new()));
+    drop(try_call(address, &format!("POST {ORDERS}/call HTTP/1.0"), &[], input.as_bytes()));
     server
 }
 

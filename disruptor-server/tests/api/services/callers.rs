@@ -1,6 +1,5 @@
 //! Identities, users' tickets, sessions and the contract.
 
-use std::io::Write;
 use std::net::TcpStream;
 
 use disruptor_api::wire::{Frame, VERSION};
@@ -10,7 +9,7 @@ use schemars::JsonSchema;
 
 use super::connect::{Peer, encode};
 use super::*;
-use crate::client::read_head;
+use crate::client::call_on;
 
 disruptor! {
     struct Mirror;
@@ -54,7 +53,7 @@ fn start(scratch: &Path, tokens: &[(&str, Role, bool)], grace: Duration) -> (Ser
     (server.service("till", served()).service("other", served()).start().expect("started"), secrets)
 }
 
-fn request(server: &Server, secret: &str, target: &str, body: &str) -> Answer {
+fn request(server: &Server, secret: &str, target: &str, body: &str) -> Response {
     call(
         server.address(),
         target,
@@ -134,10 +133,8 @@ fn a_repeated_request_keeps_its_caller_until_its_ticket_expires() {
     let (server, _) = start(scratch.path(), &[], Duration::MAX);
     let stream = TcpStream::connect(server.address()).expect("connected");
     let look = |ticket: &str| {
-        let head =
-            format!("POST {TILL}/call HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {ticket}\r\n");
-        (&stream).write_all(format!("{head}Content-Length: 2\r\n\r\n{{}}").as_bytes()).expect("sent");
-        read_head(stream.try_clone().expect("cloned")).end().json()
+        let header = format!("Authorization: Bearer {ticket}");
+        call_on(&stream, &format!("POST {TILL}/call"), &[&header], b"{}").expect("a response").json()
     };
     let [anna, ben] =
         ["subject=anna", "subject=ben&ttl=1"].map(|it| ticket(&server, "", it).expect("issued"));

@@ -1,12 +1,13 @@
 //! HTTP requests that a client sends without waiting for the responses.
 
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
 
 use disruptor_server::{Role, Token};
 use testkit::LONG;
 
 use super::*;
+use crate::client::read_head;
 
 fn request(path: &str, body: impl ToString) -> String {
     let body = body.to_string();
@@ -61,15 +62,14 @@ fn calls_that_repeat_a_head_get_the_same_responses_and_the_current_settings() {
     let till = Served::new(Till { sum: Sum(0, Arc::default()) }.service());
     let server =
         plain(&scratch.path().join("data")).config(&config).service("till", till).start().expect("started");
-    let mut stream = BufReader::new(TcpStream::connect(server.address()).expect("connected"));
+    let mut stream = TcpStream::connect(server.address()).expect("connected");
     let mut call = |key: &str, body: &str| {
         let headers = format!("\r\nAuthorization: Bearer {secret}\r\nIdempotency-Key: {key}\r\nHost");
         let request = request(&format!("{TILL}/call"), body).replacen("\r\nHost", &headers, 1);
-        stream.get_mut().write_all(request.as_bytes()).expect("sent");
-        let mut lines = (&mut stream).lines().map(|line| line.expect("a response"));
-        let head: Vec<_> =
-            lines.by_ref().take_while(|it| !it.is_empty()).filter(|it| !it.starts_with("date")).collect();
-        (head, serde_json::from_str::<Value>(&lines.next().expect("a body")).expect("JSON"))
+        stream.write_all(request.as_bytes()).expect("sent");
+        let response = read_head(stream.try_clone().expect("cloned")).end();
+        let head = response.head.lines().filter(|it| !it.starts_with("date")).map(str::to_owned);
+        (head.collect::<Vec<_>>(), response.json())
     };
     let first = call("a", r#"{"amount": 5}"#);
     assert_eq!(call("a", r#"{"amount": 5}"#), first);

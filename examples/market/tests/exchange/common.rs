@@ -1,30 +1,20 @@
 //! What several tests need: the program, its stored data, and FIX messages as text.
 
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use flate2::read::GzDecoder;
+use testkit::{Process, http};
 use tungstenite::{Message, WebSocket};
-
-/// A child process that is killed when it is dropped.
-pub(crate) struct Process(pub(crate) Child);
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        _ = self.0.kill();
-        _ = self.0.wait();
-    }
-}
 
 /// Starts `market --serve` on free ports. Returns the FIX, WebSocket and HTTP ports.
 pub(crate) fn serve(data: &Path) -> (Process, [u16; 3]) {
     let mut program = Command::new(env!("CARGO_BIN_EXE_market"));
     program.args(["--serve", "--port", "0", "--data"]).arg(data);
-    let mut process = Process(program.stdout(Stdio::piped()).spawn().expect("the program starts"));
-    let mut line = String::new();
-    BufReader::new(process.0.stdout.as_mut().expect("piped")).read_line(&mut line).expect("readable");
+    let mut process = Process::spawn(program.stdout(Stdio::piped()));
+    let line = process.line();
     let ports = line.split("127.0.0.1:").skip(1).map(|rest| {
         rest.split(|next: char| !next.is_ascii_digit())
             .next()
@@ -81,10 +71,8 @@ pub(crate) fn field(message: &str, tag: u32) -> &str {
 }
 
 /// Returns the response to a request for statistics.
-pub(crate) fn get(port: u16, path: &str) -> String {
-    let mut client = TcpStream::connect(("127.0.0.1", port)).expect("the exchange listens");
-    write!(client, "GET {path} HTTP/1.0\r\n\r\n").expect("sent");
-    std::io::read_to_string(client).expect("a response")
+pub(crate) fn get(port: u16, path: &str) -> http::Response {
+    http::get(([127, 0, 0, 1], port).into(), path)
 }
 
 /// Returns the command `market --orders N --data DIR`.

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use testkit::{until, within};
+use testkit::{Process, until, within};
 
-use crate::common::{Json, Process, get, market, serve, stored, summary};
+use crate::common::{Json, get, market, serve, stored, summary};
 
 const ORDERS: u64 = 30_000;
 const SELL: &str = r#"{"account": 1, "symbol": "ACME", "side": "sell", "price": 10000, "quantity": 100}"#;
@@ -19,7 +19,7 @@ fn an_exchange_that_is_killed_many_times_ends_with_the_same_books_and_trades() {
         let expected = summary(&mut market(&calm, ORDERS));
         // The pauses grow, so that some kills come early and some late.
         for pause in (20..=400).step_by(40) {
-            let _program = Process(market(&killed, ORDERS).spawn().expect("the program starts"));
+            let _program = Process::spawn(&mut market(&killed, ORDERS));
             std::thread::sleep(Duration::from_millis(pause));
         }
         assert_eq!(summary(&mut market(&killed, ORDERS)), expected);
@@ -71,8 +71,10 @@ fn orders_are_placed_moved_and_canceled_over_websocket() {
         ] {
             assert_eq!(client.ask(request), expected, "{request}");
         }
-        until("the moved order has traded", || get(http, "/ACME").contains(r#""volume":5,"vwap":90.0"#));
-        assert!(get(http, "/NONE").starts_with("HTTP/1.0 404"));
+        until("the moved order has traded", || {
+            get(http, "/ACME").text().contains(r#""volume":5,"vwap":90.0"#)
+        });
+        get(http, "/NONE").expect(404);
     });
 }
 
@@ -86,7 +88,7 @@ fn timers_survive_a_kill() {
         client.ask(&format!(r#"{{"part": {BUY}, "parts": 6, "pause": 200}}"#));
         drop(exchange);
         let (_exchange, [_, websocket, http]) = serve(scratch.path());
-        until("all parts have traded", || get(http, "/ACME").contains(r#""trades":6,"#));
+        until("all parts have traded", || get(http, "/ACME").text().contains(r#""trades":6,"#));
         let rest = Json::connect(websocket).ask(r#"{"cancel": 1, "account": 2}"#);
         assert!(rest.contains("there is no such order"), "{rest}");
     });

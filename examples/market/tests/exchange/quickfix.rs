@@ -1,17 +1,16 @@
 //! A session with QuickFIX, which checks every message against its FIX 4.4 dictionary.
 //! `.ci/run feature-tests` builds the client in `tests/quickfix`, and runs this test.
 
-use std::io::{BufRead, BufReader, Lines, Write};
+use std::io::Write;
 use std::path::Path;
-use std::process::{ChildStdout, Command, Stdio};
+use std::process::{Command, Stdio};
 
-use testkit::within;
+use testkit::{Process, within};
 
-use crate::common::{Json, Process, field, has, serve};
+use crate::common::{Json, field, has, serve};
 
 struct Client {
     process: Process,
-    lines: Lines<BufReader<ChildStdout>>,
     /// The lines that no expectation has matched yet. The client's two threads print in any order.
     unmatched: Vec<String>,
 }
@@ -22,10 +21,8 @@ impl Client {
             |name| std::env::var_os(name).unwrap_or_else(|| panic!("`.ci/run feature-tests` sets {name}"));
         let mut program = Command::new(setting("QUICKFIX_CLIENT"));
         program.arg(port.to_string()).arg(store).arg(setting("QUICKFIX_DICTIONARY"));
-        let mut process =
-            Process(program.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("started"));
-        let lines = BufReader::new(process.0.stdout.take().expect("piped")).lines();
-        Self { process, lines, unmatched: Vec::new() }
+        let process = Process::spawn(program.stdin(Stdio::piped()).stdout(Stdio::piped()));
+        Self { process, unmatched: Vec::new() }
     }
 
     /// Waits for a line that begins with `event` and has these fields.
@@ -36,7 +33,7 @@ impl Client {
             if let Some(at) = self.unmatched.iter().position(is_match) {
                 return self.unmatched.remove(at);
             }
-            let line = self.lines.next().expect("the client is running").expect("text");
+            let line = self.process.line();
             println!("{line}");
             let is_reject = line.starts_with("sent") && (has(&line, "35=3") || has(&line, "35=j"));
             assert!(!is_reject && !line.starts_with("log Invalid"), "QuickFIX refused a message: {line}");
@@ -45,7 +42,7 @@ impl Client {
     }
 
     fn tell(&mut self, command: &str) {
-        writeln!(self.process.0.stdin.as_mut().expect("piped"), "{command}").expect("the client is running");
+        writeln!(self.process.stdin.as_mut().expect("piped"), "{command}").expect("the client is running");
         self.expect(&format!("done {command}"), "");
     }
 
