@@ -3,12 +3,11 @@
 use disruptor_syntax::{Arg, Body, EventSetting, Expr, PlannedStage, StageClause};
 use disruptor_topology::{Mode, Target};
 use proc_macro2::{Ident, TokenStream};
-use quote::{ToTokens, format_ident, quote, quote_spanned};
+use quote::{format_ident, quote, quote_spanned};
 
 use super::error_type::with_error_type;
-use super::function::binding_trait;
-use super::listed::listed;
-use super::{call_site_at, local, local_at};
+use super::listed::{listed, ring};
+use super::{call_site_at, local};
 
 /// Generates the expression that binds the handler.
 pub(super) fn handler(body: &Body, clause: &StageClause, planned: &PlannedStage) -> TokenStream {
@@ -46,23 +45,24 @@ pub(super) fn handler(body: &Body, clause: &StageClause, planned: &PlannedStage)
     }
 }
 
+/// Returns the name of the trait that binds a stage's handler, if the stage has one.
+pub(super) fn binding_trait(body: &Body, clause: &StageClause) -> Option<Ident> {
+    let fields = &body.named.as_ref()?.handler_fields;
+    let at = fields.iter().position(|field| *field == clause.name)?;
+    let args = clause.args.as_deref()?;
+    // A stage declared with `(&mut *)` also accepts a `HandlerMut`. The runtime already has a trait for that
+    // case, so none is generated.
+    let changes_events = matches!(args, [Arg::Access { access, .. }]
+        if access.target == Target::Event && access.mode == Mode::Write);
+    let has_trait = !changes_events && !is_broken(body, clause);
+    has_trait.then(|| format_ident!("DisruptorFunction{at}"))
+}
+
 /// Binds a value that may be a handler, a pointer to a handler, or a function. The runtime defines the method
 /// `method` once for each of these cases, and rustc picks the one that fits the value's type.
 fn bind_by_method(ring: TokenStream, handler: &Expr, method: &str) -> TokenStream {
     let (value, method) = (&handler.tokens, Ident::new(method, call_site_at(handler.span)));
     quote_spanned!(call_site_at(handler.span)=> __disruptor::handler(#ring, #value).#method())
-}
-
-/// Generates the `ring` argument of the call that binds this stage's handler. If another stage may read the
-/// event at the same time, the argument is wrapped in `shared(…)`, which compiles only if the event is
-/// `Sync`.
-pub(super) fn ring(planned: &PlannedStage) -> TokenStream {
-    if planned.event_shared {
-        let ring = local_at("ring", planned.name.span());
-        quote_spanned!(call_site_at(planned.name.span())=> __disruptor::shared(#ring))
-    } else {
-        local("ring").to_token_stream()
-    }
 }
 
 /// Returns true if the frontend has reported an error that makes it impossible to bind the handler. Such

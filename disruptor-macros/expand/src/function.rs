@@ -5,26 +5,13 @@
 //! user can therefore write `Orders { risk: Elsewhere, … }` without supplying a function. When the pipeline
 //! ends, it returns the same value that the user passed in.
 
-use disruptor_syntax::{Arg, Body, Expr, PlannedStage, StageClause};
-use disruptor_topology::{Mode, Target};
-use proc_macro2::{Ident, TokenStream};
-use quote::{format_ident, quote};
+use disruptor_syntax::{Body, Expr, PlannedStage, StageClause};
+use proc_macro2::TokenStream;
+use quote::quote;
 
+use super::bind::binding_trait;
 use super::listed::listed;
-use super::{bind, local, named, value};
-
-/// Returns the name of the trait that binds a stage's handler, if the stage has one.
-pub(super) fn binding_trait(body: &Body, clause: &StageClause) -> Option<Ident> {
-    let fields = &body.named.as_ref()?.handler_fields;
-    let at = fields.iter().position(|field| *field == clause.name)?;
-    let args = clause.args.as_deref()?;
-    // A stage declared with `(&mut *)` also accepts a `HandlerMut`. The runtime already has a trait for that
-    // case, so none is generated.
-    let changes_events = matches!(args, [Arg::Access { access, .. }]
-        if access.target == Target::Event && access.mode == Mode::Write);
-    let has_trait = !changes_events && !bind::is_broken(body, clause);
-    has_trait.then(|| format_ident!("DisruptorFunction{at}"))
-}
+use super::{local, types};
 
 /// Generates the trait that binds a stage's handler, and its implementations. `count` is the number of the
 /// pipeline's progress words.
@@ -36,9 +23,9 @@ pub(super) fn binding(
 ) -> Option<TokenStream> {
     let name = binding_trait(body, clause)?;
     let args = clause.args.as_deref()?;
-    let (event, size, ring) = (named::event(body), value::size(body), local("ring"));
+    let (event, size, ring) = (types::event(body), types::size(body), local("ring"));
     let clone = planned.workers.as_ref().map(|_| quote!(+ __disruptor::Clone));
-    let types = args.iter().map(|arg| named::argument(arg, &event));
+    let types = args.iter().map(|arg| types::argument(arg, &event));
     let bind = quote! {
         fn bind(
             self,

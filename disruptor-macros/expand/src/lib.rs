@@ -20,6 +20,7 @@ mod error_type;
 mod function;
 mod listed;
 mod named;
+mod options;
 mod pick;
 mod poll;
 mod progress_words;
@@ -28,6 +29,7 @@ mod share;
 mod stages;
 #[cfg(test)]
 mod tests;
+mod types;
 mod value;
 
 pub use editor::for_editor;

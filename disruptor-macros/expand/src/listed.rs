@@ -3,12 +3,11 @@
 use disruptor_syntax::{Arg, Body, Expr, PlannedStage, StageClause};
 use disruptor_topology::Target;
 use proc_macro2::{Delimiter, Group, Ident, Span, TokenStream, TokenTree};
-use quote::quote_spanned;
+use quote::{ToTokens, quote_spanned};
 
-use super::bind::ring;
 use super::error_type::with_error_type;
 use super::pick::{Field, Picked, numbered, part, projection};
-use super::{call_site_at, hygienic, local};
+use super::{call_site_at, hygienic, local, local_at};
 
 /// The pieces of generated code that differ between a handler and a factory, which is a closure that creates
 /// the handler.
@@ -181,4 +180,16 @@ fn with_body(call: TokenStream, body: &TokenStream) -> TokenStream {
         tokens.push(group.into());
     }
     tokens.into_iter().collect()
+}
+
+/// Generates the `ring` argument of the call that binds this stage's handler. If another stage may read the
+/// event at the same time, the argument is wrapped in `shared(…)`, which compiles only if the event is
+/// `Sync`.
+pub(super) fn ring(planned: &PlannedStage) -> TokenStream {
+    if planned.event_shared {
+        let ring = local_at("ring", planned.name.span());
+        quote_spanned!(call_site_at(planned.name.span())=> __disruptor::shared(#ring))
+    } else {
+        local("ring").to_token_stream()
+    }
 }

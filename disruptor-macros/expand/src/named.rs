@@ -7,9 +7,11 @@ use disruptor_topology::{Mode, Target};
 use proc_macro2::{Ident, TokenStream};
 use quote::{format_ident, quote};
 
-use super::function::{binding, binding_trait};
+use super::bind::binding_trait;
+use super::function::binding;
 use super::stages::{self, ReturnedHandlers};
-use super::{bind, paired, poll, progress_words, value};
+use super::types::{self, argument, event};
+use super::{bind, options, paired, poll, progress_words, value};
 
 /// Adds a struct field for each handler that isn't defined in the declaration, and moves the ring size to a
 /// constant.
@@ -243,7 +245,7 @@ fn implementation(
         quote!(const DISRUPTOR_RING: usize = #slots;)
     });
     let returned = returned_handlers(plan, fields, |field| field.kind.clone());
-    let (ring, count, event) = (value::size(body), progress_words::all(plan), event(body));
+    let (ring, count, event) = (types::size(body), progress_words::all(plan), event(body));
     let (producers, head) = if body.settings.multi {
         (quote!(Multi), quote!(Multi<#ring>))
     } else {
@@ -390,31 +392,9 @@ fn plain_bounds(body: &Body, plan: &ExpansionPlan, field: &Field<'_>) -> Bounds 
     }
 }
 
-/// Returns the type of an argument of a handler.
-pub(super) fn argument(arg: &Arg, event: &TokenStream) -> TokenStream {
-    match arg {
-        Arg::Sequence => quote!(__disruptor::Sequence),
-        Arg::EndOfBatch => quote!(bool),
-        Arg::Access { access, kind, .. } => {
-            let part = match access.target {
-                Target::Batch => quote!([#event]),
-                Target::Event => event.clone(),
-                // If the type is missing, the frontend has already reported that, and `()` serves as a
-                // placeholder.
-                Target::Field(_) => kind.clone().unwrap_or_else(|| quote!(())),
-            };
-            if access.mode == Mode::Read { quote!(&#part) } else { quote!(&mut #part) }
-        }
-    }
-}
-
-pub(super) fn event(body: &Body) -> TokenStream {
-    body.settings.event.as_ref().map_or_else(|| quote!(()), |event| event.kind.tokens.clone())
-}
-
 /// Returns the type of a wait strategy, or the default strategy's type if none is given.
 fn wait(written: Option<&Expr>) -> TokenStream {
-    written.and_then(value::wait_kind).unwrap_or_else(|| quote!(__disruptor::PhasedBackoff))
+    written.and_then(options::wait_kind).unwrap_or_else(|| quote!(__disruptor::PhasedBackoff))
 }
 
 /// Returns the types of the wait strategies that the producer wakes.

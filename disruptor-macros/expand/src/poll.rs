@@ -6,7 +6,7 @@ use proc_macro2::{Ident, Span, TokenStream, TokenTree};
 use quote::{format_ident, quote_spanned};
 
 use super::pick::{part, pattern_path, picked_name, projection};
-use super::{bind, call_site_at, hygienic, hygienic_at, local, value};
+use super::{bind, call_site_at, hygienic, hygienic_at, listed, local, options};
 
 /// Returns the field that a poller sees, or `None` if it sees the whole event.
 fn field<'a>(body: &Body, clause: &'a StageClause) -> Option<(&'a Arg, &'a TokenTree)> {
@@ -30,7 +30,7 @@ pub(super) fn stage(
 ) -> TokenStream {
     let (name, polled) = (&planned.name, config(body, clause, planned, on_drop));
 
-    let wait = value::stage_wait(body, clause).map(|wait| {
+    let wait = options::stage_wait(body, clause).map(|wait| {
         let method = hygienic("wait");
         quote_mixed!(.#method(#wait))
     });
@@ -39,7 +39,7 @@ pub(super) fn stage(
     let mut unused: Vec<_> = clause.handler.iter().map(bind::unused).collect();
     for option in clause.options.written() {
         match option.value {
-            Some(policy) if option.name == "on_error" => unused.push(value::unused_value(policy)),
+            Some(policy) if option.name == "on_error" => unused.push(options::unused_value(policy)),
             Some(value) if option.subject != Subject::Wait => unused.push(bind::unused(value)),
             _ => {}
         }
@@ -79,7 +79,7 @@ pub(super) fn config(
             quote_mixed!({ let #project = __disruptor::project(#ring, #projection); #call })
         }
         None => {
-            let ring = bind::ring(planned);
+            let ring = listed::ring(planned);
             quote_mixed!(__disruptor::polled(#ring, #rule))
         }
     }

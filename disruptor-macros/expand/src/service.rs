@@ -16,7 +16,7 @@ use proc_macro2::{TokenStream, TokenTree};
 use quote::{format_ident, quote};
 
 use super::named::{self, Field, fields};
-use super::{editor, error, errors, progress_words, stages, value};
+use super::{editor, error, errors, options, progress_words, stages};
 
 /// Decides which stages get a field in the service's struct. A stateful stage gets a field for its initial
 /// state. Any other stage gets a field for its handler, unless the declaration defines the handler.
@@ -180,7 +180,7 @@ fn refused(
         types.extend(&service.stage(&clause.name).state);
     }
     let types = types.into_iter().map(|kind| &kind.tokens).filter(|kind| kind.to_string() != "_");
-    let (errors, exprs) = (errors(report), exprs.into_iter().map(value::unused_value));
+    let (errors, exprs) = (errors(report), exprs.into_iter().map(options::unused_value));
     let statements = quote! {
         use #crate_path::__private as __disruptor;
         #errors

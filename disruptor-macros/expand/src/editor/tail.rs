@@ -7,7 +7,7 @@ use proc_macro2::{Ident, Span, TokenStream};
 
 use super::code::{code, variable};
 use super::{Context, HandlerSource, completed_type, without_source};
-use crate::{local, parameters, poll, progress_words, stages, value};
+use crate::{local, parameters, poll, progress_words, stages, types};
 
 /// Generates a field access for each stage name in a chain, so that an editor links the name to the stage's
 /// clause.
@@ -151,7 +151,7 @@ pub(super) fn value(context: &Context<'_>, plan: &ExpansionPlan) -> TokenStream 
         handlers.extend(code(field, &[&name, &handler]));
     }
     let pollers = code(if pollers.is_empty() { "()" } else { "DisruptorPollers { $0 }" }, &[&pollers]);
-    let (size, count) = (value::size(context.body), progress_words::all(plan));
+    let (size, count) = (types::size(context.body), progress_words::all(plan));
     let producers =
         if context.body.settings.multi { "__disruptor::Multi<$0>" } else { "__disruptor::Single" };
     let template = "let $7 = __handlers; let $0 = __words::ring::<_, $1, $2>(&*__slot); $3 \

@@ -6,7 +6,7 @@ use proc_macro2::{Ident, TokenStream};
 use quote::{quote, quote_spanned};
 
 use super::event::{self, EventCode};
-use crate::{call_site_at, named, progress_words, stages, value};
+use crate::{call_site_at, progress_words, stages, types};
 
 /// Generates the implementations for `marker`, the type that stands for the declaration.
 pub(super) fn items(
@@ -19,7 +19,7 @@ pub(super) fn items(
     let (settings, ring) = (&body.settings, service.ring.as_ref()?);
     let input_type = checked(service.input_type.as_ref()?, &["Stored"]);
     let reply_type = checked(&service.reply.as_ref()?.1, &["Stored", "CopiedToCaller"]);
-    let event = named::event(body);
+    let event = types::event(body);
     let (mut infos, mut states) = (vec![], vec![]);
     for (id, stage) in ring.plan.stages[..ring.collector].iter().enumerate() {
         let name = stage.name.to_string();
@@ -49,7 +49,7 @@ pub(super) fn items(
         |name| name.tokens.clone(),
     );
     let (constants, rows) = (progress_words::constants(declared), stages::topology(body, declared));
-    let (size, EventCode { items, methods }) = (value::size(body), event::code(body, service)?);
+    let (size, EventCode { items, methods }) = (types::size(body), event::code(body, service)?);
     Some(quote_mixed! {
         #items
         impl #marker {

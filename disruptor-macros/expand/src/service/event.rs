@@ -6,7 +6,7 @@ use disruptor_syntax::{Arg, Body, EventSetting, Expr, clauses, field_name};
 use proc_macro2::{Ident, Span, TokenStream, TokenTree};
 use quote::{quote, quote_spanned};
 
-use crate::{call_site_at, named, pick};
+use crate::{call_site_at, pick, types};
 
 pub(super) struct EventCode {
     /// The generated struct, if there is one, and the checks of its fields.
@@ -40,7 +40,7 @@ fn declared(
             quote_spanned!(call_site_at(event.kind.span)=> __service::default_event::<#kind>())
         }
     };
-    let (event, input_type, reply_type) = (named::event(body), &input_type.tokens, &reply_type.tokens);
+    let (event, input_type, reply_type) = (types::event(body), &input_type.tokens, &reply_type.tokens);
     let default_reply = default_of(reply_type);
     let reset = reset(body, input, reply, &default_reply);
     let (input, reply) = (field(body, input), field(body, reply));
@@ -101,7 +101,7 @@ fn generated(
             }
         });
     }
-    let (event, new_input, new_reply) = (named::event(body), decoder(input_type), decoder(reply_type));
+    let (event, new_input, new_reply) = (types::event(body), decoder(input_type), decoder(reply_type));
     let (input_type, reply_type) = (&input_type.tokens, &reply_type.tokens);
     // SAFETY of what is emitted: `Declaration` requires that the reply is `Send`, and the checks require it
     // of all other fields. Without the implementation, rustc would report such a field at each use of the

@@ -8,7 +8,7 @@ use quote::{quote, quote_spanned};
 use super::marker;
 use super::step::{self, Step, function_bound, given, handler_trait, returned};
 use crate::named::Field;
-use crate::{call_site_at, local, named, pick, progress_words, stages, value};
+use crate::{call_site_at, local, options, pick, progress_words, stages, types, value};
 
 /// Generates the method, and the traits for its bounds.
 pub(super) fn items(
@@ -17,15 +17,15 @@ pub(super) fn items(
     service: &Service,
     fields: &[Field<'_>],
 ) -> Option<TokenStream> {
-    let (marker, event, ring) = (marker(named, fields), named::event(body), service.ring.as_ref()?);
+    let (marker, event, ring) = (marker(named, fields), types::event(body), service.ring.as_ref()?);
     let (mut variables, mut steps, mut stages, mut places) = (vec![], vec![], vec![], vec![]);
     for (id, planned) in ring.plan.stages[..ring.collector].iter().enumerate() {
         let (clause, name) = (clauses(body).get(&planned.name.to_string())?, &planned.name);
         let field = fields.iter().find(|field| *field.name == planned.name);
         let (workers, variable) = (progress_words::workers(&ring.plan, id), step_variable(id));
-        let options = value::options(body, clause, false);
-        let thread = value::method("name", clause.options.name.as_ref());
-        let core = value::method("core", clause.options.core.as_ref());
+        let options = options::options(body, clause, false);
+        let thread = options::method("name", clause.options.name.as_ref());
+        let core = options::method("core", clause.options.core.as_ref());
         // SAFETY of what is emitted: the step was generated from the stage's argument list, which has passed
         // the topology's checks.
         let inherited = inherited_options(body, ring, id);
@@ -42,7 +42,7 @@ pub(super) fn items(
     }
     stages.push(last_stages(body, service, &service.reply.as_ref()?.0, ring));
     let in_order = ring.order.iter().map(|id| step_variable(*id));
-    let (size, count) = (value::size(body), progress_words::all(&ring.plan));
+    let (size, count) = (types::size(body), progress_words::all(&ring.plan));
     let (shared_count, layout) = (progress_words::all(&ring.shared), layout(body, ring));
     let (shared_wait, producer_wait) =
         (value::shared_wait(&body.settings), value::producer_wait(&body.settings));
@@ -169,8 +169,8 @@ fn inherited_options(body: &Body, ring: &ServiceRing, id: usize) -> Option<Token
         .into_iter()
         .find(|(plan, heads)| plan.stages[id].previous_on_thread.is_none() && heads[id] != id)?;
     let options = &clauses(body).get(&plan.stages[heads[id]].name.to_string())?.options;
-    let wait = options.wait.as_ref().map(value::wait).map(|wait| quote_mixed!(.wait(#wait)));
-    let core = value::method("core", options.core.as_ref());
+    let wait = options.wait.as_ref().map(options::wait).map(|wait| quote_mixed!(.wait(#wait)));
+    let core = options::method("core", options.core.as_ref());
     Some(quote!(#wait #core))
 }
 
@@ -231,7 +231,7 @@ fn state_bound(service: &Service, field: &Field<'_>) -> Option<TokenStream> {
 
 /// Generates the collector, which returns the replies, the stage of the setting `clear`, and `replicate`.
 fn last_stages(body: &Body, service: &Service, reply: &TokenTree, ring: &ServiceRing) -> TokenStream {
-    let (event, path) = (named::event(body), pick::pattern_path(body));
+    let (event, path) = (types::event(body), pick::pattern_path(body));
     let (name, variable) = (&ring.plan.stages[ring.collector].name, pick::picked_name(0, reply.span()));
     let written = match service.generated_fields {
         Some(_) => quote!(::core::option::Option::as_ref(#variable)),

@@ -9,7 +9,7 @@ use quote::{format_ident, quote, quote_spanned};
 use crate::error_type::with_error_type;
 use crate::named::Field;
 use crate::pick::{numbered, pattern_path, picked_name};
-use crate::{call_site_at, hygienic_at, local, named};
+use crate::{call_site_at, hygienic_at, local, types};
 
 /// This name appears in rustc's error when a replayed closure mutates a captured variable.
 const ONLY_EFFECTS: &str = "only_an_effect_may_change_what_it_captures";
@@ -78,7 +78,7 @@ fn parameter_type(body: &Body, service: &Service, parameter: Parameter<'_>) -> T
             let input = service.input_type.as_ref().map(|kind| &kind.tokens);
             quote!(&mut __service::FollowUp<#input>)
         }
-        Parameter::Listed(arg) => named::argument(arg, &named::event(body)),
+        Parameter::Listed(arg) => types::argument(arg, &types::event(body)),
     }
 }
 
@@ -141,7 +141,7 @@ impl Step<'_> {
     /// Generates the expression that creates the step, or the steps of a shard. The variable `__wiring` must
     /// be in scope where the expression is used.
     pub(super) fn value(&self) -> TokenStream {
-        let (id, event, options) = (self.id, named::event(self.body), self.stage());
+        let (id, event, options) = (self.id, types::event(self.body), self.stage());
         let (handler, call) = self.handler();
         let (wrapper, parameters) = match (&options.state, self.field) {
             (Some(state), Some(field)) => {
@@ -259,7 +259,7 @@ impl Step<'_> {
 
     /// Passes a closure through a function whose bound lets rustc infer the types of its parameters.
     fn inferred(&self, handler: &Expr) -> TokenStream {
-        let (event, options) = (named::event(self.body), self.stage());
+        let (event, options) = (types::event(self.body), self.stage());
         let (mut parameters, mut types, mut patterns, mut names) = (vec![], vec![], vec![], vec![]);
         let returned = self.service.returned(self.clause).map(Parameter::Listed);
         for (at, parameter) in self.service.parameters(self.clause).into_iter().chain(returned).enumerate() {
@@ -332,7 +332,8 @@ impl Step<'_> {
             }
         }
         let path = pattern_path(self.body);
-        // The pattern creates references to the listed fields only.
+        // SAFETY of what is emitted: the code creates references only to the parts that the list names, and
+        // `lend` limits them to the call of the handler.
         let fields = (!names.is_empty()).then(|| {
             quote_mixed! {
                 let (#(#names,)*) = unsafe {
@@ -356,7 +357,7 @@ impl Step<'_> {
 
     /// Requires `Sync` for any data that this stage and another stage may read at the same time.
     fn checks(&self) -> TokenStream {
-        let (event, path) = (named::event(self.body), pattern_path(self.body));
+        let (event, path) = (types::event(self.body), pattern_path(self.body));
         let mut checks = TokenStream::new();
         for arg in self.clause.args() {
             if let Arg::Access { field: Some(field), .. } = arg
@@ -378,7 +379,7 @@ impl Step<'_> {
     /// if the slot's call belongs to another worker.
     fn routing(&self) -> (Option<TokenStream>, Option<TokenStream>) {
         let Some(workers) = &self.workers else { return (None, None) };
-        let (event, path) = (named::event(self.body), pattern_path(self.body));
+        let (event, path) = (types::event(self.body), pattern_path(self.body));
         // SAFETY of what is emitted: the checks ensure that no worker writes the key. Only the runtime
         // implements `ShardKey`, so all workers agree on the owner of a call, and only the owner writes. With
         // a key function the workers don't write at all, and `key_function` requires `Sync`.
