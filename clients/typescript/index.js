@@ -68,13 +68,13 @@ const failure = (status, code, detail, help) => new ServiceError({ status, code,
 
 /** @param {string} reason @param {number} [missed] */
 function closed(reason, missed) {
-  const error = failure(410, "session_closed", `the session has closed: ${reason}`, "connect anew");
+  const error = failure(410, "session_closed", `the session has closed: ${reason}`, "open a new session");
   return Object.assign(error, { reason, missed });
 }
 
 function notResumed() {
   const detail = "the session can't be resumed: the token may only query, or the service has no sessions now";
-  const error = failure(410, "session_closed", detail, "check the token's role, and connect anew");
+  const error = failure(410, "session_closed", detail, "check the token's role, and open a new session");
   return Object.assign(error, { reason: "unknown" });
 }
 

@@ -8,15 +8,15 @@ use disruptor_client::{Builder, Error, Pipeline};
 
 use crate::arguments::Shared;
 use crate::contexts::Target;
-use crate::failure::Failure;
+use crate::failure::CommandError;
 
 /// Returns a client that doesn't retry, so that the command fails on the first error.
-pub(crate) fn connect(shared: &Shared) -> Result<Client, Failure> {
+pub(crate) fn connect(shared: &Shared) -> Result<Client, CommandError> {
     Ok(builder(&Target::of(shared)?).build()?)
 }
 
 /// Returns a client that retries for this long while the server is restarting or busy.
-pub(crate) fn connect_with_retries(shared: &Shared, retry_for: Duration) -> Result<Client, Failure> {
+pub(crate) fn connect_with_retries(shared: &Shared, retry_for: Duration) -> Result<Client, CommandError> {
     // An outage causes several retries, but is reported only once.
     let last = Mutex::new(None::<Instant>);
     let tell = move |error: &Error| {
@@ -33,7 +33,7 @@ pub(crate) fn pipeline_with_retries(
     shared: &Shared,
     name: &str,
     retry_for: Duration,
-) -> Result<Pipeline, Failure> {
+) -> Result<Pipeline, CommandError> {
     match connect(shared)?.pipeline(name).get() {
         Err(error) if error.status() != Some(429) => Err(error.into()),
         _ => Ok(connect_with_retries(shared, retry_for)?.pipeline(name)),

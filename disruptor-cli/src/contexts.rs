@@ -9,7 +9,7 @@ use disruptor_engine::files;
 use serde::{Deserialize, Serialize};
 
 use crate::arguments::Shared;
-use crate::failure::{Code, Failure};
+use crate::failure::{Code, CommandError};
 
 /// The URL that is used when nothing selects a server.
 const DEFAULT_URL: &str = "http://127.0.0.1:8080";
@@ -49,11 +49,11 @@ pub(crate) struct Target {
 }
 
 /// Returns the file with the contexts.
-pub(crate) fn path() -> Result<PathBuf, Failure> {
+pub(crate) fn path() -> Result<PathBuf, CommandError> {
     let folder = |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|folder| folder.is_absolute());
     let configuration = folder("XDG_CONFIG_HOME").or_else(|| Some(folder("HOME")?.join(".config")));
     let configuration = configuration.ok_or_else(|| {
-        Failure::new(Code::Failed, "$HOME isn't set, so contexts can't be stored")
+        CommandError::new(Code::Failed, "$HOME isn't set, so contexts can't be stored")
             .help("set HOME or XDG_CONFIG_HOME, or use `--url` and `--token`")
     })?;
     Ok(configuration.join("disruptor/contexts.json"))
@@ -61,7 +61,7 @@ pub(crate) fn path() -> Result<PathBuf, Failure> {
 
 impl Contexts {
     /// Reads all contexts. Without a file there are none.
-    pub(crate) fn read() -> Result<Self, Failure> {
+    pub(crate) fn read() -> Result<Self, CommandError> {
         match path() {
             Ok(path) => Self::read_from(&path),
             // If there is no configuration directory, there are no contexts. That is only an error for
@@ -70,9 +70,9 @@ impl Contexts {
         }
     }
 
-    fn read_from(path: &Path) -> Result<Self, Failure> {
+    fn read_from(path: &Path) -> Result<Self, CommandError> {
         let wrong = |reason: &dyn std::fmt::Display| {
-            Failure::usage(format!("cannot read {}: {reason}", path.display()))
+            CommandError::usage(format!("cannot read {}: {reason}", path.display()))
                 .help("correct the file, or remove it and use `disruptor login` again")
         };
         match fs::read(path) {
@@ -83,21 +83,22 @@ impl Contexts {
     }
 
     /// Writes all contexts to a file. Only the user can read the file, because it contains tokens.
-    pub(crate) fn write(&self) -> Result<(), Failure> {
+    pub(crate) fn write(&self) -> Result<(), CommandError> {
         self.write_to(&path()?)
     }
 
-    fn write_to(&self, path: &Path) -> Result<(), Failure> {
+    fn write_to(&self, path: &Path) -> Result<(), CommandError> {
         let write = || {
             let folder = path.parent().unwrap_or(Path::new("."));
             fs::create_dir_all(folder)?;
             files::replace_with_mode(path, &serde_json::to_vec_pretty(self)?, 0o600)
         };
-        let failed = |error| Failure::new(Code::Failed, format!("cannot write {}: {error}", path.display()));
+        let failed =
+            |error| CommandError::new(Code::Failed, format!("cannot write {}: {error}", path.display()));
         write().map_err(failed)
     }
 
-    pub(crate) fn get(&self, name: &str) -> Result<&Context, Failure> {
+    pub(crate) fn get(&self, name: &str) -> Result<&Context, CommandError> {
         self.contexts.get(name).ok_or_else(|| {
             let known: Vec<_> = self.contexts.keys().map(String::as_str).collect();
             let help = if known.is_empty() {
@@ -105,21 +106,21 @@ impl Contexts {
             } else {
                 format!("choose from `{}`", known.join("`, `"))
             };
-            Failure::usage(format!("there is no context `{name}`")).help(help)
+            CommandError::usage(format!("there is no context `{name}`")).help(help)
         })
     }
 }
 
 impl Target {
     /// Resolves the options, environment variables and contexts to one server.
-    pub(crate) fn of(shared: &Shared) -> Result<Self, Failure> {
+    pub(crate) fn of(shared: &Shared) -> Result<Self, CommandError> {
         Self::choose(shared, Contexts::read)
     }
 
     fn choose(
         shared: &Shared,
-        contexts: impl FnOnce() -> Result<Contexts, Failure>,
-    ) -> Result<Self, Failure> {
+        contexts: impl FnOnce() -> Result<Contexts, CommandError>,
+    ) -> Result<Self, CommandError> {
         let origin = |option: &str| {
             if shared.is_typed(option) {
                 format!("--{option}")
@@ -134,7 +135,7 @@ impl Target {
         } else {
             let contexts = contexts()?;
             let name = shared.context.clone().or_else(|| contexts.current.clone());
-            name.map(|name| Ok::<_, Failure>((contexts.get(&name)?.clone(), format!("context {name}"))))
+            name.map(|name| Ok::<_, CommandError>((contexts.get(&name)?.clone(), format!("context {name}"))))
                 .transpose()?
         };
         let token = shared.token.clone().map(|value| Setting { value, origin: origin("token") });

@@ -29,7 +29,7 @@ impl From<Code> for ExitCode {
 
 /// Why a command failed.
 #[derive(Debug)]
-pub(crate) struct Failure {
+pub(crate) struct CommandError {
     text: String,
     help: Option<String>,
     pub(crate) code: Code,
@@ -39,7 +39,7 @@ pub(crate) struct Failure {
     is_broken_pipe: bool,
 }
 
-impl Failure {
+impl CommandError {
     pub(crate) fn new(code: Code, text: impl Into<String>) -> Self {
         Self { text: text.into(), help: None, code, stored: 0, problems: vec![], is_broken_pipe: false }
     }
@@ -89,21 +89,21 @@ impl Failure {
     }
 }
 
-impl From<io::Error> for Failure {
+impl From<io::Error> for CommandError {
     fn from(error: io::Error) -> Self {
         let is_broken_pipe = error.kind() == io::ErrorKind::BrokenPipe;
         Self { is_broken_pipe, ..Self::new(Code::Failed, format!("cannot write the output: {error}")) }
     }
 }
 
-impl From<ConfigError> for Failure {
+impl From<ConfigError> for CommandError {
     fn from(error: ConfigError) -> Self {
         let failure = Self::usage(error.to_string());
         Self { problems: error.problems.into_iter().map(Problem::from).collect(), ..failure }
     }
 }
 
-impl From<Error> for Failure {
+impl From<Error> for CommandError {
     fn from(error: Error) -> Self {
         let code = match (&error, error.status()) {
             _ if error.is_temporary() => Code::Unavailable,
@@ -163,7 +163,7 @@ fn hint(error: &Error) -> Option<String> {
     })
 }
 
-impl std::fmt::Display for Failure {
+impl std::fmt::Display for CommandError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.text)
     }

@@ -47,12 +47,12 @@ pub(crate) struct Header {
     /// Incremented whenever something changes that other processes should check.
     pub(crate) news: Futex,
     pub(crate) state: AtomicU32,
-    failure: Failure,
+    failure: FailureRecord,
 }
 
 /// The first failure of a stage.
 #[repr(C)]
-struct Failure {
+struct FailureRecord {
     /// [`WRITTEN`] once the text is complete.
     written: AtomicU32,
     text: UnsafeCell<Written>,

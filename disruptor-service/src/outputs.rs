@@ -34,7 +34,7 @@ const NO_KEY: u32 = u32::MAX;
 /// The same for a private message. Its session takes the place of the key.
 const PRIVATE: u32 = u32::MAX - 1;
 
-/// An output or a private message on its way from a stage to the collector.
+/// An output or a private message that a stage sends to the collector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Output<'a> {
     pub(crate) sequence: Sequence,

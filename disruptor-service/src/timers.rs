@@ -187,7 +187,7 @@ impl Timers {
     }
 }
 
-/// A scheduled call on its way to the log.
+/// A scheduled call that isn't in the log yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DueCall {
     pub(crate) due: u64,

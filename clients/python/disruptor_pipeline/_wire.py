@@ -48,14 +48,14 @@ def problem(payload: bytes | bytearray, status: int = 0) -> ServiceError:
 
 
 def closed(reason: str, missed: int | None = None) -> ServiceError:
-    error = ServiceError(410, "session_closed", f"the session has closed: {reason}", "connect anew")
+    error = ServiceError(410, "session_closed", f"the session has closed: {reason}", "open a new session")
     error.reason, error.missed = reason, missed
     return error
 
 
 def not_resumed() -> ServiceError:
     detail = "the session can't be resumed: the token may only query, or the service has no sessions now"
-    error = ServiceError(410, "session_closed", detail, "check the token's role, and connect anew")
+    error = ServiceError(410, "session_closed", detail, "check the token's role, and open a new session")
     error.reason = "unknown"
     return error
 

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use crate::arguments::Shared;
 use crate::client;
-use crate::failure::Failure;
+use crate::failure::CommandError;
 use crate::output::{duration, show};
 
 const FIELDS: &[&str] = &[
@@ -37,7 +37,7 @@ pub(crate) enum Agent {
 }
 
 impl Agent {
-    pub(crate) fn run(self, shared: &Shared) -> Result<(), Failure> {
+    pub(crate) fn run(self, shared: &Shared) -> Result<(), CommandError> {
         let client = client::connect(shared)?;
         match self {
             Self::List => {

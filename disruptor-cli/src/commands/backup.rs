@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::arguments::Shared;
 use crate::client;
-use crate::failure::{Code, Failure};
+use crate::failure::{Code, CommandError};
 use crate::output::{plain, show};
 
 /// How long a backup or a restore waits for a restart or a failover.
@@ -116,12 +116,12 @@ fn count(pipelines: usize) -> String {
 }
 
 fn print_error(pipeline: &str, error: &Error) {
-    let failure = Failure::new(Code::Failed, plain(&format!("pipeline `{pipeline}`: {}", error.text())));
+    let failure = CommandError::new(Code::Failed, plain(&format!("pipeline `{pipeline}`: {}", error.text())));
     error.help().into_iter().fold(failure, |failure, help| failure.help(plain(help))).print();
 }
 
 /// Returns a client that retries during outages. A wrong URL or token fails immediately.
-fn connect(shared: &Shared) -> Result<Client, Failure> {
+fn connect(shared: &Shared) -> Result<Client, CommandError> {
     match client::connect(shared)?.version() {
         Err(error) if error.status() != Some(429) => Err(error.into()),
         _ => client::connect_with_retries(shared, RETRY_TIMEOUT),
@@ -129,7 +129,7 @@ fn connect(shared: &Shared) -> Result<Client, Failure> {
 }
 
 impl Take {
-    pub(crate) fn run(self, shared: &Shared) -> Result<(), Failure> {
+    pub(crate) fn run(self, shared: &Shared) -> Result<(), CommandError> {
         if self.list {
             return list(shared, &self.directory);
         }
@@ -144,7 +144,7 @@ impl Take {
         if !report.failures.is_empty() {
             let text = format!("backup {number} has no new copy of {}", count(report.failures.len()));
             return Err(
-                Failure::new(Code::Failed, text).help("fix the errors above, and take the backup again")
+                CommandError::new(Code::Failed, text).help("fix the errors above, and take the backup again")
             );
         }
         anstream::eprintln!(
@@ -155,7 +155,7 @@ impl Take {
     }
 }
 
-fn list(shared: &Shared, directory: &Path) -> Result<(), Failure> {
+fn list(shared: &Shared, directory: &Path) -> Result<(), CommandError> {
     let rows =
         Backup::list(directory)?.into_iter().map(|number| match Backup::open_number(directory, number) {
             Ok(backup) => json!({
@@ -177,14 +177,15 @@ impl Selection {
 }
 
 impl Restore {
-    pub(crate) fn run(self, shared: &Shared) -> Result<(), Failure> {
+    pub(crate) fn run(self, shared: &Shared) -> Result<(), CommandError> {
         let backup = self.selection.open()?;
         let selected = backup.select(&self.selection.pipelines)?;
         if selected.is_empty() {
-            return Err(Failure::new(Code::Failed, format!("backup {} has no pipelines", backup.number()))
-                .help(
-                    "find an earlier backup with `disruptor backup --list DIRECTORY`, and pass `--backup`",
-                ));
+            return Err(CommandError::new(
+                Code::Failed,
+                format!("backup {} has no pipelines", backup.number()),
+            )
+            .help("find an earlier backup with `disruptor backup --list DIRECTORY`, and pass `--backup`"));
         }
         let names = match &self.data {
             Some(data) => self.to_directory(&backup, &selected, data)?,
@@ -210,12 +211,12 @@ impl Restore {
         shown
     }
 
-    fn to_server(&self, backup: &Backup, shared: &Shared) -> Result<Vec<String>, Failure> {
+    fn to_server(&self, backup: &Backup, shared: &Shared) -> Result<Vec<String>, CommandError> {
         let request = connect(shared)?.restore(backup).local(self.local).stopped(self.stopped);
         let request = self.selection.pipelines.iter().fold(request, |request, name| request.pipeline(name));
         match request.skip_existing(self.skip_existing).run() {
             Ok(restored) => Ok(restored.into_iter().map(|details| details.status.name).collect()),
-            Err(error @ Error::Unreachable { .. }) => Err(Failure::from(error).help(
+            Err(error @ Error::Unreachable { .. }) => Err(CommandError::from(error).help(
                 "look for the cause in the server's log, and resume the restore with `--skip-existing`",
             )),
             Err(error) => Err(error.into()),
@@ -227,14 +228,14 @@ impl Restore {
         backup: &Backup,
         selected: &[&BackedUpPipeline],
         data: &Path,
-    ) -> Result<Vec<String>, Failure> {
-        let failed = |error: disruptor_server::Error| Failure::new(Code::Failed, error.to_string());
+    ) -> Result<Vec<String>, CommandError> {
+        let failed = |error: disruptor_server::Error| CommandError::new(Code::Failed, error.to_string());
         let directory = DataDirectory::lock(data).map_err(failed)?.stopped(self.stopped);
         let (existing, new): (Vec<&BackedUpPipeline>, _) =
             selected.iter().partition(|it| directory.has(it.name()));
         if let Some(pipeline) = existing.first().filter(|_| !self.skip_existing) {
             let path = data.join(pipeline.name());
-            return Err(Failure::usage(format!(
+            return Err(CommandError::usage(format!(
                 "{} exists, and a restore never replaces a pipeline",
                 path.display()
             ))
@@ -256,7 +257,7 @@ impl Restore {
 }
 
 impl Verify {
-    pub(crate) fn run(self, shared: &Shared) -> Result<(), Failure> {
+    pub(crate) fn run(self, shared: &Shared) -> Result<(), CommandError> {
         let backup = self.selection.open()?;
         let (selected, mut rows) = (backup.select(&self.selection.pipelines)?, Vec::new());
         for pipeline in &selected {
@@ -268,7 +269,7 @@ impl Verify {
         let (number, damaged) = (backup.number(), selected.len() - rows.len());
         let shown = show(shared.output, &rows.into(), COLUMNS);
         if damaged > 0 {
-            return Err(Failure::new(
+            return Err(CommandError::new(
                 Code::Failed,
                 format!("backup {number} can't restore {}", count(damaged)),
             ));

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::arguments::Shared;
 use crate::client;
-use crate::failure::{Code, Failure};
+use crate::failure::{Code, CommandError};
 use crate::output::{Format, duration, short, show};
 
 const FIELDS: &[&str] =
@@ -40,9 +40,9 @@ pub(crate) struct Bench {
 }
 
 impl Bench {
-    pub(crate) fn run(self, shared: &Shared) -> Result<(), Failure> {
+    pub(crate) fn run(self, shared: &Shared) -> Result<(), CommandError> {
         if !(0.1..=86_400.0).contains(&self.seconds) {
-            return Err(Failure::usage("`--seconds` must be from 0.1 to 86400"));
+            return Err(CommandError::usage("`--seconds` must be from 0.1 to 86400"));
         }
         let client = client::connect(shared)?;
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
@@ -72,7 +72,7 @@ impl Bench {
     }
 
     /// Returns the latency of each request and the total duration, in seconds.
-    fn measure(&self, shared: &Shared, name: &str) -> Result<(Vec<Duration>, f64), Failure> {
+    fn measure(&self, shared: &Shared, name: &str) -> Result<(Vec<Duration>, f64), CommandError> {
         // `{"n":"…"}` adds eight bytes to the string.
         let event = json!({"n": "x".repeat(self.size as usize - 8)}).to_string() + "\n";
         let body = event.repeat(self.batch as usize);
@@ -86,7 +86,7 @@ impl Bench {
                 pipeline.message().publish_lines(body.as_bytes())?;
                 times.push(sent.elapsed());
             }
-            Ok::<_, Failure>(times)
+            Ok::<_, CommandError>(times)
         };
         let results: Vec<_> = thread::scope(|scope| {
             let clients: Vec<_> = (0..self.clients).map(|_| scope.spawn(publish)).collect();
@@ -98,7 +98,9 @@ impl Bench {
             times.extend(result?);
         }
         if times.is_empty() {
-            return Err(Failure::new(Code::Failed, "no request completed in time").help("measure for longer"));
+            return Err(
+                CommandError::new(Code::Failed, "no request completed in time").help("measure for longer")
+            );
         }
         Ok((times, seconds))
     }

@@ -15,7 +15,7 @@ use super::{config, doctor};
 use crate::arguments::Shared;
 use crate::client::{self, Client};
 use crate::contexts::Target;
-use crate::failure::{Code, Failure};
+use crate::failure::{Code, CommandError};
 use crate::output::show;
 
 /// The maximum number of bytes from the end of the log that are included in the bundle.
@@ -47,19 +47,20 @@ struct Part {
     name: &'static str,
     what: &'static str,
     /// The file's contents, or the reason why they are missing.
-    text: Result<Vec<u8>, Failure>,
+    text: Result<Vec<u8>, CommandError>,
 }
 
-fn pretty(value: &impl Serialize) -> Result<Vec<u8>, Failure> {
-    serde_json::to_vec_pretty(value).map_err(|error| Failure::new(Code::Failed, error.to_string()))
+fn pretty(value: &impl Serialize) -> Result<Vec<u8>, CommandError> {
+    serde_json::to_vec_pretty(value).map_err(|error| CommandError::new(Code::Failed, error.to_string()))
 }
 
 impl Bundle {
-    pub(crate) fn run(self, shared: &Shared) -> Result<(), Failure> {
+    pub(crate) fn run(self, shared: &Shared) -> Result<(), CommandError> {
         let time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
         let default = || PathBuf::from(format!("disruptor-support-{}.tar.gz", time.replace(':', "")));
         let path = self.file.clone().unwrap_or_else(default);
-        let failed = |error| Failure::new(Code::Failed, format!("cannot write {}: {error}", path.display()));
+        let failed =
+            |error| CommandError::new(Code::Failed, format!("cannot write {}: {error}", path.display()));
         let file = File::create_new(&path).map_err(failed)?;
         let client = client::connect(shared)?;
         let parts = self.parts(&client, &Target::of(shared)?, &time);
@@ -108,7 +109,11 @@ impl Bundle {
             Ok(json!(details.collect::<Result<Vec<_>, _>>()?))
         });
         add("pipelines.json", "definitions without secrets, and the state of each stage", asked(pipelines));
-        add("metrics.txt", "all metrics", client.metrics().map(String::into_bytes).map_err(Failure::from));
+        add(
+            "metrics.txt",
+            "all metrics",
+            client.metrics().map(String::into_bytes).map_err(CommandError::from),
+        );
         add("alerts.json", "the active alerts", asked(client.alerts().map(|it| json!(it))));
         add("agents.json", "the state of each agent", asked(client.agents().map(|it| json!(it))));
         let report = doctor::inspect(&self.data).and_then(|findings| pretty(&doctor::report(&findings)));
@@ -125,7 +130,7 @@ impl Bundle {
 }
 
 /// Returns the last lines of a file.
-fn end_of(path: &Path) -> Result<Vec<u8>, Failure> {
+fn end_of(path: &Path) -> Result<Vec<u8>, CommandError> {
     let read = || {
         let mut file = File::open(path)?;
         let length = file.metadata()?.len();
@@ -138,5 +143,7 @@ fn end_of(path: &Path) -> Result<Vec<u8>, Failure> {
         }
         Ok(text)
     };
-    read().map_err(|error: std::io::Error| Failure::usage(format!("cannot read {}: {error}", path.display())))
+    read().map_err(|error: std::io::Error| {
+        CommandError::usage(format!("cannot read {}: {error}", path.display()))
+    })
 }

@@ -10,7 +10,7 @@ use serde_json::json;
 use super::overview::Limits;
 use crate::arguments::Shared;
 use crate::client;
-use crate::failure::Failure;
+use crate::failure::CommandError;
 use crate::output::{Format, count, plain, show};
 
 /// Report the health of all pipelines in one line, for monitoring systems
@@ -38,7 +38,7 @@ enum Level {
 }
 
 impl Check {
-    pub(crate) fn run(self, shared: &Shared) -> Result<(), Failure> {
+    pub(crate) fn run(self, shared: &Shared) -> Result<(), CommandError> {
         let (level, text) = match client::connect(shared).and_then(|client| Ok(self.ask(&client)?)) {
             Ok((overview, missing)) => self.summarize(&overview, &missing),
             Err(failure) => (Level::Unknown, failure.to_string()),

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::arguments::Shared;
 use crate::contexts::Target;
-use crate::failure::{Code, Failure};
+use crate::failure::{Code, CommandError};
 use crate::output::{Format, show, write_data};
 
 /// A configuration with the common settings.
@@ -76,7 +76,7 @@ pub(crate) enum Allows {
 }
 
 impl Config {
-    pub(crate) fn run(self, shared: &Shared) -> Result<(), Failure> {
+    pub(crate) fn run(self, shared: &Shared) -> Result<(), CommandError> {
         match self {
             Self::Example { file: None } => Ok(std::io::stdout().lock().write_all(EXAMPLE.as_bytes())?),
             Self::Example { file: Some(file) } => write_example(&file),
@@ -112,8 +112,8 @@ impl Config {
 }
 
 /// Writes the example in the format that the file's extension names.
-fn write_example(path: &Path) -> Result<(), Failure> {
-    let failed = |error| Failure::usage(format!("cannot create {}: {error}", path.display()));
+fn write_example(path: &Path) -> Result<(), CommandError> {
+    let failed = |error| CommandError::usage(format!("cannot create {}: {error}", path.display()));
     let mut file = File::create_new(path).map_err(failed)?;
     let format = match path.extension().and_then(|extension| extension.to_str()) {
         Some("json") => Format::Json,
@@ -124,7 +124,7 @@ fn write_example(path: &Path) -> Result<(), Failure> {
 }
 
 /// Returns the settings of a server, each with its value and its origin. Secrets are hidden.
-pub(crate) fn settings(file: &Path) -> Result<Vec<(String, Value, String)>, Failure> {
+pub(crate) fn settings(file: &Path) -> Result<Vec<(String, Value, String)>, CommandError> {
     let all = disruptor_server::config_settings(file)?;
     let row = |it: disruptor_server::ConfigSetting| {
         (it.name, it.value, it.place.unwrap_or_else(|| "default".to_owned()))
@@ -133,7 +133,7 @@ pub(crate) fn settings(file: &Path) -> Result<Vec<(String, Value, String)>, Fail
 }
 
 /// Returns the CLI's own settings.
-fn own_settings(shared: &Shared) -> Result<Vec<(String, Value, String)>, Failure> {
+fn own_settings(shared: &Shared) -> Result<Vec<(String, Value, String)>, CommandError> {
     let Target { url, token, ca } = Target::of(shared)?;
     let mut rows = vec![("url".to_owned(), url.value.into(), url.origin)];
     rows.extend(token.map(|token| ("token".to_owned(), "***".into(), token.origin)));
@@ -141,14 +141,14 @@ fn own_settings(shared: &Shared) -> Result<Vec<(String, Value, String)>, Failure
     Ok(rows)
 }
 
-fn token(shared: &Shared, name: String, role: Allows, pipelines: &[String]) -> Result<(), Failure> {
+fn token(shared: &Shared, name: String, role: Allows, pipelines: &[String]) -> Result<(), CommandError> {
     let role = match role {
         Allows::Read => Role::Read,
         Allows::Write => Role::Write,
         Allows::Admin => Role::Admin,
     };
     let made = Token::generate(name, role);
-    let (secret, entry) = made.map_err(|error| Failure::new(Code::Failed, error.to_string()))?;
+    let (secret, entry) = made.map_err(|error| CommandError::new(Code::Failed, error.to_string()))?;
     if !pipelines.is_empty() {
         Server::builder().scoped_token(entry.clone(), pipelines).check()?;
     }

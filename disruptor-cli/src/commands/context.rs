@@ -8,7 +8,7 @@ use serde_json::json;
 use crate::arguments::Shared;
 use crate::client;
 use crate::contexts::{Context, Contexts, Setting, Target, path};
-use crate::failure::{Code, Failure};
+use crate::failure::{Code, CommandError};
 use crate::output::show;
 
 #[derive(Debug, Subcommand)]
@@ -36,7 +36,7 @@ pub(crate) enum Command {
 }
 
 impl Command {
-    pub(crate) fn run(self, shared: &Shared) -> Result<(), Failure> {
+    pub(crate) fn run(self, shared: &Shared) -> Result<(), CommandError> {
         let mut contexts = Contexts::read()?;
         match self {
             Self::List => {
@@ -58,7 +58,7 @@ impl Command {
             }
             Self::Add { name } => {
                 let Some(url) = shared.url.clone() else {
-                    return Err(Failure::usage("the server's URL is missing")
+                    return Err(CommandError::usage("the server's URL is missing")
                         .help(format!("disruptor context add {name} --url http://127.0.0.1:8080")));
                 };
                 let context = Context { url, token: shared.token.clone(), ca: shared.ca.clone() };
@@ -102,7 +102,7 @@ pub(crate) struct Login {
 }
 
 impl Login {
-    pub(crate) fn run(self, shared: &Shared) -> Result<(), Failure> {
+    pub(crate) fn run(self, shared: &Shared) -> Result<(), CommandError> {
         let mut contexts = Contexts::read()?;
         let present = Target::of(shared)?;
         let known = present.url.origin.strip_prefix("context ").map(str::to_owned);
@@ -124,7 +124,7 @@ impl Login {
             context.token = Some(token.map_or_else(|| ask(&url), Ok)?);
         }
         client::builder(&target(&context)).build()?.version().map_err(|error| {
-            let failure = Failure::from(error);
+            let failure = CommandError::from(error);
             if failure.code == Code::Denied {
                 return failure
                     .help("the server's operator creates tokens with `disruptor config token NAME`");
@@ -142,8 +142,8 @@ impl Login {
 }
 
 /// Reads a token without echoing it.
-fn ask(url: &str) -> Result<String, Failure> {
-    let failed = |error| Failure::new(Code::Failed, format!("cannot read the token: {error}"));
+fn ask(url: &str) -> Result<String, CommandError> {
+    let failed = |error| CommandError::new(Code::Failed, format!("cannot read the token: {error}"));
     let token = if io::stdin().is_terminal() {
         rpassword::prompt_password(format!("Token for {url}: ")).map_err(failed)?
     } else {
@@ -154,7 +154,7 @@ fn ask(url: &str) -> Result<String, Failure> {
     // Files may begin with a byte order mark.
     let token = token.trim_start_matches('\u{feff}').trim().to_owned();
     if token.is_empty() {
-        return Err(Failure::usage("the token is empty")
+        return Err(CommandError::usage("the token is empty")
             .help("`disruptor config token NAME` creates a token for a server"));
     }
     Ok(token)

@@ -9,7 +9,7 @@ use serde_json::value::RawValue;
 
 use crate::arguments::Shared;
 use crate::client::{self, Client};
-use crate::failure::Failure;
+use crate::failure::CommandError;
 use crate::output::{Format, confirm, show, write_data};
 
 const FIELDS: &[&str] =
@@ -143,7 +143,7 @@ impl Names {
 }
 
 impl Group {
-    pub(super) fn run(self, shared: &Shared) -> Result<(), Failure> {
+    pub(super) fn run(self, shared: &Shared) -> Result<(), CommandError> {
         let (client, format) = (&client::connect(shared)?, shared.output);
         let details = |status: GroupStatus| {
             show(format, &json!(status), &[&FIELDS[..1], SETTINGS, &FIELDS[1..], &["skipped"]].concat())
@@ -186,7 +186,12 @@ impl Group {
     }
 }
 
-fn pull(group: &disruptor_client::Group, max: usize, wait: Duration, format: Format) -> Result<(), Failure> {
+fn pull(
+    group: &disruptor_client::Group,
+    max: usize,
+    wait: Duration,
+    format: Format,
+) -> Result<(), CommandError> {
     let pulled = group.pull::<Box<RawValue>>(max, wait)?;
     if format.is_data() {
         return write_data(&mut std::io::stdout().lock(), format, &pulled);

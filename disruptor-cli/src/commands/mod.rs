@@ -30,7 +30,7 @@ mod top;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use crate::arguments::Shared;
-use crate::failure::Failure;
+use crate::failure::CommandError;
 use crate::{badbatch, examples};
 
 /// Durable, ordered event streams that you can curl
@@ -125,7 +125,7 @@ pub(crate) enum Command {
     Man(shell::Man),
 }
 
-pub(crate) fn run(arguments: Arguments) -> Result<(), Failure> {
+pub(crate) fn run(arguments: Arguments) -> Result<(), CommandError> {
     let Arguments { command, shared } = arguments;
     match command {
         Command::Serve(serve) => serve.run(),

@@ -13,7 +13,7 @@ use super::metrics::{Metrics, Sampler};
 use super::overview::Limits;
 use crate::arguments::Shared;
 use crate::client::{self, Client};
-use crate::failure::{Code, Failure};
+use crate::failure::{Code, CommandError};
 use crate::output::{Format, duration, heading, plain, short, write_data, write_item};
 
 /// Print metrics or alert changes as lines, for logs and scripts
@@ -84,9 +84,9 @@ const STAGES: Columns = &[
 const CHANGES: Columns = &[("time", 20), ("state", 11), ("subject", 24), ("problem", 0)];
 
 impl Monitor {
-    pub(crate) fn run(self, shared: &Shared) -> Result<(), Failure> {
+    pub(crate) fn run(self, shared: &Shared) -> Result<(), CommandError> {
         if !(0.1..=3600.0).contains(&self.interval) {
-            return Err(Failure::usage("`--interval` must be from 0.1 to 3600 seconds"));
+            return Err(CommandError::usage("`--interval` must be from 0.1 to 3600 seconds"));
         }
         if let What::Export { file, format } = &self.what {
             return export(&client::connect(shared)?, file, format);
@@ -121,7 +121,7 @@ impl Monitor {
                 }
                 What::Pipeline { name } => {
                     let pipeline = metrics.pipelines.iter().find(|it| it.line.name == *name);
-                    let missing = || Failure::new(Code::Missing, format!("`{name}` was deleted"));
+                    let missing = || CommandError::new(Code::Missing, format!("`{name}` was deleted"));
                     let pipeline = pipeline.ok_or_else(missing)?;
                     let itself = std::iter::once((None, &pipeline.line));
                     for (stage, line) in itself.chain(pipeline.stages.iter().map(|it| (Some(&it.name), it))) {
@@ -146,7 +146,7 @@ impl Monitor {
 }
 
 /// Writes each series of the server's metrics with its value.
-fn export(client: &Client, path: &Path, format: &str) -> Result<(), Failure> {
+fn export(client: &Client, path: &Path, format: &str) -> Result<(), CommandError> {
     let (metrics, mut text) = (client.metrics()?, Vec::new());
     let series =
         metrics.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.rsplit_once(' '));
@@ -165,7 +165,7 @@ fn export(client: &Client, path: &Path, format: &str) -> Result<(), Failure> {
         }
     }
     std::fs::write(path, text)
-        .map_err(|error| Failure::usage(format!("cannot write {}: {error}", path.display())))
+        .map_err(|error| CommandError::usage(format!("cannot write {}: {error}", path.display())))
 }
 
 /// Returns the number of requests that the server has handled, and how many of them failed.
@@ -237,7 +237,7 @@ impl Printer {
         Self { format, has_begun: false }
     }
 
-    fn print(&mut self, columns: Columns, mut row: Value) -> Result<(), Failure> {
+    fn print(&mut self, columns: Columns, mut row: Value) -> Result<(), CommandError> {
         let mut out = io::stdout().lock();
         row["time"] = humantime::format_rfc3339_seconds(SystemTime::now()).to_string().into();
         if self.format.is_data() {

@@ -12,7 +12,7 @@ use disruptor_server::Local;
 use disruptor_server::api::{InputState, StageDefinition};
 use disruptor_server::pipeline::{Pipeline, Reader};
 
-use crate::failure::{Code, Failure};
+use crate::failure::{Code, CommandError};
 use crate::output::{count, plain};
 
 /// How often to check for new events and errors.
@@ -46,7 +46,7 @@ pub(crate) struct Run {
 }
 
 impl Run {
-    pub(crate) fn run(self) -> Result<(), Failure> {
+    pub(crate) fn run(self) -> Result<(), CommandError> {
         let scratch =
             if self.data.is_none() { Some(tempfile::tempdir().map_err(no_directory)?) } else { None };
         let data = self.data.as_deref().or(scratch.as_ref().map(|it| it.path())).unwrap_or(Path::new("."));
@@ -74,25 +74,27 @@ impl Run {
         }
         if let Some(failed) = inputs.into_iter().find(|input| input.state() == InputState::Failed) {
             let text = failed.last_error.unwrap_or_else(|| format!("the input `{}` has failed", failed.name));
-            return Err(Failure::usage(text));
+            return Err(CommandError::usage(text));
         }
         let events: u64 = local.pipelines().iter().map(|pipeline| pipeline.report().events).sum();
         if is_interrupted {
-            let failure = Failure::new(Code::Failed, format!("stopped after {}", count(events, "event")));
+            let failure =
+                CommandError::new(Code::Failed, format!("stopped after {}", count(events, "event")));
             return Err(failure.help("with `--data DIR`, the next run resumes here"));
         }
         match dead {
             0 => Ok(()),
-            number => {
-                Err(Failure::new(Code::Failed, format!("a stage dead-lettered {}", count(number, "event"))))
-            }
+            number => Err(CommandError::new(
+                Code::Failed,
+                format!("a stage dead-lettered {}", count(number, "event")),
+            )),
         }
     }
 }
 
-fn no_directory(error: io::Error) -> Failure {
+fn no_directory(error: io::Error) -> CommandError {
     let text = format!("cannot create a temporary directory: {error}");
-    Failure::new(Code::Failed, text).help("choose another directory with `--data DIR`")
+    CommandError::new(Code::Failed, text).help("choose another directory with `--data DIR`")
 }
 
 /// Prints the errors that block a stage or an input. Each error is printed only once.
@@ -120,14 +122,14 @@ struct Printer {
 }
 
 impl Printer {
-    fn new(pipeline: &Pipeline, after: Option<&str>) -> Result<Self, Failure> {
+    fn new(pipeline: &Pipeline, after: Option<&str>) -> Result<Self, CommandError> {
         let stages = &pipeline.spec().stages;
         let is_quiet =
             |stage: &StageDefinition| matches!(stage, StageDefinition::Filter(_) | StageDefinition::Map(_));
         let names = pipeline.stage_names();
         if let Some(wrong) = after.filter(|stage| !names.iter().any(|name| name == stage)) {
             let text = format!("the pipeline `{}` has no stage `{wrong}`", pipeline.spec().name);
-            return Err(Failure::usage(text).help(format!("choose from `{}`", names.join("`, `"))));
+            return Err(CommandError::usage(text).help(format!("choose from `{}`", names.join("`, `"))));
         }
         let topology = pipeline.topology();
         let mut last = topology
@@ -141,15 +143,15 @@ impl Printer {
         };
         let start = Start::At(pipeline.begin());
         let reader = stage.map(|stage| pipeline.reader(Some(stage), start)).transpose();
-        let reader = reader.map_err(|error| Failure::new(Code::Failed, error.to_string()))?;
+        let reader = reader.map_err(|error| CommandError::new(Code::Failed, error.to_string()))?;
         Ok(Self { reader, out: BufWriter::new(io::stdout().lock()), is_terminal: io::stdout().is_terminal() })
     }
 
     /// Prints the events that have arrived.
-    fn print(&mut self) -> Result<(), Failure> {
+    fn print(&mut self) -> Result<(), CommandError> {
         let Some(reader) = &mut self.reader else { return Ok(()) };
         while let Some(event) =
-            reader.try_next().map_err(|error| Failure::new(Code::Failed, error.to_string()))?
+            reader.try_next().map_err(|error| CommandError::new(Code::Failed, error.to_string()))?
         {
             if self.is_terminal {
                 writeln!(self.out, "{}", plain(&String::from_utf8_lossy(event.payload())))?;
@@ -163,8 +165,8 @@ impl Printer {
 }
 
 /// Prints the dead letters with their reasons, and returns their number.
-fn report_dead(pipelines: &[Pipeline], is_temporary: bool) -> Result<u64, Failure> {
-    let failed = |error: &dyn std::fmt::Display| Failure::new(Code::Failed, error.to_string());
+fn report_dead(pipelines: &[Pipeline], is_temporary: bool) -> Result<u64, CommandError> {
+    let failed = |error: &dyn std::fmt::Display| CommandError::new(Code::Failed, error.to_string());
     let mut found = 0;
     for pipeline in pipelines {
         let count_of_run: u64 = pipeline.report().stages.iter().map(|stage| stage.failed).sum();

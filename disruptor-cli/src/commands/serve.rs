@@ -4,7 +4,7 @@ use clap::Args;
 use disruptor_server::api::Definition;
 use disruptor_server::{Arguments, Builder, Error, Server};
 
-use crate::failure::{Code, Failure};
+use crate::failure::{Code, CommandError};
 
 /// Serve durable event streams over HTTP
 #[derive(Debug, Args)]
@@ -23,14 +23,14 @@ pub(crate) struct Serve {
 }
 
 impl Serve {
-    pub(crate) fn run(self) -> Result<(), Failure> {
+    pub(crate) fn run(self) -> Result<(), CommandError> {
         let builder = Server::builder().arguments(self.server);
         let definitions = self.pipelines.into_iter().map(Definition::new);
         Ok(definitions.fold(builder, Builder::definition).announce_and_run()?)
     }
 }
 
-impl From<Error> for Failure {
+impl From<Error> for CommandError {
     fn from(error: Error) -> Self {
         match error {
             Error::Config(error) => error.into(),

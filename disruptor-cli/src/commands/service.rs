@@ -11,7 +11,7 @@ use serde_json::value::RawValue;
 
 use crate::arguments::Shared;
 use crate::client;
-use crate::failure::{Code, Failure};
+use crate::failure::{Code, CommandError};
 use crate::output::{confirm, duration, plain, show, write_data};
 
 const FIELDS: &[&str] = &[
@@ -122,13 +122,13 @@ pub(crate) struct Decision {
 }
 
 impl Request {
-    fn body(&self) -> Result<Vec<u8>, Failure> {
+    fn body(&self) -> Result<Vec<u8>, CommandError> {
         if let Some(data) = self.data.as_ref().filter(|data| *data != "-") {
             return Ok(data.clone().into_bytes());
         }
         let mut body = Vec::new();
         let read = io::stdin().lock().read_to_end(&mut body);
-        read.map_err(|error| Failure::usage(format!("cannot read the standard input: {error}")))?;
+        read.map_err(|error| CommandError::usage(format!("cannot read the standard input: {error}")))?;
         Ok(body)
     }
 
@@ -138,7 +138,7 @@ impl Request {
 }
 
 impl Service {
-    pub(crate) fn run(self, shared: &Shared) -> Result<(), Failure> {
+    pub(crate) fn run(self, shared: &Shared) -> Result<(), CommandError> {
         let client = client::connect(shared)?;
         // The reply stays raw JSON, so that large numbers keep all their digits.
         let print = |reply: Reply<Box<RawValue>>| write_data(&mut io::stdout().lock(), shared.output, &reply);
@@ -204,7 +204,7 @@ impl Service {
             anstream::eprintln!("warning: {}", plain(problem));
         }
         match status.failure.filter(|_| status.phase == ServicePhase::Failed) {
-            Some(it) => Err(Failure::new(Code::Failed, plain(&it.reason)).help(plain(&it.help))),
+            Some(it) => Err(CommandError::new(Code::Failed, plain(&it.reason)).help(plain(&it.help))),
             None => Ok(()),
         }
     }

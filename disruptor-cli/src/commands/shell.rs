@@ -7,7 +7,7 @@ use clap::Args;
 use clap_complete::Shell;
 
 use super::Arguments;
-use crate::failure::{Code, Failure};
+use crate::failure::{Code, CommandError};
 
 /// Print a completion script for a shell
 #[derive(Debug, Args)]
@@ -29,9 +29,9 @@ pub(crate) struct Man {
 }
 
 impl Completions {
-    pub(crate) fn run(self) -> Result<(), Failure> {
+    pub(crate) fn run(self) -> Result<(), CommandError> {
         let unknown = || {
-            Failure::usage("$SHELL doesn't name a supported shell")
+            CommandError::usage("$SHELL doesn't name a supported shell")
                 .help("name one: `disruptor completions bash`")
         };
         let shell = self.shell.or_else(Shell::from_env).ok_or_else(unknown)?;
@@ -42,14 +42,15 @@ impl Completions {
 }
 
 impl Man {
-    pub(crate) fn run(self) -> Result<(), Failure> {
+    pub(crate) fn run(self) -> Result<(), CommandError> {
         let Some(directory) = self.directory else {
             let mut page = vec![];
             clap_mangen::Man::new(Arguments::with_examples()).render(&mut page)?;
             return Ok(std::io::stdout().lock().write_all(&page)?);
         };
-        let failed =
-            |error| Failure::new(Code::Failed, format!("cannot write to {}: {error}", directory.display()));
+        let failed = |error| {
+            CommandError::new(Code::Failed, format!("cannot write to {}: {error}", directory.display()))
+        };
         std::fs::create_dir_all(&directory).map_err(failed)?;
         clap_mangen::generate_to(Arguments::with_examples(), &directory).map_err(failed)?;
         anstream::eprintln!("wrote the pages to {}", directory.display());

@@ -9,7 +9,7 @@ use disruptor_server::pipeline::{Difference, ExampleResult};
 use serde_json::json;
 
 use crate::arguments::Shared;
-use crate::failure::{Code, Failure};
+use crate::failure::{Code, CommandError};
 use crate::output::{count, plain, write_data};
 
 /// Run the examples in a pipeline's definition as tests
@@ -32,9 +32,9 @@ pub(crate) struct Test {
 }
 
 impl Test {
-    pub(crate) fn run(self, shared: &Shared) -> Result<(), Failure> {
+    pub(crate) fn run(self, shared: &Shared) -> Result<(), CommandError> {
         let scratch = tempfile::tempdir().map_err(|error| {
-            Failure::new(Code::Failed, format!("cannot create a temporary directory: {error}"))
+            CommandError::new(Code::Failed, format!("cannot create a temporary directory: {error}"))
         })?;
         let pipelines = disruptor_server::try_file(&self.file, scratch.path())?;
         let results =
@@ -50,14 +50,14 @@ impl Test {
             }
         }
         match (results().count() as u64, wrong) {
-            (0, _) => Err(Failure::usage(format!("{} has no examples", self.file.display()))
+            (0, _) => Err(CommandError::usage(format!("{} has no examples", self.file.display()))
                 .help("add `examples` to a pipeline: `disruptor test --help` shows one")),
             (all, 0) => {
                 anstream::eprintln!("{} as expected", count(all, "example"));
                 Ok(())
             }
             (all, wrong) => {
-                Err(Failure::new(Code::Failed, format!("{wrong} of {} failed", count(all, "example"))))
+                Err(CommandError::new(Code::Failed, format!("{wrong} of {} failed", count(all, "example"))))
             }
         }
     }

@@ -10,7 +10,7 @@ use serde::Serialize;
 use serde_json::Value;
 use serde_json::value::{RawValue, to_raw_value};
 
-use crate::failure::Failure;
+use crate::failure::CommandError;
 
 /// How to print results.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -36,9 +36,9 @@ pub(crate) fn write_data(
     out: &mut impl Write,
     format: Format,
     value: &impl Serialize,
-) -> Result<(), Failure> {
+) -> Result<(), CommandError> {
     let failed = |error: &dyn std::fmt::Display| {
-        Failure::new(crate::failure::Code::Failed, format!("cannot write the result: {error}"))
+        CommandError::new(crate::failure::Code::Failed, format!("cannot write the result: {error}"))
     };
     let json = to_raw_value(value).map_err(|error| failed(&error))?;
     if format == Format::Yaml {
@@ -54,7 +54,7 @@ pub(crate) fn write_item(
     out: &mut impl Write,
     format: Format,
     value: &impl Serialize,
-) -> Result<(), Failure> {
+) -> Result<(), CommandError> {
     if format == Format::Yaml { write_data(out, format, &[value]) } else { write_data(out, format, value) }
 }
 
@@ -95,7 +95,7 @@ impl<W: Write> Write for YamlList<W> {
 }
 
 /// Prints an object, or an array of objects, with these fields as columns.
-pub(crate) fn show(format: Format, value: &Value, fields: &[&str]) -> Result<(), Failure> {
+pub(crate) fn show(format: Format, value: &Value, fields: &[&str]) -> Result<(), CommandError> {
     let mut out = io::stdout().lock();
     if format.is_data() {
         return write_data(&mut out, format, value);
@@ -185,13 +185,15 @@ pub(crate) fn duration(seconds: f64) -> String {
 }
 
 /// Asks for confirmation before a destructive action.
-pub(crate) fn confirm(question: &str, yes: bool) -> Result<(), Failure> {
+pub(crate) fn confirm(question: &str, yes: bool) -> Result<(), CommandError> {
     if yes {
         return Ok(());
     }
     if !io::stdin().is_terminal() {
-        return Err(Failure::usage(format!("confirmation is needed, but there is no terminal: {question}"))
-            .help("add `--yes` to confirm"));
+        return Err(CommandError::usage(format!(
+            "confirmation is needed, but there is no terminal: {question}"
+        ))
+        .help("add `--yes` to confirm"));
     }
     anstream::eprint!("{question} [y/N] ");
     let mut answer = String::new();
@@ -199,7 +201,7 @@ pub(crate) fn confirm(question: &str, yes: bool) -> Result<(), Failure> {
     if ["y", "yes"].contains(&answer.trim().to_lowercase().as_str()) {
         return Ok(());
     }
-    Err(Failure::new(crate::failure::Code::Failed, "nothing was changed"))
+    Err(CommandError::new(crate::failure::Code::Failed, "nothing was changed"))
 }
 
 #[cfg(test)]

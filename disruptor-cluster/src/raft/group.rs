@@ -233,7 +233,7 @@ impl Group {
         let is_resolving = self.wishes.resolve.is_some();
         self.teller.details.send_modify(|details| {
             (details.voters, details.warning) = (voters, warning);
-            // A command that is still on its way keeps the flag.
+            // A command that is still in flight keeps the flag.
             details.is_resolving &= is_resolving || !self.commands.is_empty();
         });
     }

@@ -1,7 +1,7 @@
 //! When the leases and delays of a group's events end.
 //!
-//! The events of a pull share a deadline, so an ack only lowers a count. A list may therefore name events that
-//! have moved on. The methods that read a list ask `current` for an event's present deadline.
+//! The events of a pull share a deadline, so an ack only lowers a count. A list may therefore name events
+//! that have moved on. The methods that read a list ask `current` for an event's present deadline.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;

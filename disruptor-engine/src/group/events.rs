@@ -12,7 +12,8 @@ use crate::memory::{Reservation, Use};
 use crate::stream::StreamCore;
 use crate::stream::window::Batch;
 
-/// Beyond this size, an event that is redelivered or was queued behind its key is read from the journal again.
+/// Beyond this size, an event that is redelivered or was queued behind its key is read from the journal
+/// again.
 const MAX_CACHE_BYTES: usize = 16 << 20;
 
 /// Each call opens the journal and searches it again, so a group with a backlog reads this much at once.
@@ -97,8 +98,8 @@ impl Events {
         }
     }
 
-    /// Returns a batch that contains this committed event. `is_new` says whether the group reads the event for
-    /// the first time.
+    /// Returns a batch that contains this committed event. `is_new` says whether the group reads the event
+    /// for the first time.
     #[inline]
     pub(super) fn batch(&mut self, sequence: Sequence, is_new: bool) -> Result<&Arc<Batch>, ConsumeError> {
         if self.ahead.batch.get(sequence).is_some() {

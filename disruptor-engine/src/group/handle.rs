@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use disruptor_runtime::Sequence;
 
-use super::ledger::Report;
+use super::dispatcher::Report;
 use super::options::{check_ack_wait, check_delay};
 use super::shared::Shared;
 use super::state::Offer;

@@ -7,18 +7,18 @@
 //! |---|---|
 //! | `handle`, `options` | the public types |
 //! | `shared` | locking, saving and waking |
-//! | `state` | connects the ledger to the stream, the dead letters and the clock |
-//! | `ledger` | decides which event goes to which worker |
+//! | `state` | connects the dispatcher to the stream, the dead letters and the clock |
+//! | `dispatcher` | decides which event goes to which worker |
 //! | `lease` | the number that identifies a pull |
 //! | `events` | reads and caches events |
 //! | `saved` | saves and loads the state with its changes |
 //! | `stored` | the stored format |
 
 mod deadlines;
+mod dispatcher;
 mod events;
 mod handle;
 mod lease;
-mod ledger;
 mod options;
 pub(crate) mod saved;
 mod shared;

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use disruptor_runtime::Sequence;
 use futures_timer::Delay;
 
-use super::ledger::{Phase, Report};
+use super::dispatcher::{Phase, Report};
 use super::state::{GroupState, MAX_UNRECORDED_EVENTS, Offer};
 use super::{GroupError, GroupInfo, lease, limit, wait_for_replicas};
 use crate::lock::lock;
@@ -125,9 +125,9 @@ impl Shared {
     pub(super) fn take_back(&self, lease: u64, events: &[(Sequence, bool)]) {
         if !events.is_empty() {
             let mut state = lock(&self.state);
-            events
-                .iter()
-                .for_each(|(sequence, is_filtered)| state.ledger.take_back(*sequence, lease, *is_filtered));
+            events.iter().for_each(|(sequence, is_filtered)| {
+                state.dispatcher.take_back(*sequence, lease, *is_filtered)
+            });
             state.version += 1;
             self.summarize(&state, None);
         }
@@ -140,7 +140,7 @@ impl Shared {
         }
         self.change(|state| {
             for (sequence, reason) in events {
-                state.ledger.report(*sequence, lease, Report::Reject { reason });
+                state.dispatcher.report(*sequence, lease, Report::Reject { reason });
             }
             state.refresh()
         })
@@ -148,18 +148,18 @@ impl Shared {
 
     /// Updates the summary, and wakes the waiting workers if they have something to do.
     fn summarize(&self, state: &GroupState, error: Option<&GroupError>) {
-        let (ledger, mut tally) = (&state.ledger, state.ledger.tally());
+        let (dispatcher, mut tally) = (&state.dispatcher, state.dispatcher.tally());
         let is_leased = |phase| matches!(phase, Phase::Leased { is_acked: false, .. });
         tally.leased += state.unresolved.iter().filter(|(_, state)| is_leased(state.phase)).count() as u64;
-        let open = (ledger.open_events() + state.unresolved.len()) as u64 - tally.acked;
-        let has_ready = ledger.first_ready().is_some() || !state.unresolved.is_empty();
+        let open = (dispatcher.open_events() + state.unresolved.len()) as u64 - tally.acked;
+        let has_ready = dispatcher.first_ready().is_some() || !state.unresolved.is_empty();
         let (has_room, next_due) = (state.has_room(), state.next_due());
 
         let mut summary = lock(&self.summary);
         let must_wake = has_ready & !summary.has_ready
             || has_room & !summary.has_room
             || next_due.is_some_and(|new| summary.next_due.is_none_or(|old| new < old))
-            || ledger.frontier < summary.frontier
+            || dispatcher.frontier < summary.frontier
             || state.options != summary.info.options;
         if state.options != summary.info.options {
             summary.info.options = state.options.clone();
@@ -172,10 +172,10 @@ impl Shared {
         if summary.version != state.version {
             (summary.version, summary.changed) = (state.version, Some(Instant::now()));
         }
-        (summary.frontier, summary.has_ready) = (ledger.frontier, has_ready);
+        (summary.frontier, summary.has_ready) = (dispatcher.frontier, has_ready);
         (summary.has_room, summary.next_due) = (has_room, next_due);
         let info = &mut summary.info;
-        (info.position, info.counts, info.pending) = (state.position(), ledger.counts, tally.leased);
+        (info.position, info.counts, info.pending) = (state.position(), dispatcher.counts, tally.leased);
         // Events may be queued behind a delayed event, so no open event counts as waiting until the delay
         // ends.
         let is_paused = tally.delayed > 0 && !has_ready;
@@ -259,7 +259,7 @@ impl Shared {
         let is_near = lease::run_of(counted) == run && events.end <= frontier + MAX_UNRECORDED_EVENTS;
         let range = lease::of_range(run, events.clone()).filter(|_| is_range && is_near)?;
         let mut state = lock(&self.state);
-        state.ledger.replace_lease(events, counted, range);
+        state.dispatcher.replace_lease(events, counted, range);
         state.version += 1;
         self.summarize(&state, None);
         Some(range)
@@ -287,7 +287,7 @@ impl Shared {
         saving.is_busy = true;
         drop(saving);
         // After a failure, the disk may have either state, so the next save can't build on one.
-        let written = self.write().inspect_err(|_| lock(&self.state).ledger.changes = None);
+        let written = self.write().inspect_err(|_| lock(&self.state).dispatcher.changes = None);
         let mut saving = lock(&self.saving);
         (saving.is_busy, saving.version) = (false, *written.as_ref().unwrap_or(&saving.version));
         let is_due = saving.position.is_none_or(|(_, stored)| stored.elapsed() >= POSITION_INTERVAL);
@@ -307,7 +307,7 @@ impl Shared {
     fn write(&self) -> Result<u64, GroupError> {
         let mut state = lock(&self.state);
         self.check()?;
-        let (version, position, end) = (state.version, state.position(), state.ledger.frontier);
+        let (version, position, end) = (state.version, state.position(), state.dispatcher.frontier);
         let (save, saved) = (state.encode(), state.options.after.is_none().then_some((state.run.id, end)));
         drop(state);
         if self.named.position().is_none_or(|old| position < old) {

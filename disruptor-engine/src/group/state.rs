@@ -1,4 +1,4 @@
-//! A group's ledger, connected to the stream's events, the dead letters and the clock.
+//! A group's dispatcher, connected to the stream's events, the dead letters and the clock.
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
@@ -6,8 +6,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 use disruptor_runtime::Sequence;
 
+use super::dispatcher::{Dispatcher, Millis, Report, State};
 use super::events::Events;
-use super::ledger::{Ledger, Millis, Report, State};
 use super::saved::Save;
 use super::stored::{self, Head, Run};
 use super::{GROUP_STAGE_PREFIX, GroupError, GroupOptions, lease};
@@ -29,7 +29,7 @@ const MAX_ROUND_BYTES: usize = 4 << 20;
 /// A group that follows a consumer always waits, because that consumer may resume before the pulled events.
 pub(super) const MAX_UNRECORDED_EVENTS: Sequence = 1 << 14;
 
-/// An estimate of the ledger's memory for one open event with its own key.
+/// An estimate of the dispatcher's memory for one open event with its own key.
 const OPEN_EVENT_BYTES: usize = 240;
 
 /// A state up to this size fits into one block of the disk, so saving only its changes would gain nothing.
@@ -38,7 +38,7 @@ const MAX_SMALL_STATE_BYTES: usize = 4_000;
 /// Retried events may exceed `max_pending` by this many, so that a full group still takes them.
 const MAX_RETRIED_EVENTS: usize = 100_000;
 
-/// The ledger reserves memory for this many open events at a time. A group may always have this many open
+/// The dispatcher reserves memory for this many open events at a time. A group may always have this many open
 /// events, even if the budget is exhausted.
 const RESERVATION_STEP_EVENTS: usize = 512;
 
@@ -70,13 +70,13 @@ pub(super) struct GroupState {
     /// The consumer that the group's dead letters name.
     stage: String,
     pub(super) options: GroupOptions,
-    pub(super) ledger: Ledger,
+    pub(super) dispatcher: Dispatcher,
     pub(super) run: Run,
     /// See [`Head::sealed`].
     sealed: Vec<(u64, Sequence)>,
     /// Whether the run was loaded from the files. Its leases are then unknown, so it must hand out no more.
     pub(super) is_inherited: bool,
-    /// Stored open events that aren't in the ledger yet, the newest first. Keys aren't stored, so these
+    /// Stored open events that aren't in the dispatcher yet, the newest first. Keys aren't stored, so these
     /// events must be read again. A standby never does that.
     pub(super) unresolved: Vec<(Sequence, State)>,
     /// The hash of the state that was last saved as a whole, and how many bytes of changes may still be
@@ -84,7 +84,7 @@ pub(super) struct GroupState {
     base: (u64, usize),
     /// Increases with every change that must be saved.
     pub(super) version: u64,
-    /// The time at which the ledger's clock showed 0.
+    /// The time at which the dispatcher's clock showed 0.
     origin: Instant,
     last_lease: u64,
     hasher: RandomState,
@@ -105,7 +105,7 @@ impl GroupState {
         let stage = format!("{GROUP_STAGE_PREFIX}{name}");
         Self {
             core: Arc::clone(core),
-            ledger: Ledger::new(head.frontier, head.counts, head.options.attempts),
+            dispatcher: Dispatcher::new(head.frontier, head.counts, head.options.attempts),
             options: head.options,
             run: head.run,
             sealed: head.sealed,
@@ -127,13 +127,14 @@ impl GroupState {
         self.origin.elapsed().as_millis() as Millis
     }
 
-    /// Returns the ledger's time after this duration. The result is rounded up, so that no lease ends early.
+    /// Returns the dispatcher's time after this duration. The result is rounded up, so that no lease ends
+    /// early.
     pub(super) fn after(&self, duration: Duration) -> Millis {
         (self.origin.elapsed() + duration).as_millis() as Millis + 1
     }
 
     pub(super) fn next_due(&self) -> Option<Instant> {
-        self.ledger.next_due().map(|due| self.origin + Duration::from_millis(due))
+        self.dispatcher.next_due().map(|due| self.origin + Duration::from_millis(due))
     }
 
     /// Seals an inherited run at this sequence, unless the run is sealed already.
@@ -168,17 +169,17 @@ impl GroupState {
 
     pub(super) fn position(&self) -> Sequence {
         let unresolved = self.unresolved.last().map_or(Sequence::MAX, |(sequence, _)| *sequence);
-        self.ledger.position().min(unresolved)
+        self.dispatcher.position().min(unresolved)
     }
 
     /// Whether the group may read another event from the stream.
     pub(super) fn has_room(&self) -> bool {
-        self.ledger.open_events() < self.room.min(self.options.max_pending as usize)
+        self.dispatcher.open_events() < self.room.min(self.options.max_pending as usize)
     }
 
-    /// Grows the ledger's reservation if it is full. Returns whether the group may read another event.
+    /// Grows the dispatcher's reservation if it is full. Returns whether the group may read another event.
     fn make_room(&mut self) -> bool {
-        while self.ledger.open_events() >= self.room
+        while self.dispatcher.open_events() >= self.room
             && self.room < self.options.max_pending as usize
             && self.memory.try_resize((self.room + RESERVATION_STEP_EVENTS) * OPEN_EVENT_BYTES)
         {
@@ -209,8 +210,8 @@ impl GroupState {
                 return result;
             }
             let missing = self.unresolved.extract_if(.., |(sequence, _)| *sequence < first).count();
-            self.ledger.counts.expired += missing as u64;
-            self.ledger.forget_before(first);
+            self.dispatcher.counts.expired += missing as u64;
+            self.dispatcher.forget_before(first);
             self.version += 1;
         }
     }
@@ -221,25 +222,25 @@ impl GroupState {
         self.reading(|this| {
             while let Some(&(sequence, state)) = this.unresolved.last() {
                 let event = decode(this.events.batch(sequence, false)?, sequence)?;
-                this.ledger.add(sequence, event.key().map(|key| this.hasher.hash_one(key)), state);
+                this.dispatcher.add(sequence, event.key().map(|key| this.hasher.hash_one(key)), state);
                 this.unresolved.pop();
             }
             Ok(())
         })?;
-        self.version += u64::from(self.ledger.expire(self.now()));
+        self.version += u64::from(self.dispatcher.expire(self.now()));
         self.write_dead_letters()
     }
 
     fn write_dead_letters(&mut self) -> Result<(), GroupError> {
         self.reading(|this| {
-            while !this.ledger.failed.is_empty() {
+            while !this.dispatcher.failed.is_empty() {
                 let (mut letters, mut bytes) = (Vec::new(), 0);
-                for (sequence, reason) in &this.ledger.failed {
+                for (sequence, reason) in &this.dispatcher.failed {
                     let batch = this.events.batch(*sequence, false)?;
                     let stored = batch.get(*sequence).expect("the batch has the event").to_vec();
                     bytes += stored.len() + reason.len();
                     // Equal dead letters are stored only once, but a failure in a retry or a rerun is new.
-                    let retry_of = this.ledger.state(*sequence).and_then(|state| state.retry_of);
+                    let retry_of = this.dispatcher.state(*sequence).and_then(|state| state.retry_of);
                     let reason = match (retry_of, this.run) {
                         (Some(letter), _) => format!("in the retry of dead letter {letter}: {reason}"),
                         (None, Run { is_rerun: true, id }) => format!("in rerun {id:06x}: {reason}"),
@@ -255,32 +256,32 @@ impl GroupState {
                 if matches!(written, Err(Error::Io { .. } | Error::Journal(_))) {
                     // The disk may be full. Only acknowledgements let retention free it, so the group goes
                     // on.
-                    this.ledger.postpone_failed(this.now());
+                    this.dispatcher.postpone_failed(this.now());
                     this.version += 1;
                 }
                 written?;
                 crate::files::point("group.dead");
-                this.ledger.finish_failed(letters.len());
+                this.dispatcher.finish_failed(letters.len());
                 this.version += 1;
             }
             Ok(())
         })
     }
 
-    /// Reads the event at the frontier into the ledger. Returns the event's key and size.
+    /// Reads the event at the frontier into the dispatcher. Returns the event's key and size.
     fn read_next(&mut self, upstream: Option<&Named>) -> Result<(Option<u64>, usize), GroupError> {
-        let sequence = self.ledger.frontier;
+        let sequence = self.dispatcher.frontier;
         let batch = self.events.batch(sequence, true)?;
         let is_withheld = batch.get(sequence).is_some_and(Event::is_timer)
             || upstream.is_some_and(|it| it.has_exception(sequence) || it.withheld_by(sequence).is_some());
         let event = decode(batch, sequence)?;
         let key = event.key().map(|key| self.hasher.hash_one(key));
         if is_withheld {
-            self.ledger.counts.filtered += 1;
+            self.dispatcher.counts.filtered += 1;
         } else {
-            self.ledger.add(sequence, key, State::default());
+            self.dispatcher.add(sequence, key, State::default());
         }
-        self.ledger.frontier += 1;
+        self.dispatcher.frontier += 1;
         self.version += 1;
         Ok((key, event.payload().len()))
     }
@@ -300,8 +301,8 @@ impl GroupState {
         self.reading(|this| {
             let (mut key, mut just_read) = (None, None);
             while offers.len() < max && offered_bytes < MAX_ROUND_BYTES {
-                let follower = key.and_then(|key| this.ledger.follower(key, lease));
-                if let Some(sequence) = follower.or_else(|| this.ledger.first_ready()) {
+                let follower = key.and_then(|key| this.dispatcher.follower(key, lease));
+                if let Some(sequence) = follower.or_else(|| this.dispatcher.first_ready()) {
                     let batch = Arc::clone(this.events.batch(sequence, false)?);
                     let is_same = offers.last().is_some_and(|last| Arc::ptr_eq(&last.batch, &batch));
                     // An offer keeps its whole batch allocated, and the budget counts only cached batches.
@@ -311,17 +312,17 @@ impl GroupState {
                     };
                     let is_plain = match just_read.take() {
                         Some(read) if read == sequence => key.is_none(),
-                        _ => this.ledger.is_new_without_key(sequence),
+                        _ => this.dispatcher.is_new_without_key(sequence),
                     };
                     let attempt;
-                    (attempt, key) = this.ledger.lease(sequence, lease, until);
+                    (attempt, key) = this.dispatcher.lease(sequence, lease, until);
                     offers.push(Offer { sequence, attempt, is_plain, batch });
                     this.version += 1;
-                } else if this.ledger.frontier >= limit {
+                } else if this.dispatcher.frontier >= limit {
                     this.events.follow();
                     break;
                 } else if events < MAX_ROUND_EVENTS && bytes < 4 * MAX_ROUND_BYTES && this.make_room() {
-                    just_read = Some(this.ledger.frontier);
+                    just_read = Some(this.dispatcher.frontier);
                     let size;
                     (key, size) = this.read_next(upstream.as_deref())?;
                     (events, bytes) = (events + 1, bytes + size);
@@ -329,9 +330,9 @@ impl GroupState {
                     break;
                 }
             }
-            // Waiting workers sleep while the ledger has no room.
+            // Waiting workers sleep while the dispatcher has no room.
             this.make_room();
-            this.events.forget_before(this.ledger.position());
+            this.events.forget_before(this.dispatcher.position());
             Ok(())
         })
     }
@@ -354,31 +355,31 @@ impl GroupState {
             if let Some(lease) = lease.filter(|_| sealed_end.is_some() && sequence < end) {
                 self.record_delivery(sequence, lease)?;
             }
-            if sequence < end && self.ledger.report(sequence, lease, report) {
+            if sequence < end && self.dispatcher.report(sequence, lease, report) {
                 self.version += 1;
             } else {
                 ignored.push(sequence);
             }
         }
         self.write_dead_letters()?;
-        self.events.forget_before(self.ledger.position());
+        self.events.forget_before(self.dispatcher.position());
         Ok(ignored)
     }
 
-    /// Records a delivery of a sealed run, if the ledger has missed it: see [`MAX_UNRECORDED_EVENTS`].
+    /// Records a delivery of a sealed run, if the dispatcher has missed it: see [`MAX_UNRECORDED_EVENTS`].
     fn record_delivery(&mut self, sequence: Sequence, lease: u64) -> Result<(), GroupError> {
-        let end = self.core.signal.committed().min(self.ledger.frontier + MAX_UNRECORDED_EVENTS);
+        let end = self.core.signal.committed().min(self.dispatcher.frontier + MAX_UNRECORDED_EVENTS);
         if self.options.after.is_some() || sequence >= end || !lease::covers(lease, sequence) {
             return Ok(());
         }
         self.reading(|this| {
-            while this.ledger.frontier <= sequence {
+            while this.dispatcher.frontier <= sequence {
                 this.read_next(None)?;
             }
             Ok(())
         })?;
-        if self.ledger.is_new_without_key(sequence) {
-            self.ledger.lease(sequence, lease, self.after(self.options.ack_wait));
+        if self.dispatcher.is_new_without_key(sequence) {
+            self.dispatcher.lease(sequence, lease, self.after(self.options.ack_wait));
         }
         Ok(())
     }
@@ -397,12 +398,12 @@ impl GroupState {
             return refuse("has an event that a truncation or a failover has removed: resend it instead");
         }
         // After a crash, the group may not know of the letter. Another failure must still get a new one.
-        if self.ledger.state(sequence).is_some() {
-            self.ledger.mark_retry(sequence, number as u32);
+        if self.dispatcher.state(sequence).is_some() {
+            self.dispatcher.mark_retry(sequence, number as u32);
             self.version += 1;
             return Ok(());
         }
-        if sequence >= self.ledger.frontier {
+        if sequence >= self.dispatcher.frontier {
             return match self.run.is_rerun {
                 true => Ok(()),
                 false => {
@@ -410,26 +411,26 @@ impl GroupState {
                 }
             };
         }
-        if self.ledger.open_events() >= self.options.max_pending as usize + MAX_RETRIED_EVENTS {
+        if self.dispatcher.open_events() >= self.options.max_pending as usize + MAX_RETRIED_EVENTS {
             return refuse("must wait, because the group has too many retries: let workers finish them");
         }
         let key = letter.event.key().map(|key| self.hasher.hash_one(key));
-        self.ledger.add(sequence, key, State { retry_of: Some(number as u32), ..State::default() });
+        self.dispatcher.add(sequence, key, State { retry_of: Some(number as u32), ..State::default() });
         self.version += 1;
         Ok(())
     }
 
     pub(super) fn configure(&mut self, options: &GroupOptions) {
         if self.options != *options {
-            (self.options, self.ledger.attempts) = (options.clone(), options.attempts);
+            (self.options, self.dispatcher.attempts) = (options.clone(), options.attempts);
             self.version += 1;
         }
     }
 
     pub(super) fn rewind(&mut self, to: Sequence) {
         let passed = self.unresolved.drain(..).filter(|(sequence, _)| *sequence < to).count();
-        self.ledger.counts.skipped += passed as u64;
-        self.ledger.rewind(to);
+        self.dispatcher.counts.skipped += passed as u64;
+        self.dispatcher.rewind(to);
         (self.run, self.sealed, self.is_inherited) = (Run::new(true), Vec::new(), false);
         self.version += 1;
         self.release();
@@ -438,23 +439,25 @@ impl GroupState {
     /// Frees the memory and the files that the group needs only while workers are busy.
     pub(super) fn release(&mut self) {
         self.events.release();
-        self.ledger.shrink();
+        self.dispatcher.shrink();
         self.unresolved.shrink_to_fit();
-        let open = self.ledger.open_events();
+        let open = self.dispatcher.open_events();
         self.room = (open + 1).next_multiple_of(RESERVATION_STEP_EVENTS);
         self.memory.resize(open * OPEN_EVENT_BYTES);
     }
 
-    /// Encodes the state, or only its changes. If the result isn't written, clear [`Ledger::changes`].
+    /// Encodes the state, or only its changes. If the result isn't written, clear [`Dispatcher::changes`].
     pub(super) fn encode(&mut self) -> Save {
-        let (ledger, clocks) = (&self.ledger, (self.now(), SystemTime::now()));
+        let (dispatcher, clocks) = (&self.dispatcher, (self.now(), SystemTime::now()));
         let (options, sealed) = (self.options.clone(), self.sealed.clone());
-        let head = Head { options, counts: ledger.counts, run: self.run, sealed, frontier: ledger.frontier };
+        let head =
+            Head { options, counts: dispatcher.counts, run: self.run, sealed, frontier: dispatcher.frontier };
         // Once all events of the whole state are finished, that state would only hold back retention.
-        if let Some(changes) = ledger.changes.as_ref().filter(|changes| ledger.position() < changes.frontier)
+        if let Some(changes) =
+            dispatcher.changes.as_ref().filter(|changes| dispatcher.position() < changes.frontier)
             && !self.core.notes.saves_whole_groups()
         {
-            let changed = stored::encode(&head, ledger.changed_states(changes), clocks);
+            let changed = stored::encode(&head, dispatcher.changed_states(changes), clocks);
             let bytes = stored::encode_changes(self.base.0, &changes.sequences, &changed);
             if let Some(left) = self.base.1.checked_sub(bytes.len()) {
                 self.base.1 = left;
@@ -462,11 +465,11 @@ impl GroupState {
             }
         }
         let bytes =
-            stored::encode(&head, ledger.states().chain(self.unresolved.iter().rev().copied()), clocks);
-        self.ledger.changes = None;
+            stored::encode(&head, dispatcher.states().chain(self.unresolved.iter().rev().copied()), clocks);
+        self.dispatcher.changes = None;
         if bytes.len() > MAX_SMALL_STATE_BYTES && self.unresolved.is_empty() {
             self.base = (stored::hash(&bytes), bytes.len());
-            self.ledger.track_changes();
+            self.dispatcher.track_changes();
         }
         Save::Whole(bytes)
     }

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use disruptor_runtime::Sequence;
 use twox_hash::XxHash64;
 
-use super::ledger::{Millis, Phase, State};
+use super::dispatcher::{Millis, Phase, State};
 use super::{GroupCounts, GroupOptions, lease};
 
 const FORMAT: u64 = 1;
@@ -56,7 +56,7 @@ pub(super) fn seal(sealed: &mut Vec<(u64, Sequence)>, run: Run, end: Sequence) {
     sealed.iter_mut().for_each(|(_, own)| *own = end.min(*own));
 }
 
-/// Encodes a state. The ledger's clock shows `now`, and the system clock shows `time`.
+/// Encodes a state. The dispatcher's clock shows `now`, and the system clock shows `time`.
 pub(super) fn encode(
     head: &Head,
     open: impl Iterator<Item = (Sequence, State)>,
@@ -108,8 +108,8 @@ pub(super) fn encode(
     bytes
 }
 
-/// Decodes a state for a ledger whose clock shows 0 while the system clock shows `time`. Events from `end` on
-/// count as unread, because the stream's tail may have been cut since the state was saved.
+/// Decodes a state for a dispatcher whose clock shows 0 while the system clock shows `time`. Events from
+/// `end` on count as unread, because the stream's tail may have been cut since the state was saved.
 pub(super) fn decode(
     bytes: &[u8],
     end: Sequence,

@@ -10,7 +10,7 @@ use axum::http::{Method, StatusCode};
 use disruptor_api::{Definition, Problem};
 use disruptor_service::Caller;
 
-use super::problem::Failure;
+use super::problem::ApiError;
 use crate::app::App;
 use crate::auth::{Grant, Role};
 use crate::{services, stages};
@@ -142,7 +142,7 @@ impl Access {
         grant.covers(name) || name.strip_suffix(services::OUTPUTS_SUFFIX).is_some_and(is_outputs_of)
     }
 
-    pub(super) fn require(&self, role: Role) -> Result<(), Failure> {
+    pub(super) fn require(&self, role: Role) -> Result<(), ApiError> {
         if self.role() >= role {
             return Ok(());
         }
@@ -151,7 +151,7 @@ impl Access {
     }
 
     /// Fails if the token doesn't cover a pipeline. The error is the same whether or not the pipeline exists.
-    pub(super) fn require_pipeline(&self, app: &App, name: &str) -> Result<(), Failure> {
+    pub(super) fn require_pipeline(&self, app: &App, name: &str) -> Result<(), ApiError> {
         if self.allows(app, name) {
             return Ok(());
         }
@@ -162,7 +162,7 @@ impl Access {
         Err(forbidden(detail).help(format!("the token is limited to `{}`", scope.join("`, `"))))
     }
 
-    pub(super) fn require_server(&self) -> Result<(), Failure> {
+    pub(super) fn require_server(&self) -> Result<(), ApiError> {
         if !self.is_scoped() {
             return Ok(());
         }
@@ -187,8 +187,8 @@ impl Access {
     }
 }
 
-fn forbidden(detail: String) -> Failure {
-    Failure::new(StatusCode::FORBIDDEN, detail)
+fn forbidden(detail: String) -> ApiError {
+    ApiError::new(StatusCode::FORBIDDEN, detail)
 }
 
 #[cfg(test)]

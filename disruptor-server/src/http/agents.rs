@@ -9,7 +9,7 @@ use disruptor_api::{self as api, Code, build};
 use disruptor_engine::{AgentState, AgentStatus, ControlError};
 
 use super::manage::blocking;
-use super::problem::{Failure, OtherResponses, json};
+use super::problem::{ApiError, OtherResponses, json};
 use super::{Path, Shared};
 
 fn status(agent: AgentStatus) -> api::AgentStatus {
@@ -64,7 +64,7 @@ pub(super) async fn list_agents(State(app): State<Shared>) -> Response {
 pub(super) async fn restart_agent(
     State(app): State<Shared>,
     Path(agent): Path<String>,
-) -> Result<StatusCode, Failure> {
+) -> Result<StatusCode, ApiError> {
     match blocking(move || app.observer.embedded().restart(&agent)).await? {
         Ok(()) => Ok(StatusCode::ACCEPTED),
         Err(ControlError::Unknown { agent, known }) => {
@@ -74,9 +74,12 @@ pub(super) async fn restart_agent(
                 format!("choose from `{}`", known.join("`, `"))
             };
             let detail = format!("there is no agent `{}`", agent.escape_debug());
-            Err(Failure::new(StatusCode::NOT_FOUND, detail).code(Code::AgentNotFound).help(help).known(known))
+            Err(ApiError::new(StatusCode::NOT_FOUND, detail)
+                .code(Code::AgentNotFound)
+                .help(help)
+                .known(known))
         }
         Err(ControlError::Publish(error)) => Err(error.into()),
-        Err(error) => Err(Failure::new(StatusCode::CONFLICT, error.to_string())),
+        Err(error) => Err(ApiError::new(StatusCode::CONFLICT, error.to_string())),
     }
 }

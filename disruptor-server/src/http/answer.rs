@@ -12,7 +12,7 @@ use disruptor_api::Code;
 use super::conditions::Conditions;
 use super::forward::{self, Caller, Detour};
 use super::headers::WARNING;
-use super::problem::Failure;
+use super::problem::ApiError;
 use super::{Access, Shared, body, encoding, guard, suggest_pipelines, tickets, unused};
 use crate::clients::Client;
 use crate::traces;
@@ -64,7 +64,7 @@ where
             }
         }
     };
-    if let Some(failure) = response.extensions_mut().remove::<Failure>() {
+    if let Some(failure) = response.extensions_mut().remove::<ApiError>() {
         response = suggest_pipelines(app, &access, failure).into_response();
     }
     if let Some(conditions) = conditions {

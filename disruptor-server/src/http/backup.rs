@@ -20,7 +20,7 @@ use utoipa::{IntoParams, ToSchema};
 use super::body::{BodyMemory, refuse};
 use super::forward::{Caller, Leader};
 use super::manage::{blocking, details};
-use super::problem::{Failure, OtherResponses, json};
+use super::problem::{ApiError, OtherResponses, json};
 use super::{Count, Path, Query, Shared, find, find_led};
 use crate::backup::export::{self, RECORD_BYTES, Records, Wanted};
 use crate::backup::{Options, Unpacker};
@@ -52,7 +52,7 @@ struct BackupRecords(Vec<u8>);
     tag = "backups",
     responses((status = 200, description = "The pipelines", body = BackupSources), OtherResponses),
 )]
-pub(super) async fn list_backup_sources(State(app): State<Shared>) -> Result<Response, Failure> {
+pub(super) async fn list_backup_sources(State(app): State<Shared>) -> Result<Response, ApiError> {
     app.pipelines.opened().await;
     let sources = blocking(move || {
         let (replicated, warnings) = app.cluster.as_ref().map(|it| it.all_pipelines()).unwrap_or_default();
@@ -98,7 +98,7 @@ pub(super) async fn export_state(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
     request: Request,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     respond(app, &pipeline, request, Export::State).await
 }
 
@@ -117,7 +117,7 @@ pub(super) async fn export_end(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
     request: Request,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     respond(app, &pipeline, request, Export::End).await
 }
 
@@ -156,7 +156,7 @@ pub(super) async fn export_events(
     Path(pipeline): Path<String>,
     Query(query): Query<ExportQuery>,
     request: Request,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     let checksum = query.checksum.and_then(|it| u32::try_from(it.0).ok());
     let last = query.last.map(|it| it.0 as Sequence).zip(checksum);
     let wanted = Wanted { are_dead: query.dead, last, to: query.to.map(|it| it.0 as Sequence) };
@@ -174,7 +174,7 @@ fn caller(request: &Request) -> Caller {
     *request.extensions().get().expect("the connection has added the caller")
 }
 
-async fn respond(app: Shared, name: &str, request: Request, export: Export) -> Result<Response, Failure> {
+async fn respond(app: Shared, name: &str, request: Request, export: Export) -> Result<Response, ApiError> {
     // The stages of a service's outputs run on the leader of the service's log.
     let service = find(&app, name)?.pipeline.spec().service.clone();
     let is_replicated = |log: &&str| app.cluster.as_ref().is_some_and(|cluster| cluster.has(log));
@@ -187,7 +187,7 @@ async fn respond(app: Shared, name: &str, request: Request, export: Export) -> R
     }
     let (history, hosted) = (history(&app, owner)?, find(&app, name)?);
     if !hosted.pipeline.runs_stages() {
-        return Err(Failure::later(format!("the service `{owner}` is still taking over its outputs")));
+        return Err(ApiError::later(format!("the service `{owner}` is still taking over its outputs")));
     }
     hosted.flush().await;
     if matches!(export, Export::State) {
@@ -204,7 +204,7 @@ async fn respond(app: Shared, name: &str, request: Request, export: Export) -> R
             Export::Events(wanted) => export::events(hosted.pipeline.stream(), history, wanted)?,
         };
         let (piece, has_more) = next_piece(&mut records);
-        Ok::<_, Failure>((has_more.then_some(records), piece))
+        Ok::<_, ApiError>((has_more.then_some(records), piece))
     })
     .await??;
     let pieces = futures_util::stream::unfold((Some(piece), records, memory), next_chunk);
@@ -238,7 +238,7 @@ fn next_piece(records: &mut Records) -> (Vec<u8>, bool) {
             Some(Ok(record)) if piece.is_empty() => piece = record,
             Some(Ok(record)) => piece.extend(record),
             Some(Err(error)) => {
-                let failure = Failure::from(error).to_line();
+                let failure = ApiError::from(error).to_line();
                 Record::new(Kind::Failure, "", 0, failure.as_bytes()).encode(&mut piece);
                 return (piece, false);
             }
@@ -249,7 +249,7 @@ fn next_piece(records: &mut Records) -> (Vec<u8>, bool) {
 }
 
 /// Returns bounds that identify the history of a pipeline, which this server must lead.
-fn history(app: &Shared, name: &str) -> Result<Bounds, Failure> {
+fn history(app: &Shared, name: &str) -> Result<Bounds, ApiError> {
     let instance = find_led(app, name)?.instance.map(|it| it.to_string()).unwrap_or_default();
     let mut bounds = build!(Bounds { format: FORMAT, instance });
     if let Some(cluster) = &app.cluster
@@ -257,7 +257,7 @@ fn history(app: &Shared, name: &str) -> Result<Bounds, Failure> {
     {
         if !cluster.is_available(name) {
             let reason = status.problem.map(|problem| format!(": {problem}")).unwrap_or_default();
-            return Err(Failure::later(format!("the leader of `{name}` can't commit events now{reason}")));
+            return Err(ApiError::later(format!("the leader of `{name}` can't commit events now{reason}")));
         }
         (bounds.leader, bounds.epoch) = (cluster.node().to_owned(), status.epoch);
     }
@@ -266,12 +266,12 @@ fn history(app: &Shared, name: &str) -> Result<Bounds, Failure> {
 
 /// Waits until the events that were published before this call are committed. A new leader may not yet have
 /// committed all events that the previous leader acknowledged.
-async fn wait_for_commit(hosted: &Arc<Hosted>) -> Result<(), Failure> {
+async fn wait_for_commit(hosted: &Arc<Hosted>) -> Result<(), ApiError> {
     let (stream, started) = (hosted.pipeline.stream(), Instant::now());
     let published = stream.next_sequence();
     while stream.committed() < published.min(stream.next_sequence()) {
         if started.elapsed() >= TIMEOUT {
-            return Err(Failure::later(format!("event {} isn't committed yet", stream.committed())));
+            return Err(ApiError::later(format!("event {} isn't committed yet", stream.committed())));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -306,7 +306,7 @@ pub(super) struct RestoreQuery {
     responses(
         (status = 201, description = "The pipeline was restored", body = PipelineDetails),
         (status = 204, description = "With `check`: the pipeline can be restored"),
-        (status = 409, description = "The pipeline exists", content((Failure = "application/problem+json"))),
+        (status = 409, description = "The pipeline exists", content((ApiError = "application/problem+json"))),
         OtherResponses,
     ),
 )]
@@ -315,7 +315,7 @@ pub(super) async fn restore_pipeline(
     Path(pipeline): Path<String>,
     Query(query): Query<RestoreQuery>,
     request: Request,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     let mut memory = BodyMemory::new(&app, &pipeline, caller(&request));
     let mut body = request.into_body();
     let mut unpacker = match unpack(&app, &pipeline, &query, &mut memory, &mut body).await {
@@ -352,7 +352,7 @@ async fn unpack(
     query: &RestoreQuery,
     memory: &mut BodyMemory<'_>,
     body: &mut Body,
-) -> Result<Unpacker, Failure> {
+) -> Result<Unpacker, ApiError> {
     let (mut unpacker, mut buffer) = (Unpacker::new(app.pipelines.directory(), name), Vec::new());
     while let Some(part) = memory.next_part(body, app.settings().limits.pause.0).await? {
         memory.reserve(memory.bytes().max(COPIES * (buffer.len() + part.len()))).await?;
@@ -360,7 +360,7 @@ async fn unpack(
         while let Some(size) = buffer.first_chunk().map(Record::size).filter(|it| *it <= buffer.len() as u64)
         {
             if app.is_stopping() {
-                return Err(Failure::later("the server is stopping"));
+                return Err(ApiError::later("the server is stopping"));
             }
             let rest = buffer.split_off(size as usize);
             let (record, is_local) = (std::mem::replace(&mut buffer, rest), query.local);
@@ -378,7 +378,7 @@ async fn unpack(
         }
     }
     if !buffer.is_empty() {
-        return Err(Failure::bad_request("the backup ends in the middle of a record"));
+        return Err(ApiError::bad_request("the backup ends in the middle of a record"));
     }
     Ok(unpacker)
 }

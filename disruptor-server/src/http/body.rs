@@ -15,7 +15,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, timeout};
 
 use super::encoding::{Encoded, Step};
 use super::forward::Caller;
-use super::problem::Failure;
+use super::problem::ApiError;
 use crate::app::App;
 
 /// Requests up to this size need no reservation, because the connection's own reservation covers them.
@@ -77,10 +77,12 @@ fn purpose(bytes: usize) -> Use {
 }
 
 /// Records that a request was rejected for lack of memory, and returns the error response.
-pub(super) fn refuse(app: &App, detail: &str) -> Failure {
+pub(super) fn refuse(app: &App, detail: &str) -> ApiError {
     // Relaxed: the counter guards no other data.
     app.counters.refused_for_memory.fetch_add(1, Ordering::Relaxed);
-    Failure::later(detail).code(Code::MemoryFull).help("retry later; if this persists, raise `server.memory`")
+    ApiError::later(detail)
+        .code(Code::MemoryFull)
+        .help("retry later; if this persists, raise `server.memory`")
 }
 
 impl<'a> BodyMemory<'a> {
@@ -106,10 +108,10 @@ impl<'a> BodyMemory<'a> {
         (self.account().share(Use::Requests) / 2).saturating_mul(3)
     }
 
-    pub(super) fn too_large(&self) -> Failure {
+    pub(super) fn too_large(&self) -> ApiError {
         let detail = format!("the request needs more than {} MiB of memory", self.max_bytes() >> 20);
         let help = "send a line for each event as application/x-ndjson, or raise `server.memory`";
-        Failure::new(StatusCode::PAYLOAD_TOO_LARGE, detail).help(help)
+        ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, detail).help(help)
     }
 
     /// Changes the size without waiting. Use this to shrink, and for memory that is already allocated.
@@ -123,7 +125,7 @@ impl<'a> BodyMemory<'a> {
     }
 
     /// Waits until the budget has room, and then changes the size of the reservation.
-    pub(super) async fn reserve(&mut self, bytes: usize) -> Result<(), Failure> {
+    pub(super) async fn reserve(&mut self, bytes: usize) -> Result<(), ApiError> {
         if bytes <= self.bytes.max(FREE_BYTES) {
             self.charge(bytes);
             return Ok(());
@@ -132,7 +134,7 @@ impl<'a> BodyMemory<'a> {
         Box::pin(self.grow(bytes)).await
     }
 
-    async fn grow(&mut self, bytes: usize) -> Result<(), Failure> {
+    async fn grow(&mut self, bytes: usize) -> Result<(), ApiError> {
         if bytes > MAX_SMALL_BYTES && bytes > self.max_bytes() {
             return Err(self.too_large());
         }
@@ -153,7 +155,7 @@ impl<'a> BodyMemory<'a> {
         &mut self,
         body: &mut Body,
         pause: Duration,
-    ) -> Result<Option<Bytes>, Failure> {
+    ) -> Result<Option<Bytes>, ApiError> {
         if self.encoded.is_none() {
             return self.receive(body, pause).await;
         }
@@ -161,7 +163,7 @@ impl<'a> BodyMemory<'a> {
         Box::pin(self.decompress(body, pause)).await
     }
 
-    async fn decompress(&mut self, body: &mut Body, pause: Duration) -> Result<Option<Bytes>, Failure> {
+    async fn decompress(&mut self, body: &mut Body, pause: Duration) -> Result<Option<Bytes>, ApiError> {
         loop {
             // A few compressed bytes can take much CPU time, so let other requests run between the steps.
             tokio::task::coop::consume_budget().await;
@@ -197,7 +199,7 @@ impl<'a> BodyMemory<'a> {
 
     /// Returns the next chunk as the client has sent it. A slow sender is refused if it holds memory that
     /// other requests are waiting for.
-    async fn receive(&mut self, body: &mut Body, pause: Duration) -> Result<Option<Bytes>, Failure> {
+    async fn receive(&mut self, body: &mut Body, pause: Duration) -> Result<Option<Bytes>, ApiError> {
         let decompressor = self.encoded.as_ref().map(|(_, reservation)| reservation);
         let Some(reservation) = self.reservation.as_ref().or(decompressor) else {
             return next_part(body, pause).await;
@@ -213,7 +215,7 @@ impl<'a> BodyMemory<'a> {
     }
 
     /// Reads a whole body of at most `max_bytes`. Returns `None` if the body is larger.
-    pub(super) async fn read(&mut self, mut body: Body, max_bytes: u64) -> Result<Option<Bytes>, Failure> {
+    pub(super) async fn read(&mut self, mut body: Body, max_bytes: u64) -> Result<Option<Bytes>, ApiError> {
         let (declared, pause) = (body.size_hint().exact(), self.app.settings().limits.pause.0);
         let max_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
         let declared = declared.map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
@@ -278,7 +280,7 @@ impl Pace {
         body: &mut Body,
         pause: Duration,
         is_too_slow: impl Fn(usize) -> bool,
-    ) -> Option<Result<Option<Bytes>, Failure>> {
+    ) -> Option<Result<Option<Bytes>, ApiError>> {
         let watch = async {
             let timer = self.timer.get_or_insert_with(|| {
                 let mut timer = interval_at(Instant::now() + TICK, TICK);
@@ -313,7 +315,7 @@ pub(super) async fn verify_compression(
     caller: Caller,
     headers: &HeaderMap,
     body: Body,
-) -> Result<Body, Failure> {
+) -> Result<Body, ApiError> {
     let is_small = body.size_hint().exact().is_some_and(|bytes| bytes <= MAX_VERIFIED_BYTES);
     let Some(encoded) = Encoded::of(headers)?.filter(|_| is_small) else { return Ok(body) };
     let mut memory = BodyMemory::new(app, pipeline, caller);
@@ -333,19 +335,19 @@ pub(super) async fn read_all<'a>(
     caller: Caller,
     headers: &HeaderMap,
     body: Body,
-) -> Result<(Bytes, BodyMemory<'a>), Failure> {
+) -> Result<(Bytes, BodyMemory<'a>), ApiError> {
     let mut memory = BodyMemory::new(app, pipeline, caller).decompressing(Encoded::of(headers)?);
     let max_bytes = app.settings().limits.request.0;
     let body = memory.read(body, max_bytes).await?.ok_or_else(|| {
         let help = "send a line for each event as application/x-ndjson, which has no limit";
-        Failure::new(StatusCode::PAYLOAD_TOO_LARGE, format!("the request has more than {max_bytes} bytes"))
+        ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, format!("the request has more than {max_bytes} bytes"))
             .help(help)
     })?;
     Ok((body, memory))
 }
 
 /// Returns the next chunk of a request's body, or `None` at its end.
-async fn next_part(body: &mut Body, pause: Duration) -> Result<Option<Bytes>, Failure> {
+async fn next_part(body: &mut Body, pause: Duration) -> Result<Option<Bytes>, ApiError> {
     if body.is_end_stream() {
         return Ok(None);
     }
@@ -355,12 +357,12 @@ async fn next_part(body: &mut Body, pause: Duration) -> Result<Option<Bytes>, Fa
             Some(frame) => frame,
             None => timeout(pause, body.frame()).await.map_err(|_| {
                 let detail = format!("no data has arrived for {} seconds", pause.as_secs());
-                Failure::new(StatusCode::REQUEST_TIMEOUT, detail)
+                ApiError::new(StatusCode::REQUEST_TIMEOUT, detail)
             })?,
         };
         let Some(frame) = frame else { return Ok(None) };
         let frame =
-            frame.map_err(|error| Failure::bad_request(format!("the request was interrupted: {error}")))?;
+            frame.map_err(|error| ApiError::bad_request(format!("the request was interrupted: {error}")))?;
         if let Ok(data) = frame.into_data() {
             return Ok(Some(data));
         }
@@ -369,7 +371,7 @@ async fn next_part(body: &mut Body, pause: Duration) -> Result<Option<Bytes>, Fa
 
 /// Reserves memory for the buffers of the connection that forwards a request to the leader. The reservation
 /// lasts until the body has been sent. The body itself is streamed.
-pub(super) fn reserve_forwarded(app: &App, caller: Caller, body: Body) -> Result<Body, Failure> {
+pub(super) fn reserve_forwarded(app: &App, caller: Caller, body: Body) -> Result<Body, ApiError> {
     let queued = body.size_hint().exact().unwrap_or(u64::MAX).min(MAX_SMALL_BYTES as u64) as usize;
     let reserved =
         app.memory.client(caller.0).try_reserve(Use::Connections, super::listen::CONNECTION_BYTES + queued);

@@ -10,7 +10,7 @@ use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::manage::{blocking, details, read_definition, revision};
-use super::problem::{Failure, OtherResponses, json};
+use super::problem::{ApiError, OtherResponses, json};
 use super::{Access, Path, Payload, Query, Shared, find};
 use crate::util::lock;
 
@@ -47,13 +47,13 @@ pub(super) struct ChangeQuery {
         (
             status = 412,
             description = "The definition has changed since `revision`",
-            body = Failure,
+            body = ApiError,
             content_type = "application/problem+json",
         ),
         (
             status = 422,
             description = "The definition is invalid; `problems` lists the errors with their locations",
-            body = Failure,
+            body = ApiError,
             content_type = "application/problem+json",
         ),
         OtherResponses,
@@ -65,15 +65,15 @@ pub(super) async fn change(
     Query(query): Query<ChangeQuery>,
     access: Access,
     Payload(body): Payload,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     let changed = blocking(move || {
         let _one_at_a_time = lock(&app.editing);
         let original = original(&app, &pipeline, query.revision.as_deref())?;
         let definition =
-            read_definition(&app, &access, &body, original.as_ref()).map_err(Failure::definition)?;
+            read_definition(&app, &access, &body, original.as_ref()).map_err(ApiError::definition)?;
         if definition.name != pipeline {
             let text = format!("the pipeline's name is `{pipeline}`, and can't be changed");
-            return Err(Failure::definition(vec![
+            return Err(ApiError::definition(vec![
                 Problem::new(text).at("/name").help("create a pipeline with the new name"),
             ]));
         }
@@ -85,12 +85,12 @@ pub(super) async fn change(
 }
 
 /// Checks the revision that a request names, and returns the definition with that revision.
-fn original(app: &Shared, pipeline: &str, expected: Option<&str>) -> Result<Option<Definition>, Failure> {
+fn original(app: &Shared, pipeline: &str, expected: Option<&str>) -> Result<Option<Definition>, ApiError> {
     let hosted = find(app, pipeline)?;
     if expected.is_some_and(|expected| expected != revision(&hosted)) {
         let detail = format!("the definition of `{pipeline}` has changed since you read it");
         let help = "read the definition again, and repeat your edit";
-        return Err(Failure::new(StatusCode::PRECONDITION_FAILED, detail).help(help));
+        return Err(ApiError::new(StatusCode::PRECONDITION_FAILED, detail).help(help));
     }
     Ok(expected.map(|_| hosted.pipeline.spec().clone()))
 }

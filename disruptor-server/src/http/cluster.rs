@@ -14,7 +14,7 @@ use disruptor_cluster::membership;
 use disruptor_cluster::replication::Role;
 
 use super::manage::blocking;
-use super::problem::{Failure, OtherResponses, json};
+use super::problem::{ApiError, OtherResponses, json};
 use super::{Access, Path, Payload, Shared};
 use crate::app::App;
 use crate::cluster::Cluster;
@@ -103,9 +103,9 @@ fn member(member: &membership::Member, is_visible: &dyn Fn(&str) -> bool) -> Mem
     })
 }
 
-fn cluster(app: &App) -> Result<Arc<Cluster>, Failure> {
+fn cluster(app: &App) -> Result<Arc<Cluster>, ApiError> {
     app.cluster.clone().ok_or_else(|| {
-        Failure::new(StatusCode::NOT_FOUND, "this server isn't part of a cluster")
+        ApiError::new(StatusCode::NOT_FOUND, "this server isn't part of a cluster")
             .code(Code::NoCluster)
             .help("start it with `--node` and `--peers`")
     })
@@ -121,7 +121,7 @@ fn cluster(app: &App) -> Result<Arc<Cluster>, Failure> {
         OtherResponses,
     ),
 )]
-pub(super) async fn show(State(app): State<Shared>, access: Access) -> Result<Response, Failure> {
+pub(super) async fn show(State(app): State<Shared>, access: Access) -> Result<Response, ApiError> {
     Ok(json(StatusCode::OK, &details(&app, &access, &*cluster(&app)?)))
 }
 
@@ -142,7 +142,7 @@ pub(super) async fn promote(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
     access: Access,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     steer(&app, &access, pipeline, |cluster, name| cluster.promote(name, HANDOVER_TIMEOUT)).await
 }
 
@@ -165,7 +165,7 @@ pub(super) async fn resolve(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
     access: Access,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     steer(&app, &access, pipeline, |cluster, name| cluster.resolve(name, HANDOVER_TIMEOUT)).await
 }
 
@@ -175,15 +175,15 @@ async fn steer(
     access: &Access,
     pipeline: String,
     command: fn(&Cluster, &str) -> Option<Result<(), disruptor_cluster::Error>>,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     let cluster = cluster(app)?;
     let (it, name) = (Arc::clone(&cluster), pipeline.clone());
     match blocking(move || command(&it, &name)).await? {
         Some(Ok(())) => Ok(json(StatusCode::OK, &details(app, access, &cluster))),
-        Some(Err(error)) => Err(Failure::later(error.to_string())),
+        Some(Err(error)) => Err(ApiError::later(error.to_string())),
         None => {
             let detail = format!("there is no replicated pipeline `{}`", pipeline.escape_debug());
-            Err(Failure::new(StatusCode::NOT_FOUND, detail)
+            Err(ApiError::new(StatusCode::NOT_FOUND, detail)
                 .code(Code::NotReplicated)
                 .help("GET /api/v1/cluster lists them"))
         }
@@ -205,13 +205,13 @@ pub(super) async fn join(
     State(app): State<Shared>,
     access: Access,
     Payload(body): Payload,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     let cluster = cluster(&app)?;
     let seed: Seed = super::object::parse(&body, r#"{"seed": "10.0.0.2:7946"}"#)?;
     let it = Arc::clone(&cluster);
     blocking(move || it.membership.join(&seed.seed, JOIN_TIMEOUT))
         .await?
-        .map_err(|error| Failure::new(StatusCode::BAD_GATEWAY, error.to_string()))?;
+        .map_err(|error| ApiError::new(StatusCode::BAD_GATEWAY, error.to_string()))?;
     Ok(json(StatusCode::OK, &details(&app, &access, &cluster)))
 }
 
@@ -227,12 +227,12 @@ pub(super) async fn join(
         OtherResponses,
     ),
 )]
-pub(super) async fn leave(State(app): State<Shared>, access: Access) -> Result<Response, Failure> {
+pub(super) async fn leave(State(app): State<Shared>, access: Access) -> Result<Response, ApiError> {
     let cluster = cluster(&app)?;
     let it = Arc::clone(&cluster);
     let busy = blocking(move || it.leave(HANDOVER_TIMEOUT)).await??;
     if !busy.is_empty() {
-        return Err(Failure::later(format!("these pipelines aren't handed over yet: {}", busy.join(", "))));
+        return Err(ApiError::later(format!("these pipelines aren't handed over yet: {}", busy.join(", "))));
     }
     Ok(json(StatusCode::OK, &details(&app, &access, &cluster)))
 }
@@ -255,7 +255,7 @@ pub(super) async fn migrate(
     State(app): State<Shared>,
     access: Access,
     Payload(body): Payload,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     let cluster = cluster(&app)?;
     let migration: Migration = super::object::parse(&body, r#"{"peers": {"n1": "10.0.0.1:7946"}}"#)?;
     let it = Arc::clone(&cluster);
@@ -276,10 +276,10 @@ pub(super) async fn migrate(
         OtherResponses,
     ),
 )]
-pub(super) async fn recover(State(app): State<Shared>) -> Result<Response, Failure> {
+pub(super) async fn recover(State(app): State<Shared>) -> Result<Response, ApiError> {
     let cluster = cluster(&app)?;
     if !cluster.is_raft() {
-        let failure = Failure::new(StatusCode::CONFLICT, "this cluster runs on NATS");
+        let failure = ApiError::new(StatusCode::CONFLICT, "this cluster runs on NATS");
         return Err(failure.help("run `disruptor cluster resolve` for each pipeline"));
     }
     let (list, pipelines): (Vec<_>, Vec<_>) =

@@ -5,7 +5,7 @@ use axum::http::header::{CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH};
 use axum::http::{HeaderMap, HeaderName, Method, Request, StatusCode};
 use axum::response::{IntoResponse, Response};
 
-use super::problem::Failure;
+use super::problem::ApiError;
 
 /// Marks a response that can change while its `ETag` stays the same. A matching tag then doesn't lead to 304.
 #[derive(Clone, Copy)]
@@ -50,7 +50,7 @@ impl Conditions {
         if self.if_match.as_ref().is_some_and(|list| !has_tag(list, tag, false)) {
             let found = tag.map_or("the response has no ETag".to_owned(), |tag| format!("the ETag is {tag}"));
             let detail = format!("If-Match doesn't hold, because {found}");
-            let failure = Failure::new(StatusCode::PRECONDITION_FAILED, detail);
+            let failure = ApiError::new(StatusCode::PRECONDITION_FAILED, detail);
             return failure.help("read again without the header").into_response();
         }
         let tag = tag.filter(|_| response.extensions().get::<Volatile>().is_none());

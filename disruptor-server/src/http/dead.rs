@@ -18,7 +18,7 @@ use super::groups::{change, find_group, find_writable};
 use super::headers::prefers_json;
 use super::manage::blocking;
 use super::object::expect_empty;
-use super::problem::{Failure, OtherResponses, json};
+use super::problem::{ApiError, OtherResponses, json};
 use super::service::check_resend;
 use super::{Count, Path, Payload, Query, Shared, find, find_led, wait_for_notes};
 use crate::letters::{ALL_STAGES, EventId, Known, Settlement, dead_letters, scope};
@@ -104,7 +104,7 @@ pub(super) async fn list(
     Path(pipeline): Path<String>,
     Query(query): Query<DeadQuery>,
     headers: HeaderMap,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     let hosted = find(&app, &pipeline)?;
     let is_page = prefers_json(&headers);
     let body = blocking(move || read(&hosted, &query).map(|it| if is_page { to_page(&it) } else { it }));
@@ -118,13 +118,13 @@ fn to_page(lines: &[u8]) -> Bytes {
     br#"{"letters":["#.iter().copied().chain(letters).chain(*b"]}\n").collect()
 }
 
-fn read(hosted: &Hosted, query: &DeadQuery) -> Result<Bytes, Failure> {
+fn read(hosted: &Hosted, query: &DeadQuery) -> Result<Bytes, ApiError> {
     let Some(letters) = dead_letters(hosted.pipeline.stream())? else { return Ok(Bytes::new()) };
     let lines = hosted.settled.read(&letters, |settled| write_all(&letters, settled, query));
     Ok(lines.map_err(unreadable)??.freeze())
 }
 
-fn write_all(letters: &DeadLetters, settled: &Known, query: &DeadQuery) -> Result<BytesMut, Failure> {
+fn write_all(letters: &DeadLetters, settled: &Known, query: &DeadQuery) -> Result<BytesMut, ApiError> {
     let most = query.limit.map_or(MAX_LETTERS, |limit| limit.0.min(MAX_LETTERS));
     let (mut lines, mut count) = (BytesMut::new(), 0);
     let mut writer = Writer::new(Frame::Nothing, false);
@@ -183,13 +183,13 @@ struct Named {
     own_settlement: Option<Settlement>,
 }
 
-fn unknown(number: Sequence) -> Failure {
-    Failure::new(StatusCode::NOT_FOUND, format!("the pipeline has no dead letter {number}"))
+fn unknown(number: Sequence) -> ApiError {
+    ApiError::new(StatusCode::NOT_FOUND, format!("the pipeline has no dead letter {number}"))
         .code(Code::DeadLetterNotFound)
 }
 
 impl Named {
-    fn find(hosted: &Hosted, number: Sequence) -> Result<Self, Failure> {
+    fn find(hosted: &Hosted, number: Sequence) -> Result<Self, ApiError> {
         let letters = dead_letters(hosted.pipeline.stream())?.ok_or_else(|| unknown(number))?;
         let found = hosted.settled.read(&letters, |settled| {
             letters.get(number, |letter| {
@@ -221,17 +221,17 @@ impl Named {
         (!is_lost).then_some(sent)
     }
 
-    fn settle(&self, hosted: &Hosted, scopes: &[&str], settlement: Settlement) -> Result<(), Failure> {
+    fn settle(&self, hosted: &Hosted, scopes: &[&str], settlement: Settlement) -> Result<(), ApiError> {
         let saved = hosted.settled.settle(&self.letters, (scopes, self.event), settlement);
         saved.map_err(|error| {
-            Failure::later(format!("cannot record that the dead letter was resent or dismissed: {error}"))
+            ApiError::later(format!("cannot record that the dead letter was resent or dismissed: {error}"))
         })
     }
 }
 
 /// The error for when the settlements of dead letters can't be read.
-fn unreadable(error: std::io::Error) -> Failure {
-    Failure::new(
+fn unreadable(error: std::io::Error) -> ApiError {
+    ApiError::new(
         StatusCode::INTERNAL_SERVER_ERROR,
         format!("cannot read which dead letters were resent or dismissed: {error}"),
     )
@@ -260,7 +260,7 @@ pub(super) async fn resend(
     State(app): State<Shared>,
     Path((pipeline, number)): Path<(String, Sequence)>,
     Payload(body): Payload,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     let hosted = find_led(&app, &pipeline)?;
     check_resend(&app, &hosted)?;
     let publish = move || {
@@ -280,14 +280,14 @@ pub(super) async fn resend(
                 return Ok(stream.publisher().publish(letter.event.message().id(&id))?);
             }
             if let Err(error) = serde_json::from_slice::<IgnoredAny>(&body) {
-                return Err(Failure::bad_request(format!("the new data isn't JSON: {error}")));
+                return Err(ApiError::bad_request(format!("the new data isn't JSON: {error}")));
             }
             // JSON strings can't contain raw line breaks, so any line break is just whitespace between
             // tokens.
             let is_end = |byte: &u8| matches!(byte, b'\n' | b'\r');
             let line: Vec<u8> = body.iter().map(|byte| if is_end(byte) { b' ' } else { *byte }).collect();
             let message = letter.event.with_payload(&line).message().json();
-            Ok::<_, Failure>(letter.send_again(message, &mut stream.publisher())?)
+            Ok::<_, ApiError>(letter.send_again(message, &mut stream.publisher())?)
         })?;
         let receipt = receipt.ok_or_else(|| unknown(number))??;
         let sequence = receipt.wait()?;
@@ -320,12 +320,12 @@ pub(super) async fn retry(
     State(app): State<Shared>,
     Path((pipeline, number)): Path<(String, Sequence)>,
     Payload(body): Payload,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     let hosted = find_writable(&app, &pipeline)?;
     expect_empty(&body, "no body, or resend the dead letter to change its data")?;
     let reopen = move |hosted: &Hosted| {
         let (named, stream) = (Named::find(hosted, number)?, hosted.pipeline.stream());
-        let conflict = |detail: String| Failure::new(StatusCode::CONFLICT, detail);
+        let conflict = |detail: String| ApiError::new(StatusCode::CONFLICT, detail);
         let Some(group) = named.stage.strip_prefix(GROUP_STAGE_PREFIX) else {
             let detail =
                 format!("dead letter {number} belongs to the stage `{}`, not to a group", named.stage);
@@ -376,7 +376,7 @@ pub(super) async fn retry(
 pub(super) async fn dismiss(
     State(app): State<Shared>,
     Path((pipeline, number)): Path<(String, Sequence)>,
-) -> Result<StatusCode, Failure> {
+) -> Result<StatusCode, ApiError> {
     let hosted = find_led(&app, &pipeline)?;
     let dismiss = move || {
         let named = Named::find(&hosted, number)?;

@@ -7,7 +7,7 @@ use axum::http::header::CONTENT_ENCODING;
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use disruptor_decode::Decompressor;
 
-use super::problem::Failure;
+use super::problem::ApiError;
 
 /// NDJSON has no size limit. Beyond the limit for other requests, it may expand at most by this factor, so
 /// that a small request can't fill the disk.
@@ -17,7 +17,7 @@ const MAX_RATIO: u64 = 500;
 pub(super) const SUPPORTED: HeaderValue = HeaderValue::from_static("gzip, zstd");
 
 /// Returns the name of a body's coding, or `None` if the body isn't compressed.
-fn coding(headers: &HeaderMap) -> Result<Option<&'static str>, Failure> {
+fn coding(headers: &HeaderMap) -> Result<Option<&'static str>, ApiError> {
     if !headers.contains_key(CONTENT_ENCODING) {
         return Ok(None);
     }
@@ -31,7 +31,7 @@ fn coding(headers: &HeaderMap) -> Result<Option<&'static str>, Failure> {
         ["zstd"] => Ok(Some("zstd")),
         _ => {
             let detail = format!("the server doesn't support the Content-Encoding `{}`", codings.join(", "));
-            Err(Failure::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, detail)
+            Err(ApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, detail)
                 .help("compress the body once with gzip or zstd, or send it uncompressed"))
         }
     }
@@ -58,7 +58,7 @@ pub(super) enum Step {
 
 impl Encoded {
     /// Returns `None` if the body isn't compressed.
-    pub(super) fn of(headers: &HeaderMap) -> Result<Option<Box<Self>>, Failure> {
+    pub(super) fn of(headers: &HeaderMap) -> Result<Option<Box<Self>>, ApiError> {
         let Some(name) = coding(headers)? else { return Ok(None) };
         let decompressor = if name == "gzip" { Decompressor::gzip() } else { Decompressor::zstd() };
         Ok(Some(Box::new(Self { name, decompressor, compressed_bytes: 0, decompressed_bytes: 0 })))
@@ -76,10 +76,10 @@ impl Encoded {
     }
 
     /// Decompresses a little. The first `free_bytes` of the output may have any compression ratio.
-    pub(super) fn step(&mut self, free_bytes: u64) -> Result<Step, Failure> {
+    pub(super) fn step(&mut self, free_bytes: u64) -> Result<Step, ApiError> {
         if self.decompressed_bytes > free_bytes.max(self.compressed_bytes.saturating_mul(MAX_RATIO)) {
             let detail = format!("the body expands to more than {MAX_RATIO} times its compressed size");
-            return Err(Failure::new(StatusCode::PAYLOAD_TOO_LARGE, detail)
+            return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, detail)
                 .help("divide the events among several requests, or send them uncompressed"));
         }
         match self.decompressor.next_chunk() {
@@ -90,7 +90,7 @@ impl Encoded {
             Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(Step::NeedsInput),
             // Some clients set the header on every request, even on requests without a body.
             Err(_) if self.compressed_bytes == 0 => Ok(Step::Output(None)),
-            Err(error) => Err(Failure::bad_request(format!("the body isn't valid {}: {error}", self.name))
+            Err(error) => Err(ApiError::bad_request(format!("the body isn't valid {}: {error}", self.name))
                 .help(
                     "send the complete body with curl's --data-binary; any stored lines may be damaged too",
                 )),
@@ -113,7 +113,7 @@ mod tests {
             let mut encoded = Encoded::of(&headers)?.expect("it is compressed");
             encoded.push(Some(frame.clone().into()));
             while let Step::Output(_) = encoded.step(free_bytes)? {}
-            Ok::<_, Failure>(encoded.decompressed_bytes)
+            Ok::<_, ApiError>(encoded.decompressed_bytes)
         };
         assert_eq!(expand(1 << 20).expect("within the free size"), 1 << 20);
         assert!(expand(1 << 19).expect_err("a bomb").has_code(Code::TooLarge));

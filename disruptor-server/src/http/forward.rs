@@ -25,7 +25,7 @@ use super::connection::Connection;
 use super::headers::{
     ACCEL_BUFFERING, CLOUD_EVENT_PREFIX, DRY_RUN, IDEMPOTENCY_KEY, IDEMPOTENCY_PART, LAST_EVENT_ID,
 };
-use super::problem::Failure;
+use super::problem::ApiError;
 use super::{RULES, Shared, upgrade};
 use crate::app::App;
 use crate::cluster::Cluster;
@@ -155,7 +155,7 @@ impl Leader {
         app: &App,
         pipeline: &str,
         headers: &HeaderMap,
-    ) -> Result<Option<Self>, Failure> {
+    ) -> Result<Option<Self>, ApiError> {
         let Some(cluster) = app.cluster.clone() else { return Ok(None) };
         let Some(status) =
             wait_for_status(app, &cluster, pipeline).await.filter(|status| status.role != Role::Leader)
@@ -165,14 +165,14 @@ impl Leader {
         let (Some(node), Some(url)) = (status.leader.filter(|node| node != cluster.node()), status.url)
         else {
             let reason = status.problem.map(|problem| format!(": {problem}")).unwrap_or_default();
-            return Err(Failure::later(format!("no server leads the pipeline `{pipeline}` now{reason}")));
+            return Err(ApiError::later(format!("no server leads the pipeline `{pipeline}` now{reason}")));
         };
         // Never forward a request twice. It could loop between servers that disagree about the leader.
         if headers.contains_key(FORWARDED_FOR) {
             let here = cluster.node();
             let detail = format!("the request was forwarded to `{here}`, but `{node}` leads `{pipeline}`");
             let help = "retry; if this persists, give each server its own URL in `server.cluster.url`";
-            return Err(Failure::later(detail).help(help));
+            return Err(ApiError::later(detail).help(help));
         }
         let url = reachable(&url, || {
             let members = cluster.membership.members();
@@ -182,18 +182,18 @@ impl Leader {
     }
 
     /// Returns the URL of the same resource on the leader.
-    fn address(&self, target: &Uri) -> Result<Uri, Failure> {
+    fn address(&self, target: &Uri) -> Result<Uri, ApiError> {
         let path = target.path_and_query().map_or("", |path| path.as_str());
         format!("{}{path}", self.url).parse().map_err(|error| {
-            Failure::later(format!("the URL of the leader `{}` is invalid: {error}", self.node))
+            ApiError::later(format!("the URL of the leader `{}` is invalid: {error}", self.node))
                 .help("correct `server.cluster.url` on that server")
         })
     }
 
-    fn redirect(&self, target: &Uri) -> Result<Response, Failure> {
+    fn redirect(&self, target: &Uri) -> Result<Response, ApiError> {
         let address = HeaderValue::try_from(self.address(target)?.to_string()).expect("a URI is a value");
         let failure =
-            Failure::new(StatusCode::TEMPORARY_REDIRECT, format!("`{}` leads the pipeline", self.node))
+            ApiError::new(StatusCode::TEMPORARY_REDIRECT, format!("`{}` leads the pipeline", self.node))
                 .help("send the request to the URL in the Location header, with your token");
         Ok(([(LOCATION, address)], failure).into_response())
     }
@@ -204,7 +204,7 @@ impl Leader {
         app: &Shared,
         caller: Caller,
         mut request: Request<Body>,
-    ) -> Result<Response, Failure> {
+    ) -> Result<Response, ApiError> {
         let (node, address) = (self.node.clone(), self.address(request.uri())?);
         let connection = request.extensions_mut().remove::<Connection>();
         if is_pull(request.uri()) && request.uri().query().is_some_and(|query| query.contains("wait=")) {
@@ -221,7 +221,7 @@ impl Leader {
         let is_downgrade = app.settings().tls.is_some() && address.scheme_str() != Some("https");
         if is_downgrade && headers.contains_key(AUTHORIZATION) {
             let detail = format!("the leader `{node}` doesn't use HTTPS, so your token can't be forwarded");
-            return Err(Failure::later(detail).help("set `server.tls` on all servers of the cluster"));
+            return Err(ApiError::later(detail).help("set `server.tls` on all servers of the cluster"));
         }
         headers.insert(FORWARDED_FOR, HeaderValue::try_from(caller.0.to_string()).expect("it is ASCII"));
         (*request.uri_mut(), *request.headers_mut()) = (address, headers);
@@ -230,7 +230,7 @@ impl Leader {
         let pool = app
             .connections
             .pool(self.cluster.ca_file())
-            .map_err(|detail| Failure::later(detail).help("set `server.cluster.ca_file` to a PEM file"))?;
+            .map_err(|detail| ApiError::later(detail).help("set `server.cluster.ca_file` to a PEM file"))?;
         let sent = pool.request(request);
         let leader = Arc::new(self);
         let mut abandoned = Box::pin(Arc::clone(&leader).abandoned(Arc::clone(app)));
@@ -252,7 +252,7 @@ impl Leader {
         if response.status() == StatusCode::TEMPORARY_REDIRECT {
             // A redirect means that the other server has just handed over the leadership, and runs an older
             // version that redirects instead of forwarding.
-            return Err(Failure::later(format!("`{node}` no longer leads the pipeline")));
+            return Err(ApiError::later(format!("`{node}` no longer leads the pipeline")));
         }
         if let Some(upgrade) = upgrade.filter(|_| response.status() == StatusCode::SWITCHING_PROTOCOLS) {
             let memory = app.memory.client(caller.0).try_reserve(Use::Connections, upgrade::RELAY_BYTES);
@@ -300,7 +300,7 @@ impl Leader {
 
     /// Delays reporting a connection error briefly, because the leader may have crashed. If another server
     /// takes over meanwhile, the client may retry at once.
-    async fn after_failover(&self, failure: Failure) -> Failure {
+    async fn after_failover(&self, failure: ApiError) -> ApiError {
         let has_successor = || {
             let leader = self.cluster.status(&self.pipeline).and_then(|status| status.leader);
             leader.is_some_and(|leader| leader != self.node) && self.cluster.is_available(&self.pipeline)
@@ -358,7 +358,7 @@ fn cause(error: &(dyn Error + 'static)) -> String {
 
 /// Returns the error for a leader that this server can't connect to. The request wasn't sent, so the client
 /// can safely retry it.
-fn unreachable(node: &str, error: &(dyn Error + 'static)) -> Failure {
+fn unreachable(node: &str, error: &(dyn Error + 'static)) -> ApiError {
     let reason = cause(error);
     let help = if reason.contains("certificate") {
         "its certificate must name the host in its `server.cluster.url`, and a private CA must be in \
@@ -366,13 +366,13 @@ fn unreachable(node: &str, error: &(dyn Error + 'static)) -> Failure {
     } else {
         "retry; if this persists, check that this server can reach the leader's `server.cluster.url`"
     };
-    Failure::later(format!("cannot connect to the leader `{node}`: {reason}")).help(help)
+    ApiError::later(format!("cannot connect to the leader `{node}`: {reason}")).help(help)
 }
 
 /// Returns the error for a forwarded request that got no response, and so may have taken effect. The status
 /// is 502, because clients retry a 503 even without an idempotency key.
-fn unanswered(node: &str, reason: &str) -> Failure {
-    Failure::new(StatusCode::BAD_GATEWAY, format!("the leader `{node}` hasn't answered: {reason}"))
+fn unanswered(node: &str, reason: &str) -> ApiError {
+    ApiError::new(StatusCode::BAD_GATEWAY, format!("the leader `{node}` hasn't answered: {reason}"))
         .help("the request may have taken effect; retry it with the same Idempotency-Key")
         .retry(Duration::from_secs(1))
 }

@@ -8,7 +8,7 @@ use axum::http::header::{AUTHORIZATION, AsHeaderName, HOST, IF_MATCH, IF_NONE_MA
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode};
 
 use super::access::{Access, Reach};
-use super::problem::Failure;
+use super::problem::ApiError;
 use super::{RULES, Shared, page, publish, tickets, unknown_route, wrong_method};
 use crate::app::{App, Policy};
 use crate::auth::{Grant, Role, digest};
@@ -25,13 +25,13 @@ pub(super) fn check<B>(
     request: &Request<B>,
     now: Instant,
     access: &mut Access,
-) -> Result<(), Failure> {
+) -> Result<(), ApiError> {
     let settings = app.settings();
     if let Some(client) = client.filter(|client| !client.may_call(now, settings.limits.requests)) {
         let detail =
             format!("more than {} requests a second came from {}", settings.limits.requests, client.address);
         let help = "batch several events into one request";
-        return Err(Failure::new(StatusCode::TOO_MANY_REQUESTS, detail)
+        return Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, detail)
             .help(help)
             .retry(Duration::from_secs(1)));
     }
@@ -53,7 +53,7 @@ pub(super) fn check<B>(
         && RULES.find(method, path).is_ok()
     {
         let detail = format!("this route doesn't support the header `{name}`");
-        return Err(Failure::new(StatusCode::PRECONDITION_FAILED, detail).help("send it without the header"));
+        return Err(ApiError::new(StatusCode::PRECONDITION_FAILED, detail).help("send it without the header"));
     }
     Ok(())
 }
@@ -91,7 +91,7 @@ fn authorize(
     policy: &Policy,
     (method, path, headers): (&Method, &str, &HeaderMap),
     access: &mut Access,
-) -> Result<(), Failure> {
+) -> Result<(), ApiError> {
     let (rule, pipeline) = match RULES.find(method, path) {
         Ok(found) => found,
         // The guard responds itself, so that a route outside the table can't be reached.
@@ -128,7 +128,7 @@ pub(super) fn allowed_methods(path: &str) -> Option<HeaderValue> {
 }
 
 /// Returns what the holder of a credential may do.
-fn identify(policy: &Policy, credential: &str, tickets: Tickets<'_>) -> Result<Arc<Grant>, Failure> {
+fn identify(policy: &Policy, credential: &str, tickets: Tickets<'_>) -> Result<Arc<Grant>, ApiError> {
     const SEND_TOKEN: &str = "send the header `Authorization: Bearer TOKEN`";
     let verify = |ticket, grants: &[Arc<Grant>], purpose, renew| {
         policy.ticket_keys.verify(ticket, grants, purpose, SystemTime::now()).map_err(|rejection| match rejection {
@@ -169,7 +169,7 @@ fn identify(policy: &Policy, credential: &str, tickets: Tickets<'_>) -> Result<A
         )),
         _ => Err(("the request has no token", SEND_TOKEN)),
     };
-    found.map_err(|(detail, help)| Failure::new(StatusCode::UNAUTHORIZED, detail).help(help))
+    found.map_err(|(detail, help)| ApiError::new(StatusCode::UNAUTHORIZED, detail).help(help))
 }
 
 /// Returns a future that completes when a reload takes away a request's permission for its pipeline. Requests
@@ -234,11 +234,11 @@ fn is_allowed(settings: &Settings, origin: &str, headers: &HeaderMap) -> bool {
 
 /// Rejects cross-site requests, which a foreign page could make through the browser of a user who can reach
 /// the server.
-fn check_origin(settings: &Settings, headers: &HeaderMap) -> Result<(), Failure> {
+fn check_origin(settings: &Settings, headers: &HeaderMap) -> Result<(), ApiError> {
     if let Some(origin) = text(headers, ORIGIN).filter(|origin| !is_allowed(settings, origin, headers)) {
         let detail = format!("web pages from {} may not call this server", origin.escape_debug());
         let help = "add the origin to `server.origins` in the configuration";
-        return Err(Failure::new(StatusCode::FORBIDDEN, detail).help(help));
+        return Err(ApiError::new(StatusCode::FORBIDDEN, detail).help(help));
     }
     // Without tokens, a page could reach the server by pointing its own DNS name at this machine (DNS
     // rebinding).
@@ -249,7 +249,7 @@ fn check_origin(settings: &Settings, headers: &HeaderMap) -> Result<(), Failure>
             "the server has no tokens, so it accepts only requests addressed to localhost, not to {}",
             host.escape_debug()
         );
-        return Err(Failure::new(StatusCode::MISDIRECTED_REQUEST, detail)
+        return Err(ApiError::new(StatusCode::MISDIRECTED_REQUEST, detail)
             .help("call it as localhost or 127.0.0.1, or add the proxy's origin to `server.origins`"));
     }
     Ok(())

@@ -9,7 +9,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use disruptor_api::{Health, HealthStatus, PipelineState, Version, build};
 
-use super::problem::{Failure, OtherResponses, json};
+use super::problem::{ApiError, OtherResponses, json};
 use super::{Access, Path, Shared, find, is_replicated};
 use crate::observe::{CLUSTER, HttpMetrics};
 
@@ -68,7 +68,7 @@ fn respond(problems: BTreeMap<String, String>, status: HealthStatus) -> Response
 pub(super) async fn pipeline_health(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     let outage = app.outages().0.remove(&pipeline);
     let (state, problem) = match (outage, app.observer.embedded_status(&pipeline), find(&app, &pipeline)) {
         (Some(outage), ..) => (PipelineState::Unavailable, Some(outage.reason)),
@@ -148,7 +148,7 @@ pub(super) async fn metrics(State(app): State<Shared>, access: Access) -> Respon
 pub(super) async fn pipeline_metrics(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     if app.observer.embedded_status(&pipeline).is_none() {
         find(&app, &pipeline)?;
     }

@@ -33,7 +33,7 @@ use super::answer::answer;
 use super::connection::{Connection, Input};
 use super::forward::Caller;
 use super::linger::{self, Unread};
-use super::problem::Failure;
+use super::problem::ApiError;
 use super::socket::Socket;
 use super::{Access, Shared, body, cors, guard, quick};
 use crate::clients::Client;
@@ -93,7 +93,7 @@ pub(crate) async fn serve(listener: TcpListener, app: Shared, router: Router) {
                     if max_connections < limit {
                         text = format!("{text} for its limit of open files: {}", Limit::Files.advice());
                     }
-                    refuse(stream, &Failure::later(text).code(Code::RateLimited), lingering);
+                    refuse(stream, &ApiError::later(text).code(Code::RateLimited), lingering);
                     continue;
                 }
                 let acceptor = app.acceptor();
@@ -130,7 +130,7 @@ pub(crate) async fn serve(listener: TcpListener, app: Shared, router: Router) {
 
 /// Sends a response that explains why the connection is rejected. A task in `lingering` keeps the connection
 /// open until the client has read the response. Without `lingering`, the connection is closed immediately.
-fn refuse(mut stream: TcpStream, failure: &Failure, lingering: Option<&mut JoinSet<()>>) {
+fn refuse(mut stream: TcpStream, failure: &ApiError, lingering: Option<&mut JoinSet<()>>) {
     let body = failure.to_line();
     // Allow any origin with CORS. The request isn't read, so its origin is unknown, and this error response
     // contains nothing sensitive.

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use utoipa::{IntoParams, ToSchema};
 
-use super::problem::{Failure, OtherResponses, json};
+use super::problem::{ApiError, OtherResponses, json};
 use super::service::{check_deletion, check_switch};
 use super::{Access, Path, Payload, Query, Shared, find, find_led, wait_for_notes};
 use crate::app::App;
@@ -22,7 +22,7 @@ use crate::pipelines::{Created, Hosted, Refusal};
 /// How long a request waits for stages to finish their current events.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) fn details(hosted: &Hosted) -> Result<PipelineDetails, Failure> {
+pub(super) fn details(hosted: &Hosted) -> Result<PipelineDetails, ApiError> {
     let stream = hosted.pipeline.stream();
     Ok(build!(PipelineDetails {
         definition: shown_definition(hosted),
@@ -46,7 +46,7 @@ pub(super) fn revision(hosted: &Hosted) -> String {
     crate::auth::digest(format!("{instance}{}", shown_definition(hosted)).as_bytes())[..16].to_owned()
 }
 
-impl From<Refusal> for Failure {
+impl From<Refusal> for ApiError {
     fn from(refusal: Refusal) -> Self {
         let plain = |failure: Self, help: Option<String>| help.into_iter().fold(failure, Self::help);
         match refusal {
@@ -62,8 +62,8 @@ impl From<Refusal> for Failure {
 /// Runs a function that blocks on the disk, without holding up other requests.
 pub(super) async fn blocking<T: Send + 'static>(
     run: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, Failure> {
-    let failed = |error| Failure::new(StatusCode::INTERNAL_SERVER_ERROR, format!("this failed: {error}"));
+) -> Result<T, ApiError> {
+    let failed = |error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("this failed: {error}"));
     tokio::task::spawn_blocking(run).await.map_err(failed)
 }
 
@@ -110,13 +110,13 @@ pub(super) fn read_definition(
         (
             status = 409,
             description = "The pipeline already exists with a different definition",
-            body = Failure,
+            body = ApiError,
             content_type = "application/problem+json",
         ),
         (
             status = 422,
             description = "The definition is invalid; `problems` lists the errors with their locations",
-            body = Failure,
+            body = ApiError,
             content_type = "application/problem+json",
         ),
         OtherResponses,
@@ -126,8 +126,8 @@ pub(super) async fn create(
     State(app): State<Shared>,
     access: Access,
     Payload(body): Payload,
-) -> Result<Response, Failure> {
-    let definition = read_definition(&app, &access, &body, None).map_err(Failure::definition)?;
+) -> Result<Response, ApiError> {
+    let definition = read_definition(&app, &access, &body, None).map_err(ApiError::definition)?;
     let _permit = app.pipelines.creations.acquire().await.expect("the semaphore is never closed");
     let pipelines = std::sync::Arc::clone(&app.pipelines);
     let created = blocking(move || pipelines.create(definition)).await??;
@@ -138,7 +138,7 @@ pub(super) async fn create(
             let name = &hosted.pipeline.spec().name;
             let detail = format!("there is a pipeline `{name}` with another definition");
             let help = format!("choose another name, or change it with PUT /api/v1/disruptor/{name}");
-            return Err(Failure::new(StatusCode::CONFLICT, detail).code(Code::PipelineExists).help(help));
+            return Err(ApiError::new(StatusCode::CONFLICT, detail).code(Code::PipelineExists).help(help));
         }
     };
     let mut response = json(status, &details(&hosted)?);
@@ -181,7 +181,7 @@ pub(super) async fn list(State(app): State<Shared>, access: Access) -> Response 
 pub(super) async fn get(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     let hosted = find(&app, &pipeline)?;
     hosted.flush().await;
     let mut details = details(&hosted)?;
@@ -205,13 +205,15 @@ pub(super) async fn get(
 pub(super) async fn delete(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
-) -> Result<StatusCode, Failure> {
+) -> Result<StatusCode, ApiError> {
     check_deletion(&app, &pipeline)?;
     let (all, name) = (Arc::clone(&app), pipeline.clone());
     if blocking(move || all.pipelines.delete(&name)).await?? {
         return Ok(StatusCode::NO_CONTENT);
     }
-    Err(find(&app, &pipeline).err().unwrap_or_else(|| Failure::later("the pipeline has just been recreated")))
+    Err(find(&app, &pipeline)
+        .err()
+        .unwrap_or_else(|| ApiError::later("the pipeline has just been recreated")))
 }
 
 /// Start the stages of a pipeline
@@ -228,14 +230,14 @@ pub(super) async fn delete(
 pub(super) async fn start(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     let hosted = find_led(&app, &pipeline)?;
     check_switch(&hosted)?;
     let status = blocking(move || {
         hosted
             .pipeline
             .start_and_save()
-            .map_err(|error| Failure::later(format!("cannot store the stages' started state: {error}")))?;
+            .map_err(|error| ApiError::later(format!("cannot store the stages' started state: {error}")))?;
         wait_for_notes(&hosted).map(|()| hosted.pipeline.report())
     });
     Ok(json(StatusCode::OK, &status.await??))
@@ -259,12 +261,12 @@ pub(super) async fn start(
 pub(super) async fn stop(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     let hosted = find_led(&app, &pipeline)?;
     check_switch(&hosted)?;
     let stopped = blocking(move || {
         let busy = hosted.pipeline.stop_and_save(STOP_TIMEOUT).map_err(|error| {
-            Failure::later(format!(
+            ApiError::later(format!(
                 "the stages are stopped, but a restart or a failover would start them again: {error}"
             ))
         })?;
@@ -315,7 +317,7 @@ pub(super) async fn topology(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
     Query(query): Query<TopologyQuery>,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     let topology = find(&app, &pipeline)?.pipeline.topology();
     Ok(match query.format.unwrap_or_default() {
         TopologyFormat::Json => json(StatusCode::OK, &topology),
@@ -340,10 +342,10 @@ pub(super) async fn validate(
     State(app): State<Shared>,
     access: Access,
     Payload(body): Payload,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     if body.is_empty() {
         return Err(
-            Failure::bad_request("the request has no definition").help("send one: {\"name\": \"orders\"}")
+            ApiError::bad_request("the request has no definition").help("send one: {\"name\": \"orders\"}")
         );
     }
     let problems = read_definition(&app, &access, &body, None).err().unwrap_or_default();

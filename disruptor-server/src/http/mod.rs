@@ -55,7 +55,7 @@ use crate::pipelines::Hosted;
 use access::{Access, Line, Reach, Rule, Rules, ServedBy};
 use encoding::Encoded;
 pub(crate) use listen::serve;
-use problem::Failure;
+use problem::ApiError;
 
 type Shared = Arc<App>;
 
@@ -286,38 +286,38 @@ pub(crate) fn routes(app: Shared) -> Router {
         .with_state(app)
 }
 
-fn unknown_route() -> Failure {
-    Failure::new(StatusCode::NOT_FOUND, "no such route")
+fn unknown_route() -> ApiError {
+    ApiError::new(StatusCode::NOT_FOUND, "no such route")
         .code(Code::RouteNotFound)
         .help("GET /api/v1/disruptor lists the pipelines, and docs/reference/rest.md lists all routes")
 }
 
-fn wrong_method() -> Failure {
-    Failure::new(StatusCode::METHOD_NOT_ALLOWED, "this route doesn't accept this method")
+fn wrong_method() -> ApiError {
+    ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "this route doesn't accept this method")
         .help("the Allow header lists the methods that it accepts")
 }
 
 /// Returns the pipeline with this name.
-fn find(app: &App, name: &str) -> Result<Arc<Hosted>, Failure> {
+fn find(app: &App, name: &str) -> Result<Arc<Hosted>, ApiError> {
     if let Some(hosted) = app.pipelines.get(name) {
         return Ok(hosted);
     }
     // Ask before looking for a replica, which may appear at any moment.
     let is_in_doubt = app.cluster.as_ref().is_some_and(|cluster| cluster.may_have(name));
     if let Some(problems) = app.pipelines.failure(name) {
-        return Err(Failure::problems(StatusCode::SERVICE_UNAVAILABLE, problems));
+        return Err(ApiError::problems(StatusCode::SERVICE_UNAVAILABLE, problems));
     }
     if is_replicated(app, name) {
-        return Err(Failure::later(format!("this server's replica of `{name}` isn't open yet")));
+        return Err(ApiError::later(format!("this server's replica of `{name}` isn't open yet")));
     }
     if let Some(cluster) = app.cluster.as_ref().filter(|cluster| cluster.has_service(name)) {
         let reason = cluster.problem().unwrap_or_else(|| "this server is joining the cluster".to_owned());
-        return Err(Failure::later(format!("the service `{name}` hasn't started yet: {reason}")));
+        return Err(ApiError::later(format!("the service `{name}` hasn't started yet: {reason}")));
     }
     if is_in_doubt {
-        return Err(Failure::later("this server doesn't know yet which pipelines the cluster has"));
+        return Err(ApiError::later("this server doesn't know yet which pipelines the cluster has"));
     }
-    Err(Failure::new(StatusCode::NOT_FOUND, format!("there is no pipeline `{}`", name.escape_debug()))
+    Err(ApiError::new(StatusCode::NOT_FOUND, format!("there is no pipeline `{}`", name.escape_debug()))
         .code(Code::PipelineNotFound)
         .help(CREATE_HELP))
 }
@@ -325,7 +325,7 @@ fn find(app: &App, name: &str) -> Result<Arc<Hosted>, Failure> {
 const CREATE_HELP: &str = "create it with POST /api/v1/disruptor";
 
 /// Adds the pipelines that the caller may see to the error for an unknown pipeline.
-fn suggest_pipelines(app: &App, access: &Access, failure: Failure) -> Failure {
+fn suggest_pipelines(app: &App, access: &Access, failure: ApiError) -> ApiError {
     let names = app.pipelines.list().into_iter().map(|it| it.pipeline.spec().name.clone());
     let names: Vec<_> = names.filter(|name| access.allows(app, name)).take(MAX_LISTED_NAMES + 1).collect();
     if names.is_empty() || names.len() > MAX_LISTED_NAMES {
@@ -336,7 +336,7 @@ fn suggest_pipelines(app: &App, access: &Access, failure: Failure) -> Failure {
 
 /// Returns a pipeline for a change that only its leader may make. A standby reaches this function only if the
 /// leader has just changed, or if the name is percent-encoded in the URL.
-fn find_led(app: &App, name: &str) -> Result<Arc<Hosted>, Failure> {
+fn find_led(app: &App, name: &str) -> Result<Arc<Hosted>, ApiError> {
     let hosted = find(app, name)?;
     match app.cluster.as_ref().and_then(|cluster| cluster.status(name)) {
         Some(status) if status.role != Role::Leader => Err(PublishError::Standby.into()),
@@ -349,11 +349,11 @@ fn is_replicated(app: &App, name: &str) -> bool {
 }
 
 /// Waits until the notes that a request has saved are replicated, so that they survive a failover.
-fn wait_for_notes(hosted: &Hosted) -> Result<(), Failure> {
+fn wait_for_notes(hosted: &Hosted) -> Result<(), ApiError> {
     if hosted.pipeline.stream().wait_for_notes(NOTES_TIMEOUT) {
         return Ok(());
     }
-    Err(Failure::later(
+    Err(ApiError::later(
         "the change was applied here, but the replicas haven't confirmed it, so a failover may undo it",
     )
     .help("send the request again"))
@@ -363,15 +363,15 @@ fn wait_for_notes(hosted: &Hosted) -> Result<(), Failure> {
 struct Query<T>(T);
 
 impl<T: DeserializeOwned + Default, S: Sync> FromRequestParts<S> for Query<T> {
-    type Rejection = Failure;
+    type Rejection = ApiError;
 
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Failure> {
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
         if parts.uri.query().is_none_or(str::is_empty) {
             return Ok(Self(T::default()));
         }
         axum::extract::Query::try_from_uri(&parts.uri)
             .map(|axum::extract::Query(query)| Self(query))
-            .map_err(|error| Failure::bad_request(error.body_text()).code(Code::InvalidParameter))
+            .map_err(|error| ApiError::bad_request(error.body_text()).code(Code::InvalidParameter))
     }
 }
 
@@ -392,12 +392,12 @@ impl TryFrom<i64> for Count {
 struct Path<T>(T);
 
 impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for Path<T> {
-    type Rejection = Failure;
+    type Rejection = ApiError;
 
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Failure> {
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
         let path = axum::extract::Path::from_request_parts(parts, state).await;
         path.map(|axum::extract::Path(path)| Self(path))
-            .map_err(|error| Failure::bad_request(error.body_text()).code(Code::InvalidParameter))
+            .map_err(|error| ApiError::bad_request(error.body_text()).code(Code::InvalidParameter))
     }
 }
 
@@ -412,9 +412,9 @@ const NODE_MARKS: &[u8] = b"{[,.=:\n";
 const NODE_BYTES: usize = 1536;
 
 impl FromRequest<Shared> for Payload {
-    type Rejection = Failure;
+    type Rejection = ApiError;
 
-    async fn from_request(request: Request, app: &Shared) -> Result<Self, Failure> {
+    async fn from_request(request: Request, app: &Shared) -> Result<Self, ApiError> {
         let caller = *request.extensions().get().expect("the connection has added the caller");
         // The replacement data of a dead letter is an event, which isn't parsed into a tree. Neither
         // is a request to a group.
@@ -423,7 +423,7 @@ impl FromRequest<Shared> for Payload {
             body::BodyMemory::new(app, "", caller).decompressing(Encoded::of(request.headers())?);
         let body = memory.read(request.into_body(), MAX_PAYLOAD_BYTES).await?;
         let body =
-            body.ok_or_else(|| Failure::new(StatusCode::PAYLOAD_TOO_LARGE, "the request exceeds 2 MiB"))?;
+            body.ok_or_else(|| ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "the request exceeds 2 MiB"))?;
         if is_parsed {
             let nodes = body.iter().filter(|byte| NODE_MARKS.contains(byte)).count();
             memory.reserve(memory.bytes() + nodes * NODE_BYTES).await?;

@@ -3,19 +3,19 @@
 use disruptor_api::Code;
 use serde::de::DeserializeOwned;
 
-use super::problem::Failure;
+use super::problem::ApiError;
 
 /// Parses an object, or an empty body or `null` as `{}`. The error tells the client to send `example`.
-pub(super) fn parse<T: DeserializeOwned>(body: &[u8], example: &str) -> Result<T, Failure> {
+pub(super) fn parse<T: DeserializeOwned>(body: &[u8], example: &str) -> Result<T, ApiError> {
     let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
     // Serde would accept an array as the list of a struct's fields.
     if body.trim_ascii_start().starts_with(b"[") {
-        return Err(Failure::bad_request("the body is an array").help(format!("send {example}")));
+        return Err(ApiError::bad_request("the body is an array").help(format!("send {example}")));
     }
     serde_json::from_slice(if matches!(body.trim_ascii(), b"" | b"null") { b"{}" } else { body }).map_err(
         |error| {
             let code = if error.is_data() { Code::BadRequest } else { Code::NotJson };
-            Failure::bad_request(format!("the body is invalid: {error}"))
+            ApiError::bad_request(format!("the body is invalid: {error}"))
                 .code(code)
                 .help(format!("send {example}"))
         },
@@ -23,7 +23,7 @@ pub(super) fn parse<T: DeserializeOwned>(body: &[u8], example: &str) -> Result<T
 }
 
 /// Rejects a body that would be ignored. Many clients send `{}` with every request, so that is accepted.
-pub(super) fn expect_empty(body: &[u8], example: &str) -> Result<(), Failure> {
+pub(super) fn expect_empty(body: &[u8], example: &str) -> Result<(), ApiError> {
     #[derive(serde::Deserialize)]
     #[serde(deny_unknown_fields)]
     struct NoFields {}

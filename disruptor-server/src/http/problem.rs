@@ -13,7 +13,8 @@ use utoipa::{IntoResponses, ToSchema};
 
 /// Why a request failed. It is boxed, so that results stay small.
 #[derive(Clone, Debug, Serialize, ToSchema)]
-pub(crate) struct Failure(Box<Refusal>);
+#[schema(as = Failure)] // the name in released descriptions of the API
+pub(crate) struct ApiError(Box<Refusal>);
 
 /// The default response of an operation, for statuses that it doesn't describe itself.
 #[derive(IntoResponses)]
@@ -23,9 +24,9 @@ pub(crate) struct Failure(Box<Refusal>);
     content_type = "application/problem+json"
 )]
 #[expect(dead_code, reason = "this is only for the description of the API")]
-pub(crate) struct OtherResponses(Failure);
+pub(crate) struct OtherResponses(ApiError);
 
-impl Failure {
+impl ApiError {
     /// Creates a failure with the generic error code for its status.
     pub(crate) fn new(status: StatusCode, detail: impl Into<String>) -> Self {
         Self(Box::new(build!(Refusal {
@@ -122,7 +123,7 @@ impl Failure {
     }
 }
 
-impl IntoResponse for Failure {
+impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let status = StatusCode::from_u16(self.0.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         let mut response = (status, self.to_line()).into_response();
@@ -143,7 +144,7 @@ impl IntoResponse for Failure {
     }
 }
 
-impl From<disruptor_decode::Error> for Failure {
+impl From<disruptor_decode::Error> for ApiError {
     fn from(error: disruptor_decode::Error) -> Self {
         let failure = match error.kind {
             ErrorKind::Encoding => Self::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, error.text),
@@ -155,7 +156,7 @@ impl From<disruptor_decode::Error> for Failure {
     }
 }
 
-impl From<Refusal> for Failure {
+impl From<Refusal> for ApiError {
     /// Converts an error response from another server. Earlier releases send no code.
     fn from(mut refusal: Refusal) -> Self {
         if refusal.code == Code::Unknown {
@@ -165,7 +166,7 @@ impl From<Refusal> for Failure {
     }
 }
 
-impl From<PublishError> for Failure {
+impl From<PublishError> for ApiError {
     fn from(error: PublishError) -> Self {
         match error {
             PublishError::Full => Self::later("the disk is slower than the publishers, and the ring is full")
@@ -234,7 +235,7 @@ impl From<PublishError> for Failure {
     }
 }
 
-impl From<CommitError> for Failure {
+impl From<CommitError> for ApiError {
     fn from(error: CommitError) -> Self {
         match error {
             CommitError::Lost => {
@@ -250,13 +251,13 @@ impl From<CommitError> for Failure {
     }
 }
 
-fn closed() -> Failure {
-    Failure::later(
+fn closed() -> ApiError {
+    ApiError::later(
         "the pipeline was closed, because it was deleted, or this server is stopping or no longer leads it",
     )
 }
 
-impl From<ConsumeError> for Failure {
+impl From<ConsumeError> for ApiError {
     fn from(error: ConsumeError) -> Self {
         match error {
             ConsumeError::Gone { wanted, first } => {
@@ -270,7 +271,7 @@ impl From<ConsumeError> for Failure {
     }
 }
 
-impl From<Error> for Failure {
+impl From<Error> for ApiError {
     fn from(error: Error) -> Self {
         ConsumeError::from(error).into()
     }
@@ -280,7 +281,7 @@ impl From<Error> for Failure {
 pub(crate) fn json(status: StatusCode, value: &impl Serialize) -> Response {
     let mut text = Vec::with_capacity(256);
     if let Err(error) = serde_json::to_writer(&mut text, value) {
-        return Failure::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response();
+        return ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response();
     }
     text.push(b'\n');
     let mut response = Response::new(text.into());

@@ -13,7 +13,7 @@ use utoipa::IntoParams;
 
 use super::access::Access;
 use super::manage::blocking;
-use super::problem::{Failure, OtherResponses, json};
+use super::problem::{ApiError, OtherResponses, json};
 use super::{Count, Path, Payload, Query, Shared, find, is_replicated, service};
 use crate::auth::Grant;
 
@@ -70,16 +70,16 @@ pub(super) async fn create_ticket(
     Query(query): Query<TicketQuery>,
     access: Access,
     Payload(body): Payload,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     if !matches!(body.trim_ascii(), b"" | b"{}" | b"null") {
         return Err(
-            Failure::bad_request("this route takes no body").help("set the lifetime with `?ttl=SECONDS`")
+            ApiError::bad_request("this route takes no body").help("set the lifetime with `?ttl=SECONDS`")
         );
     }
     let ttl = query.ttl.map_or(DEFAULT_TTL_SECONDS, |ttl| ttl.0);
     if !(1..=MAX_TTL_SECONDS).contains(&ttl) {
         let detail = format!("`ttl` must be from 1 to {MAX_TTL_SECONDS} seconds");
-        return Err(Failure::bad_request(detail).code(Code::InvalidParameter));
+        return Err(ApiError::bad_request(detail).code(Code::InvalidParameter));
     }
     let grant = match &query.subject {
         Some(subject) => Some(issuer(access, subject)?),
@@ -99,7 +99,9 @@ pub(super) async fn create_ticket(
                 app.settings().ticket_keys.issue(&grant, (&purpose, query.subject.as_deref()), expiry)
             })
             .await?
-            .map_err(|error| Failure::later(format!("cannot store the secret that signs tickets: {error}")))?
+            .map_err(|error| {
+                ApiError::later(format!("cannot store the secret that signs tickets: {error}"))
+            })?
         }
         // A server without tokens ignores tickets, so the same page works with and without tokens.
         None => "unused".to_owned(),
@@ -111,19 +113,19 @@ pub(super) async fn create_ticket(
 
 /// Returns the token that signs a user's ticket. A server without tokens signs these too, so that a service can
 /// tell its users apart during development.
-fn issuer(access: Access, subject: &str) -> Result<Arc<Grant>, Failure> {
+fn issuer(access: Access, subject: &str) -> Result<Arc<Grant>, ApiError> {
     let grant = access.0.unwrap_or_else(|| Arc::new(Grant::open()));
     if !grant.is_issuer() {
         let detail = format!("the token of `{}` may not create tickets for users", grant.name);
         let help = "if you trust its holder to act as any user, add `issuer = true` to it in `server.tokens`";
-        return Err(Failure::new(StatusCode::FORBIDDEN, detail).help(help));
+        return Err(ApiError::new(StatusCode::FORBIDDEN, detail).help(help));
     }
     // Invalid UTF-8 in the query becomes the replacement character, which would merge different users.
     let is_unclear = |sign: char| sign.is_control() || sign == char::REPLACEMENT_CHARACTER;
     if !(1..=MAX_SUBJECT_BYTES).contains(&subject.len()) || subject.contains(is_unclear) {
         let detail =
             format!("`subject` must have 1 to {MAX_SUBJECT_BYTES} bytes of UTF-8, and no control character");
-        return Err(Failure::bad_request(detail)
+        return Err(ApiError::bad_request(detail)
             .code(Code::InvalidParameter)
             .help("use the id that the user has in your system"));
     }

@@ -14,7 +14,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use super::headers::{CLOUD_EVENT_PREFIX, DRY_RUN, IDEMPOTENCY_KEY, IDEMPOTENCY_PART, LAST_EVENT_ID};
-use super::problem::Failure;
+use super::problem::ApiError;
 use super::{DESCRIPTION, publish};
 
 /// Parameters with which a client means to prevent a change, in lower case and without `_` or `-`.
@@ -75,12 +75,12 @@ fn quote(name: &str) -> String {
     format!("`{}`", name.chars().take(MAX_NAME_CHARS).flat_map(char::escape_default).collect::<String>())
 }
 
-fn invalid(detail: String) -> Failure {
-    Failure::bad_request(detail).code(Code::InvalidParameter)
+fn invalid(detail: String) -> ApiError {
+    ApiError::bad_request(detail).code(Code::InvalidParameter)
 }
 
 /// Returns a warning for each part of a request that will have no effect.
-pub(super) fn check<B>(request: &Request<B>) -> Result<Vec<HeaderValue>, Failure> {
+pub(super) fn check<B>(request: &Request<B>) -> Result<Vec<HeaderValue>, ApiError> {
     let (method, path, headers) = (request.method(), request.uri().path(), request.headers());
     check_transfer_coding(headers)?;
     let Some(operation) = Operation::find(method, path) else { return Ok(Vec::new()) };
@@ -135,7 +135,7 @@ pub(super) fn check<B>(request: &Request<B>) -> Result<Vec<HeaderValue>, Failure
 }
 
 /// Hyper removes only the coding `chunked`, and would pass on a body that is still compressed.
-fn check_transfer_coding(headers: &HeaderMap) -> Result<(), Failure> {
+fn check_transfer_coding(headers: &HeaderMap) -> Result<(), ApiError> {
     let values = headers.get_all(TRANSFER_ENCODING).iter().filter_map(|value| value.to_str().ok());
     let is_known =
         |coding: &str| ["", "chunked", "identity"].iter().any(|it| coding.eq_ignore_ascii_case(it));

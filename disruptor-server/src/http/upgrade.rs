@@ -11,7 +11,7 @@ use hyper_util::rt::TokioIo;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 
 use super::listen::CONNECTION_BYTES;
-use super::problem::Failure;
+use super::problem::ApiError;
 
 /// The headers of a handshake's request and response.
 pub(super) const HEADERS: [HeaderName; 5] =
@@ -30,8 +30,8 @@ pub(super) fn switch_protocols(headers: &HeaderMap) -> Response {
 }
 
 /// Returns the error for an invalid handshake.
-pub(super) fn refuse(rejection: &WebSocketUpgradeRejection) -> Failure {
-    Failure::bad_request(format!("cannot open a WebSocket: {}", rejection.body_text()))
+pub(super) fn refuse(rejection: &WebSocketUpgradeRejection) -> ApiError {
+    ApiError::bad_request(format!("cannot open a WebSocket: {}", rejection.body_text()))
         .help("a proxy must use HTTP/1.1, and forward the Upgrade and Connection headers")
 }
 

@@ -10,7 +10,7 @@ use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::manage::blocking;
-use super::problem::{Failure, OtherResponses, json};
+use super::problem::{ApiError, OtherResponses, json};
 use super::{Access, Count, Path, Query, Shared, find};
 use crate::util::lock;
 
@@ -26,7 +26,7 @@ use crate::util::lock;
         OtherResponses,
     ),
 )]
-pub(super) async fn alerts(State(app): State<Shared>, access: Access) -> Result<Response, Failure> {
+pub(super) async fn alerts(State(app): State<Shared>, access: Access) -> Result<Response, ApiError> {
     app.pipelines.opened().await;
     let overview = blocking(move || evaluate(&app, &access, &AlertOverrides::default())).await?;
     Ok(json(StatusCode::OK, &overview.alerts))
@@ -50,7 +50,7 @@ pub(super) async fn overview(
     State(app): State<Shared>,
     Query(overrides): Query<AlertOverrides>,
     access: Access,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     app.pipelines.opened().await;
     let role = (!app.settings().tokens.is_empty()).then(|| access.role().to_string());
     let mut overview = blocking(move || evaluate(&app, &access, &overrides)).await?;
@@ -90,10 +90,10 @@ pub(super) struct HistoryQuery {
 }
 
 impl HistoryQuery {
-    fn points(&self) -> Result<Option<u64>, Failure> {
+    fn points(&self) -> Result<Option<u64>, ApiError> {
         match self.points {
             Some(Count(0)) => {
-                Err(Failure::bad_request("`points` must be at least 1").code(Code::InvalidParameter))
+                Err(ApiError::bad_request("`points` must be at least 1").code(Code::InvalidParameter))
             }
             points => Ok(points.map(|points| points.0)),
         }
@@ -115,7 +115,7 @@ pub(super) async fn history(
     State(app): State<Shared>,
     Query(query): Query<HistoryQuery>,
     access: Access,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     let points = query.points()?;
     let mut history = lock(&app.observer.history).all(query.span.unwrap_or_default(), points);
     history.pipelines.retain(|pipeline| access.allows(&app, &pipeline.name));
@@ -139,7 +139,7 @@ pub(super) async fn pipeline_history(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
     Query(query): Query<HistoryQuery>,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     if app.observer.embedded_status(&pipeline).is_none() {
         find(&app, &pipeline)?;
     }

@@ -54,7 +54,7 @@ impl PureStage {
     }
 }
 
-/// What happened to an event on its way through the stages of a [`View`].
+/// What happened to an event in the stages of a [`View`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Passage {
     /// The event passed all stages.

@@ -35,7 +35,7 @@ pub(super) struct OwnCalls {
     /// The number of scheduled calls that were last written together, and the number of void calls before
     /// them.
     batch: (usize, i64),
-    /// For each effect: since when its follow-ups have waited, and those that are on their way to the disk.
+    /// For each effect: since when its follow-ups have waited, and those that aren't synced yet.
     follow_ups: Vec<(Option<Instant>, Option<InFlight>)>,
 }
 

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use disruptor_client::{Client, Definition};
 
-use crate::failure::{Code, Failure};
+use crate::failure::{Code, CommandError};
 use layout::{Layout, NODES};
 use process::{Group, Process};
 
@@ -47,9 +47,9 @@ pub(crate) struct Demo {
 }
 
 impl Demo {
-    pub(super) fn run(self) -> Result<(), Failure> {
+    pub(super) fn run(self) -> Result<(), CommandError> {
         let unusable = |error: io::Error| {
-            Failure::new(Code::Failed, format!("cannot use {}: {error}", self.data.display()))
+            CommandError::new(Code::Failed, format!("cannot use {}: {error}", self.data.display()))
                 .help("choose another directory with `--data`")
         };
         fs::create_dir_all(&self.data).map_err(unusable)?;
@@ -58,7 +58,7 @@ impl Demo {
         let (nats_server, layout) = (self.nats_server()?, Layout::new(&self.data, self.port)?);
         let mut processes = layout.configure(self.program.as_deref(), nats_server).map_err(unusable)?;
         let group = Group::new()
-            .map_err(|error| Failure::new(Code::Failed, format!("cannot start `sh`: {error}")))?;
+            .map_err(|error| CommandError::new(Code::Failed, format!("cannot start `sh`: {error}")))?;
         processes.iter_mut().try_for_each(|process| process.start(&group))?;
         let first = processes.len() - NODES.len();
         for index in first..processes.len() {
@@ -83,12 +83,12 @@ impl Demo {
     }
 
     /// Returns the nats-server to run, if any. The data of an earlier run keeps its kind of replication.
-    fn nats_server(&self) -> Result<Option<&Path>, Failure> {
+    fn nats_server(&self) -> Result<Option<&Path>, CommandError> {
         let has_raft = NODES.iter().any(|node| self.data.join(node).join("cluster.raft").exists());
         let has_nats = NODES.iter().any(|node| self.data.join(format!("nats-{node}")).exists());
         match self.nats_server.as_deref() {
             Some(_) if has_raft => {
-                Err(Failure::usage(format!("the cluster in {} runs on Raft", self.data.display())).help(
+                Err(CommandError::usage(format!("the cluster in {} runs on Raft", self.data.display())).help(
                     "leave out `--nats-server` and NATS_SERVER, or choose another directory with `--data`",
                 ))
             }
@@ -104,13 +104,13 @@ impl Demo {
     }
 
     /// Waits until a server has the pipeline `orders` or the program's services, with a leader and all voters.
-    fn wait_until_ready(&self, processes: &mut [Process], index: usize) -> Result<(), Failure> {
+    fn wait_until_ready(&self, processes: &mut [Process], index: usize) -> Result<(), CommandError> {
         let deadline = Instant::now() + START_TIMEOUT;
         let client = Client::builder(&processes[index].url).retry_for(Duration::ZERO).build()?;
         while let Err(failure) = self.check(&client) {
             if let Some(ended) = processes.iter_mut().find_map(|it| it.has_ended().then_some(it)) {
                 let help = format!("{} says why", ended.log.display());
-                return Err(Failure::new(Code::Failed, format!("`{}` has ended", ended.name)).help(help));
+                return Err(CommandError::new(Code::Failed, format!("`{}` has ended", ended.name)).help(help));
             }
             if Instant::now() >= deadline {
                 return Err(failure);
@@ -120,7 +120,7 @@ impl Demo {
         Ok(())
     }
 
-    fn check(&self, client: &Client) -> Result<(), Failure> {
+    fn check(&self, client: &Client) -> Result<(), CommandError> {
         // Accept status 409 (conflict), because an earlier run may have created the pipeline with a different
         // definition.
         if self.program.is_none()
@@ -140,6 +140,6 @@ impl Demo {
             None if cluster.members.len() < NODES.len() => "it hasn't heard from all servers".to_owned(),
             None => return Ok(()),
         };
-        Err(Failure::new(Code::Failed, format!("`{}` isn't ready: {reason}", cluster.node)))
+        Err(CommandError::new(Code::Failed, format!("`{}` isn't ready: {reason}", cluster.node)))
     }
 }

@@ -8,13 +8,13 @@ use disruptor_client::api::{MemberDetails, MemberState, Migration, build};
 use crate::arguments::Shared;
 use crate::client::{self, Client};
 use crate::contexts::Target;
-use crate::failure::{Code, Failure};
+use crate::failure::{Code, CommandError};
 
 /// How long the pipelines may take to get their leaders. It starts again whenever one more has a leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-pub(super) fn run(shared: &Shared) -> Result<(), Failure> {
+pub(super) fn run(shared: &Shared) -> Result<(), CommandError> {
     let mut members = client::connect(shared)?.cluster()?.members;
     members.retain(|it| matches!(it.state, MemberState::Alive | MemberState::Suspected));
     let peers = members.iter().map(|it| (it.name.clone(), it.address.clone())).collect();
@@ -30,7 +30,7 @@ pub(super) fn run(shared: &Shared) -> Result<(), Failure> {
                     _ => error.to_string(),
                 };
                 let failure =
-                    Failure::new(Code::Failed, format!("`{}` can't move to Raft: {cause}", member.name));
+                    CommandError::new(Code::Failed, format!("`{}` can't move to Raft: {cause}", member.name));
                 failure.help(match is_dry_run {
                     true => {
                         "this run has changed nothing; mend or upgrade that server, and run the command again"
@@ -50,16 +50,16 @@ pub(super) fn run(shared: &Shared) -> Result<(), Failure> {
     Ok(())
 }
 
-fn connect(shared: &Shared, member: &MemberDetails) -> Result<Client, Failure> {
+fn connect(shared: &Shared, member: &MemberDetails) -> Result<Client, CommandError> {
     let mut target = Target::of(shared)?;
     target.url.value = member.url.clone().ok_or_else(|| {
-        Failure::new(Code::Failed, format!("`{}` hasn't announced its URL yet", member.name))
+        CommandError::new(Code::Failed, format!("`{}` hasn't announced its URL yet", member.name))
             .help("try again")
     })?;
     Ok(client::builder(&target).build()?)
 }
 
-fn wait_for_leaders(client: &Client) -> Result<(), Failure> {
+fn wait_for_leaders(client: &Client) -> Result<(), CommandError> {
     let (mut fewest, mut since) = (usize::MAX, Instant::now());
     loop {
         let cluster = client.cluster()?;
@@ -74,7 +74,7 @@ fn wait_for_leaders(client: &Client) -> Result<(), Failure> {
         } else if since.elapsed() >= LEADER_TIMEOUT {
             let text =
                 format!("all servers have moved to Raft, but `{}` still waits: {reason}", cluster.node);
-            return Err(Failure::new(Code::Failed, text)
+            return Err(CommandError::new(Code::Failed, text)
                 .help("check that the servers reach each other's gossip port by TCP"));
         }
         thread::sleep(POLL_INTERVAL);

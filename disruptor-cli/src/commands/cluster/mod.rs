@@ -11,7 +11,7 @@ use serde_json::json;
 
 use crate::arguments::Shared;
 use crate::client;
-use crate::failure::Failure;
+use crate::failure::CommandError;
 use crate::output::{confirm, show};
 
 const MEMBERS: &[&str] = &["name", "state", "url", "leads", "copies", "lag", "version"];
@@ -87,7 +87,7 @@ Start every server that survived first, and make sure that the lost ones stay of
 }
 
 impl Cluster {
-    pub(crate) fn run(self, shared: &Shared) -> Result<(), Failure> {
+    pub(crate) fn run(self, shared: &Shared) -> Result<(), CommandError> {
         let client = || client::connect(shared);
         match self {
             Self::Members => {
@@ -115,7 +115,7 @@ impl Cluster {
                     Error::Refused(refusal)
                         if refusal.problems.iter().any(|it| it.code == Code::MissingSecret) =>
                     {
-                        Failure::usage("the definition contains secrets")
+                        CommandError::usage("the definition contains secrets")
                             .help("set `consistency` in its file, and run `disruptor pipeline apply FILE`")
                     }
                     _ => error.into(),

@@ -7,7 +7,7 @@ use serde_json::json;
 use serde_json::value::RawValue;
 
 use crate::client::Client;
-use crate::failure::Failure;
+use crate::failure::CommandError;
 use crate::output::{Format, show, write_item};
 
 /// List dead letters: events that a stage failed to handle, with the reasons
@@ -41,7 +41,7 @@ pub(crate) struct Dismiss {
 }
 
 impl Dismiss {
-    pub(super) fn run(self, client: &Client) -> Result<(), Failure> {
+    pub(super) fn run(self, client: &Client) -> Result<(), CommandError> {
         let pipeline = client.pipeline(&self.pipeline);
         self.numbers.iter().try_for_each(|number| Ok(pipeline.dismiss(*number)?))
     }
@@ -70,7 +70,7 @@ pub(crate) struct Retry {
 }
 
 impl Retry {
-    pub(super) fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
+    pub(super) fn run(self, client: &Client, format: Format) -> Result<(), CommandError> {
         let (pipeline, mut numbers) = (client.pipeline(&self.pipeline), self.numbers);
         if self.all {
             let mut letters = pipeline.dead_letters();
@@ -92,7 +92,7 @@ fn send_each(
     numbers: Vec<u64>,
     format: Format,
     send: impl Fn(u64) -> Result<Published, disruptor_client::Error>,
-) -> Result<(), Failure> {
+) -> Result<(), CommandError> {
     let mut sent = vec![];
     for number in numbers {
         let published = send(number)?;
@@ -132,7 +132,7 @@ pub(crate) struct Resend {
 }
 
 impl Dead {
-    pub(super) fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
+    pub(super) fn run(self, client: &Client, format: Format) -> Result<(), CommandError> {
         let letters = client.pipeline(&self.pipeline).dead_letters().from(self.from.unwrap_or(0));
         let letters = match self.stage {
             Some(stage) => letters.stage(stage),
@@ -164,7 +164,7 @@ impl Dead {
 }
 
 impl Resend {
-    pub(super) fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
+    pub(super) fn run(self, client: &Client, format: Format) -> Result<(), CommandError> {
         let (pipeline, mut numbers) = (client.pipeline(&self.pipeline), self.numbers);
         if self.all {
             let letters = pipeline.dead_letters();
@@ -176,7 +176,7 @@ impl Resend {
         }
         let data = self.data.map(|data| serde_json::from_str::<Box<RawValue>>(&data));
         let data = data.transpose().map_err(|error| {
-            Failure::usage(format!("the data isn't JSON: {error}"))
+            CommandError::usage(format!("the data isn't JSON: {error}"))
                 .help("wrap it in single quotes: '{\"quantity\": 5}'")
         })?;
         send_each(numbers, format, |number| match &data {

@@ -10,7 +10,7 @@ use clap::Subcommand;
 
 use crate::arguments::Shared;
 use crate::client;
-use crate::failure::Failure;
+use crate::failure::CommandError;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Event {
@@ -26,7 +26,7 @@ pub(crate) enum Event {
 }
 
 impl Event {
-    pub(crate) fn run(self, shared: &Shared) -> Result<(), Failure> {
+    pub(crate) fn run(self, shared: &Shared) -> Result<(), CommandError> {
         match self {
             Self::Publish(publish) => publish.run(shared),
             Self::Batch(batch) => batch.into_publish().run(shared),

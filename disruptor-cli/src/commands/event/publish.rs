@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::source::{Decoding, Source, unreadable};
 use crate::arguments::Shared;
 use crate::client;
-use crate::failure::Failure;
+use crate::failure::CommandError;
 use crate::output::{Format, show};
 
 const FIELDS: &[&str] = &["sequence", "events", "duplicate", "outcome", "reason"];
@@ -164,19 +164,19 @@ impl Batch {
 }
 
 impl Publish {
-    pub(super) fn run(self, shared: &Shared) -> Result<(), Failure> {
+    pub(super) fn run(self, shared: &Shared) -> Result<(), CommandError> {
         let is_one_argument = self.data.len() == 1 && self.data != ["-"];
         if !self.envelope.attribute.is_empty() && !is_one_argument && !self.whole {
-            return Err(Failure::usage("`--attribute` describes a single event")
+            return Err(CommandError::usage("`--attribute` describes a single event")
                 .help("pass one event as an argument, or add `--whole`"));
         }
         if self.envelope.condition().is_some() && self.data.len() > 1 {
-            return Err(Failure::usage("a condition needs all events in one request")
+            return Err(CommandError::usage("a condition needs all events in one request")
                 .help("pass the events as one JSON array, or in a file"));
         }
         let file = self.file.as_deref().filter(|file| file.as_os_str() != "-");
         if let Some(path) = file {
-            let failed = |error| Failure::usage(format!("cannot open {}: {error}", path.display()));
+            let failed = |error| CommandError::usage(format!("cannot open {}: {error}", path.display()));
             return self.publish_input(shared, File::open(path).map_err(failed)?);
         }
         if self.data.is_empty() || self.data == ["-"] {
@@ -188,7 +188,7 @@ impl Publish {
         let fail_fast = client::connect(shared)?.pipeline(&self.pipeline);
         let retrying = client::connect_with_retries(shared, RETRY_TIMEOUT)?.pipeline(&self.pipeline);
         let limit = Duration::try_from_secs_f64(self.timeout);
-        let limit = limit.map_err(|_| Failure::usage("`--timeout` can't be negative"))?;
+        let limit = limit.map_err(|_| CommandError::usage("`--timeout` can't be negative"))?;
         let (mut published, mut stored) = (vec![], 0);
         for (number, data) in self.data.iter().enumerate() {
             let is_json = data.trim_start().starts_with(['{', '[', '"'])
@@ -209,7 +209,7 @@ impl Publish {
             let first = (number == 0).then(|| publish(&fail_fast));
             let first = first.filter(|result| !matches!(result, Err(error) if error.status() == Some(429)));
             let one = first.unwrap_or_else(|| publish(&retrying)).map_err(|error| {
-                let mut failure = Failure::from(error);
+                let mut failure = CommandError::from(error);
                 failure.stored += stored;
                 failure
             })?;
@@ -224,7 +224,11 @@ impl Publish {
     }
 
     /// Publishes the events of a file or of the standard input.
-    fn publish_input(&self, shared: &Shared, mut input: impl Read + Send + 'static) -> Result<(), Failure> {
+    fn publish_input(
+        &self,
+        shared: &Shared,
+        mut input: impl Read + Send + 'static,
+    ) -> Result<(), CommandError> {
         let pipeline = client::pipeline_with_retries(shared, &self.pipeline, RETRY_TIMEOUT)?;
         if self.whole {
             let mut whole = Vec::new();
@@ -243,7 +247,12 @@ impl Publish {
         )
     }
 
-    fn publish_lines(&self, format: Format, pipeline: &Pipeline, mut source: Source) -> Result<(), Failure> {
+    fn publish_lines(
+        &self,
+        format: Format,
+        pipeline: &Pipeline,
+        mut source: Source,
+    ) -> Result<(), CommandError> {
         let id = &self.envelope.id;
         let (mut total, mut last, mut requests) = (0, Value::Null, 0);
         let mut is_duplicate = true;
@@ -272,7 +281,7 @@ impl Publish {
             let published = message.publish_lines(&lines).map_err(|error| {
                 let may_be_stored =
                     id.is_none() && matches!(error, Error::Unreachable { was_sent: true, .. });
-                let mut failure = Failure::from(error);
+                let mut failure = CommandError::from(error);
                 failure.stored += total;
                 if may_be_stored {
                     let text =
@@ -303,7 +312,7 @@ impl Publish {
 }
 
 /// Returns all remaining events, because a condition applies to one request.
-fn take_whole(source: &mut Source) -> Result<Vec<u8>, Failure> {
+fn take_whole(source: &mut Source) -> Result<Vec<u8>, CommandError> {
     let mut whole = Vec::new();
     loop {
         let lines = source.take_all(MAX_REQUEST_EVENTS)?;
@@ -314,6 +323,6 @@ fn take_whole(source: &mut Source) -> Result<Vec<u8>, Failure> {
     }
 }
 
-fn print(format: Format, published: &Published) -> Result<(), Failure> {
+fn print(format: Format, published: &Published) -> Result<(), CommandError> {
     show(format, &json!(published), FIELDS)
 }

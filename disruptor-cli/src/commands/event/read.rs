@@ -10,7 +10,7 @@ use serde_json::value::RawValue;
 
 use crate::arguments::Shared;
 use crate::client;
-use crate::failure::{Code, Failure};
+use crate::failure::{Code, CommandError};
 use crate::output::{Format, plain, write_item};
 
 /// Print the events of a pipeline
@@ -97,7 +97,7 @@ struct Event<'a> {
 }
 
 impl Read {
-    pub(super) fn run(self, shared: &Shared) -> Result<(), Failure> {
+    pub(super) fn run(self, shared: &Shared) -> Result<(), CommandError> {
         let retry_for = if self.follow { Duration::MAX } else { Duration::from_secs(60) };
         let mut read = client::pipeline_with_retries(shared, &self.pipeline, retry_for)?.read();
         read = match self.from.as_deref() {
@@ -108,7 +108,7 @@ impl Read {
                 Ok(from) => read.from(from),
                 Err(_) => {
                     let text = format!("`--from` can't be `{from}`");
-                    return Err(Failure::usage(text)
+                    return Err(CommandError::usage(text)
                         .help("pass a sequence such as `41`, `live`, or `-10` for the last ten events"));
                 }
             },
@@ -143,11 +143,17 @@ impl Read {
         }
     }
 
-    fn print(&self, sequence: i64, line: &[u8], format: Format, out: &mut impl Write) -> Result<(), Failure> {
+    fn print(
+        &self,
+        sequence: i64,
+        line: &[u8],
+        format: Format,
+        out: &mut impl Write,
+    ) -> Result<(), CommandError> {
         if format == Format::Json && !self.data {
             return Ok(out.write_all(line)?);
         }
-        let wrong = |error| Failure::new(Code::Failed, format!("cannot read event {sequence}: {error}"));
+        let wrong = |error| CommandError::new(Code::Failed, format!("cannot read event {sequence}: {error}"));
         if format == Format::Yaml && !self.data {
             let event: &RawValue = serde_json::from_slice(line).map_err(wrong)?;
             return write_item(out, format, &event);

@@ -9,7 +9,7 @@ use std::thread;
 use clap::{Args, ValueEnum};
 use disruptor_decode::{ColumnType, CsvOptions, Decoder, ErrorKind, Events, Format, Options, Syntax};
 
-use crate::failure::Failure;
+use crate::failure::CommandError;
 
 /// [`Source::take`] adds no more events to a request once the request has reached this size.
 const MAX_REQUEST_BYTES: usize = 4 << 20;
@@ -66,9 +66,9 @@ impl Decoding {
 
 /// Decodes on a separate thread, so that more events can be read while a request is in flight.
 pub(super) struct Source {
-    batches: Receiver<Result<Events, Failure>>,
+    batches: Receiver<Result<Events, CommandError>>,
     /// Events that were decoded but not taken yet, or the error that ended the input.
-    ready: Option<Result<Events, Failure>>,
+    ready: Option<Result<Events, CommandError>>,
 }
 
 impl Source {
@@ -77,8 +77,8 @@ impl Source {
         input: impl Read + Send + 'static,
         file: Option<&Path>,
         decoding: &Decoding,
-    ) -> Result<Self, Failure> {
-        let decoder = Decoder::new(decoding.options(file).map_err(Failure::usage)?);
+    ) -> Result<Self, CommandError> {
+        let decoder = Decoder::new(decoding.options(file).map_err(CommandError::usage)?);
         let (sender, batches) = sync_channel(32);
         thread::spawn(move || {
             decode(input, decoder, &sender).or_else(|error| sender.send(Err(error))).is_ok()
@@ -88,12 +88,12 @@ impl Source {
 
     /// Waits for at least one event, and returns up to `max_events`. The result is empty at the end of the
     /// input.
-    pub(super) fn take(&mut self, max_events: usize) -> Result<Vec<u8>, Failure> {
+    pub(super) fn take(&mut self, max_events: usize) -> Result<Vec<u8>, CommandError> {
         self.collect(max_events, false)
     }
 
     /// Returns exactly `max_events` events, or fewer if the input ends or has an error first.
-    pub(super) fn take_all(&mut self, max_events: usize) -> Result<Vec<u8>, Failure> {
+    pub(super) fn take_all(&mut self, max_events: usize) -> Result<Vec<u8>, CommandError> {
         self.collect(max_events, true)
     }
 
@@ -104,7 +104,7 @@ impl Source {
         self.ready.as_ref().map_or(Some(true), |next| next.is_ok().then_some(false))
     }
 
-    fn collect(&mut self, mut wanted: usize, waits: bool) -> Result<Vec<u8>, Failure> {
+    fn collect(&mut self, mut wanted: usize, waits: bool) -> Result<Vec<u8>, CommandError> {
         let mut lines = Vec::new();
         while wanted > 0 && (waits || lines.len() < MAX_REQUEST_BYTES) {
             let must_wait = waits || lines.is_empty();
@@ -137,8 +137,8 @@ impl Source {
 fn decode(
     input: impl Read + Send,
     mut decoder: Decoder,
-    sender: &SyncSender<Result<Events, Failure>>,
-) -> Result<(), Failure> {
+    sender: &SyncSender<Result<Events, CommandError>>,
+) -> Result<(), CommandError> {
     let mut input = disruptor_decode::decompress(input).map_err(unreadable)?.reader;
     let (mut chunk, mut held, mut has_events) = (vec![0; CHUNK_BYTES], VecDeque::new(), false);
     loop {
@@ -160,21 +160,25 @@ fn decode(
         match (error, decoder.format()) {
             (Some(error), _) => return Err(invalid(error)),
             (None, _) if length > 0 => {}
-            (None, Some(Format::Csv)) if !has_events => return Err(Failure::usage("the table has no rows")),
+            (None, Some(Format::Csv)) if !has_events => {
+                return Err(CommandError::usage("the table has no rows"));
+            }
             (None, format) if !has_events && format != Some(Format::Json) => {
-                return Err(Failure::usage("the input is empty").help("write a line of JSON for each event"));
+                return Err(
+                    CommandError::usage("the input is empty").help("write a line of JSON for each event")
+                );
             }
             (None, _) => return Ok(()),
         }
     }
 }
 
-fn invalid(error: disruptor_decode::Error) -> Failure {
+fn invalid(error: disruptor_decode::Error) -> CommandError {
     let other_formats = "add `--format csv` for CSV, or `--whole` to publish any file as one event";
     let help = if error.kind == ErrorKind::NotJson { Some(other_formats.to_owned()) } else { error.help };
-    help.into_iter().fold(Failure::usage(error.text), Failure::help)
+    help.into_iter().fold(CommandError::usage(error.text), CommandError::help)
 }
 
-pub(super) fn unreadable(error: io::Error) -> Failure {
-    Failure::usage(format!("cannot read the events: {error}"))
+pub(super) fn unreadable(error: io::Error) -> CommandError {
+    CommandError::usage(format!("cannot read the events: {error}"))
 }

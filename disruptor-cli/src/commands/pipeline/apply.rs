@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use super::create::read_document;
 use super::delete;
 use crate::client::Client;
-use crate::failure::Failure;
+use crate::failure::CommandError;
 use crate::output::{Format, confirm, show};
 
 /// Create or update pipelines to match a file
@@ -64,7 +64,7 @@ struct Difference {
 }
 
 /// Returns the definitions of a file, each with its JSON pointer.
-fn read(file: &Path) -> Result<(Document, Vec<(Definition, String)>), Failure> {
+fn read(file: &Path) -> Result<(Document, Vec<(Definition, String)>), CommandError> {
     let (mut document, _) = read_document(file)?;
     let keys: BTreeMap<String, IgnoredAny> = document.get()?;
     let wanted = if keys.contains_key("pipelines") {
@@ -121,7 +121,7 @@ fn has_secrets(definition: &Definition) -> bool {
 }
 
 /// Returns the definition that a pipeline has on the server, if it exists.
-fn present(client: &Client, name: &str) -> Result<Option<Value>, Failure> {
+fn present(client: &Client, name: &str) -> Result<Option<Value>, CommandError> {
     match client.pipeline(name).get() {
         Ok(found) => Ok(Some(found.definition)),
         Err(error) if error.status() == Some(404) => Ok(None),
@@ -130,7 +130,7 @@ fn present(client: &Client, name: &str) -> Result<Option<Value>, Failure> {
 }
 
 impl Diff {
-    pub(super) fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
+    pub(super) fn run(self, client: &Client, format: Format) -> Result<(), CommandError> {
         let (_, wanted) = read(&self.file)?;
         let (mut rows, mut has_unknowns) = (vec![], false);
         for (definition, _) in &wanted {
@@ -165,12 +165,12 @@ impl Diff {
 }
 
 impl Apply {
-    pub(super) fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
+    pub(super) fn run(self, client: &Client, format: Format) -> Result<(), CommandError> {
         let (document, wanted) = read(&self.file)?;
         let mut rows = vec![];
         for (definition, pointer) in &wanted {
             let name = &definition.name;
-            let failed = |error| Failure::from(error).in_document(&document, pointer);
+            let failed = |error| CommandError::from(error).in_document(&document, pointer);
             let request = definition.clone().into();
             let result = match present(client, name)? {
                 None => {

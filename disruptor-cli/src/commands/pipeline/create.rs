@@ -8,7 +8,7 @@ use disruptor_client::{Definition, Error, PipelineDetails, api};
 use disruptor_engine::config::Document;
 
 use crate::client::Client;
-use crate::failure::Failure;
+use crate::failure::CommandError;
 
 /// Create a pipeline; a name is enough for a durable stream
 #[derive(Debug, Args)]
@@ -52,7 +52,7 @@ struct Settings {
 }
 
 impl Create {
-    pub(super) fn send(self, client: &Client) -> Result<PipelineDetails, Failure> {
+    pub(super) fn send(self, client: &Client) -> Result<PipelineDetails, CommandError> {
         if let Some(file) = &self.file {
             let (document, text) = read_document(file)?;
             // Send the file's text unchanged, so that the server's errors have the right line and column. If
@@ -62,7 +62,7 @@ impl Create {
                     Ok(definition) if is_about_new_name(&error) => client.create(&definition.into()),
                     _ => Err(error),
                 });
-            return created.map_err(|error| Failure::from(error).in_document(&document, ""));
+            return created.map_err(|error| CommandError::from(error).in_document(&document, ""));
         }
         let Settings { size, producers, wait_strategy, retention, max_event, consistency } = self.settings;
         let mut definition = Definition::new(self.name.unwrap_or_default());
@@ -85,7 +85,7 @@ impl Create {
                 definition = set(definition, text);
             }
         }
-        client.create(&definition).map_err(|error| Failure::from(error).without_lines())
+        client.create(&definition).map_err(|error| CommandError::from(error).without_lines())
     }
 }
 
@@ -96,7 +96,7 @@ fn is_about_new_name(error: &Error) -> bool {
 }
 
 /// Reads a definition from a file, or from the standard input for `-`.
-pub(super) fn read_document(file: &Path) -> Result<(Document, Vec<u8>), Failure> {
+pub(super) fn read_document(file: &Path) -> Result<(Document, Vec<u8>), CommandError> {
     let (mut text, mut name) = (vec![], String::new());
     let read = if file.as_os_str() == "-" {
         std::io::stdin().lock().read_to_end(&mut text).map(drop)
@@ -104,6 +104,6 @@ pub(super) fn read_document(file: &Path) -> Result<(Document, Vec<u8>), Failure>
         name = file.display().to_string();
         std::fs::read(file).map(|read| text = read)
     };
-    read.map_err(|error| Failure::usage(format!("cannot read {}: {error}", file.display())))?;
+    read.map_err(|error| CommandError::usage(format!("cannot read {}: {error}", file.display())))?;
     Ok((Document::parse(&name, &text)?, text))
 }

@@ -14,7 +14,7 @@ use serde_json::json;
 
 use crate::arguments::Shared;
 use crate::client::{self, Client};
-use crate::failure::{Code, Failure};
+use crate::failure::{Code, CommandError};
 use crate::output::{confirm, count, show};
 
 const FIELDS: &[&str] = &["name", "state", "events", "stages", "problem"];
@@ -115,7 +115,7 @@ pub(crate) enum GraphFormat {
 }
 
 impl Pipeline {
-    pub(crate) fn run(self, shared: &Shared) -> Result<(), Failure> {
+    pub(crate) fn run(self, shared: &Shared) -> Result<(), CommandError> {
         let client = client::connect(shared)?;
         match self {
             Self::Create(create) => show(shared.output, &json!(create.send(&client)?.status), FIELDS),
@@ -180,7 +180,7 @@ impl Pipeline {
                     return Ok(());
                 }
                 let help = format!("`disruptor check {name}` names the cause");
-                Err(Failure::new(Code::Failed, format!("`{name}` doesn't work")).help(help))
+                Err(CommandError::new(Code::Failed, format!("`{name}` doesn't work")).help(help))
             }
             Self::Metrics { name } => {
                 Ok(write!(std::io::stdout().lock(), "{}", client.pipeline(name).metrics()?)?)
@@ -193,7 +193,7 @@ impl Pipeline {
 }
 
 /// Deletes a pipeline, after asking for confirmation.
-fn delete(client: &Client, name: &str, yes: bool) -> Result<(), Failure> {
+fn delete(client: &Client, name: &str, yes: bool) -> Result<(), CommandError> {
     let pipeline = client.pipeline(name);
     let found = pipeline.get()?;
     let events = count(found.next.abs_diff(found.first), "event");

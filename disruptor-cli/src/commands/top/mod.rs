@@ -16,7 +16,7 @@ use super::overview::Limits;
 use crate::arguments::Shared;
 use crate::client;
 use crate::contexts::Target;
-use crate::failure::{Code, Failure};
+use crate::failure::{Code, CommandError};
 use crate::output::show;
 use view::View;
 
@@ -51,12 +51,12 @@ pub(crate) struct Top {
     limits: Limits,
 }
 
-type Sample = Result<Metrics, Failure>;
+type Sample = Result<Metrics, CommandError>;
 
 impl Top {
-    pub(crate) fn run(self, shared: &Shared) -> Result<(), Failure> {
+    pub(crate) fn run(self, shared: &Shared) -> Result<(), CommandError> {
         if !(0.1..=3600.0).contains(&self.interval) {
-            return Err(Failure::usage("`--interval` must be from 0.1 to 3600 seconds"));
+            return Err(CommandError::usage("`--interval` must be from 0.1 to 3600 seconds"));
         }
         let every = Duration::from_secs_f64(self.interval);
         let client = client::connect(shared)?;
@@ -72,8 +72,11 @@ impl Top {
         thread::spawn(move || {
             loop {
                 thread::sleep(every);
-                let sample =
-                    self.limits.ask(&client).map(|overview| sampler.add(overview)).map_err(Failure::from);
+                let sample = self
+                    .limits
+                    .ask(&client)
+                    .map(|overview| sampler.add(overview))
+                    .map_err(CommandError::from);
                 if sender.send(sample).is_err() {
                     return;
                 }
@@ -81,7 +84,7 @@ impl Top {
         });
         let view = View::new(&Target::of(shared)?.url.value);
         let terminal = ratatui::try_init().map_err(|error| {
-            Failure::new(Code::Failed, format!("cannot use this terminal: {error}")).help("try `--once`")
+            CommandError::new(Code::Failed, format!("cannot use this terminal: {error}")).help("try `--once`")
         })?;
         let result = watch(terminal, &samples, view);
         ratatui::restore();
@@ -90,7 +93,11 @@ impl Top {
 }
 
 /// Shows the metrics until the user quits.
-fn watch(mut terminal: DefaultTerminal, samples: &Receiver<Sample>, mut view: View) -> Result<(), Failure> {
+fn watch(
+    mut terminal: DefaultTerminal,
+    samples: &Receiver<Sample>,
+    mut view: View,
+) -> Result<(), CommandError> {
     loop {
         while let Ok(sample) = samples.try_recv() {
             view.update(sample);

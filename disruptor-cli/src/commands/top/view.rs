@@ -310,7 +310,7 @@ mod tests {
     fn a_lost_server_leaves_the_last_figures() {
         let mut view = View::new("http://127.0.0.1:8080");
         view.update(Ok(metrics()));
-        view.update(Err(crate::failure::Failure::usage("cannot reach the server")));
+        view.update(Err(crate::failure::CommandError::usage("cannot reach the server")));
         let screen = screen(&mut view, 80, 24);
         assert!(
             screen.contains("notify") && screen.contains("! cannot reach the server; trying again"),

@@ -18,7 +18,7 @@ pub(super) use report::*;
 
 use super::manage::blocking;
 use super::object::parse;
-use super::problem::{Failure, OtherResponses, json};
+use super::problem::{ApiError, OtherResponses, json};
 use super::publish::check_stage;
 use super::{Access, MAX_LISTED_NAMES, NOTES_TIMEOUT, Path, Payload, Shared, find, find_led};
 use crate::app::App;
@@ -39,7 +39,7 @@ pub(super) struct Names {
     group: String,
 }
 
-impl From<GroupError> for Failure {
+impl From<GroupError> for ApiError {
     fn from(error: GroupError) -> Self {
         let detail = error.to_string();
         match error {
@@ -58,18 +58,18 @@ impl From<GroupError> for Failure {
     }
 }
 
-pub(super) fn find_group(stream: &Stream, name: &str) -> Result<Group, Failure> {
+pub(super) fn find_group(stream: &Stream, name: &str) -> Result<Group, ApiError> {
     stream.group(name).map_err(|error| match error {
         GroupError::Unknown { .. } => {
             let names = stream.groups().into_iter().map(|group| group.name).take(MAX_LISTED_NAMES);
-            Failure::from(error).help("create it with PUT …/groups/NAME").known(names.collect())
+            ApiError::from(error).help("create it with PUT …/groups/NAME").known(names.collect())
         }
         error => error.into(),
     })
 }
 
 /// Returns a pipeline whose groups this server may change.
-pub(super) fn find_writable(app: &App, name: &str) -> Result<Arc<Hosted>, Failure> {
+pub(super) fn find_writable(app: &App, name: &str) -> Result<Arc<Hosted>, ApiError> {
     let hosted = find_led(app, name)?;
     // The groups of a service's outputs run on the service's leader.
     if hosted.pipeline.runs_stages() { Ok(hosted) } else { Err(PublishError::Standby.into()) }
@@ -79,8 +79,8 @@ pub(super) fn find_writable(app: &App, name: &str) -> Result<Arc<Hosted>, Failur
 pub(super) async fn change<T: Send + 'static>(
     app: &Shared,
     hosted: Arc<Hosted>,
-    change: impl FnOnce(&Hosted) -> Result<T, Failure> + Send + 'static,
-) -> Result<T, Failure> {
+    change: impl FnOnce(&Hosted) -> Result<T, ApiError> + Send + 'static,
+) -> Result<T, ApiError> {
     let permit = Arc::clone(&hosted.group_threads).acquire_owned().await;
     let service = hosted.pipeline.spec().service.as_ref().filter(|it| **it != hosted.pipeline.spec().name);
     let log = service.filter(|_| app.cluster.is_some()).map(|service| find(app, service)).transpose()?;
@@ -88,7 +88,7 @@ pub(super) async fn change<T: Send + 'static>(
         let (_permit, result) = (permit, change(&hosted)?);
         if let Some(log) = log.filter(|log| log.pipeline.spec().is_replicated()) {
             let log = log.pipeline.stream();
-            export_groups(log, &hosted.pipeline).map_err(|error| Failure::later(error.to_string()))?;
+            export_groups(log, &hosted.pipeline).map_err(|error| ApiError::later(error.to_string()))?;
             log.wait_for_notes(NOTES_TIMEOUT).then_some(()).ok_or(GroupError::Unconfirmed)?;
         }
         Ok(result)
@@ -96,7 +96,7 @@ pub(super) async fn change<T: Send + 'static>(
     blocking(run).await?
 }
 
-fn resolve(stream: &Stream, start: GroupStart) -> Result<Start, Failure> {
+fn resolve(stream: &Stream, start: GroupStart) -> Result<Start, ApiError> {
     Ok(match start {
         GroupStart::New => Start::Live,
         GroupStart::At(sequence) => Start::At(sequence),
@@ -142,7 +142,7 @@ pub(super) async fn put_group(
     Path(names): Path<Names>,
     access: Access,
     Payload(body): Payload,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     let hosted = find_writable(&app, &names.pipeline)?;
     let settings: GroupSettings = parse(&body, r#"JSON such as {"ack_wait": "30 s", "attempts": 5}"#)?;
     settings.after.as_ref().map(|stage| check_stage(&hosted, stage)).transpose()?;
@@ -178,7 +178,7 @@ pub(super) async fn put_group(
 pub(super) async fn list_groups(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     let groups = statuses(find(&app, &pipeline)?.pipeline.stream());
     Ok(json(StatusCode::OK, &build!(GroupList { groups })))
 }
@@ -194,7 +194,7 @@ pub(super) async fn list_groups(
 pub(super) async fn get_group(
     State(app): State<Shared>,
     Path(names): Path<Names>,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     let group = find_group(find(&app, &names.pipeline)?.pipeline.stream(), &names.group)?;
     Ok(json(StatusCode::OK, &status(group.info())))
 }
@@ -212,7 +212,7 @@ pub(super) async fn get_group(
 pub(super) async fn delete_group(
     State(app): State<Shared>,
     Path(names): Path<Names>,
-) -> Result<StatusCode, Failure> {
+) -> Result<StatusCode, ApiError> {
     let hosted = find_writable(&app, &names.pipeline)?;
     change(&app, hosted, move |hosted| Ok(hosted.pipeline.stream().remove_group(&names.group)?)).await?;
     Ok(StatusCode::NO_CONTENT)
@@ -233,7 +233,7 @@ pub(super) async fn rewind_group(
     State(app): State<Shared>,
     Path(names): Path<Names>,
     Payload(body): Payload,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     let hosted = find_writable(&app, &names.pipeline)?;
     let Rewind { start, .. } = parse(&body, r#"JSON such as {"start": "first"}"#)?;
     hosted.flush().await;

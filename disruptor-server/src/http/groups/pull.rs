@@ -21,7 +21,7 @@ use crate::http::body::{refuse, with_reservation};
 use crate::http::connection::Connection;
 use crate::http::forward::Caller;
 use crate::http::object::expect_empty;
-use crate::http::problem::{Failure, OtherResponses};
+use crate::http::problem::{ApiError, OtherResponses};
 use crate::http::{Count, Path, Payload, Query, Shared};
 use crate::lines::{Frame, Writer};
 use crate::pipelines::Hosted;
@@ -62,8 +62,8 @@ pub(in crate::http) struct PullQuery {
 }
 
 impl PullQuery {
-    fn parse(&self) -> Result<(usize, Duration), Failure> {
-        let wrong = |detail: &str| Failure::bad_request(detail).code(Code::InvalidParameter);
+    fn parse(&self) -> Result<(usize, Duration), ApiError> {
+        let wrong = |detail: &str| ApiError::bad_request(detail).code(Code::InvalidParameter);
         let max = self.max.map_or(DEFAULT_EVENTS, |max| max.0.min(MAX_EVENTS));
         if max == 0 {
             return Err(wrong("`max` is 0").help("ask for at least one event"));
@@ -155,7 +155,7 @@ fn pull(
     max: usize,
     mut view: View,
     page: &mut Page,
-) -> Result<Leased, Failure> {
+) -> Result<Leased, ApiError> {
     let is_service = is_log(hosted.pipeline.spec());
     let pulled = group.pull_with(max, &mut |event, attempt| {
         if is_service && disruptor_service::is_internal(event) {
@@ -197,7 +197,7 @@ pub(in crate::http) async fn pull_events(
     Extension(caller): Extension<Caller>,
     Extension(connection): Extension<Connection>,
     Payload(body): Payload,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     expect_empty(&body, "no body, and pass `max` and `wait` in the query, as in `pull?max=20&wait=2`")?;
     drop(body);
     let (max, wait) = query.parse()?;
@@ -231,7 +231,7 @@ pub(in crate::http) async fn pull_events(
                 return Err(refuse(&app, "the memory budget has no room for the events"));
             }
             Some(Obstacle::Filter(detail)) => {
-                return Err(Failure::new(StatusCode::INSUFFICIENT_STORAGE, detail));
+                return Err(ApiError::new(StatusCode::INSUFFICIENT_STORAGE, detail));
             }
             None => {}
         }

@@ -8,7 +8,7 @@ use disruptor_engine::{Group, GroupError, Sequence};
 
 use super::{Names, change, find_group, find_writable};
 use crate::http::object::parse;
-use crate::http::problem::{Failure, OtherResponses, json};
+use crate::http::problem::{ApiError, OtherResponses, json};
 use crate::http::{Path, Payload, Shared};
 
 const EXAMPLE: &str = r#"JSON such as {"sequences": [41, 42]}"#;
@@ -21,7 +21,7 @@ async fn report(
     names: Names,
     sequences: Vec<Sequence>,
     call: Box<Call>,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     let (hosted, count) = (find_writable(app, &names.pipeline)?, sequences.len());
     let group = find_group(hosted.pipeline.stream(), &names.group)?;
     let ignored = change(app, hosted, move |_| Ok(call(&group, &sequences)?)).await?;
@@ -43,7 +43,7 @@ pub(in crate::http) async fn ack_events(
     State(app): State<Shared>,
     Path(names): Path<Names>,
     Payload(body): Payload,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     let Ack { sequences, lease, .. } = parse(&body, EXAMPLE)?;
     report(&app, names, sequences, Box::new(move |group, all| group.ack(all, lease))).await
 }
@@ -61,7 +61,7 @@ pub(in crate::http) async fn extend_events(
     State(app): State<Shared>,
     Path(names): Path<Names>,
     Payload(body): Payload,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     let Extension { sequences, lease, ack_wait, .. } = parse(&body, EXAMPLE)?;
     report(
         &app,
@@ -87,7 +87,7 @@ pub(in crate::http) async fn nack_events(
     State(app): State<Shared>,
     Path(names): Path<Names>,
     Payload(body): Payload,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     let Nack { sequences, lease, delay, reason, .. } = parse(&body, EXAMPLE)?;
     let reason = reason.unwrap_or("a worker returned it".to_owned());
     let nack = move |group: &Group, all: &[Sequence]| match delay {
@@ -110,7 +110,7 @@ pub(in crate::http) async fn reject_events(
     State(app): State<Shared>,
     Path(names): Path<Names>,
     Payload(body): Payload,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     let Rejection { sequences, lease, reason, .. } = parse(&body, EXAMPLE)?;
     let reason = reason.unwrap_or("a worker rejected it".to_owned());
     report(&app, names, sequences, Box::new(move |group, all| group.reject(all, lease, &reason))).await

@@ -9,7 +9,7 @@ use disruptor_api::Published;
 
 use super::{ConditionHeaders, OtherResponses, PublishHeaders, PublishQuery, publish_to};
 use crate::http::forward::Caller;
-use crate::http::problem::Failure;
+use crate::http::problem::ApiError;
 use crate::http::{Path, Query, Shared};
 
 /// Publish several events
@@ -41,6 +41,6 @@ pub(in crate::http) async fn publish_batch(
     Extension(caller): Extension<Caller>,
     headers: HeaderMap,
     body: Body,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     publish_to(&app, &pipeline, caller, query, &headers, body, &|| ()).await
 }

@@ -19,7 +19,7 @@ use sha2::{Digest, Sha256};
 use super::envelope::{MAX_FIELD_CHARS, invalid};
 use super::{Media, PublishQuery};
 use crate::http::headers::CLOUD_EVENT_PREFIX;
-use crate::http::problem::Failure;
+use crate::http::problem::ApiError;
 
 /// The memory that [`CloudFields`] need, besides the strings that they copy from the event.
 pub(super) const FIELDS_BYTES: usize = 192;
@@ -72,7 +72,7 @@ fn text_of(value: &RawValue) -> Cow<'_, str> {
 impl Identity<'_> {
     /// `source` and `id` identify a CloudEvent. The hash also covers the data, so that no event is lost if a
     /// sender reuses an id. It omits attributes such as `traceparent`, which can change in a retry.
-    fn to_fields(&self, data: &[u8], query: &PublishQuery) -> Result<CloudFields, Failure> {
+    fn to_fields(&self, data: &[u8], query: &PublishQuery) -> Result<CloudFields, ApiError> {
         let key = query.key.as_deref().or(self.partitionkey.as_deref()).or(self.subject.as_deref());
         let kind = query.kind.as_deref().unwrap_or(&self.kind);
         for (name, text) in [("key", key.unwrap_or_default()), ("kind", kind)] {
@@ -129,7 +129,7 @@ pub(in crate::http) fn is_structured(headers: &HeaderMap) -> bool {
 
 impl Mode {
     /// Returns `None` if the request doesn't carry CloudEvents.
-    pub(super) fn of(headers: &HeaderMap) -> Result<Option<Self>, Failure> {
+    pub(super) fn of(headers: &HeaderMap) -> Result<Option<Self>, ApiError> {
         let media = headers.get(CONTENT_TYPE);
         if is_structured(headers) {
             return Ok(Some(Self::Structured));
@@ -174,7 +174,7 @@ impl Mode {
         &self,
         events: &Events,
         query: &PublishQuery,
-    ) -> Result<Vec<Option<CloudFields>>, Failure> {
+    ) -> Result<Vec<Option<CloudFields>>, ApiError> {
         let of_event = |data: &[u8]| match self {
             Self::Structured => {
                 // Serde would accept an array as the list of the members.
@@ -203,7 +203,7 @@ impl Mode {
 
 /// Returns the data of a CloudEvent in binary mode. The body is always one event, even if it is a JSON array
 /// or empty.
-pub(super) fn binary_data(body: Bytes, media: Media) -> Result<Events, Failure> {
+pub(super) fn binary_data(body: Bytes, media: Media) -> Result<Events, ApiError> {
     if media != Media::Json || body.trim_ascii().is_empty() {
         return Ok(Events::one(body));
     }
@@ -211,7 +211,7 @@ pub(super) fn binary_data(body: Bytes, media: Media) -> Result<Events, Failure> 
     // The wrapping array keeps an array from being split into its elements.
     let is_array = text.trim_ascii_start().starts_with(b"[");
     let text = if is_array { [b"[", &text[..], b"]"].concat().into() } else { text };
-    let several = || Failure::bad_request("the data of a CloudEvent must be one JSON value");
+    let several = || ApiError::bad_request("the data of a CloudEvent must be one JSON value");
     match Events::find_at_most(text, false, 2) {
         Ok(events) if events.len() == 1 => Ok(events),
         Err(error) if error.kind != disruptor_decode::ErrorKind::TooLarge => Err(error.into()),

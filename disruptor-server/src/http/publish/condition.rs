@@ -6,7 +6,7 @@ use disruptor_engine::{Condition, Sequence};
 
 use super::PublishQuery;
 use super::envelope::invalid;
-use crate::http::problem::Failure;
+use crate::http::problem::ApiError;
 use crate::http::read::LastEvent;
 use crate::pipelines::Hosted;
 
@@ -25,7 +25,7 @@ fn parse_event(text: &str) -> Option<LastEvent> {
 }
 
 impl Expectation {
-    pub(super) fn parse(query: &PublishQuery, headers: &HeaderMap) -> Result<Option<Self>, Failure> {
+    pub(super) fn parse(query: &PublishQuery, headers: &HeaderMap) -> Result<Option<Self>, ApiError> {
         let Some(expect) = &query.expect else { return Ok(Self::of_header(headers)) };
         if headers.contains_key(IF_MATCH) {
             return Err(invalid("the request has both `expect` and If-Match").help("send only one of them"));
@@ -66,13 +66,13 @@ impl Expectation {
 
     /// Returns the condition for a request with this key. A committed event never changes while its pipeline
     /// is open, so the condition needs only the sequence of an event that is verified here.
-    pub(super) fn to_condition<'a>(&self, key: &'a str, hosted: &Hosted) -> Result<Condition<'a>, Failure> {
+    pub(super) fn to_condition<'a>(&self, key: &'a str, hosted: &Hosted) -> Result<Condition<'a>, ApiError> {
         let own: Vec<Sequence> =
             self.events().iter().filter(|it| !it.is_foreign_to(hosted)).map(|it| it.sequence).collect();
         if let Some(foreign) = self.events().first().filter(|_| own.is_empty()) {
             let detail = format!("the pipeline doesn't have the event {foreign}");
             let help = "it was replaced or has lost events: read it from the start, and then decide again";
-            return Err(Failure::new(StatusCode::PRECONDITION_FAILED, detail).help(help));
+            return Err(ApiError::new(StatusCode::PRECONDITION_FAILED, detail).help(help));
         }
         let event = |last: Sequence| (last != -1).then_some(last);
         Ok(match self {

@@ -8,7 +8,7 @@ use axum::body::Bytes;
 use disruptor_decode::{Error, ErrorKind, Events, Format, Options};
 
 use crate::http::body::{BodyMemory, COPIES};
-use crate::http::problem::Failure;
+use crate::http::problem::ApiError;
 
 /// Decoding may use this much memory before reserving it. Decoding doesn't yield, so at most one request per
 /// thread has unreserved memory.
@@ -51,7 +51,7 @@ pub(super) async fn decode(
     body: Bytes,
     layout: &Layout,
     memory: &mut BodyMemory<'_>,
-) -> Result<Events, Failure> {
+) -> Result<Events, ApiError> {
     let (before, mut max_bytes) = (memory.bytes(), UNRESERVED_BYTES);
     let events = loop {
         if let Some(decoded) = decode_within(&body, layout, max_bytes) {

@@ -12,7 +12,7 @@ use super::{Media, PublishQuery};
 use crate::content;
 use crate::http::body::BodyMemory;
 use crate::http::headers::{IDEMPOTENCY_KEY, IDEMPOTENCY_PART};
-use crate::http::problem::Failure;
+use crate::http::problem::ApiError;
 use crate::inlet::messages;
 use crate::pipelines::{Claim, Hosted};
 
@@ -51,12 +51,12 @@ struct RequestKey {
 /// Events that were published to the ring, as the receipt of the last event and the event count.
 pub(super) type Sent = (Receipt, u64);
 
-pub(super) fn invalid(detail: impl Into<String>) -> Failure {
-    Failure::bad_request(detail).code(Code::InvalidParameter)
+pub(super) fn invalid(detail: impl Into<String>) -> ApiError {
+    ApiError::bad_request(detail).code(Code::InvalidParameter)
 }
 
 /// Returns the value of the header `Idempotency-Key`, if the request has a valid one.
-pub(in crate::http) fn idempotency_key(headers: &HeaderMap) -> Result<Option<&str>, Failure> {
+pub(in crate::http) fn idempotency_key(headers: &HeaderMap) -> Result<Option<&str>, ApiError> {
     let mut keys = headers.get_all(IDEMPOTENCY_KEY).iter();
     let Some(key) = keys.next().map(|key| key.to_str().unwrap_or_default()) else { return Ok(None) };
     if keys.any(|other| other != key) {
@@ -66,7 +66,7 @@ pub(in crate::http) fn idempotency_key(headers: &HeaderMap) -> Result<Option<&st
 }
 
 /// Returns the key in the value of an `Idempotency-Key` header.
-pub(in crate::http) fn check_key(key: &str) -> Result<&str, Failure> {
+pub(in crate::http) fn check_key(key: &str) -> Result<&str, ApiError> {
     // The IETF draft for `Idempotency-Key` puts the key in quotes, but most clients omit them. Accept both
     // forms.
     let quoted = key.strip_prefix('"').and_then(|key| key.strip_suffix('"'));
@@ -83,7 +83,7 @@ pub(in crate::http) fn check_key(key: &str) -> Result<&str, Failure> {
 }
 
 impl RequestKey {
-    fn parse(headers: &HeaderMap) -> Result<Option<Self>, Failure> {
+    fn parse(headers: &HeaderMap) -> Result<Option<Self>, ApiError> {
         let part = headers.get(IDEMPOTENCY_PART);
         let key = match (idempotency_key(headers)?, part) {
             (None, None) => return Ok(None),
@@ -110,11 +110,11 @@ impl RequestKey {
 
     /// Returns the idempotency key for a run of `events` events. `before` is the number of earlier events in
     /// the request.
-    fn cover(&self, before: u64, events: usize) -> Result<IdempotencyKey<'_>, Failure> {
+    fn cover(&self, before: u64, events: usize) -> Result<IdempotencyKey<'_>, ApiError> {
         if before + events as u64 > MAX_EVENTS_WITH_KEY {
             let detail =
                 format!("a request with an Idempotency-Key can have at most {MAX_EVENTS_WITH_KEY} events");
-            return Err(Failure::new(StatusCode::PAYLOAD_TOO_LARGE, detail)
+            return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, detail)
                 .help("divide the events among several requests, each with a key of its own"));
         }
         let key = IdempotencyKey::new(&self.key).after(before as u32).followed_by(self.end);
@@ -123,7 +123,7 @@ impl RequestKey {
 }
 
 impl Envelope {
-    pub(super) fn new(query: PublishQuery, headers: &HeaderMap) -> Result<Self, Failure> {
+    pub(super) fn new(query: PublishQuery, headers: &HeaderMap) -> Result<Self, ApiError> {
         let PublishQuery { key, kind, correlation, causation, .. } = &query;
         for (name, text) in
             [("key", key), ("kind", kind), ("correlation", correlation), ("causation", causation)]
@@ -140,7 +140,7 @@ impl Envelope {
     }
 
     /// Treats the request as CloudEvents, if its headers declare that.
-    pub(super) fn with_cloud_events(self, headers: &HeaderMap) -> Result<Self, Failure> {
+    pub(super) fn with_cloud_events(self, headers: &HeaderMap) -> Result<Self, ApiError> {
         Ok(Self { cloud_mode: Mode::of(headers)?, ..self })
     }
 
@@ -150,7 +150,7 @@ impl Envelope {
         headers: &HeaderMap,
         media: Media,
         body: &[u8],
-    ) -> Result<(), Failure> {
+    ) -> Result<(), ApiError> {
         let declared = headers.get(CONTENT_TYPE).and_then(|it| it.to_str().ok()).unwrap_or_default();
         let kept = match (media, &self.cloud_mode) {
             (_, Some(Mode::Binary(_))) | (Media::Lines | Media::Unknown, _) => return Ok(()),
@@ -190,7 +190,7 @@ impl Envelope {
         &mut self,
         events: &Events,
         memory: &mut BodyMemory<'_>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), ApiError> {
         if let Some(mode) = &self.cloud_mode {
             memory.reserve(memory.bytes() + events.len() * FIELDS_BYTES).await?;
             self.cloud_fields = mode.fields(events, &self.query)?;
@@ -232,7 +232,7 @@ impl Envelope {
 
     /// Rejects the last events of a request if the idempotency key was already used for different events.
     /// `before` is the number of earlier events in the request.
-    pub(super) fn check(&self, hosted: &Hosted, events: &Events, before: u64) -> Result<(), Failure> {
+    pub(super) fn check(&self, hosted: &Hosted, events: &Events, before: u64) -> Result<(), ApiError> {
         let Some(key) = &self.key else { return Ok(()) };
         let messages = events.parts(usize::MAX).flat_map(|part| self.messages(part, before));
         Ok(hosted.pipeline.stream().publisher().check_key(key.cover(before, events.len())?, messages)?)
@@ -247,7 +247,7 @@ impl Envelope {
         (events, max_events): (&Events, usize),
         (mut before, next): (u64, Option<Next>),
         (previous, sent): (Option<&Receipt>, &mut Vec<Sent>),
-    ) -> Result<(), Failure> {
+    ) -> Result<(), ApiError> {
         let PublishQuery { key, kind, correlation, causation, .. } = &self.query;
         let has_fields = [key, kind, correlation, causation].into_iter().any(Option::is_some)
             || self.attributes().is_some();
@@ -281,7 +281,7 @@ impl Envelope {
         expectation: &Expectation,
         key: Option<IdempotencyKey<'_>>,
         events: &Events,
-    ) -> Result<Receipt, Failure> {
+    ) -> Result<Receipt, ApiError> {
         let stream = hosted.pipeline.stream();
         if events.len() > stream.ring_size() {
             return Err(PublishError::TooManyEvents { events: events.len(), most: stream.ring_size() }.into());

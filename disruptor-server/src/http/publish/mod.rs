@@ -26,7 +26,7 @@ use super::body::{read_all, verify_compression};
 use super::encoding::Encoded;
 use super::forward::Caller;
 use super::headers::{DRY_RUN, entity_tag, wants_lines};
-use super::problem::{Failure, OtherResponses, json};
+use super::problem::{ApiError, OtherResponses, json};
 use super::read::LastEvent;
 use super::service::find_writable;
 use super::{OnLogged, Path, Query, Shared};
@@ -171,7 +171,7 @@ impl Progress {
     }
 
     /// Records in a failure how many events were stored despite the failure.
-    fn fail(self, failure: Failure) -> Failure {
+    fn fail(self, failure: ApiError) -> ApiError {
         // If the idempotency key was rejected and this request stored nothing new, report no stored events.
         // The events that matched were stored by the earlier request with that key.
         let is_refused = failure.has_code(Code::IdempotencyKeyReused) && !self.has_new;
@@ -181,8 +181,8 @@ impl Progress {
 
 /// Waits until an event is committed. Replication can stall indefinitely, so this times out and lets the
 /// client retry. A failure says how many events of the receipt's batch are stored.
-async fn committed(hosted: &Hosted, receipt: &Receipt) -> Result<i64, Failure> {
-    let count_stored = |failure: Failure| failure.stored_before(receipt.committed_events() as u64);
+async fn committed(hosted: &Hosted, receipt: &Receipt) -> Result<i64, ApiError> {
+    let count_stored = |failure: ApiError| failure.stored_before(receipt.committed_events() as u64);
     if !hosted.pipeline.spec().is_replicated() {
         return receipt.committed_unless_broken().await.map_err(|error| count_stored(error.into()));
     }
@@ -190,7 +190,7 @@ async fn committed(hosted: &Hosted, receipt: &Receipt) -> Result<i64, Failure> {
         Ok(committed) => committed.map_err(|error| count_stored(error.into())),
         Err(_) => {
             let detail = "replication timed out; the event may still be committed";
-            Err(count_stored(Failure::later(detail).help("send it again with the same Idempotency-Key")))
+            Err(count_stored(ApiError::later(detail).help("send it again with the same Idempotency-Key")))
         }
     }
 }
@@ -265,7 +265,7 @@ pub(super) async fn publish(
     Extension(caller): Extension<Caller>,
     headers: HeaderMap,
     body: Body,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     publish_to(&app, &pipeline, caller, query, &headers, body, &|| ()).await
 }
 
@@ -299,13 +299,13 @@ pub(super) async fn publish_to(
     headers: &HeaderMap,
     body: Body,
     on_logged: OnLogged<'_>,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     let hosted = find_writable(app, pipeline)?;
     let media = Media::of(headers);
-    let table = query.table().map_err(|cause| Failure::bad_request(cause).code(Code::InvalidParameter))?;
+    let table = query.table().map_err(|cause| ApiError::bad_request(cause).code(Code::InvalidParameter))?;
     let mut envelope = Envelope::new(query, headers)?.with_cloud_events(headers)?;
     if table.is_some() && envelope.is_binary_cloud_event() {
-        let failure = Failure::bad_request("a CloudEvent is one event, so `format=csv` can't split it");
+        let failure = ApiError::bad_request("a CloudEvent is one event, so `format=csv` can't split it");
         return Err(failure.code(Code::InvalidParameter).help("remove `format`, or the `ce-` headers"));
     }
     let is_dry_run = envelope.has_key() && headers.contains_key(DRY_RUN);
@@ -356,18 +356,18 @@ async fn store(
     events: &Events,
     claim: Option<Claim<'_>>,
     on_logged: OnLogged<'_>,
-) -> Result<Published, Failure> {
+) -> Result<Published, ApiError> {
     let until = envelope.query.until.as_deref();
     if let Some(stage) = until {
         check_stage(hosted, stage)?;
         if events.len() > 1 {
             let detail = format!("`until` needs exactly one event, but the request has {}", events.len());
-            return Err(Failure::bad_request(detail).help("send them one by one, or leave `until` out"));
+            return Err(ApiError::bad_request(detail).help("send them one by one, or leave `until` out"));
         }
     }
     let timeout = envelope.query.timeout.unwrap_or(30.0);
     if !(0.0..=MAX_WAIT_SECONDS).contains(&timeout) {
-        return Err(Failure::bad_request(format!("`timeout` must be from 0 to {MAX_WAIT_SECONDS} seconds"))
+        return Err(ApiError::bad_request(format!("`timeout` must be from 0 to {MAX_WAIT_SECONDS} seconds"))
             .code(Code::InvalidParameter));
     }
     let turn = take_turn(hosted)?;
@@ -410,10 +410,10 @@ async fn store(
 
 /// Acquires the right to publish. If the pipeline has a single producer, another request may already hold
 /// that right.
-fn take_turn(hosted: &Hosted) -> Result<Turn, Failure> {
+fn take_turn(hosted: &Hosted) -> Result<Turn, ApiError> {
     hosted.pipeline.turn().ok_or_else(|| {
         let detail = "another request is publishing, and this pipeline has a single producer";
-        Failure::new(StatusCode::CONFLICT, detail)
+        ApiError::new(StatusCode::CONFLICT, detail)
             .code(Code::ProducerBusy)
             .help("retry when that request has finished")
             .retry(Duration::from_secs(1))
@@ -421,12 +421,12 @@ fn take_turn(hosted: &Hosted) -> Result<Turn, Failure> {
 }
 
 /// Returns an error if the pipeline has no stage with this name.
-pub(super) fn check_stage(hosted: &Hosted, stage: &str) -> Result<(), Failure> {
+pub(super) fn check_stage(hosted: &Hosted, stage: &str) -> Result<(), ApiError> {
     let names = hosted.pipeline.stage_names();
     if names.iter().any(|name| name == stage) {
         return Ok(());
     }
     let help = format!("choose from `{}`", names.join("`, `"));
     let detail = format!("the pipeline has no stage `{}`", stage.escape_debug());
-    Err(Failure::new(StatusCode::NOT_FOUND, detail).code(Code::StageNotFound).known(names).help(help))
+    Err(ApiError::new(StatusCode::NOT_FOUND, detail).code(Code::StageNotFound).known(names).help(help))
 }

@@ -18,7 +18,7 @@ use serde_json::value::RawValue;
 use super::{Envelope, Layout, PublishHeaders, PublishQuery, decode, read_all, store};
 use crate::http::forward::{Caller, Leader};
 use crate::http::headers::DRY_RUN;
-use crate::http::problem::{Failure, OtherResponses, json};
+use crate::http::problem::{ApiError, OtherResponses, json};
 use crate::http::service::find_writable;
 use crate::http::{Access, Query, Shared};
 
@@ -60,13 +60,13 @@ pub(in crate::http) async fn publish_to_several(
     Query(NoParameters {}): Query<NoParameters>,
     headers: HeaderMap,
     body: Body,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     let envelope = Envelope::new(PublishQuery::default(), &headers)?;
     let (body, mut memory) = read_all(&app, "", caller, &headers, body).await?;
     let mut json_text = serde_json::Deserializer::from_slice(&body);
     let all = json_text.deserialize_map(ByPipeline).and_then(|all| json_text.end().map(|()| all));
     let all = all.map_err(|error| {
-        Failure::bad_request(format!("this isn't an object with pipelines: {error}"))
+        ApiError::bad_request(format!("this isn't an object with pipelines: {error}"))
             .help("send {\"PIPELINE\": [EVENT, …], …}")
     })?;
     all.keys().try_for_each(|pipeline| access.require_pipeline(&app, pipeline))?;
@@ -76,7 +76,7 @@ pub(in crate::http) async fn publish_to_several(
         let hosted = leader.is_none().then(|| find_writable(&app, &pipeline)).transpose()?;
         if !events.get().starts_with('[') {
             let detail = format!("the events of `{pipeline}` aren't an array");
-            return Err(Failure::bad_request(detail).help("put them in brackets"));
+            return Err(ApiError::bad_request(detail).help("put them in brackets"));
         }
         let text = body.slice_ref(events.get().as_bytes());
         let events = decode(text.clone(), &Layout::Json { takes_text: false }, &mut memory).await?;
@@ -157,12 +157,12 @@ fn request(pipeline: &str, headers: &HeaderMap, events: Bytes) -> Request<Body> 
 }
 
 /// Reads the response of a leader.
-async fn read_response(pipeline: &str, response: Response) -> Result<Published, Failure> {
+async fn read_response(pipeline: &str, response: Response) -> Result<Published, ApiError> {
     let (head, body) = response.into_parts();
     let body = axum::body::to_bytes(body, usize::MAX).await.unwrap_or_default();
     let unknown = || {
         let detail = format!("the leader of `{pipeline}` answered {} in an unknown format", head.status);
-        Failure::new(StatusCode::BAD_GATEWAY, detail).help("check `server.cluster.url` on that server")
+        ApiError::new(StatusCode::BAD_GATEWAY, detail).help("check `server.cluster.url` on that server")
     };
     if head.status.is_success() {
         return serde_json::from_slice(&body).map_err(|_| unknown());

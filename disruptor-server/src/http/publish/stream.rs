@@ -18,7 +18,7 @@ use crate::http::body::{BodyMemory, COPIES};
 use crate::http::encoding::Encoded;
 use crate::http::forward::Caller;
 use crate::http::headers::UNBUFFERED;
-use crate::http::problem::Failure;
+use crate::http::problem::ApiError;
 use crate::pipelines::Hosted;
 
 /// The maximum number of chunks that may be waiting to become durable. The ring's capacity limits the number
@@ -34,7 +34,7 @@ const STREAM_READ_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 const LINGER: Duration = Duration::from_millis(250);
 
 /// A request's progress, and its result once it has ended.
-type State = (Progress, Option<Result<(), Failure>>);
+type State = (Progress, Option<Result<(), ApiError>>);
 
 /// Publishes all lines. If `acknowledges` is set, the response streams a line whenever events become durable.
 /// Otherwise the response is sent at the end, and its status shows whether all events were published.
@@ -45,7 +45,7 @@ pub(super) async fn publish_lines(
     envelope: Envelope,
     (body, encoded): (Body, Option<Box<Encoded>>),
     acknowledges: bool,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     let turn = super::take_turn(&hosted)?;
     let (sender, mut state) = watch::channel(State::default());
     let linger = if acknowledges { Duration::ZERO } else { LINGER };
@@ -84,7 +84,7 @@ pub(super) async fn publish_lines(
     Ok((headers, Body::from_stream(lines)).into_response())
 }
 
-fn result((progress, end): &State) -> Result<Progress, Failure> {
+fn result((progress, end): &State) -> Result<Progress, ApiError> {
     match end {
         Some(Err(failure)) => Err(progress.fail(failure.clone())),
         _ if progress.events == 0 => Err(Error::no_event().into()),
@@ -100,7 +100,7 @@ async fn take_in(
     memory: BodyMemory<'_>,
     stops: watch::Receiver<bool>,
     state: &watch::Sender<State>,
-) -> Result<(), Failure> {
+) -> Result<(), ApiError> {
     let (receipts, mut waiting) = mpsc::channel::<Sent>(MAX_WAITING_PARTS);
     let publish =
         Intake { hosted, envelope, memory, receipts, published: 0, last: None, held: None, unclosed: None }
@@ -110,7 +110,7 @@ async fn take_in(
             let sequence = committed(hosted, &sent.0).await?;
             state.send_modify(|state| state.0.add(sequence, &sent));
         }
-        Ok::<_, Failure>(())
+        Ok::<_, ApiError>(())
     };
     match select(pin!(publish), pin!(acknowledge)).await {
         Either::Left((published, acknowledge)) => acknowledge.await.and(published),
@@ -140,7 +140,7 @@ impl Intake<'_> {
         mut self,
         (mut body, linger): (Body, Duration),
         stops: watch::Receiver<bool>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), ApiError> {
         if let Err(failure) = self.read(&mut body, linger, stops).await {
             self.flush(Some(Next::Unknown)).await?;
             return Err(failure);
@@ -157,7 +157,7 @@ impl Intake<'_> {
         body: &mut Body,
         linger: Duration,
         mut stops: watch::Receiver<bool>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), ApiError> {
         let mut decoder = Decoder::new(Options::new(Format::Ndjson));
         loop {
             let is_holding = self.held.is_some();
@@ -171,7 +171,7 @@ impl Intake<'_> {
                 part = self.memory.next_part(body, STREAM_READ_TIMEOUT) => Some(part?),
                 _ = stops.wait_for(|stops| *stops) => {
                     let help = "resend the lines that weren't stored";
-                    return Err(Failure::later("the server is stopping").help(help));
+                    return Err(ApiError::later("the server is stopping").help(help));
                 }
                 () = lingered, if is_holding => None,
             };
@@ -220,13 +220,13 @@ impl Intake<'_> {
     }
 
     /// Grows the request's memory to at least this size.
-    async fn reserve(&mut self, bytes: usize) -> Result<(), Failure> {
+    async fn reserve(&mut self, bytes: usize) -> Result<(), ApiError> {
         self.memory.reserve(bytes.max(self.memory.bytes())).await
     }
 
     /// Publishes the held events. `next` describes what follows them, and is `None` at the end of the
     /// request.
-    async fn flush(&mut self, next: Option<Next>) -> Result<(), Failure> {
+    async fn flush(&mut self, next: Option<Next>) -> Result<(), ApiError> {
         let Some(events) = self.held.take() else { return Ok(()) };
         let (max_events, mut sent) = (self.max_events(), Vec::new());
         let claim = self.envelope.claim(self.hosted).await;

@@ -29,7 +29,7 @@ use super::headers::{
     INSTANCE, LAST_EVENT_ID, RESUME_ID, UNBUFFERED, entity_tag, prefers_event_stream, prefers_json,
     wants_lines,
 };
-use super::problem::{Failure, OtherResponses};
+use super::problem::{ApiError, OtherResponses};
 use super::{Count, Path, Query, Shared, find};
 use crate::http::publish::check_stage;
 use crate::lines::{Frame, Writer};
@@ -128,13 +128,13 @@ enum EventId {
         (
             status = 410,
             description = "The pipeline was replaced, or retention has removed the events before `first`",
-            body = Failure,
+            body = ApiError,
             content_type = "application/problem+json",
         ),
         (
             status = 412,
             description = "The pipeline no longer has the `ETag` in `If-Match`",
-            body = Failure,
+            body = ApiError,
             content_type = "application/problem+json",
         ),
         OtherResponses,
@@ -150,7 +150,7 @@ pub(super) async fn read(
     headers: HeaderMap,
     on_upgrade: Option<Extension<OnUpgrade>>,
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     let hosted = find(&app, &pipeline)?;
     let stream = hosted.pipeline.stream();
     // A page has an end, so it can't follow new events.

@@ -8,7 +8,7 @@ use futures_util::{StreamExt, stream};
 
 use super::WRITE_BYTES;
 use super::reading::{End, Reading, Step};
-use crate::http::problem::Failure;
+use crate::http::problem::ApiError;
 
 /// The number of events in a page, unless the request has a `limit`.
 pub(super) const DEFAULT_EVENTS: u64 = 1000;
@@ -28,7 +28,7 @@ struct Page {
 impl Page {
     /// Returns the next part of the page. After the first event, an error just ends the page early. The
     /// request for the next page then gets that error with its status.
-    async fn next(&mut self) -> Result<Bytes, Failure> {
+    async fn next(&mut self) -> Result<Bytes, ApiError> {
         let is_cut_short = loop {
             if self.bytes >= MAX_PAGE_BYTES && !self.reading.is_within_event() {
                 break true;
@@ -42,7 +42,7 @@ impl Page {
                 Step::End(End::Complete) => break self.reading.has_reached_limit(),
                 Step::End(_) if self.bytes > 0 && !self.reading.is_within_event() => break true,
                 Step::End(End::Gone(failure) | End::Failed(failure)) => return Err(failure),
-                Step::End(_) => return Err(Failure::later("the pipeline was closed during the request")),
+                Step::End(_) => return Err(ApiError::later("the pipeline was closed during the request")),
             }
         };
         self.is_complete = true;
@@ -52,7 +52,7 @@ impl Page {
 }
 
 /// Returns the body of a page, or the error that occurs before its first event.
-pub(super) async fn body(reading: Reading, range: (Sequence, Sequence)) -> Result<Body, Failure> {
+pub(super) async fn body(reading: Reading, range: (Sequence, Sequence)) -> Result<Body, ApiError> {
     let mut page = Box::new(Page { reading, range, bytes: 0, is_complete: false });
     let head = [Bytes::from_static(b"{\"events\":["), page.next().await?];
     let rest = stream::try_unfold(page, async |mut page| {

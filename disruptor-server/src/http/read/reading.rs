@@ -17,7 +17,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, timeout};
 use super::outlet::Outlet;
 use super::resume::LastEvent;
 use crate::app::App;
-use crate::http::problem::Failure;
+use crate::http::problem::ApiError;
 use crate::lines::{Frame, Writer};
 use crate::pipeline::Reader;
 use crate::pipelines::{Deletion, Hosted, Instance};
@@ -50,8 +50,8 @@ pub(super) enum End {
     /// The pipeline's definition or leader is changing. The reader can resume.
     Closed,
     /// Retention or a deletion has removed the next event.
-    Gone(Failure),
-    Failed(Failure),
+    Gone(ApiError),
+    Failed(ApiError),
 }
 
 /// An event of which only the beginning has been sent.
@@ -337,7 +337,7 @@ impl Reading {
     fn explain(&self, error: Option<ConsumeError>) -> End {
         if self.deletion.has_begun() {
             let failure =
-                Failure::new(StatusCode::GONE, "the pipeline was deleted").code(Code::PipelineReplaced);
+                ApiError::new(StatusCode::GONE, "the pipeline was deleted").code(Code::PipelineReplaced);
             return End::Gone(failure.help("if it is created again, read it from its first event"));
         }
         match error {

@@ -18,7 +18,7 @@ use disruptor_engine::Sequence;
 use crate::http::Shared;
 use crate::http::forward::{Caller, Leader};
 use crate::http::headers::LAST_EVENT_ID;
-use crate::http::problem::Failure;
+use crate::http::problem::ApiError;
 use crate::pipelines::{Hosted, Instance};
 
 /// The last event that a reader has received: `41@2026-12-20T21:39:00.123456789Z`, or `41` if the event's
@@ -32,9 +32,9 @@ pub(in crate::http) struct LastEvent {
 }
 
 impl FromStr for LastEvent {
-    type Err = Failure;
+    type Err = ApiError;
 
-    fn from_str(text: &str) -> Result<Self, Failure> {
+    fn from_str(text: &str) -> Result<Self, ApiError> {
         let parse = || {
             let (text, instance) = match text.split_once('~') {
                 Some((text, instance)) => (text, Some(Instance::parse(instance)?)),
@@ -47,7 +47,7 @@ impl FromStr for LastEvent {
             Some(Self { sequence: sequence.parse().ok().filter(|sequence| *sequence >= -1)?, time, instance })
         };
         parse().ok_or_else(|| {
-            Failure::bad_request("the last event's id must be a sequence, or SEQUENCE@TIME")
+            ApiError::bad_request("the last event's id must be a sequence, or SEQUENCE@TIME")
                 .code(Code::InvalidParameter)
                 .help("use the event's `sequence` and `time`, as in 41@2026-12-20T21:39:00.123456789Z")
         })
@@ -94,7 +94,7 @@ impl LastEvent {
         (name, hosted): (&str, &Hosted),
         caller: Caller,
         headers: &HeaderMap,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), ApiError> {
         let stream = hosted.pipeline.stream();
         // Don't compare instance ids for the outputs of a replicated service. Each replica has its own
         // outputs pipeline with a different id, although the events are the same.
@@ -116,11 +116,11 @@ impl LastEvent {
             request.headers_mut().insert(LAST_EVENT_ID, self.to_header());
             let status = leader.forward(app, caller, request).await?.status();
             if status.is_server_error() {
-                return Err(Failure::later(format!("the leader can't confirm event {}", self.sequence)));
+                return Err(ApiError::later(format!("the leader can't confirm event {}", self.sequence)));
             }
             status == StatusCode::GONE
         } else if self.sequence < stream.next_sequence() || service.is_some_and(|it| is_behind(app, it)) {
-            return Err(Failure::later(format!("event {} isn't committed here yet", self.sequence)));
+            return Err(ApiError::later(format!("event {} isn't committed here yet", self.sequence)));
         } else {
             true
         };
@@ -128,7 +128,7 @@ impl LastEvent {
             return Ok(());
         }
         let detail = format!("the pipeline `{name}` was replaced: it doesn't have the event {self}");
-        Err(Failure::new(StatusCode::GONE, detail)
+        Err(ApiError::new(StatusCode::GONE, detail)
             .code(Code::PipelineReplaced)
             .help("read the new pipeline from its first event"))
     }

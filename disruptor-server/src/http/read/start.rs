@@ -7,16 +7,16 @@ use disruptor_engine::{Sequence, Start};
 
 use super::ReadQuery;
 use crate::http::manage::blocking;
-use crate::http::problem::Failure;
+use crate::http::problem::ApiError;
 use crate::pipeline::Pipeline;
 use crate::pipelines::Hosted;
 use crate::services;
 
-fn invalid(detail: impl Into<String>) -> Failure {
-    Failure::bad_request(detail).code(Code::InvalidParameter)
+fn invalid(detail: impl Into<String>) -> ApiError {
+    ApiError::bad_request(detail).code(Code::InvalidParameter)
 }
 
-pub(super) async fn find(hosted: &Arc<Hosted>, query: &ReadQuery) -> Result<Start, Failure> {
+pub(super) async fn find(hosted: &Arc<Hosted>, query: &ReadQuery) -> Result<Start, ApiError> {
     let since = query.since.as_deref().map(parse_time).transpose();
     let since = since.map_err(|reason| invalid(format!("`since` is invalid: {reason}")))?;
     let (start, last_events) = match query.from.as_deref() {
@@ -49,13 +49,13 @@ pub(super) async fn find(hosted: &Arc<Hosted>, query: &ReadQuery) -> Result<Star
         // was removed must then get an error.
         let first = stream.first_sequence()?;
         let since = since.filter(|since| *since > first || from.is_none());
-        Ok::<_, Failure>(from.max(since).map_or(Start::First, Start::At))
+        Ok::<_, ApiError>(from.max(since).map_or(Start::First, Start::At))
     };
     blocking(search).await?
 }
 
 /// Returns the sequence from which a reader gets the last `count` events, or all events if there are fewer.
-fn find_last(pipeline: &Pipeline, key: Option<&str>, count: u64) -> Result<Sequence, Failure> {
+fn find_last(pipeline: &Pipeline, key: Option<&str>, count: u64) -> Result<Sequence, ApiError> {
     let stream = pipeline.stream();
     let end = stream.committed();
     Ok(match key {

@@ -5,7 +5,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 
 use super::service_of;
-use crate::http::problem::{Failure, OtherResponses, json};
+use crate::http::problem::{ApiError, OtherResponses, json};
 use crate::http::{Path, Shared, find};
 
 /// Get a service's contract
@@ -22,7 +22,7 @@ use crate::http::{Path, Shared, find};
 pub(in crate::http) async fn service_contract(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     let service = service_of(&*find(&app, &pipeline)?)?;
     let version = service.backend.status().build_version;
     Ok(json(StatusCode::OK, &service.backend.published().openapi(&service.name, version)))

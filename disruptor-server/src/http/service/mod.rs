@@ -21,7 +21,7 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::body::read_all;
 use super::forward::Caller;
-use super::problem::{Failure, OtherResponses};
+use super::problem::{ApiError, OtherResponses};
 use super::publish::idempotency_key;
 use super::{Access, OnLogged, Path, Query, Shared, find};
 use crate::app::App;
@@ -126,7 +126,7 @@ pub(super) async fn call(
     (Extension(caller), access): (Extension<Caller>, Access),
     headers: HeaderMap,
     body: Body,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     let options = QueryOptions { timeout: options.timeout, ..QueryOptions::default() };
     respond(&app, (&pipeline, Route::Call), options, (caller, access), &headers, body, &|| ()).await
 }
@@ -154,7 +154,7 @@ pub(super) async fn query(
     (Extension(caller), access): (Extension<Caller>, Access),
     headers: HeaderMap,
     body: Body,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     respond(&app, (&pipeline, Route::Query(None)), options, (caller, access), &headers, body, &|| ()).await
 }
 
@@ -184,7 +184,7 @@ pub(super) async fn named_query(
     (Extension(caller), access): (Extension<Caller>, Access),
     headers: HeaderMap,
     body: Body,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     respond(&app, (&pipeline, Route::Query(Some(&name))), options, (caller, access), &headers, body, &|| ())
         .await
 }
@@ -219,7 +219,7 @@ pub(super) async fn respond(
     headers: &HeaderMap,
     body: Body,
     on_logged: OnLogged<'_>,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     let (service, max_bytes) = {
         let hosted = find(app, name)?;
         (service_of(&hosted)?, hosted.pipeline.stream().max_event_bytes())
@@ -266,7 +266,7 @@ pub(super) fn try_call(
     identity: Option<&disruptor_service::Caller>,
     arrived: Instant,
     may_call: &dyn Fn() -> bool,
-) -> Option<impl Future<Output = Result<Vec<u8>, Failure>> + use<>> {
+) -> Option<impl Future<Output = Result<Vec<u8>, ApiError>> + use<>> {
     let hosted = app.pipelines.get(name)?;
     let fits = body.len() <= hosted.pipeline.stream().max_event_bytes();
     let service = Arc::clone(hosted.pipeline.service().filter(|_| fits && may_call())?);
@@ -284,15 +284,15 @@ async fn wait_for_reply(responding: Responding, deadline: Instant) -> Result<Rep
 }
 
 /// Returns the sequence that a linearizable query waits for.
-async fn read_index(app: &App, service: &ServiceHost, limits: QueryLimits) -> Result<i64, Failure> {
+async fn read_index(app: &App, service: &ServiceHost, limits: QueryLimits) -> Result<i64, ApiError> {
     let Some(cluster) = &app.cluster else { return Ok(-1) };
     let reading =
         tokio::time::timeout_at((limits.arrived + limits.timeout).into(), cluster.read_index(&service.name));
     match reading.await {
         Ok(Ok(sequence)) => Ok(sequence),
-        Ok(Err(error)) if cluster.is_raft() => Err(Failure::later(error.to_string())),
-        Ok(Err(error)) => Err(Failure::new(StatusCode::CONFLICT, error.to_string())),
-        Err(_) => Err(Failure::later("no majority has confirmed the leader within the timeout")),
+        Ok(Err(error)) if cluster.is_raft() => Err(ApiError::later(error.to_string())),
+        Ok(Err(error)) => Err(ApiError::new(StatusCode::CONFLICT, error.to_string())),
+        Err(_) => Err(ApiError::later("no majority has confirmed the leader within the timeout")),
     }
 }
 
@@ -358,30 +358,30 @@ async fn wait_for_change(app: &App, changed: Changed, deadline: Instant) -> bool
         }
 }
 
-fn check_timeout(seconds: f64) -> Result<Duration, Failure> {
+fn check_timeout(seconds: f64) -> Result<Duration, ApiError> {
     if !(0.0..=MAX_TIMEOUT_SECONDS).contains(&seconds) {
         let detail = format!("`timeout` must be from 0 to {MAX_TIMEOUT_SECONDS} seconds");
-        return Err(Failure::bad_request(detail).code(Code::InvalidParameter));
+        return Err(ApiError::bad_request(detail).code(Code::InvalidParameter));
     }
     Ok(Duration::from_secs_f64(seconds))
 }
 
 /// Call this before parsing, because parsed values need memory that the budget doesn't cover.
-fn check_size(body: &[u8], max_bytes: usize) -> Result<(), Failure> {
+fn check_size(body: &[u8], max_bytes: usize) -> Result<(), ApiError> {
     if body.len() > max_bytes {
         let detail = format!("the request has {} bytes, and the service accepts {max_bytes}", body.len());
-        return Err(Failure::new(StatusCode::PAYLOAD_TOO_LARGE, detail).help(SIZE_HELP));
+        return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, detail).help(SIZE_HELP));
     }
     Ok(())
 }
 
-fn no_input() -> Failure {
-    let failure = Failure::bad_request("the request has no body").code(Code::InvalidInput);
+fn no_input() -> ApiError {
+    let failure = ApiError::bad_request("the request has no body").code(Code::InvalidInput);
     failure.help("send the service's input as the body")
 }
 
 /// Converts a text body to UTF-8 without a byte order mark. Binary bodies are returned unchanged.
-fn decode(body: Bytes, headers: &HeaderMap) -> Result<Bytes, Failure> {
+fn decode(body: Bytes, headers: &HeaderMap) -> Result<Bytes, ApiError> {
     let media = headers.get(CONTENT_TYPE).and_then(|media| media.to_str().ok()).unwrap_or_default();
     let media = media.split(';').next().unwrap_or_default().trim();
     // Treat the content type of HTML forms as text, because `curl -d` sends it by default.
@@ -393,7 +393,7 @@ fn decode(body: Bytes, headers: &HeaderMap) -> Result<Bytes, Failure> {
         return Ok(body);
     }
     disruptor_decode::to_utf8(body).map_err(|error| {
-        Failure::bad_request(format!("the body isn't readable text: {}", error.text))
+        ApiError::bad_request(format!("the body isn't readable text: {}", error.text))
             .code(Code::InvalidInput)
             .help("send UTF-8, declare any compression in Content-Encoding, or send binary data as application/octet-stream")
     })
@@ -401,7 +401,7 @@ fn decode(body: Bytes, headers: &HeaderMap) -> Result<Bytes, Failure> {
 
 /// Explains why a pipeline begins after the event that a reader wants. Retention is the only possible cause,
 /// unless the pipeline holds a service's outputs, which can begin at a snapshot.
-pub(super) fn gone(app: &App, hosted: &Hosted, wanted: Sequence, first: Sequence) -> Failure {
+pub(super) fn gone(app: &App, hosted: &Hosted, wanted: Sequence, first: Sequence) -> ApiError {
     let definition = hosted.pipeline.spec();
     let is_outputs = definition.service.is_some() && !is_log(definition);
     let is_clustered = app.cluster.is_some();
@@ -413,11 +413,11 @@ pub(super) fn gone(app: &App, hosted: &Hosted, wanted: Sequence, first: Sequence
     let detail =
         format!("output {wanted} isn't on this server: its outputs begin at {first} because {cause}");
     let elsewhere = if is_clustered { "read from another server, or " } else { "" };
-    Failure::gone(detail, first).help(format!("{elsewhere}skip the earlier outputs with ?from={first}"))
+    ApiError::gone(detail, first).help(format!("{elsewhere}skip the earlier outputs with ?from={first}"))
 }
 
 /// Returns the service whose log this pipeline is.
-pub(super) fn service_of(hosted: &Hosted) -> Result<Arc<ServiceHost>, Failure> {
+pub(super) fn service_of(hosted: &Hosted) -> Result<Arc<ServiceHost>, ApiError> {
     hosted.pipeline.service().cloned().ok_or_else(|| {
         let name = hosted.pipeline.spec().name.as_str();
         let (detail, help) = match hosted.pipeline.spec().service.as_deref() {
@@ -434,12 +434,12 @@ pub(super) fn service_of(hosted: &Hosted) -> Result<Arc<ServiceHost>, Failure> {
                 format!("publish events to it with POST /api/v1/disruptor/{name}/events"),
             ),
         };
-        Failure::new(StatusCode::NOT_FOUND, detail).code(Code::NotService).help(help)
+        ApiError::new(StatusCode::NOT_FOUND, detail).code(Code::NotService).help(help)
     })
 }
 
 /// Returns the pipeline with this name. Fails if only a service may write to the pipeline.
-pub(super) fn find_writable(app: &App, name: &str) -> Result<Arc<Hosted>, Failure> {
+pub(super) fn find_writable(app: &App, name: &str) -> Result<Arc<Hosted>, ApiError> {
     let hosted = find(app, name)?;
     match write_protection(hosted.pipeline.spec()) {
         Some(problem) => Err(owned(problem.text).help(problem.help.unwrap_or_default())),
@@ -448,7 +448,7 @@ pub(super) fn find_writable(app: &App, name: &str) -> Result<Arc<Hosted>, Failur
 }
 
 /// Refuses to delete a pipeline that one of this program's services needs.
-pub(super) fn check_deletion(app: &App, name: &str) -> Result<(), Failure> {
+pub(super) fn check_deletion(app: &App, name: &str) -> Result<(), ApiError> {
     let kinds = app.pipelines.kinds();
     let Some(service) = kinds.services.owner_of(name) else { return Ok(()) };
     let help =
@@ -457,7 +457,7 @@ pub(super) fn check_deletion(app: &App, name: &str) -> Result<(), Failure> {
 }
 
 /// Refuses to start or stop the stages of a service's log, because only the service controls them.
-pub(super) fn check_switch(hosted: &Hosted) -> Result<(), Failure> {
+pub(super) fn check_switch(hosted: &Hosted) -> Result<(), ApiError> {
     let Some(service) = hosted.pipeline.service() else { return Ok(()) };
     let detail =
         format!("the stages of the service `{}` can't be started or stopped separately", service.name);
@@ -465,7 +465,7 @@ pub(super) fn check_switch(hosted: &Hosted) -> Result<(), Failure> {
 }
 
 /// Refuses to add a copy of a dead letter to the outputs of a replicated service.
-pub(super) fn check_resend(app: &App, hosted: &Hosted) -> Result<(), Failure> {
+pub(super) fn check_resend(app: &App, hosted: &Hosted) -> Result<(), ApiError> {
     let service = hosted.pipeline.spec().service.as_deref();
     if service.zip(app.cluster.as_ref()).is_some_and(|(service, cluster)| cluster.has(service)) {
         let detail = "a resent output would make the sequences on this server differ from the other replicas";
@@ -476,11 +476,11 @@ pub(super) fn check_resend(app: &App, hosted: &Hosted) -> Result<(), Failure> {
     Ok(())
 }
 
-fn owned(detail: String) -> Failure {
-    Failure::new(StatusCode::CONFLICT, detail).code(Code::OwnedByService)
+fn owned(detail: String) -> ApiError {
+    ApiError::new(StatusCode::CONFLICT, detail).code(Code::OwnedByService)
 }
 
-fn no_query(service: &ServiceHost, route: Route<'_>) -> Failure {
+fn no_query(service: &ServiceHost, route: Route<'_>) -> ApiError {
     let (name, known) = (&service.name, service.backend.query_names());
     let (code, lack) = match route {
         Route::Query(Some(query)) => (Code::NotFound, format!("no query `{}`", query.escape_debug())),
@@ -492,7 +492,7 @@ fn no_query(service: &ServiceHost, route: Route<'_>) -> Failure {
     } else {
         format!("use POST /api/v1/disruptor/{name}/query/NAME with one of `{}`", known.join("`, `"))
     };
-    Failure::new(StatusCode::NOT_FOUND, format!("the service `{name}` has {lack}"))
+    ApiError::new(StatusCode::NOT_FOUND, format!("the service `{name}` has {lack}"))
         .code(code)
         .help(help)
         .known(known)
@@ -500,12 +500,12 @@ fn no_query(service: &ServiceHost, route: Route<'_>) -> Failure {
 
 /// Converts an error to a response. Clients retry a 503 even without an idempotency key, so a call that may
 /// have been applied never gets that status.
-fn failure(service: &ServiceHost, route: Route<'_>, error: RequestError) -> Failure {
-    let internal = |detail: String| Failure::new(StatusCode::INTERNAL_SERVER_ERROR, detail);
+fn failure(service: &ServiceHost, route: Route<'_>, error: RequestError) -> ApiError {
+    let internal = |detail: String| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, detail);
     let error = match error {
         RequestError::Service(error) => error,
-        RequestError::Invalid(detail) => return Failure::bad_request(detail).code(Code::InvalidInput),
-        RequestError::Stopping => return Failure::later("the server is stopping"),
+        RequestError::Invalid(detail) => return ApiError::bad_request(detail).code(Code::InvalidInput),
+        RequestError::Stopping => return ApiError::later("the server is stopping"),
         RequestError::NoQuery => return no_query(service, route),
         RequestError::Reply(sequence, error) => {
             return internal(format!(
@@ -514,34 +514,37 @@ fn failure(service: &ServiceHost, route: Route<'_>, error: RequestError) -> Fail
         }
     };
     let unknown = |reason: &str| {
-        Failure::new(StatusCode::GATEWAY_TIMEOUT, format!("the call may have been applied: {reason}"))
+        ApiError::new(StatusCode::GATEWAY_TIMEOUT, format!("the call may have been applied: {reason}"))
             .code(Code::OutcomeUnknown)
             .help("repeat the call with the same Idempotency-Key to get its reply")
     };
     let unprocessable =
-        |code, detail: String| Failure::new(StatusCode::UNPROCESSABLE_ENTITY, detail).code(code);
+        |code, detail: String| ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, detail).code(code);
     match error {
         CallError::Timeout if route == Route::Call => unknown("no reply arrived before the timeout"),
         CallError::Interrupted { reason } if route == Route::Call => unknown(&reason),
         CallError::Timeout => {
-            Failure::new(StatusCode::GATEWAY_TIMEOUT, "no reply arrived before the timeout")
+            ApiError::new(StatusCode::GATEWAY_TIMEOUT, "no reply arrived before the timeout")
         }
-        CallError::Interrupted { reason } => Failure::later(format!("the request was interrupted: {reason}")),
+        CallError::Interrupted { reason } => {
+            ApiError::later(format!("the request was interrupted: {reason}"))
+        }
         CallError::Recovering => match service.outage() {
-            Some(reason) => Failure::later(reason).code(Code::ServiceRecovering),
-            None => Failure::later(format!(
+            Some(reason) => ApiError::later(reason).code(Code::ServiceRecovering),
+            None => ApiError::later(format!(
                 "the service hasn't caught up: it has only applied the log entries before sequence {}",
                 service.status().processed
             )),
         },
         CallError::Closed => {
-            Failure::later(service.outage().unwrap_or_else(|| "the service is restarting".into()))
+            ApiError::later(service.outage().unwrap_or_else(|| "the service is restarting".into()))
         }
-        CallError::Busy => Failure::later("the service has too many calls in flight").code(Code::RingFull),
+        CallError::Busy => ApiError::later("the service has too many calls in flight").code(Code::RingFull),
         CallError::NotLeader => PublishError::Standby.into(),
         CallError::Failed(failure) => {
             let described = service.describe_failure(&failure);
-            let failed = Failure::new(StatusCode::SERVICE_UNAVAILABLE, described.reason).help(described.help);
+            let failed =
+                ApiError::new(StatusCode::SERVICE_UNAVAILABLE, described.reason).help(described.help);
             // The service recovers from a storage failure automatically, so tell the client to retry.
             if failure.kind == FailureKind::Storage {
                 failed.retry(Duration::from_secs(1))
@@ -562,14 +565,14 @@ fn failure(service: &ServiceHost, route: Route<'_>, error: RequestError) -> Fail
             format!("this call was skipped at sequence {sequence}, by an operator or because of its output"),
         )
         .help("use a new Idempotency-Key to send the input again"),
-        CallError::Invalid { reason } => Failure::bad_request(reason).code(Code::InvalidInput),
+        CallError::Invalid { reason } => ApiError::bad_request(reason).code(Code::InvalidInput),
         CallError::SessionClosed => {
-            Failure::new(StatusCode::GONE, "the session is closed, so the call has no effect")
+            ApiError::new(StatusCode::GONE, "the session is closed, so the call has no effect")
                 .code(Code::SessionClosed)
                 .help("connect as a new client")
         }
         error @ CallError::TooManySessions { .. } => {
-            Failure::new(StatusCode::TOO_MANY_REQUESTS, error.to_string()).retry(Duration::from_secs(1))
+            ApiError::new(StatusCode::TOO_MANY_REQUESTS, error.to_string()).retry(Duration::from_secs(1))
         }
         CallError::Publish(error) => error.into(),
         error => internal(error.to_string()),

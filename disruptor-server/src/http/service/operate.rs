@@ -13,7 +13,7 @@ use super::{RECOVERY_TIMEOUT, Route, failure, service_of, wait_for_change};
 use crate::app::App;
 use crate::http::manage::blocking;
 use crate::http::object::parse;
-use crate::http::problem::{Failure, OtherResponses, json};
+use crate::http::problem::{ApiError, OtherResponses, json};
 use crate::http::{Path, Payload, Shared, find};
 use crate::services::Action;
 use crate::util::log;
@@ -34,7 +34,7 @@ const AT_SEQUENCE: &str = r#"{"sequence": NUMBER}"#;
 pub(in crate::http) async fn service_status(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     Ok(json(StatusCode::OK, &service_of(&*find(&app, &pipeline)?)?.status()))
 }
 
@@ -57,7 +57,7 @@ pub(in crate::http) async fn skip_input(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
     Payload(body): Payload,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     operate(&app, &pipeline, Action::Skip(parse::<AtSequence>(&body, AT_SEQUENCE)?.sequence)).await
 }
 
@@ -80,7 +80,7 @@ pub(in crate::http) async fn accept_divergence(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
     Payload(body): Payload,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     operate(&app, &pipeline, Action::AcceptDivergence(parse::<AtSequence>(&body, AT_SEQUENCE)?.sequence))
         .await
 }
@@ -101,7 +101,7 @@ pub(in crate::http) async fn accept_divergence(
 pub(in crate::http) async fn restart_service(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     operate(&app, &pipeline, Action::Restart).await
 }
 
@@ -121,7 +121,7 @@ pub(in crate::http) async fn restart_service(
 pub(in crate::http) async fn take_snapshot(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     operate(&app, &pipeline, Action::Snapshot).await
 }
 
@@ -143,12 +143,12 @@ pub(in crate::http) async fn upgrade_service(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
     Payload(body): Payload,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     operate(&app, &pipeline, Action::Upgrade(parse::<Upgrade>(&body, r#"{"version": NUMBER}"#)?.version))
         .await
 }
 
-async fn operate(app: &App, pipeline: &str, action: Action) -> Result<Response, Failure> {
+async fn operate(app: &App, pipeline: &str, action: Action) -> Result<Response, ApiError> {
     let service = service_of(&*find(app, pipeline)?)?;
     let (host, cluster) = (Arc::clone(&service), app.cluster.clone());
     let run = move || match (action, cluster) {
@@ -158,7 +158,7 @@ async fn operate(app: &App, pipeline: &str, action: Action) -> Result<Response, 
     blocking(run).await?.map_err(|error| match error {
         Error::Unavailable(error) => failure(&service, Route::Query(None), error.into()),
         Error::Failed(error) => failure(&service, Route::Query(None), CallError::Failed(error).into()),
-        error => Failure::new(StatusCode::CONFLICT, error.to_string()),
+        error => ApiError::new(StatusCode::CONFLICT, error.to_string()),
     })?;
     log(format_args!("service `{}`: an operator {action}", service.name));
     // Wait briefly for the recovery, so that the response can show whether the action has worked.

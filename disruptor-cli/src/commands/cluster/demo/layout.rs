@@ -8,7 +8,7 @@ use std::process::Command;
 use serde_json::{Value, json};
 
 use super::process::Process;
-use crate::failure::{Code, Failure};
+use crate::failure::{Code, CommandError};
 
 pub(super) const NODES: [&str; 3] = ["a", "b", "c"];
 
@@ -30,7 +30,7 @@ pub(super) struct Layout<'a> {
 
 impl<'a> Layout<'a> {
     /// Chooses the ports. The servers get `first_port` and the next two, or free ones if it is 0.
-    pub(super) fn new(directory: &'a Path, first_port: u16) -> Result<Self, Failure> {
+    pub(super) fn new(directory: &'a Path, first_port: u16) -> Result<Self, CommandError> {
         // All ports stay bound until the last one is chosen, so that none is picked twice.
         let mut taken = Vec::new();
         let mut take = |port: u16| {
@@ -48,7 +48,7 @@ impl<'a> Layout<'a> {
                 io::Result::Ok(Ports { http: take(http)?, peer, nats: take(0)?, route: take(0)? })
             };
             choose().map_err(|error| {
-                Failure::new(Code::Failed, format!("cannot listen on port {http}: {error}"))
+                CommandError::new(Code::Failed, format!("cannot listen on port {http}: {error}"))
                     .help("choose other ports with `--port`")
             })
         };

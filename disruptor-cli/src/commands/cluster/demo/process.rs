@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::failure::{Code, Failure};
+use crate::failure::{Code, CommandError};
 
 /// The delay before a process that has exited is restarted.
 const RESTART_DELAY: Duration = Duration::from_secs(10);
@@ -58,10 +58,10 @@ impl Process {
         Ok(Self { name: name.to_owned(), url, command, log, child: None, ended: None })
     }
 
-    pub(super) fn start(&mut self, group: &Group) -> Result<(), Failure> {
+    pub(super) fn start(&mut self, group: &Group) -> Result<(), CommandError> {
         let child = self.command.process_group(group.0.id() as i32).spawn().map_err(|error| {
             let text = format!("cannot start {}: {error}", self.command.get_program().display());
-            let failure = Failure::new(Code::Failed, text);
+            let failure = CommandError::new(Code::Failed, text);
             match error.kind() {
                 ErrorKind::NotFound if self.url.starts_with("nats:") => failure
                     .help("install nats-server (https://nats.io/download), or name it with `--nats-server`"),
@@ -81,7 +81,7 @@ impl Process {
         self.child.as_mut().is_some_and(|child| !matches!(child.try_wait(), Ok(None)))
     }
 
-    pub(super) fn restart_if_due(&mut self, group: &Group) -> Result<(), Failure> {
+    pub(super) fn restart_if_due(&mut self, group: &Group) -> Result<(), CommandError> {
         if self.ended.is_some_and(|time| time.elapsed() >= RESTART_DELAY) {
             self.start(group)?;
             anstream::eprintln!("`{}` has restarted as process {}", self.name, self.id());

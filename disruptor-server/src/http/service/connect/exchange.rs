@@ -15,7 +15,7 @@ use super::patience::{Ticks, Wait};
 use super::socket::{End, Socket};
 use super::{Peer, SERVICE_TIMEOUT, leadership};
 use crate::http::body::{COPIES, refuse};
-use crate::http::problem::Failure;
+use crate::http::problem::ApiError;
 use crate::http::service::{Route, check_size, check_timeout, failure, no_input, read_index, run_query};
 use crate::services::{Calls, Changed, QueryLimits, Replied};
 
@@ -25,14 +25,14 @@ const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The memory of a running query, without its body.
 const QUERY_BYTES: usize = 2 << 10;
 
-type Querying<'a> = BoxFuture<'a, (u64, Result<Replied, Failure>)>;
+type Querying<'a> = BoxFuture<'a, (u64, Result<Replied, ApiError>)>;
 
 pub(super) struct Exchange<'a> {
     peer: &'a Peer,
     socket: &'a mut Socket,
     inbox: Inbox,
     /// The error if the token may only query.
-    calls: Result<Box<dyn Calls>, Failure>,
+    calls: Result<Box<dyn Calls>, ApiError>,
     credit: usize,
     /// The number of calls that are staged or admitted, and whose outcome isn't in a message yet.
     unanswered: usize,
@@ -42,7 +42,7 @@ pub(super) struct Exchange<'a> {
     expects_outcomes: bool,
     queries: FuturesUnordered<Querying<'a>>,
     /// A refused call that waits for room in the message.
-    refused: Option<(u64, Failure)>,
+    refused: Option<(u64, ApiError)>,
     /// Once this is set, no more frames are read, and the connection ends when all requests are answered.
     end: Option<End>,
     /// The numbers of requests and of calls' outcomes so far.
@@ -66,7 +66,7 @@ impl<'a> Exchange<'a> {
         peer: &'a Peer,
         socket: &'a mut Socket,
         inbox: Inbox,
-        calls: Result<Box<dyn Calls>, Failure>,
+        calls: Result<Box<dyn Calls>, ApiError>,
         credit: usize,
         silence: Option<Duration>,
     ) -> Self {
@@ -234,7 +234,7 @@ impl<'a> Exchange<'a> {
     fn write_outcomes(&mut self, context: &mut Context<'_>) -> bool {
         let (max_bytes, counters) = (self.socket.outgoing_bytes(), &self.peer.app.counters);
         let message = self.socket.outgoing();
-        let write_failure = |is_call: bool, number, failure: Failure, into: &mut _| {
+        let write_failure = |is_call: bool, number, failure: ApiError, into: &mut _| {
             let problem = failure.to_line();
             let outcome = Outcome::problem(number, failure.status(), problem.as_bytes());
             if is_call { Frame::Reply(outcome) } else { Frame::Answer(outcome) }.encode(into);
@@ -318,10 +318,10 @@ impl<'a> Exchange<'a> {
 #[inline]
 fn stage(
     peer: &Peer,
-    calls: &mut Result<Box<dyn Calls>, Failure>,
+    calls: &mut Result<Box<dyn Calls>, ApiError>,
     number: u64,
     input: &[u8],
-) -> Result<(), Failure> {
+) -> Result<(), ApiError> {
     let calls = calls.as_mut().map_err(|forbidden| forbidden.clone())?;
     if !(1..=peer.max_body_bytes).contains(&input.len()) && !calls.is_retry(number) {
         return check_size(input, peer.max_body_bytes).and(Err(no_input()));
@@ -335,7 +335,7 @@ fn start_query<'a>(
     body: &[u8],
     after: i64,
     timeout_millis: u32,
-) -> Result<impl Future<Output = Result<Replied, Failure>> + use<'a>, Failure> {
+) -> Result<impl Future<Output = Result<Replied, ApiError>> + use<'a>, ApiError> {
     let timeout = check_timeout(f64::from(timeout_millis) / 1e3)?;
     check_size(body, peer.max_body_bytes)?;
     let memory = peer.account.try_reserve(Use::Requests, QUERY_BYTES + name.len() + COPIES * body.len());

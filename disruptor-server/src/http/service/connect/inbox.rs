@@ -14,7 +14,7 @@ use tokio::time::{Sleep, sleep_until};
 use super::Peer;
 use super::socket::{End, Socket};
 use crate::clients::Client;
-use crate::http::problem::Failure;
+use crate::http::problem::ApiError;
 
 pub(super) struct Inbox {
     client: Arc<Client>,
@@ -51,7 +51,7 @@ impl Inbox {
     }
 
     /// Takes the first message, and returns its hello.
-    pub(super) fn begin(&mut self, message: Bytes) -> Result<Hello, Failure> {
+    pub(super) fn begin(&mut self, message: Bytes) -> Result<Hello, ApiError> {
         self.accept(message)?;
         let mut frames = Frames::new(&self.message);
         match frames.next() {
@@ -72,7 +72,7 @@ impl Inbox {
     }
 
     /// Checks that a message consists of frames, and counts its requests.
-    fn accept(&mut self, message: Bytes) -> Result<(), Failure> {
+    fn accept(&mut self, message: Bytes) -> Result<(), ApiError> {
         self.messages += 1;
         let mut requests = 0;
         for frame in Frames::new(&message) {
@@ -127,7 +127,7 @@ impl Inbox {
 
     /// Takes the next frame, and returns it unless it acknowledges replies.
     #[inline]
-    pub(super) fn next_request(&mut self, credit: usize) -> Result<Option<Frame<'_>>, Failure> {
+    pub(super) fn next_request(&mut self, credit: usize) -> Result<Option<Frame<'_>>, ApiError> {
         let (mut frames, start) = (Frames::at(&self.message, self.offset), self.offset);
         let frame = frames.next().and_then(Result::ok).expect("`accept` has checked the frames");
         self.offset = frames.offset();
@@ -149,7 +149,7 @@ impl Inbox {
     }
 
     #[cold]
-    fn misplaced(&self, offset: usize, frame: Frame<'_>, credit: usize) -> Failure {
+    fn misplaced(&self, offset: usize, frame: Frame<'_>, credit: usize) -> ApiError {
         let (next, acknowledged) = (self.next_call, self.acknowledged);
         let (cause, help) = match frame {
             Frame::Call { number, .. } if number < next => (
@@ -179,7 +179,7 @@ impl Inbox {
         self.violation(offset, cause, help)
     }
 
-    fn violation(&self, offset: usize, cause: impl Display, help: impl Into<String>) -> Failure {
-        Failure::bad_request(format!("message {}, byte {offset}: {cause}", self.messages)).help(help)
+    fn violation(&self, offset: usize, cause: impl Display, help: impl Into<String>) -> ApiError {
+        ApiError::bad_request(format!("message {}, byte {offset}: {cause}", self.messages)).help(help)
     }
 }

@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 use disruptor_cluster::replication::Role;
 
 use super::Peer;
-use crate::http::problem::Failure;
+use crate::http::problem::ApiError;
 use crate::util::lock;
 
 /// Fails if no majority has confirmed this leader for a quarter of a session's `silence`. Call this at every
 /// tick, because it also starts the checks.
-pub(super) fn confirm(peer: &Peer, silence: Duration) -> Result<(), Failure> {
+pub(super) fn confirm(peer: &Peer, silence: Duration) -> Result<(), ApiError> {
     let Some(cluster) = peer.app.cluster.as_ref().filter(|cluster| cluster.is_raft()) else { return Ok(()) };
     let (mut check, now) = (lock(&peer.service.leader_check), Instant::now());
     check.silence = Some(silence);
@@ -31,13 +31,13 @@ pub(super) fn confirm(peer: &Peer, silence: Duration) -> Result<(), Failure> {
         });
     }
     if check.unconfirmed_since.is_some_and(|since| now - since >= silence / 4) {
-        return Err(Failure::later("no majority confirms this leader").help("connect to another server"));
+        return Err(ApiError::later("no majority confirms this leader").help("connect to another server"));
     }
     Ok(())
 }
 
 /// Ends when [`confirm`] fails, so that a returning client doesn't spend its grace period waiting here.
-pub(super) async fn doubt(peer: &Peer) -> Failure {
+pub(super) async fn doubt(peer: &Peer) -> ApiError {
     let Some(silence) = lock(&peer.service.leader_check).silence else { return std::future::pending().await };
     loop {
         tokio::time::sleep(silence / 10).await;

@@ -37,7 +37,7 @@ use crate::http::access::Access;
 use crate::http::body::{BodyMemory, COPIES, refuse};
 use crate::http::connection::Connection;
 use crate::http::forward::Caller;
-use crate::http::problem::{Failure, OtherResponses};
+use crate::http::problem::{ApiError, OtherResponses};
 use crate::http::{Path, Shared, find, guard, upgrade};
 use crate::services::{Calls, RequestError, ServiceHost, SessionState};
 use exchange::Exchange;
@@ -66,7 +66,7 @@ struct Peer {
 
 impl Peer {
     /// Converts the error of a call, or of the whole connection.
-    fn failure(&self, error: impl Into<RequestError>) -> Failure {
+    fn failure(&self, error: impl Into<RequestError>) -> ApiError {
         let failure = failure(&self.service, Route::Call, error.into());
         // The hints for HTTP refer to the Idempotency-Key.
         if failure.has_code(Code::CallSkipped) {
@@ -83,7 +83,7 @@ impl Peer {
         if error == CallError::Recovering && self.service.outage().is_none() {
             let detail = "a failover, a recovery, the end of the session or a newer connection of this client has ended \
                  the connection";
-            return Failure::later(detail).help("connect again, and send the unanswered calls again").into();
+            return ApiError::later(detail).help("connect again, and send the unanswered calls again").into();
         }
         self.failure(error).into()
     }
@@ -125,7 +125,7 @@ pub(in crate::http) async fn connect(
     headers: HeaderMap,
     on_upgrade: Option<Extension<OnUpgrade>>,
     handshake: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     let hosted = find(&app, &pipeline)?;
     let service = service_of(&hosted)?;
     handshake.as_ref().map_err(upgrade::refuse)?;
@@ -156,7 +156,7 @@ pub(in crate::http) async fn connect(
     Ok(upgrade::switch_protocols(&headers))
 }
 
-async fn serve(peer: &Peer, socket: &mut Socket, may_call: Result<(), Failure>) -> Result<End, End> {
+async fn serve(peer: &Peer, socket: &mut Socket, may_call: Result<(), ApiError>) -> Result<End, End> {
     let (mut inbox, mut stops) = (Inbox::new(peer), peer.app.stops());
     let mut stopped = std::pin::pin!(async move { drop(stops.wait_for(|stops| *stops).await) });
     let greet = async {
@@ -203,7 +203,7 @@ async fn serve(peer: &Peer, socket: &mut Socket, may_call: Result<(), Failure>) 
 
 /// Opens the client's connection to the service, and waits briefly for a recovery. Clients give up their
 /// calls if this fails with an unknown outcome, so only a forgotten client may get that error.
-async fn open(peer: &Peer, hello: Hello) -> Result<Box<dyn Calls>, Failure> {
+async fn open(peer: &Peer, hello: Hello) -> Result<Box<dyn Calls>, ApiError> {
     let (backend, deadline) = (&peer.service.backend, Instant::now() + RECOVERY_TIMEOUT);
     loop {
         let changed = backend.changed();
@@ -211,7 +211,7 @@ async fn open(peer: &Peer, hello: Hello) -> Result<Box<dyn Calls>, Failure> {
             opened = tokio::time::timeout(SERVICE_TIMEOUT, backend.connect(hello.clone())) => opened,
             failure = leadership::doubt(peer), if hello.session.is_some() => return Err(failure),
         };
-        match opened.map_err(|_| Failure::later("the service hasn't finished its earlier calls"))? {
+        match opened.map_err(|_| ApiError::later("the service hasn't finished its earlier calls"))? {
             Err(CallError::Recovering) if wait_for_change(&peer.app, changed, deadline).await => {}
             opened => return opened.map_err(|error| peer.failure(error)),
         }

@@ -23,7 +23,7 @@ use tokio_tungstenite::tungstenite::{Error, Message};
 
 use super::Peer;
 use crate::http::body::refuse;
-use crate::http::problem::Failure;
+use crate::http::problem::ApiError;
 
 /// The library clears this many bytes before each read, so a larger buffer would slow down single calls. It is
 /// also the largest part of an idle connection's memory.
@@ -58,17 +58,17 @@ pub(super) enum End {
     /// The client has closed the connection, or doesn't read.
     Gone,
     Idle,
-    Failed(Failure),
+    Failed(ApiError),
 }
 
 impl End {
     pub(super) fn stopping() -> Self {
-        Failure::later("the server is stopping").into()
+        ApiError::later("the server is stopping").into()
     }
 }
 
-impl From<Failure> for End {
-    fn from(failure: Failure) -> Self {
+impl From<ApiError> for End {
+    fn from(failure: ApiError) -> Self {
         Self::Failed(failure)
     }
 }
@@ -126,7 +126,7 @@ impl Socket {
                     return Poll::Ready(Ok(message));
                 }
                 Some(Ok(Message::Text(_))) | Some(Err(Error::Utf8(_))) => {
-                    Failure::bad_request("the message is text").help("send frames in binary messages")
+                    ApiError::bad_request("the message is text").help("send frames in binary messages")
                 }
                 Some(Ok(control @ (Message::Ping(_) | Message::Pong(_) | Message::Frame(_)))) => {
                     let bytes = &mut self.stream.get_mut().message_bytes;
@@ -135,14 +135,14 @@ impl Socket {
                 }
                 Some(Err(Error::Capacity(_))) => {
                     let detail = format!("a message has more than {} bytes", peer.max_message_bytes());
-                    Failure::new(StatusCode::PAYLOAD_TOO_LARGE, detail)
+                    ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, detail)
                         .help("keep each message within the size that the welcome names")
                 }
                 Some(Err(Error::Io(error))) if error.kind() == ErrorKind::OutOfMemory => {
                     refuse(&peer.app, "the server has no memory for this message now")
                 }
                 Some(Err(Error::Protocol(error))) if error != ProtocolError::ResetWithoutClosingHandshake => {
-                    Failure::bad_request(format!("the WebSocket is invalid: {error}"))
+                    ApiError::bad_request(format!("the WebSocket is invalid: {error}"))
                         .help("use a WebSocket library that follows RFC 6455")
                 }
                 Some(Ok(Message::Close(_)) | Err(_)) | None => return Poll::Ready(Err(End::Gone)),

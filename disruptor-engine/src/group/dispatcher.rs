@@ -1,7 +1,7 @@
 //! Decides which event goes to which worker. This module does no I/O, and reads no clock.
 //!
-//! The ledger lists the *open* events: those that the group has read from the stream, but hasn't finished.
-//! Every other event below the frontier is finished. The ledger keeps two invariants:
+//! The dispatcher lists the *open* events: those that the group has read from the stream, but hasn't
+//! finished. Every other event below the frontier is finished. The dispatcher keeps two invariants:
 //!
 //! - All leased events with the same key belong to one lease.
 //! - Among events with the same key, an event is leased only together with all earlier open events.
@@ -114,7 +114,7 @@ pub(super) enum Report<'a> {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Ledger {
+pub(super) struct Dispatcher {
     /// The first event that the group hasn't read.
     pub(super) frontier: Sequence,
     pub(super) counts: GroupCounts,
@@ -133,7 +133,7 @@ pub(super) struct Ledger {
     pub(super) changes: Option<Changes>,
 }
 
-/// The difference between the ledger and an earlier state.
+/// The difference between the dispatcher and an earlier state.
 #[derive(Debug)]
 pub(super) struct Changes {
     /// The frontier of the earlier state.
@@ -165,7 +165,7 @@ fn deadline_of(open: &BTreeMap<Sequence, Entry>, sequence: Sequence) -> Option<M
     open.get(&sequence)?.state.phase.deadline()
 }
 
-impl Ledger {
+impl Dispatcher {
     pub(super) fn new(frontier: Sequence, counts: GroupCounts, attempts: u32) -> Self {
         Self { frontier, counts, attempts, ..Self::default() }
     }
@@ -324,7 +324,7 @@ impl Ledger {
         }
     }
 
-    /// Whether this event has no key and isn't a retry, and the ledger knows of no delivery.
+    /// Whether this event has no key and isn't a retry, and the dispatcher knows of no delivery.
     pub(super) fn is_new_without_key(&self, sequence: Sequence) -> bool {
         self.open.get(&sequence).is_some_and(|Entry { key, state }| {
             key.is_none() && state.deliveries == 0 && state.retry_of.is_none()
@@ -480,14 +480,14 @@ mod tests {
 
     #[test]
     fn a_returned_event_waits_longer_after_each_failure() {
-        let (mut ledger, mut now) = (Ledger::new(1, GroupCounts::default(), 100), 0);
-        ledger.add(0, None, State::default());
+        let (mut dispatcher, mut now) = (Dispatcher::new(1, GroupCounts::default(), 100), 0);
+        dispatcher.add(0, None, State::default());
         for seconds in [1, 4, 16, 64, 256].into_iter().chain([300; 90]) {
-            ledger.lease(0, 7, Millis::MAX);
-            assert!(ledger.report(0, Some(7), Report::Nack { now, delay: None, reason: "" }));
+            dispatcher.lease(0, 7, Millis::MAX);
+            assert!(dispatcher.report(0, Some(7), Report::Nack { now, delay: None, reason: "" }));
             now += seconds * 1_000;
-            assert_eq!((ledger.expire(now - 1), ledger.first_ready()), (false, None));
-            assert_eq!((ledger.expire(now), ledger.first_ready()), (true, Some(0)));
+            assert_eq!((dispatcher.expire(now - 1), dispatcher.first_ready()), (false, None));
+            assert_eq!((dispatcher.expire(now), dispatcher.first_ready()), (true, Some(0)));
         }
     }
 }
