@@ -90,6 +90,7 @@ impl Ring {
     #[must_use]
     pub fn snapshot(&self) -> Snapshot {
         let (front, header) = (&self.segment.front, self.segment.front.header());
+        // The Acquire load pairs with `Segment::tell`, though the state orders no data that is read here.
         let outline = Outline {
             pipeline: self.segment.name.clone(),
             slots: header.slots,

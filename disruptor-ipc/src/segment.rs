@@ -284,6 +284,7 @@ impl Segment {
 
     /// Records the death of a stage's or the producer's process as the pipeline's failure.
     pub(crate) fn fail_by_death(&self, seat: usize, sequence: i64) {
+        // Relaxed: this process has the seat.
         let pid = self.seat(seat).pid.load(Ordering::Relaxed);
         let failure = FailureText {
             stage: seat.checked_sub(1).map_or("producer", |word| self.stage(word).0).to_owned(),
@@ -328,6 +329,7 @@ impl Segment {
     /// Returns the progress words of the stages that haven't ended. The pipeline must currently be using the
     /// segment.
     fn running(&self) -> impl Iterator<Item = usize> {
+        // Acquire: pairs with the Release stores in `map` and `unmap`.
         // Two stages may end at the same time in two processes. These fences guarantee that at least one
         // stage sees that both have ended.
         fence(Ordering::SeqCst);
@@ -377,11 +379,13 @@ unsafe impl processes::Segment for Segment {
         if place == libc::MAP_FAILED {
             return Err(io::Error::last_os_error());
         }
+        // The Release store pairs with the Acquire load in `running`.
         self.memory.store(pages, Ordering::Release);
         Ok(())
     }
 
     unsafe fn unmap(&self, pages: *mut u8, bytes: usize) -> bool {
+        // Release: pairs with the Acquire load in `running`.
         self.memory.store(ptr::null_mut(), Ordering::Release);
         let (access, flags) =
             (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_FIXED | libc::MAP_ANONYMOUS);
@@ -438,6 +442,7 @@ unsafe impl processes::Segment for Segment {
     }
 
     fn waits_for_nobody(&self) -> bool {
+        // Relaxed: it follows an Acquire load of the seat's state.
         let runs = |word: usize| {
             let seat = self.seat(word + 1);
             matches!(seat.state(), SeatState::Taken | SeatState::Skipped)

@@ -154,6 +154,7 @@ impl Watch {
         if has_ended || on_death == OnDeath::Hold {
             return segment.give_back(seat, SeatState::Dead);
         }
+        // Relaxed: a process that wants the seat keeps repeating its request.
         match word {
             Some(word) if on_death == OnDeath::Skip => {
                 segment.seat(seat).wanted.store(0, Ordering::Relaxed);

@@ -28,6 +28,7 @@ mod symmetric {
     /// The fence for the side that runs often.
     #[inline(always)]
     pub(crate) fn light_fence() {
+        // Pairs with `heavy_fence`, and with the fence in `Signal::park`.
         fence(Ordering::SeqCst);
     }
 
@@ -39,6 +40,7 @@ mod symmetric {
 
     /// The fence for the side that runs rarely. Always returns true, because an ordinary fence can't fail.
     pub(crate) fn heavy_fence() -> bool {
+        // The fence pairs with the one in `light_fence`.
         fence(Ordering::SeqCst);
         true
     }
@@ -95,6 +97,8 @@ mod membarrier {
     /// changes.
     #[inline(always)]
     pub(crate) fn light_fence() {
+        // Pairs with `heavy_fence`, and with the fence in `Signal::park`. A Relaxed flag may choose between
+        // two kinds of fence, because both are correct.
         if KERNEL_FENCES.load(Ordering::Relaxed) {
             // The `membarrier` call in `heavy_fence` orders the CPU's accesses. This fence only keeps the
             // compiler from reordering them.
@@ -109,6 +113,7 @@ mod membarrier {
     /// after registration, for example by a sandbox.
     #[cold]
     pub(crate) fn heavy_fence() -> bool {
+        // The fence pairs with the one in `light_fence`.
         fence(Ordering::SeqCst);
         let reached = if BETWEEN_PROCESSES.load(Ordering::Relaxed) {
             call(libc::MEMBARRIER_CMD_GLOBAL_EXPEDITED)

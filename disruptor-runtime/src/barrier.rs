@@ -149,6 +149,8 @@ impl<M: Memory, const STAGE: usize> Barrier<M> for After<STAGE> {
 
     fn signals(&self, memory: &M, next: Sequence, visit: &mut Visit<'_>) {
         let words = memory.stage(STAGE);
+        // Relaxed: the fences in `Signal::park` and `notify` order the load, and the barrier then loads the
+        // word again with Acquire.
         visit(memory.advanced(STAGE), &|| has_progress(words.word.load(Ordering::Relaxed), next));
     }
 }
@@ -182,6 +184,8 @@ impl<M: Memory, const FIRST: usize, const COUNT: usize> Barrier<M> for Workers<F
     }
 
     fn signals(&self, memory: &M, next: Sequence, visit: &mut Visit<'_>) {
+        // Relaxed: the fences in `Signal::park` and `notify` order the load, and the barrier then loads the
+        // word again with Acquire.
         for worker in 0..COUNT {
             let words = memory.stage(FIRST + worker);
             visit(memory.advanced(FIRST + worker), &|| {

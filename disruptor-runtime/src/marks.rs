@@ -81,6 +81,7 @@ impl Marks {
 
     /// Clears all marks. No stage may be using them during the call.
     pub(crate) fn clear(&self) {
+        // Relaxed: no stage uses the words now, and the next one gets them under a lock.
         self.words().iter().for_each(|word| word.store(0, Ordering::Relaxed));
     }
 

@@ -106,10 +106,12 @@ impl<'a> Notes<'a> {
     }
 
     fn get(self, index: usize) -> Option<u64> {
+        // Relaxed: the locks of the ring's file order it after `set`.
         self.0.get(index).map(|word| word.load(Ordering::Relaxed))
     }
 
     fn set(self, index: usize, value: u64) {
+        // Relaxed: no other process has the segment.
         if let Some(word) = self.0.get(index) {
             word.store(value, Ordering::Relaxed);
         }

@@ -96,6 +96,8 @@ pub unsafe fn snapshot(shared: *const u8, layout: &Layout, outline: Outline) -> 
     let mut first = 0;
     let mut halting = false;
     let mut rows = Vec::new();
+    // The halt flags are Relaxed: they order no data. The Acquire load of the head pairs with the producers'
+    // Release operations on it.
     for (stage, workers) in stages {
         let words: Vec<_> = (first..first + workers)
             // SAFETY: the caller guarantees that the words are there. They consist of atomics.

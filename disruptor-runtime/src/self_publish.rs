@@ -128,6 +128,7 @@ impl PollerTimeout {
 /// Finds a stage with this mark that hasn't handled the event `must_pass`. Returns the stage and the next
 /// sequence that it will handle.
 fn held_back_by<M: Memory>(memory: &M, mark: usize, must_pass: i64) -> Option<(usize, Sequence)> {
+    // Relaxed: the word belongs to this thread, or to a poller that this thread polled last.
     let mut marked = memory
         .stages()
         .iter()

@@ -75,6 +75,8 @@ impl Waiting {
     /// Like [`has_waiters`](Self::has_waiters), if all waiters [doze](Signal::doze).
     #[inline(always)]
     pub(crate) fn has_dozing_waiters(&self) -> bool {
+        // Relaxed: the caller's fence orders this load for a parked thread. A dozing thread may be missed:
+        // it checks the word again when all stores have long been visible, and parks with a timeout.
         self.waiters.load(Ordering::Relaxed) != 0
     }
 }
@@ -196,6 +198,8 @@ impl<'a> Signal<'a> {
             return self.park_between(settling, limit, announce, ready);
         }
         let mut guard = lock(&parking.wakers);
+        // Relaxed: the lock protects the counts, and the fence that follows orders them before the check of
+        // the word.
         waiting.waiters.fetch_add(1, Ordering::Relaxed);
         let wakes = parking.wakes.load(Ordering::Relaxed);
         announce();

@@ -12,6 +12,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock};
 
+use bytes::Buf;
+
 use crate::child::{lock, report};
 
 pub(crate) const LOG: &str = "undo";
@@ -68,32 +70,21 @@ impl<'a> Record<'a> {
     /// Reads the first record. Returns `None` at the end of the log, or where a kill has truncated it.
     pub(crate) fn decode(log: &mut &'a [u8]) -> Option<Self> {
         let length = u32::from_le_bytes(*log.first_chunk()?) as usize;
-        let (record, rest) = log.split_at_checked(length)?;
-        *log = rest;
-        let mut fields = Fields(record.get(5..)?);
-        Some(match record[4] {
+        let fields = &mut log.split_off(..length)?.get(4..)?;
+        Some(match fields.try_get_u8().ok()? {
             0 => Self::Write {
-                node: fields.number()?,
-                before: fields.number()?,
-                offset: fields.number()?,
-                length: fields.number()?,
-                old: fields.string()?,
+                node: fields.try_get_u64_le().ok()?,
+                before: fields.try_get_u64_le().ok()?,
+                offset: fields.try_get_u64_le().ok()?,
+                length: fields.try_get_u64_le().ok()?,
+                old: string(fields)?,
             },
-            1 => Self::Create { path: fields.path()? },
-            2 => {
-                let kept = fields.number()?;
-                Self::Rename { from: fields.path()?, to: fields.path()?, kept }
-            }
-            3 => {
-                let kept = fields.number()?;
-                Self::Remove { path: fields.path()?, kept }
-            }
-            4 => Self::Done { step: fields.number()? },
-            5 => Self::Sync { node: fields.number()?, begun: fields.number()? },
-            6 => {
-                let begun = fields.number()?;
-                Self::SyncDirectory { path: fields.path()?, begun }
-            }
+            1 => Self::Create { path: path(fields)? },
+            2 => Self::Rename { kept: fields.try_get_u64_le().ok()?, from: path(fields)?, to: path(fields)? },
+            3 => Self::Remove { kept: fields.try_get_u64_le().ok()?, path: path(fields)? },
+            4 => Self::Done { step: fields.try_get_u64_le().ok()? },
+            5 => Self::Sync { node: fields.try_get_u64_le().ok()?, begun: fields.try_get_u64_le().ok()? },
+            6 => Self::SyncDirectory { begun: fields.try_get_u64_le().ok()?, path: path(fields)? },
             _ => return None,
         })
     }
@@ -103,25 +94,13 @@ fn bytes(path: &Path) -> &[u8] {
     path.as_os_str().as_bytes()
 }
 
-struct Fields<'a>(&'a [u8]);
+fn string<'a>(fields: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let length = fields.try_get_u32_le().ok()?;
+    fields.split_off(..length as usize)
+}
 
-impl<'a> Fields<'a> {
-    fn number(&mut self) -> Option<u64> {
-        let (number, rest) = self.0.split_first_chunk()?;
-        self.0 = rest;
-        Some(u64::from_le_bytes(*number))
-    }
-
-    fn string(&mut self) -> Option<&'a [u8]> {
-        let (length, rest) = self.0.split_first_chunk()?;
-        let (string, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
-        self.0 = rest;
-        Some(string)
-    }
-
-    fn path(&mut self) -> Option<&'a Path> {
-        Some(Path::new(OsStr::from_bytes(self.string()?)))
-    }
+fn path<'a>(fields: &mut &'a [u8]) -> Option<&'a Path> {
+    Some(Path::new(OsStr::from_bytes(string(fields)?)))
 }
 
 /// The log of the running program.

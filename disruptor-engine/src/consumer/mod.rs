@@ -407,6 +407,7 @@ impl Consumer {
     /// Panics if the consumer has no name.
     pub fn hold(&mut self, events: u32) {
         let named = self.named.as_ref().expect(NEEDS_NAME);
+        // Relaxed: it takes effect at one of the next batches.
         named.max_lag.store(events.into(), Ordering::Relaxed);
     }
 
@@ -476,6 +477,7 @@ impl Consumer {
 
     /// Asks the journal's thread to keep new batches in memory, and to sync them at once.
     pub(crate) fn go_live(&mut self) {
+        // Relaxed: consumers read a batch from the files if it wasn't copied into memory.
         if !std::mem::replace(&mut self.is_live, true) {
             self.core.live_consumers.fetch_add(1, Ordering::Relaxed);
             self.core.hurry();

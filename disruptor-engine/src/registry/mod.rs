@@ -329,6 +329,7 @@ impl Named {
         if moved.is_some() {
             self.store()?;
         }
+        // Relaxed: the stream is closed, and only this thread uses it.
         if has_lost_state {
             let path = self.snapshot_path();
             files::rename(&path, &path.with_extension("cut")).map_err(Error::io("move", &path))?;

@@ -119,6 +119,7 @@ impl Signal {
     /// Whether nothing more will be committed. Call this before [`committed`](Self::committed), to get the
     /// final value.
     pub(crate) fn has_ended(&self) -> bool {
+        // Acquire: pairs with the Release store in `end`.
         self.ended.load(Ordering::Acquire)
     }
 

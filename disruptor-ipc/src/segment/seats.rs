@@ -39,6 +39,7 @@ impl Segment {
     /// Takes a seat for this process. Fails if another live process has it.
     pub(crate) fn take(&self, seat: usize) -> Result<(), Error> {
         let begun = Instant::now();
+        // Relaxed: these values only decide how long to wait, and the other process polls them.
         while !self.try_take(seat, SeatState::Taken)? {
             let held = self.seat(seat);
             // Wait longer if the lock is held only temporarily: by a process that is leaving, cleaning up
@@ -174,6 +175,7 @@ impl Segment {
         // Read the state after the lock, because another process may record the death while the lock is being
         // checked.
         let (is_dead, words) = (self.is_dead(seat), self.seat(seat));
+        // Relaxed: it follows the Acquire load in `Seat::state`.
         let (state, pid) = (words.state(), words.pid.load(Ordering::Relaxed));
         let status = match state {
             SeatState::Absent => Status::Absent,

@@ -47,6 +47,8 @@ impl<M: Memory, const STAGE: usize, U: Barrier<M>> Barrier<M> for AfterPoller<ST
 
     fn signals(&self, memory: &M, next: Sequence, visit: &mut Visit<'_>) {
         let words = memory.stage(STAGE);
+        // Relaxed: the fences in `Signal::park` and `notify` order the load, and the barrier then loads the
+        // word again with Acquire.
         if self.released || is_released(words) {
             self.upstreams.signals(memory, next, visit);
         } else {
@@ -123,6 +125,8 @@ impl<M: Memory, const STAGE: usize> Barrier<M> for PollerGate<STAGE> {
 
     fn signals(&self, memory: &M, next: Sequence, visit: &mut Visit<'_>) {
         let words = memory.stage(STAGE);
+        // Relaxed: the fences in `Signal::park` and `notify` order the load, and the barrier then loads the
+        // word again with Acquire.
         if is_released(words) {
             visit(memory.published(), &|| has_progress(Self::word(memory), next));
         } else {
@@ -133,5 +137,7 @@ impl<M: Memory, const STAGE: usize> Barrier<M> for PollerGate<STAGE> {
 
 /// True once the poller with these words is released.
 fn is_released(words: &StageWords) -> bool {
+    // Acquire: pairs with the Release store in `StageWords::end`, so a thread that sees the end also sees
+    // `released`.
     words.word.load(Ordering::Acquire) & END != 0 && words.cold.is_released()
 }

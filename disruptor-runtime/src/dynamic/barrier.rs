@@ -150,6 +150,8 @@ impl<E: Send + Sync, P: Publication> Barrier<Dynamic<E, P>> for Upstreams {
     }
 
     fn signals(&self, memory: &Dynamic<E, P>, next: Sequence, visit: &mut Visit<'_>) {
+        // Relaxed: the fences in `Signal::park` and `notify` order the load, and the barrier then loads the
+        // word again with Acquire.
         match &self.source {
             Source::Head(head, _) => head.signals(memory, next, &mut |published, has_progress| {
                 visit(published, &|| self.is_leaving(memory) || has_progress());

@@ -169,6 +169,8 @@ impl<E: Send + Sync, P: Publication> Barrier<Dynamic<E, P>> for Gates {
     }
 
     fn signals(&self, memory: &Dynamic<E, P>, next: Sequence, visit: &mut Visit<'_>) {
+        // The Acquire loads of the version pair with the Release operation in `changed`. The words are
+        // Relaxed, as in `After::signals`.
         let (words, version) = {
             let list = lock(&memory.gates);
             let words: Vec<_> = list.gates.iter().map(|gate| (gate.word, gate.mask())).collect();

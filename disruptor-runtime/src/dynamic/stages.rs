@@ -349,6 +349,7 @@ impl<E: Send + Sync, P: Publication> Dynamic<E, P> {
 
     /// Resets words that no stage reads any more, and makes them available to new stages.
     pub(super) fn reuse(&self, registry: &mut super::Registry, words: Vec<usize>) {
+        // Relaxed: the registry is locked, and no thread reads the word.
         for &word in &words {
             let removal = self.removal(word);
             removal.leaving.store(false, Ordering::Relaxed);

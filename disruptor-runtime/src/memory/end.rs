@@ -46,6 +46,8 @@ pub(crate) fn check<M: Memory>(memory: &M) {
     progress.ended = true;
     progress.dropping += 1;
     drop(progress);
+    // The SeqCst fence pairs with `seen_in_time` after a publication: either the producer sees the close, or
+    // this thread sees the publication. Only models have that fence, so this thread also waits.
     if needs_drop::<M::Event>() {
         // Reject further claims now. The thread that closes the pipeline sets the state first, and may not
         // have closed the producers' side yet.

@@ -494,6 +494,7 @@ impl<M: Memory> AnyMemory for M {
 pub(crate) fn begin_at<M: Memory>(memory: &M, first: Sequence) {
     let first = first.clamp(0, LAST);
     memory.head().begin_at(first);
+    // Relaxed: no other thread has started yet.
     for stage in memory.stages() {
         stage.word.store(first, Ordering::Relaxed);
     }
@@ -512,6 +513,8 @@ impl StageWords {
 
     /// Resets the words so that another stage can use them. No thread may be reading them.
     pub(crate) fn reset(&self) {
+        // Relaxed: no thread reads the word between its release and its next use, and both happen under the
+        // registry's lock.
         self.word.store(0, Ordering::Relaxed);
         self.cold.skipped.store(0, Ordering::Relaxed);
         self.cold.thread.store(0, Ordering::Relaxed);

@@ -10,7 +10,7 @@ use crate::memory::{AnyMemory, Memory};
 use crate::publication::Publication;
 
 /// A single producer checks for room, and for a close, once per this many batches. In measurements, the
-/// values 8, 16 and 32 were about equally fast (docs/operating/tuning.md).
+/// values 8, 16 and 32 were about equally fast (docs/internals/hot-path.md).
 const BATCHES_PER_CHECK: usize = 16;
 
 /// The fast path is used only if the ring can hold this many groups of `BATCHES_PER_CHECK` batches. In a

@@ -10,14 +10,14 @@ use crate::publication::{Claimant, Publication};
 use crate::sync::black_box;
 
 /// A single producer checks for room, and for a close, once per this many events. In measurements, 32 was
-/// faster than 8 and 16 (docs/operating/tuning.md). With a larger value, the producer would detect a close
+/// faster than 8 and 16 (docs/internals/hot-path.md). With a larger value, the producer would detect a close
 /// later.
 const STRETCH: usize = 32;
 
 /// In rings smaller than this, the producer checks for room before every event. A small ring is full most of
 /// the time. If the producer waited for `STRETCH` free slots there, it would sit idle while some slots were
 /// already free. With spinning wait strategies, that halved the throughput of a 16-slot ring, and made no
-/// difference at 256 slots or more (docs/operating/tuning.md).
+/// difference at 256 slots or more (docs/internals/hot-path.md).
 const MIN_RING: usize = 2048;
 
 impl<Types: ProducerTypes> Producer<Types> {

@@ -10,7 +10,7 @@ use crate::memory::Memory;
 use crate::prefetch::{LINE, prefetch};
 
 /// Prefetch distance in bytes. Distances of 4, 8, 16 and 20 cache lines were measured, and 8 was the fastest
-/// or nearly so (docs/operating/tuning.md).
+/// or nearly so (docs/internals/hot-path.md).
 const DISTANCE_BYTES: usize = 8 * LINE;
 /// The size of the largest event to prefetch. Prefetching made no difference for 256-byte events, and took 6
 /// % more time for 1,024-byte events.

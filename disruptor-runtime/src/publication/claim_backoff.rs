@@ -19,7 +19,7 @@ use crate::sync::{Stopwatch, of_thread, spin_for};
 
 /// After claiming a sequence that is a multiple of this value, a producer backs off before its next claim. It
 /// does so only if other producers have claimed slots since its previous claim. Values from 4 to 64 were
-/// measured, and 8 was the best or nearly so (docs/operating/tuning.md).
+/// measured, and 8 was the best or nearly so (docs/internals/hot-path.md).
 pub(super) const BACK_OFF_EVERY: Sequence = 8;
 /// The length of a backoff, as a multiple of the time that a contended claim takes.
 const BACK_OFF: u32 = 100;

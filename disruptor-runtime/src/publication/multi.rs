@@ -46,6 +46,7 @@ impl<S: Stamps> Stamped<S> {
     /// after enough attempts.
     #[cold]
     fn refuse(&self, claim: Sequence, count: usize) -> Option<Sequence> {
+        // Relaxed: after the close, no thread relies on this count.
         if claim != DIVERTED {
             self.claimed.fetch_sub(count as i64, Ordering::Relaxed);
         }
@@ -103,11 +104,13 @@ unsafe impl<S: Stamps> Publication for Stamped<S> {
     }
 
     fn begin_at(&self, first: Sequence) {
+        // Relaxed: no other thread has started yet.
         self.claimed.store(first, Ordering::Relaxed);
         self.published().begin_at(first);
     }
 
     fn join(&self) -> Claimant {
+        // Relaxed: the producer that is cloned still exists, so the count can't reach 0 meanwhile.
         self.ends.producers.fetch_add(1, Ordering::Relaxed);
         Claimant { next: 0, limit: self.stamps.stamps().len() as i64, backs_off: false, lap: Lap::NONE }
     }
@@ -121,6 +124,7 @@ unsafe impl<S: Stamps> Publication for Stamped<S> {
 
     #[inline]
     fn try_claim(&self, claimant: &mut Claimant, count: usize) -> Result<Sequence, Refused> {
+        // Relaxed: the counter only hands out numbers. The limit and the stamps order the data.
         let mut claimed = self.claimed.load(Ordering::Relaxed);
         loop {
             if claimed & END != 0 {
@@ -216,16 +220,19 @@ unsafe impl<S: Stamps> Publication for Stamped<S> {
     }
 
     fn claimed(&self) -> Sequence {
+        // Acquire: both loads pair with the Release operations in `end`.
         let claimed = progress::count(self.claimed.load(Ordering::Acquire));
         claimed.min(self.ends.last.load(Ordering::Acquire))
     }
 
     fn is_closed(&self) -> bool {
+        // Relaxed: `SlowPath::closed` reads the state after an Acquire fence.
         self.claimed.load(Ordering::Relaxed) & END != 0
     }
 
     #[inline(always)]
     fn refuses_claims(&self) -> bool {
+        // Relaxed: the fences in `seen_in_time` and `end::check` order it.
         self.ends.last.load(Ordering::Relaxed) != i64::MAX
     }
 

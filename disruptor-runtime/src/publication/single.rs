@@ -79,6 +79,7 @@ unsafe impl Publication for Single {
     }
 
     fn begin_at(&self, first: Sequence) {
+        // Relaxed: no other thread has started yet.
         self.cursor.store(first, Ordering::Relaxed);
     }
 
@@ -171,6 +172,7 @@ unsafe impl Publication for Single {
 
     fn halt(&self) {
         Self::close(self);
+        // Release: pairs with the Acquire load in `poll`.
         // A producer that is publishing right now overwrites this flag when it stores the cursor. It may do
         // so several times if it has claimed slots in advance (`producer/each.rs`). Each overwrite delays the
         // halt by only one batch, because stages also check the pipeline's state before they wait and between
@@ -179,16 +181,19 @@ unsafe impl Publication for Single {
     }
 
     fn claimed(&self) -> Sequence {
+        // Acquire: pairs with the Release store in `commit`.
         progress::count(self.cursor.load(Ordering::Acquire))
     }
 
     #[inline(always)]
     fn is_closed(&self) -> bool {
+        // Relaxed: `SlowPath::closed` reads the state after an Acquire fence.
         is_closed(self.limit.load(Ordering::Relaxed))
     }
 
     #[inline(always)]
     fn refuses_claims(&self) -> bool {
+        // Relaxed: the fences in `seen_in_time` and `end::check` order it.
         self.limit.load(Ordering::Relaxed) < 0
     }
 

@@ -110,12 +110,15 @@ impl<'a> Published<'a> {
     /// Returns the stamp in the sequence's slot, and whether the stamp belongs to this sequence's lap.
     #[inline(always)]
     fn stamp(self, sequence: Sequence) -> (u32, bool) {
+        // Relaxed: `poll` ends with an Acquire fence, and the caller of `is_hole` got the sequence from a
+        // progress word.
         let stamp = self.slot(sequence).load(Ordering::Relaxed);
         (stamp, (stamp ^ self.plain_stamp(sequence)) >> LAP_SHIFT == 0)
     }
 
     /// Marks everything before `first` as published.
     pub(super) fn begin_at(self, first: Sequence) {
+        // Relaxed: no other thread has started yet.
         for sequence in first - self.0.len() as i64..first {
             self.slot(sequence).store(self.plain_stamp(sequence), Ordering::Relaxed);
         }
@@ -271,6 +274,8 @@ impl<'a> Published<'a> {
     #[inline(always)]
     fn scan_plain(self, next: Sequence, end: Sequence) -> Sequence {
         let mut seen = next;
+        // Relaxed: the Acquire fence at the end of `poll` pairs with the Release stores in `mark` and
+        // `mark_holes`.
         while seen < end {
             // Scan only up to the end of the ring in each round, so that all stamps are expected to have the
             // same lap number.

@@ -47,6 +47,8 @@ impl Signal<'_> {
         let waker = waker.clone();
         let mut wakers = lock(&self.parking.wakers);
         let before = wakers.0.insert(waiter, waker);
+        // Relaxed: the lock protects the count, and the fence that follows orders it before the check of the
+        // word.
         if self.parking.segment.is_some() {
             self.announce_task();
         } else if before.is_none() {

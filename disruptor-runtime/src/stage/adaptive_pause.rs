@@ -67,7 +67,7 @@ impl Source {
 /// With batches of this size or larger, the stage and the writer don't run in lockstep.
 const LARGE_BATCH: i64 = 512;
 /// The length of a pause. This was the best of the measured values from 0.4 to 12 µs
-/// (docs/operating/tuning.md).
+/// (docs/internals/hot-path.md).
 const REST: Duration = Duration::from_micros(2);
 /// The number of small batches in one measurement period, called a turn. The stage reads the clock at the end
 /// of each turn.

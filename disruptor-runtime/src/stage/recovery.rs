@@ -62,6 +62,7 @@ impl Recovery {
         words.counters.fault();
         let (sequence, error, tries) = (failed.sequence, failed.error.as_ref(), self.tries);
         let fault = Fault { stage: at.name, sequence, error, tries };
+        // Relaxed: the count of skipped events orders no other data.
         match policy.decide(&fault) {
             Decision::Stop => Err(Stopped::Failed(failed)),
             Decision::Skip => {

@@ -267,7 +267,7 @@ fn timeouts<M: Memory, A: Apply<M::Event>, T: Tail<M>>(
 /// slots.
 fn default_batch<M: Memory>(memory: &M) -> usize {
     // Batch sizes from 256 to a whole ring were measured. This size was the fastest for rings of 8,192 and
-    // 65,536 slots, with events of 8 to 32 bytes (docs/operating/tuning.md).
+    // 65,536 slots, with events of 8 to 32 bytes (docs/internals/hot-path.md).
     const MAX_EVENTS: usize = 2048;
     const MAX_BYTES: usize = 64 << 10;
     const MIN_EVENTS: usize = 64;

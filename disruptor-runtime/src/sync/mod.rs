@@ -118,6 +118,7 @@ pub(crate) use of_thread;
 /// builds it does nothing.
 #[inline(always)]
 pub(crate) fn seen_in_time() {
+    // Pairs with the fence in `end::check`.
     if cfg!(any(disruptor_loom, disruptor_shuttle)) {
         fence(Ordering::SeqCst);
     }
