@@ -30,7 +30,7 @@ step_lint() {
   mapfile -t python < <(scripts '*.py' '^#!.*\bpython')
   ruff check --no-cache "${python[@]}"
   ruff format --no-cache --check "${python[@]}"
-  # The tests of the Python client import it, and the servers of `ci/clients`.
+  # The tests import the Python client and their rig.
   local -x MYPYPATH=clients/python:tests/python
   # Scripts import their neighbours, and names repeat between directories.
   for directory in $(dirname "${python[@]}" | sort -u); do
