@@ -1,5 +1,4 @@
-//! Tests the instruction counts: the derived metrics, the baseline's tolerance, and the table in the
-//! documentation.
+//! Tests the instruction counts: the derived metrics, and the baseline with its tolerance.
 
 /// Includes modules of the counting package, which isn't part of the workspace. These modules don't need
 /// valgrind.
@@ -16,12 +15,11 @@ include_bench_modules!(
     "../../benches/instructions/src/measures.rs" measures
 );
 
-use baseline::{Baseline, compiler, table, with_table, written};
+use baseline::{Baseline, compiler, written};
 use counts::{Counts, Figure, figures};
 use measures::{Counted, MEASURES};
 
 const FILE: &str = include_str!("../../benches/instructions/baseline.txt");
-const PAGE: &str = include_str!("../../docs/operating/tuning.md");
 
 /// Returns the counts of a run in which each event takes ten instructions and each batch takes an additional
 /// 640.
@@ -118,17 +116,11 @@ fn the_compiler_name_has_release_and_host() {
 }
 
 #[test]
-fn the_documentation_matches_the_baseline() {
+fn the_baseline_has_every_measure() {
     let baseline = Baseline::parse(FILE).expect("it was written by `ci/instructions --accept`");
     let figures: Vec<Figure> = MEASURES
         .iter()
         .map(|measure| (measure, baseline.figure(measure.name).expect("each measure is in the baseline")))
         .collect();
     assert_eq!(baseline.faults(&figures), [""; 0]);
-    let page = with_table(PAGE, &table(&figures)).expect("the page has a place for it");
-    assert!(
-        page == PAGE,
-        "docs/operating/tuning.md has other figures than the baseline: run `ci/instructions --accept`"
-    );
-    assert!(with_table("no marks", "").is_err());
 }

@@ -96,36 +96,11 @@ pub fn grown(was: f64, is: f64) -> f64 {
 pub fn written(compiler: &str, figures: &[Figure]) -> String {
     let mut text = format!(
         "# Instructions of the hot path, counted by valgrind. `{ACCEPT}` writes this file.\n\
-         # docs/operating/tuning.md says what each figure is.\n\
          {compiler}\n\n"
     );
     for (measure, figure) in figures {
-        writeln!(text, "{:<28}{figure:>8.2}  {}", measure.name, measure.each).expect("a string has room");
-    }
-    text
-}
-
-/// Returns the results as a table for the documentation.
-pub fn table(figures: &[Figure]) -> String {
-    let mut text = "| measure | instructions | what is counted |\n|---|---|---|\n".to_owned();
-    for (measure, figure) in figures {
-        writeln!(text, "| `{}` | {figure:.2} {} | {} |", measure.name, measure.each, measure.what)
+        writeln!(text, "{:<28}{figure:>8.2}  {:<10}{}", measure.name, measure.each, measure.what)
             .expect("a string has room");
     }
     text
-}
-
-const BEGIN: &str = "<!-- counted instructions -->\n";
-const END: &str = "<!-- end of counted instructions -->\n";
-
-/// Returns the page with this table inserted between its markers.
-///
-/// # Errors
-/// Returns an error message if the page has no markers.
-pub fn with_table(page: &str, table: &str) -> Result<String, String> {
-    let parts = page.split_once(BEGIN).and_then(|(before, rest)| Some((before, rest.split_once(END)?.1)));
-    let Some((before, after)) = parts else {
-        return Err(format!("it has no `{}` with a `{}` after it", BEGIN.trim_end(), END.trim_end()));
-    };
-    Ok(format!("{before}{BEGIN}{table}{END}{after}"))
 }

@@ -7,11 +7,10 @@ use std::io::Read;
 use std::process::{Command, ExitCode};
 use std::{env, fs, io};
 
-use instructions::{Baseline, Counts, EVENTS, Figure, compiler, figures, grown, table, with_table, written};
+use instructions::{Baseline, Counts, EVENTS, Figure, compiler, figures, grown, written};
 use serde::Deserialize;
 
 const BASELINE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/baseline.txt");
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/operating/tuning.md");
 
 fn main() -> ExitCode {
     match check() {
@@ -39,7 +38,8 @@ fn check() -> Result<ExitCode, String> {
         Command::new(&rustc).arg("-vV").output().map_err(|error| format!("{rustc} -vV: {error}"))?;
     let here = compiler(&String::from_utf8_lossy(&version.stdout));
     if accepts {
-        accept(&here, &figures)?;
+        fs::write(BASELINE, written(&here, &figures)).map_err(|error| format!("{BASELINE}: {error}"))?;
+        println!("instructions: benches/instructions/baseline.txt now has the figures of {here}");
         return Ok(ExitCode::SUCCESS);
     }
     let baseline = fs::read_to_string(BASELINE).map_err(|error| format!("{BASELINE}: {error}"))?;
@@ -79,20 +79,6 @@ fn print(figures: &[Figure], baseline: &Baseline) {
         let line = format!("{:<28}{was:>10}{is:>10.2}  {:<10}{change}", measure.name, measure.each);
         println!("{}", line.trim_end());
     }
-}
-
-/// Writes the baseline, and the table in the documentation.
-fn accept(compiler: &str, figures: &[Figure]) -> Result<(), String> {
-    let page = fs::read_to_string(PAGE).map_err(|error| format!("{PAGE}: {error}"))?;
-    let page = with_table(&page, &table(figures)).map_err(|error| format!("{PAGE}: {error}"))?;
-    for (path, text) in [(BASELINE, written(compiler, figures)), (PAGE, page)] {
-        fs::write(path, text).map_err(|error| format!("{path}: {error}"))?;
-    }
-    println!(
-        "instructions: benches/instructions/baseline.txt and docs/operating/tuning.md now have the figures \
-         of {compiler}"
-    );
-    Ok(())
 }
 
 /// The parts of gungraun's summary of a bench that are used here.

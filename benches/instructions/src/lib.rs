@@ -7,7 +7,7 @@ mod baseline;
 mod counts;
 mod measures;
 
-pub use baseline::{ACCEPT, Baseline, TOLERANCE, compiler, grown, table, with_table, written};
+pub use baseline::{ACCEPT, Baseline, TOLERANCE, compiler, grown, written};
 pub use counts::{Counts, Figure, figures};
 pub use measures::{Counted, MEASURES, Measure};
 
