@@ -7,8 +7,6 @@
 mod agents {}
 #[doc = include_str!("../../../docs/library/builder.md")]
 mod builder {}
-#[doc = include_str!("../../../docs/reference/compile-errors.md")]
-mod compile_errors {}
 #[doc = include_str!("../../../docs/library/pipelines.md")]
 mod guide {}
 #[doc = include_str!("../../../docs/library/journal.md")]

@@ -37,7 +37,7 @@ fn message(code: Code) -> Option<&'static str> {
 }
 
 /// Returns the errors that rustc shows for all files in `tests/ui`.
-pub(super) fn ui_errors() -> String {
+fn ui_errors() -> String {
     let ui = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/ui");
     let mut shown = String::new();
     for folder in fs::read_dir(ui).expect("the tests that must not compile") {

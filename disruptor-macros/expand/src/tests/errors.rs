@@ -1,6 +1,6 @@
 //! The errors of declarations, and the code that is still generated for them.
 
-use super::{errors, expand, pretty, reference};
+use super::{errors, expand, pretty};
 
 /// Returns the only error of a declaration.
 fn error(declaration: &str) -> String {
@@ -15,7 +15,6 @@ fn rejects(declaration: &str, text: &str, help: &str) {
     let (found, helped) = error.split_once("\nhelp: ").unwrap_or((&error, ""));
     assert_eq!(found, text, "for `{declaration}`");
     assert!(helped.contains(help), "the help `{helped}` of `{declaration}` should contain `{help}`");
-    reference::assert_quoted(text);
 }
 
 #[test]
@@ -613,7 +612,6 @@ fn a_sum_that_only_a_move_closure_sees_is_a_warning() {
         declared.report.warnings().map(|(_, text)| text.to_owned()).collect::<Vec<_>>()
     };
     let text = "the closure of `add` adds to its own copy of `sum`, and nothing reads that copy";
-    reference::assert_quoted(text);
     for lost in [
         "move |price, _| sum += price",
         "move |price, _| { sum += price; }",

@@ -1,18 +1,14 @@
 //! Compares the documentation of the language with the code: settings, options and errors.
 
-use std::collections::HashMap;
 use std::fs;
 use std::path::Path;
 
 use proc_macro2::{TokenStream, TokenTree};
 
-use super::codes::ui_errors;
 use super::errors;
 use disruptor_syntax::settings::{OPTIONS, Row, SETTINGS, WAITS, WAITS_WITH_FIELDS};
 
 const LANGUAGE: &str = include_str!("../../../../docs/reference/language.md");
-
-const ERRORS: &str = include_str!("../../../../docs/reference/compile-errors.md");
 
 /// The tables in the documentation of `disruptor!`.
 const TABLES: &str = include_str!("../../../../src/settings.md");
@@ -20,13 +16,6 @@ const TABLES: &str = include_str!("../../../../src/settings.md");
 /// The file that documents the settings and options for editors. It must contain the same texts as the
 /// tables.
 const WORDS: &str = include_str!("../../../../src/__private/words.rs");
-
-/// The files with the runtime's messages for wrong types.
-const RUNTIME: [&str; 3] = [
-    include_str!("../../../../disruptor-runtime/src/stage/diagnostics.rs"),
-    include_str!("../../../../disruptor-runtime/src/stage/on_error.rs"),
-    include_str!("../../../../disruptor-runtime/src/stage/shard.rs"),
-];
 
 #[test]
 fn every_setting_and_option_has_its_row_in_the_language_reference() {
@@ -90,37 +79,9 @@ fn every_wait_strategy_is_in_all_lists_and_pages() {
 }
 
 #[test]
-fn the_page_of_compile_errors_quotes_every_error_once() {
-    let quoted = quoted();
-    let shown = ui_errors();
-    // The macro's own errors can be recognized by the `help:` line that follows them.
-    let lines: Vec<_> = shown.lines().collect();
-    let own = lines.windows(2).filter(|pair| pair[1].trim_start().starts_with("help: "));
-    let own = own.filter_map(|pair| pair[0].strip_prefix("error: "));
-    // The macro emits a warning as the deprecation note of a constant, so strip rustc's text about the
-    // constant.
-    let own = own.map(|text| text.split_once("PROBABLY_A_MISTAKE`: ").map_or(text, |(_, text)| text));
-    let of_types = RUNTIME.iter().flat_map(|text| text.lines());
-    let of_types = of_types.filter_map(|line| line.trim().strip_prefix("message = \"")?.split('"').next());
-    let mut wrong: Vec<_> = own
-        .chain(of_types)
-        .map(|message| (quoted.get(&without_details(message)).copied().unwrap_or(0), message))
-        .filter(|(times, _)| *times != 1)
-        .map(|(times, message)| format!("{times} times: {message}"))
-        .collect();
-    wrong.sort();
-    wrong.dedup();
-    assert!(
-        wrong.is_empty(),
-        "docs/reference/compile-errors.md should quote each of these once:\n{}",
-        wrong.join("\n")
-    );
-}
-
-#[test]
 fn examples_that_must_not_compile_cause_the_error_they_show() {
     let mut examples = 0;
-    let parts = [LANGUAGE, ERRORS].into_iter().flat_map(|page| page.split("```compile_fail\n").skip(1));
+    let parts = LANGUAGE.split("```compile_fail\n").skip(1);
     for example in parts.filter_map(|rest| rest.split("```").next()) {
         let shown: Vec<_> =
             example.lines().filter_map(|line| line.trim().strip_prefix("// error: ")).collect();
@@ -133,7 +94,7 @@ fn examples_that_must_not_compile_cause_the_error_they_show() {
         assert_eq!(first, shown, "in\n{example}");
         examples += 1;
     }
-    assert!(examples > 0, "no page has an example that must not compile");
+    assert!(examples > 0, "the page has no example that must not compile");
 }
 
 /// Returns the contents of each `disruptor! { … }`, including those in groups.
@@ -150,61 +111,4 @@ fn declarations(tokens: &[TokenTree]) -> Vec<String> {
         }
     }
     found
-}
-
-/// Fails unless the page of compile errors quotes this message.
-#[track_caller]
-pub(super) fn assert_quoted(message: &str) {
-    assert!(
-        quoted().contains_key(&without_details(message)),
-        "docs/reference/compile-errors.md should quote: {message}"
-    );
-}
-
-/// Returns how often the page of compile errors quotes each message, in its general form.
-fn quoted() -> HashMap<String, usize> {
-    let mut quoted = HashMap::new();
-    for span in spans() {
-        *quoted.entry(without_details(&span)).or_default() += 1;
-    }
-    quoted
-}
-
-/// Returns the code spans in the tables of that page.
-fn spans() -> Vec<String> {
-    let mut spans = vec![];
-    for line in ERRORS.lines().filter(|line| line.starts_with("| ")) {
-        let mut rest = line;
-        while let Some(start) = rest.find('`') {
-            rest = &rest[start..];
-            let fence = &rest[..rest.len() - rest.trim_start_matches('`').len()];
-            let after = &rest[fence.len()..];
-            // A Markdown code span ends at a run of as many backticks as it began with.
-            let runs = after.match_indices('`').map(|(at, _)| at);
-            let end = runs.filter(|at| !after[..*at].ends_with('`')).find(|at| {
-                let run = &after[*at..];
-                run.len() - run.trim_start_matches('`').len() == fence.len()
-            });
-            let Some(end) = end else { break };
-            spans.push(after[..end].trim().replace("\\|", "|"));
-            rest = &after[end + fence.len()..];
-        }
-    }
-    spans
-}
-
-/// Removes the variable parts of a message: quoted code, numbers and plurals.
-fn without_details(message: &str) -> String {
-    let quotes = message.split('`').enumerate();
-    let text: String = quotes.map(|(at, part)| if at % 2 == 0 { part } else { "`…`" }).collect();
-    let text = text.replace("{WORKERS}", "0").replace("parameters", "parameter");
-    let mut general = String::new();
-    for character in text.chars() {
-        match character {
-            '0'..='9' if general.ends_with('0') => {}
-            '0'..='9' => general.push('0'),
-            other => general.push(other),
-        }
-    }
-    general
 }
