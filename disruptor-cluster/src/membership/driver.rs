@@ -181,7 +181,7 @@ impl Shared {
         let mut buffer = [0; 2_048];
         loop {
             let sleep = self.act(|inner, now| {
-                inner.node.pass(now);
+                inner.node.run_timers(now);
                 (!inner.stopped).then(|| inner.node.next_deadline().saturating_sub(now))
             });
             let Some(sleep) = sleep else { return };

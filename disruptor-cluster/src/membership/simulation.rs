@@ -189,7 +189,7 @@ impl Network {
                         continue;
                     }
                     let now = self.now - self.slept[number];
-                    self.nodes[number].pass(now);
+                    self.nodes[number].run_timers(now);
                     number
                 }
                 Event::Packet { to, .. } if self.dead[to] => continue,

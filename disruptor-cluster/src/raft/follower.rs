@@ -83,7 +83,7 @@ impl Group {
                 Following::Nobody(reason) => (problem.or(reason), None, None),
             };
             self.show(run, &members, None);
-            self.tell(is_available && status.leader.is_some(), |old| *old = status);
+            self.publish_status(is_available && status.leader.is_some(), |old| *old = status);
             tokio::select! {
                 biased;
                 woken = self.wait(run) => if let Woken::End(next) = woken { return next },

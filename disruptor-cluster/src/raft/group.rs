@@ -22,7 +22,7 @@ use super::store::{Repair, Site, Store};
 use super::types::{DiskId, Key, Members, ReplicaId, Types};
 use super::voters::MIN_VOTERS;
 use crate::lock::lock;
-use crate::replication::{Command, Host, Readiness, Role, Status, Task, Teller};
+use crate::replication::{Command, Host, Readiness, Role, Status, StatusPublisher, Task};
 
 /// How often an active group looks at its host, and for how long it counts as active.
 pub(super) const TURN_INTERVAL: Duration = Duration::from_millis(20);
@@ -60,7 +60,7 @@ pub(super) struct Group {
     pub(super) wishes: Wishes,
     /// The lines that the host hasn't logged yet.
     lines: Vec<String>,
-    pub(super) teller: Teller,
+    pub(super) status_publisher: StatusPublisher,
     _count: Counted,
 }
 
@@ -151,7 +151,7 @@ impl Group {
         key: Key,
         host: Box<dyn Host>,
         commands: mpsc::Receiver<Command>,
-        teller: Teller,
+        status_publisher: StatusPublisher,
     ) -> Self {
         site.node.groups.send_modify(|groups| *groups += 1);
         let (_count, host) = (Counted(site.node.groups.clone()), Arc::new(Mutex::new(host)));
@@ -162,7 +162,7 @@ impl Group {
             commands,
             wishes: Wishes::default(),
             lines: Vec::new(),
-            teller,
+            status_publisher,
             _count,
         }
     }
@@ -176,14 +176,14 @@ impl Group {
                 Ok(Next::Stop) => break,
                 Err(error) => {
                     tracing::warn!(node = self.site.node.settings.node, group = self.key.name, %error, "the replica has failed");
-                    self.tell(false, |status| status.problem = Some(error.to_string()));
+                    self.publish_status(false, |status| status.problem = Some(error.to_string()));
                     if started.elapsed() > 2 * HOST_RETRY_DELAY {
                         backoff.reset();
                     }
                     if let Ok(command) =
                         tokio::time::timeout(backoff.next_delay(), self.commands.recv()).await
                     {
-                        self.obey(command);
+                        self.handle_command(command);
                     }
                 }
             }
@@ -205,8 +205,8 @@ impl Group {
         self.site.node.world.unblock(move || call(&mut **lock(&host))).await;
     }
 
-    pub(super) fn tell(&mut self, is_available: bool, change: impl FnOnce(&mut Status)) {
-        let lines = self.teller.tell(is_available, change);
+    pub(super) fn publish_status(&mut self, is_available: bool, change: impl FnOnce(&mut Status)) {
+        let lines = self.status_publisher.publish_status(is_available, change);
         self.lines.extend(lines);
         let mut lines = std::mem::take(&mut self.lines);
         if let Some(mut host) = self.try_host().filter(|_| !lines.is_empty()) {
@@ -227,18 +227,18 @@ impl Group {
         let is_small = (1..MIN_VOTERS).contains(&members.voting().count()) && own.peers.len() >= MIN_VOTERS;
         let small = "fewer than three replicas vote, so the loss of one server stops the pipeline; start or add a server";
         let warning = warning.or_else(|| is_small.then(|| small.to_owned()));
-        if run.replica.leading().is_some() && self.teller.details.borrow().voters != voters {
+        if run.replica.leading().is_some() && self.status_publisher.details.borrow().voters != voters {
             self.lines.push(format!("the voters are {}", voters.join(", ")));
         }
         let is_resolving = self.wishes.resolve.is_some();
-        self.teller.details.send_modify(|details| {
+        self.status_publisher.details.send_modify(|details| {
             (details.voters, details.warning) = (voters, warning);
             // A command that is still in flight keeps the flag.
             details.is_resolving &= is_resolving || !self.commands.is_empty();
         });
     }
 
-    fn obey(&mut self, command: Option<Command>) {
+    fn handle_command(&mut self, command: Option<Command>) {
         let until = |limit: Duration| Some(Instant::now() + limit.min(MAX_WISH_TIME));
         match command {
             Some(Command::Promote(limit)) => self.wishes.promote = until(limit),
@@ -347,7 +347,7 @@ impl Group {
         drop(run);
         let problem =
             result.as_ref().err().map(ToString::to_string).or_else(|| is_stalled.then(|| STALLED.to_owned()));
-        self.tell(false, |status| {
+        self.publish_status(false, |status| {
             (status.role, status.leader, status.url, status.problem) = (Role::Standby, None, None, problem)
         });
         // An error means that openraft has panicked, and has printed why.
@@ -428,7 +428,7 @@ impl Group {
         tokio::select! {
             biased;
             command = self.commands.recv(), if self.wishes.stop.is_none() => {
-                self.obey(command);
+                self.handle_command(command);
                 Woken::Turn
             }
             Some(order) = run.orders.recv() => match order {

@@ -183,7 +183,7 @@ impl Group {
             {
                 let to = to.filter(|to| successors.contains(to)).or(successors.first().copied());
                 let deadline = if self.wishes.stop.is_some() { *until } else { now + TRANSFER_TIMEOUT };
-                self.tell(false, |status| {
+                self.publish_status(false, |status| {
                     (status.role, status.leader, status.url) = (Role::Standby, None, None)
                 });
                 let has_moved = self.transfer(&replica, vote, to, deadline.min(now + TRANSFER_TIMEOUT)).await;
@@ -221,7 +221,7 @@ impl Group {
                 refusal.clone()
             };
             self.show(run, &members, warning);
-            self.tell(is_available, |status| {
+            self.publish_status(is_available, |status| {
                 *status = Status { role, leader, url, epoch: vote.term, next, lag: 0, problem }
             });
             if !is_available || !is_ready || self.wishes.leave.is_some() {

@@ -9,7 +9,7 @@ use disruptor_engine::Sequence;
 use serde::{Deserialize, Serialize};
 
 use super::types::{Applied, Ballot, Events, History, Id, Key, Member, ReplicaId, StoredEntry};
-use crate::replication::place::NatsRank;
+use crate::replication::checkpoint::NatsRank;
 use crate::replication::record::ConsumerProgress;
 
 #[derive(Debug, Serialize, Deserialize)]

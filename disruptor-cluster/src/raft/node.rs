@@ -125,9 +125,9 @@ impl Node {
         options: Options,
         host: Box<dyn Host>,
     ) -> Replication {
-        let (replication, commands, teller) = Replication::new(self.runtime.clone(), None);
+        let (replication, commands, status_publisher) = Replication::new(self.runtime.clone(), None);
         let site = Site { node: Arc::clone(self), id: key.id, directory: directory.to_owned(), options };
-        self.runtime.spawn(Group::new(site, key, host, commands, teller).run());
+        self.runtime.spawn(Group::new(site, key, host, commands, status_publisher).run());
         replication
     }
 

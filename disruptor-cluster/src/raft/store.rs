@@ -21,7 +21,7 @@ use super::message::Past;
 use super::node::Node;
 use super::types::{Applied, Ballot, History, Id, Members, ReplicaId};
 use crate::lock::lock;
-use crate::replication::place::{Place, RAFT_DIRECTORY};
+use crate::replication::checkpoint::{NatsCheckpoint, RAFT_DIRECTORY};
 use crate::replication::{REPLICATE, move_aside};
 
 /// What happens to a replica's files before it runs again.
@@ -64,7 +64,7 @@ impl Site {
 
     /// Opens the files. `say` gets the lines for the application's log.
     pub(super) fn open(&self, repair: Repair, say: &mut dyn FnMut(String)) -> io::Result<Store> {
-        let place = Place::stored(&self.directory).map_err(io::Error::other)?;
+        let place = NatsCheckpoint::stored(&self.directory).map_err(io::Error::other)?;
         if place.as_ref().is_some_and(|place| place.id != self.id) {
             self.set_aside("it belongs to another pipeline with the same name", say)?;
             return self.open(Repair::Nothing, say);
@@ -108,7 +108,7 @@ impl Site {
             }
             None => renew(reason, say)?,
         };
-        Place::read(&self.directory, self.id).map_err(io::Error::other)?;
+        NatsCheckpoint::read(&self.directory, self.id).map_err(io::Error::other)?;
         let stream =
             self.options.clone().write_ahead(REPLICATE).open(&self.directory).map_err(io::Error::other)?;
         if stream.committed() < checkpoint.applied.next {
@@ -162,7 +162,7 @@ impl Site {
         drop(old);
         let reason = "the leader's events don't follow on from this replica's events";
         let aside = if is_empty { move_aside(&self.directory)? } else { self.set_aside(reason, say)? };
-        Place::read(&self.directory, self.id).map_err(io::Error::other)?;
+        NatsCheckpoint::read(&self.directory, self.id).map_err(io::Error::other)?;
         drop(self.options.clone().first_sequence(first).open(&self.directory).map_err(io::Error::other)?);
         create_directory(&self.raft())?;
         let log = log_name(stored.replica);

@@ -4,8 +4,8 @@ use disruptor_engine::replica::{Batch, Replica, SavedState, Source};
 use disruptor_engine::{Sequence, Stream};
 
 use super::backlog::is_awaited;
+use super::checkpoint::NatsCheckpoint;
 use super::node::Next;
-use super::place::Place;
 use super::record::{Extension, Leader, Record, StatePart, fill};
 use super::snapshot::Snapshot;
 use super::stamp::Stamp;
@@ -17,7 +17,7 @@ pub(super) struct StreamCopy<'a> {
     pub(super) stream: &'a Stream,
     pub(super) source: &'a mut Source,
     pub(super) replica: Replica,
-    pub(super) place: &'a mut Place,
+    pub(super) checkpoint: &'a mut NatsCheckpoint,
     pub(super) is_quorum: bool,
     /// The snapshot whose events are being copied.
     pub(super) snapshot: Option<Snapshot>,
@@ -43,25 +43,25 @@ impl<'a> StreamCopy<'a> {
     pub(super) fn new(
         stream: &'a Stream,
         source: &'a mut Source,
-        place: &'a mut Place,
+        checkpoint: &'a mut NatsCheckpoint,
         is_quorum: bool,
     ) -> Result<Self, Error> {
         let replica = Replica::new(stream)?;
         // The replica has fewer events than its checkpoint says, which happens if a truncation was
         // interrupted, or an operator has truncated it. It must catch up from the leader.
-        if replica.next_sequence() < place.next {
-            (place.next, place.needs_snapshot) = (replica.next_sequence(), true);
-            place.forget_rank();
+        if replica.next_sequence() < checkpoint.next {
+            (checkpoint.next, checkpoint.needs_snapshot) = (replica.next_sequence(), true);
+            checkpoint.forget_rank();
         }
         // A stream that has events but has never had a leader was local until now. Its events aren't in the
         // log, so it also needs a snapshot.
-        place.needs_snapshot |= place.leader.is_none() && replica.next_sequence() > 0;
+        checkpoint.needs_snapshot |= checkpoint.leader.is_none() && replica.next_sequence() > 0;
         let (parts, event_parts, large_events, batch) = Default::default();
         Ok(Self {
             stream,
             source,
             replica,
-            place,
+            checkpoint,
             is_quorum,
             snapshot: None,
             parts,
@@ -73,8 +73,8 @@ impl<'a> StreamCopy<'a> {
 
     /// Whether the term's leader had everything that this replica has.
     pub(super) fn is_admitted_by(&self, term: &Term) -> bool {
-        let history = History { ballot: self.place.rank(), end: self.replica.next_sequence() };
-        term.admits(history, self.place.record())
+        let history = History { ballot: self.checkpoint.rank(), end: self.replica.next_sequence() };
+        term.admits(history, self.checkpoint.record())
     }
 
     /// Returns the sequence below which all events are known to be acknowledged. These events must be kept.
@@ -88,16 +88,17 @@ impl<'a> StreamCopy<'a> {
         let large = self.large_events.take().filter(|_| ends_large);
         let record = large.as_ref().unwrap_or(record);
         let is_own = match record {
-            Record::Leader(leader) => leader.instance == self.place.instance,
-            _ => self.place.is_leader(),
+            Record::Leader(leader) => leader.instance == self.checkpoint.instance,
+            _ => self.checkpoint.is_leader(),
         };
         // The log can have gaps. The leader skips events that retention removed before they were sent, and
         // this replica may have missed a chunk of a large record.
-        let has_gap = record.needs() > if is_own { self.replica.next_sequence() } else { self.place.next };
+        let has_gap =
+            record.needs() > if is_own { self.replica.next_sequence() } else { self.checkpoint.next };
         // After a restart, this replica lacks the first chunks of a note. It must not confirm that note.
         let lacks_chunk = matches!(record, Record::State(part)
             if !is_own && is_awaited(&part.consumer) && part.offset > 0 && !continues(&self.parts, part));
-        if has_gap || lacks_chunk || !self.place.is_continued_by(stamp) {
+        if has_gap || lacks_chunk || !self.checkpoint.is_continued_by(stamp) {
             return Ok(Taken::Foreign);
         }
         let taken = match record {
@@ -106,7 +107,7 @@ impl<'a> StreamCopy<'a> {
             other => self.take_consumers(other).map(|()| Taken::Yes)?,
         };
         if taken == Taken::Yes {
-            self.place.pass(record, stamp);
+            self.checkpoint.advance_past(record, stamp);
         }
         Ok(taken)
     }
@@ -114,12 +115,14 @@ impl<'a> StreamCopy<'a> {
     /// Checks whether this replica has events that a new leader lacks.
     fn check_leader(&self, leader: &Leader, stamp: &Stamp, is_own: bool) -> Taken {
         let end = match stamp.term() {
-            Some(term) if term.id == self.place.term_id() => return Taken::Yes,
+            Some(term) if term.id == self.checkpoint.term_id() => return Taken::Yes,
             Some(term) if term.is_rebuild || self.is_quorum && !self.is_admitted_by(&term) => {
                 return Taken::Foreign;
             }
             Some(term) => term.basis.end,
-            None if is_own || self.place.leader.as_ref().is_some_and(|it| it.instance == leader.instance) => {
+            None if is_own
+                || self.checkpoint.leader.as_ref().is_some_and(|it| it.instance == leader.instance) =>
+            {
                 return Taken::Yes;
             }
             None => leader.next,
@@ -172,13 +175,14 @@ impl<'a> StreamCopy<'a> {
     /// Whether this replica rereads its own records, and may be alone in having later acknowledged changes.
     /// With a quorum it isn't, and its disk may have been rolled back, so the log decides.
     fn trusts_own_disk(&self) -> bool {
-        self.place.is_leader() && !(self.is_quorum && self.place.voters().len() >= MIN_QUORUM_VOTERS)
+        self.checkpoint.is_leader()
+            && !(self.is_quorum && self.checkpoint.voters().len() >= MIN_QUORUM_VOTERS)
     }
 
     /// Whether a former leader's saved state is newer than one in the log. Retention may have removed the
     /// events in between. An ack adds no event, so equal sequences don't show which state is newer.
     fn keeps_own(&self, consumer: &str, next: Sequence) -> bool {
-        self.place.is_leader()
+        self.checkpoint.is_leader()
             && self
                 .replica
                 .saved_up_to(consumer)
@@ -191,7 +195,7 @@ impl<'a> StreamCopy<'a> {
                 for progress in consumers {
                     // A leader rereads its own records after a crash. Skip this position if the consumer has
                     // since saved a state beyond it.
-                    let is_outdated = self.place.is_leader()
+                    let is_outdated = self.checkpoint.is_leader()
                         && self.replica.saved_up_to(&progress.consumer) > Some(progress.position);
                     if !is_outdated {
                         self.replica.apply(&progress.clone().into())?;
@@ -224,8 +228,8 @@ impl<'a> StreamCopy<'a> {
     pub(super) fn add_dead_letter(&mut self, stored: &[u8]) -> Result<(), Error> {
         // Advance the count only while the log's dead letters match this replica's, without a gap. If this
         // replica becomes the leader, it resends all dead letters beyond the count.
-        if self.replica.add_dead_letter(stored)? == self.place.dead_letters {
-            self.place.dead_letters += 1;
+        if self.replica.add_dead_letter(stored)? == self.checkpoint.dead_letters {
+            self.checkpoint.dead_letters += 1;
         }
         Ok(())
     }

@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::roster::Roster;
+use super::rpc::{self, Rpc};
 use super::stamp::Stamp;
-use super::talk::{self, Talk};
 use super::term::{Ballot, Divergence, History, MIN_QUORUM_VOTERS, majority};
 
 /// A replica's response to a poll.
@@ -37,11 +37,11 @@ pub(super) struct Standing {
 
 impl Standing {
     fn encode(&self) -> Vec<u8> {
-        talk::encode(&(self, self.instance, self.record, &self.divergence))
+        rpc::encode(&(self, self.instance, self.record, &self.divergence))
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
-        let (standing, rest) = talk::decode_both(bytes)?;
+        let (standing, rest) = rpc::decode_both(bytes)?;
         let (instance, record, divergence) = rest.unwrap_or_default();
         Some(Self { instance, record, divergence, ..standing })
     }
@@ -87,10 +87,10 @@ impl Candidate {
 
     /// Collects responses from the other replicas until the result of the poll is certain or `timeout` has
     /// passed.
-    pub(super) async fn poll(&self, talk: &Talk, timeout: Duration) -> Vec<Standing> {
+    pub(super) async fn poll(&self, rpc: &Rpc, timeout: Duration) -> Vec<Standing> {
         let mut responses: Vec<Standing> = Vec::new();
         let collect = async {
-            let mut inbox = talk.poll().await?;
+            let mut inbox = rpc.poll().await?;
             while !self.is_decided(&responses) {
                 // NATS itself responds, with a status, if nobody listens.
                 let message = inbox.next().await.filter(|message| message.status.is_none())?;
@@ -214,15 +214,15 @@ impl Candidate {
 }
 
 /// Responds to polls, even while the node's own thread is waiting for a poll or for its disk.
-pub(super) async fn respond(talk: Talk, mut standing: watch::Receiver<Standing>) -> Option<()> {
+pub(super) async fn respond(rpc: Rpc, mut standing: watch::Receiver<Standing>) -> Option<()> {
     // A replica subscribes to polls only once it has a history. A poll for a new pipeline therefore has no
     // subscribers, and the leader is elected without waiting for a timeout.
     standing.wait_for(|standing| !standing.is_blank()).await.ok()?;
-    let mut polls = talk.hear_polls().await.ok()?;
+    let mut polls = rpc.subscribe_polls().await.ok()?;
     loop {
         if let Some(to) = polls.next().await?.reply {
             let response = standing.borrow().encode();
-            talk.respond(to, response.into()).await;
+            rpc.respond(to, response.into()).await;
         }
     }
 }
@@ -347,7 +347,7 @@ mod tests {
     fn a_response_of_an_earlier_version_votes_by_name() {
         let c = standing("c", 2, 10);
         assert_eq!(Standing::decode(&c.encode()), Some(c.clone()));
-        let earlier = Standing::decode(&talk::encode(&c)).expect("it is whole");
+        let earlier = Standing::decode(&rpc::encode(&c)).expect("it is whole");
         assert_eq!((earlier.instance, earlier.record), (None, None));
         assert_eq!(candidate(standing("b", 2, 10), &["a", "b", "c"]).judge(&[earlier]), Verdict::Stand);
     }

@@ -11,8 +11,8 @@ use disruptor_engine::replica::{Batch, Progress, SavedState};
 use super::copy::{StreamCopy, Taken};
 use super::node::Next;
 use super::record::{Record, fill};
+use super::rpc::{Ask, Rpc};
 use super::snapshot::{Letters, Snapshot, download};
-use super::talk::{Ask, Talk};
 use super::term::{Divergence, MIN_QUORUM_VOTERS};
 use crate::Error;
 
@@ -33,17 +33,17 @@ pub(super) enum Step {
 
 impl StreamCopy<'_> {
     fn gap(&self) -> Error {
-        Error::Gap { next: self.place.next }
+        Error::Gap { next: self.checkpoint.next }
     }
 
     /// Takes one step of catching up with the leader.
-    pub(super) async fn join(&mut self, talk: &Talk, own_name: &str) -> Result<Step, Error> {
-        let Some(mut snapshot) = self.snapshot.take() else { return self.begin_join(talk, own_name).await };
-        let from = self.place.next;
+    pub(super) async fn join(&mut self, rpc: &Rpc, own_name: &str) -> Result<Step, Error> {
+        let Some(mut snapshot) = self.snapshot.take() else { return self.begin_join(rpc, own_name).await };
+        let from = self.checkpoint.next;
         if from == snapshot.next {
             if let Some((from, term)) = snapshot.next_letter.zip(snapshot.term.as_mut()) {
                 term.dead_letters.iter().try_for_each(|letter| self.add_dead_letter(letter))?;
-                let page = download(talk, &Ask::DeadLetters { term: term.term.id, from }).await;
+                let page = download(rpc, &Ask::DeadLetters { term: term.term.id, from }).await;
                 let page: Letters =
                     page.and_then(|it| postcard::from_bytes(&it).ok()).ok_or_else(|| self.gap())?;
                 snapshot.next_letter = page.has_more.then_some(from + page.stored.len() as Sequence);
@@ -53,7 +53,7 @@ impl StreamCopy<'_> {
             }
             return self.finish_join(snapshot).map(|()| Step::Joined);
         }
-        let (first, lengths, bytes) = self.fetch(talk, &snapshot, from..snapshot.next).await?;
+        let (first, lengths, bytes) = self.fetch(rpc, &snapshot, from..snapshot.next).await?;
         if first > from && first <= snapshot.next {
             return Ok(Step::After(Next::Reset(first)));
         }
@@ -61,7 +61,7 @@ impl StreamCopy<'_> {
             return Err(self.gap());
         }
         match self.take_events(first, &lengths, &bytes)? {
-            Taken::Yes => self.place.next = first + lengths.len() as Sequence,
+            Taken::Yes => self.checkpoint.next = first + lengths.len() as Sequence,
             Taken::Foreign => return Err(self.gap()),
             Taken::After(next) => return Ok(Step::After(next)),
         }
@@ -69,36 +69,37 @@ impl StreamCopy<'_> {
         Ok(Step::More)
     }
 
-    async fn begin_join(&mut self, talk: &Talk, own_name: &str) -> Result<Step, Error> {
+    async fn begin_join(&mut self, rpc: &Rpc, own_name: &str) -> Result<Step, Error> {
         let snapshot =
-            Snapshot::fetch(talk).await.filter(|it| self.may_follow(it)).ok_or_else(|| self.gap())?;
+            Snapshot::fetch(rpc).await.filter(|it| self.may_follow(it)).ok_or_else(|| self.gap())?;
         let (end, term) = (self.replica.next_sequence(), snapshot.term.as_ref().map(|it| &it.term));
-        let common = self.common_end(talk, &snapshot).await?;
-        let is_adopted = self.place.leader.is_none() && end > 0;
+        let common = self.common_end(rpc, &snapshot).await?;
+        let is_adopted = self.checkpoint.leader.is_none() && end > 0;
         if common < end && is_adopted {
             return Ok(Step::After(Next::Reset(0)));
         }
         if common < self.promised() {
             // The histories have diverged. Only an operator's resolve lets this replica give up its events.
             let nodes = [own_name.to_owned(), snapshot.leader.map(|leader| leader.node).unwrap_or_default()];
-            let divergence = Divergence { nodes, from: common, ballot: self.place.ballot() };
+            let divergence = Divergence { nodes, from: common, ballot: self.checkpoint.ballot() };
             let is_resolved = term.is_some_and(|it| divergence.is_resolved_by(it.ballot));
             let diverged = Step::Diverged(term.map_or(0, |term| term.id), divergence);
             return Ok(if is_resolved { Step::After(Next::Reset(0)) } else { diverged });
         }
         // With fewer than three voters, a former leader may have acknowledged events that no other replica
         // has. After a crash, it doesn't know which ones. Move its stream aside instead of truncating it.
-        let may_be_acknowledged =
-            self.is_quorum && self.place.is_leader() && self.place.voters().len() < MIN_QUORUM_VOTERS;
+        let may_be_acknowledged = self.is_quorum
+            && self.checkpoint.is_leader()
+            && self.checkpoint.voters().len() < MIN_QUORUM_VOTERS;
         if common < end && may_be_acknowledged {
             return Ok(Step::After(Next::Reset(0)));
         }
-        (self.place.next, self.place.needs_snapshot) = (common.min(snapshot.next), true);
+        (self.checkpoint.next, self.checkpoint.needs_snapshot) = (common.min(snapshot.next), true);
         if common < end {
             return Ok(Step::After(Next::Cut(common)));
         }
         self.replica.add_timers(&snapshot.timers)?;
-        self.place.accept(snapshot.leader.clone(), term.cloned());
+        self.checkpoint.accept(snapshot.leader.clone(), term.cloned());
         self.snapshot = Some(snapshot);
         Ok(Step::More)
     }
@@ -108,16 +109,16 @@ impl StreamCopy<'_> {
     fn may_follow(&self, snapshot: &Snapshot) -> bool {
         let Some(theirs) = &snapshot.term else {
             let epoch = snapshot.leader.as_ref().map_or(0, |leader| leader.epoch);
-            return epoch >= self.place.epoch() && snapshot.next >= self.place.next;
+            return epoch >= self.checkpoint.epoch() && snapshot.next >= self.checkpoint.next;
         };
-        theirs.term.id == self.place.term_id()
-            || theirs.term.ballot > self.place.ballot()
+        theirs.term.id == self.checkpoint.term_id()
+            || theirs.term.ballot > self.checkpoint.ballot()
                 && (theirs.is_established || self.is_admitted_by(&theirs.term))
     }
 
     /// Returns the sequence up to which this replica has the same events as the leader. Each event includes
     /// its publication time, so histories that have diverged never match again.
-    async fn common_end(&mut self, talk: &Talk, snapshot: &Snapshot) -> Result<Sequence, Error> {
+    async fn common_end(&mut self, rpc: &Rpc, snapshot: &Snapshot) -> Result<Sequence, Error> {
         let theirs = snapshot.term.as_ref().map_or(snapshot.next, |it| it.end);
         let mut high = self.replica.next_sequence().min(theirs);
         let mut low = self.stream.first_sequence()?.min(high);
@@ -127,7 +128,7 @@ impl StreamCopy<'_> {
             let mut from = low.max(end - PROBE_EVENTS);
             let mut difference = None;
             while from < end && difference.is_none() {
-                let (first, lengths, bytes) = self.fetch(talk, snapshot, from..end).await?;
+                let (first, lengths, bytes) = self.fetch(rpc, snapshot, from..end).await?;
                 fill(&mut batch, first, &lengths, &bytes, first);
                 difference = self.first_difference(&batch)?;
                 // Events that the leader's retention has removed can't be compared.
@@ -146,13 +147,13 @@ impl StreamCopy<'_> {
     /// bytes.
     async fn fetch(
         &self,
-        talk: &Talk,
+        rpc: &Rpc,
         snapshot: &Snapshot,
         Range { start: from, end: to }: Range<Sequence>,
     ) -> Result<(Sequence, Vec<u32>, bytes::Bytes), Error> {
         let response = match &snapshot.term {
-            Some(it) => download(talk, &Ask::Stored { term: it.term.id, from, to }).await.map(Into::into),
-            None => talk.ask(&Ask::Events { from }).await,
+            Some(it) => download(rpc, &Ask::Stored { term: it.term.id, from, to }).await.map(Into::into),
+            None => rpc.ask(&Ask::Events { from }).await,
         };
         let Record::Events { first, mut lengths, bytes } =
             Record::decode(&response.ok_or_else(|| self.gap())?)?
@@ -167,8 +168,8 @@ impl StreamCopy<'_> {
     fn finish_join(&mut self, snapshot: Snapshot) -> Result<(), Error> {
         let progress: Vec<Progress> = snapshot.progress.into_iter().map(Into::into).collect();
         let positions = progress.iter().map(|it| (it.consumer.clone(), it.position)).collect();
-        let before = std::mem::replace(&mut self.place.positions, positions);
-        for removed in before.keys().filter(|consumer| !self.place.positions.contains_key(*consumer)) {
+        let before = std::mem::replace(&mut self.checkpoint.positions, positions);
+        for removed in before.keys().filter(|consumer| !self.checkpoint.positions.contains_key(*consumer)) {
             self.replica.remove_consumer(removed)?;
         }
         for (consumer, next, bytes) in snapshot.states {
@@ -180,10 +181,10 @@ impl StreamCopy<'_> {
         for progress in &progress {
             self.replica.apply(progress)?;
         }
-        self.place.log = snapshot.log;
-        self.place.checksum = snapshot.term.and_then(|it| it.checksum);
-        self.place.is_interrupted = snapshot.is_interrupted;
-        self.place.needs_snapshot = false;
+        self.checkpoint.log = snapshot.log;
+        self.checkpoint.checksum = snapshot.term.and_then(|it| it.checksum);
+        self.checkpoint.is_interrupted = snapshot.is_interrupted;
+        self.checkpoint.needs_snapshot = false;
         Ok(())
     }
 }

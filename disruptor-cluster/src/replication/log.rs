@@ -7,7 +7,7 @@
 //! This check alone isn't enough, because a former leader may have several records in flight. The new
 //! leader's first record takes the number of the first of them, which is rejected. The former leader's second
 //! record then has the expected number, and JetStream accepts it. Each record therefore also carries its
-//! leader's epoch, and [`Place::counts`](super::place::Place::counts) tells readers which records to skip.
+//! leader's epoch, and [`NatsCheckpoint::counts`](super::place::Place::counts) tells readers which records to skip.
 //! For the same reason, a leader never sends two records with the same number in one epoch.
 
 use std::pin::Pin;
@@ -24,7 +24,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
-use super::place::Place;
+use super::checkpoint::NatsCheckpoint;
 use super::record::Record;
 use super::stamp::Stamp;
 use super::term::majority;
@@ -161,15 +161,18 @@ impl Log {
 
     /// Returns the number of the last record, and whether the log still contains the records that a replica
     /// has read.
-    pub(crate) async fn check(&self, place: &Place) -> Result<(u64, bool), Error> {
+    pub(crate) async fn check(&self, checkpoint: &NatsCheckpoint) -> Result<(u64, bool), Error> {
         let last = self.last().await?;
         // The checksums can be compared only if the replica has read exactly up to the log's last record. In
         // all other cases, a mismatch is detected when the replica reads the next valid record.
-        if last == place.log && place.checksum.is_some() && !place.is_interrupted {
+        if last == checkpoint.log && checkpoint.checksum.is_some() && !checkpoint.is_interrupted {
             let entry = self.get_surely(last).await?;
-            return Ok((last, matches!(entry, Entry::Record(it) if it.stamp.checksum() == place.checksum)));
+            return Ok((
+                last,
+                matches!(entry, Entry::Record(it) if it.stamp.checksum() == checkpoint.checksum),
+            ));
         }
-        Ok((last, last >= place.log))
+        Ok((last, last >= checkpoint.log))
     }
 
     /// Moves the log's leadership off this NATS server. Losing the log's leader stops all writes for 4 to 9

@@ -11,29 +11,29 @@
 //! | `copy`, `recent` | writes what a standby reads into its stream |
 //! | `backlog` | what consumers have done and saved, until the leader sends it |
 //! | `join`, `snapshot` | how a replica begins in the middle of the log |
-//! | `place` | what a node still knows after a restart |
+//! | `checkpoint` | what a node still knows after a restart |
 //! | `aside` | keeps replicas that are in the way |
 //! | `stage` | a stream as a stage of a declared pipeline |
-//! | `talk` | what nodes tell each other beside the log |
+//! | `rpc` | what nodes tell each other beside the log |
 
 mod aside;
 pub(crate) mod backlog;
+pub(crate) mod checkpoint;
 mod copy;
 mod election;
 mod join;
 mod leader;
 mod log;
 mod node;
-pub(crate) mod place;
 mod recent;
 pub(crate) mod record;
 mod room;
 mod roster;
+mod rpc;
 mod snapshot;
 mod stage;
 mod stamp;
 mod standby;
-mod talk;
 mod term;
 mod voters;
 
@@ -77,7 +77,7 @@ pub enum Consistency {
 /// there is no replica.
 #[must_use]
 pub fn copy_id(directory: &Path) -> Option<u64> {
-    place::Place::stored(directory).ok().flatten().map(|place| place.id)
+    checkpoint::NatsCheckpoint::stored(directory).ok().flatten().map(|checkpoint| checkpoint.id)
 }
 
 /// The application that uses a replicated stream.
@@ -222,31 +222,37 @@ pub struct Replication {
     status: watch::Receiver<Status>,
     details: watch::Sender<Details>,
     /// For a node whose thread can block: when it last renewed its status, and how long that counts.
-    told: Option<Told>,
+    renewed: Option<StatusLease>,
     runtime: Handle,
     /// Owns the runtime, and is dropped last.
     _cluster: Option<Arc<dyn Debug + Send + Sync>>,
 }
 
-type Told = (Arc<Mutex<tokio::time::Instant>>, Duration);
+type StatusLease = (Arc<Mutex<tokio::time::Instant>>, Duration);
 
 /// Publishes a node's status.
-pub(crate) struct Teller {
+pub(crate) struct StatusPublisher {
     status: watch::Sender<Status>,
     pub(crate) details: watch::Sender<Details>,
     /// The last node that was seen to lead.
     last_leader: Option<String>,
 }
 
-impl Teller {
+impl StatusPublisher {
     /// Updates the status, and returns the lines that log a change of role or leader.
-    pub(crate) fn tell(&mut self, is_available: bool, change: impl FnOnce(&mut Status)) -> Vec<String> {
+    pub(crate) fn publish_status(
+        &mut self,
+        is_available: bool,
+        change: impl FnOnce(&mut Status),
+    ) -> Vec<String> {
         let (before, mut lines) = (self.status.borrow().clone(), Vec::new());
         let mut status = before.clone();
         change(&mut status);
         let (epoch, cause) = (status.epoch, status.problem.as_ref().map(|it| format!(": {it}")));
         if status.role == Role::Leader && before.role != Role::Leader {
-            lines.push(format!("this server is the leader, in epoch {epoch}"));
+            // Several servers may write to one terminal.
+            let name = status.leader.as_ref().map(|name| format!(", as `{name}`")).unwrap_or_default();
+            lines.push(format!("this server is the leader, in epoch {epoch}{name}"));
         } else if status.role != before.role {
             lines.push(format!("this server steps down as leader{}", cause.unwrap_or_default()));
         }
@@ -294,13 +300,24 @@ impl<T> Drop for Task<T> {
 
 impl Replication {
     /// Returns the handle of a node that runs on this runtime, and the node's ends of its channels.
-    pub(crate) fn new(runtime: Handle, told: Option<Told>) -> (Self, mpsc::Receiver<Command>, Teller) {
+    pub(crate) fn new(
+        runtime: Handle,
+        renewed: Option<StatusLease>,
+    ) -> (Self, mpsc::Receiver<Command>, StatusPublisher) {
         let ((commands, received), (sender, status)) = (mpsc::channel(16), watch::channel(Status::default()));
-        let teller = Teller { status: sender, details: watch::Sender::default(), last_leader: None };
+        let status_publisher =
+            StatusPublisher { status: sender, details: watch::Sender::default(), last_leader: None };
         (
-            Self { commands, status, details: teller.details.clone(), told, runtime, _cluster: None },
+            Self {
+                commands,
+                status,
+                details: status_publisher.details.clone(),
+                renewed,
+                runtime,
+                _cluster: None,
+            },
             received,
-            teller,
+            status_publisher,
         )
     }
 
@@ -316,11 +333,20 @@ impl Replication {
         consistency: Consistency,
         host: Box<dyn Host>,
     ) -> Result<Self, Error> {
-        let (told, runtime) = (Arc::new(Mutex::new(tokio::time::Instant::now())), nats.runtime().clone());
+        let (renewed, runtime) = (Arc::new(Mutex::new(tokio::time::Instant::now())), nats.runtime().clone());
         let lifetime = MIN_STATUS_LIFETIME.max(nats.settings().lease * 3);
-        let (this, commands, teller) = Self::new(runtime.clone(), Some((Arc::clone(&told), lifetime)));
-        let node =
-            Node::new(nats, (name, id), directory, options, consistency, host, commands, (teller, told));
+        let (this, commands, status_publisher) =
+            Self::new(runtime.clone(), Some((Arc::clone(&renewed), lifetime)));
+        let node = Node::new(
+            nats,
+            (name, id),
+            directory,
+            options,
+            consistency,
+            host,
+            commands,
+            (status_publisher, renewed),
+        );
         std::thread::Builder::new()
             .name(format!("replicate-{name}"))
             .spawn(move || {
@@ -351,7 +377,8 @@ impl Replication {
 
     /// Whether the node's thread has stopped renewing a status that says that all is well.
     fn is_blocked(&self) -> bool {
-        let is_stale = self.told.as_ref().is_some_and(|(told, lifetime)| lock(told).elapsed() > *lifetime);
+        let is_stale =
+            self.renewed.as_ref().is_some_and(|(renewed, lifetime)| lock(renewed).elapsed() > *lifetime);
         is_stale && self.details.borrow().is_available
     }
 
@@ -442,7 +469,7 @@ impl Replication {
     #[must_use]
     pub fn leave(self, limit: Duration) -> bool {
         // A replica on Raft stops before its deadline only if it has been removed.
-        let (is_raft, start) = (self.told.is_none(), Instant::now());
+        let (is_raft, start) = (self.renewed.is_none(), Instant::now());
         self.end(Command::Leave(limit), limit) && !(is_raft && start.elapsed() >= limit)
     }
 

@@ -10,13 +10,15 @@ use futures_util::FutureExt;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
+use super::checkpoint::{NatsCheckpoint, RAFT_DIRECTORY};
 use super::election::{self, Standing};
 use super::log::Log;
-use super::place::{Place, RAFT_DIRECTORY};
 use super::room::Room;
-use super::talk::Talk;
+use super::rpc::Rpc;
 use super::term::History;
-use super::{Command, Consistency, Host, REPLICATE, Readiness, Role, Status, Task, Teller, move_aside};
+use super::{
+    Command, Consistency, Host, REPLICATE, Readiness, Role, Status, StatusPublisher, Task, move_aside,
+};
 use crate::Error;
 use crate::lock::lock;
 use crate::nats::Nats;
@@ -44,14 +46,14 @@ pub(super) struct Node {
     consistency: Consistency,
     pub(super) host: Box<dyn Host>,
     pub(super) commands: mpsc::Receiver<Command>,
-    teller: Teller,
+    status_publisher: StatusPublisher,
     /// When the status was last updated.
-    pub(super) told: Arc<Mutex<Instant>>,
+    pub(super) renewed: Arc<Mutex<Instant>>,
     /// What needs attention while this node leads.
     pub(super) warnings: Vec<String>,
     /// This replica's response to polls.
     standing: watch::Sender<Standing>,
-    pub(super) talk: Talk,
+    pub(super) rpc: Rpc,
     pub(super) room: Room,
     /// The time until which this node won't lead, because of a recent failure.
     unfit_until: Instant,
@@ -93,12 +95,12 @@ impl Node {
         consistency: Consistency,
         host: Box<dyn Host>,
         commands: mpsc::Receiver<Command>,
-        (teller, told): (Teller, Arc<Mutex<Instant>>),
+        (status_publisher, renewed): (StatusPublisher, Arc<Mutex<Instant>>),
     ) -> Self {
         Self {
-            talk: Talk::new(cluster, name, id),
+            rpc: Rpc::new(cluster, name, id),
             room: Room::default(),
-            told,
+            renewed,
             warnings: Vec::new(),
             standing: watch::Sender::default(),
             unfit_until: Instant::now(),
@@ -112,7 +114,7 @@ impl Node {
             consistency,
             host,
             commands,
-            teller,
+            status_publisher,
             is_given: false,
             is_restored: false,
             asks_until: Instant::now(),
@@ -137,40 +139,46 @@ impl Node {
     }
 
     /// Updates the published status, and logs a change of role or leader.
-    pub(super) fn tell(&mut self, is_available: bool, change: impl FnOnce(&mut Status)) {
-        *lock(&self.told) = Instant::now();
-        self.teller.tell(is_available, change).iter().for_each(|line| self.host.log(line));
+    pub(super) fn publish_status(&mut self, is_available: bool, change: impl FnOnce(&mut Status)) {
+        *lock(&self.renewed) = Instant::now();
+        self.status_publisher
+            .publish_status(is_available, change)
+            .iter()
+            .for_each(|line| self.host.log(line));
     }
 
     /// Publishes this replica's history to other replicas, and the voters to operators.
-    pub(super) fn show(&mut self, place: &Place, end: Sequence, is_attached: bool) -> Standing {
+    pub(super) fn show(&mut self, checkpoint: &NatsCheckpoint, end: Sequence, is_attached: bool) -> Standing {
         let standing = Standing {
             node: self.own_name().to_owned(),
-            ballot: place.ballot(),
-            epoch: place.epoch(),
-            history: History { ballot: place.rank(), end },
+            ballot: checkpoint.ballot(),
+            epoch: checkpoint.epoch(),
+            history: History { ballot: checkpoint.rank(), end },
             can_lead: self.is_ready(),
             is_attached,
-            instance: Some(place.instance),
-            record: Some(place.record()),
-            divergence: place.divergence.clone(),
+            instance: Some(checkpoint.instance),
+            record: Some(checkpoint.record()),
+            divergence: checkpoint.divergence.clone(),
         };
         self.standing.send_replace(standing.clone());
-        let mut voters = place.term.as_ref().map(|term| term.voters.clone()).unwrap_or_default();
+        let mut voters = checkpoint.term.as_ref().map(|term| term.voters.clone()).unwrap_or_default();
         // The vote of this node's name may still belong to a disk that it has lost.
-        if !voters.has(self.own_name(), Some(place.instance)) {
+        if !voters.has(self.own_name(), Some(checkpoint.instance)) {
             voters = voters.without(self.own_name());
         }
-        let shrunk = (place.has_shrunk() && self.is_quorum()).then_some(
+        let shrunk = (checkpoint.has_shrunk() && self.is_quorum()).then_some(
             "fewer than three replicas are left, so a power failure can lose acknowledged events; add a \
              server",
         );
         let warnings: Vec<_> = shrunk.into_iter().chain(self.warnings.iter().map(String::as_str)).collect();
         let warning = (!warnings.is_empty()).then(|| warnings.join("; "));
-        if place.is_leader() && voters.len() > 0 && self.teller.details.borrow().voters != voters.names {
+        if checkpoint.is_leader()
+            && voters.len() > 0
+            && self.status_publisher.details.borrow().voters != voters.names
+        {
             self.host.log(&format!("the voters are {}", voters.names.join(", ")));
         }
-        self.teller
+        self.status_publisher
             .details
             .send_modify(|details| (details.voters, details.warning) = (voters.names, warning));
         standing
@@ -205,7 +213,7 @@ impl Node {
     }
 
     /// Handles a command, or `None` if the channel is closed. Returns whether the node should stop.
-    pub(super) fn obey(&mut self, command: Option<Command>) -> bool {
+    pub(super) fn handle_command(&mut self, command: Option<Command>) -> bool {
         let until = |limit: Duration| Instant::now() + limit.min(MAX_PROMOTION_TIMEOUT);
         match command {
             Some(Command::Promote(limit)) => self.asks_until = until(limit),
@@ -230,22 +238,22 @@ impl Node {
 
     pub(super) fn end_resolving(&mut self) {
         if self.resolves_until.take().is_some() {
-            self.teller.details.send_modify(|details| details.is_resolving = false);
+            self.status_publisher.details.send_modify(|details| details.is_resolving = false);
         }
     }
 
     /// Reports a problem, and waits before the retry. Returns whether the node should stop.
     pub(super) async fn pause(&mut self, problem: &Error) -> bool {
-        self.tell(false, |status| status.problem = Some(problem.to_string()));
+        self.publish_status(false, |status| status.problem = Some(problem.to_string()));
         self.resolves();
         let command = tokio::time::timeout(RETRY_DELAY, self.commands.recv()).await;
-        command.is_ok_and(|command| self.obey(command))
+        command.is_ok_and(|command| self.handle_command(command))
             || self.leaves_until.is_some_and(|until| Instant::now() >= until)
     }
 
     /// Follows and leads until the node is stopped.
     pub(super) async fn run(mut self) {
-        let responses = election::respond(self.talk.clone(), self.standing.subscribe());
+        let responses = election::respond(self.rpc.clone(), self.standing.subscribe());
         let _responder = Task(tokio::spawn(responses.map(drop)));
         let mut next = Next::Open;
         while next != Next::Stop {
@@ -270,7 +278,7 @@ impl Node {
             return Err(Error::Unfit { reason });
         }
         let log = Log::open(&self.cluster, &self.name, self.id).await?;
-        if Place::read(&self.directory, self.id)?.id != self.id {
+        if NatsCheckpoint::read(&self.directory, self.id)?.id != self.id {
             self.set_aside("it belongs to another pipeline with the same name")?;
         }
         match *first {
@@ -280,27 +288,27 @@ impl Node {
         }
         // Mark the truncation or reset as done, so that a retry after a later error doesn't repeat it.
         *first = Next::Open;
-        let mut place = Place::read(&self.directory, self.id)?;
+        let mut checkpoint = NatsCheckpoint::read(&self.directory, self.id)?;
         let stream = self.open()?;
         let mut source = Source::new(&stream, REPLICATE)?;
         // From now on, saving a note waits until the note is replicated.
         let notes = source.watch_notes();
         self.host.follow(stream.clone());
         (self.is_given, self.is_restored) = (true, false);
-        if place.leader.is_some() && !place.needs_snapshot {
+        if checkpoint.leader.is_some() && !checkpoint.needs_snapshot {
             self.set_restored();
         }
-        let result = match self.follow(&log, &stream, &mut source, &mut place).await {
+        let result = match self.follow(&log, &stream, &mut source, &mut checkpoint).await {
             Ok(Next::Lead) => {
                 self.asks_until = Instant::now();
                 self.set_restored();
-                self.lead(&log, &stream, &mut source, &mut place, notes).await
+                self.lead(&log, &stream, &mut source, &mut checkpoint, notes).await
             }
             other => other,
         };
         self.warnings.clear();
         let problem = result.as_ref().err().map(ToString::to_string);
-        self.tell(false, |status| (status.role, status.problem) = (Role::Standby, problem));
+        self.publish_status(false, |status| (status.role, status.problem) = (Role::Standby, problem));
         if matches!(result, Err(Error::Write(_) | Error::Unfit { .. })) && self.host.problem().is_none() {
             self.set_unfit();
             self.seek_room().await;
@@ -347,7 +355,7 @@ impl Node {
     /// Creates an empty replica that starts at `first`, because the leader can't bring the existing replica
     /// up to date.
     fn reset(&mut self, first: Sequence) -> Result<(), Error> {
-        let old = Place::read(&self.directory, self.id)?;
+        let old = NatsCheckpoint::read(&self.directory, self.id)?;
         let journal = self.directory.join("journal");
         let is_empty = |stream: Stream| stream.first_sequence().is_ok_and(|it| it == stream.next_sequence());
         let is_cut = |entry: std::fs::DirEntry| entry.path().extension().is_some_and(|it| it == "cut");

@@ -15,7 +15,7 @@ use disruptor_engine::Sequence;
 use disruptor_engine::replica::{Batch, Progress};
 use serde::{Deserialize, Serialize};
 
-use super::talk;
+use super::rpc;
 use crate::Error;
 
 const FORMAT: u8 = 1;
@@ -190,7 +190,7 @@ impl Encoder {
     pub(crate) fn record(&mut self, record: &Record) -> Bytes {
         match record {
             Record::Extension(extension) => {
-                self.encode(&Record::Progress(Vec::new()), &talk::encode(extension))
+                self.encode(&Record::Progress(Vec::new()), &rpc::encode(extension))
             }
             _ => self.encode(record, &[]),
         }

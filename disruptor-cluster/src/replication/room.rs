@@ -18,8 +18,8 @@ use futures_util::StreamExt;
 
 use super::node::{Node, RETRY_DELAY};
 use super::record::Record;
+use super::rpc::Ask;
 use super::snapshot::download;
-use super::talk::Ask;
 
 /// The part of the reserve that events never take, because checkpoints and groups need it.
 const MIN_FREE_BYTES: u64 = 1 << 20;
@@ -55,9 +55,9 @@ impl Node {
     /// its retention runs meanwhile.
     pub(super) async fn seek_room(&mut self) {
         let serving = async {
-            let mut beats = self.talk.hear_beats().await.ok()?;
+            let mut beats = self.rpc.subscribe_beats().await.ok()?;
             loop {
-                let term = self.talk.read_beat(&beats.next().await?).and_then(|(_, term, _)| term);
+                let term = self.rpc.read_beat(&beats.next().await?).and_then(|(_, term, _)| term);
                 if let Some(term) = term.filter(|it| it.is_serving) {
                     return Some(term.term);
                 }
@@ -68,7 +68,7 @@ impl Node {
         match serving {
             Ok(Some(term)) => {
                 // A response begins with the leader's oldest event, even if it has no events.
-                let response = download(&self.talk, &Ask::Stored { term, from: 0, to: 0 }).await;
+                let response = download(&self.rpc, &Ask::Stored { term, from: 0, to: 0 }).await;
                 if let Some(Ok(Record::Events { first, .. })) = response.map(|it| Record::decode(&it)) {
                     self.room.released = first;
                 }

@@ -7,9 +7,9 @@ use disruptor_engine::Sequence;
 use disruptor_engine::replica::Source;
 use serde::{Deserialize, Serialize};
 
-use super::place::Place;
+use super::checkpoint::NatsCheckpoint;
 use super::record::{ConsumerProgress, Leader};
-use super::talk::{self, Ask, Talk};
+use super::rpc::{self, Ask, Rpc};
 use super::term::Term;
 use crate::Error;
 
@@ -83,16 +83,20 @@ struct Part<'a> {
 impl Snapshot {
     /// Takes a snapshot of the leader's stream, and encodes it. If `is_paged`, the snapshot has only the
     /// first page of dead letters.
-    pub(super) fn take(source: &Source, place: &Place, is_paged: bool) -> Result<Vec<u8>, Error> {
+    pub(super) fn take(
+        source: &Source,
+        checkpoint: &NatsCheckpoint,
+        is_paged: bool,
+    ) -> Result<Vec<u8>, Error> {
         // Omit states that are ahead of the snapshot's last event. They reach the replica later, through the
         // log.
-        let states = source.all_states()?.into_iter().filter(|state| state.next <= place.next);
+        let states = source.all_states()?.into_iter().filter(|state| state.next <= checkpoint.next);
         let snapshot = Self {
-            log: place.log,
-            next: place.next,
-            leader: place.leader.clone(),
-            is_interrupted: place.is_interrupted,
-            progress: source.all_progress(place.next).into_iter().map(Into::into).collect(),
+            log: checkpoint.log,
+            next: checkpoint.next,
+            leader: checkpoint.leader.clone(),
+            is_interrupted: checkpoint.is_interrupted,
+            progress: source.all_progress(checkpoint.next).into_iter().map(Into::into).collect(),
             states: states.map(|state| (state.consumer, state.next, state.bytes)).collect(),
             timers: source.old_timers()?,
             term: None,
@@ -104,24 +108,24 @@ impl Snapshot {
         };
         let next_letter = has_more.then_some(stored.len() as Sequence);
         let term = TermSnapshot {
-            term: place.term.clone().expect("this node leads"),
-            is_established: place.is_ranked(),
-            checksum: place.checksum,
+            term: checkpoint.term.clone().expect("this node leads"),
+            is_established: checkpoint.is_ranked(),
+            checksum: checkpoint.checksum,
             end: source.limit(),
             dead_letters: stored,
         };
         let whole_term = serde_json::to_string(&term.term).expect("it is plain data");
-        Ok(talk::encode(&(snapshot, term, next_letter, whole_term)))
+        Ok(rpc::encode(&(snapshot, term, next_letter, whole_term)))
     }
 
     /// Asks the leader for a snapshot. Returns `None` if no leader responds.
-    pub(super) async fn fetch(talk: &Talk) -> Option<Self> {
-        let bytes = download(talk, &(Ask::Snapshot, WANTS_PAGES)).await?;
+    pub(super) async fn fetch(rpc: &Rpc) -> Option<Self> {
+        let bytes = download(rpc, &(Ask::Snapshot, WANTS_PAGES)).await?;
         let (snapshot, rest) = postcard::take_from_bytes(&bytes).ok()?;
         let Ok((mut term, rest)) = postcard::take_from_bytes::<TermSnapshot>(rest) else {
             return Some(snapshot);
         };
-        let (next_letter, whole_term) = talk::decode_both::<_, String>(rest).unwrap_or_default();
+        let (next_letter, whole_term) = rpc::decode_both::<_, String>(rest).unwrap_or_default();
         if let Some(json) = whole_term {
             term.term = serde_json::from_str(&json).ok()?;
         }
@@ -130,15 +134,15 @@ impl Snapshot {
 }
 
 /// Fetches all parts of the leader's response to `ask`.
-pub(super) async fn download(talk: &Talk, ask: &(impl Serialize + Sync)) -> Option<Vec<u8>> {
-    let (mut bytes, mut response) = (Vec::new(), talk.ask(ask).await?);
+pub(super) async fn download(rpc: &Rpc, ask: &(impl Serialize + Sync)) -> Option<Vec<u8>> {
+    let (mut bytes, mut response) = (Vec::new(), rpc.ask(ask).await?);
     loop {
         let part: Part<'_> = postcard::from_bytes(&response).ok()?;
         bytes.extend_from_slice(part.bytes);
         if part.is_last {
             return Some(bytes);
         }
-        response = talk.ask(&Ask::Part { id: part.id, offset: bytes.len() }).await?;
+        response = rpc.ask(&Ask::Part { id: part.id, offset: bytes.len() }).await?;
     }
 }
 
@@ -161,7 +165,7 @@ impl Downloads {
         *asked = Instant::now();
         let rest = bytes.get(offset..)?;
         let is_last = rest.len() <= size;
-        let message = talk::encode(&Part { id, is_last, bytes: &rest[..rest.len().min(size)] });
+        let message = rpc::encode(&Part { id, is_last, bytes: &rest[..rest.len().min(size)] });
         if is_last {
             self.0.remove(&id);
         }

@@ -7,7 +7,7 @@ use disruptor_engine::Sequence;
 use tokio::time::Instant;
 
 use super::roster::Roster;
-use super::talk::Ack;
+use super::rpc::Ack;
 use super::term::{MIN_QUORUM_VOTERS, majority};
 
 /// The number of lease periods after which a lagging voter is removed, provided that three other voters
@@ -41,7 +41,7 @@ impl Voters {
     }
 
     /// Handles an ack. The log has the events below `next`, and ends with the record `log`.
-    pub(super) fn hear(&mut self, ack: Ack, (next, log): (Sequence, u64), now: Instant) {
+    pub(super) fn handle_ack(&mut self, ack: Ack, (next, log): (Sequence, u64), now: Instant) {
         let before = self.peers.get(&ack.node).filter(|peer| peer.ack.instance == ack.instance);
         let has_moved = ack.next > before.and_then(|peer| peer.ack.next) || ack.next >= Some(next);
         let kept_up = if ack.term == self.term && has_moved {
@@ -221,13 +221,13 @@ mod tests {
         let (now, all) = (Instant::now(), names("abc"));
         let mut voters = leader(now);
         for other in [ack("b", 6, Some(10)), ack("d", 7, Some(10)), ack("a", 7, Some(10))] {
-            voters.hear(other, END, now);
+            voters.handle_ack(other, END, now);
         }
         assert!(!voters.is_established(&all));
-        voters.hear(ack("b", 7, None), END, now);
+        voters.handle_ack(ack("b", 7, None), END, now);
         assert_eq!((voters.is_established(&all), voters.synced(&all, 10)), (true, None));
-        voters.hear(ack("b", 7, Some(4)), END, now);
-        voters.hear(ack("c", 7, Some(6)), END, now);
+        voters.handle_ack(ack("b", 7, Some(4)), END, now);
+        voters.handle_ack(ack("c", 7, Some(6)), END, now);
         assert_eq!((voters.synced(&all, 10), voters.synced(&names("abcd"), 10)), (Some(6), Some(6)));
     }
 
@@ -239,12 +239,12 @@ mod tests {
         assert_eq!(voters.change(&names("ab"), 0, LEASE, later), Some(names("a")));
         assert_eq!(voters.change(&names("abc"), 0, LEASE, later), None);
         assert_eq!(voters.missing(&names("abc"), LEASE, later), Some(names("bc").names));
-        voters.hear(ack("b", 7, Some(10)), END, later);
-        voters.hear(ack("d", 7, Some(9)), END, later);
+        voters.handle_ack(ack("b", 7, Some(10)), END, later);
+        voters.handle_ack(ack("d", 7, Some(9)), END, later);
         assert_eq!(voters.change(&names("abc"), 10, LEASE, later), None);
         assert_eq!(voters.change(&names("abc"), 9, LEASE, later), Some(names("abcd")));
         assert_eq!(voters.change(&names("abcd"), 9, LEASE, later), Some(names("abd")));
-        voters.hear(Ack { is_leaving: true, ..ack("d", 7, Some(10)) }, END, later);
+        voters.handle_ack(Ack { is_leaving: true, ..ack("d", 7, Some(10)) }, END, later);
         assert_eq!(voters.change(&names("abd"), 9, LEASE, later), Some(names("ab")));
     }
 
@@ -253,13 +253,13 @@ mod tests {
         let (start, all) = (Instant::now(), names("abc"));
         let (mut voters, later) = (leader(start), start + LEASE);
         let emptied = Ack { instance: Some(1), ..ack("b", 7, Some(10)) };
-        voters.hear(emptied.clone(), END, start);
+        voters.handle_ack(emptied.clone(), END, start);
         assert!(!voters.is_established(&all));
         for unfit in [Ack { log: 19, ..emptied.clone() }, Ack { is_incomplete: true, ..emptied.clone() }] {
-            voters.hear(unfit, END, later);
+            voters.handle_ack(unfit, END, later);
             assert_eq!(voters.change(&all, 10, LEASE, later), None);
         }
-        voters.hear(emptied, END, later);
+        voters.handle_ack(emptied, END, later);
         assert_eq!(voters.change(&all, 10, LEASE, later), Some(names("abc").with("b", Some(1))));
     }
 
@@ -268,9 +268,9 @@ mod tests {
         let (start, all) = (Instant::now(), names("abc"));
         let (mut voters, later) = (leader(start), start + LEASE);
         let copy = Ack { node: "new".into(), ..ack("c", 7, Some(10)) };
-        voters.hear(copy.clone(), END, start);
+        voters.handle_ack(copy.clone(), END, start);
         assert_eq!(voters.change(&all, 10, LEASE, later), Some(names("ab").with("new", copy.instance)));
-        voters.hear(ack("c", 7, Some(10)), END, later);
+        voters.handle_ack(ack("c", 7, Some(10)), END, later);
         assert_eq!(voters.change(&all, 10, LEASE, later), Some(names("abc").with("new", copy.instance)));
     }
 }

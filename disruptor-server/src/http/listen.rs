@@ -171,12 +171,12 @@ async fn connect(stream: TcpStream, peer: SocketAddr, acceptor: Acceptor, app: S
     let _ = SockRef::from(&stream).set_tcp_keepalive(&keepalive);
     let socket = Socket::new(stream);
     match acceptor {
-        Acceptor::Plain => talk(socket.clone(), socket, peer, app, router).await,
+        Acceptor::Plain => serve_connection(socket.clone(), socket, peer, app, router).await,
         Acceptor::Tls(tls) => {
             let secure = async {
                 let accept = tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(socket.clone()));
                 if let Ok(Ok(stream)) = accept.await {
-                    talk(Box::new(stream), socket, peer, app, router).await;
+                    serve_connection(Box::new(stream), socket, peer, app, router).await;
                 }
             };
             // Box this future, so that the task of a plain connection stays small.
@@ -186,7 +186,7 @@ async fn connect(stream: TcpStream, peer: SocketAddr, acceptor: Acceptor, app: S
 }
 
 /// Answers the requests of a connection. `stream` reads and writes through `socket`.
-async fn talk<S>(mut stream: S, socket: Socket, peer: SocketAddr, app: Shared, router: Router)
+async fn serve_connection<S>(mut stream: S, socket: Socket, peer: SocketAddr, app: Shared, router: Router)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {

@@ -120,11 +120,11 @@ impl Copies {
     pub(super) fn begin(&mut self, session: u64) {
         self.copies.entry(session).or_default();
         self.news.with(|latest| *latest.changes.entry(session).or_insert(0));
-        self.hear(session, 1);
+        self.record_change(session, 1);
     }
 
     /// Records the latest change number that a node reports.
-    pub(super) fn hear(&mut self, session: u64, last: u64) {
+    pub(super) fn record_change(&mut self, session: u64, last: u64) {
         self.news.with(|latest| latest.grow(session, last));
     }
 

@@ -159,13 +159,13 @@ impl Node {
         self.settle();
     }
 
-    /// Returns when [`pass`](Self::pass) has something to do.
+    /// Returns when [`run_timers`](Self::run_timers) has something to do.
     pub(super) fn next_deadline(&self) -> Duration {
         self.timers.first_key_value().map_or(self.round, |((at, _), _)| self.round.min(*at))
     }
 
     /// Runs the timers and periodic work that are due at this time.
-    pub(super) fn pass(&mut self, now: Duration) {
+    pub(super) fn run_timers(&mut self, now: Duration) {
         self.now = now;
         while let Some(entry) = self.timers.first_entry()
             && entry.key().0 <= now
@@ -228,7 +228,7 @@ impl Node {
             Err(_) => return Err(Refused::Malformed),
         }
         self.settle();
-        self.copies.hear(head.from, last);
+        self.copies.record_change(head.from, last);
         Ok(())
     }
 

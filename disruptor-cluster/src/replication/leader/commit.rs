@@ -8,7 +8,7 @@ use super::Leading;
 use crate::Error;
 use crate::replication::Role;
 use crate::replication::roster::Roster;
-use crate::replication::talk::{Ack, Beat, TermBeat};
+use crate::replication::rpc::{Ack, Beat, TermBeat};
 use crate::replication::term::{Divergence, MIN_QUORUM_VOTERS};
 
 /// The minimum time that a leader keeps accepting events after it loses contact with NATS or with a majority.
@@ -24,13 +24,13 @@ impl Leading<'_> {
     }
 
     /// Handles a standby's ack. Returns false if the ack reveals a later term.
-    pub(super) fn hear_ack(&mut self, ack: Ack) -> bool {
+    pub(super) fn handle_ack(&mut self, ack: Ack) -> bool {
         let is_current = ack.term == self.term.id || ack.ballot < self.term.ballot;
         // Earlier versions report only the sequence of a divergence.
         let nodes = || [ack.node.clone(), self.node.own_name().to_owned()];
         let reported = ack.diverges_at.map(|from| Divergence { nodes: nodes(), from, ballot: ack.ballot });
-        self.must_store |= self.place.remember(ack.divergence.as_ref().or(reported.as_ref()));
-        self.voters.hear(ack, (self.place.next, self.place.log), Instant::now());
+        self.must_store |= self.checkpoint.remember(ack.divergence.as_ref().or(reported.as_ref()));
+        self.voters.handle_ack(ack, (self.checkpoint.next, self.checkpoint.log), Instant::now());
         is_current
     }
 
@@ -41,31 +41,37 @@ impl Leading<'_> {
             self.store().await?;
         }
         let (voters, is_quorum) = (&self.term.voters, self.node.is_quorum());
-        if self.place.divergence.is_some() {
+        if self.checkpoint.divergence.is_some() {
             return Ok(());
         }
-        if !self.place.is_ranked() {
+        if !self.checkpoint.is_ranked() {
             if is_quorum && !self.voters.is_established(voters) {
                 return Ok(());
             }
-            self.place.set_ranked();
+            self.checkpoint.set_ranked();
             self.store().await?;
             self.beat().await;
         }
         let voters = &self.term.voters;
-        let synced =
-            if is_quorum { self.voters.synced(voters, self.place.next) } else { Some(self.place.next) };
+        let synced = if is_quorum {
+            self.voters.synced(voters, self.checkpoint.next)
+        } else {
+            Some(self.checkpoint.next)
+        };
         if let Some(synced) = synced {
             self.has_majority = true;
             self.source.confirm(if is_quorum { synced.max(self.stream.committed()) } else { synced })?;
         }
         self.commit_notes();
         if !self.has_begun && self.end.is_none() && self.stream.committed() >= self.term.basis.end {
-            assert!(self.place.is_ranked() && self.place.is_leader(), "only an established term serves");
+            assert!(
+                self.checkpoint.is_ranked() && self.checkpoint.is_leader(),
+                "only an established term serves"
+            );
             self.has_begun = true;
             self.stream.lead();
             self.node.host.lead();
-            self.tell();
+            self.publish_status();
             self.node.end_resolving();
             self.beat().await;
         }
@@ -123,7 +129,7 @@ impl Leading<'_> {
             let silent = || Error::nats("reach the log", "JetStream doesn't respond").to_string();
             return Some(self.last_error.clone().unwrap_or_else(silent));
         }
-        if let Some(divergence) = &self.place.divergence {
+        if let Some(divergence) = &self.checkpoint.divergence {
             return Some(divergence.error(&self.node.name).to_string());
         }
         let missing =
@@ -168,15 +174,15 @@ impl Leading<'_> {
         let may_continue_alone = |next: &Roster| next.len() == 1 && !self.term.is_rebuild;
         if is_settled && self.end.is_none() && !self.is_lost {
             let next = self.voters.change(voters, self.recent.1, self.node.lease(), now);
-            self.next_voters = next.filter(|next| self.place.is_ranked() || may_continue_alone(next));
+            self.next_voters = next.filter(|next| self.checkpoint.is_ranked() || may_continue_alone(next));
         }
         if now - self.recent.0 >= self.node.lease() / 5 {
-            self.recent = (now, self.place.next);
+            self.recent = (now, self.checkpoint.next);
         }
     }
 
     pub(super) async fn beat(&mut self) {
-        self.beat_at(self.place.log, self.place.checksum).await;
+        self.beat_at(self.checkpoint.log, self.checkpoint.checksum).await;
     }
 
     /// Sends a heartbeat that announces this record.
@@ -188,18 +194,18 @@ impl Leading<'_> {
                 ballot: self.term.ballot,
                 term: self.term.id,
                 checksum,
-                is_established: self.place.is_ranked(),
+                is_established: self.checkpoint.is_ranked(),
                 is_serving: self.is_serving,
                 committed: self.stream.committed(),
             };
-            let beat = Beat { epoch: self.place.epoch(), log, next: self.place.next };
-            self.node.talk.beat(beat, term, self.place.divergence.as_ref()).await;
+            let beat = Beat { epoch: self.checkpoint.epoch(), log, next: self.checkpoint.next };
+            self.node.rpc.beat(beat, term, self.checkpoint.divergence.as_ref()).await;
         }
     }
 
     /// Publishes the status. A leader that can't acknowledge events reports itself as a standby, so that
     /// clients fail fast.
-    pub(super) fn tell(&mut self) {
+    pub(super) fn publish_status(&mut self) {
         let obstacle = self.obstacle();
         self.is_serving = self.has_begun && obstacle.is_none() && !self.has_handed_over;
         let too_large = self.backlog.problem().map(|problem| problem.to_string());
@@ -213,13 +219,14 @@ impl Leading<'_> {
         let full = self.full_disks();
         self.node.warnings = full.iter().chain(&too_large).cloned().chain(lapsed).collect();
         let problem = obstacle.or_else(|| self.last_error.clone()).or(full).or(too_large);
-        let leader = self.place.leader.as_ref().filter(|_| self.is_serving);
-        let next = if self.node.is_quorum() { self.stream.committed() } else { self.place.next };
-        self.node.show(self.place, self.source.limit(), true);
-        self.node.tell(self.is_serving, |status| {
+        let leader = self.checkpoint.leader.as_ref().filter(|_| self.is_serving);
+        let next = if self.node.is_quorum() { self.stream.committed() } else { self.checkpoint.next };
+        self.node.show(self.checkpoint, self.source.limit(), true);
+        self.node.publish_status(self.is_serving, |status| {
             status.role = if leader.is_some() { Role::Leader } else { Role::Standby };
             (status.leader, status.url) = leader.map(|it| (it.node.clone(), it.url.clone())).unzip();
-            (status.epoch, status.next, status.lag, status.problem) = (self.place.epoch(), next, 0, problem);
+            (status.epoch, status.next, status.lag, status.problem) =
+                (self.checkpoint.epoch(), next, 0, problem);
         });
     }
 }

@@ -26,7 +26,7 @@ impl Leading<'_> {
     /// handover.
     pub(super) async fn hand_over(&mut self) -> bool {
         let Some(End { to, until, .. }) = &self.end else { return false };
-        let is_committed = self.stream.committed() >= self.place.next;
+        let is_committed = self.stream.committed() >= self.checkpoint.next;
         let is_sent = self.has_all && self.flights.is_empty() && self.backlog.is_empty() && !self.is_lost;
         if !(is_sent && is_committed) {
             return Instant::now() >= *until || self.obstacle().is_some();
@@ -35,7 +35,7 @@ impl Leading<'_> {
         // Stop reporting this node as the leader before sending the handover, because the next leader may
         // start before this node has closed its files.
         self.has_handed_over = true;
-        self.tell();
+        self.publish_status();
         self.send(message, Content::Handover, None).await;
         false
     }

@@ -22,14 +22,14 @@ use tokio::time::Instant;
 
 use super::Command;
 use super::backlog::{Backlog, split_events};
+use super::checkpoint::NatsCheckpoint;
 use super::log::{Log, PendingAck};
 use super::node::{Next, Node};
-use super::place::Place;
 use super::record::{Encoder, Record};
 use super::roster::Roster;
+use super::rpc::Ack;
 use super::snapshot::Downloads;
 use super::stamp::{Commit, Stamp};
-use super::talk::Ack;
 use super::term::Term;
 use super::voters::Voters;
 use crate::Error;
@@ -100,7 +100,7 @@ struct Leading<'a> {
     log: &'a Log,
     stream: &'a Stream,
     source: &'a mut Source,
-    place: &'a mut Place,
+    checkpoint: &'a mut NatsCheckpoint,
     flights: VecDeque<Flight>,
     bytes: usize,
     /// The memory of the flights, the backlog and the downloads at the last tick.
@@ -178,27 +178,27 @@ impl Node {
         log: &Log,
         stream: &Stream,
         source: &mut Source,
-        place: &mut Place,
+        checkpoint: &mut NatsCheckpoint,
         notes: NoteWatch,
     ) -> Result<Next, Error> {
-        let (term, now) = (place.term.clone().expect("the log names this node"), Instant::now());
-        source.seek(place.next);
-        source.resume_progress(place.positions.clone());
+        let (term, now) = (checkpoint.term.clone().expect("the log names this node"), Instant::now());
+        source.seek(checkpoint.next);
+        source.resume_progress(checkpoint.positions.clone());
         // Don't resend the large states that were already replicated. This is also safe after the log was
         // rebuilt, because the standbys then get all states in a snapshot.
-        place.large_states.iter().for_each(|(consumer, next)| source.skip_state(consumer, *next));
+        checkpoint.large_states.iter().for_each(|(consumer, next)| source.skip_state(consumer, *next));
         if self.is_quorum() {
             source.hold(MAX_PENDING_EVENTS);
         }
         notes.save_whole_groups(term.voters.has_earlier_version());
         let mut leading = Leading {
-            sent: (place.log, place.checksum),
-            is_lost: place.is_interrupted,
-            voters: Voters::new(self.own_name().to_owned(), place.instance, term.id, now),
-            voters_record: Some(place.log),
+            sent: (checkpoint.log, checkpoint.checksum),
+            is_lost: checkpoint.is_interrupted,
+            voters: Voters::new(self.own_name().to_owned(), checkpoint.instance, term.id, now),
+            voters_record: Some(checkpoint.log),
             has_majority: false,
             next_voters: None,
-            recent: (now, place.next),
+            recent: (now, checkpoint.next),
             has_begun: false,
             is_serving: false,
             has_handed_over: false,
@@ -215,7 +215,7 @@ impl Node {
             bytes: 0,
             memory: stream.memory().empty(Use::Replication),
             is_over_budget: false,
-            backlog: Backlog::new(place.dead_letters),
+            backlog: Backlog::new(checkpoint.dead_letters),
             event_parts: VecDeque::new(),
             downloads: Downloads::default(),
             encoder: Encoder::default(),
@@ -237,7 +237,7 @@ impl Node {
             log,
             stream,
             source,
-            place,
+            checkpoint,
         };
         let result = leading.run().await;
         let stored = leading.store().await;
@@ -252,9 +252,9 @@ impl Node {
 
 impl Leading<'_> {
     async fn run(&mut self) -> Result<Next, Error> {
-        let mut asks = self.node.talk.hear_asks().await?;
-        let mut beats = self.node.talk.hear_beats().await?;
-        let mut acks = self.node.talk.hear_acks().await?;
+        let mut asks = self.node.rpc.subscribe_asks().await?;
+        let mut beats = self.node.rpc.subscribe_beats().await?;
+        let mut acks = self.node.rpc.subscribe_acks().await?;
         let interval = self.node.lease() / 5;
         self.beat().await;
         loop {
@@ -286,12 +286,12 @@ impl Leading<'_> {
                 && self.has_room()
                 && !self.has_all
                 && (self.event_flights() < MAX_PARTIAL_RECORDS || self.has_full_record());
-            let has_news = (self.ticked.1, self.ticked.2) != (self.place.log, self.stream.committed());
+            let has_news = (self.ticked.1, self.ticked.2) != (self.checkpoint.log, self.stream.committed());
             let tick = self.ticked.0 + if has_news { MIN_TICK_INTERVAL } else { interval };
             let hands_over = self.end.is_some() && self.has_all;
             tokio::select! {
                 response = first_response(&mut self.flights), if !self.is_lost => {
-                    if self.arrive(response) {
+                    if self.handle_publish_ack(response) {
                         // Announce the handover record with a last heartbeat, so that the next leader reads
                         // it immediately.
                         self.beat_at(self.sent.0, self.sent.1).await;
@@ -313,7 +313,7 @@ impl Leading<'_> {
                 }
                 () = std::future::ready(()), if has_parts && self.has_room() => self.send_event_part().await,
                 Some(ack) = acks.next() => {
-                    if Ack::decode(&ack.payload).is_some_and(|ack| !self.hear_ack(ack)) {
+                    if Ack::decode(&ack.payload).is_some_and(|ack| !self.handle_ack(ack)) {
                         return Ok(self.after_end());
                     }
                 }
@@ -324,9 +324,9 @@ impl Leading<'_> {
                 stored = finished(&mut self.storing) => self.stored_log = stored?,
                 is_intact = recovery::probed(&mut self.probe) => self.take_probe(is_intact),
                 // An idle leader has no other way to notice that another node has taken over.
-                Some(beat) = beats.next() => match self.node.talk.read_beat(&beat) {
+                Some(beat) = beats.next() => match self.node.rpc.read_beat(&beat) {
                     Some((_, Some(term), _)) if term.ballot > self.term.ballot => return Ok(self.after_end()),
-                    Some((beat, None, _)) => self.is_lost |= beat.epoch > self.place.epoch(),
+                    Some((beat, None, _)) => self.is_lost |= beat.epoch > self.checkpoint.epoch(),
                     _ => {}
                 },
                 Some(ask) = asks.next() => self.respond(ask).await?,
@@ -335,11 +335,11 @@ impl Leading<'_> {
                     Some(Command::Promote(_)) => {}
                     Some(Command::Stop(limit)) => self.begin_end(None, limit, Next::Stop),
                     Some(Command::Leave(limit)) => {
-                        self.node.obey(command);
+                        self.node.handle_command(command);
                         self.begin_end(None, limit, Next::Open);
                     }
                     Some(Command::Resolve) | None => {
-                        return Ok(if self.node.obey(command) { Next::Stop } else { self.after_end() });
+                        return Ok(if self.node.handle_command(command) { Next::Stop } else { self.after_end() });
                     }
                 },
             }
@@ -376,7 +376,7 @@ impl Leading<'_> {
             && !self.flights.iter().any(is_on_its_way)
         {
             self.sent_notes = self.gathered_notes;
-            self.logged_notes = Some((self.sent_notes, self.place.log));
+            self.logged_notes = Some((self.sent_notes, self.checkpoint.log));
             self.commit().await?;
         }
         Ok(())
@@ -445,7 +445,7 @@ impl Leading<'_> {
 
     /// Sends a record. If a term is given, the record starts the next epoch.
     async fn send(&mut self, message: Bytes, content: Content, term: Option<&Term>) {
-        let (bytes, epoch) = (message.len(), self.place.epoch() + u64::from(term.is_some()));
+        let (bytes, epoch) = (message.len(), self.checkpoint.epoch() + u64::from(term.is_some()));
         let commit = Commit { next: self.stream.committed(), has_majority: self.has_majority };
         let stamp = Stamp::new(&message, epoch, self.sent.1, term)
             .of_generation(self.term.ballot.generation)
@@ -462,21 +462,21 @@ impl Leading<'_> {
                     let size = self.record_size();
                     self.backlog.put_back(record, size);
                 }
-                self.lose(&error);
+                self.mark_lost(&error);
             }
         }
     }
 
-    fn lose(&mut self, error: &Error) {
+    fn mark_lost(&mut self, error: &Error) {
         (self.is_lost, self.last_error) = (true, Some(error.to_string()));
     }
 
     /// Handles JetStream's response to the oldest record in flight. Returns whether this node has handed
     /// over.
-    fn arrive(&mut self, response: Result<PublishAck, PublishError>) -> bool {
+    fn handle_publish_ack(&mut self, response: Result<PublishAck, PublishError>) -> bool {
         match response {
-            Ok(accepted) => self.is_lost = accepted.sequence != self.place.log + 1,
-            Err(error) => self.lose(&Error::nats("write to the log", error)),
+            Ok(accepted) => self.is_lost = accepted.sequence != self.checkpoint.log + 1,
+            Err(error) => self.mark_lost(&Error::nats("write to the log", error)),
         }
         if self.is_lost {
             return false;
@@ -486,11 +486,14 @@ impl Leading<'_> {
         self.bytes -= bytes;
         match content {
             Content::Events(end) => {
-                (self.place.log, self.place.checksum, self.place.next) = (number, stamp.checksum(), end);
+                (self.checkpoint.log, self.checkpoint.checksum, self.checkpoint.next) =
+                    (number, stamp.checksum(), end);
                 self.backoff.reset();
             }
-            Content::EventPart => (self.place.log, self.place.checksum) = (number, stamp.checksum()),
-            Content::Consumers(record) | Content::Epoch(record) => self.pass(&record, &stamp),
+            Content::EventPart => {
+                (self.checkpoint.log, self.checkpoint.checksum) = (number, stamp.checksum())
+            }
+            Content::Consumers(record) | Content::Epoch(record) => self.advance_past(&record, &stamp),
             // After becoming a standby, this node rereads the handover record, which tells it not to take the
             // lead again.
             Content::Handover => return true,
@@ -499,11 +502,11 @@ impl Leading<'_> {
     }
 
     /// Moves past a record of this term that is in the log.
-    fn pass(&mut self, record: &Record, stamp: &Stamp) {
-        self.place.pass(record, stamp);
+    fn advance_past(&mut self, record: &Record, stamp: &Stamp) {
+        self.checkpoint.advance_past(record, stamp);
         if let Some(term) = stamp.term().filter(|term| term.voters != self.term.voters) {
             assert!(term.voters.len().abs_diff(self.term.voters.len()) <= 1, "voters change one at a time");
-            (self.term, self.voters_record, self.next_voters) = (term, Some(self.place.log), None);
+            (self.term, self.voters_record, self.next_voters) = (term, Some(self.checkpoint.log), None);
             // Store the new voters before committing anything more. After a restart, the node must know which
             // voters acknowledged its events.
             self.must_store = true;
@@ -519,14 +522,14 @@ impl Leading<'_> {
 
     /// Sends a heartbeat, gathers the consumers' progress, and checks the other replicas.
     async fn tick(&mut self) -> Result<(), Error> {
-        self.ticked = (Instant::now(), self.place.log, self.stream.committed());
+        self.ticked = (Instant::now(), self.checkpoint.log, self.stream.committed());
         // Gather only when the backlog is empty. Until then, the source keeps just the latest state and
         // position of each consumer, which bounds memory use.
         if self.backlog.is_empty() && !self.has_all {
             self.gather()?;
         }
         if self.probe.is_none() && !self.is_lost && self.contact.elapsed() >= self.node.lease() / 2 {
-            self.probe = Some((self.log.probe().boxed_local(), self.place.log));
+            self.probe = Some((self.log.probe().boxed_local(), self.checkpoint.log));
         }
         self.downloads.forget_old();
         self.memory.resize(self.bytes + self.backlog.bytes() + self.downloads.bytes());
@@ -535,7 +538,7 @@ impl Leading<'_> {
         self.node.check_room();
         self.check_fitness();
         self.check_voters();
-        self.tell();
+        self.publish_status();
         self.beat().await;
         self.store_if_due();
         Ok(())
@@ -546,8 +549,8 @@ impl Leading<'_> {
         if self.storing.is_some() {
             finished(&mut self.storing).await?;
         }
-        self.place.write(self.node.directory())?;
-        (self.must_store, self.stored_log) = (false, self.place.log);
+        self.checkpoint.write(self.node.directory())?;
+        (self.must_store, self.stored_log) = (false, self.checkpoint.log);
         Ok(())
     }
 
@@ -566,9 +569,10 @@ impl Leading<'_> {
     fn begin_storing(&mut self) {
         if self.storing.is_none() {
             self.stored = (Instant::now(), self.bytes as u64);
-            let (place, directory) = (self.place.clone(), self.node.directory().to_owned());
-            self.storing =
-                Some(tokio::task::spawn_blocking(move || place.write(&directory).map(|()| place.log)));
+            let (checkpoint, directory) = (self.checkpoint.clone(), self.node.directory().to_owned());
+            self.storing = Some(tokio::task::spawn_blocking(move || {
+                checkpoint.write(&directory).map(|()| checkpoint.log)
+            }));
         }
     }
 }

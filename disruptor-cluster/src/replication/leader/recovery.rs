@@ -13,7 +13,7 @@ use crate::replication::term::Term;
 impl Leading<'_> {
     /// Reads the log after a record was lost, and begins a new epoch. Returns whether this node still leads.
     pub(super) async fn recover(&mut self) -> Result<bool, Error> {
-        self.tell();
+        self.publish_status();
         match self.read_back().await {
             Ok(true) => {
                 // While the NATS servers are electing the log's leader, they reject every request
@@ -25,8 +25,8 @@ impl Leading<'_> {
             }
             Ok(false) => return Ok(false),
             Err(error @ Error::Nats { .. }) => {
-                self.lose(&error);
-                self.tell();
+                self.mark_lost(&error);
+                self.publish_status();
                 tokio::time::sleep(RETRY_DELAY).await;
             }
             Err(error) => return Err(error),
@@ -37,11 +37,11 @@ impl Leading<'_> {
     /// Reads back which in-flight records reached the log, and prepares to resend the others. Returns whether
     /// this node still leads.
     async fn read_back(&mut self) -> Result<bool, Error> {
-        if !self.log.check(self.place).await?.1 {
+        if !self.log.check(self.checkpoint).await?.1 {
             return Err(Error::Log);
         }
         loop {
-            let stored = match self.log.get_surely(self.place.log + 1).await? {
+            let stored = match self.log.get_surely(self.checkpoint.log + 1).await? {
                 Entry::Record(stored) => stored,
                 Entry::Next => break,
                 // Retention has already removed the record. The log can only have grown that much if another
@@ -49,17 +49,19 @@ impl Leading<'_> {
                 Entry::Removed => return Ok(false),
             };
             let (record, stamp) = (stored.decode()?, &stored.stamp);
-            if stamp.epoch > Some(self.place.epoch()) && stamp.term().is_none_or(|it| it.id != self.term.id) {
+            if stamp.epoch > Some(self.checkpoint.epoch())
+                && stamp.term().is_none_or(|it| it.id != self.term.id)
+            {
                 return Ok(false);
             }
             match record {
-                _ if !self.place.counts(&record, stamp) => self.place.skip(),
+                _ if !self.checkpoint.counts(&record, stamp) => self.checkpoint.skip(),
                 Record::Handover { .. } => return Ok(false),
                 Record::Leader(_) if stamp.term().is_none_or(|it| it.id != self.term.id) => return Ok(false),
-                _ if !self.place.is_continued_by(stamp) => return Err(Error::Log),
+                _ if !self.checkpoint.is_continued_by(stamp) => return Err(Error::Log),
                 _ => {
-                    self.pass(&record, stamp);
-                    self.flights.retain(|flight| flight.number != self.place.log);
+                    self.advance_past(&record, stamp);
+                    self.flights.retain(|flight| flight.number != self.checkpoint.log);
                 }
             }
         }
@@ -70,16 +72,16 @@ impl Leading<'_> {
             }
         }
         (self.bytes, self.is_lost, self.has_all) = (0, false, false);
-        self.sent = (self.place.log, self.place.checksum);
+        self.sent = (self.checkpoint.log, self.checkpoint.checksum);
         self.event_parts.clear();
-        self.source.seek(self.place.next);
+        self.source.seek(self.checkpoint.next);
         Ok(true)
     }
 
     /// Begins a new epoch, either to change the voters or to invalidate lost records that may still arrive.
     pub(super) async fn begin_epoch(&mut self) {
-        let last = self.place.leader.clone().expect("the log names this node");
-        let record = Record::Leader(Leader { epoch: last.epoch + 1, next: self.place.next, ..last });
+        let last = self.checkpoint.leader.clone().expect("the log names this node");
+        let record = Record::Leader(Leader { epoch: last.epoch + 1, next: self.checkpoint.next, ..last });
         let voters = self.next_voters.take().unwrap_or_else(|| self.term.voters.clone());
         let term = Term { voters, is_rebuild: false, ..self.term.clone() };
         let message = self.encoder.record(&record);

@@ -5,13 +5,13 @@ use disruptor_engine::replica::Batch;
 
 use super::{Leading, Next};
 use crate::Error;
+use crate::replication::rpc::{self, Ask};
 use crate::replication::snapshot::{Letters, Snapshot};
-use crate::replication::talk::{self, Ask};
 
 impl Leading<'_> {
     pub(super) async fn respond(&mut self, request: async_nats::Message) -> Result<(), Error> {
         let Some((ask, wants_pages)) =
-            talk::decode_both(&request.payload).filter(|_| self.node.talk.is_own(&request))
+            rpc::decode_both(&request.payload).filter(|_| self.node.rpc.is_own(&request))
         else {
             return Ok(());
         };
@@ -20,7 +20,7 @@ impl Leading<'_> {
             Ask::Events { from } => {
                 // Serve only events that are already in the log. Later events may be discarded, because
                 // another node may have taken over without this node knowing.
-                self.source.read_stored(from..self.place.next, &mut batch, size)?;
+                self.source.read_stored(from..self.checkpoint.next, &mut batch, size)?;
                 Some(self.encoder.events(&batch))
             }
             Ask::Stored { term, from, to } if term == self.term.id => {
@@ -28,11 +28,11 @@ impl Leading<'_> {
                 self.downloads.begin(self.encoder.events(&batch).into(), size).map(Bytes::from)
             }
             Ask::Snapshot => {
-                let snapshot = Snapshot::take(self.source, self.place, wants_pages == Some(true))?;
+                let snapshot = Snapshot::take(self.source, self.checkpoint, wants_pages == Some(true))?;
                 self.downloads.begin(snapshot, size).map(Bytes::from)
             }
             Ask::DeadLetters { term, from } if term == self.term.id => {
-                self.downloads.begin(talk::encode(&Letters::read(self.source, from)?), size).map(Bytes::from)
+                self.downloads.begin(rpc::encode(&Letters::read(self.source, from)?), size).map(Bytes::from)
             }
             Ask::Part { id, offset } => self.downloads.part(id, offset, size).map(Bytes::from),
             Ask::Handover { to } if to != self.node.own_name() && self.has_begun => {
@@ -42,7 +42,7 @@ impl Leading<'_> {
             Ask::Handover { .. } | Ask::Stored { .. } | Ask::DeadLetters { .. } | Ask::Progress => None,
         };
         if let Some((to, response)) = request.reply.zip(response) {
-            self.node.talk.respond(to, response).await;
+            self.node.rpc.respond(to, response).await;
         }
         Ok(())
     }

@@ -10,13 +10,13 @@ use disruptor_engine::{Sequence, Stream};
 use futures_util::{FutureExt, StreamExt, stream};
 use tokio::time::Instant;
 
+use super::checkpoint::NatsCheckpoint;
 use super::copy::{StreamCopy, Taken};
 use super::join::Step;
 use super::log::{Entry, Log, Stored};
 use super::node::{Next, Node, RETRY_DELAY};
-use super::place::Place;
 use super::recent::Recent;
-use super::talk::{Ack, Ask, TermBeat};
+use super::rpc::{Ack, Ask, TermBeat};
 use super::term::{Ballot, majority};
 use crate::Error;
 use crate::presence::ExitWatch;
@@ -80,8 +80,8 @@ struct Standby<'a> {
 }
 
 /// Returns the checkpoint fields that must be synced to disk before they are reported to the leader.
-fn promises(place: &Place) -> (u64, u64, Ballot) {
-    (place.epoch(), place.term_id(), place.rank())
+fn promises(checkpoint: &NatsCheckpoint) -> (u64, u64, Ballot) {
+    (checkpoint.epoch(), checkpoint.term_id(), checkpoint.rank())
 }
 
 async fn exit_changed(watch: &mut Option<ExitWatch>) {
@@ -98,18 +98,18 @@ impl Node {
         log: &Log,
         stream: &Stream,
         source: &mut Source,
-        place: &mut Place,
+        checkpoint: &mut NatsCheckpoint,
     ) -> Result<Next, Error> {
         let now = Instant::now();
-        let copy = StreamCopy::new(stream, source, place, self.is_quorum())?;
+        let copy = StreamCopy::new(stream, source, checkpoint, self.is_quorum())?;
         let mut standby = Standby {
-            takeover: Takeover::new(copy.place, self.own_name()),
+            takeover: Takeover::new(copy.checkpoint, self.own_name()),
             leader_exit: None,
             node: self,
             log,
             recent: None,
             must_check_log: true,
-            is_detached: copy.place.needs_snapshot,
+            is_detached: copy.checkpoint.needs_snapshot,
             joins: true,
             join_failed: None,
             diverged: None,
@@ -121,7 +121,7 @@ impl Node {
             acked: (now, Ack::default()),
             problem: None,
             opened: now,
-            stored: (now, promises(copy.place)),
+            stored: (now, promises(copy.checkpoint)),
             is_unsaved: false,
             must_store: false,
             copy,
@@ -136,10 +136,10 @@ impl Node {
 
 impl Standby<'_> {
     async fn run(&mut self) -> Result<Next, Error> {
-        let mut beats = self.node.talk.hear_beats().await?;
-        self.node.show(self.copy.place, self.copy.replica.next_sequence(), !self.is_detached);
+        let mut beats = self.node.rpc.subscribe_beats().await?;
+        self.node.show(self.copy.checkpoint, self.copy.replica.next_sequence(), !self.is_detached);
         loop {
-            self.hear_all(&mut beats).await;
+            self.handle_beats(&mut beats).await;
             if self.is_behind() {
                 match self.read_next().await {
                     Ok(None) => {}
@@ -171,14 +171,14 @@ impl Standby<'_> {
                 // read late doesn't trigger an election.
                 biased;
                 command = self.node.commands.recv() => {
-                    if self.node.obey(command) {
+                    if self.node.handle_command(command) {
                         return Ok(Next::Stop);
                     }
                     self.ask_to_lead().await;
                 }
                 beat = beats.next() => match beat {
-                    Some(beat) => self.hear(&beat).await,
-                    None => beats = self.node.talk.hear_beats().await?,
+                    Some(beat) => self.handle_beat(&beat).await,
+                    None => beats = self.node.rpc.subscribe_beats().await?,
                 },
                 // The leader's process may have exited before announcing its last records, so check the log.
                 () = exit_changed(&mut self.leader_exit) => self.must_check_log = true,
@@ -202,7 +202,7 @@ impl Standby<'_> {
     /// `quorum` consistency. With `async`, a false alarm would lose acknowledged events, so the standby
     /// always waits for the lease to expire.
     fn watch_leader(&mut self) {
-        let leader = self.copy.place.leader.as_ref().map(|leader| leader.node.as_str());
+        let leader = self.copy.checkpoint.leader.as_ref().map(|leader| leader.node.as_str());
         let leader = leader.filter(|node| self.copy.is_quorum && *node != self.node.own_name());
         if self.leader_exit.as_ref().map(|watch| watch.node.as_str()) != leader {
             self.leader_exit = leader.map(|node| self.node.cluster.presence.watch(node));
@@ -218,7 +218,7 @@ impl Standby<'_> {
     /// still reports a problem, so that the stream is reopened and offered to the host again.
     fn is_done(&self) -> Result<Option<Next>, Error> {
         if let Some(until) = self.node.leaves_until {
-            let voters = self.copy.place.voters();
+            let voters = self.copy.checkpoint.voters();
             let is_needed = voters.len() > 1 && voters.has_name(self.node.own_name());
             return Ok((!is_needed || Instant::now() >= until).then_some(Next::Stop));
         }
@@ -230,21 +230,21 @@ impl Standby<'_> {
 
     /// Handles all pending heartbeats at once, so that they don't pile up while this replica is reading the
     /// log.
-    async fn hear_all(&mut self, beats: &mut Subscriber) {
+    async fn handle_beats(&mut self, beats: &mut Subscriber) {
         while let Some(Some(beat)) = beats.next().now_or_never() {
-            self.hear(&beat).await;
+            self.handle_beat(&beat).await;
         }
     }
 
-    async fn hear(&mut self, message: &async_nats::Message) {
-        let Some((beat, term, divergence)) = self.node.talk.read_beat(message) else { return };
-        self.must_store |= self.copy.place.remember(divergence.as_ref());
+    async fn handle_beat(&mut self, message: &async_nats::Message) {
+        let Some((beat, term, divergence)) = self.node.rpc.read_beat(message) else { return };
+        self.must_store |= self.copy.checkpoint.remember(divergence.as_ref());
         // Acknowledge every heartbeat, even one from a former leader. The ack tells that node that a later
         // term has begun.
         self.owes_ack = true;
-        let place = &self.copy.place;
-        let is_current = |it: TermBeat| it.term == place.term_id() || it.ballot > place.ballot();
-        if !term.map_or(beat.epoch >= place.epoch(), is_current) {
+        let checkpoint = &self.copy.checkpoint;
+        let is_current = |it: TermBeat| it.term == checkpoint.term_id() || it.ballot > checkpoint.ballot();
+        if !term.map_or(beat.epoch >= checkpoint.epoch(), is_current) {
             return;
         }
         let has_diverged = self.diverged.is_some_and(|(id, _)| id == term.map_or(0, |it| it.term));
@@ -254,7 +254,7 @@ impl Standby<'_> {
         }
         // A detached replica may still have to reject a new leader. That leader's heartbeats reset the
         // election timeout only once a majority, or this replica, has accepted its term.
-        if !self.is_detached || term.is_none_or(|it| it.is_established || it.term == place.term_id()) {
+        if !self.is_detached || term.is_none_or(|it| it.is_established || it.term == checkpoint.term_id()) {
             self.takeover.wait_for_leader();
         }
         if beat.log >= self.announced.0 {
@@ -262,7 +262,8 @@ impl Standby<'_> {
         }
         // If the heartbeat has a later epoch but a lower record number than this replica, the log may have
         // been rebuilt.
-        self.must_check_log |= !self.is_detached && beat.log < place.log && beat.epoch > place.epoch();
+        self.must_check_log |=
+            !self.is_detached && beat.log < checkpoint.log && beat.epoch > checkpoint.epoch();
         (self.beat, self.end) = (Some((Instant::now(), term)), beat.next);
         if !self.is_detached {
             self.problem = None;
@@ -272,7 +273,7 @@ impl Standby<'_> {
 
     fn is_behind(&self) -> bool {
         self.must_check_log
-            || if self.is_detached { self.joins } else { self.announced.0 > self.copy.place.log }
+            || if self.is_detached { self.joins } else { self.announced.0 > self.copy.checkpoint.log }
     }
 
     fn detach(&mut self) {
@@ -285,7 +286,7 @@ impl Standby<'_> {
     /// that the log doesn't continue this replica's history.
     async fn read_next(&mut self) -> Result<Option<Next>, Error> {
         if self.must_check_log {
-            let (last, is_intact) = self.log.check(self.copy.place).await?;
+            let (last, is_intact) = self.log.check(self.copy.checkpoint).await?;
             (self.announced, self.must_check_log) = ((last, None), false);
             if !is_intact && !self.is_detached {
                 return Err(Error::Log);
@@ -301,10 +302,10 @@ impl Standby<'_> {
         if self.is_behind() {
             return Ok(None);
         }
-        let place = &self.copy.place;
-        let is_forked = self.announced.0 == place.log
-            && self.announced.1.zip(place.checksum).is_some_and(|(theirs, own)| theirs != own);
-        let known_end = place.term.as_ref().map_or(0, |term| term.basis.end).max(place.next);
+        let checkpoint = &self.copy.checkpoint;
+        let is_forked = self.announced.0 == checkpoint.log
+            && self.announced.1.zip(checkpoint.checksum).is_some_and(|(theirs, own)| theirs != own);
+        let known_end = checkpoint.term.as_ref().map_or(0, |term| term.basis.end).max(checkpoint.next);
         if is_forked || self.copy.promised() > known_end {
             return Err(Error::Log);
         }
@@ -315,9 +316,9 @@ impl Standby<'_> {
     }
 
     async fn read_records(&mut self) -> Result<Option<Next>, Error> {
-        let (log, last) = (self.log, self.copy.place.log);
+        let (log, last) = (self.log, self.copy.checkpoint.log);
         let count = self.announced.0.saturating_sub(last);
-        let link = self.copy.place.checksum.zip(self.announced.1).filter(|_| count > 0);
+        let link = self.copy.checkpoint.checksum.zip(self.announced.1).filter(|_| count > 0);
         let overheard = link.and_then(|(from, to)| self.recent.as_ref()?.take(from, to, count));
         let mut entries = if let Some(records) = overheard {
             stream::iter(records).map(|stored| Ok(Entry::Record(stored))).left_stream()
@@ -350,26 +351,26 @@ impl Standby<'_> {
     fn take(&mut self, stored: &Stored) -> Result<Taken, Error> {
         let record = stored.decode()?;
         self.is_unsaved = true;
-        if !self.copy.place.counts(&record, &stored.stamp) {
+        if !self.copy.checkpoint.counts(&record, &stored.stamp) {
             // An invalid record from an earlier epoch just arrived late, and is skipped. A record from a
             // later epoch means that this replica has missed the start of that epoch.
-            if stored.stamp.epoch > Some(self.copy.place.epoch()) {
+            if stored.stamp.epoch > Some(self.copy.checkpoint.epoch()) {
                 return Ok(Taken::Foreign);
             }
-            self.copy.place.skip();
+            self.copy.checkpoint.skip();
             return Ok(Taken::Yes);
         }
         let taken = self.copy.take(&record, &stored.stamp)?;
         if taken == Taken::Yes {
             self.must_store |= self.copy.is_quorum && record.is_awaited();
-            self.takeover.note(&record, self.copy.place, self.node.own_name());
+            self.takeover.note(&record, self.copy.checkpoint, self.node.own_name());
         }
         Ok(taken)
     }
 
     async fn join(&mut self) -> Result<Option<Next>, Error> {
         self.is_unsaved = true;
-        match self.copy.join(&self.node.talk, self.node.own_name()).await {
+        match self.copy.join(&self.node.rpc, self.node.own_name()).await {
             Ok(Step::More) => self.problem = None,
             Ok(Step::Joined) => {
                 (self.is_detached, self.must_check_log, self.problem) = (false, true, None);
@@ -377,7 +378,7 @@ impl Standby<'_> {
             }
             Ok(Step::After(next)) => return Ok(Some(next)),
             Ok(Step::Diverged(term, divergence)) => {
-                self.must_store |= self.copy.place.remember(Some(&divergence));
+                self.must_store |= self.copy.checkpoint.remember(Some(&divergence));
                 (self.diverged, self.joins) = (Some((term, divergence.from)), false);
             }
             Err(Error::Gap { .. }) => {
@@ -392,30 +393,31 @@ impl Standby<'_> {
 
     /// Returns the last heartbeat of the term that this replica has accepted.
     fn term_beat(&self) -> Option<TermBeat> {
-        self.beat?.1.filter(|beat| beat.term == self.copy.place.term_id())
+        self.beat?.1.filter(|beat| beat.term == self.copy.checkpoint.term_id())
     }
 
     /// Waits for the disk, and then reports this replica's progress to the leader, readers and operators.
     async fn settle(&mut self) -> Result<(), Error> {
         self.copy.sync()?;
         let is_established = self.term_beat().is_some_and(|beat| beat.is_established);
-        let place = &mut *self.copy.place;
+        let checkpoint = &mut *self.copy.checkpoint;
         if is_established
             && !self.is_detached
-            && place.term.as_ref().is_some_and(|it| place.next >= it.basis.end)
+            && checkpoint.term.as_ref().is_some_and(|it| checkpoint.next >= it.basis.end)
         {
-            place.set_ranked();
+            checkpoint.set_ranked();
         }
-        if self.must_store || promises(place) != self.stored.1 {
+        if self.must_store || promises(checkpoint) != self.stored.1 {
             self.store()?;
         }
-        let standing = self.node.show(self.copy.place, self.copy.replica.next_sequence(), !self.is_detached);
+        let standing =
+            self.node.show(self.copy.checkpoint, self.copy.replica.next_sequence(), !self.is_detached);
         self.confirm()?;
-        if !self.is_detached && !self.is_behind() && self.copy.place.leader.is_some() {
+        if !self.is_detached && !self.is_behind() && self.copy.checkpoint.leader.is_some() {
             self.node.set_restored();
         }
         self.acknowledge(standing.can_lead).await;
-        self.tell();
+        self.publish_status();
         if self.is_unsaved && self.stored.0.elapsed() >= CHECKPOINT_INTERVAL {
             self.store()?;
         }
@@ -423,48 +425,48 @@ impl Standby<'_> {
     }
 
     async fn acknowledge(&mut self, can_lead: bool) {
-        let place = &self.copy.place;
+        let checkpoint = &self.copy.checkpoint;
         let ack = Ack {
             node: self.node.own_name().to_owned(),
-            ballot: place.ballot(),
-            term: place.term_id(),
-            log: place.log,
-            next: (place.is_ranked() && !self.is_detached).then_some(place.next),
+            ballot: checkpoint.ballot(),
+            term: checkpoint.term_id(),
+            log: checkpoint.log,
+            next: (checkpoint.is_ranked() && !self.is_detached).then_some(checkpoint.next),
             can_lead,
             is_leaving: self.node.leaves_until.is_some(),
             diverges_at: self.diverged.map(|(_, from)| from),
-            instance: Some(place.instance),
+            instance: Some(checkpoint.instance),
             is_incomplete: !self.node.host.is_complete(),
-            divergence: place.divergence.clone(),
+            divergence: checkpoint.divergence.clone(),
             uses_reserve: self.node.room.uses_reserve,
         };
         let is_repeated = self.owes_ack && self.acked.0.elapsed() >= self.node.lease() / 10;
         if ack != self.acked.1 || is_repeated {
-            self.node.talk.ack(&ack).await;
+            self.node.rpc.ack(&ack).await;
             (self.acked, self.owes_ack) = ((Instant::now(), ack), false);
         }
     }
 
     /// Releases to readers the events that no failover can lose.
     fn confirm(&mut self) -> Result<(), Error> {
-        let place = &self.copy.place;
-        let committed = match &place.term {
+        let checkpoint = &self.copy.checkpoint;
+        let committed = match &checkpoint.term {
             _ if self.is_detached => return Ok(()),
             Some(term) if self.copy.is_quorum => {
                 let votes = |node: &str, instance| term.voters.has(node, Some(instance));
-                let leader_votes = place.leader.as_ref().is_some_and(|it| votes(&it.node, it.instance));
+                let leader_votes = checkpoint.leader.as_ref().is_some_and(|it| votes(&it.node, it.instance));
                 // If this replica and the leader together form a majority, the events on this replica are
                 // already committed. There is no need to wait for the leader to announce that.
                 let is_majority = majority(term.voters.len()) <= 2
                     && leader_votes
-                    && votes(self.node.own_name(), place.instance);
-                if is_majority && place.is_ranked() && !place.is_leader() {
-                    place.next
+                    && votes(self.node.own_name(), checkpoint.instance);
+                if is_majority && checkpoint.is_ranked() && !checkpoint.is_leader() {
+                    checkpoint.next
                 } else {
-                    self.term_beat().map_or(0, |beat| beat.committed).min(place.next)
+                    self.term_beat().map_or(0, |beat| beat.committed).min(checkpoint.next)
                 }
             }
-            _ => place.next,
+            _ => checkpoint.next,
         };
         Ok(self.copy.source.confirm(committed.max(self.copy.promised()))?)
     }
@@ -473,7 +475,7 @@ impl Standby<'_> {
     /// each heartbeat, because messages can be lost.
     async fn ask_to_lead(&mut self) {
         if !self.is_detached && self.node.wants_to_lead() {
-            self.node.talk.tell(&Ask::Handover { to: self.node.own_name().to_owned() }).await;
+            self.node.rpc.notify(&Ask::Handover { to: self.node.own_name().to_owned() }).await;
         }
     }
 
@@ -487,34 +489,39 @@ impl Standby<'_> {
         // Sync the events first. Otherwise, a crash could lose events that the stored checkpoint covers.
         self.copy.sync()?;
         self.copy.replica.store()?;
-        self.copy.place.write(self.node.directory())?;
-        (self.stored, self.is_unsaved) = ((Instant::now(), promises(self.copy.place)), false);
+        self.copy.checkpoint.write(self.node.directory())?;
+        (self.stored, self.is_unsaved) = ((Instant::now(), promises(self.copy.checkpoint)), false);
         self.must_store = false;
         Ok(())
     }
 
-    fn tell(&mut self) {
-        let place = &self.copy.place;
-        let next = if self.copy.is_quorum { self.copy.promised().min(place.next) } else { place.next };
-        let lag = (self.end - place.next).max(0) as u64;
+    fn publish_status(&mut self) {
+        let checkpoint = &self.copy.checkpoint;
+        let next =
+            if self.copy.is_quorum { self.copy.promised().min(checkpoint.next) } else { checkpoint.next };
+        let lag = (self.end - checkpoint.next).max(0) as u64;
         let unfit = self.node.host.problem().map(|reason| Error::Unfit { reason }.to_string());
-        let diverged = || Some(place.divergence.as_ref()?.error(&self.node.name).to_string());
+        let diverged = || Some(checkpoint.divergence.as_ref()?.error(&self.node.name).to_string());
         // A rolling restart must wait for this, or it could leave no majority.
         let awaits_vote = self.copy.is_quorum
-            && place.term.as_ref().is_some_and(|it| it.voters.is_lost(self.node.own_name(), place.instance));
+            && checkpoint
+                .term
+                .as_ref()
+                .is_some_and(|it| it.voters.is_lost(self.node.own_name(), checkpoint.instance));
         let awaits_vote = || awaits_vote.then(|| "this new replica isn't a voter yet".to_owned());
         let problem = unfit.or_else(diverged).or_else(|| self.problem.clone()).or_else(awaits_vote);
         let is_served = self.beat.is_some_and(|(time, term)| {
             time.elapsed() <= self.node.lease()
-                && term.is_none_or(|it| it.is_serving && it.term == place.term_id())
+                && term.is_none_or(|it| it.is_serving && it.term == checkpoint.term_id())
         });
         // After a former leader restarts, the log still names it as the leader. Don't report that while this
         // node is a standby.
-        let leader = place.leader.as_ref().filter(|leader| leader.node != self.node.own_name());
+        let leader = checkpoint.leader.as_ref().filter(|leader| leader.node != self.node.own_name());
         let has_leader = leader.is_some() && self.exited_leader().is_none();
-        self.node.tell(is_served && has_leader && problem.is_none(), |status| {
+        self.node.publish_status(is_served && has_leader && problem.is_none(), |status| {
             (status.leader, status.url) = leader.map(|it| (it.node.clone(), it.url.clone())).unzip();
-            (status.epoch, status.next, status.lag, status.problem) = (place.epoch(), next, lag, problem);
+            (status.epoch, status.next, status.lag, status.problem) =
+                (checkpoint.epoch(), next, lag, problem);
         });
     }
 }

@@ -6,10 +6,10 @@ use tokio::time::Instant;
 
 use super::Standby;
 use crate::Error;
+use crate::replication::checkpoint::NatsCheckpoint;
 use crate::replication::election::{Candidate, Standing, Verdict};
 use crate::replication::log::{Entry, is_overtaken};
 use crate::replication::node::RETRY_DELAY;
-use crate::replication::place::Place;
 use crate::replication::record::{Encoder, Leader, Record};
 use crate::replication::roster::Roster;
 use crate::replication::stamp::{Commit, Stamp};
@@ -54,10 +54,11 @@ pub(super) struct Takeover {
 }
 
 impl Takeover {
-    pub(super) fn new(place: &Place, own_name: &str) -> Self {
+    pub(super) fn new(checkpoint: &NatsCheckpoint, own_name: &str) -> Self {
         // Compare the node name too. A node that was started from a clone of the leader's disk has the same
         // instance id, but a different name.
-        let is_due = place.is_leader() && place.leader.as_ref().is_some_and(|it| it.node == own_name);
+        let is_due =
+            checkpoint.is_leader() && checkpoint.leader.as_ref().is_some_and(|it| it.node == own_name);
         Self { is_due, ..Self::waiting(None) }
     }
 
@@ -80,14 +81,14 @@ impl Takeover {
     }
 
     /// Updates the election state from a record that was applied.
-    pub(super) fn note(&mut self, record: &Record, place: &mut Place, own_name: &str) {
+    pub(super) fn note(&mut self, record: &Record, checkpoint: &mut NatsCheckpoint, own_name: &str) {
         match record {
             Record::Leader(leader) => {
-                self.has_won = self.bid == Some(place.term_id());
+                self.has_won = self.bid == Some(checkpoint.term_id());
                 if self.has_won {
-                    place.won = place.term_id();
+                    checkpoint.won = checkpoint.term_id();
                 }
-                self.is_due = place.is_leader() && leader.node == own_name;
+                self.is_due = checkpoint.is_leader() && leader.node == own_name;
                 if !self.is_due {
                     self.wait_for_leader();
                 }
@@ -102,7 +103,7 @@ impl Standby<'_> {
     /// Returns when this node will stand for election, unless it hears from a leader first.
     pub(super) fn due(&mut self) -> Instant {
         let Takeover { is_due, heard, not_before, .. } = self.takeover;
-        let is_first = self.copy.place.leader.is_none();
+        let is_first = self.copy.checkpoint.leader.is_none();
         // If the leader is known to be gone, stand immediately. The exception is a node that would have to
         // rebuild the log: it waits one lease period, so that the other replicas have time to start.
         let is_vacant = is_due || self.exited_leader().is_some();
@@ -113,7 +114,7 @@ impl Standby<'_> {
     /// Stands for election, if this node is eligible. Returns whether it won.
     pub(super) async fn take_over(&mut self) -> Result<bool, Error> {
         let is_forced = self.node.resolves();
-        if !self.node.can_lead() || self.copy.place.divergence.is_some() && !is_forced {
+        if !self.node.can_lead() || self.copy.checkpoint.divergence.is_some() && !is_forced {
             self.takeover.not_before = Instant::now() + RETRY_DELAY;
             // Check whether NATS is down. If it is, that is the error to report.
             self.must_check_log = true;
@@ -121,7 +122,7 @@ impl Standby<'_> {
         }
         // An empty replica must not start a new history if another node is known to have events. That node
         // may still be opening its replica, and would then miss the poll.
-        let is_blank = self.copy.place.leader.is_none() && self.copy.replica.next_sequence() == 0;
+        let is_blank = self.copy.checkpoint.leader.is_none() && self.copy.replica.next_sequence() == 0;
         if is_blank && !is_forced && self.node.host.expects_events() {
             (self.takeover.not_before, self.must_check_log) = (Instant::now() + RETRY_DELAY, true);
             (self.takeover.is_blocked, self.problem) = (true, Some(Error::Gap { next: 0 }.to_string()));
@@ -136,21 +137,22 @@ impl Standby<'_> {
         // Read the end of the log before polling, so that this bid fails if another node takes over after the
         // poll.
         let is_rebuild = is_forced || self.is_detached;
-        let (after, last) = if is_rebuild { self.last_record().await? } else { (self.copy.place.log, None) };
+        let (after, last) =
+            if is_rebuild { self.last_record().await? } else { (self.copy.checkpoint.log, None) };
         let lease = self.node.lease();
         let candidate = Candidate {
-            own: self.node.show(self.copy.place, self.copy.replica.next_sequence(), !is_rebuild),
-            voters: self.copy.place.voters(),
-            needs_snapshot: self.copy.place.needs_snapshot,
+            own: self.node.show(self.copy.checkpoint, self.copy.replica.next_sequence(), !is_rebuild),
+            voters: self.copy.checkpoint.voters(),
+            needs_snapshot: self.copy.checkpoint.needs_snapshot,
             exited: self.exited_leader().map(str::to_owned),
             is_quorum: self.copy.is_quorum,
             is_patient: (is_rebuild || !self.takeover.is_due)
                 && self.takeover.heard.elapsed() < lease * PATIENT_LEASES,
         };
         let timeout = if candidate.has_quorum() || is_rebuild { lease / 3 } else { lease / 15 };
-        let responses = candidate.poll(&self.node.talk, timeout).await;
+        let responses = candidate.poll(&self.node.rpc, timeout).await;
         for response in &responses {
-            self.must_store |= self.copy.place.remember(response.divergence.as_ref());
+            self.must_store |= self.copy.checkpoint.remember(response.divergence.as_ref());
         }
         // Whether or not this node wins, read the log afterwards to find out who leads.
         (self.must_check_log, self.takeover.has_rechecked) = (true, false);
@@ -182,7 +184,8 @@ impl Standby<'_> {
     /// Rereads the log before treating it as lost, because the response may have come from a NATS server that
     /// was still catching up.
     fn rechecks(&mut self) -> bool {
-        let rechecks = self.is_detached && !self.copy.place.needs_snapshot && !self.takeover.has_rechecked;
+        let rechecks =
+            self.is_detached && !self.copy.checkpoint.needs_snapshot && !self.takeover.has_rechecked;
         if rechecks {
             (self.is_detached, self.must_check_log, self.takeover.has_rechecked) = (false, true, true);
         }
@@ -191,7 +194,7 @@ impl Standby<'_> {
 
     /// Whether this node's host isn't ready, and another node may still take over instead.
     fn waits_for_ready_node(&mut self) -> bool {
-        let waits = self.copy.place.voters().len() > 1
+        let waits = self.copy.checkpoint.voters().len() > 1
             && self.takeover.heard.elapsed() < self.node.lease() * NOT_READY_LEASES
             && !self.node.is_ready();
         if waits {
@@ -204,7 +207,7 @@ impl Standby<'_> {
     /// the log runs on this machine. If one machine led both the pipeline and the log, its failure would stop
     /// writes for several seconds.
     async fn gives_way(&mut self) -> bool {
-        if self.takeover.is_due || self.takeover.has_given_way || self.copy.place.leader.is_none() {
+        if self.takeover.is_due || self.takeover.has_given_way || self.copy.checkpoint.leader.is_none() {
             return false;
         }
         let (lease, nearest) = (self.node.lease(), self.node.cluster.nearest_server());
@@ -232,16 +235,16 @@ impl Standby<'_> {
         after: u64,
         last: Option<&Stamp>,
     ) -> bool {
-        let place = &self.copy.place;
+        let checkpoint = &self.copy.checkpoint;
         let is_outrun = last.is_some_and(|last| {
             let is_own_bid = last.term().is_some_and(|term| Some(term.id) == self.takeover.bid);
-            let is_further = after > place.log && !place.is_leader();
-            let is_unread = !is_own_bid && (last.epoch, is_further) > (Some(place.epoch()), false);
+            let is_further = after > checkpoint.log && !checkpoint.is_leader();
+            let is_unread = !is_own_bid && (last.epoch, is_further) > (Some(checkpoint.epoch()), false);
             candidate.is_outrun(responses, last, is_unread)
         });
         let problem = match candidate.judge(responses) {
-            _ if place.divergence.is_some() => None,
-            Verdict::Stand | Verdict::Missing(_) if is_outrun => Some(Error::Gap { next: place.next }),
+            _ if checkpoint.divergence.is_some() => None,
+            Verdict::Stand | Verdict::Missing(_) if is_outrun => Some(Error::Gap { next: checkpoint.next }),
             Verdict::Stand => return true,
             Verdict::Defer => self.is_detached.then_some(Error::Log),
             Verdict::Missing(missing) => Some(Error::NoQuorum { pipeline: self.node.name.clone(), missing }),
@@ -255,20 +258,20 @@ impl Standby<'_> {
     /// `after`.
     async fn bid(&mut self, term: Term, after: u64) -> Result<bool, Error> {
         let commit = self.copy.is_quorum.then(|| Commit { next: self.copy.promised(), has_majority: false });
-        let (settings, place) = (self.node.cluster.settings(), &mut *self.copy.place);
+        let (settings, checkpoint) = (self.node.cluster.settings(), &mut *self.copy.checkpoint);
         // Start at the oldest retained event or later, because retention may have removed events before they
         // reached the log.
-        let logged = place.next.max(self.copy.stream.first_sequence()?);
+        let logged = checkpoint.next.max(self.copy.stream.first_sequence()?);
         let record = Record::Leader(Leader {
             epoch: term.ballot.epoch,
             node: settings.node.clone(),
-            instance: place.instance,
+            instance: checkpoint.instance,
             url: settings.url.clone(),
             next: if term.is_rebuild { term.basis.end } else { logged },
         });
         self.takeover.bid = Some(term.id);
         let message = Encoder::default().record(&record);
-        let stamp = Stamp::new(&message, term.ballot.epoch, place.checksum, Some(&term))
+        let stamp = Stamp::new(&message, term.ballot.epoch, checkpoint.checksum, Some(&term))
             .of_generation(term.ballot.generation)
             .with_commit(commit);
         let response = self.log.append(message, &stamp, after).await?;
@@ -277,9 +280,9 @@ impl Standby<'_> {
         match response.map_err(|late| Error::nats("take over", late))? {
             Ok(accepted) if accepted.sequence == after + 1 => {
                 // Accept the term while the checkpoint still has its last record in the previous log.
-                place.accept(place.leader.clone(), Some(term.clone()));
-                (place.log, place.won, place.needs_snapshot) = (after, term.id, false);
-                place.pass(&record, &stamp);
+                checkpoint.accept(checkpoint.leader.clone(), Some(term.clone()));
+                (checkpoint.log, checkpoint.won, checkpoint.needs_snapshot) = (after, term.id, false);
+                checkpoint.advance_past(&record, &stamp);
                 if term.is_rebuild {
                     self.node.host.log(&format!(
                         "rebuilt the log in NATS from this replica, which has the events below {}",

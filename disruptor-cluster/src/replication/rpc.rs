@@ -102,13 +102,13 @@ pub(super) enum Ask {
 
 /// The subjects of one pipeline.
 #[derive(Clone, Debug)]
-pub(super) struct Talk {
+pub(super) struct Rpc {
     client: async_nats::Client,
     prefix: String,
     id: String,
 }
 
-impl Talk {
+impl Rpc {
     pub(super) fn new(cluster: &Nats, pipeline: &str, id: u64) -> Self {
         let prefix = format!("disruptor.{}.{pipeline}", cluster.settings().cluster);
         Self { client: cluster.client().clone(), prefix, id: id.to_string() }
@@ -135,24 +135,24 @@ impl Talk {
         id.is_none_or(|id| id.as_str() == self.id)
     }
 
-    async fn hear(&self, subject: String) -> Result<Subscriber, Error> {
+    async fn subscribe(&self, subject: String) -> Result<Subscriber, Error> {
         self.client.subscribe(subject).await.map_err(|error| Error::nats("listen to other replicas", error))
     }
 
-    pub(super) async fn hear_beats(&self) -> Result<Subscriber, Error> {
-        self.hear(self.shared("beat")).await
+    pub(super) async fn subscribe_beats(&self) -> Result<Subscriber, Error> {
+        self.subscribe(self.shared("beat")).await
     }
 
-    pub(super) async fn hear_asks(&self) -> Result<Subscriber, Error> {
-        self.hear(self.shared("ask")).await
+    pub(super) async fn subscribe_asks(&self) -> Result<Subscriber, Error> {
+        self.subscribe(self.shared("ask")).await
     }
 
-    pub(super) async fn hear_acks(&self) -> Result<Subscriber, Error> {
-        self.hear(self.own("ack")).await
+    pub(super) async fn subscribe_acks(&self) -> Result<Subscriber, Error> {
+        self.subscribe(self.own("ack")).await
     }
 
-    pub(super) async fn hear_polls(&self) -> Result<Subscriber, Error> {
-        self.hear(self.own("poll")).await
+    pub(super) async fn subscribe_polls(&self) -> Result<Subscriber, Error> {
+        self.subscribe(self.own("poll")).await
     }
 
     /// Sends a message, unless NATS is down. While disconnected, the client would queue the message, and
@@ -203,7 +203,7 @@ impl Talk {
     }
 
     /// Sends a request that has no response.
-    pub(super) async fn tell(&self, ask: &Ask) {
+    pub(super) async fn notify(&self, ask: &Ask) {
         self.send(self.shared("ask"), ask).await;
     }
 

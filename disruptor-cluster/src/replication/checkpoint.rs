@@ -43,7 +43,7 @@ const LARGE_STATE_BYTES: usize = 256 << 10;
 
 /// The checkpoint: the replication state that survives a restart.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Place {
+pub(crate) struct NatsCheckpoint {
     /// Identifies this directory. Only its clones have the same value.
     pub(crate) instance: u64,
     /// The id of the log that the other fields refer to.
@@ -95,7 +95,7 @@ pub(crate) struct Place {
     pub(crate) dead_letters: Sequence,
 }
 
-impl Place {
+impl NatsCheckpoint {
     pub(crate) fn epoch(&self) -> u64 {
         self.leader.as_ref().map_or(0, |leader| leader.epoch)
     }
@@ -201,7 +201,7 @@ impl Place {
     }
 
     /// Advances past the next record, which is valid.
-    pub(crate) fn pass(&mut self, record: &Record, stamp: &Stamp) {
+    pub(crate) fn advance_past(&mut self, record: &Record, stamp: &Stamp) {
         match record {
             Record::Leader(leader) => {
                 (self.next, self.is_interrupted) = (leader.next, false);
@@ -297,7 +297,7 @@ mod tests {
         let event = |first| Record::Events { first, lengths: vec![0], bytes: Default::default() };
         // A checkpoint file from an earlier version, which has no `is_interrupted` field.
         let stored = r#"{"instance": 1, "log_id": 1, "log": 0, "next": 0, "leader": null}"#;
-        let mut place: Place = serde_json::from_str(stored).expect("it opens");
+        let mut checkpoint: NatsCheckpoint = serde_json::from_str(stored).expect("it opens");
         let log = [
             (leader(2, 0), 2),
             (event(0), 2),
@@ -307,14 +307,14 @@ mod tests {
             (event(1), 3),
         ];
         let ends = log.map(|(record, epoch)| {
-            let stamp = Stamp::new(&[], epoch, place.checksum, None);
-            if place.counts(&record, &stamp) {
-                place.pass(&record, &stamp)
+            let stamp = Stamp::new(&[], epoch, checkpoint.checksum, None);
+            if checkpoint.counts(&record, &stamp) {
+                checkpoint.advance_past(&record, &stamp)
             } else {
-                place.skip()
+                checkpoint.skip()
             }
-            place.next
+            checkpoint.next
         });
-        assert_eq!((ends, place.log), ([0, 1, 1, 1, 1, 2], 6));
+        assert_eq!((ends, checkpoint.log), ([0, 1, 1, 1, 1, 2], 6));
     }
 }
