@@ -355,7 +355,12 @@ async fn unpack(
 ) -> Result<Unpacker, ApiError> {
     let (mut unpacker, mut buffer) = (Unpacker::new(app.pipelines.directory(), name), Vec::new());
     while let Some(part) = memory.next_part(body, app.settings().limits.pause.0).await? {
-        memory.reserve(memory.bytes().max(COPIES * (buffer.len() + part.len()))).await?;
+        let bytes = memory.bytes().max(COPIES * (buffer.len() + part.len()));
+        if bytes > memory.max_bytes() {
+            let help = "restore with `--data` while the server is stopped, or raise `server.memory`";
+            return Err(memory.too_large().help(help));
+        }
+        memory.reserve(bytes).await?;
         buffer.extend_from_slice(&part);
         while let Some(size) = buffer.first_chunk().map(Record::size).filter(|it| *it <= buffer.len() as u64)
         {

@@ -48,7 +48,7 @@ const MAX_CREATIONS: usize = 16;
 fn needs_cluster() -> Problem {
     Problem::new("the pipeline is replicated, but this server isn't part of a cluster")
         .at("/consistency")
-        .help("start the server with --cluster, or leave `consistency` out")
+        .help("start the server with --node and --peers, or leave `consistency` out")
 }
 
 /// The result of a request to create a pipeline.

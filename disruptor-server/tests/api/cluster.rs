@@ -27,7 +27,10 @@ fn a_replicated_pipeline_needs_a_cluster() {
     let definition = r#"{"name": "orders", "consistency": "quorum"}"#;
     let refused =
         call(server.address(), "POST /api/v1/disruptor", &[], definition.as_bytes()).expect(422).json();
-    assert_eq!(refused["problems"][0]["help"], "start the server with --cluster, or leave `consistency` out");
+    assert_eq!(
+        refused["problems"][0]["help"],
+        "start the server with --node and --peers, or leave `consistency` out"
+    );
     let missing = call(server.address(), "GET /api/v1/cluster", &[], b"").expect(404).json();
     assert_eq!(missing["help"], "start it with `--node` and `--peers`");
     server.stop(Duration::from_secs(30)).expect("stopped");

@@ -138,6 +138,9 @@ fn a_request_that_can_never_fit_is_refused_at_once() {
         let answer = call(address, &format!("POST {target}"), &[JSON], &body).expect(413);
         assert!(answer.text().contains("more than 12 MiB of memory"), "{target}: {}", answer.text());
     }
+    // These bytes begin a record that is longer than the request.
+    let restore = call(address, "PUT /api/v1/backup/copy", &[], &vec![1; 8 * MIB]).expect(413);
+    assert!(restore.text().contains("restore with `--data`"), "{}", restore.text());
     // A parsed definition can need hundreds of times as much memory as its text.
     let tables = format!("x=[{}1]", "{a=1},".repeat(300_000));
     call(address, "POST /api/v1/validate", &["Content-Type: application/toml"], tables.as_bytes())
