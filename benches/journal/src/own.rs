@@ -53,6 +53,7 @@ fn kept(place: &Path) -> Outcome<Journal> {
 pub fn offered(place: &Path) -> Outcome<Figure> {
     const SECONDS: u64 = 3;
     let mut journal = open(Options::new(), place)?;
+    let before = journal.durable() as u64;
     let pipeline = disruptor! {
         event: [u8; 128] = [0; 128];
         ring: 1 << 16;
@@ -74,7 +75,7 @@ pub fn offered(place: &Path) -> Outcome<Figure> {
         Ok::<_, disruptor_pipeline::Closed>(published)
     })?;
     let figure = meter.rate(fed?);
-    assert_eq!(journal.durable() as u64, SECONDS * 1_000_000);
+    assert_eq!(journal.durable() as u64 - before, SECONDS * 1_000_000);
     Ok(figure)
 }
 
