@@ -287,21 +287,23 @@ def rest_blocks() -> Iterator[str]:
 def main() -> None:
     """Copy the manual, and replace the three placeholders."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("program", type=Path, help="such as target/debug/disruptor")
-    parser.add_argument("directory", type=Path, help="such as target/manual")
+    parser.add_argument("program", help="`disruptor`, or its path")
+    parser.add_argument("directory", type=Path, help="such as target/manual; its pages are overwritten")
     arguments = parser.parse_args()
-    if arguments.directory.resolve().is_relative_to(ROOT / "docs"):
-        parser.error("the copy can't be in docs: choose another directory, such as target/manual")
-    if not shutil.which(arguments.program.resolve()):
-        parser.error(f"{arguments.program} is no program: build it with `cargo build -p disruptor-cli`")
+    directory, program = arguments.directory.resolve(), shutil.which(arguments.program)
+    if directory.is_file() or ROOT.is_relative_to(directory) or directory.is_relative_to(ROOT / "docs"):
+        parser.error(f"the manual can't be copied to {directory}: choose a directory such as target/manual")
+    version = program and subprocess.run([program, "--version"], capture_output=True, check=False).stdout
+    if not program or not version or not version.startswith(b"disruptor "):
+        parser.error(f"{arguments.program} isn't the program `disruptor`: see docs/start/install.md")
     pages = {
         "config": page("Config keys", config_blocks()),
-        "cli": page("Commands", command_blocks(arguments.program.resolve(), [])),
+        "cli": page("Commands", command_blocks(Path(program).resolve(), [])),
         "rest": page("REST API", rest_blocks()),
     }
-    shutil.copytree(ROOT / "docs", arguments.directory, dirs_exist_ok=True)
+    shutil.copytree(ROOT / "docs", directory, dirs_exist_ok=True)
     for name, text in pages.items():
-        (arguments.directory / f"reference/{name}.md").write_text(text, encoding="utf-8")
+        (directory / f"reference/{name}.md").write_text(text, encoding="utf-8")
 
 
 if __name__ == "__main__":
