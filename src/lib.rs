@@ -1,4 +1,15 @@
-#![doc = include_str!("../README.md")]
+//! Event pipelines, modelled on the LMAX Disruptor. [`disruptor!`] declares the stages in one line, and the
+//! compiler checks the graph:
+//!
+//! ```text
+//! disruptor! { < journal -> (replicate, unmarshal) -> business > }
+//! ```
+//!
+//! Each stage gets a thread, and works in place on one preallocated ring: no channels, locks, trait objects
+//! or allocation per event. A cycle or a data race between stages is a compile error. [`Builder`] makes a
+//! pipeline whose stages change while it runs, and the crate `disruptor-service` turns a declaration into a
+//! durable, replicated service. The manual begins at `docs/index.md` in the repository.
+//!
 //! # Features
 //!
 //! | feature | what it adds |
@@ -45,7 +56,7 @@ pub use disruptor_runtime::*;
 /// The macro evaluates to a [`Pipeline`], which you start with [`run`](Pipeline::run) or
 /// [`spawn`](Pipeline::spawn). If the declaration begins with `pub struct Orders;`, the macro declares a type
 /// instead. The guide (`docs/library/pipelines.md`) has examples, `docs/reference/language.md` is the
-/// reference, and `docs/reference/compile-errors.md` lists every error.
+/// reference, and `docs/reference/compile-errors.md` explains rustc's errors.
 // A declarative macro that wraps the procedural macro. The wrapper passes in this crate's path, which stays
 // correct even if a user renames the crate.
 #[macro_export]

@@ -1,4 +1,4 @@
-//! Measures the README's topologies: `cargo bench`, or `cargo bench -- diamond` for one of them.
+//! Measures the ring's topologies: `cargo bench`, or `cargo bench -- diamond` for one of them.
 //!
 //! An iteration is a whole run, and its result is checked. It is timed from the first publication until the
 //! last stage has handled the last event, so starting the threads doesn't count.

@@ -68,6 +68,11 @@ pub use settings::{ClusterOptions, ClusterSettings, Limits, Settings, Tls};
 #[doc = include_str!("../../docs/server/embedding.md")]
 struct Page;
 
+/// Compiles the programs of the project's README. Only this crate has all their dependencies.
+#[cfg(doctest)]
+#[doc = include_str!("../../README.md")]
+struct Readme;
+
 #[cfg(feature = "_fuzzing")]
 #[doc(hidden)]
 pub use http::quick::check::check_fast_path;

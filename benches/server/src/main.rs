@@ -1,8 +1,8 @@
 //! Compares the server with a hand-written reference and with Redis Streams, in interleaved rounds.
 //!
 //! ```text
-//! cd benches/server && cargo build --profile installed
-//! cargo run --profile installed -- [DIRECTORY [ROUNDS [ONLY]]]
+//! cd benches/server && cargo build --release
+//! cargo run --release -- [DIRECTORY [ROUNDS [ONLY]]]
 //! ```
 //!
 //! `ONLY` filters measurements by a substring of their name. Servers, clients and readers all share the same

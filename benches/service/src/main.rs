@@ -2,8 +2,8 @@
 //! interleaved rounds.
 //!
 //! ```text
-//! cd benches/service && cargo build --profile installed
-//! cargo run --profile installed -- calls|http|snapshots|memory [DIRECTORY [ROUNDS [SCALE]]]
+//! cd benches/service && cargo build --release
+//! cargo run --release -- calls|http|snapshots|memory [DIRECTORY [ROUNDS [SCALE]]]
 //! ```
 //!
 //! Both sides use the same handlers, arrows, ring size and wait strategy, sync every batch, and deliver every

@@ -80,7 +80,7 @@ impl Bench<'_> {
         let (before, usage) = (machine::load(), Usage::now());
         let mut placement = self.placement();
         let series = measure(cases, self.options.rounds, self.options.limit, &mut placement);
-        Section { conditions: self.conditions(before, &usage, &placement), anew: Vec::new(), series }
+        Section { conditions: self.conditions(before, &usage, &placement), reruns: Vec::new(), series }
     }
 
     /// A quick run only checks for wrong results, so the placement of the cores doesn't matter.
@@ -397,7 +397,7 @@ mod tests {
             events: 1,
             rounds: vec![Reading::Rate(1.0), reading],
         };
-        let section = Section { conditions: Conditions::default(), anew: Vec::new(), series: vec![series] };
+        let section = Section { conditions: Conditions::default(), reruns: Vec::new(), series: vec![series] };
         Figures { growth: Some(section), ..Figures::default() }
     }
 

@@ -1,4 +1,4 @@
-//! The benchmark results in `docs/reference/benchmarks/figures.json`, from which the page is generated.
+//! The benchmark results in `target/benchmarks/figures.json`, from which the page is generated.
 
 use serde::{Deserialize, Serialize};
 
@@ -23,13 +23,13 @@ pub(crate) struct Section {
     pub(crate) conditions: Conditions,
     /// Parts that were measured again later, with the conditions of that run.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(crate) anew: Vec<Anew>,
+    pub(crate) reruns: Vec<Rerun>,
     pub(crate) series: Vec<Series>,
 }
 
 /// Shapes or dimensions that were measured in a run of their own.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Anew {
+pub(crate) struct Rerun {
     pub(crate) groups: Vec<String>,
     pub(crate) conditions: Conditions,
 }
@@ -39,17 +39,17 @@ impl Section {
     pub(crate) fn renew(&mut self, later: Self) {
         let mut groups: Vec<String> = later.series.iter().map(|series| series.group.clone()).collect();
         groups.dedup();
-        for before in &mut self.anew {
+        for before in &mut self.reruns {
             before.groups.retain(|group| !groups.contains(group));
         }
-        self.anew.retain(|before| !before.groups.is_empty());
+        self.reruns.retain(|before| !before.groups.is_empty());
         for group in &groups {
             let of_group = |series: &Series| series.group == *group;
             let place = self.series.iter().position(of_group).unwrap_or(self.series.len());
             self.series.retain(|series| !of_group(series));
             self.series.splice(place..place, later.series.iter().filter(|series| of_group(series)).cloned());
         }
-        self.anew.push(Anew { groups, conditions: later.conditions });
+        self.reruns.push(Rerun { groups, conditions: later.conditions });
     }
 
     /// The shapes or dimensions, each once.
@@ -61,14 +61,14 @@ impl Section {
 
     /// The conditions of the run that measured a shape or dimension.
     pub(crate) fn conditions_of(&self, group: &str) -> &Conditions {
-        let anew = self.anew.iter().find(|anew| anew.groups.iter().any(|other| other == group));
-        anew.map_or(&self.conditions, |anew| &anew.conditions)
+        let rerun = self.reruns.iter().find(|rerun| rerun.groups.iter().any(|other| other == group));
+        rerun.map_or(&self.conditions, |rerun| &rerun.conditions)
     }
 
     /// The lowest number of rounds of any part.
     pub(crate) fn rounds(&self) -> usize {
-        let anew = self.anew.iter().map(|anew| anew.conditions.rounds);
-        anew.fold(self.conditions.rounds, usize::min)
+        let reruns = self.reruns.iter().map(|rerun| rerun.conditions.rounds);
+        reruns.fold(self.conditions.rounds, usize::min)
     }
 }
 
@@ -237,7 +237,7 @@ mod tests {
         });
         Section {
             conditions: Conditions { rounds, ..Conditions::default() },
-            anew: Vec::new(),
+            reruns: Vec::new(),
             series: series.collect(),
         }
     }
@@ -252,7 +252,7 @@ mod tests {
         assert_eq!(all.rounds(), 3);
         // The first rerun is no longer listed, because the second rerun has replaced all its results.
         assert_eq!(
-            all.anew.iter().map(|anew| &anew.groups[..]).collect::<Vec<_>>(),
+            all.reruns.iter().map(|rerun| &rerun.groups[..]).collect::<Vec<_>>(),
             [["unicast", "diamond"]]
         );
     }

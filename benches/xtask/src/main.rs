@@ -1,8 +1,8 @@
-//! `cargo xtask bench`: benchmarks this project against its peers, and writes `docs/reference/benchmarks.md`.
+//! `cargo xtask bench`: benchmarks this project against its peers, and writes `target/benchmarks.md`.
 //!
 //! It builds `benches/compare` and, if Java and LMAX's library are installed, `benches/lmax`, and runs them
 //! as processes in interleaved rounds. The page and its charts are generated only from the results in
-//! `docs/reference/benchmarks/figures.json`. `cargo xtask report` regenerates them without measuring.
+//! `target/benchmarks/figures.json`. `cargo xtask report` regenerates them without measuring.
 
 mod bench;
 mod chart;

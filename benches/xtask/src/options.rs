@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 pub(crate) const USAGE: &str = "\
-usage: cargo xtask bench [OPTION …]     measures, and writes docs/reference/benchmarks.md
-       cargo xtask report               writes the page again from docs/reference/benchmarks/figures.json
+usage: cargo xtask bench [OPTION …]     measures, and writes target/benchmarks.md
+       cargo xtask report               writes the page again from target/benchmarks/figures.json
        cargo xtask peak SECONDS PROGRAM [ARGUMENT …]
                                         runs a program, and prints its peak memory in bytes
 options of bench:

@@ -1,4 +1,4 @@
-//! The page `docs/reference/benchmarks.md`: a template that is filled with tables and charts of the figures.
+//! The page `target/benchmarks.md`: a template that is filled with tables and charts of the figures.
 
 mod aims;
 mod growth;
@@ -17,9 +17,9 @@ use crate::figures::Figures;
 use runs::Runs;
 
 /// The page, the directory of its charts, and its figures, relative to the root of the project.
-pub(crate) const PAGE: &str = "docs/reference/benchmarks.md";
-pub(crate) const CHARTS: &str = "docs/reference/benchmarks";
-pub(crate) const FIGURES: &str = "docs/reference/benchmarks/figures.json";
+pub(crate) const PAGE: &str = "target/benchmarks.md";
+pub(crate) const CHARTS: &str = "target/benchmarks";
+pub(crate) const FIGURES: &str = "target/benchmarks/figures.json";
 
 const TEMPLATE: &str = include_str!("page/benchmarks.md");
 

@@ -3,8 +3,8 @@
 
 use super::*;
 use crate::figures::{
-    Anew, Conditions, Latency, LatencySection, LatencySeries, Line, Machine, MemorySection, MemorySeries,
-    Others, Reading, Section, Series,
+    Conditions, Latency, LatencySection, LatencySeries, Line, Machine, MemorySection, MemorySeries, Others,
+    Reading, Rerun, Section, Series,
 };
 
 fn conditions() -> Conditions {
@@ -85,7 +85,7 @@ fn figures() -> Figures {
         latencies("disruptor-rs", None, 400.0),
         latencies("disruptor!", Some(90), 120.0),
     ];
-    let section = |series| Some(Section { conditions: conditions(), anew: Vec::new(), series });
+    let section = |series| Some(Section { conditions: conditions(), reruns: Vec::new(), series });
     let peaks = |contender: &str, bytes: [u64; 3]| MemorySeries {
         shape: "unicast".to_owned(),
         contender: contender.to_owned(),
@@ -241,7 +241,7 @@ fn figures_name_the_run_that_measured_them() {
     let mut later = Conditions { date: "2026-12-01".to_owned(), ..conditions() };
     later.machine.rustc = "rustc 1.95.0 with `RUSTFLAGS=\"-C a\"`".to_owned();
     later.machine.cores = 4;
-    section.anew.push(Anew { groups: vec!["diamond".to_owned()], conditions: later });
+    section.reruns.push(Rerun { groups: vec!["diamond".to_owned()], conditions: later });
     let (page, _) = render(&figures);
     let ends = |begin: &str, end: &str| {
         let found = page.lines().any(|line| line.starts_with(begin) && line.ends_with(end));
