@@ -2,8 +2,8 @@
 //!
 //! For each wait strategy, a stage first gets a sparse stream, with an event about every 250 µs, and records
 //! each event's latency. Next it gets a few events after longer pauses, and finally events at full speed.
-//! Idle CPU use is measured with twenty other stages for one second. Every result is checked. Its figures are in
-//! `docs/reference/performance.md`.
+//! Idle CPU use is measured with twenty other stages for one second. Every result is checked. Its figures are
+//! in `docs/reference/performance.md`.
 
 use std::collections::HashMap;
 use std::ffi::OsString;

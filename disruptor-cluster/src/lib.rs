@@ -41,8 +41,8 @@
 //!     let cluster = Cluster::start(RaftSettings::new("n1", peers, "data/cluster.raft"))?;
 //!     let (leads, stages) = channel();
 //!     let (directory, host) = ("data/orders".as_ref(), Orders { stream: None, leads });
-//!     let orders =
-//!         Replication::start(&cluster, ("orders", 1), directory, Options::new(), Consistency::Quorum, host)?;
+//!     let (id, options) = (("orders", 1), Options::new());
+//!     let orders = Replication::start(&cluster, id, directory, options, Consistency::Quorum, host)?;
 //!
 //!     let replicate = stages.recv()?; // this node is a standby until then
 //!     let (mut producer, running) = disruptor! {

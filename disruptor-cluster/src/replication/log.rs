@@ -7,7 +7,7 @@
 //! This check alone isn't enough, because a former leader may have several records in flight. The new
 //! leader's first record takes the number of the first of them, which is rejected. The former leader's second
 //! record then has the expected number, and JetStream accepts it. Each record therefore also carries its
-//! leader's epoch, and [`NatsCheckpoint::counts`](super::place::Place::counts) tells readers which records to skip.
+//! leader's epoch, and `NatsCheckpoint::counts` tells readers which records to skip.
 //! For the same reason, a leader never sends two records with the same number in one epoch.
 
 use std::pin::Pin;

@@ -339,7 +339,8 @@ impl Leading<'_> {
                         self.begin_end(None, limit, Next::Open);
                     }
                     Some(Command::Resolve) | None => {
-                        return Ok(if self.node.handle_command(command) { Next::Stop } else { self.after_end() });
+                        let stops = self.node.handle_command(command);
+                        return Ok(if stops { Next::Stop } else { self.after_end() });
                     }
                 },
             }
