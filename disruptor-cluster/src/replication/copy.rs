@@ -82,7 +82,7 @@ impl<'a> StreamCopy<'a> {
         if self.is_quorum { self.stream.committed() } else { 0 }
     }
 
-    /// Applies the next record, which must [count](Place::counts).
+    /// Applies the next record, which must [count](NatsCheckpoint::counts).
     pub(super) fn take(&mut self, record: &Record, stamp: &Stamp) -> Result<Taken, Error> {
         let ends_large = matches!(record, Record::Events { lengths, .. } if lengths.is_empty());
         let large = self.large_events.take().filter(|_| ends_large);

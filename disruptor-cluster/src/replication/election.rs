@@ -28,7 +28,7 @@ pub(super) struct Standing {
     /// This and the following fields are encoded as a second value, which earlier versions don't send.
     #[serde(skip)]
     pub(super) instance: Option<u64>,
-    /// Its [last record](super::place::Place::record).
+    /// Its last record, `NatsCheckpoint::record`.
     #[serde(skip)]
     pub(super) record: Option<u64>,
     #[serde(skip)]

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) struct Roster {
     #[serde(rename = "voters")]
     pub(super) names: Vec<String>,
-    /// The [instance](super::place::Place::instance) of each voter's replica. Earlier versions neither report
+    /// The `NatsCheckpoint::instance` of each voter's replica. Earlier versions neither report
     /// nor record it, so their votes go by name.
     #[serde(default)]
     instances: BTreeMap<String, u64>,

@@ -25,8 +25,8 @@ pub(crate) struct Ballot {
 }
 
 /// A summary of a replica's events. In any majority of the voters, the replica with the highest-ranked
-/// history has every acknowledged event. Among equal histories, the [last
-/// record](super::place::Place::record) shows which replica has every acknowledged note.
+/// history has every acknowledged event. Among equal histories, the last record
+/// shows which replica has every acknowledged note.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct History {
     /// The latest established term that this replica has caught up with. Caught up means that it has every
@@ -45,7 +45,7 @@ pub(crate) struct Term {
     pub(crate) id: u64,
     /// The leader's history when it was elected.
     pub(crate) basis: History,
-    /// The leader's [last record](super::place::Place::record) when it was elected. Earlier versions don't
+    /// The leader's last record when it was elected. Earlier versions don't
     /// report it.
     #[serde(default)]
     pub(crate) basis_record: Option<u64>,
