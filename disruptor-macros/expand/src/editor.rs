@@ -283,15 +283,16 @@ fn value_statement(name: &str, value: &[TokenTree]) -> TokenStream {
         "state" => return type_statement(value),
         _ => return statement("let _ = $0;", value),
     };
-    let inside = match value {
+    if scope == "waits"
+        && let Some(equals) = position(value, &|token| is_punct(token, '=') || is_punct(token, '|'))
+        && is_punct(&value[equals], '=')
+    {
         // `wait: Type = value`
-        _ if let Some(equals) = position(value, &|token| is_punct(token, '=') || is_punct(token, '|'))
-            && scope == "waits"
-            && is_punct(&value[equals], '=') =>
-        {
-            let kind: TokenStream = value[..equals].iter().cloned().collect();
-            code("let _ = None::<$0>; let _ = $1;", &[&kind, &completed(&value[equals + 1..])])
-        }
+        let kind: TokenStream = value[..equals].iter().cloned().collect();
+        let inside = code("let _ = None::<$0>; let _ = $1;", &[&kind, &completed(&value[equals + 1..])]);
+        return entry(scope, &inside);
+    }
+    let inside = match value {
         [TokenTree::Ident(word), ..] if ["producers", "overflow", "poll"].contains(&scope) => {
             code("$0 $1;", &[&visible_if(is_word(scope, &word.to_string())), word])
         }
