@@ -178,7 +178,6 @@ fn of_enum(name: &Ident, data: &DataEnum, repr: &[Ident]) -> Result<TokenStream>
             #(#items)*
             // SAFETY: the tag comes first and has this type, and what follows is laid out like the struct of
             // its variant. The caller guarantees that the memory is readable.
-            #[allow(unused_unsafe, non_upper_case_globals)]
             unsafe {
                 match __place.cast::<#tag>().read() {
                     #(#arms)*

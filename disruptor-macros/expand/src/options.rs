@@ -145,7 +145,7 @@ fn with_suggestion(expr: &Expr, names: &[&str]) -> Option<TokenStream> {
         None => quote!(use __disruptor::#name;),
     };
     let value = qualified(expr.tokens.clone(), names);
-    Some(quote!({ #[allow(unused_imports)] #import #value }))
+    Some(quote!({ #import #value }))
 }
 
 /// Returns the type of a wait strategy if it is evident from the expression.

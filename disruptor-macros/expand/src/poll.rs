@@ -125,11 +125,9 @@ pub(super) fn view_item(body: &Body, clause: &StageClause, planned: &PlannedStag
     let event = &body.settings.event.as_ref()?.kind.tokens;
     let (view, path, name) = (view_name(planned), pattern_path(body), picked_name(0, field.span()));
     let pattern = quote_spanned!(name.span()=> #field: ref #name);
-    let lint = quote_mixed!(#[allow(non_camel_case_types)]);
     // SAFETY of what is emitted: the pattern creates a reference to the listed field only. `__part` gets the
     // field's own type before the function returns it, so no coercion can make it point elsewhere.
     Some(quote_mixed! {
-        #lint
         pub struct #view;
         unsafe impl __disruptor::View<#event> for #view {
             type Part = #kind;

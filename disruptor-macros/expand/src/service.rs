@@ -49,7 +49,7 @@ pub fn types(crate_path: &TokenStream, declaration: Declaration, service: &Servi
     let content = |stage: &_| if service.stage(stage).state.is_some() { "initial state" } else { "handler" };
     let structure = named::structure(named, &fields, &content);
     let (alias, doc) = (format_ident!("{name}Service"), format!("[`{name}`], while it runs."));
-    let head = quote!(#[doc = #doc] #[allow(dead_code)] #visibility type #alias);
+    let head = quote!(#[doc = #doc] #visibility type #alias);
     if let Some((place, text)) = report.errors().next() {
         let error = error(place, text);
         return quote!(#structure #head = [(); #error];);

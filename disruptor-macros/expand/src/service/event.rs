@@ -125,7 +125,6 @@ fn generated(
         }
         #[inline]
         fn reset(__event: &mut #event, __initial: &#event) {
-            #[allow(unused_imports)]
             use __service::NotClone as _;
             #(#resets)*
         }
@@ -163,7 +162,6 @@ fn taken_before_returned(body: &Body, service: &Service, name: &str) -> Option<S
 /// Generates a function that decodes a new value of a type.
 fn decoder(Expr { tokens: kind, span }: &Expr) -> TokenStream {
     quote_spanned!(call_site_at(*span)=> {
-        #[allow(unused_imports)]
         use __service::{ByDefault as _, ByFromBytes as _, NotDecode as _};
         (&&&__service::probe::<#kind>()).disruptor_decoder()
     })
@@ -172,7 +170,6 @@ fn decoder(Expr { tokens: kind, span }: &Expr) -> TokenStream {
 /// Generates an `Option` with the default value of a type, or `None` if the type isn't `Default`.
 fn default_of(kind: &TokenStream) -> TokenStream {
     quote!({
-        #[allow(unused_imports)]
         use __service::NotDefault as _;
         __service::probe::<#kind>().disruptor_default()
     })
@@ -217,7 +214,6 @@ fn reset(body: &Body, input: &TokenTree, reply: &TokenTree, default_reply: &Toke
     }
     let reset_reply = reset_field(reply);
     quote_mixed! {
-        #[allow(unused_imports)]
         use __service::NotClone as _;
         #(#resets)*
         if let __service::Some(__default) = #default_reply {

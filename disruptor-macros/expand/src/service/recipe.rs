@@ -70,7 +70,6 @@ pub(super) fn items(
         #(#states)*
         __disruptor::if_processes! {
             {
-                #[allow(unused_imports)]
                 use __service::NotShareable as _;
                 let __is_shareable = __service::Some(#starter.disruptor_is_shareable());
             } else {
