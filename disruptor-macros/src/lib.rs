@@ -5,6 +5,8 @@
 //! builds the two in parallel. Neither needs `syn`: a declaration isn't Rust, and the Rust code in it is kept
 //! as tokens.
 
+mod host;
+
 use disruptor_expand::{expansion, for_editor, named_types, service};
 use disruptor_frontend::{Conditional, clauses, conditional, is_named, read_any};
 use proc_macro2::{Delimiter, Span, TokenStream, TokenTree, token_stream::IntoIter};
@@ -16,34 +18,49 @@ use quote::{quote, quote_spanned};
 /// The `disruptor!` macro inserts the path of its own crate. This lets a program rename the crate, and lets
 /// other macros contain declarations.
 ///
-/// The generated code calls [`expand`] or, in an editor, [`expand_for_editor`]. This crate can't detect an
-/// editor itself, because rust-analyzer loads the same build of it as rustc does. The generated code
-/// therefore tests `cfg(rust_analyzer)`, which rust-analyzer sets for the packages that the user is editing.
+/// The generated code calls [`expand`] or, in an editor, [`expand_for_editor`].
 #[proc_macro]
 pub fn declare(input: proc_macro::TokenStream) -> proc_macro::TokenStream {
     with_crate_path(input, |crate_path, input| {
-        // The `cfg` attributes select one of two helper macros, and the user's declaration is passed to that
-        // macro once. If they selected one of two calls instead, an editor would grey out the declaration as
-        // inactive code. The `allow` doesn't apply to any of the user's code. The helper macros are in
-        // textual scope, not imported with `use`. rustc expands imported macros later, and would then report
-        // the errors of several declarations in reverse order.
-        let expansion = quote! {
-            #[allow(unexpected_cfgs)]
-            #[macro_use]
-            mod __disruptor_macro {
-                #[cfg(not(rust_analyzer))]
-                macro_rules! __disruptor_expand {
-                    ($($input:tt)*) => { #crate_path::__private::expand! { $($input)* } };
-                }
-                #[cfg(rust_analyzer)]
-                macro_rules! __disruptor_expand {
-                    ($($input:tt)*) => { #crate_path::__private::expand_for_editor! { $($input)* } };
-                }
-            }
-            __disruptor_expand! { unsafe [#crate_path] #input }
-        };
+        let helper = helper_macro(crate_path);
+        let expansion = quote!(#helper __disruptor_expand! { unsafe [#crate_path] #input });
         declared(crate_path, input, &quote!(declare), &expansion)
     })
+}
+
+/// Defines `__disruptor_expand!`, which passes a declaration to [`expand`] or [`expand_for_editor`].
+///
+/// The helper is in textual scope, not imported with `use`. rustc expands imported macros later, and would
+/// then report the errors of several declarations in reverse order.
+fn helper_macro(crate_path: &TokenStream) -> TokenStream {
+    let calling = |expand: TokenStream| {
+        quote! {
+            macro_rules! __disruptor_expand {
+                ($($input:tt)*) => { #crate_path::__private::#expand! { $($input)* } };
+            }
+        }
+    };
+    let for_compiler = calling(quote!(expand));
+    // A compiler must not see the test below. It warns about `cfg(rust_analyzer)`, and the `allow` is an
+    // error in a crate that forbids the warning.
+    if host::is_compiler() {
+        return for_compiler;
+    }
+    // rust-analyzer sets `cfg(rust_analyzer)` for the packages that the user is editing. The attributes
+    // select one of two helpers, and the user's declaration is passed to that helper once. If they selected
+    // one of two calls instead, an editor would grey out the declaration as inactive code. The `allow`
+    // doesn't apply to any of the user's code.
+    let for_editor = calling(quote!(expand_for_editor));
+    quote! {
+        #[allow(unexpected_cfgs)]
+        #[macro_use]
+        mod __disruptor_macro {
+            #[cfg(not(rust_analyzer))]
+            #for_compiler
+            #[cfg(rust_analyzer)]
+            #for_editor
+        }
+    }
 }
 
 /// Expands a declaration as for an editor, so that tests can have rustc type-check that expansion.
@@ -65,8 +82,9 @@ fn declared(
     expansion: &TokenStream,
 ) -> TokenStream {
     let is_named = is_named(&input);
-    if let Some(Conditional { condition, with, without, .. }) = conditional(&input) {
-        // The conditions select a helper macro for the same reason as in `declare`.
+    if let Some(Conditional { condition, with, without, is_required, .. }) = conditional(&input) {
+        // The conditions select a helper macro for the same reason as in `helper_macro`.
+        let otherwise = if is_required { quote!() } else { quote!(#crate_path::__private::#again! $without) };
         let chosen = quote! {
             #[cfg(#condition)]
             macro_rules! __disruptor_choose {
@@ -74,7 +92,7 @@ fn declared(
             }
             #[cfg(not(#condition))]
             macro_rules! __disruptor_choose {
-                ($with:tt $without:tt) => { #crate_path::__private::#again! $without };
+                ($with:tt $without:tt) => { #otherwise };
             }
             __disruptor_choose! { { unsafe [#crate_path] #with } { unsafe [#crate_path] #without } }
         };
@@ -158,6 +176,13 @@ mod tests {
         let crate_path =
             crate_path(&mut tokens).map(|path| path.to_string()).map_err(|(_, expected)| expected);
         (crate_path, tokens.collect::<TokenStream>().to_string())
+    }
+
+    /// The test program is no compiler, so it stands for an editor.
+    #[test]
+    fn a_program_that_is_no_compiler_can_choose_the_expansion_for_editors() {
+        let helper = helper_macro(&quote!(crate_path)).to_string();
+        assert!(helper.contains("rust_analyzer") && helper.contains("expand_for_editor"), "{helper}");
     }
 
     #[test]

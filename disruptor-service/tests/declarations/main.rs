@@ -1,5 +1,6 @@
 //! What each part of a service's declaration does.
 
+mod conditions;
 mod editor;
 mod fields;
 mod handlers;

@@ -1,8 +1,6 @@
-//! Whatever `syn` accepts as an expression is one handler, and attributes are read or refused.
+//! Whatever `syn` accepts as an expression is one handler.
 
-use disruptor_frontend::{clauses, conditional};
-
-use super::errors;
+use disruptor_frontend::clauses;
 
 /// Forms of expressions. Each `$` takes another form.
 const FORMS: &[&str] = &[
@@ -57,25 +55,4 @@ fn no_expression_is_split() {
         }
     }
     assert!(valid > 400, "{valid}");
-}
-
-#[test]
-fn a_condition_is_decided_for_all_its_places_at_once() {
-    let declaration = "#[cfg(a)] x = f; #[cfg(b)] #[cfg(a)] < x > #[cfg(b)] < y >";
-    let split = conditional(&declaration.parse().expect("tokens")).expect("it has conditions");
-    let [condition, with, without] =
-        [split.condition, split.with, split.without].map(|tokens| tokens.to_string().replace(' ', ""));
-    assert_eq!([condition, with, without], ["a", "x=f;#[cfg(b)]<x>#[cfg(b)]<y>", "#[cfg(b)]<y>"]);
-    assert!(conditional(&"#[cfg(a)] struct Orders; < x >".parse().expect("tokens")).is_none());
-}
-
-#[test]
-fn other_attributes_are_errors() {
-    for (declaration, error) in [
-        ("#[inline] a = f; < a >", "take only `///` and `#[cfg(…)]`"),
-        ("< a > /// Forgotten.", "nothing follows this attribute"),
-    ] {
-        let errors = errors(declaration);
-        assert!(matches!(&errors[..], [only] if only.contains(error)), "{errors:?}");
-    }
 }

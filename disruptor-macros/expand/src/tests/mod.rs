@@ -1,5 +1,6 @@
 //! Tests of the macro as a function from tokens to tokens.
 
+mod attributes;
 mod bodies;
 mod codes;
 mod editor;

@@ -68,6 +68,11 @@ pub(super) fn outside(tokens: &[TokenTree], report: &mut Report) -> Vec<Ident> {
     names
 }
 
+/// Returns the stages that a chain names, whatever its errors.
+pub(super) fn names(tokens: &[TokenTree]) -> Vec<Ident> {
+    outside(tokens, &mut Report::default())
+}
+
 /// Returns true for a clause that is a chain without its `<` or `>`: `a -> b`, `(a, b) -> c >`.
 pub(super) fn is_outside(clause: &[TokenTree]) -> bool {
     let arrow = |pair: &[TokenTree]| is_punct(&pair[0], '-') && is_punct(&pair[1], '>');

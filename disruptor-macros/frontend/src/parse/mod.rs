@@ -8,6 +8,7 @@ mod args;
 mod attributes;
 mod chain;
 mod clause;
+mod conditional;
 mod depth;
 mod event;
 mod expression;
@@ -15,14 +16,17 @@ mod methods;
 mod named;
 mod next;
 mod options;
+mod places;
 
 use disruptor_syntax::service::Service;
-use disruptor_syntax::{Body, Location, Report, find, is_joint, is_punct, normalize_spacing, position};
-use proc_macro2::{Span, TokenStream, TokenTree};
+use disruptor_syntax::{
+    Body, Location, Report, StageClause, find, is_joint, is_punct, normalize_spacing, position,
+};
+use proc_macro2::{Ident, Span, TokenStream, TokenTree};
 
-pub use attributes::{Conditional, conditional};
 pub(crate) use chain::not_fused;
 pub(crate) use clause::setting;
+pub use conditional::{Conditional, conditional};
 
 /// Parses a whole declaration. Reports and omits anything that it can't parse.
 pub fn parse(input: TokenStream, report: &mut Report) -> Body {
@@ -44,9 +48,18 @@ pub(crate) fn parse_any(input: TokenStream, service: &mut Service, report: &mut 
     let all = normalize_spacing(input);
     let written_names = clause::written_names(&all);
     let mut tokens = Tokens { all, at: 0 };
+    let mut conditional_stages = vec![];
     while let Some(token) = tokens.item(report) {
         if is_punct(token, '<') {
+            let from = tokens.at;
             let Cut { open, inside, close } = tokens.chain();
+            let errors = report.errors().count();
+            let bare = attributes::refuse(&tokens.all[from..tokens.at], report);
+            if report.errors().count() > errors {
+                // The chain may be valid only without some of its stages, so any other error could be false.
+                conditional_stages.extend(chain::names(&bare));
+                continue;
+            }
             let inside = methods::refuse(inside, &mut body, report);
             match chain::parse(open, &inside, close, report) {
                 Ok(chain) => body.chains.push(chain),
@@ -54,6 +67,7 @@ pub(crate) fn parse_any(input: TokenStream, service: &mut Service, report: &mut 
             }
         } else {
             let clause = tokens.clause(report);
+            let clause = attributes::refuse(&clause, report);
             // Ignore a single word without a `;`. The user is probably still typing, so it isn't treated as a
             // stage.
             if clause.len() > 1 || is_punct(&tokens.all[tokens.at - 1], ';') {
@@ -61,6 +75,7 @@ pub(crate) fn parse_any(input: TokenStream, service: &mut Service, report: &mut 
             }
         }
     }
+    add_conditional_stages(conditional_stages, &mut body);
     if body.chains.is_empty() && body.unordered_stages.is_empty() && report.is_empty() {
         let help = match &body.stages[..] {
             [] => "add one: `< first -> (left, right) -> last >`".to_owned(),
@@ -76,6 +91,18 @@ pub(crate) fn parse_any(input: TokenStream, service: &mut Service, report: &mut 
         report.error(end, "this pipeline has no chain of stages", help);
     }
     body
+}
+
+/// Adds the stages of chains that were refused because of a condition inside them.
+fn add_conditional_stages(names: Vec<Ident>, body: &mut Body) {
+    for name in names {
+        // The same condition may have removed the stage's clause or function. Mark the stage, so that rustc
+        // doesn't look for a function. In a named pipeline, the stage is a field instead.
+        if body.named.is_none() && !body.stages.iter().any(|clause| clause.name == name) {
+            body.stages.push(StageClause { has_error: true, ..StageClause::new(name.clone()) });
+        }
+        body.unordered_stages.push(name);
+    }
 }
 
 /// Returns true if the declaration names the pipeline: `pub struct Orders;`.
@@ -97,10 +124,11 @@ pub fn clauses(input: TokenStream) -> Vec<Vec<TokenTree>> {
         if is_punct(token, '<') {
             let from = tokens.at;
             tokens.chain();
-            clauses.push(tokens.all[from..tokens.at].to_vec());
+            clauses.push(attributes::refuse(&tokens.all[from..tokens.at], &mut ignored));
             continue;
         }
         let clause = tokens.clause(&mut ignored);
+        let clause = attributes::refuse(&clause, &mut ignored);
         let mut rest = &clause[..];
         while let Some((end, next)) = next::clause(rest, &mut ignored) {
             // Keep a single word even though it isn't a valid clause. The user may be typing it, and the

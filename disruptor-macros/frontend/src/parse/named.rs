@@ -3,6 +3,9 @@
 use disruptor_syntax::{Body, NamedPipeline, Report, is_punct};
 use proc_macro2::{Delimiter, TokenStream, TokenTree};
 
+use super::attributes::Attribute;
+use super::conditional;
+
 /// Returns true for a clause that names the pipeline.
 pub(super) fn begins(tokens: &[TokenTree]) -> bool {
     match tokens {
@@ -17,7 +20,10 @@ pub(super) fn begins(tokens: &[TokenTree]) -> bool {
 
 /// Reads the name of the pipeline into the body.
 pub(super) fn parse(tokens: &[TokenTree], body: &mut Body, report: &mut Report) {
-    let (attributes, rest) = attributes(tokens);
+    let (mut attributes, rest) = Attribute::leading(tokens);
+    // A valid condition gets here only if the declaration has an error. It must not remove the struct, which
+    // the rest of the expansion needs.
+    attributes.retain(|attribute| !conditional::is_valid(attribute));
     let (visibility, rest) = visibility(rest);
     match rest {
         [TokenTree::Ident(word), TokenTree::Ident(name), rest @ ..] if *word == "struct" => {
@@ -36,7 +42,7 @@ pub(super) fn parse(tokens: &[TokenTree], body: &mut Body, report: &mut Report) 
                 report.error(word.span(), "the pipeline's name must come first", help);
             }
             body.named = Some(NamedPipeline {
-                attributes,
+                attributes: Attribute::tokens(&attributes).into_iter().collect(),
                 visibility,
                 name: name.clone(),
                 handler_fields: vec![],
@@ -51,16 +57,6 @@ pub(super) fn parse(tokens: &[TokenTree], body: &mut Body, report: &mut Report) 
             report.error(place, "expected `struct` and the pipeline's name", help);
         }
     }
-}
-
-pub(super) fn attributes(tokens: &[TokenTree]) -> (TokenStream, &[TokenTree]) {
-    let mut length = 0;
-    while let [hash, TokenTree::Group(_), ..] = &tokens[length..]
-        && is_punct(hash, '#')
-    {
-        length += 2;
-    }
-    (tokens[..length].iter().cloned().collect(), &tokens[length..])
 }
 
 fn visibility(tokens: &[TokenTree]) -> (TokenStream, &[TokenTree]) {

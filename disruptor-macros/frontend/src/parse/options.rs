@@ -39,7 +39,7 @@ pub(super) fn parse(
 }
 
 /// Returns where the first option ends. A comma between the parameters of a closure doesn't end it.
-fn end(tokens: &[TokenTree]) -> usize {
+pub(super) fn end(tokens: &[TokenTree]) -> usize {
     let value = tokens.get(2..).unwrap_or_default();
     let is_end = |token: &TokenTree| is_punct(token, ',') || is_punct(token, ';');
     // The value of `state` is a type, which can have commas between angle brackets.

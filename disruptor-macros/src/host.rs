@@ -1,0 +1,12 @@
+//! Tells which program runs the macro.
+
+use std::env;
+
+/// The programs of the toolchain that compile code.
+const COMPILERS: [&str; 4] = ["rustc", "rustdoc", "clippy-driver", "miri"];
+
+/// Returns true if the macro certainly runs in a compiler. Any other program may be an editor.
+pub(crate) fn is_compiler() -> bool {
+    let Ok(program) = env::current_exe() else { return false };
+    program.file_stem().is_some_and(|name| COMPILERS.iter().any(|compiler| name == *compiler))
+}
