@@ -53,6 +53,9 @@ def write(programs: Programs, directory: Path) -> None:
         await_voters(first, 1)
         groups.fill(first, "quorum")
         await_voters(first, 2)
+        # If the last server led, it would miss a whole term, which it can't commit while it runs alone.
+        for pipeline in ("warehouse", "accounts"):
+            first.call("POST", f"/api/v1/cluster/pipelines/{pipeline}/promote")
         service.snapshot_and_skip(first)
         for server in servers:
             server.get_when(

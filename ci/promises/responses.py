@@ -23,6 +23,10 @@ class Responses(dict[str, Any]):
         self[f"{len(self):02} {method} {API}{path}"] = without(values, set(omit.split()))
         return values
 
+    def keep(self, what: str, value: object, omit: str = "") -> None:
+        """Keep another observation, which may be repeated."""
+        self[f"{len(self):02} {what}"] = without(value, set(omit.split()))
+
     def to_text(self) -> str:
         """Return JSON with a line for each response."""
         lines = (f"{json.dumps(request)}: {json.dumps(response)}" for request, response in self.items())

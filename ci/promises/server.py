@@ -1,5 +1,7 @@
 """Runs the servers of the programs under test on free ports of the loopback interface."""
 
+import hashlib
+import os
 import re
 import signal
 import subprocess
@@ -11,11 +13,17 @@ from pathlib import Path
 from typing import Any
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "tests/python"))
-import testkit
+# The other modules import it from here, because only this one extends the path.
+import testkit as testkit  # noqa: PLC0414
 
+ROOT = Path(__file__).resolve().parents[2]
+# Where ci/setup has installed the packages of Node.js.
+TOOLS = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).resolve() / "tools"
 API = "/api/v1/disruptor"
 # A release finishes writing its data within this time, so timers and leases end while the data is at rest.
 SOON_SECONDS = 20
+# The token of the mailroom's backend.
+TOKEN = "only-for-these-checks"  # noqa: S105
 # A recovery or an election is under way.
 TRANSIENT_STATUSES = {HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT}
 
@@ -41,9 +49,13 @@ def poll(
 class Server(testkit.Server):
     """A server whose responses are kept as text. A lost connection breaks a promise, so it isn't retried."""
 
-    def call(self, method: str, path: str, body: str | None = None, key: str | None = None) -> str:
+    def call(
+        self, method: str, path: str, body: str | None = None, key: str | None = None, ticket: str = ""
+    ) -> str:
         """Send a request, with `key` as its idempotency key, and return the body of its response."""
         data, headers = None if body is None else body.encode(), {"Idempotency-Key": key} if key else {}
+        if ticket:
+            headers["Authorization"] = f"Bearer {ticket}"
         response = poll(
             lambda: self.request(method, path, data, headers),
             lambda it: it.status not in TRANSIENT_STATUSES or "service_failed" in it.text,
@@ -79,6 +91,7 @@ class Programs:
 
     disruptor: Path
     warehouse: Path
+    mailroom: Path
     nats: Path
 
     def run(self, directory: Path, *arguments: str) -> None:
@@ -94,6 +107,20 @@ class Programs:
         program = [str(self.warehouse)] if service else [str(self.disruptor), "serve"]
         return Server([*program, *more], cwd=directory, env={}, stop_signal=signal.SIGTERM)
 
+    def serve_mailroom(
+        self, directory: Path, *more: str, edition: str = "second", read_timeout: str = "10 min"
+    ) -> Server:
+        """Return an edition of the mailroom, like `serve`. It requires `TOKEN`."""
+        token = {"name": "backend", "role": "admin", "sha256": hashlib.sha256(TOKEN.encode()).hexdigest()}
+        return Server(
+            [self.mailroom, *more],
+            cwd=directory,
+            env={"EDITION": edition},
+            stop_signal=signal.SIGTERM,
+            config={"server": {"tokens": [token], "limits": {"read_timeout": read_timeout}}},
+            token=TOKEN,
+        )
+
     def serve_nats(self, directory: Path) -> testkit.Nats:
         """Return a nats-server, to run in `directory` with its store in `data` there."""
         return testkit.Nats([self.nats], cwd=directory, env={}, stop_signal=signal.SIGTERM)
@@ -102,3 +129,8 @@ class Programs:
 def free_address() -> str:
     """Return an address for gossip."""
     return f"{testkit.HOST}:{testkit.free_port()}"
+
+
+def files_with(text: str, directory: Path, pattern: str) -> list[Path]:
+    """Return the files that match a pattern, and contain this text."""
+    return [path for path in directory.glob(pattern) if text.encode() in path.read_bytes()]

@@ -59,7 +59,7 @@ def read(server: Server, seen: Responses) -> None:
     server.get_when(f"{WAREHOUSE}-outputs", lambda it: it["next"] > STORED_OUTPUTS)
     server.get_when(f"{WAREHOUSE}/service", lambda it: it["timers"] < STORED_OUTPUTS)
     # A replay of the whole log would give the same state. Only the status shows that the snapshot was read.
-    seen.note(server, "GET /warehouse/service", omit="phase processed committed bytes")
+    seen.note(server, "GET /warehouse/service", omit="phase processed committed bytes effects")
     seen.note(server, "POST /warehouse/query", "null", omit="sequence")
     seen.note(server, "GET /warehouse/events")
     seen.note(server, f"GET /warehouse-outputs/events?limit={STORED_OUTPUTS}")

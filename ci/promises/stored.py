@@ -1,24 +1,45 @@
 """Records a release's data of each kind as an archive, and opens the archives with the current programs."""
 
-import json
+import os
 import tarfile
 import tempfile
 import time
-from collections.abc import Iterator
 from pathlib import Path
 
 import backup
 import cluster
 import groups
+import manifest
+import migrated
 import pipelines
+import raft
+import retries
 import service
-from responses import Responses, differences
+import sessions
+from responses import Responses
 from server import SOON_SECONDS, Programs
 
 # Each module has `write`, which the release runs once, and `observe`, which every later version runs.
-KINDS = {"pipelines": pipelines, "groups": groups, "service": service, "backup": backup, "cluster": cluster}
-# The kinds that were added after a release.
-NEWER_KINDS = {"63fbeac": {"groups", "service", "backup", "cluster"}}
+# The slowest come first, so that the others run beside them.
+KINDS = {
+    "cluster": cluster,
+    "raft": raft,
+    "migrated": migrated,
+    "backup": backup,
+    "pipelines": pipelines,
+    "groups": groups,
+    "retries": retries,
+    "service": service,
+    "sessions": sessions,
+    "manifest": manifest,
+}
+# The kinds of the releases that lack some. Every other release must have all.
+OLDER_KINDS = {
+    "63fbeac": ["pipelines"],
+    "bfcde3e": ["cluster", "backup", "pipelines", "groups", "service"],
+}
+# A server's reserve of disk space is random, so it would make each archive large. It may have any size.
+KEPT_RESERVE_BYTES = 16
 
 
 def observe(programs: Programs, release: Path, kind: str) -> Responses:
@@ -37,6 +58,8 @@ def record(programs: Programs, release: Path) -> None:
         with tempfile.TemporaryDirectory() as name:
             directory = Path(name)
             module.write(programs, directory)
+            for reserve in directory.glob("**/.reserve"):
+                os.truncate(reserve, KEPT_RESERVE_BYTES)
             with tarfile.open(release / f"{kind}.tar.gz", "w:gz") as packed:
                 for part in sorted(directory.iterdir()):
                     packed.add(part, part.name)
@@ -47,14 +70,4 @@ def record(programs: Programs, release: Path) -> None:
 
 def kinds_of(release: Path) -> list[str]:
     """Return the kinds of data that a release must have recorded."""
-    return [kind for kind in KINDS if kind not in NEWER_KINDS.get(release.name, ())]
-
-
-def breaks(programs: Programs, release: Path) -> Iterator[str]:
-    """Describe where the programs read a release's data differently."""
-    for kind in kinds_of(release):
-        before = json.loads((release / f"{kind}.json").read_text())
-        try:
-            yield from differences(f"stored {kind}:", before, observe(programs, release, kind))
-        except AssertionError as error:
-            yield f"stored {kind}: {error}"
+    return OLDER_KINDS.get(release.name, list(KINDS))

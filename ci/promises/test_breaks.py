@@ -1,14 +1,31 @@
 """Additions pass the comparison with a release; removals and changed types don't."""
 
+import tempfile
 import unittest
+from pathlib import Path
 from typing import Any
 
 import flags
+import names
 import responses
 import schemas
 import surface
 
 TEXT, NUMBER = {"type": "string"}, {"type": "integer"}
+PYTHON_CLIENT = """
+__all__ = ["Client"]
+class Client:
+    def __init__(self):
+        self.code, self._secret = 1, 2
+    async def ask(self, name, body=None): ...
+"""
+JAVASCRIPT_CLIENT = """
+export class Client {
+  code = 1; #secret = 2;
+  /** @param {string} name @param {{ after?: number }} [options] */
+  ask(name, options) {}
+}
+"""
 
 
 def fields(*required: str, **properties: dict[str, Any]) -> dict[str, Any]:
@@ -33,6 +50,16 @@ def command(*options: str, usage: str = "") -> surface.Surface:
     return flags.of_help("a", f"Usage: a [OPTIONS] {usage}\n\nOptions:\n{lines}")
 
 
+def edited_client(file: str, old: str = "", new: str = "") -> surface.Surface:
+    """Return the surface of a small client, after one replacement in its source."""
+    is_python = file.endswith(".py")
+    source = PYTHON_CLIENT if is_python else JAVASCRIPT_CLIENT
+    with tempfile.TemporaryDirectory() as directory:
+        path = Path(directory, file)
+        path.write_text(source.replace(old, new))
+        return names.of_module(names.load(path)) if is_python else names.of_javascript(path)
+
+
 class Breaks(unittest.TestCase):
     """Each case changes one thing."""
 
@@ -41,6 +68,16 @@ class Breaks(unittest.TestCase):
         stored = surface.from_text(surface.to_text(released))
         for current, expected in cases:
             self.assertEqual(next(surface.breaks(stored, current), None), expected)
+
+    def expect_edits(self, file: str, cases: list[tuple[str, str, str | None]]) -> None:
+        """Check that each replacement in a client causes this break among others, or none."""
+        released = edited_client(file)
+        for old, new, expected in cases:
+            found = list(surface.breaks(released, edited_client(file, old, new)))
+            if expected:
+                self.assertIn(expected, found)
+            else:
+                self.assertEqual(found, [])
 
     def test_responses(self) -> None:
         """A client can read every response that it could read before."""
@@ -81,6 +118,32 @@ class Breaks(unittest.TestCase):
                 (command("--old <X>", usage="--old <X> <FILE>"), "a: now requires --old, argument 1"),
             ],
         )
+
+    def test_python_names(self) -> None:
+        """Every program that used the client still runs."""
+        ask = "python Client.ask()"
+        cases = [
+            ("_secret", "_hidden", None),
+            ("body=None", "body=None, *, new=1", None),
+            ('["Client"]', "[]", "python exports: no longer has Client"),
+            ("def ask", "def query", f"{ask}: is gone"),
+            ("self.code", "self.kind", "python Client: no longer has code"),
+            ("body=None", "data=None", f"{ask}: no longer has argument 2 body, body="),
+            ("body=None", "*, body=None", f"{ask}: no longer has argument 2 body"),
+            ("body=None", "body", f"{ask}: now requires body"),
+            ("async def", "def", f"{ask}: no longer has await"),
+        ]
+        self.expect_edits("client.py", cases)
+
+    def test_typescript_names(self) -> None:
+        """Every program still compiles. Each case starts the compiler, so they are few."""
+        ask = "typescript Client.ask()"
+        cases = [
+            ("after?: number", "after?: number, added?: number", None),
+            ("ask(", "query(", f"{ask}: is gone"),
+            ("[options]", "options", f"{ask}: now requires argument 2"),
+        ]
+        self.expect_edits("client.js", cases)
 
     def test_stored_data(self) -> None:
         """Responses may gain fields, but keep their values."""
