@@ -90,6 +90,9 @@ fn decide<'a>(
 impl Replica {
     /// Runs for as long as the replica does.
     pub(super) async fn keep_following(self: Arc<Self>) {
+        // At its start, openraft renews the last leader's lease for the sake of lease reads, which we don't
+        // use.
+        self.end_lease().await;
         loop {
             self.wait_until(|| self.leading().is_none()).await;
             self.search().await;
@@ -142,7 +145,8 @@ impl Replica {
                 Step::Stand | Step::Wait => None,
             };
             self.set_following(Following::Nobody(problem));
-            if matches!(step, Step::Stand | Step::Wait) && self.vote() == vote {
+            // A replica that reaches too few voters itself may still have the vote that another one needs.
+            if matches!(step, Step::Stand | Step::Wait | Step::Stuck) && self.vote() == vote {
                 self.end_lease().await;
             }
             let has_leader =

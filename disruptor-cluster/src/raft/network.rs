@@ -16,7 +16,7 @@ use openraft::network::{
     self, NetBackoff, NetSnapshot, NetStreamAppend, NetTransferLeader, NetVote, RPCOption,
 };
 use openraft::raft::{
-    AppendEntriesRequest, SnapshotResponse, StreamAppendError, StreamAppendResult, TransferLeaderRequest,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{EntryPayload, RaftNetworkFactory};
@@ -129,7 +129,8 @@ impl Client {
         is_pre_vote: bool,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let (vote, last) = (request.vote.into(), request.last_log_id.map(Into::into));
-        let message = Protocol::Vote { vote, last, is_transfer: request.leadership_transfer, is_pre_vote };
+        let is_transfer = request.leadership_transfer_from.is_some();
+        let message = Protocol::Vote { vote, last, is_transfer, is_pre_vote };
         match self.call(message).await.map_err(unreachable)? {
             Reply::Voted { vote, last, is_granted } => {
                 Ok(VoteResponse::new(Vote::from(vote), last.map(Into::into), is_granted))
@@ -210,7 +211,7 @@ impl NetSnapshot<Types> for Client {
     }
 }
 
-type Appended = Result<StreamAppendResult<Types>, RPCError<Types>>;
+type Appended = Result<AppendResult<Types>, RPCError<Types>>;
 
 impl NetStreamAppend<Types> for Client {
     fn stream_append<'s, S>(
@@ -240,6 +241,7 @@ impl NetStreamAppend<Types> for Client {
                 announced,
                 trailing,
                 timer,
+                has_failed: false,
             };
             appends.send(first);
             Ok(appends.boxed())
@@ -279,6 +281,9 @@ struct Appends<'a, S> {
     announced: Option<Instant>,
     trailing: Option<Trailing<'a>>,
     timer: Pin<Box<Sleep>>,
+    /// An error ends the stream. A former leader's openraft polls it to its end, and purges nothing before
+    /// that.
+    has_failed: bool,
 }
 
 impl<S> Appends<'_, S> {
@@ -315,11 +320,16 @@ impl<S> Appends<'_, S> {
         (self.bytes, self.held) = (self.bytes + bytes, None);
     }
 
+    fn fail(&mut self, error: io::Error) -> RPCError<Types> {
+        self.has_failed = true;
+        unreachable(error).into()
+    }
+
     fn trails_until(&self) -> Option<Instant> {
         self.trailing.as_ref()?.until
     }
 
-    fn settle(&mut self, reply: io::Result<Reply>) -> io::Result<StreamAppendResult<Types>> {
+    fn settle(&mut self, reply: io::Result<Reply>) -> io::Result<AppendResult<Types>> {
         let Flight { vote, acknowledged, bytes, .. } = self.flights.pop_front().expect("it has replied");
         (self.bytes, self.heard) = (self.bytes - bytes, Instant::now());
         match self.client.check(reply?)? {
@@ -340,8 +350,8 @@ impl<S> Appends<'_, S> {
                 drop(self.client.send(&self.link, Protocol::Forgot));
                 Err(io::Error::other("the follower has lost entries that it had acknowledged"))
             }
-            Reply::Conflict(id) => Ok(Err(StreamAppendError::Conflict(id.into()))),
-            Reply::Vote(higher) => Ok(Err(StreamAppendError::HigherVote(higher.into()))),
+            Reply::Conflict(id) => Ok(Err(AppendError::Conflict { log_id: id.into(), hint: None })),
+            Reply::Vote(higher) => Ok(Err(AppendError::HigherVote(higher.into()))),
             _ => Err(unexpected()),
         }
     }
@@ -352,6 +362,9 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Stream for Appends<'
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Appended>> {
         let this = &mut *self;
+        if this.has_failed {
+            return Poll::Ready(None);
+        }
         loop {
             while this.trails_until().is_none()
                 && this.flights.len() < MAX_IN_FLIGHT_APPENDS
@@ -367,7 +380,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Stream for Appends<'
             }
             if let Some(Poll::Ready(reply)) = this.flights.front_mut().map(|it| it.reply.poll_unpin(context))
             {
-                return Poll::Ready(Some(this.settle(reply).map_err(|error| unreachable(error).into())));
+                return Poll::Ready(Some(this.settle(reply).map_err(|error| this.fail(error))));
             }
             let timeout = this
                 .flights
@@ -384,7 +397,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Stream for Appends<'
             ready!(this.timer.as_mut().poll(context));
             let now = Instant::now();
             if timeout.is_some_and(|timeout| timeout <= now) {
-                return Poll::Ready(Some(Err(unreachable(io::ErrorKind::TimedOut.into()).into())));
+                return Poll::Ready(Some(Err(this.fail(io::ErrorKind::TimedOut.into()))));
             }
             this.trailing.iter_mut().for_each(|it| _ = it.until.take_if(|until| *until <= now));
             if let Some((request, _)) = this.held.take_if(|(_, due)| *due <= now) {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use openraft::ReadPolicy;
 use openraft::async_runtime::WatchReceiver;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest};
+use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest};
 use tokio::time::Instant;
 
 use super::link::{Link, frame};
@@ -133,24 +133,25 @@ impl Replica {
             Protocol::Append { vote, previous, entries, committed, checked } => {
                 // It concerns only committed events, so it holds even if its sender no longer leads.
                 self.machine.stream.set_checked(checked);
-                let last = entries.last().map(|entry| entry.id).or(previous);
                 let (prev_log_id, leader_commit) = (previous.map(Into::into), committed.map(Into::into));
                 let entries = entries.into_iter().map(Into::into).collect();
                 let request = AppendEntriesRequest { vote: vote.into(), prev_log_id, entries, leader_commit };
                 match self.raft.append_entries(request).await.map_err(io::Error::other)? {
-                    AppendEntriesResponse::Success => Reply::Appended(last),
-                    AppendEntriesResponse::PartialSuccess(last) => Reply::Appended(last.map(Into::into)),
-                    AppendEntriesResponse::Conflict => {
-                        Reply::Conflict(previous.expect("the log's start never conflicts"))
-                    }
-                    AppendEntriesResponse::HigherVote(vote) => Reply::Vote(vote.into()),
+                    Ok(last) => Reply::Appended(last.map(Into::into)),
+                    Err(AppendError::Conflict { log_id, .. }) => Reply::Conflict(log_id.into()),
+                    Err(AppendError::HigherVote(vote)) => Reply::Vote(vote.into()),
                 }
             }
             Protocol::Vote { vote, last, is_transfer, is_pre_vote } => {
+                // The message doesn't name the leader that hands over, but a successor stands in the term
+                // after that leader's. So it may end the lease of an earlier term, and never that of a newer
+                // leader.
+                let own = self.vote();
+                let ends_lease = is_transfer && own.term < vote.term;
                 let request = VoteRequest {
                     vote: vote.into(),
                     last_log_id: last.map(Into::into),
-                    leadership_transfer: is_transfer,
+                    leadership_transfer_from: ends_lease.then(|| own.into()),
                 };
                 let response = if is_pre_vote {
                     Box::pin(self.raft.pre_vote(request)).await
