@@ -97,12 +97,13 @@ fn committed_events_and_positions_survive_a_kill_at_every_step() {
     assert!(report.kills > 50, "{report:?}");
 }
 
-/// `DISRUPTOR_CRASH_RUNS=1000` sets the number of runs. `DISRUPTOR_CRASH_SEED` selects different random runs.
+/// `DISRUPTOR_CRASH_RUNS=1000` sets the number of runs. `SEED` selects different random runs.
 #[test]
 fn committed_events_and_positions_survive_random_kills() {
     let number =
         |name: &str, usual| std::env::var(name).map_or(usual, |number| number.parse().expect("a number"));
-    let (seed, runs) = (number("DISRUPTOR_CRASH_SEED", 1), number("DISRUPTOR_CRASH_RUNS", 50));
+    let seed = testkit::seed(1);
+    let runs = number("DISRUPTOR_CRASH_RUNS", 50);
     let report = Harness::of_test("child").random_kills(seed, runs, check);
     let report = report.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
     assert!(report.kills * 2 > runs, "{report:?}");

@@ -42,11 +42,10 @@ fn trades() -> FaultTest {
     FaultTest::of_test("process").stage("double").reporting("book")
 }
 
-/// Returns the seeds in `DISRUPTOR_TEST_SEEDS`, such as `1..=100`. The default is two seeds.
-fn seeds() -> std::ops::RangeInclusive<u64> {
-    let given = env::var("DISRUPTOR_TEST_SEEDS").unwrap_or_else(|_| "1..=2".to_owned());
-    let (first, last) = given.split_once("..=").expect("a range");
-    first.parse().expect("a number")..=last.parse().expect("a number")
+/// Returns two seeds, or as many as `DISRUPTOR_SEEDS` says.
+fn seeds() -> std::ops::Range<u64> {
+    let count: u64 = env::var("DISRUPTOR_SEEDS").map_or(2, |count| count.parse().expect("a number"));
+    testkit::seeds(1..1 + count)
 }
 
 #[test]

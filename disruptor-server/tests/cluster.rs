@@ -6,28 +6,15 @@ mod replicated;
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use client::{Json, Response, begin, read_head};
 use disruptor_server::pipeline::{BoxError, Event, Stage, Verdict};
 use disruptor_server::{ClusterSettings, Role, Server, Token};
 use serde_json::{Value, json};
-use testkit::{Nats, Patience, until, within};
-
-/// Returns a port below those of outgoing connections, which could take it before its server starts.
-fn free_port() -> u16 {
-    // Relaxed: the numbers only have to differ.
-    static TAKEN: AtomicU32 = AtomicU32::new(0);
-    let next =
-        || 10_000 + ((std::process::id() * 500 + TAKEN.fetch_add(1, Ordering::Relaxed)) % 20_000) as u16;
-    let is_free = |port: &u16| {
-        TcpListener::bind(("127.0.0.1", *port)).is_ok() && UdpSocket::bind(("127.0.0.1", *port)).is_ok()
-    };
-    std::iter::repeat_with(next).find(is_free).expect("a free port")
-}
+use testkit::{Nats, Patience, free_port, until, within};
 
 fn start_nats(scratch: &Path) -> Nats {
     Nats::start(&scratch.join("nats"), Nats::JETSTREAM)

@@ -128,7 +128,8 @@ fn a_kill_at_every_step_loses_and_repeats_nothing() {
 
 #[test]
 fn random_kills_that_keep_some_unsynced_writes_lose_and_repeat_nothing() {
-    let (seed, runs) = (number("DISRUPTOR_CRASH_SEED", 1), number("DISRUPTOR_CRASH_RUNS", 30));
+    let seed = testkit::seed(1);
+    let runs = number("DISRUPTOR_CRASH_RUNS", 30);
     let report = Harness::of_test("child").random_kills(seed, runs, check);
     assert!(report.unwrap_or_else(|error| panic!("seed {seed}: {error}")).kills > 0);
 }

@@ -3,6 +3,7 @@
 A script that users run directly appends this directory to `sys.path`. Test runners put it in PYTHONPATH.
 """
 
+import atexit
 import json
 import os
 import random
@@ -11,9 +12,10 @@ import signal
 import socket
 import subprocess
 import tempfile
+import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import closing, nullcontext
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import ExitStack, closing, nullcontext
 from dataclasses import KW_ONLY, dataclass, field
 from http import HTTPStatus
 from http.client import HTTPConnection, HTTPException
@@ -26,21 +28,44 @@ HOST = "127.0.0.1"
 PATIENCE_SECONDS = 180
 NETWORK_ERRORS = (OSError, HTTPException)
 
-# The kernel assigns only higher ports to connections, so these ports stay free while a server is down.
-_ports = iter(random.SystemRandom().sample(range(10_000, 30_000), 1000))
+# The same blocks as in tests/kit/src/ports.rs, which explains them.
+FIRST_PORT = 10_000
+BLOCKS = 200
+BLOCK_PORTS = 100
+
+
+def _is_free(port: int) -> bool:
+    with socket.socket() as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp:
+        try:
+            tcp.bind((HOST, port))
+            udp.bind((HOST, port))
+        except OSError:
+            return False
+    return True
+
+
+def _own_ports() -> Generator[int, None, None]:
+    with ExitStack() as claims:
+        for block in random.SystemRandom().sample(range(BLOCKS), BLOCKS):
+            first = FIRST_PORT + block * BLOCK_PORTS
+            try:
+                claims.enter_context(socket.create_server((HOST, first)))
+            except OSError:
+                continue
+            yield from filter(_is_free, range(first + 1, first + BLOCK_PORTS))
+        message = f"tests have taken all {BLOCKS} blocks of ports from {FIRST_PORT} on, or loopback is down"
+        raise AssertionError(message)
+
+
+_ports = _own_ports()
+_ports_lock = threading.Lock()
+atexit.register(_ports.close)
 
 
 def free_port() -> int:
-    """Return a port that is free for TCP and UDP."""
-    while True:
-        port = next(_ports)
-        with socket.socket() as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp:
-            try:
-                tcp.bind((HOST, port))
-                udp.bind((HOST, port))
-            except OSError:
-                continue
-        return port
+    """Return a port that is free for TCP and UDP. No test gets it again while this process runs."""
+    with _ports_lock:
+        return next(_ports)
 
 
 def require(is_true: object, failure: str) -> None:

@@ -250,7 +250,7 @@ fn every_event_is_delivered_filtered_rejected_or_dead_and_the_counts_add_up() {
             .map_or(testkit::scaled(3), |seeds| seeds.parse().expect("a number"));
         // A lost event is worse than a wrong count, so wrong counts are only reported after all seeds have
         // run.
-        let wrong: Vec<_> = (1..=seeds).flat_map(run).collect();
+        let wrong: Vec<_> = testkit::seeds(1..1 + seeds).flat_map(run).collect();
         assert!(wrong.is_empty(), "{} wrong counts, first {}", wrong.len(), wrong[0]);
     });
 }

@@ -231,7 +231,7 @@ impl Log {
 }
 
 fn run_model(uses_logrotate: bool) {
-    let mut rng = Rng::with_seed(std::env::var("SEED").map_or(1, |seed| seed.parse().expect("a number")));
+    let mut rng = Rng::with_seed(testkit::seed(1));
     let scratch = tempfile::tempdir().expect("a directory");
     let root = scratch.path().canonicalize().expect("it exists");
     let mut logs: Vec<_> =

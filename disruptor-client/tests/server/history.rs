@@ -372,7 +372,7 @@ fn simulate(seed: u64, steps: usize, operations: &[Operation], disk: Option<&Pat
 
 #[test]
 fn nothing_is_skipped_or_lost_while_the_history_gets_shorter() {
-    simulate(1, testkit::scaled(200), &OPERATIONS, None);
+    simulate(testkit::seed(1), testkit::scaled(200), &OPERATIONS, None);
 }
 
 #[test]
@@ -380,6 +380,5 @@ fn nothing_is_skipped_or_lost_while_the_history_gets_shorter() {
 fn nothing_is_skipped_or_lost_if_the_disk_also_fills_up() {
     let directory = tempfile::tempdir().expect("a directory");
     let Some(disk) = SmallDisk::mount(&directory.path().join("disk"), 96 << 20) else { return };
-    let seed = std::env::var("SEED").map_or(2, |seed| seed.parse().expect("SEED is a number"));
-    simulate(seed, 80, &[&OPERATIONS[..], &[FullDisk]].concat(), Some(&disk.0));
+    simulate(testkit::seed(2), 80, &[&OPERATIONS[..], &[FullDisk]].concat(), Some(&disk.0));
 }

@@ -131,7 +131,7 @@ fn calls_are_applied_once_although_connections_are_cut_at_random_bytes() {
         static CUTS: AtomicUsize = AtomicUsize::new(0);
         let address = server.address();
         let proxy = listen(move |client, number| {
-            let mut random = fastrand::Rng::with_seed(number as u64);
+            let mut random = fastrand::Rng::with_seed(testkit::seed(number as u64));
             CUTS.fetch_add(1, SeqCst);
             let mut limits = [u64::MAX; 2];
             limits[usize::from(number % 4 != 0)] = random.u64(..20_000);

@@ -279,7 +279,7 @@ fn cost_of_death(network: &mut Network, victim: usize) -> Cost {
 #[ignore = "a stress run"]
 fn a_thousand_nodes_know_a_dead_one_within_the_stated_intervals_and_packets() {
     let seeds = std::env::var("SEEDS").map_or(1, |seeds| seeds.parse().unwrap());
-    for seed in 0..seeds {
+    for seed in testkit::seeds(0..seeds) {
         let mut network = Network::new(seed);
         network.complete(1_000);
         network.run(Duration::from_secs(2));
@@ -358,7 +358,7 @@ fn a_node_whose_process_was_stopped_comes_back() {
 
 #[test]
 fn of_two_nodes_with_one_name_that_join_at_once_one_stays_out_and_says_why() {
-    for seed in 0..10 {
+    for seed in testkit::seeds(0..10) {
         let mut network = Network::new(seed);
         network.complete(5);
         for (number, known) in [(5, 0), (6, 1)] {

@@ -486,7 +486,7 @@ fn workers_that_fail_at_random_finish_every_event_once_and_in_the_order_of_its_k
     const EVENTS: usize = 3_000;
     within("the workers finish", || {
         let scratch = tempfile::tempdir().expect("a directory");
-        let mut random = fastrand::Rng::with_seed(7);
+        let mut random = fastrand::Rng::with_seed(testkit::seed(7));
         let keys: String =
             (0..EVENTS).map(|_| char::from(*random.choice(b"aaaabcdefgh---").expect("a key"))).collect();
         let (_stream, group) = open(scratch.path(), &keys, &patient().attempts(1_000_000).max_pending(700));
@@ -514,7 +514,8 @@ fn workers_that_fail_at_random_finish_every_event_once_and_in_the_order_of_its_k
             }
         };
         thread::scope(|scope| {
-            (0..4).for_each(|seed| _ = scope.spawn(move || work(fastrand::Rng::with_seed(seed))))
+            testkit::seeds(0..4)
+                .for_each(|seed| _ = scope.spawn(move || work(fastrand::Rng::with_seed(seed))))
         });
         assert_eq!(seen.lock().expect("no panic").finished.len(), EVENTS);
         assert_eq!((group.info().counts.acknowledged, group.info().position), (EVENTS as u64, EVENTS as i64));

@@ -1,4 +1,4 @@
-//! Streams that go idle. Set `IDLE_ROUNDS` for a longer run of the seeded test, and `IDLE_SEED` to vary it.
+//! Streams that go idle. Set `IDLE_ROUNDS` for a longer run of the seeded test, and `SEED` to vary it.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -174,7 +174,8 @@ fn streams_that_spin_or_replicate_never_go_idle() {
 #[test]
 fn no_event_is_lost_or_doubled_when_publishing_races_with_going_idle() {
     let number = |name, default| env::var(name).map_or(default, |text| text.parse().expect("a number"));
-    let (rounds, seed): (u64, u64) = (number("IDLE_ROUNDS", 150), number("IDLE_SEED", 1));
+    let rounds: u64 = number("IDLE_ROUNDS", 150);
+    let seed = testkit::seed(1);
     let scratch = tempfile::tempdir().expect("a directory");
     let stream = options(Duration::ZERO).ring(4).open(scratch.path()).expect("opened");
     let mut follower = stream.named("follower", Start::First).expect("the name is free");

@@ -170,7 +170,7 @@ fn routed_events_wake_their_target_however_they_race_with_idleness() {
     let address = server.address();
     create(address, &json!({"name": "copies", "stages": {"check": {"filter": "true"}}}));
     create(address, &json!({"name": "orders", "stages": {"copy": {"route": {"to": "copies"}}}}));
-    let mut random = fastrand::Rng::with_seed(7);
+    let mut random = fastrand::Rng::with_seed(testkit::seed(7));
     for n in 0..80 {
         thread::sleep(Duration::from_micros(random.u64(..2 << (n % 15))));
         assert_eq!(curl(address, EVENTS, n.to_string()).json()["sequence"], n);

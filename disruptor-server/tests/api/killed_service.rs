@@ -205,7 +205,8 @@ fn replies_balances_timers_and_outputs_survive_sigkill() {
     let scratch = tempfile::tempdir().expect("a directory");
     let (address, answered, has_ended) = (RwLock::new(None), AtomicU64::new(0), AtomicBool::new(false));
     let client = |number: u64| {
-        let (mut random, mut calls) = (fastrand::Rng::with_seed(number), Vec::<(Order, Response)>::new());
+        let mut random = fastrand::Rng::with_seed(testkit::seed(number));
+        let mut calls = Vec::<(Order, Response)>::new();
         while !has_ended.load(Ordering::Relaxed) {
             let earlier = random.choice(calls.iter().rev().take(3)).copied();
             let order = Order {
@@ -227,7 +228,7 @@ fn replies_balances_timers_and_outputs_survive_sigkill() {
     };
     let (mut calls, _program, server) = thread::scope(|scope| {
         let clients: Vec<_> = (0..CLIENTS).map(|number| scope.spawn(move || client(number))).collect();
-        let mut random = fastrand::Rng::with_seed(kills);
+        let mut random = fastrand::Rng::with_seed(testkit::seed(kills));
         for kill in 0..kills {
             let mut program = spawn(scratch.path());
             if kill % 4 == 3 {

@@ -143,7 +143,8 @@ fn a_stop_abandons_a_hanging_request_and_the_stage_resumes_at_that_event() {
 #[test]
 fn each_key_keeps_its_order_through_random_failures() {
     within("each key keeps its order through random failures", || {
-        let (scratch, mut random) = (tempfile::tempdir().expect("a directory"), fastrand::Rng::with_seed(47));
+        let scratch = tempfile::tempdir().expect("a directory");
+        let mut random = fastrand::Rng::with_seed(testkit::seed(47));
         let keys: Vec<_> = (0..400).map(|_| random.u8(..12).to_string()).collect();
         let (sender, accepted) = channel();
         let target = Target::start(move |request| {

@@ -255,7 +255,7 @@ fn deploy_randomly(seed: u64) {
 
 #[test]
 fn a_new_build_continues_with_the_same_results_or_is_refused_as_its_replay_predicts() {
-    (0..testkit::scaled(60)).for_each(deploy_randomly);
+    testkit::seeds(0..testkit::scaled(60)).for_each(deploy_randomly);
 }
 
 fn stored() -> tempfile::TempDir {

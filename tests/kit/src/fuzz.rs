@@ -56,13 +56,13 @@ fn mutate(input: &mut Vec<u8>, other: &[u8], random: &mut Random) {
 }
 
 /// Calls `check` with each seed, and then with `runs` mutations of the seeds, [scaled](crate::scaled).
-/// The variables `FUZZ_RUNS` and `FUZZ_SEED` select longer and different runs.
+/// The variables `FUZZ_RUNS` and `SEED` select longer and different runs.
 ///
 /// # Panics
 /// If `check` panics. The message shows the input.
 pub fn fuzz(seeds: &[impl AsRef<[u8]>], runs: u64, mut check: impl FnMut(&[u8])) {
     let variable = |name| std::env::var(name).ok().map(|value| value.parse::<u64>().expect(name));
-    let mut random = Random(variable("FUZZ_SEED").unwrap_or(0));
+    let mut random = Random(crate::seed(0));
     let mutations = (0..variable("FUZZ_RUNS").unwrap_or(crate::scaled(runs))).map(|_| {
         let mut input = seeds[random.below(seeds.len())].as_ref().to_vec();
         let most = 1 << random.below(4);

@@ -6,26 +6,19 @@ mod activity;
 mod fuzz;
 pub mod http;
 mod nats;
+mod ports;
 mod process;
+mod seeds;
 mod stress;
 mod waits;
 
-use std::net::TcpListener;
-
 pub use fuzz::fuzz;
 pub use nats::Nats;
+pub use ports::free_port;
 pub use process::Process;
+pub use seeds::{seed, seeds};
 pub use stress::scaled;
 pub use waits::{LONG, Patience, skip, until, wait, within};
-
-/// Returns a TCP port on loopback that was free a moment ago.
-///
-/// # Panics
-/// If there is none.
-#[must_use]
-pub fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).expect("a free port").port()
-}
 
 /// Returns the middle value, or the higher of the two middle ones. Without values, it returns NaN.
 #[must_use]

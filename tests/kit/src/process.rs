@@ -18,8 +18,11 @@ pub struct Process {
 
 impl Process {
     /// Returns a command whose process is also killed when the thread that started it exits. `setpriv`
-    /// replaces itself with the program, so the id of the process is the program's.
+    /// replaces itself with the program, so the id of the process is the program's. Only Linux can do this.
     pub fn tied_to_thread(program: impl AsRef<OsStr>) -> Command {
+        if !cfg!(target_os = "linux") {
+            return Command::new(program);
+        }
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", "KILL"]).arg(program);
         command

@@ -1,4 +1,4 @@
-//! A short seeded run of the FIX fuzz target. `DISRUPTOR_FUZZ_RUNS` and `DISRUPTOR_FUZZ_SEED` change the run,
+//! A short seeded run of the FIX fuzz target. `DISRUPTOR_FUZZ_RUNS` and `SEED` change the run,
 //! and `ci/fuzz` runs the same checks guided by coverage.
 
 mod property;
@@ -32,7 +32,8 @@ const PIECES: [&[u8]; 16] = [
 #[test]
 fn no_bytes_from_a_client_break_the_session_or_the_accounts() {
     let number = |name, usual| std::env::var(name).map_or(usual, |text| text.parse().expect("a number"));
-    let (seed, runs): (u64, u64) = (number("DISRUPTOR_FUZZ_SEED", 1), number("DISRUPTOR_FUZZ_RUNS", 500));
+    let seed = testkit::seed(1);
+    let runs: u64 = number("DISRUPTOR_FUZZ_RUNS", 500);
     let lines: Vec<_> = SESSION.split(|byte| *byte == b'\n').collect();
     let mut trades = 0;
     for run in 0..runs {
