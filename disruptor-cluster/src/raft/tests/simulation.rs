@@ -8,6 +8,8 @@ use std::time::Duration;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
 
+use super::super::message::{Call, Protocol, Reply};
+use super::super::types::{Ballot, Id, Key, Member};
 use super::machines::Disk;
 use super::servers::Servers;
 use crate::lock::lock;
@@ -16,7 +18,7 @@ use crate::replication::Role;
 const PEERS: [&str; 3] = ["a", "b", "c"];
 
 fn seeds(default: Range<u64>) -> Range<u64> {
-    let Ok(text) = std::env::var("SEEDS") else { return default };
+    let Ok(text) = std::env::var("SEEDS") else { return testkit::seeds(default) };
     let parsed = text.split_once("..").and_then(|(from, to)| Some(from.parse().ok()?..to.parse().ok()?));
     parsed.expect("write `SEEDS` like 0..100")
 }
@@ -236,6 +238,65 @@ fn a_failover_takes_one_term_although_a_survivor_needs_most_of_a_second_for_each
         let next = servers.leader().expect("a survivor leads");
         assert_eq!(servers.running[&next].replication.status().epoch, term + 1);
         servers.start(&leader, &PEERS, image);
+    });
+}
+
+#[test]
+fn restarted_servers_that_reach_no_majority_vote_for_one_that_does() {
+    simulate(0..1, async |servers| {
+        for name in ["d", "e"] {
+            let disk = servers.empty_disk();
+            servers.start(name, &PEERS, disk);
+        }
+        servers.heal().await;
+        // The logs become equal, so that any server can win.
+        servers.rest(Duration::from_secs(2)).await;
+        let mut images = ["a", "b", "c", "d", "e"].map(|name| (name, servers.crash(name))).into_iter();
+        servers.network.weather.send_modify(|weather| {
+            weather.cut.insert(("b".to_owned(), "c".to_owned()));
+            weather.cut.insert(("c".to_owned(), "b".to_owned()));
+        });
+        for (name, image) in images.by_ref().take(3) {
+            servers.start(name, &PEERS, image);
+        }
+        servers.rest(Duration::from_secs(4)).await;
+        assert_eq!(servers.leader().as_deref(), Some("a"));
+        for (name, image) in images {
+            servers.start(name, &PEERS, image);
+        }
+    });
+}
+
+#[test]
+fn a_late_handover_does_not_depose_a_newer_leader() {
+    simulate(0..1, async |servers| {
+        let leader = servers.leader().expect("a server leads");
+        let follower = PEERS.into_iter().find(|name| *name != leader).expect("there are three");
+        let replica = servers.running[follower].node.replica(&Key::REGISTRY).expect("it has the list");
+        let last = Some(Id { term: u64::MAX, leader: 0, index: 0 });
+        let is_granted = async |term| {
+            let vote = Ballot { term, leader: u64::MAX, is_won: false };
+            let message = Protocol::Vote { vote, last, is_transfer: true, is_pre_vote: false };
+            let reply = replica.respond(&Member::default(), Call::Raft(replica.id, message)).await;
+            matches!(reply, Ok(Reply::Voted { is_granted: true, .. }))
+        };
+        let term = replica.vote().term;
+        assert!(!is_granted(term).await, "the leader of an earlier term has chosen this successor");
+        assert!(is_granted(term + 1).await, "the current leader has chosen this successor");
+    });
+}
+
+#[test]
+fn a_former_leader_catches_up_although_an_append_to_a_hung_disk_was_in_flight() {
+    simulate(0..1, async |servers| {
+        let leader = servers.leader().expect("a server leads");
+        let others: Vec<_> = PEERS.into_iter().filter(|name| *name != leader).collect();
+        servers.running[others[0]].machine.disk.send_replace(Disk::Hung);
+        servers.work(Duration::from_millis(200)).await;
+        servers.running[others[1]].replication.ask_to_lead(Duration::from_secs(2));
+        // The append times out after the handover.
+        servers.work(Duration::from_secs(5)).await;
+        assert_eq!(servers.leader().as_deref(), Some(others[1]));
     });
 }
 
