@@ -118,6 +118,10 @@ pub use snapshot::{first_output, first_output_for};
 pub use state::State;
 pub use status::{EffectStatus, Phase, SnapshotStatus, Status, Warning};
 
+// The expansion of a named pipeline finds this in the crate whose macro was called.
+#[doc(hidden)]
+pub use disruptor_pipeline::Running;
+
 /// Declares a service or a pipeline. `docs/reference/language.md` describes the language.
 #[macro_export]
 macro_rules! disruptor {

@@ -100,3 +100,13 @@ fn another_macro_can_declare_a_service_of_a_tuple_struct() {
     let directory = directory();
     assert_eq!(calls(&Echo {}.service().start(&directory).unwrap(), &[8]), [8]);
 }
+
+disruptor! { struct Plain; event: u64; < count > }
+
+#[test]
+fn the_macro_of_services_also_declares_a_named_pipeline() {
+    let mut seen = 0;
+    let count = |_: &u64, _: i64, _: bool| seen += 1;
+    Plain { count }.pipeline().run(|producer| producer.publish(|_| ())).unwrap().0.unwrap();
+    assert_eq!(seen, 1);
+}
