@@ -181,6 +181,7 @@ impl Http {
     }
 
     /// Sends a request once, and streams its body from a reader. Redirects aren't followed.
+    #[cfg(unix)] // for backups
     pub(crate) fn upload(&self, call: &Call<'_>, body: &mut dyn Read) -> Result<HttpResponse, Error> {
         self.check(self.attempt_at(&format!("{}{}", self.settings.url, call.path), call, Some(body))?)
     }

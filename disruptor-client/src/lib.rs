@@ -43,6 +43,7 @@
 
 #![forbid(unsafe_code)]
 
+#[cfg(unix)]
 pub mod backup;
 mod builder;
 mod client;

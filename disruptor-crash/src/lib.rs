@@ -42,15 +42,30 @@
 //! }
 //! ```
 
+// Each item is left out, too. Otherwise its errors would bury this one.
+#[cfg(not(unix))]
+compile_error!("disruptor-crash needs Unix, and so do the crates that use it. On Windows, use WSL");
+
+#[cfg(unix)]
 mod child;
+#[cfg(unix)]
 pub mod disk;
+#[cfg(unix)]
 mod error;
+#[cfg(unix)]
 mod harness;
+#[cfg(unix)]
 mod random;
+#[cfg(unix)]
 mod session;
 
+#[cfg(unix)]
 pub use child::{directory, point, tell};
+#[cfg(unix)]
 pub use error::Error;
+#[cfg(unix)]
 pub use harness::{Harness, Kill, Report, Run, Steps};
+#[cfg(unix)]
 pub use random::Random;
+#[cfg(unix)]
 pub use session::Session;

@@ -46,38 +46,70 @@
 
 #![deny(unsafe_code)]
 
+// Each item is left out, too. Otherwise its errors would bury this one.
+#[cfg(not(unix))]
+compile_error!("disruptor-journal needs Unix, and so do the crates that use it. On Windows, use WSL");
+
+#[cfg(unix)]
 mod buffer;
-#[cfg(feature = "command")]
+#[cfg(all(unix, feature = "command"))]
 pub mod command;
+#[cfg(unix)]
 mod encode;
+#[cfg(unix)]
 mod error;
-#[cfg(feature = "faults")]
+#[cfg(all(unix, feature = "faults"))]
 pub mod faults;
+#[cfg(unix)]
 mod follow;
+#[cfg(unix)]
 mod format;
+#[cfg(unix)]
 mod journal;
+#[cfg(unix)]
 mod lock;
+#[cfg(unix)]
 mod options;
+#[cfg(unix)]
 mod os;
+#[cfg(unix)]
 mod recover;
+#[cfg(unix)]
 mod replay;
+#[cfg(unix)]
 mod retention;
+#[cfg(unix)]
 mod shared;
+#[cfg(unix)]
 mod snapshot;
+#[cfg(unix)]
 mod storage;
+#[cfg(unix)]
 pub mod tools;
+#[cfg(unix)]
 mod writer;
 
+#[cfg(unix)]
 pub use disruptor_runtime::{BoxError, Sequence};
+#[cfg(unix)]
 pub use encode::{Decode, Encode, EncodeBuffer, Encoder, FromBytes, from_plain, plain};
-#[cfg(feature = "postcard")]
+#[cfg(all(unix, feature = "postcard"))]
 pub use encode::{check_postcard, from_postcard, with_checked_postcard, with_postcard};
+#[cfg(unix)]
 pub use error::{Damage, Error};
+#[cfg(unix)]
 pub use follow::{EventLocation, Follow, SegmentFile, Tail};
+#[cfg(unix)]
 pub use format::frame::{Frame, Kind};
+#[cfg(unix)]
 pub use journal::{Journal, Suspended, With};
+#[cfg(unix)]
 pub use options::{Check, Options, SyncPolicy};
+#[cfg(unix)]
 pub use recover::Torn;
+#[cfg(unix)]
 pub use replay::{Event, Reader, Replay};
+#[cfg(unix)]
 pub use retention::Retention;
+#[cfg(unix)]
 pub use snapshot::{Snapshot, Snapshots};

@@ -6,7 +6,6 @@ mod directory;
 
 use std::fs::File;
 use std::io;
-use std::num::NonZeroU64;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
@@ -156,8 +155,9 @@ pub(crate) fn drop_from_memory(file: &File, path: &Path, range: Range<u64>) {
         // Only page groups (folios) that are entirely within the range are evicted.
         let group = largest_group();
         let (from, end) = (range.start / group * group, range.end.next_multiple_of(group));
+        let length = std::num::NonZeroU64::new(end - from);
         // If the hint is rejected, the pages stay cached, as they do on systems without such a hint.
-        let _ = rustix::fs::fadvise(file, from, NonZeroU64::new(end - from), rustix::fs::Advice::DontNeed);
+        let _ = rustix::fs::fadvise(file, from, length, rustix::fs::Advice::DontNeed);
     }
     #[cfg(feature = "faults")]
     crate::faults::drops(file, path, range);

@@ -12,14 +12,20 @@
 //! events per second. For `death`, it shows the median and maximum time to detect a killed process, in
 //! milliseconds.
 
+#[cfg(target_os = "linux")]
 mod death;
+#[cfg(target_os = "linux")]
 mod own;
+#[cfg(target_os = "linux")]
 mod race;
 
-use std::env;
+#[cfg(not(target_os = "linux"))]
+fn main() {
+    eprintln!("this example needs Linux, as all rings in shared memory do");
+    std::process::exit(2);
+}
 
-use own::Own;
-
+#[cfg(target_os = "linux")]
 fn usage() -> ! {
     eprintln!(
         "say what to measure: ping-pong, throughput, fan-out or death, and how often, as in `fan-out 1000000`"
@@ -27,11 +33,14 @@ fn usage() -> ! {
     std::process::exit(2);
 }
 
+#[cfg(target_os = "linux")]
 fn main() {
+    use own::Own;
+
     if race::play(&[("own", &Own)]) || death::play() {
         return;
     }
-    let mut given = env::args().skip(1);
+    let mut given = std::env::args().skip(1);
     let shape = given.next().unwrap_or_default();
     let usual = match shape.as_str() {
         "ping-pong" => 500_000,

@@ -3,8 +3,9 @@
 use std::time::{Duration, Instant};
 
 use crate::error::Error;
-use crate::format::progress;
-use crate::storage::{Directory, Entry};
+use crate::storage::Directory;
+#[cfg(any(target_os = "linux", target_os = "android"))]
+use crate::{format::progress, storage::Entry};
 
 /// The file is written, or is replaced, which changes its number of links.
 #[cfg(any(target_os = "linux", target_os = "android"))]
@@ -16,6 +17,7 @@ const CHANGES: rustix::fs::inotify::WatchFlags =
 pub(super) struct Watch {
     #[cfg(any(target_os = "linux", target_os = "android"))]
     inotify: std::os::fd::OwnedFd,
+    #[cfg(any(target_os = "linux", target_os = "android"))]
     path: Entry,
 }
 
@@ -69,8 +71,8 @@ impl Watch {
 
 #[cfg(not(any(target_os = "linux", target_os = "android")))]
 impl Watch {
-    pub(super) fn new(directory: &Directory) -> Result<Self, Error> {
-        Ok(Self { path: directory.entry(progress::NAME) })
+    pub(super) fn new(_: &Directory) -> Result<Self, Error> {
+        Ok(Self {})
     }
 
     /// Polls every millisecond, because there is no inotify.

@@ -210,8 +210,10 @@ pub(crate) fn make_real_time(priority: u8) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use super::super::Machine;
+    #[cfg(target_os = "linux")]
+    use super::super::cores;
     use super::super::machine::tests::core;
-    use super::super::{Machine, cores};
     use super::*;
 
     fn machine() -> Machine {

@@ -57,27 +57,37 @@ pub(super) fn inspect(root: &Path) -> Vec<Finding> {
         let is_off = chosen == "never";
         Some(Finding::new("huge pages", chosen).advise(is_off, advice))
     }));
-    let swap = read("proc/swaps").map_or(0, |swaps| swaps.lines().count().saturating_sub(1));
-    let advice = "parts of a ring may be swapped out: `swapoff --all`, or `vm.swappiness=1`";
-    findings.push(Finding::new("swap", if swap > 0 { "on" } else { "off" }).advise(swap > 0, advice));
-    findings.extend(limits());
+    findings.extend(read("proc/swaps").map(|swaps| {
+        let advice = "parts of a ring may be swapped out: `swapoff --all`, or `vm.swappiness=1`";
+        // The first line is a header.
+        let is_on = swaps.lines().count() > 1;
+        Finding::new("swap", if is_on { "on" } else { "off" }).advise(is_on, advice)
+    }));
+    findings.push(open_files());
+    #[cfg(target_os = "linux")]
+    findings.push(real_time_priority());
+    #[cfg(not(target_os = "linux"))]
+    findings.push(Finding::new("load, clocks, pages, priority", "checked only on Linux"));
     findings.push(wake_up());
     findings
 }
 
-fn limits() -> [Finding; 2] {
+fn open_files() -> Finding {
     let files = getrlimit(Resource::Nofile).current;
     let found = files.map_or_else(|| "no limit".to_owned(), |files| files.to_string());
     let advice = "a server with 10,000 connections needs more open files: `ulimit -n 65536`, or \
                   `LimitNOFILE=65536` in the systemd unit";
-    let files =
-        Finding::new("open files", found).advise(files.is_some_and(|files| files < MIN_OPEN_FILES), advice);
+    Finding::new("open files", found).advise(files.is_some_and(|files| files < MIN_OPEN_FILES), advice)
+}
+
+#[cfg(target_os = "linux")]
+fn real_time_priority() -> Finding {
     let priority = getrlimit(Resource::Rtprio).current.unwrap_or(99);
     let is_refused = priority == 0 && !rustix::process::geteuid().is_root();
     let advice =
         "the setting `priority` needs a limit above 0: `LimitRTPRIO=50`, or /etc/security/limits.conf";
     let found = if is_refused { "not allowed" } else { "allowed" };
-    [files, Finding::new("real-time priority", found).advise(is_refused, advice)]
+    Finding::new("real-time priority", found).advise(is_refused, advice)
 }
 
 /// Measures how late a sleeping thread wakes up.
