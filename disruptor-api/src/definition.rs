@@ -37,7 +37,7 @@ pub struct Definition {
     /// them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub examples: Vec<Example>,
-    /// The number of slots in the ring, a power of two. Publishers block once that many events are waiting to
+    /// The number of slots in the queue, a power of two. Publishers block once that many events wait to
     /// be written to disk. The default is 8192.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(example = 8192))]
@@ -126,7 +126,7 @@ pub struct Example {
 #[serde(deny_unknown_fields, default)]
 #[non_exhaustive]
 pub struct Defaults {
-    /// The number of slots in the ring, a power of two. The default is 8192.
+    /// The number of slots in the queue, a power of two. The default is 8192.
     pub size: Option<usize>,
     /// Whether several clients can publish at the same time. The default is `multi`.
     pub producers: Option<Producers>,

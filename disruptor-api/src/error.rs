@@ -76,7 +76,7 @@ pub enum Code {
     BadGateway,
     /// The server is temporarily unable to handle the request.
     Unavailable,
-    /// The ring is full, because publishers are faster than the disk.
+    /// The queue is full, because publishers are faster than the disk.
     RingFull,
     /// The server's memory budget has no room for the request.
     MemoryFull,

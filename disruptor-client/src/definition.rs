@@ -46,7 +46,7 @@ impl Definition {
         self.add("inputs", name.into(), to_json(&input))
     }
 
-    /// Sets the number of slots in the ring, a power of two.
+    /// Sets the number of slots in the queue, a power of two.
     pub fn size(self, events: usize) -> Self {
         self.set("size", events)
     }

@@ -164,7 +164,7 @@ impl Message<'_> {
 
     /// Publishes the events only if a condition holds. Otherwise the error has the code
     /// [`PreconditionFailed`](crate::Code::PreconditionFailed), and [`Error::actual`] returns the sequence
-    /// of the last event. All events are sent in one request, so they must fit into the pipeline's ring.
+    /// of the last event. All events are sent in one request, so they must fit into the pipeline's queue.
     pub fn expect(self, condition: Expect) -> Self {
         Self { expect: Some(condition), ..self }
     }

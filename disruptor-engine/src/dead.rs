@@ -104,7 +104,7 @@ impl DeadLetters {
         }
         let max_bytes = core.options.max_event.saturating_add(MAX_HEAD_BYTES).max(4 << 20);
         let segment_bytes = (max_bytes as u64).min(1 << 30).next_multiple_of(1 << 20) + (1 << 20);
-        // Use a small ring and window, because dead letters are few and rarely read.
+        // Use a small queue and window, because dead letters are few and rarely read.
         let options = Options::new().ring(64).window(1 << 20).max_event(max_bytes);
         let options = options.memory(core.options.memory.clone());
         let options = options.segment_size(segment_bytes.clamp(16 << 20, 1 << 30));

@@ -125,8 +125,8 @@ pub enum PublishError {
         /// The maximum size.
         most: usize,
     },
-    /// The ring is full, because the disk is slower than the publishers.
-    #[error("the stream's ring is full: publish later, or use `publish`, which waits")]
+    /// The queue is full, because the disk is slower than the publishers.
+    #[error("the stream's queue is full: publish later, or use `publish`, which waits")]
     Full,
     /// The [memory budget](crate::memory) has no room for more ids or idempotency keys.
     #[error("the memory budget has no room for more ids: raise the budget, or use shorter ids")]
@@ -188,12 +188,12 @@ pub enum PublishError {
         /// The oldest sequence that the stream retains.
         first: Sequence,
     },
-    /// A conditional append must fit into the [ring](crate::Options::ring).
+    /// A conditional append must fit into the [queue](crate::Options::ring).
     #[error("a conditional append can have at most {most} events, but this one has {events}")]
     TooManyEvents {
         /// The number of events.
         events: usize,
-        /// The size of the ring.
+        /// The size of the queue.
         most: usize,
     },
 }

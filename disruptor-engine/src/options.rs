@@ -8,7 +8,7 @@ use disruptor_runtime::Sequence;
 use crate::memory::Account;
 use crate::{Error, IdlePolicy, WaitStrategy};
 
-/// The largest ring that the runtime creates.
+/// The largest value of [`Options::ring`].
 const MAX_RING_SLOTS: usize = 1 << 40;
 
 /// The options of a stream: `Options::new().keep(Retention::Size(1 << 30)).open("orders")`.
@@ -69,12 +69,12 @@ impl Options {
     /// The default of [`leave_free`](Self::leave_free).
     pub const LEAVE_FREE_BYTES: u64 = 16 << 20;
 
-    /// Returns the defaults: a ring of 8,192 slots, events of at most 1 MiB, and all events kept.
+    /// Returns the defaults: a queue of 8,192 slots, events of at most 1 MiB, and all events kept.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Sets the number of slots in the ring, a power of two. Publishers block once that many events are
+    /// Sets the number of slots in the queue, a power of two. Publishers block once that many events are
     /// waiting to be written to disk.
     pub fn ring(self, slots: usize) -> Self {
         Self { ring: slots, ..self }
@@ -116,8 +116,8 @@ impl Options {
         Self { window: bytes, ..self }
     }
 
-    /// Counts the stream's ring, window and ids against a [memory budget](crate::memory). While the budget is
-    /// exhausted, the window shrinks, and publishers wait as if the ring were full.
+    /// Counts the stream's queue, window and ids against a [memory budget](crate::memory). While the budget
+    /// is exhausted, the window shrinks, and publishers wait as if the queue were full.
     pub fn memory(self, account: Account) -> Self {
         Self { memory: account, ..self }
     }
@@ -196,9 +196,9 @@ impl Options {
         Self { wait, ..self }
     }
 
-    /// While nothing is published, lets the stream release its threads and its ring, and close all but one of
-    /// its files. The stream starts idle. It wakes when an event is published or a timer is due, but not when
-    /// it is read.
+    /// While nothing is published, lets the stream release its threads and its queue, and close all but one
+    /// of its files. The stream starts idle. It wakes when an event is published or a timer is due, but not
+    /// when it is read.
     ///
     /// Waking takes a few milliseconds, during which [`try_publish`](crate::Publisher::try_publish) returns
     /// [`Full`](crate::PublishError::Full). This option has no effect with a [wait strategy](Self::wait)
@@ -207,7 +207,7 @@ impl Options {
         Self { idle: Some(policy), ..self }
     }
 
-    /// Checks the ring's size in advance, because an idle stream creates its ring only for the first event.
+    /// Checks the queue's size in advance, because an idle stream creates its queue only for the first event.
     pub(crate) fn check_ring(&self) -> Result<(), Error> {
         let slots = self.ring;
         if slots.is_power_of_two() && slots <= MAX_RING_SLOTS {

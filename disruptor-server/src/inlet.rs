@@ -123,7 +123,7 @@ impl Inlet {
     ) -> Result<Sequence, InletError> {
         let _turn = self.turns.take().ok_or(InletError::Busy)?;
         let published = self.publisher.publish_batch(messages);
-        // The inlet may be unused for a long time, and must not keep the ring of an idle pipeline in memory.
+        // The inlet may be unused for a long time, and must not keep the queue of an idle pipeline in memory.
         self.publisher.detach();
         published.map_err(InletError::Refused)?.wait().map_err(InletError::Lost)
     }

@@ -46,10 +46,10 @@ pub struct Settings {
 /// Further keys of the `server` table. [`Settings`] can't gain fields without breaking released programs.
 #[derive(Clone, Debug, Default, Serialize, JsonSchema)]
 pub(crate) struct ServerOptions {
-    /// The memory budget for requests, readers, rings, stages and caches. The default is half of the memory
+    /// The memory budget for requests, readers, queues, stages and caches. The default is half of the memory
     /// that the process's limits, its container and the machine allow.
     pub(crate) memory: Option<ByteSize>,
-    /// How long a pipeline keeps its threads and its ring after its last event. The default is 5 seconds. A
+    /// How long a pipeline keeps its threads and its queue after its last event. The default is 5 seconds. A
     /// change takes effect at the next start.
     idle_timeout: Option<TimeSpan>,
     /// The secret that signs tickets, at least 16 bytes. Servers with the same secret and the same tokens

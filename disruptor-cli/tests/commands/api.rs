@@ -43,6 +43,6 @@ fn apply_refuses_invalid_defaults_and_locates_each_error() {
     let defaults = apply("defaults:\n  retenton: 7 days\npipelines:\n- name: ticks\n");
     assert!(defaults.contains("2:3: there is no key `retenton`"), "{defaults}");
     let size = apply("pipelines:\n- name: orders\n- name: ticks\n  size: 7\n");
-    assert!(size.contains("4:9: a ring can't have 7 slots"), "{size}");
+    assert!(size.contains("4:9: a queue can't have 7 slots"), "{size}");
     assert!(!server.run(&["pipeline", "list"]).contains("ticks"));
 }

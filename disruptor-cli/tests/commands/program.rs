@@ -190,7 +190,7 @@ fn errors_name_the_cause_and_what_to_type() {
     let file = server.directory.path().join("pipeline.toml");
     fs::write(&file, "name = \"prices\"\nsize = 100\n").expect("written");
     let error = server.fail(&["pipeline", "create", "--file", file.to_str().expect("UTF-8")], 2);
-    assert!(error.contains("pipeline.toml:2:8: a ring can't have 100 slots"), "{error}");
+    assert!(error.contains("pipeline.toml:2:8: a queue can't have 100 slots"), "{error}");
 
     let nowhere = ["pipeline", "list", "--url", "http://127.0.0.1:1"];
     let error = server.fail(&nowhere, 3);

@@ -227,7 +227,7 @@ fn errors_have_the_cause_and_the_remedy() {
         "{missing}"
     );
     let Err(Error::Refused(refusal)) = client.create_from("name = 'a'\nsize = 100\n") else {
-        panic!("a ring can't have 100 slots");
+        panic!("a queue can't have 100 slots");
     };
     assert_eq!((refusal.problems[0].line, refusal.problems.len()), (Some(2), 1));
     assert_eq!(client.validate("name: a\n").expect("an answer"), []);

@@ -6,7 +6,7 @@ use disruptor_engine::{CommitError, Message, PublishError, Publisher, Sequence, 
 use disruptor_journal::{BoxError, Encode, EncodeBuffer};
 use disruptor_runtime::{Fatal, Handler, HandlerResult};
 
-/// The delay before a retry when the stream's ring is full.
+/// The delay before a retry when the stream's queue is full.
 const RETRY_DELAY: Duration = Duration::from_micros(100);
 
 /// A stage that publishes a pipeline's events to a stream. Downstream stages see a batch once the stream has

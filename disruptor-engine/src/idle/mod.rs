@@ -15,17 +15,17 @@ use crate::lock::lock;
 use crate::memory::{Account, Use};
 
 /// If more than this number of streams are active, a stream that rarely receives events goes idle after
-/// [`CROWDED_TIMEOUT`]. Otherwise, sending one event to each of 10,000 streams would keep thousands of rings
+/// [`CROWDED_TIMEOUT`]. Otherwise, sending one event to each of 10,000 streams would keep thousands of queues
 /// in memory.
 const CROWD: usize = 32;
 
 pub(crate) const CROWDED_TIMEOUT: Duration = Duration::from_millis(25);
 
 /// The maximum number of streams that may be waking at the same time. Further streams wait. This bounds the
-/// number of threads and rings when a burst of events reaches thousands of idle streams.
+/// number of threads and queues when a burst of events reaches thousands of idle streams.
 const MAX_WAKING: usize = 128;
 
-/// Used instead of [`MAX_WAKING`] while the rings use their whole share of the memory budget.
+/// Used instead of [`MAX_WAKING`] while the queues use their whole share of the memory budget.
 const MAX_WAKING_WITHOUT_MEMORY: usize = 4;
 
 /// If the number of active streams stays at its maximum for this long, publishers to idle streams get an
@@ -153,7 +153,7 @@ impl Permit {
     }
 }
 
-/// Whether the rings of active streams use their whole share of the memory budget.
+/// Whether the queues of active streams use their whole share of the memory budget.
 fn is_exhausted(memory: &Account) -> bool {
     memory.used(Use::Pipelines) >= memory.share(Use::Pipelines)
 }

@@ -21,7 +21,7 @@ pub enum Use {
     Inputs,
     /// The fixed cost of each running pipeline.
     Pipelines,
-    /// Large events that wait in a ring for the journal.
+    /// Large events that wait in a queue for the journal.
     Rings,
     /// Recent events that are cached for live consumers.
     Windows,
@@ -179,7 +179,7 @@ impl Accounting {
         // Some work can't be split, so one large reservation may exceed the share. Such a reservation is
         // granted only if half of the share is free, so two of them can't exist at the same time.
         let needed = match purpose {
-            // Always grant a ring's first reservation. Otherwise the stream could be unable to write at all,
+            // Always grant a queue's first reservation. Otherwise the stream could be unable to write at all,
             // and the publisher has already allocated these bytes anyway.
             Use::Rings if held == 0 => return true,
             Use::Inputs | Use::Readers | Use::Stages | Use::Filters if others == 0 => return true,

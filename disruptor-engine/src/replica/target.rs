@@ -47,7 +47,7 @@ impl Replica {
         self.next
     }
 
-    /// Appends stored events. The first must have the [next sequence](Self::next_sequence). If the ring is
+    /// Appends stored events. The first must have the [next sequence](Self::next_sequence). If the queue is
     /// full, this waits until the disk has caught up.
     ///
     /// # Errors

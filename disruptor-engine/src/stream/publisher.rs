@@ -55,7 +55,7 @@ impl Publisher {
         &self.core.options.memory
     }
 
-    /// Frees the buffer if a large publish call has failed. A successful call moves its buffer into the ring
+    /// Frees the buffer if a large publish call has failed. A successful call moves its buffer into the queue
     /// instead.
     fn shrink<T>(&mut self, result: T) -> T {
         if self.stored.capacity() > FULL_BATCH_BYTES && self.memory().is_limited() {
@@ -80,7 +80,7 @@ impl Publisher {
     }
 
     /// Publishes an event, and returns its receipt. The event is committed once [`Receipt::wait`] returns. If
-    /// the ring is full, this waits until the disk has caught up.
+    /// the queue is full, this waits until the disk has caught up.
     ///
     /// # Errors
     /// Returns a [`PublishError`] and publishes nothing.
@@ -88,7 +88,7 @@ impl Publisher {
         self.publish_all([message.into()], true)
     }
 
-    /// Publishes an event if the ring has a free slot, and otherwise returns [`PublishError::Full`].
+    /// Publishes an event if the queue has a free slot, and otherwise returns [`PublishError::Full`].
     ///
     /// # Errors
     /// Returns a [`PublishError`] and publishes nothing.
@@ -96,7 +96,7 @@ impl Publisher {
         self.publish_all([message.into()], false)
     }
 
-    /// Publishes an event from an async task, on any executor. While the ring is full, the task sleeps. If
+    /// Publishes an event from an async task, on any executor. While the queue is full, the task sleeps. If
     /// the future is dropped before it completes, nothing is published.
     ///
     /// # Errors
@@ -109,7 +109,7 @@ impl Publisher {
         let mut room = None;
         loop {
             match self.try_publish(message) {
-                // Listening costs an allocation, so it begins only once the ring is full.
+                // Listening costs an allocation, so it begins only once the queue is full.
                 Err(PublishError::Full) => match room.take() {
                     Some(room) => room.await,
                     None => room = Some(Room::new(&self.core)),
@@ -123,8 +123,8 @@ impl Publisher {
     /// event is committed, all of them are. Messages whose id is already known are skipped.
     ///
     /// # Errors
-    /// Returns a [`PublishError`] and publishes nothing. The exception is a batch larger than the ring, which
-    /// may be partly published if the journal fails midway.
+    /// Returns a [`PublishError`] and publishes nothing. The exception is a batch larger than the queue,
+    /// which may be partly published if the journal fails midway.
     pub fn publish_batch<'a>(
         &mut self,
         messages: impl IntoIterator<Item = Message<'a>>,
@@ -146,12 +146,12 @@ impl Publisher {
         self.shrink(result)
     }
 
-    /// Publishes events as [`publish_batch`](Self::publish_batch) does if the ring has enough free slots, and
-    /// otherwise returns [`PublishError::Full`].
+    /// Publishes events as [`publish_batch`](Self::publish_batch) does if the queue has enough free slots,
+    /// and otherwise returns [`PublishError::Full`].
     ///
     /// # Errors
     /// Returns a [`PublishError`] and publishes nothing. A batch larger than the
-    /// [ring](crate::Stream::ring_size) never fits.
+    /// [queue](crate::Stream::ring_size) never fits.
     pub fn try_publish_batch<'a>(
         &mut self,
         messages: impl IntoIterator<Item = Message<'a>>,
@@ -287,7 +287,7 @@ impl Publisher {
     }
 
     /// Like [`publish_if`](Self::publish_if), but returns [`PublishError::Full`] instead of waiting for the
-    /// ring, or for uncommitted events on which the condition depends. This still blocks to read the index.
+    /// queue, or for uncommitted events on which the condition depends. This still blocks to read the index.
     ///
     /// An idempotency `key` works as in [`try_publish_once`](Self::try_publish_once). If an earlier attempt
     /// has stored only some of the events, the condition is that the last of those events is still the last.
@@ -326,7 +326,7 @@ impl Publisher {
         digests.clear();
         digests.extend(messages.clone().map(|message| message.digest()));
         let (now, max_bytes) = (nanos(SystemTime::now()), core.admit()?);
-        // Held until the events are in the ring, so that only one of two racing requests gets the key.
+        // Held until the events are in the queue, so that only one of two racing requests gets the key.
         let mut ids = lock(&core.ids);
         let (known, last_known) = ids.compare(key, digests)?;
         if known < digests.len() {

@@ -1,4 +1,4 @@
-//! The batches in which events wait for the journal. Users know this queue as the stream's ring.
+//! The batches in which events wait for the journal. The option `ring` limits how many do.
 //!
 //! Publishers append to the open batch under one short lock. The journal's thread takes everything as soon as
 //! the disk is free, and the same batches then go to the readers. No thread waits or calls the user's code
@@ -36,7 +36,7 @@ const JOURNAL_BYTES: usize = 2 << 20;
 const POLLS_PER_CLOCK_READ: u32 = 64;
 
 impl Options {
-    /// Returns the memory that a stream with these options needs for its ring and its journal.
+    /// Returns the memory that a stream with these options needs for its queue and its journal.
     #[must_use]
     pub fn running_bytes(&self) -> usize {
         self.ring.saturating_mul(SMALL_EVENT_BYTES + EVENT_OVERHEAD_BYTES).saturating_add(JOURNAL_BYTES)

@@ -1,4 +1,4 @@
-//! Waits for room in a stream's ring, and for the sync of events that linger.
+//! Waits for room in a stream's queue, and for the sync of events that linger.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -76,7 +76,7 @@ impl StreamCore {
 }
 
 impl Stream {
-    /// Returns a future that completes when the ring may have room again. Create it before the attempt that
+    /// Returns a future that completes when the queue may have room again. Create it before the attempt that
     /// may fail with [`PublishError::Full`](crate::PublishError::Full), so that no change is missed.
     pub fn room(&self) -> impl Future<Output = ()> + Send + Unpin + use<> {
         Room::new(&self.core)

@@ -169,8 +169,10 @@ impl From<Refusal> for ApiError {
 impl From<PublishError> for ApiError {
     fn from(error: PublishError) -> Self {
         match error {
-            PublishError::Full => Self::later("the disk is slower than the publishers, and the ring is full")
-                .code(Code::RingFull),
+            PublishError::Full => {
+                Self::later("the disk is slower than the publishers, and the queue is full")
+                    .code(Code::RingFull)
+            }
             PublishError::TooManyIds => {
                 Self::later("the memory budget has no room for more idempotency keys")
                     .code(Code::MemoryFull)

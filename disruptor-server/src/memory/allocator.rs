@@ -9,8 +9,8 @@ mod platform {
     use libc::{M_ARENA_MAX, M_MMAP_THRESHOLD, M_TRIM_THRESHOLD, c_int};
 
     /// Allocations above this size get their own mapping, which is unmapped when they are freed. The buffers
-    /// of ordinary requests and readers are below this size, so they are reused without page faults. A ring
-    /// of the default size is above it, so a pipeline that goes idle returns the ring's memory to the OS.
+    /// of ordinary requests and readers are below this size, so they are reused without page faults. A queue
+    /// of the default size is above it, so a pipeline that goes idle returns the queue's memory to the OS.
     const MMAP_THRESHOLD_BYTES: c_int = 1280 << 10;
 
     /// The free memory that an arena may keep at its end.

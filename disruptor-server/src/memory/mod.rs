@@ -46,8 +46,8 @@ pub(crate) fn set_limit(budget: &Budget, setting: Option<ByteSize>) {
     allocator::configure(bytes);
 }
 
-/// Makes a stream count against an account. Fails if the ring of a new stream would exhaust the budget. The
-/// stream of an `existing` pipeline gets a smaller ring instead, because stored events must stay available.
+/// Makes a stream count against an account. Fails if the queue of a new stream would exhaust the budget. The
+/// stream of an `existing` pipeline gets a smaller queue instead, because stored events must stay available.
 pub(crate) fn attach(
     mut options: Options,
     account: Account,
@@ -62,7 +62,7 @@ pub(crate) fn attach(
         let slots = (0..usize::BITS).rev().map(|bits| 1 << bits).find(fits).unwrap_or(1);
         options = options.ring(slots);
         log(format_args!(
-            "warning: the pipeline `{name}` runs with a ring of {slots} slots, because its `size` needs {} \
+            "warning: the pipeline `{name}` runs with a queue of {slots} slots, because its `size` needs {} \
              MiB and the memory budget allows {} MiB; choose a smaller `size`, or raise `server.memory`",
             needed >> 20,
             share >> 20
@@ -70,7 +70,7 @@ pub(crate) fn attach(
         return Ok(options.memory(account));
     }
     let text =
-        format!("the ring needs {} MiB, and the memory budget allows {} MiB", needed >> 20, share >> 20);
+        format!("the queue needs {} MiB, and the memory budget allows {} MiB", needed >> 20, share >> 20);
     let help = "choose a smaller `size`, or raise `server.memory`";
     Err(Problem::new(text).at("/size").help(help).code(Code::InvalidValue))
 }

@@ -2,10 +2,10 @@
 
 use disruptor_api::{ByteSize, Definition, Problem};
 
-/// The default number of slots in the ring.
+/// The default number of slots in the queue.
 pub(super) const SIZE: usize = 1 << 13;
 
-/// The largest ring that a definition can ask for.
+/// The largest queue that a definition can ask for.
 const MAX_RING_SLOTS: usize = 1 << 24;
 
 /// Returns the errors that concern the pipeline itself, not its stages.
@@ -21,7 +21,7 @@ pub(crate) fn problems(definition: &Definition) -> Vec<Problem> {
     {
         let near = size.checked_next_power_of_two().map_or(MAX_RING_SLOTS, |near| near.min(MAX_RING_SLOTS));
         let help = format!("choose a power of two up to {MAX_RING_SLOTS}, such as {near}");
-        problems.push(Problem::new(format!("a ring can't have {size} slots")).at("/size").help(help));
+        problems.push(Problem::new(format!("a queue can't have {size} slots")).at("/size").help(help));
     }
     if let Some(ByteSize(size)) = definition.max_event
         && !(1 << 10..=128 << 20).contains(&size)

@@ -136,7 +136,7 @@ impl Plan {
         }
     }
 
-    /// `has_this_size` is true if the pipeline already exists with the ring size in this definition.
+    /// `has_this_size` is true if the pipeline already exists with the queue size in this definition.
     fn stream_options(
         &self,
         definition: &api::Definition,

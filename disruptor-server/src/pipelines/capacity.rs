@@ -20,7 +20,7 @@ const FILES_PER_ACTIVE: usize = 10;
 const THREADS_PER_ACTIVE: usize = 6;
 
 /// The memory mappings of an active pipeline. Each thread needs four: a stack, a signal stack, and a guard
-/// page for each. The ring and the buffers need a few more.
+/// page for each. The queue and the buffers need a few more.
 const MAPPINGS_PER_ACTIVE: usize = 4 * THREADS_PER_ACTIVE + 4;
 
 /// The OS limits, and the number of files reserved for the open pipelines.

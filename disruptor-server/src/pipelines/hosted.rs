@@ -17,7 +17,7 @@ use crate::letters::Settled;
 use crate::pipeline::Pipeline;
 use crate::util::lock;
 
-/// The longest time that a request waits for room in a full ring.
+/// The longest time that a request waits for room in a full queue.
 const FULL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The longest time that a reader waits for a sync.
@@ -85,7 +85,7 @@ impl Hosted {
         published
     }
 
-    /// Publishes events with consecutive sequences. If the ring is full or the pipeline is waking, this
+    /// Publishes events with consecutive sequences. If the queue is full or the pipeline is waking, this
     /// waits. Nothing is published if the request's `previous` events were lost, so a failed request has
     /// stored only its first events.
     pub(crate) async fn publish<'a>(

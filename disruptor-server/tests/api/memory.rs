@@ -294,7 +294,7 @@ fn a_stored_pipeline_whose_ring_exceeds_the_budget_opens_with_a_smaller_ring() {
     let server = configure(scratch.path(), "16 MiB", "").start().expect("started");
     assert_eq!(publish(server.address(), "large", JSON, b"2").expect(200).json()["sequence"], 1);
     assert!(used(server.address(), "pipelines") <= 8 * MIB);
-    assert!(create(server.address(), "new").expect(422).text().contains("the ring needs"));
+    assert!(create(server.address(), "new").expect(422).text().contains("the queue needs"));
 }
 
 #[test]

@@ -31,7 +31,7 @@ pub(crate) struct Create {
 #[derive(Debug, Args)]
 #[group(id = "settings", multiple = true)]
 struct Settings {
-    /// The number of slots in the ring, a power of two
+    /// The number of slots in the queue, a power of two
     #[arg(long)]
     size: Option<usize>,
     /// Whether several clients may publish at the same time: `multi` or `single`

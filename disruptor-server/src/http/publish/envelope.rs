@@ -1,4 +1,4 @@
-//! Sets the envelope fields from a request on its events, and publishes the events to the ring.
+//! Sets the envelope fields from a request on its events, and publishes the events to the queue.
 
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, StatusCode};
@@ -48,7 +48,7 @@ struct RequestKey {
     end: Next,
 }
 
-/// Events that were published to the ring, as the receipt of the last event and the event count.
+/// Events that were published to the queue, as the receipt of the last event and the event count.
 pub(super) type Sent = (Receipt, u64);
 
 pub(super) fn invalid(detail: impl Into<String>) -> ApiError {

@@ -21,7 +21,7 @@ use crate::http::headers::UNBUFFERED;
 use crate::http::problem::ApiError;
 use crate::pipelines::Hosted;
 
-/// The maximum number of chunks that may be waiting to become durable. The ring's capacity limits the number
+/// The maximum number of chunks that may be waiting to become durable. The queue's capacity limits the number
 /// of events in them.
 const MAX_WAITING_PARTS: usize = 256;
 
