@@ -16,6 +16,18 @@ PASSES = ROOT / "ci/passes.txt"
 HEADER = (
     "# For each check, the hash of the inputs with which it last passed. Only .ci/run writes this file.\n"
 )
+# What runs or configures every check.
+GATE = [
+    ".cargo",
+    ".ci/run",
+    "Cargo.toml",
+    "ci/passes.py",
+    "ci/setup",
+    "ci/steps.sh",
+    "ci/tests_run.py",
+    "ci/tools.sh",
+    "rust-toolchain*",
+]
 CHECKS: dict[str, dict[str, Any]] = tomllib.loads((ROOT / "ci/inputs.toml").read_text())
 
 
@@ -33,60 +45,72 @@ def packages(check: dict[str, Any]) -> set[str]:
     return set(filter(None, lines))
 
 
-def root_manifest(names: set[str]) -> dict[str, Any]:
-    """Return the root's manifest without the parts that concern only other packages."""
-    manifest = tomllib.loads((ROOT / "Cargo.toml").read_text())
-    # Their effect is in the list of packages.
-    for key in ("members", "default-members", "dependencies"):
-        del manifest["workspace"][key]
-    # No check builds the root's own tests.
-    manifest.pop("test", None)
-    for profile in manifest["profile"].values():
-        overrides = profile.get("package", {})
-        profile["package"] = {key: overrides[key] for key in overrides if key.split("@")[0] in {*names, "*"}}
-    return manifest
-
-
 def files(patterns: list[str]) -> list[str]:
     """Return the files that these pathspecs match, committed or not."""
     listed = output("git", "ls-files", "-z", "--cached", "--others", "--exclude-standard", "--", *patterns)
     return sorted({name for name in listed.split("\0") if (ROOT / name).is_file()})
 
 
-def included(paths: list[str]) -> set[str]:
-    """Return the files that these sources include from elsewhere, except for documentation."""
-    pattern = re.compile(
-        r'^(?!\s*//).*(?:#\[path = |include(?:_str|_bytes)?!\()"([^"]+)(?<!\.md)"', re.MULTILINE
-    )
-    sources = [Path(path) for path in paths if path.endswith(".rs")]
-    found = ((path, name) for path in sources for name in pattern.findall((ROOT / path).read_text()))
-    return {os.path.normpath(path.parent / name) for path, name in found}
+def scripts_named_in(path: str) -> set[str]:
+    """Return the files in ci that a shell script names outside its comments."""
+    lines = (ROOT / path).read_text().splitlines()
+    code = "\n".join(line for line in lines if not line.lstrip().startswith("#"))
+    return set(re.findall(r"\bci/[\w./-]*\w", code))
+
+
+def included_by(path: str, *, has_doctests: bool) -> set[str]:
+    """Return the files that a Rust source includes. Documentation counts if its examples are run."""
+    found = set()
+    for line in (ROOT / path).read_text().splitlines():
+        if line.lstrip().startswith("//") or ("doc = " in line and not has_doctests):
+            continue
+        for name in re.findall(r'(?:#\[path = |include(?:_str|_bytes)?!\()"([^"]+)"', line):
+            found.add(os.path.normpath(Path(path).parent / name))
+    return found
+
+
+def is_script(path: str) -> bool:
+    """Return whether a file is a shell script in ci."""
+    return path.startswith("ci/") and (path.endswith(".sh") or os.access(ROOT / path, os.X_OK))
+
+
+def with_all_they_use(paths: list[str], *, has_doctests: bool) -> set[str]:
+    """Return these files, the files that they include or run, and so on."""
+    known = set(paths)
+    unread = list(paths)
+    while unread:
+        path = unread.pop()
+        used: set[str] = set()
+        if path.endswith(".rs"):
+            used = included_by(path, has_doctests=has_doctests)
+        elif is_script(path) and path not in GATE:
+            used = scripts_named_in(path)
+        new = [name for name in used - known if (ROOT / name).is_file()]
+        known.update(new)
+        unread += new
+    return known
 
 
 def inputs(name: str) -> list[str]:
     """Return a line for everything that the result of a check depends on."""
     check = CHECKS[name]
-    for pattern in check["files"]:
+    named = [f"ci/{name}", *check["files"], *check.get("tests", [])]
+    for pattern in named:
         if not files([pattern]):
             sys.exit(f"ci/inputs.toml: `{pattern}` of [{name}] matches no file: correct or remove it")
     built = packages(check)
     folders = [match[1] for line in built if (match := re.search(r" \((\.[^)]*)\)", line))]
     sources = [f"{folder}/{part}" for folder in folders for part in ("Cargo.toml", "build.rs", "src")]
-    paths = files([f"ci/{name}", ".cargo", "rust-toolchain*", *check["files"], *sources])
-    paths = files([*paths, *included(paths)])
+    paths = with_all_they_use(files([*GATE, *named]), has_doctests=check.get("doctests", False))
+    # The check doesn't build the unit tests of its dependencies, so it doesn't need the pages that they read.
+    used = with_all_they_use(files(sources), has_doctests=False)
+    paths |= {path for path in used if not path.startswith("docs/")}
     return [
         output("rustc", "--version", "--verbose").replace("\n", "; "),
         json.dumps(check, sort_keys=True),
-        json.dumps(root_manifest({line.split()[0] for line in built}), sort_keys=True),
         *sorted(built),
-        *(f"{path} {digest(content(path))}" for path in paths if path != "Cargo.toml"),
+        *(f"{path} {digest((ROOT / path).read_bytes())}" for path in sorted(paths)),
     ]
-
-
-def content(path: str) -> bytes:
-    """Return a file, without the setting that only makes the compiler faster."""
-    whole = (ROOT / path).read_bytes()
-    return re.sub(rb"#.*\nMALLOC_CONF = .*\n\n", b"", whole) if path == ".cargo/config.toml" else whole
 
 
 def digest(data: bytes) -> str:

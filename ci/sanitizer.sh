@@ -34,5 +34,5 @@ sanitized() {
   CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-target}/checked \
     CARGO_PROFILE_DEV_DEBUG=line-tables-only CARGO_PROFILE_TEST_DEBUG=line-tables-only \
     RUSTFLAGS="-Zsanitizer=$kind -Cunsafe-allow-abi-mismatch=sanitizer --cfg=sanitized" \
-    cargo test --quiet --target "$target" "$@"
+    cargo test --target "$target" "$@"
 }

@@ -37,20 +37,7 @@ step_lint() {
     printf '%s\n' "${python[@]}" | grep -x "${directory//./\\.}/[^/]*" |
       xargs mypy --strict --scripts-are-modules --cache-dir "${target:?}/mypy/$directory"
   done
-  python3 -m unittest discover --start-directory ci/promises
-  nothing_is_untested
-}
-
-members() {
-  cargo tree --depth 0 --prefix none "$@" | awk 'NF { print $1 }'
-}
-
-# Fails for a package that no step would run.
-nothing_is_untested() {
-  local features untested
-  read -ra features < <(builds_of feature-tests)
-  untested=$(members --workspace --exclude order | grep -vxFf <(members && members "${features[@]}")) || true
-  [ -z "$untested" ] || fail "add $untested to default-members, or to feature-tests in ci/inputs.toml"
+  python3 -m unittest discover --verbose --start-directory ci/promises
 }
 
 step_clippy() {
@@ -84,7 +71,7 @@ for built in map(json.loads, sys.stdin):
     if built.get("executable") and built["profile"]["test"] and not built["target"]["test"]:
         print(os.path.dirname(built["manifest_path"]), built["executable"], sep="\t")' |
     while IFS=$'\t' read -r directory program; do
-      (cd "$directory" && CARGO_MANIFEST_DIR=$directory RUST_TEST_THREADS=8 "$program" --quiet </dev/null)
+      (cd "$directory" && CARGO_MANIFEST_DIR=$directory RUST_TEST_THREADS=8 "$program" </dev/null)
     done
 }
 
@@ -95,7 +82,7 @@ build_programs() {
 
 step_promises() {
   build_programs
-  python3 ci/promises "$DISRUPTOR" "$PROGRAMS/warehouse" "$(ci/nats)"
+  python3 ci/promises "$PROGRAMS" "$(ci/nats)"
 }
 
 # The examples of the documentation, most of which `cargo test` leaves out.
@@ -110,7 +97,7 @@ step_ignored_tests() {
   export RUST_TEST_THREADS=$((2 * RUST_TEST_THREADS))
   local targets
   mapfile -t targets < <(all_test_targets)
-  ci/nats cargo test --quiet "${targets[@]}" -- --ignored --exact --skip child
+  ci/nats cargo test "${targets[@]}" -- --ignored --exact --skip child
 }
 
 # Lists cargo's arguments for the tests of the default members, apart from programs that have their own steps.
@@ -150,3 +137,4 @@ step_page() { build_programs && ci/page; }
 step_clients() { build_programs && ci/clients; }
 step_sessions() { build_programs && ci/sessions; }
 step_cluster() { build_programs && ci/cluster; }
+step_upgrade() { build_programs && ci/upgrade; }

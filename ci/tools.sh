@@ -31,3 +31,9 @@ builds_of() {
   python3 -c 'import sys, tomllib; print(*tomllib.load(sys.stdin.buffer)[sys.argv[1]]["builds"])' "$1" \
     <"$(dirname "${BASH_SOURCE[0]}")/inputs.toml"
 }
+
+# Makes `cargo` and `rustc` those of the `rust-version` in Cargo.toml.
+use_oldest_rust() {
+  WITH_OLDEST_RUST=1 ci/setup
+  PATH=$tools/oldest-rust/bin:$PATH
+}

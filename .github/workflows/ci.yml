@@ -43,6 +43,38 @@ jobs:
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - run: cargo test --locked
 
+  service-tests:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: cargo test --locked --test service --test api
+
+  # What `ci/platforms` only type-checks, these machines compile and link.
+  platforms:
+    name: Rust 1.90 on ${{ matrix.os }}
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 45
+    env:
+      RUSTUP_TOOLCHAIN: 1.90.0
+    defaults:
+      run:
+        shell: bash
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { os: ubuntu-24.04, packages: --workspace }
+          - { os: ubuntu-24.04-arm, packages: --workspace }
+          - { os: macos-15, packages: --workspace }
+          - { os: windows-2025, packages: -p disruptor-pipeline -p disruptor-runtime -p disruptor-expand }
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: cargo build --locked ${{ matrix.packages }} --all-features --lib --bins --tests --test '*' --examples
+      - run: cargo test --locked -p disruptor-runtime --all-features --tests
+
   miri:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
@@ -58,11 +90,11 @@ jobs:
   gate:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-24.04
-    timeout-minutes: 180
+    timeout-minutes: 240
     steps:
       - uses: actions/checkout@v4
         with:
-          fetch-depth: 0 # ci/semver builds the released commits
+          fetch-depth: 0 # several checks use the released commits
       - uses: actions/setup-python@v5
         with:
           python-version: "3.11"

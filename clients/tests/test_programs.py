@@ -5,6 +5,7 @@ import os
 import subprocess
 import sys
 import unittest
+from pathlib import Path
 
 from testkit import free_port
 
@@ -47,9 +48,10 @@ class Programs(unittest.TestCase):
     def test_typescript(self) -> None:
         port = free_port()
         server = start(self, origins=[f"http://127.0.0.1:{port}"], limits={"read_timeout": "2 s"})
-        self.execute(
-            "node", "--test-reporter=spec", "client.test.mjs", SERVER=server.url, PAGE_PORT=str(port)
-        )
+        programs = sorted(Path(__file__).parent.glob("*.test.mjs"))
+        self.assertTrue(programs)
+        for program in programs:
+            self.execute("node", "--test-reporter=spec", program.name, SERVER=server.url, PAGE_PORT=str(port))
 
     def test_the_manual_and_generated_clients(self) -> None:
         servers = start_raft(self, redirect=True)

@@ -158,8 +158,8 @@ fn a_channel_closes_when_the_stage_that_sends_to_it_ends() {
 
 /// The next test runs this test in a child process and reads its stderr.
 #[test]
-#[ignore = "waits for ever until it is told to go on"]
-fn joins_with_a_live_producer() {
+#[ignore = "the process that the next test starts"]
+fn child() {
     let count = counts();
     let pipeline = disruptor! { name: "orders"; < count > };
     let (producer, running) = pipeline.spawn().expect("starts");
@@ -179,7 +179,7 @@ fn joins_with_a_live_producer() {
 #[ignore = "waits 4 s for the message"]
 fn a_join_with_a_live_producer_logs_what_it_waits_for() {
     let program = std::env::current_exe().expect("it runs");
-    let arguments = ["--ignored", "--exact", "--nocapture", "handle::joins_with_a_live_producer"];
+    let arguments = ["--ignored", "--exact", "--nocapture", "handle::child"];
     let said = Command::new(program).args(arguments).output().expect("it starts");
     let said = String::from_utf8_lossy(&said.stderr);
     assert!(said.contains("for the producers of the pipeline `orders` to be dropped"), "{said}");

@@ -72,7 +72,7 @@ enum Task {
         #[arg(long, default_value_t = 16, requires = "ledger")]
         clients: u16,
     },
-    /// Upgrade a cluster on NATS one server at a time, and then move it to Raft, under load
+    /// Upgrade a cluster under load, one server at a time. Then roll it back, or with --nats move it to Raft
     Upgrade {
         /// The earlier version of `disruptor`, or with --ledger that of `ledger`
         #[arg(long)]
@@ -115,8 +115,8 @@ fn run(Arguments { command, mut programs }: Arguments) -> io::Result<bool> {
             chaos::run(&mut servers, seed, plan, length)
         }
         Task::Upgrade { from } => {
-            programs.nats = true;
-            let (cli, new) = (programs.disruptor.clone(), programs.replace_node_program(from));
+            let cli = programs.disruptor.clone();
+            let new = programs.replace_node_program(from);
             upgrade::run(&mut Servers::start(programs, Some(Network::new(0)?))?, new, &cli)
         }
         Task::Failover { times, machine, handover, clients } => {

@@ -1,5 +1,5 @@
-//! A cluster of an earlier version is upgraded one server at a time, and then moves from NATS to Raft, all
-//! under load.
+//! A cluster of an earlier version is upgraded one server at a time, and then rolls back or moves from
+//! NATS to Raft, all under load.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,32 +11,53 @@ use crate::chaos::{compare, prepare, progress, settle, start_workload, wait};
 use crate::client::Client;
 use crate::load::Shared;
 use crate::network::{Host, Hosts};
-use crate::servers::Servers;
+use crate::servers::{Backend, Servers};
 
 /// How long each combination of versions runs under each leader.
 const TURN: Duration = Duration::from_secs(2);
 
-/// Upgrades each node to the program `new`, and migrates with the program `cli`. Returns whether the
-/// cluster's guarantees held.
+/// Upgrades each node to the program `new`. Then a cluster on Raft is rolled back, and one on NATS migrates
+/// with the program `cli`. Returns whether the cluster's guarantees held.
 pub(crate) fn run(servers: &mut Servers, new: PathBuf, cli: &Path) -> io::Result<bool> {
     let client = prepare(servers)?;
-    let workload = start_workload(servers, 0, Instant::now());
+    let workload = start_workload(servers, testkit::seed(0), Instant::now());
     let load = workload.shared();
     settle(&client, load)?;
-    servers.programs.replace_node_program(new);
-    for node in Host::NODES {
-        println!("upgrade {node}");
-        servers.stop(node)?;
+    let old = servers.programs.replace_node_program(new);
+    restart_in_turn(servers, &client, load, "upgrade")?;
+    let (outcome, run) = match servers.programs.backend() {
+        Backend::Raft => {
+            servers.programs.replace_node_program(old);
+            (restart_in_turn(servers, &client, load, "roll back"), "the upgrade and the rollback")
+        }
+        Backend::Nats => (leave_nats(servers, &client, load, cli), "the upgrade and the migration"),
+    };
+    let problems = Vec::from_iter(outcome.err().map(|error| error.to_string()));
+    compare(servers, &client, workload, problems, run)
+}
+
+/// Restarts one node after the other with the program that is set now.
+fn restart_in_turn(servers: &mut Servers, client: &Client, load: &Shared, purpose: &str) -> io::Result<()> {
+    for (index, node) in Host::NODES.into_iter().enumerate() {
+        println!("{purpose} {node}");
+        // The middle node is killed while it leads. So the two versions must elect a leader without a
+        // handover, and one of them opens a log that the other has left between two checkpoints.
+        if index == 1 {
+            wait("a handover", || client.promote(index))?;
+            servers.kill(Hosts::new([node]))?;
+        } else {
+            servers.stop(node)?;
+        }
+        progress(client, (index + 1) % 3)?;
         servers.restart(Hosts::new([node]))?;
         // Make each node the leader in turn, so that old servers replicate from new servers and vice versa.
         for leader in 0..3 {
             wait("a handover", || client.promote(leader))?;
-            settle(&client, load)?;
+            settle(client, load)?;
             thread::sleep(TURN);
         }
     }
-    let problems = leave_nats(servers, &client, load, cli).err().map(|error| error.to_string());
-    compare(servers, &client, workload, problems.into_iter().collect(), "the upgrade and the migration")
+    Ok(())
 }
 
 fn leave_nats(servers: &mut Servers, client: &Client, load: &Shared, cli: &Path) -> io::Result<()> {
