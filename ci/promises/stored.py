@@ -9,8 +9,10 @@ from pathlib import Path
 import backup
 import cluster
 import groups
+import halted
 import manifest
 import migrated
+import outputs
 import pipelines
 import raft
 import retries
@@ -25,6 +27,8 @@ KINDS = {
     "cluster": cluster,
     "raft": raft,
     "migrated": migrated,
+    "outputs": outputs,
+    "halted": halted,
     "backup": backup,
     "pipelines": pipelines,
     "groups": groups,
