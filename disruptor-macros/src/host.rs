@@ -8,5 +8,7 @@ const COMPILERS: [&str; 4] = ["rustc", "rustdoc", "clippy-driver", "miri"];
 /// Returns true if the macro certainly runs in a compiler. Any other program may be an editor.
 pub(crate) fn is_compiler() -> bool {
     let Ok(program) = env::current_exe() else { return false };
-    program.file_stem().is_some_and(|name| COMPILERS.iter().any(|compiler| name == *compiler))
+    let name = program.file_name().unwrap_or_default().to_string_lossy();
+    // Some distributions append the version.
+    COMPILERS.iter().any(|compiler| name.starts_with(compiler))
 }

@@ -56,10 +56,12 @@ pub fn types(crate_path: &TokenStream, declaration: Declaration, service: &Servi
     }
     let (marker, (text, help)) = (marker(named, &fields), WRONG_MACRO);
     let error = error(name.span().into(), &format!("{text}\nhelp: {help}"));
+    // A program needn't use the alias. An `allow` would be an error where the warning is forbidden.
+    let usage = quote!(const _: fn(&#alias) = |_| {};);
     quote! {
         #structure
         #crate_path::__private::if_services! {
-            { #head = #crate_path::Service<#marker>; } else { #head = [(); #error]; }
+            { #head = #crate_path::Service<#marker>; #usage } else { #head = [(); #error]; }
         }
     }
 }

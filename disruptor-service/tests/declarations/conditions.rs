@@ -32,3 +32,23 @@ fn conditions_select_a_service_and_its_parts() {
     let service = Doubler {}.service().start(directory.path()).expect("it starts");
     assert_eq!(calls(&service, &[1, 21]), [2, 42]);
 }
+
+macro_rules! declare {
+    ($name:ident, $handler:expr) => {
+        disruptor! {
+            pub(crate) struct $name;
+            input: raw: u64;
+            reply: result: u64;
+            compute(&raw) -> result = $handler;
+            < journal -> compute >
+        }
+    };
+}
+
+declare!(Tripler, |raw, #[cfg(not(test))] context| raw * 3);
+
+#[test]
+fn another_macro_can_give_the_visibility_and_a_handler_with_conditions() {
+    let directory = directory();
+    assert_eq!(calls(&Tripler {}.service().start(&directory).unwrap(), &[2]), [6]);
+}

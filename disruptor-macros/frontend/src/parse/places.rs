@@ -83,6 +83,12 @@ impl Writer<'_> {
 
     fn value(&mut self, tokens: &[TokenTree]) {
         let rest = self.attributes(Place::Value, tokens).unwrap_or_default();
+        // Another macro forwards `$handler:expr` as an invisible group.
+        if let [TokenTree::Group(forwarded)] = rest
+            && forwarded.delimiter() == Delimiter::None
+        {
+            return self.group(forwarded, Self::value);
+        }
         let is_closure = Expr::of(rest).is_some_and(|value| value.is_closure());
         let Some((open, close)) = bars(rest).filter(|_| is_closure) else { return self.unchanged(rest) };
         self.unchanged(&rest[..=open]);
