@@ -35,13 +35,9 @@ BLOCK_PORTS = 100
 
 
 def _is_free(port: int) -> bool:
-    with socket.socket() as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp:
-        try:
-            tcp.bind((HOST, port))
-            udp.bind((HOST, port))
-        except OSError:
-            return False
-    return True
+    tables = [Path("/proc/net", protocol) for protocol in ("tcp", "tcp6", "udp", "udp6")]
+    sockets = [line for table in tables if table.exists() for line in table.read_text().splitlines()]
+    return not any(line.split()[1].endswith(f":{port:04X}") for line in sockets)
 
 
 def _own_ports() -> Generator[int, None, None]:

@@ -22,7 +22,9 @@ pub(crate) struct Server {
 impl Server {
     pub(crate) fn start() -> Self {
         let directory = tempfile::tempdir().expect("a directory");
-        let (process, url) = serve(directory.path(), "127.0.0.1:0", &[]);
+        // Some tests restart the server at its address.
+        let address = format!("127.0.0.1:{}", testkit::free_port());
+        let (process, url) = serve(directory.path(), &address, &[]);
         Self { process, url, directory }
     }
 

@@ -37,7 +37,8 @@ fn start(data: &Path, address: &str) -> Server {
 
 /// Starts a server with a pipeline `orders`, whose filter passes orders that have a quantity.
 fn orders(data: &Path) -> (Server, Client) {
-    let server = start(data, "127.0.0.1:0");
+    // A test restarts the server at its address.
+    let server = start(data, &format!("127.0.0.1:{}", testkit::free_port()));
     let client = Client::new(server.address().to_string()).expect("an address");
     let definition = Definition::new("orders").stage("check", Stage::filter(".quantity > 0"));
     client.create(&definition).expect("created");

@@ -98,7 +98,7 @@ export async function startProxy(url) {
 export class Server {
   /** @type {Awaited<ReturnType<typeof launch>> | undefined} */
   #process;
-  #bind = "127.0.0.1:0";
+  #bind = "";
   /** The token for the test's own requests. */
   token = "";
 
@@ -133,10 +133,10 @@ export class Server {
   /** Starts the process, or starts it again with the same address and data. */
   async resume() {
     const config = join(this.data, "server.config");
+    this.#bind ||= `127.0.0.1:${await freePort()}`;
     const words = ["--bind", this.#bind, "--data", this.data, "--config", config, ...this.options];
     const command = this.example ? words : ["serve", ...words];
     this.#process = await launch(programPath(this.example), command, /^listening on ([\d.:]+)/);
-    this.#bind = this.#process.found;
     this.url = `http://${this.#bind}`;
   }
 
@@ -202,12 +202,38 @@ async function listen(server) {
   return /** @type {import("node:net").AddressInfo} */ (server.address()).port;
 }
 
-/** Returns a port that is free. */
+// The same blocks as in tests/kit/src/ports.rs, which explains them.
+const FIRST_PORT = 10_000;
+const BLOCKS = 200;
+const BLOCK_PORTS = 100;
+
+/** Listens on a port, unless it is in use. @param {number} port */
+async function occupy(port) {
+  const server = createServer().unref();
+  return once(server.listen(port, "127.0.0.1"), "listening").then(() => server, () => undefined);
+}
+
+/** Yields the free ports of the blocks that this process claims. */
+async function* ownPorts() {
+  for (let attempt = 0; attempt < BLOCKS; attempt++) {
+    const first = FIRST_PORT + ((process.pid + attempt) % BLOCKS) * BLOCK_PORTS;
+    if (!(await occupy(first))) continue;
+    for (let port = first + 1; port < first + BLOCK_PORTS; port++) {
+      // `spawn` returns after the `exec`, so no child holds a copy of this socket.
+      const probe = await occupy(port);
+      if (!probe) continue;
+      await once(probe.close(), "close");
+      yield port;
+    }
+  }
+  throw new Error(`tests have taken all ${BLOCKS} blocks of ports from ${FIRST_PORT} on`);
+}
+
+const ports = ownPorts();
+
+/** Returns a free port. No test gets it again while this process runs. */
 export async function freePort() {
-  const server = createServer();
-  const port = await listen(server);
-  await once(server.close(), "close");
-  return port;
+  return (await ports.next()).value;
 }
 
 /**

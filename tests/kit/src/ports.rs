@@ -1,10 +1,12 @@
-//! Ports for servers, which no other test gets. `tests/python/testkit.py` takes its ports by the same rule.
+//! Ports for servers, which no other test gets. The rigs in Python and JavaScript keep the same rule.
 //!
 //! A port that the kernel has chosen is free again as soon as its socket is closed, so the next test or an
 //! outgoing connection could take it before its server starts, or while that is down. Instead, a process
 //! claims a block of ports by listening on the first one until it exits, and gives out each other one once.
 
-use std::net::{Ipv4Addr, TcpListener, UdpSocket};
+use std::collections::BTreeSet;
+use std::fs;
+use std::net::{Ipv4Addr, TcpListener};
 use std::ops::Range;
 use std::sync::{Mutex, PoisonError};
 
@@ -21,10 +23,11 @@ struct Ports {
 
 impl Ports {
     fn take(&mut self) -> u16 {
+        let used = used_ports();
         loop {
             match self.unused.next() {
-                Some(port) if is_free(port) => return port,
-                Some(_) => {}
+                Some(port) if used.contains(&port) => {}
+                Some(port) => return port,
                 None => self.claim_block(),
             }
         }
@@ -45,10 +48,24 @@ impl Ports {
     }
 }
 
-/// Programs other than tests don't know of the blocks.
-fn is_free(port: u16) -> bool {
-    let address = (Ipv4Addr::LOCALHOST, port);
-    TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok()
+/// Returns the ports of all sockets that Linux lists, because other programs don't know of the blocks.
+///
+/// Trying to bind a port would make it busy: a process that another thread starts at that moment holds a copy
+/// of the socket until it has called `exec`.
+fn used_ports() -> BTreeSet<u16> {
+    let mut ports = BTreeSet::new();
+    for protocol in ["tcp", "tcp6", "udp", "udp6"] {
+        let sockets = fs::read_to_string(format!("/proc/net/{protocol}")).unwrap_or_default();
+        ports.extend(sockets.lines().filter_map(local_port));
+    }
+    ports
+}
+
+/// Parses a line such as `0: 0100007F:1F90 00000000:0000 0A …`.
+fn local_port(socket: &str) -> Option<u16> {
+    let address = socket.split_whitespace().nth(1)?;
+    let (_, port) = address.split_once(':')?;
+    u16::from_str_radix(port, 16).ok()
 }
 
 /// Returns a port on loopback that is free for TCP and UDP. No test gets it again while this process runs.
@@ -63,8 +80,6 @@ pub fn free_port() -> u16 {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use super::*;
 
     #[test]
@@ -79,10 +94,11 @@ mod tests {
     }
 
     #[test]
+    #[cfg(target_os = "linux")]
     fn a_port_that_another_program_uses_is_passed_over() {
         let mut ports = Ports::default();
         let next = ports.take() + 1;
-        let _other = UdpSocket::bind((Ipv4Addr::LOCALHOST, next));
+        let _other = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, next));
         assert_ne!(ports.take(), next);
     }
 }
