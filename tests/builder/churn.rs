@@ -170,6 +170,7 @@ macro_rules! check_under_churn {
     ($kind:ident, $producers:expr, $events:expr) => {{
         // `publish_each` reserves several slots at once only in the large ring.
         for (seed, ring) in [(0x9e37_79b9, 64), (0x1234_5678, 64), (0xdead_beef, 64), (0x0bad_cafe, 2048)] {
+            let seed = testkit::seed(seed);
             let mut builder = Builder::$kind(ring, Event::default);
             builder.wait(Yielding::default()).room_for(ROOM);
             let root = Watcher::new($producers, None);

@@ -120,7 +120,12 @@ fn the_simulator_logs_follow_ups_once() {
     let next = AtomicU64::new(0);
     let simulation = Simulation::new(|| till(pay), move |_| next.fetch_add(1, Ordering::Relaxed));
     let once = |calls: &Calls| calls.0.iter().filter(|it| Some(*it) == calls.0.last()).count() <= 1;
-    let report = simulation.seeds(0..2).steps(100).without_clock_check().invariant("once", once).assert();
+    let report = simulation
+        .seeds(testkit::seeds(0..2))
+        .steps(100)
+        .without_clock_check()
+        .invariant("once", once)
+        .assert();
     assert!(report.restarts > 0 && report.own_calls == report.calls, "{report:?}");
 }
 

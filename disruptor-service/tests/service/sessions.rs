@@ -329,7 +329,7 @@ fn two_hundred_simulated_clients_get_their_own_messages_once() {
         view.call().is_none_or(|(_, who)| *who == Who(view.caller(), view.session()) && who.1.is_some())
     })
     .steps(1_000)
-    .seeds(0..4)
+    .seeds(testkit::seeds(0..4))
     .assert();
     assert!(report.sessions > 800 && report.messages > 100 && report.failovers > 50, "{report:?}");
 }

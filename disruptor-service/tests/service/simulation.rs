@@ -38,7 +38,7 @@ fn a_correct_service_survives_every_kind_of_step_and_a_seed_repeats() {
     let run = || {
         let notified = Arc::clone(&notified);
         Simulation::new(move || notifying(&notified).version(3), command)
-            .seeds(0..6)
+            .seeds(testkit::seeds(0..6))
             .without_clock_check()
             .invariant("no balance is negative", |ledger: &Ledger| {
                 ledger.balances.values().all(|it| *it >= 0)

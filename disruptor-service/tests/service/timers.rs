@@ -227,7 +227,7 @@ fn the_simulator_delivers_scheduled_calls_on_all_replicas() {
             random.choose(&[Set(id, due), Schedule(vec![(id, due, Periodic(due, due + 2))]), Cancel(id)])
         },
     );
-    assert!(report.seeds(0..4).steps(60).without_clock_check().assert().own_calls > 0);
+    assert!(report.seeds(testkit::seeds(0..4)).steps(60).without_clock_check().assert().own_calls > 0);
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
