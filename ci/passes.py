@@ -59,13 +59,16 @@ def scripts_named_in(path: str) -> set[str]:
 
 
 def included_by(path: str, *, has_doctests: bool) -> set[str]:
-    """Return the files that a Rust source includes. Documentation counts if its examples are run."""
+    """Return the files that a Rust source may include. Documentation counts if its examples are run."""
     found = set()
     for line in (ROOT / path).read_text().splitlines():
         if line.lstrip().startswith("//") or ("doc = " in line and not has_doctests):
             continue
         for name in re.findall(r'(?:#\[path = |include(?:_str|_bytes)?!\()"([^"]+)"', line):
             found.add(os.path.normpath(Path(path).parent / name))
+        for module in re.findall(r"\bmod (\w+);", line):
+            for directory in (Path(path).parent, Path(path).with_suffix("")):
+                found |= {f"{directory}/{module}.rs", f"{directory}/{module}/mod.rs"}
     return found
 
 

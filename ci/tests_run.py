@@ -20,10 +20,13 @@ ALWAYS = "always"
 HELPER = "child"
 
 RUST_TEST = re.compile(
-    r"^(?P<attributes>(?:[ \t]*#\[.*\n)*?[ \t]*#\[(?:\w+::)*test\b[^{;]*?)\bfn (?P<name>\w+)", re.MULTILINE
+    r"""^(?P<attributes>(?:[ \t]*\#\[.*\n)*?[ \t]*\#\[(?:\w+::)*test\b(?s:.*?))
+    (?:^|\])[ \t]*(?:pub\S*\ )?(?:async\ )?fn\ (?P<name>[$\w]+)""",
+    re.MULTILINE | re.VERBOSE,
 )
-PYTHON_TEST = re.compile(r"^(?P<attributes>)[ \t]+(?:async )?def (?P<name>test\w*)\(self", re.MULTILINE)
+PYTHON_TEST = re.compile(r"^(?P<attributes>)[ \t]+(?:async )?def (?P<name>test\w*)\(\s*self", re.MULTILINE)
 RUST_RESULT = re.compile(r"\btest (?:\w+::)*(\w+)(?: - should panic)? \.\.\. (?!ignored)")
+RUST_IGNORED = re.compile(r"\btest (?:\w+::)*(\w+)(?: - should panic)? \.\.\. ignored")
 PYTHON_RESULT = re.compile(r"^(test\w*) \([\w.]+\)(?!(?:\n.*)? \.\.\. skipped)", re.MULTILINE)
 
 
@@ -51,13 +54,12 @@ def all_tests() -> Iterator[Test]:
 
 def owner(test: Test, claims: dict[Path, str]) -> str:
     """Return the check that must run a test."""
-    # `feature-tests` turns all features on.
-    if "cfg(not(feature" in test.attributes:
+    claimed = (claims[path] for path in (test.path, *test.path.parents) if path in claims)
+    check = next(claimed, ALWAYS)
+    # That check turns all features on.
+    if check == "feature-tests" and "cfg(not(feature" in test.attributes:
         return ALWAYS
-    for path in (test.path, *test.path.parents):
-        if path in claims:
-            return claims[path]
-    return ALWAYS
+    return check
 
 
 def main() -> None:
@@ -74,13 +76,19 @@ def main() -> None:
     # Tests in different files may have the same name.
     written = Counter(test.name for test in tests)
     ran = Counter(RUST_RESULT.findall(output) + PYTHON_RESULT.findall(output))
-    missing = [f"{test.path}: {test.name}" for test in tests if ran[test.name] < written[test.name]]
+    named = [test for test in tests if not test.name.startswith("$")]
+    missing = [f"{test.path}: {test.name}" for test in named if ran[test.name] < written[test.name]]
+    # Only the output has the names that a macro gives its tests.
+    if tests:
+        missing += sorted(set(RUST_IGNORED.findall(output)) - {HELPER, *ran, *written})
+    if not ran:
+        missing += [f"{test.path}: those of a macro" for test in tests if test not in named]
     if missing:
         steps = "No step that always runs" if arguments.check == ALWAYS else f"Nothing in {arguments.check}"
         fix = "Run them there, or add their path to `tests` of the check that does, in ci/inputs.toml."
         sys.exit("\n".join([f"{steps} has run these tests:", *missing, fix]))
     if tests:
-        print(f"{arguments.check}: each of its {len(tests)} test functions has run")
+        print(f"{arguments.check}: all its tests have run")
 
 
 main()

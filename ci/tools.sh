@@ -36,4 +36,5 @@ builds_of() {
 use_oldest_rust() {
   WITH_OLDEST_RUST=1 ci/setup
   PATH=$tools/oldest-rust/bin:$PATH
+  unset RUSTC
 }
