@@ -335,7 +335,7 @@ impl<M: MessageType> Output<M> {
     }
 
     /// Records whether a publish error is unrelated to the current message, in which case it doesn't count as
-    /// a failed attempt. That applies if the stream is unavailable or closed, or if a durable engine's ring
+    /// a failed attempt. That applies if the stream is unavailable or closed, or if a durable engine's queue
     /// is full. In an in-memory engine a full ring does count, because the agent itself may be what keeps the
     /// ring full.
     fn excuse(&mut self, error: PublishError) -> PublishError {

@@ -268,7 +268,7 @@ fn restarted_servers_that_reach_no_majority_vote_for_one_that_does() {
 }
 
 #[test]
-fn a_late_handover_does_not_depose_a_newer_leader() {
+fn a_late_handover_gets_no_vote_from_the_follower_of_a_newer_leader() {
     simulate(0..1, async |servers| {
         let leader = servers.leader().expect("a server leads");
         let follower = PEERS.into_iter().find(|name| *name != leader).expect("there are three");
