@@ -25,9 +25,10 @@ RUST_TEST = re.compile(
     re.MULTILINE | re.VERBOSE,
 )
 PYTHON_TEST = re.compile(r"^(?P<attributes>)[ \t]+(?:async )?def (?P<name>test\w*)\(\s*self", re.MULTILINE)
-RUST_RESULT = re.compile(r"\btest (?:\w+::)*(\w+)(?: - should panic)? \.\.\. (?!ignored)")
-RUST_IGNORED = re.compile(r"\btest (?:\w+::)*(\w+)(?: - should panic)? \.\.\. ignored")
-PYTHON_RESULT = re.compile(r"^(test\w*) \([\w.]+\)(?!(?:\n.*)? \.\.\. skipped)", re.MULTILINE)
+# A server's log may interrupt a line of results anywhere but within the test's name.
+RUST_RESULT = re.compile(r"test (?:\w+::)*(\w+)(?: - should panic)? \.\.\. (?!ignored)")
+RUST_IGNORED = re.compile(r"test (?:\w+::)*(\w+)(?: - should panic)? \.\.\. ignored")
+PYTHON_RESULT = re.compile(r"\([\w.]+\.(test\w*)\)(?!(?:\n.*)? \.\.\. skipped)")
 
 
 @dataclass(frozen=True)
