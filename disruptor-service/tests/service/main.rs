@@ -4,6 +4,7 @@ mod bank;
 mod calls;
 mod changes;
 mod clients;
+mod codec;
 mod connection;
 mod context;
 mod contract;
