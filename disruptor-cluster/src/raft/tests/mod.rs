@@ -3,11 +3,13 @@
 //! | module | purpose |
 //! |---|---|
 //! | `machines` | simulated networks and disks |
+//! | `seeded` | a process for each seed, so that it repeats exactly |
 //! | `servers` | nodes on those machines, and the invariants |
 //! | `simulation` | the faults |
 //! | `storage` | openraft's suite |
 
 mod machines;
+mod seeded;
 mod servers;
 mod simulation;
 mod storage;

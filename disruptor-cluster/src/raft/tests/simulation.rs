@@ -11,6 +11,7 @@ use tracing_subscriber::layer::SubscriberExt;
 use super::super::message::{Call, Protocol, Reply};
 use super::super::types::{Ballot, Id, Key, Member};
 use super::machines::Disk;
+use super::seeded::{own_seed, run_again};
 use super::servers::Servers;
 use crate::lock::lock;
 use crate::replication::Role;
@@ -23,31 +24,40 @@ fn seeds(default: Range<u64>) -> Range<u64> {
     parsed.expect("write `SEEDS` like 0..100")
 }
 
-/// Runs a scenario for each seed, on a cluster that has some events. With even seeds, its machines have few cores.
+/// Runs a scenario for each seed, on a cluster that has some events.
 fn simulate(default_seeds: Range<u64>, scenario: impl AsyncFn(&mut Servers)) {
+    if let Some(seed) = own_seed() {
+        return simulate_here(seed, scenario);
+    }
+    for seed in seeds(default_seeds) {
+        print!("{}", run_again(seed));
+    }
+}
+
+/// With even seeds, the machines have few cores.
+fn simulate_here(seed: u64, scenario: impl AsyncFn(&mut Servers)) {
     let filter: Targets =
         std::env::var("RUST_LOG").unwrap_or("disruptor_cluster=info".into()).parse().expect("valid");
     let trace = tracing_subscriber::fmt::layer().without_time().with_test_writer();
     let _tracing = tracing::subscriber::set_default(tracing_subscriber::registry().with(trace).with(filter));
-    for seed in seeds(default_seeds) {
-        println!("SEEDS={seed}..{}", seed + 1);
-        fastrand::seed(seed);
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
-        runtime.expect("built").block_on(async {
-            let (mut servers, mut order) = (Servers::new(seed % 2 == 0), PEERS);
-            fastrand::shuffle(&mut order);
-            for name in order {
-                let disk = servers.empty_disk();
-                servers.start(name, &PEERS, disk);
-                servers.work(millis(0..500)).await;
-            }
-            servers.heal().await;
-            scenario(&mut servers).await;
-            servers.heal().await;
-            servers.stop().await;
-            assert!(lock(&servers.model).reads > 0, "no read was checked");
-        });
-    }
+    fastrand::seed(seed);
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
+    runtime.expect("built").block_on(async {
+        let (mut servers, mut order) = (Servers::new(seed.is_multiple_of(2)), PEERS);
+        fastrand::shuffle(&mut order);
+        for name in order {
+            let disk = servers.empty_disk();
+            servers.start(name, &PEERS, disk);
+            servers.work(millis(0..500)).await;
+        }
+        servers.heal().await;
+        scenario(&mut servers).await;
+        servers.heal().await;
+        servers.stop().await;
+        let model = lock(&servers.model);
+        assert!(model.reads > 0, "no read was checked");
+        println!("{} events, {} reads, leaders {:?}", model.acknowledged, model.reads, model.leaders);
+    });
 }
 
 fn millis(range: Range<u64>) -> Duration {
@@ -109,6 +119,23 @@ fn acknowledged_events_survive_bad_networks_bad_disks_and_crashes() {
             disturb(servers).await;
         }
     });
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn a_seed_gives_the_same_trace_twice() {
+    if let Some(seed) = own_seed() {
+        return simulate_here(seed, async |servers| {
+            for _ in 0..8 {
+                disturb(servers).await;
+            }
+        });
+    }
+    for seed in seeds(0..1) {
+        let trace = run_again(seed);
+        assert!(trace.contains("fault ") && trace.contains(" reads, "), "{trace}");
+        assert_eq!(trace, run_again(seed), "seed {seed}");
+    }
 }
 
 #[test]
