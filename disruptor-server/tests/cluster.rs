@@ -1,5 +1,6 @@
-//! Tests of servers that replicate each other's pipelines. They run on Raft, and under `ci/nats` on NATS. The
-//! ignored ones run only there: `ci/nats cargo test -p disruptor-server --test cluster -- --include-ignored`.
+//! Tests of servers that replicate each other's pipelines. `ci/nats-tests` runs them on Raft in the explorer's
+//! virtual time, where a busy machine can't let a lease expire, and then on NATS. The ignored ones run only
+//! there: `ci/nats cargo test -p disruptor-server --test cluster -- --include-ignored`.
 
 mod client;
 mod replicated;
@@ -33,8 +34,7 @@ fn cluster_settings(node: usize, names: &[&str], ports: &[u16], nats: Option<&Na
         Some(nats) => {
             json!({"node": names[node], "bind": addresses[node], "seeds": addresses, "nats": [nats.url()]})
         }
-        // A server that stops closes its connections, so a short lease would only mistake a busy one for dead.
-        None => json!({"node": names[node], "peers": peers, "lease": "3 s"}),
+        None => json!({"node": names[node], "peers": peers}),
     }
 }
 

@@ -255,10 +255,6 @@ impl Client {
         succeeded(self.post(node, "/api/v1/cluster/leave", None, ""), None)
     }
 
-    pub(crate) fn recover(&self, node: usize) -> Result<(), String> {
-        succeeded(self.post(node, "/api/v1/cluster/recover", None, ""), None)
-    }
-
     /// Checks that a node fails its health check, and has a critical alert about its disk.
     pub(crate) fn reports_disk(&self, node: usize) -> Result<(), String> {
         let get = |path| self.get(node, path).map_err(|error| format!("{path}: {error}"));

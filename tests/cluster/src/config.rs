@@ -1,4 +1,4 @@
-//! The servers' configuration files, which follow the nodes' names and addresses.
+//! The servers' configuration files.
 
 use std::{fs, io};
 
@@ -11,31 +11,11 @@ const SECRET: &str = "no secret: this cluster has a network of its own";
 
 const PEER_PORT: usize = 7_946;
 
-/// The distance between the ports that a node has before and after a move.
-const MOVE_PORTS: usize = 100;
-
-/// What an operator has changed. A node is listed once for each change.
-#[derive(Default)]
-pub(crate) struct Changes {
-    pub(crate) renamed: Vec<Host>,
-    pub(crate) moved: Vec<Host>,
-}
-
 impl Servers {
-    /// Returns a node's name, which always begins with that of its host.
-    fn name(&self, node: Host) -> String {
-        match self.changes.renamed.iter().filter(|it| **it == node).count() {
-            0 => node.to_string(),
-            count => format!("{node}-{count}"),
-        }
-    }
-
     fn peer_address(&self, node: Host) -> String {
-        let moves = self.changes.moved.iter().filter(|it| **it == node).count();
-        self.address(node, PEER_PORT + moves * MOVE_PORTS)
+        self.address(node, PEER_PORT)
     }
 
-    /// Writes all files. A running server keeps its old settings until it restarts.
     pub(crate) fn configure(&self) -> io::Result<()> {
         match self.access().backend {
             Backend::Raft => self.configure_raft(),
@@ -44,13 +24,9 @@ impl Servers {
     }
 
     fn configure_raft(&self) -> io::Result<()> {
-        for node in Host::NODES.into_iter().chain([Host::SPARE]) {
-            // Only the spare lists itself, so the others have to learn of it.
-            let peers = Host::NODES.into_iter().chain([node]);
-            let peers: Value = peers.map(|peer| (self.name(peer), self.peer_address(peer))).collect();
-            self.configure_node(node, json!({"peers": peers}))?;
-        }
-        Ok(())
+        let peers: Value =
+            Host::NODES.into_iter().map(|peer| (peer.to_string(), self.peer_address(peer))).collect();
+        Host::NODES.into_iter().try_for_each(|node| self.configure_node(node, json!({"peers": peers})))
     }
 
     fn configure_nats(&self) -> io::Result<()> {
@@ -87,7 +63,7 @@ impl Servers {
     }
 
     fn configure_node(&self, node: Host, mut cluster: Value) -> io::Result<()> {
-        (cluster["node"], cluster["secrets"]) = (self.name(node).into(), json!([SECRET]));
+        (cluster["node"], cluster["secrets"]) = (node.to_string().into(), json!([SECRET]));
         if self.programs.redirects {
             cluster["redirect"] = true.into();
         }

@@ -9,10 +9,9 @@ use nix::sys::signal::Signal;
 use crate::chaos::{progress, wait};
 use crate::client::Client;
 use crate::jetstream::shorten_logs;
-use crate::members;
 use crate::network::{Condition, Effect, Host, Hosts};
 use crate::plan::Fault;
-use crate::servers::{Backend, Servers};
+use crate::servers::Servers;
 
 /// How long a machine stays stalled after another machine has lost power. This is long enough for NATS to
 /// elect new leaders.
@@ -64,18 +63,6 @@ impl Fault {
                     servers.wipe(*node)?;
                 }
             }
-            Self::Rename(node) => {
-                servers.stop(*node)?;
-                servers.changes.renamed.push(*node);
-                servers.configure()?;
-            }
-            Self::Move(node) => {
-                servers.stop(*node)?;
-                servers.changes.moved.push(*node);
-                servers.configure()?;
-            }
-            Self::Grow { .. } => members::add_spare(servers)?,
-            Self::LoseMajority { first, .. } => servers.kill(Hosts::new([Host::NODES[*first]]))?,
             Self::Lag { lags, forgets, has_backup } => {
                 servers.kill(Hosts::new([Host::NODES[*lags]]))?;
                 if *has_backup {
@@ -113,26 +100,17 @@ impl Fault {
                 thread::sleep(STALL);
                 servers.signal(machine(*stalls), Signal::SIGCONT)?;
             }
-            Self::FullDisk(node) => {
-                let has_continued = continues_without(servers, *node);
-                servers.free_disk(*node)?;
-                has_continued?;
-            }
+            Self::FullDisk(node) => servers.free_disk(*node)?,
             Self::Restore { node, source } => {
                 servers.kill(Hosts::new([*node]))?;
                 servers.restore(*node, *source)?;
                 servers.restart(Hosts::new([*node]))?;
             }
-            Self::Recreate(node) | Self::Leave { node, .. } | Self::Rename(node) | Self::Move(node) => {
-                servers.restart(Hosts::new([*node]))?
-            }
-            Self::Grow { leaves } => members::remove_spare(servers, *leaves)?,
-            Self::LoseMajority { survivor, first } => members::recover(servers, *survivor, *first)?,
+            Self::Recreate(node) | Self::Leave { node, .. } => servers.restart(Hosts::new([*node]))?,
             Self::HungDisk(node) => {
                 let client = Client::new(servers.access(), Duration::from_secs(5));
                 let reported =
-                    wait(&format!("{node} to report its disk"), || client.reports_disk(index_of(*node)))
-                        .and_then(|()| continues_without(servers, *node));
+                    wait(&format!("{node} to report its disk"), || client.reports_disk(index_of(*node)));
                 servers.release_disk();
                 reported?;
             }
@@ -142,23 +120,11 @@ impl Fault {
     }
 }
 
-/// Waits until the other nodes commit events, although this node's disk takes none.
-fn continues_without(servers: &Servers, node: Host) -> io::Result<()> {
-    match servers.access().backend {
-        Backend::Raft => {
-            progress(&Client::new(servers.access(), Duration::from_secs(5)), (index_of(node) + 1) % 3)
-        }
-        Backend::Nats => Ok(()),
-    }
-}
-
 fn end_lag(servers: &mut Servers, lags: usize, forgets: usize, has_backup: bool) -> io::Result<()> {
     let (client, complete) = (Client::new(servers.access(), Duration::from_secs(5)), 3 - lags - forgets);
     progress(&client, complete)?;
-    if servers.access().backend == Backend::Nats {
-        let (nats, pipeline) = (servers.address(Host::NATS[0], 4_222), servers.access().pipeline);
-        wait("JetStream to shorten the log", || shorten_logs(&nats, pipeline).map_err(|it| it.to_string()))?;
-    }
+    let (nats, pipeline) = (servers.address(Host::NATS[0], 4_222), servers.access().pipeline);
+    wait("JetStream to shorten the log", || shorten_logs(&nats, pipeline).map_err(|it| it.to_string()))?;
     thread::sleep(CHECKPOINT_TIME);
     progress(&client, complete)?;
     let [lags, forgets, complete] = [lags, forgets, complete].map(|index| Host::NODES[index]);

@@ -1,5 +1,7 @@
-//! Injects faults into clusters, and checks that no acknowledged event is lost. `ci/cluster` runs this crate.
-//! It needs Linux namespaces.
+//! Injects faults into clusters in real time, and checks that no acknowledged event is lost. `ci/cluster` runs
+//! this crate. It needs Linux namespaces.
+//!
+//! It covers what `../explorer` can't: real disks, real TCP, threads in parallel, NATS, and measurements.
 #![cfg(target_os = "linux")]
 #![forbid(unsafe_code)]
 
@@ -13,7 +15,6 @@ mod inject;
 mod jetstream;
 mod ledger;
 mod load;
-mod members;
 mod network;
 mod plan;
 mod recreate;
@@ -31,7 +32,7 @@ use clap::{Parser, Subcommand};
 
 use network::{Host, Hosts, Network};
 use plan::Fault;
-use servers::{Programs, Servers};
+use servers::{Backend, Programs, Servers};
 
 /// Breaks a cluster of three `disruptor` nodes, and checks what it promises
 #[derive(Parser)]
@@ -54,7 +55,7 @@ enum Task {
         #[arg(long, default_value_t = 60)]
         seconds: u64,
         /// Instead, go briefly through each fault of disks and each change of members
-        #[arg(long, conflicts_with = "seconds")]
+        #[arg(long, conflicts_with = "seconds", requires = "nats")]
         tour: bool,
     },
     /// Measure the time from the loss of the leader to the next acknowledged event
@@ -72,10 +73,10 @@ enum Task {
         #[arg(long, default_value_t = 16, requires = "ledger")]
         clients: u16,
     },
-    /// Upgrade a cluster under load, one server at a time. Then roll it back, or with --nats move it to Raft
+    /// Upgrade a cluster on NATS under load, one server at a time, and then move it to Raft
     Upgrade {
         /// The earlier version of `disruptor`, or with --ledger that of `ledger`
-        #[arg(long)]
+        #[arg(long, requires = "nats")]
         from: PathBuf,
     },
     /// Measure how many events a second a pipeline takes in batches
@@ -108,10 +109,10 @@ fn run(Arguments { command, mut programs }: Arguments) -> io::Result<bool> {
     let backend = programs.backend();
     match command {
         Task::Chaos { seed, seconds, tour } => {
-            programs.has_own_disks = true;
+            programs.has_own_disks = backend == Backend::Nats;
             let mut servers = Servers::start(programs, Some(Network::new(seed)?))?;
             let length = if tour { Duration::MAX } else { Duration::from_secs(seconds) };
-            let plan = if tour { plan::tour(backend, seed) } else { plan::plan(backend, seed, length) };
+            let plan = if tour { plan::tour(seed) } else { plan::plan(backend, seed, length) };
             chaos::run(&mut servers, seed, plan, length)
         }
         Task::Upgrade { from } => {

@@ -31,10 +31,8 @@ impl Host {
     pub(crate) const NODES: [Self; 3] = [Self(1), Self(2), Self(3)];
     /// The hosts of the nats-servers.
     pub(crate) const NATS: [Self; 3] = [Self(4), Self(5), Self(6)];
-    /// The host of a fourth node, which joins a cluster on Raft for a while.
-    pub(crate) const SPARE: Self = Self(7);
 
-    const ALL: [Self; 8] = [Self(0), Self(1), Self(2), Self(3), Self(4), Self(5), Self(6), Self(7)];
+    const ALL: [Self; 7] = [Self(0), Self(1), Self(2), Self(3), Self(4), Self(5), Self(6)];
 
     pub(crate) fn address(self) -> String {
         format!("10.0.0.{}", self.0 + 1)
@@ -51,7 +49,7 @@ impl Host {
 
 impl fmt::Display for Host {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let names = ["clients", "node-a", "node-b", "node-c", "nats-a", "nats-b", "nats-c", "node-d"];
+        let names = ["clients", "node-a", "node-b", "node-c", "nats-a", "nats-b", "nats-c"];
         f.write_str(names[self.index()])
     }
 }

@@ -45,20 +45,7 @@ pub(crate) enum Fault {
         node: Host,
         is_replaced: bool,
     },
-    /// The node stops, and returns with its disk under another name.
-    Rename(Host),
-    /// The node stops, and returns with its disk at another address. The other nodes keep running.
-    Move(Host),
-    /// A fourth node joins and leads. When the fault ends, it `leaves`, or else it is killed for good.
-    Grow {
-        leaves: bool,
-    },
-    /// Two nodes lose their disks, one after the other. An operator recovers the cluster from the `survivor`.
-    LoseMajority {
-        survivor: usize,
-        first: usize,
-    },
-    /// The node `lags` is down, on NATS until JetStream no longer has the records that it needs. Then the
+    /// The node `lags` is down until JetStream no longer has the records that it needs. Then the
     /// other nodes crash, and `forgets` loses its disk, or all that it wrote during the fault if it
     /// `has_backup`. These two nodes start before the only one that has all events.
     Lag {
@@ -98,11 +85,6 @@ impl fmt::Display for Fault {
             Self::HungDisk(node) => write!(f, "hang the disk of {node}"),
             Self::Leave { node, is_replaced: false } => write!(f, "let {node} leave and rejoin"),
             Self::Leave { node, is_replaced: true } => write!(f, "replace {node}"),
-            Self::Rename(node) => write!(f, "rename {node}"),
-            Self::Move(node) => write!(f, "give {node} a new address"),
-            Self::Grow { leaves: true } => write!(f, "add {}, which then leaves", Host::SPARE),
-            Self::Grow { leaves: false } => write!(f, "add {}, which then dies", Host::SPARE),
-            Self::LoseMajority { survivor, .. } => write!(f, "recover from {} alone", Host::NODES[*survivor]),
             Self::Lag { lags, forgets, has_backup } => {
                 let loss = if *has_backup { "reverts to a backup" } else { "loses its disk" };
                 write!(f, "let {} lag while {} {loss}", Host::NODES[*lags], Host::NODES[*forgets])
@@ -133,8 +115,8 @@ pub(crate) struct Planned {
 }
 
 /// Returns the fault schedule for a seed. Faults come in groups of up to three overlapping faults, with a
-/// quiet period between groups. Each group is followed by one fault that must run [alone](Fault::is_alone).
-/// The schedule cycles through all kinds of such faults.
+/// quiet period between groups. On NATS, each group is followed by one fault that must run
+/// [alone](Fault::is_alone), and the schedule cycles through all kinds of those. On Raft, the explorer has them.
 pub(crate) fn plan(backend: Backend, seed: u64, length: Duration) -> Vec<Planned> {
     let mut random = fastrand::Rng::with_seed(seed);
     let mut planned = Vec::new();
@@ -142,13 +124,14 @@ pub(crate) fn plan(backend: Backend, seed: u64, length: Duration) -> Vec<Planned
     let mut kinds = random.usize(..QUICK_KINDS)..;
     loop {
         let mut group: Vec<Planned> = Vec::new();
-        let is_alone = planned.last().is_some_and(|last: &Planned| !last.fault.is_alone());
+        let follows_group = planned.last().is_some_and(|last: &Planned| !last.fault.is_alone());
+        let is_alone = backend == Backend::Nats && follows_group;
         for _ in 0..if is_alone { 1 } else { random.u32(1..=3) } {
             let begins = time + Duration::from_millis(random.u64(..3_000));
             let lasts = if random.bool() { 300..3_000 } else { 3_000..15_000 };
             let ends = begins + Duration::from_millis(random.u64(lasts));
             let fault = if is_alone {
-                let all = faults_alone(backend, &mut random);
+                let all = faults_alone(&mut random);
                 all[kinds.next().unwrap_or(0) % all.len()]
             } else {
                 fault(backend, &mut random)
@@ -169,12 +152,12 @@ pub(crate) fn plan(backend: Backend, seed: u64, length: Duration) -> Vec<Planned
 }
 
 /// Returns a short schedule with each kind of fault that must run alone.
-pub(crate) fn tour(backend: Backend, seed: u64) -> Vec<Planned> {
+pub(crate) fn tour(seed: u64) -> Vec<Planned> {
     let mut random = fastrand::Rng::with_seed(seed);
-    let kinds = faults_alone(backend, &mut random).len();
+    let kinds = faults_alone(&mut random).len();
     let planned = |kind: usize| {
         let begins = TOUR_STEP * (2 * kind as u32 + 1);
-        let fault = faults_alone(backend, &mut random)[(kind + seed as usize % kinds) % kinds];
+        let fault = faults_alone(&mut random)[(kind + seed as usize % kinds) % kinds];
         Planned { begins, ends: begins + TOUR_STEP, fault }
     };
     (0..kinds).map(planned).collect()
@@ -198,42 +181,25 @@ const TOUR_STEP: Duration = Duration::from_secs(1);
 const QUICK_KINDS: usize = 8;
 
 /// Returns one fault of each kind that must run alone.
-fn faults_alone(backend: Backend, random: &mut fastrand::Rng) -> Vec<Fault> {
+fn faults_alone(random: &mut fastrand::Rng) -> Vec<Fault> {
     let index = random.usize(..3);
     let other = (index + random.usize(1..3)) % 3;
     let node = Host::NODES[index];
-    let mut faults = match backend {
-        Backend::Raft => vec![
-            Fault::Wipe(Hosts::new([node])),
-            Fault::Restore { node, source: Host::NODES[other] },
-            Fault::Rename(node),
-            Fault::FullDisk(node),
-            Fault::Grow { leaves: true },
-            Fault::Recreate(node),
-            Fault::Restore { node, source: node },
-            Fault::Move(node),
-            Fault::LoseMajority { survivor: index, first: other },
-            Fault::Grow { leaves: false },
-        ],
-        Backend::Nats => vec![
-            Fault::Rollback { forgets: index, stalls: other },
-            Fault::Restore { node, source: Host::NODES[other] },
-            Fault::Wipe(Hosts::new(Host::NATS)),
-            Fault::FullDisk(node),
-            Fault::Blackout,
-            Fault::Recreate(node),
-            Fault::Restore { node, source: node },
-            Fault::Wipe(Hosts::new([Host::NATS[index]])),
-        ],
-    };
-    faults.extend([
+    vec![
+        Fault::Rollback { forgets: index, stalls: other },
+        Fault::Restore { node, source: Host::NODES[other] },
+        Fault::Wipe(Hosts::new(Host::NATS)),
+        Fault::FullDisk(node),
+        Fault::Blackout,
+        Fault::Recreate(node),
+        Fault::Restore { node, source: node },
+        Fault::Wipe(Hosts::new([Host::NATS[index]])),
         Fault::Lag { lags: index, forgets: other, has_backup: true },
         Fault::HungDisk(node),
         Fault::Leave { node, is_replaced: false },
         Fault::Lag { lags: index, forgets: other, has_backup: false },
         Fault::Leave { node, is_replaced: true },
-    ]);
-    faults
+    ]
 }
 
 fn fault(backend: Backend, random: &mut fastrand::Rng) -> Fault {
@@ -303,12 +269,24 @@ mod tests {
     #[test]
     fn plans_of_half_an_hour_have_every_kind_of_fault_on_every_node() {
         for (backend, seed, plan) in plans(20) {
-            let own: &[_] = match backend {
-                Backend::Raft => &["rename", "new address", "then leaves", "then dies", "recover"],
-                Backend::Nats => &["unsynced", "roll back"],
+            let alone: &[_] = match backend {
+                Backend::Raft => &[],
+                Backend::Nats => &[
+                    "unsynced",
+                    "roll back",
+                    "wipe",
+                    "fill",
+                    "restore",
+                    "clone",
+                    "delete",
+                    "hang",
+                    "rejoin",
+                    "replace",
+                    "reverts",
+                    "loses its disk",
+                ],
             };
-            let alone = own.iter().copied().chain(["wipe", "fill", "restore", "clone", "delete"]);
-            let alone = alone.chain(["hang", "rejoin", "replace", "reverts", "loses its disk"]);
+            let alone = alone.iter().copied();
             for word in
                 ["kill", "pause", "power", "drop all", "% of", "delay", "promote"].into_iter().chain(alone)
             {

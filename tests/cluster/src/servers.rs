@@ -14,7 +14,6 @@ use nix::unistd::Pid;
 use serde_json::Value;
 use testkit::Process;
 
-use crate::config::Changes;
 use crate::network::{Host, Hosts, Network};
 
 /// How the nodes replicate.
@@ -106,7 +105,6 @@ pub(crate) struct Servers {
     access: Access,
     /// The token of the clients, as a configuration lists it.
     pub(crate) token_entry: Value,
-    pub(crate) changes: Changes,
 }
 
 impl Servers {
@@ -128,7 +126,6 @@ impl Servers {
                 backend: programs.backend(),
             },
             token_entry: created["entry"].clone(),
-            changes: Changes::default(),
             network,
             programs,
             running: Vec::new(),
@@ -139,10 +136,7 @@ impl Servers {
         servers.programs.directory = servers.programs.directory.canonicalize()?;
         servers.configure()?;
         if servers.programs.has_own_disks {
-            Host::NODES
-                .into_iter()
-                .chain([Host::SPARE])
-                .try_for_each(|node| crate::storage::mount(&servers.data(node)))?;
+            Host::NODES.into_iter().try_for_each(|node| crate::storage::mount(&servers.data(node)))?;
         }
         for host in servers.access.backend.nats().iter().chain(&Host::NODES) {
             servers.start_one(*host)?;

@@ -1,5 +1,5 @@
-//! A cluster of an earlier version is upgraded one server at a time, and then rolls back or moves from
-//! NATS to Raft, all under load.
+//! A cluster of an earlier version on NATS is upgraded one server at a time, and then moves to Raft, all under
+//! load.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,35 +11,29 @@ use crate::chaos::{compare, prepare, progress, settle, start_workload, wait};
 use crate::client::Client;
 use crate::load::Shared;
 use crate::network::{Host, Hosts};
-use crate::servers::{Backend, Servers};
+use crate::servers::Servers;
 
 /// How long each combination of versions runs under each leader.
 const TURN: Duration = Duration::from_secs(2);
 
-/// Upgrades each node to the program `new`. Then a cluster on Raft is rolled back, and one on NATS migrates
-/// with the program `cli`. Returns whether the cluster's guarantees held.
+/// Upgrades each node to the program `new`, and then migrates with the program `cli`. Returns whether the
+/// cluster's guarantees held.
 pub(crate) fn run(servers: &mut Servers, new: PathBuf, cli: &Path) -> io::Result<bool> {
     let client = prepare(servers)?;
     let workload = start_workload(servers, testkit::seed(0), Instant::now());
     let load = workload.shared();
     settle(&client, load)?;
-    let old = servers.programs.replace_node_program(new);
-    restart_in_turn(servers, &client, load, "upgrade")?;
-    let (outcome, run) = match servers.programs.backend() {
-        Backend::Raft => {
-            servers.programs.replace_node_program(old);
-            (restart_in_turn(servers, &client, load, "roll back"), "the upgrade and the rollback")
-        }
-        Backend::Nats => (leave_nats(servers, &client, load, cli), "the upgrade and the migration"),
-    };
+    servers.programs.replace_node_program(new);
+    restart_in_turn(servers, &client, load)?;
+    let outcome = leave_nats(servers, &client, load, cli);
     let problems = Vec::from_iter(outcome.err().map(|error| error.to_string()));
-    compare(servers, &client, workload, problems, run)
+    compare(servers, &client, workload, problems, "the upgrade and the migration")
 }
 
 /// Restarts one node after the other with the program that is set now.
-fn restart_in_turn(servers: &mut Servers, client: &Client, load: &Shared, purpose: &str) -> io::Result<()> {
+fn restart_in_turn(servers: &mut Servers, client: &Client, load: &Shared) -> io::Result<()> {
     for (index, node) in Host::NODES.into_iter().enumerate() {
-        println!("{purpose} {node}");
+        println!("upgrade {node}");
         // The middle node is killed while it leads. So the two versions must elect a leader without a
         // handover, and one of them opens a log that the other has left between two checkpoints.
         if index == 1 {

@@ -1,0 +1,166 @@
+//! Begins and ends the faults that destroy no durable data.
+
+use std::fs;
+use std::time::Duration;
+
+use nix::sys::signal::Signal;
+
+use super::Cluster;
+use super::server::Server;
+use crate::scenario::{Fault, Span};
+use crate::tracer::tasks::{self, now};
+use crate::tracer::{Condition, DiskState, Effect};
+
+impl Cluster {
+    pub(super) fn inject(&'static self, fault: Fault) {
+        self.is_whole.set(false);
+        let restart = |server| self.start(server);
+        match fault {
+            Fault::Kill(span) => self.during(&span, Server::kill, restart),
+            Fault::Stop(span) => {
+                for server in self.announce(&span) {
+                    server.terminate();
+                    if let Some(time) = span.time {
+                        self.later(time, async move {
+                            if server.is_ending.get() && !server.is_held.get() {
+                                server.stop().await;
+                            }
+                            self.start(server);
+                        });
+                    }
+                }
+            }
+            Fault::Pause(span) => self.during(&span, |it| set_paused(it, true), |it| set_paused(it, false)),
+            Fault::Power(span) => self.during(&span, cut_power, restart),
+            Fault::Reload { servers } => {
+                for server in self.choose(&servers).into_iter().filter(|server| server.is_up()) {
+                    // Until a server has installed its handler, the signal ends it.
+                    if now() > server.disturbed_at.get() + Duration::from_secs(1) {
+                        server.process().expect("it is up").signal(Signal::SIGHUP);
+                    }
+                }
+            }
+            Fault::Disk { state, span } => {
+                self.during(&span, |it| it.set_disk(state), |it| it.set_disk(DiskState::Healthy));
+            }
+            Fault::Cut { span, from, one_way } => {
+                let others = from.map(|who| self.choose(&who));
+                self.disturb_links(&span, others, one_way, Effect::Cut);
+            }
+            Fault::Delay { delay, span } => self.disturb_links(&span, None, false, Effect::Delay(delay)),
+            Fault::Throttle { bytes_per_second, span } => {
+                self.disturb_links(
+                    &span,
+                    None,
+                    false,
+                    Effect::Limit { bytes_per_second: bytes_per_second.get() },
+                );
+            }
+            Fault::Resets { percent, span } => {
+                self.disturb_links(&span, None, false, Effect::Resets { percent })
+            }
+            Fault::NoNames(span) => self.during(&span, forget_names, |_| self.write_host_names()),
+            Fault::Clock { servers, seconds } => {
+                for server in self.choose(&servers) {
+                    server.host.clock_offset_seconds.update(|offset| offset + seconds);
+                }
+                // Retention goes by the wall clock.
+                self.load.has_true_clocks.set(false);
+            }
+        }
+    }
+
+    /// Returns the servers of a fault, and names them in the history.
+    fn announce(&self, span: &Span) -> Vec<&'static Server> {
+        let servers = self.choose(&span.servers);
+        let names: Vec<_> = servers.iter().map(|server| server.to_string()).collect();
+        self.tell(&format!("  that is {}", names.join(", ")));
+        servers
+    }
+
+    fn during(
+        &'static self,
+        span: &Span,
+        begin: impl Fn(&Server),
+        end: impl Fn(&'static Server) + Copy + 'static,
+    ) {
+        for server in self.announce(span) {
+            begin(server);
+            if let Some(time) = span.time {
+                self.later(time, async move { end(server) });
+            }
+        }
+    }
+
+    fn disturb_links(
+        &self,
+        span: &Span,
+        others: Option<Vec<&'static Server>>,
+        one_way: bool,
+        effect: Effect,
+    ) {
+        let end = span.time.map_or(Duration::MAX, |time| now() + time);
+        let others = others.unwrap_or_else(|| self.servers.borrow().clone());
+        let servers = self.announce(span);
+        // A part of the cluster keeps its own links, and the whole cluster loses all.
+        let keeps_own_links = servers.len() < self.members().len();
+        let mut conditions = self.machines.network.conditions.borrow_mut();
+        for server in &servers {
+            for other in &others {
+                if other == server || keeps_own_links && servers.contains(other) {
+                    continue;
+                }
+                conditions.push(Condition { from: server.host, to: other.host, effect, end });
+                if !one_way && !servers.contains(other) {
+                    conditions.push(Condition { from: other.host, to: server.host, effect, end });
+                }
+            }
+        }
+    }
+
+    pub(super) fn resolves_names(&self, server: &Server) -> bool {
+        fs::read_to_string(server.host.path("/etc/hosts")).is_ok_and(|names| names.contains(".test"))
+    }
+
+    /// Whether all members run, and no fault is under way. Their data may still be damaged.
+    pub(super) fn is_calm(&self) -> bool {
+        let works = |it: &&Server| {
+            it.is_up() && it.host.disk.state() == DiskState::Healthy && self.resolves_names(it)
+        };
+        self.has_good_links() && self.members().iter().all(works)
+    }
+
+    pub(super) fn has_good_links(&self) -> bool {
+        self.machines.network.conditions.borrow().iter().all(|condition| condition.end <= now())
+    }
+
+    /// Servers that are down stay down, and clocks stay wrong.
+    pub(super) fn end_faults(&self) {
+        self.pending_faults.take().into_iter().for_each(tasks::cancel);
+        self.machines.network.conditions.take();
+        for server in self.members().into_iter().chain([self.operator]) {
+            server.host.has_power.set(true);
+            server.set_disk(DiskState::Healthy);
+            set_paused(server, false);
+        }
+        self.write_host_names();
+    }
+}
+
+fn set_paused(server: &Server, is_paused: bool) {
+    if let Some(process) = server.process().filter(|process| process.is_paused() != is_paused) {
+        process.set_paused(is_paused);
+        server.disturbed_at.set(now());
+    }
+}
+
+fn cut_power(server: &Server) {
+    server.kill();
+    server.host.lose_power().expect("the disk's files can be rearranged");
+}
+
+fn forget_names(server: &Server) {
+    fs::write(server.host.path("/etc/hosts"), "127.0.0.1 localhost\n")
+        .expect("the file has its block already");
+    server.may_exit.set(true);
+}

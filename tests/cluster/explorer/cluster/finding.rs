@@ -1,0 +1,108 @@
+//! The promises that a run checks.
+
+use std::fmt;
+
+use clap::ValueEnum;
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ValueEnum)]
+pub(crate) enum Check {
+    /// An acknowledged event is gone, although neither retention nor an operator has removed it
+    Lost,
+    /// One sequence names two events
+    Changed,
+    /// One event has two sequences, or two lines in the archive
+    Doubled,
+    /// There is an event that nobody has published
+    Invented,
+    /// An event precedes one that was acknowledged before it was sent
+    Reordered,
+    /// A reply or a query's answer differs from an earlier one, or from the model
+    WrongReply,
+    /// A linearizable query misses an answered call
+    StaleRead,
+    /// Two appends have passed the same condition
+    Condition,
+    /// A session's messages have a gap or a repeat
+    Session,
+    /// A group has skipped an event, or delivered an acknowledged one
+    Group,
+    /// A replica has removed events that a group or the retention keeps
+    RemovedEarly,
+    /// Two edits of one revision have both succeeded
+    LostEdit,
+    /// The faults have ended, but a server doesn't work
+    Unavailable,
+    /// The faults have ended, but the voters aren't the members
+    Voters,
+    /// The faults have ended, but a replica lacks committed events
+    Behind,
+    /// The faults have ended, but a stage, an input, a group or a timer doesn't finish its work
+    Stuck,
+    /// A good majority runs, but takes no events
+    MajorityStalls,
+    /// A server reports good health although it can't work
+    FalseHealth,
+    /// A replica that has lost acknowledged events is shown as a voter, without a warning
+    FalseVoters,
+    /// A replica is far behind, and its lag doesn't say so
+    FalseLag,
+    /// A command's exit code says that all is well, and it isn't
+    FalseExit,
+    /// A command fails although the cluster is whole
+    CommandFailed,
+    /// The leader changes without a cause
+    LeaderMoved,
+    /// A server drops a connection without saying so, or ignores its timeout
+    Connection,
+    /// A server panics, or exits without a cause
+    Crash,
+}
+
+impl Check {
+    /// Whether the model is of no use afterwards, so that the run ends.
+    pub(super) fn ends_run(self) -> bool {
+        use Check::*;
+        matches!(self, Lost | Changed | Doubled | Invented | Unavailable | Voters | Behind | Stuck)
+    }
+}
+
+impl fmt::Display for Check {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.to_possible_value().expect("each has a name").get_name())
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Finding {
+    pub(crate) check: Check,
+    pub(crate) text: String,
+}
+
+impl fmt::Display for Finding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.check, self.text)
+    }
+}
+
+pub(super) type Checked = Result<(), Finding>;
+
+/// Returns a [`Finding`] unless a condition holds.
+macro_rules! check {
+    ($condition:expr, $check:ident, $($text:tt)+) => {
+        if $condition {
+            Ok(())
+        } else {
+            Err($crate::cluster::Finding { check: $crate::cluster::Check::$check, text: format!($($text)+) })
+        }
+    };
+}
+
+/// Returns a [`Finding`] from the enclosing function unless a condition holds.
+macro_rules! ensure {
+    ($($arguments:tt)+) => {
+        $crate::cluster::finding::check!($($arguments)+)?
+    };
+}
+
+pub(super) use {check, ensure};

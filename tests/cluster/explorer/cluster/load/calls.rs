@@ -1,0 +1,78 @@
+//! Calls and queries a service over HTTP.
+
+use std::slice;
+
+use crate::cluster::Cluster;
+use crate::cluster::finding::{Checked, ensure};
+use crate::cluster::http::{API, Request};
+use crate::cluster::server::Server;
+use crate::cluster::service::Service;
+
+impl Cluster {
+    /// Now and then, it repeats the call although it was answered.
+    pub(super) async fn call(
+        &self,
+        service: &Service,
+        server: Option<&'static Server>,
+    ) -> Result<(), String> {
+        let number = self.next_number();
+        let (key, body) = (format!("call-{number}"), service.draw_call(number));
+        let request =
+            Request { line: format!("POST {API}/{}/call", service.name), key: Some(&key), body: &body };
+        self.note_sent(&key);
+        let times = if server.is_none() && fastrand::u8(..5) == 0 { 2 } else { 1 };
+        for time in 0..times {
+            let sent = self.send_until_answered(&service.name, server, &request, slice::from_ref(&key)).await;
+            let Some(mut acknowledged) = sent.map_err(|response| response.to_string())? else { break };
+            if time > 0 {
+                acknowledged.earlier_end = 0;
+            }
+            self.note(self.note_acknowledged(&service.name, &acknowledged, &key));
+            let response = acknowledged.response.json();
+            let (sequence, reply) =
+                (response["sequence"].as_u64().unwrap_or(0), response["reply"].to_string());
+            let checked = self.model.borrow_mut().log(&service.name).note_reply(sequence, reply);
+            self.note(checked);
+        }
+        Ok(())
+    }
+
+    pub(super) async fn query(&self, service: &Service) {
+        // A server that is cut off holds up its query, and so must not hold up the others.
+        futures_util::future::join_all(self.members().into_iter().map(async |server| {
+            self.note(self.query_one(service, server).await);
+        }))
+        .await;
+    }
+
+    async fn query_one(&self, service: &Service, server: &Server) -> Checked {
+        let Some(query) = fastrand::choice(&service.queries) else { return Ok(()) };
+        let is_linearizable = self.is_replicated.get() && fastrand::u8(..4) > 0;
+        let name = query.name.as_ref().map(|name| format!("/{name}")).unwrap_or_default();
+        let parameter = if is_linearizable { "?linearizable=true&timeout=0.3" } else { "" };
+        let era = self.model.borrow().era;
+        // A standby that has read an event may not have applied it, so only answered calls count.
+        let answered = self.model.borrow().logs[&service.name].replies.keys().next_back().copied();
+        if !self.model.borrow().trusts(&service.name, era) || !server.is_up() {
+            return Ok(());
+        }
+        let response = self
+            .ask(server, format!("POST {API}/{}/query{name}{parameter}", service.name), &query.body)
+            .await;
+        let mut model = self.model.borrow_mut();
+        if !response.is_ok() || !model.trusts(&service.name, era) {
+            return Ok(());
+        }
+        let (answer, answered) = (response.json(), answered.map_or(-1, u64::cast_signed));
+        let seen = answer["sequence"].as_i64().unwrap_or(-1);
+        ensure!(
+            seen >= answered || !is_linearizable,
+            StaleRead,
+            "{server} has seen {seen}, after call {answered}"
+        );
+        if server.is_apart.get() {
+            return Ok(());
+        }
+        model.log(&service.name).note_answer(seen, &(name + &query.body), answer["reply"].to_string())
+    }
+}

@@ -1,0 +1,192 @@
+//! The clients. Each sends one request after the other to any member, and tells the model what it learns.
+
+mod calls;
+mod group;
+mod input;
+mod publish;
+mod read;
+mod session;
+
+use std::cell::{Cell, RefCell};
+use std::time::Duration;
+
+use serde_json::Value;
+
+use super::Cluster;
+use super::http::{Request, Response};
+use super::model::Sent;
+use super::server::Server;
+use crate::tracer::tasks::{self, now, sleep, timeout, up_to};
+
+/// A longer text isn't an event's name. Its beginning and its checksum are.
+const MAX_NAME_BYTES: usize = 80;
+
+/// For how long a client repeats a request.
+const RETRY_TIME: Duration = Duration::from_secs(5);
+const MAX_RETRY_PAUSE: Duration = Duration::from_millis(400);
+
+/// Readers and the group's worker are needed even if only `burst` publishes.
+const DEFAULT_PACE: Duration = Duration::from_millis(500);
+
+/// So long after a step, clients are at half their pace.
+const BUSY_TIME: Duration = Duration::from_secs(2);
+
+pub(super) struct State {
+    /// Set while the cluster settles. Clients then publish nothing new.
+    pub(super) is_resting: Cell<bool>,
+    pub(super) has_true_clocks: Cell<bool>,
+    /// False once an operator has removed events, which the archive keeps.
+    pub(super) has_exact_archive: Cell<bool>,
+    stirred_at: Cell<Duration>,
+    numbers: Cell<u64>,
+    /// The events in the input's present file.
+    input_lines: RefCell<Vec<String>>,
+}
+
+impl Default for State {
+    fn default() -> Self {
+        Self {
+            is_resting: Cell::new(true),
+            has_true_clocks: Cell::new(true),
+            has_exact_archive: Cell::new(true),
+            stirred_at: Cell::default(),
+            numbers: Cell::new(0),
+            input_lines: RefCell::default(),
+        }
+    }
+}
+
+pub(super) fn name_of(data: &Value) -> String {
+    let text = data.to_string();
+    if text.len() <= MAX_NAME_BYTES {
+        return text;
+    }
+    let start: String = text.chars().take(MAX_NAME_BYTES / 4).collect();
+    format!("{start}…{:08x}", crc32c::crc32c(text.as_bytes()))
+}
+
+/// A response that the model may rely on.
+struct Acknowledged {
+    server: &'static Server,
+    response: Response,
+    /// The pipeline's known end when the request was first sent.
+    earlier_end: u64,
+}
+
+impl Cluster {
+    pub(super) fn start_load(&'static self) {
+        let slow_pace = self.setup.pace.map_or(DEFAULT_PACE, |pace| (pace * 3).max(DEFAULT_PACE / 2));
+        self.repeat(slow_pace, async || self.read_some().await);
+        tasks::spawn(self.work_for_group(slow_pace));
+        let Some(pace) = self.setup.pace else { return };
+        for _ in 0..2 {
+            self.repeat(pace * 2, async || _ = self.write(None, self.setup.padding).await);
+            if self.setup.conditions {
+                let mut last = None;
+                self.repeat(pace * 2, async move || last = self.append_conditionally(last).await);
+            }
+        }
+        if self.setup.input {
+            self.repeat(pace * 2, async || self.append_to_input());
+        }
+        if let Some(service) = &self.service {
+            self.repeat(pace * 2, async || self.query(service).await);
+            if self.setup.connect {
+                tasks::spawn(self.hold_session(service, pace * 2));
+            }
+        }
+    }
+
+    fn repeat(&'static self, pace: Duration, mut job: impl AsyncFnMut() + 'static) {
+        tasks::spawn(async move {
+            loop {
+                self.pause(pace).await;
+                tasks::until(|| !self.load.is_resting.get()).await;
+                job().await;
+            }
+        });
+    }
+
+    /// Pauses grow with the time since the last step. So requests crowd around the faults, a long wait costs
+    /// little, and pipelines go idle in it.
+    async fn pause(&self, pace: Duration) {
+        let stirred_at = self.load.stirred_at.get();
+        let slowdown = 1.0 + (now() - stirred_at).div_duration_f64(BUSY_TIME).powi(2);
+        let is_stirred = || self.load.stirred_at.get() != stirred_at;
+        if timeout(up_to(pace * 2).mul_f64(slowdown), tasks::until(is_stirred)).await.is_some() {
+            sleep(up_to(pace * 2)).await;
+        }
+    }
+
+    /// Brings the clients back to their pace.
+    pub(super) fn stir(&self) {
+        self.load.stirred_at.set(now());
+        tasks::announce();
+    }
+
+    /// Returns a number that nothing else in the run has.
+    pub(super) fn next_number(&self) -> u64 {
+        self.load.numbers.update(|number| number + 1);
+        self.load.numbers.get()
+    }
+
+    fn note_sent(&self, name: &str) {
+        self.model.borrow_mut().sent.insert(name.to_owned(), Sent { time: now(), is_retried: false });
+    }
+
+    /// Publishes to `orders` or calls the service, through this server or any. Returns the last response.
+    pub(super) async fn write(&self, server: Option<&'static Server>, padding: u32) -> Result<(), String> {
+        match &self.service {
+            Some(service) if fastrand::u8(..3) > 0 => self.call(service, server).await,
+            _ => self.publish(server, padding).await,
+        }
+    }
+
+    /// Writes once to each pipeline that clients use.
+    pub(super) async fn probe(&self, server: Option<&'static Server>) -> Result<(), String> {
+        if let Some(service) = &self.service {
+            self.call(service, server).await?;
+        }
+        self.publish(server, 0).await
+    }
+
+    pub(super) async fn burst(&self, requests: u32, padding: u32) {
+        for done in 0..requests {
+            if let Err(response) = self.write(None, padding).await {
+                return self.tell(&format!("  it ends after {done} requests, with {response}"));
+            }
+        }
+    }
+
+    /// Repeats a request that carries the events `names`, until it is acknowledged or refused for good.
+    /// Returns `Ok(None)` for an acknowledgement that proves nothing.
+    async fn send_until_answered(
+        &self,
+        pipeline: &str,
+        only_server: Option<&'static Server>,
+        request: &Request<'_>,
+        names: &[String],
+    ) -> Result<Option<Acknowledged>, Response> {
+        let (era, deadline) = (self.model.borrow().era, now() + RETRY_TIME);
+        let was_trusted = self.model.borrow().trusts(pipeline, era);
+        let earlier_end = self.model.borrow().logs[pipeline].end();
+        let mut is_local = false;
+        loop {
+            let server = only_server.unwrap_or_else(|| self.any_member());
+            is_local |=
+                server.is_apart.get() && self.model.borrow().streams().iter().any(|it| it == pipeline);
+            let response = self.request(server, request).await;
+            if response.is_ok() {
+                let counts = was_trusted && !is_local && self.model.borrow().trusts(pipeline, era);
+                return Ok(counts.then_some(Acknowledged { server, response, earlier_end }));
+            }
+            if (400..500).contains(&response.status) || now() > deadline || only_server.is_some() {
+                return Err(response);
+            }
+            for name in names {
+                self.model.borrow_mut().sent.get_mut(name).expect("it was sent").is_retried = true;
+            }
+            sleep(up_to(MAX_RETRY_PAUSE)).await;
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! Reads events from any replica.
+
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+
+use super::name_of;
+use crate::cluster::Cluster;
+use crate::cluster::finding::{Checked, ensure};
+use crate::cluster::http::API;
+use crate::cluster::model::Kind;
+use crate::cluster::server::Server;
+
+/// A reader gets so many of the last events.
+const TAIL_EVENTS: u64 = 20;
+
+impl Cluster {
+    pub(super) async fn read_some(&self) {
+        let pipelines: Vec<_> = self.model.borrow().logs.keys().cloned().collect();
+        let pipeline = fastrand::choice(pipelines).expect("there is a pipeline");
+        // Reads fail during faults. Whether they work afterwards is checked when the cluster settles.
+        let _ = self.read(self.any_member(), &pipeline, &format!("?from=-{TAIL_EVENTS}")).await;
+    }
+
+    /// Returns the data of the events by their sequences, or the server's error.
+    pub(in crate::cluster) async fn read(
+        &self,
+        server: &Server,
+        pipeline: &str,
+        query: &str,
+    ) -> Result<BTreeMap<u64, Value>, String> {
+        let era = self.model.borrow().era;
+        let counts = || {
+            let model = self.model.borrow();
+            model.trusts(pipeline, era) && model.logs[pipeline].trusts_reads && !server.is_apart.get()
+        };
+        let counted = counts();
+        let response = self.get(server, &format!("{API}/{pipeline}/events{query}")).await;
+        if !response.is_ok() {
+            return Err(response.to_string());
+        }
+        let mut events = BTreeMap::new();
+        for event in serde_json::Deserializer::from_slice(&response.body).into_iter::<Value>() {
+            let mut event = event.map_err(|error| format!("a line isn't JSON: {error}"))?;
+            // An error can be the last line.
+            let Some(sequence) = event["sequence"].as_u64().filter(|_| event["code"].is_null()) else {
+                return Err(event.to_string());
+            };
+            if counted && counts() {
+                let previous = events.last_key_value().map(|(previous, _)| *previous);
+                self.note(self.note_read(server, pipeline, previous, &event));
+            }
+            events.insert(sequence, event["data"].take());
+        }
+        Ok(events)
+    }
+
+    fn note_read(&self, server: &Server, pipeline: &str, previous: Option<u64>, event: &Value) -> Checked {
+        let mut model = self.model.borrow_mut();
+        let (sequence, kind) = (event["sequence"].as_u64().unwrap_or(0), model.logs[pipeline].kind);
+        if let Some(previous) = previous {
+            let follows = sequence == previous + 1 || kind == Kind::Calls && sequence > previous;
+            ensure!(follows, Lost, "on {server}, {pipeline}/{sequence} follows {previous}");
+        }
+        let data = name_of(&event["data"]);
+        let name = match (kind, event["id"].as_str()) {
+            (Kind::Stream, _) => data,
+            (Kind::Calls, Some(key)) => key.to_owned(),
+            (Kind::Calls, None) if model.sent.contains_key(&data) => data,
+            (Kind::Outputs, _) if self.service.as_ref().is_some_and(|it| it.unique_outputs) => data,
+            // What a service writes by itself needn't be unique.
+            (Kind::Calls | Kind::Outputs, _) => format!("{data}@{sequence}"),
+        };
+        model.observe(pipeline, sequence, &name, &format!("a read from {server}"))
+    }
+}

@@ -1,0 +1,287 @@
+//! Plays a scenario on virtual hosts, and checks the cluster's promises.
+//!
+//! | module | job |
+//! |---|---|
+//! | `server`, `http` | starts servers and commands, and sends requests |
+//! | `load` | the clients |
+//! | `faults`, `damage`, `operator` | the steps |
+//! | `model`, `service` | what clients were told, and what follows from it |
+//! | `status` | compares what servers say with what is so, at all times |
+//! | `settle`, `verify` | ends all faults, waits for the recovery, and reads every replica |
+
+mod damage;
+mod faults;
+mod finding;
+mod http;
+mod load;
+mod model;
+mod operator;
+mod server;
+mod service;
+mod settle;
+mod status;
+#[cfg(test)]
+mod tests;
+mod verify;
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::future::pending;
+use std::io;
+use std::path::PathBuf;
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::future::select;
+use serde::{Deserialize, Serialize};
+
+use crate::scenario::{Action, Scenario, Setup, Step, Who};
+use crate::tracer::tasks::{self, TaskId, now, sleep};
+use crate::tracer::{Host, Machines, Settings, trace};
+use finding::Checked;
+pub(crate) use finding::{Check, Finding};
+use model::{Existence, Kind, Log, Model, ORDERS, TARGETS};
+use operator::Backup;
+use server::{Build, Server};
+pub(crate) use service::Service;
+
+/// What a run needs from the real machine.
+pub(crate) struct Programs {
+    pub(crate) tested: PathBuf,
+    pub(crate) release: Option<PathBuf>,
+    pub(crate) service: Option<Service>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Report {
+    /// The first finding of each check.
+    pub(crate) findings: Vec<Finding>,
+    /// What happened, with virtual times and the names of the servers.
+    pub(crate) history: Vec<String>,
+    pub(crate) logs: String,
+    pub(crate) trace: trace::Summary,
+    pub(crate) virtual_time: Duration,
+    /// The actions and faults that took place. Waits and skipped steps don't count.
+    pub(crate) actions: u64,
+    /// The steps that didn't apply. The history has the reasons.
+    pub(crate) skipped: u64,
+}
+
+/// Why a step doesn't apply.
+type Skipped = &'static str;
+
+struct Cluster {
+    setup: Setup,
+    service: Option<Service>,
+    has_release: bool,
+    machines: &'static Machines,
+    /// Where the clients run. No fault affects their links.
+    clients: &'static Host,
+    /// Where the CLI runs.
+    operator: &'static Server,
+    /// All servers, including those that have left.
+    servers: RefCell<Vec<&'static Server>>,
+    /// In the order of the letters by which steps name them.
+    members: RefCell<Vec<&'static Server>>,
+    /// The last server that was seen to lead the [main pipeline](Self::main_pipeline).
+    leader: Cell<Option<&'static Server>>,
+    is_replicated: Cell<bool>,
+    secrets: RefCell<Vec<String>>,
+    model: RefCell<Model>,
+    backup: RefCell<Option<Backup>>,
+    load: load::State,
+    /// The tasks that will begin or end a fault.
+    pending_faults: RefCell<Vec<TaskId>>,
+    /// Whether nothing has happened since the cluster settled.
+    is_whole: Cell<bool>,
+    unsettled: Cell<Unsettled>,
+    report: RefCell<Report>,
+}
+
+/// What an operator has begun since the cluster last settled.
+#[derive(Clone, Copy, Default)]
+struct Unsettled {
+    members: bool,
+    definitions: bool,
+    /// A change has got no clear response, and may still take effect.
+    request: bool,
+    stopped_stages: bool,
+}
+
+/// The process must have been [isolated](crate::tracer::isolate).
+pub(crate) fn run(scenario: Scenario, programs: Programs) -> io::Result<Report> {
+    let setup = scenario.setup();
+    fastrand::seed(setup.seed);
+    let cluster: &'static Cluster = Box::leak(Box::new(Cluster::new(setup, programs)?));
+    tasks::run(async move {
+        let has_ended = || cluster.report.borrow().findings.iter().any(|it| it.check.ends_run());
+        select(pin!(cluster.play(&scenario)), pin!(tasks::until(has_ended))).await;
+    });
+    let servers = cluster.servers.take();
+    servers.iter().for_each(|server| cluster.note(server.check_output()));
+    let logs =
+        servers.iter().map(|server| format!("== {}\n{}", server.host.name, server.output(0))).collect();
+    Ok(Report { logs, trace: trace::summary(), virtual_time: now(), ..cluster.report.take() })
+}
+
+impl Cluster {
+    fn new(setup: Setup, programs: Programs) -> io::Result<Self> {
+        let mut builds = vec![(Build::Tested.directory(), programs.tested)];
+        builds.extend(programs.release.map(|release| (Build::Release.directory(), release)));
+        let has_release = builds.len() > 1;
+        let settings =
+            Settings { builds, cores: setup.cores, sync_time: setup.sync, has_stalls: setup.stalls };
+        let machines = Machines::new(settings)?;
+        for directory in ["config", "archive", "input"] {
+            std::fs::create_dir(machines.shared.root.join(directory))?;
+        }
+
+        let existence = if setup.configured { Existence::Live } else { Existence::Deleted };
+        let mut logs = BTreeMap::from([(ORDERS.into(), Log::new(Kind::Stream, existence, &setup.retention))]);
+        if let Some(retention) = &setup.routes {
+            logs.extend(TARGETS.map(|name| (name.into(), Log::new(Kind::Stream, existence, retention))));
+        }
+        if let Some(service) = &programs.service {
+            logs.insert(service.name.clone(), Log::new(Kind::Calls, Existence::Live, "all"));
+            logs.insert(service.outputs(), Log::new(Kind::Outputs, Existence::Live, "all"));
+        }
+        let forgets_keys = logs.values().any(|log| !log.keeps_all());
+        Ok(Self {
+            service: programs.service,
+            has_release,
+            machines,
+            clients: machines.add_host("clients")?,
+            operator: Server::new(machines.add_host("operator")?, Build::Tested),
+            servers: RefCell::default(),
+            members: RefCell::default(),
+            leader: Cell::new(None),
+            is_replicated: Cell::new(setup.servers > 1),
+            secrets: RefCell::new(vec!["the secret of a virtual cluster".to_owned()]),
+            model: RefCell::new(Model { logs, forgets_keys, ..Model::default() }),
+            backup: RefCell::default(),
+            load: load::State::default(),
+            pending_faults: RefCell::default(),
+            is_whole: Cell::new(false),
+            unsettled: Cell::default(),
+            report: RefCell::default(),
+            setup,
+        })
+    }
+
+    async fn play(&'static self, scenario: &Scenario) {
+        for _ in 0..self.setup.servers {
+            self.add_member();
+        }
+        tasks::spawn(self.watch_status());
+        self.settle().await;
+        self.start_load();
+        for step in scenario.steps() {
+            self.take(step).await;
+        }
+        self.tell("the steps are over");
+        if let Some(group) = &mut self.model.borrow_mut().group {
+            group.is_idle = false;
+        }
+        self.settle().await;
+        while self.try_new_pipeline().await.is_err() {
+            self.settle().await;
+        }
+    }
+
+    async fn take(&'static self, Step { text, action, interruption }: Step) {
+        if self.must_settle_before(&action) {
+            self.settle().await;
+        }
+        self.tell(&text);
+        self.stir();
+        if let Some(interruption) = interruption {
+            self.later(interruption.delay, async move {
+                self.tell("  the interruption begins");
+                self.report.borrow_mut().actions += 1;
+                self.inject(interruption.fault);
+            });
+        }
+        let is_wait = matches!(action, Action::Wait { .. });
+        match self.act(action).await {
+            Ok(()) => self.report.borrow_mut().actions += u64::from(!is_wait),
+            Err(reason) => {
+                self.tell(&format!("  skipped, because {reason}"));
+                self.report.borrow_mut().skipped += 1;
+            }
+        }
+    }
+
+    /// Adds a line to the history.
+    fn tell(&self, text: &str) {
+        self.report.borrow_mut().history.push(format!("{:8.3} s  {text}", now().as_secs_f64()));
+    }
+
+    /// Records a finding, unless its check has one already.
+    fn note(&self, checked: Checked) {
+        let Err(finding) = checked else { return };
+        if self.report.borrow().findings.iter().all(|other| other.check != finding.check) {
+            self.tell(&format!("FOUND {finding}"));
+            self.report.borrow_mut().findings.push(finding);
+            tasks::announce();
+        }
+    }
+
+    /// Records a finding after which the scenario can't go on.
+    async fn fail<T>(&self, finding: Finding) -> T {
+        assert!(finding.check.ends_run(), "{finding} doesn't end the run");
+        self.note(Err(finding));
+        pending().await
+    }
+
+    /// Runs a job after some time, unless the cluster settles first.
+    fn later(&'static self, delay: Duration, job: impl Future<Output = ()> + 'static) {
+        self.pending_faults.borrow_mut().push(tasks::spawn(async move {
+            sleep(delay).await;
+            self.stir();
+            job.await;
+        }));
+    }
+
+    fn update_unsettled(&self, change: impl FnOnce(&mut Unsettled)) {
+        let mut unsettled = self.unsettled.get();
+        change(&mut unsettled);
+        self.unsettled.set(unsettled);
+        self.is_whole.set(false);
+    }
+
+    /// Returns the pipeline whose leader the steps mean.
+    fn main_pipeline(&self) -> &str {
+        self.service.as_ref().map_or(ORDERS, |service| &service.name)
+    }
+
+    fn members(&self) -> Vec<&'static Server> {
+        self.members.borrow().clone()
+    }
+
+    fn any_member(&self) -> &'static Server {
+        fastrand::choice(self.members()).expect("a cluster has members")
+    }
+
+    /// Returns each server once, in the order in which they are named.
+    fn choose(&self, who: &Who) -> Vec<&'static Server> {
+        let members = self.members();
+        let named = match who {
+            Who::Leader => vec![self.leader.get().filter(|it| members.contains(it)).unwrap_or(members[0])],
+            Who::All => members,
+            Who::Operator => vec![self.operator],
+            Who::Places(places) => places.iter().map(|place| members[place % members.len()]).collect(),
+        };
+        let mut chosen = Vec::new();
+        for server in named {
+            if !chosen.contains(&server) {
+                chosen.push(server);
+            }
+        }
+        chosen
+    }
+
+    /// Returns the first server that is named.
+    fn one(&self, who: &Who) -> Result<&'static Server, Skipped> {
+        self.choose(who).into_iter().find(|it| *it != self.operator).ok_or("the operator isn't a server")
+    }
+}

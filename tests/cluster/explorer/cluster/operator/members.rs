@@ -1,0 +1,243 @@
+//! Changes the cluster: `docs/operating/replication.md` and `membership.md`.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use crate::cluster::finding::check;
+use crate::cluster::http::API;
+use crate::cluster::model::Kind;
+use crate::cluster::server::{Build, Ran, Server};
+use crate::cluster::{Cluster, Skipped};
+use crate::tracer::tasks::sleep;
+use crate::tracer::{DiskState, Exit, Image};
+
+const MAX_MEMBERS: usize = 6;
+
+/// How long an operator lets a server start before the next command.
+const START_TIME: Duration = Duration::from_secs(1);
+
+/// After this time without a majority, the servers raise their alert.
+const ALERT_TIME: Duration = Duration::from_secs(4);
+
+impl Cluster {
+    fn check_replicated(&self) -> Result<(), Skipped> {
+        if self.is_replicated.get() { Ok(()) } else { Err("it is a single server") }
+    }
+
+    /// Restarts a server, and makes a change while it is down.
+    async fn restart(&self, server: &Server, change: impl FnOnce()) {
+        self.hold_and_stop(&[server]).await;
+        change();
+        server.is_held.set(false);
+        self.start(server);
+    }
+
+    pub(super) async fn replicate_streams(&self, server: &Server) {
+        if !self.is_replicated.get() {
+            return;
+        }
+        sleep(START_TIME).await;
+        let streams = self.model.borrow().streams();
+        for pipeline in streams {
+            let line = format!("cluster replicate {pipeline}");
+            self.insist(&line, async || self.command(server, &line).await).await;
+        }
+    }
+
+    pub(super) async fn convert(&'static self) -> Result<(), Skipped> {
+        let first = self.members()[0];
+        if self.is_replicated.get() || first.defect.borrow().is_some() {
+            return Err("it is no intact single server");
+        }
+        self.restart(first, || {
+            self.is_replicated.set(true);
+            self.add_member();
+            self.add_member();
+        })
+        .await;
+        self.members().into_iter().for_each(|server| self.start(server));
+        self.replicate_streams(first).await;
+        self.settle().await;
+        Ok(())
+    }
+
+    pub(super) fn add(&self, peer: &Server) -> Result<(), Skipped> {
+        self.check_replicated()?;
+        if self.members().len() >= MAX_MEMBERS {
+            return Err("the cluster is large enough");
+        }
+        let new = self.add_member();
+        self.replace_data(new, &Image::empty_directory());
+        self.update_unsettled(|it| it.members = true);
+        self.tell(&format!("  the new server is {new}"));
+        self.start_among(new, &[new, peer]);
+        Ok(())
+    }
+
+    fn retire(&self, server: &Server) {
+        self.note(server.check_output());
+        server.kill();
+        self.members.borrow_mut().retain(|member| *member != server);
+        self.update_unsettled(|it| it.members = true);
+    }
+
+    /// The command must refuse if the others can't go on, so it may be run at any time.
+    pub(super) async fn leave(&self, server: &'static Server) -> Result<(), Skipped> {
+        if self.members().len() < 3 {
+            return Err("too few servers would remain");
+        }
+        let did_work = self.is_calm() && self.probe(None).await.is_ok();
+        let faults = self.report.borrow().actions;
+        let has_left = self.routine_command(server, "cluster leave").await.is_ok();
+        if has_left {
+            self.hold_and_stop(&[server]).await;
+            self.retire(server);
+        }
+        if did_work && self.report.borrow().actions == faults {
+            self.check_majority_works("after `cluster leave`").await;
+        }
+        if !has_left {
+            // It may have left all the same, which lasts until it restarts.
+            self.update_unsettled(|it| it.members = true);
+            self.restart(server, || ()).await;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn replace(
+        &'static self,
+        server: &'static Server,
+        is_dead: bool,
+    ) -> Result<(), Skipped> {
+        if !self.may_impair(server) || self.members().len() >= MAX_MEMBERS {
+            return Err("the others wouldn't be a good majority, or are too many");
+        }
+        if is_dead {
+            self.retire(server);
+        }
+        self.add(self.any_member())?;
+        self.settle().await;
+        if is_dead { Ok(()) } else { self.leave(server).await }
+    }
+
+    pub(super) async fn rename(&self, server: &Server) -> Result<(), Skipped> {
+        self.check_replicated()?;
+        self.update_unsettled(|it| it.members = true);
+        let name = format!("{}-{}", server.host.name, self.next_number());
+        self.restart(server, || drop(server.name.replace(name))).await;
+        Ok(())
+    }
+
+    pub(super) async fn move_to_new_address(&self, server: &Server) -> Result<(), Skipped> {
+        self.check_replicated()?;
+        self.update_unsettled(|it| it.members = true);
+        self.restart(server, || {
+            server.host.address.update(|old| Ipv4Addr::from_bits(old.to_bits() + 256));
+            self.write_host_names();
+        })
+        .await;
+        Ok(())
+    }
+
+    pub(super) async fn switch_build(&self, server: &Server, build: Build) -> Result<(), Skipped> {
+        if !self.has_release || server.build.get() == build {
+            return Err("there is no other build to run");
+        }
+        self.restart(server, || server.build.set(build)).await;
+        Ok(())
+    }
+
+    pub(super) async fn rotate_secret(&self) -> Result<(), Skipped> {
+        self.check_replicated()?;
+        let (old, new) =
+            (self.secrets.borrow()[0].clone(), format!("the secret with the number {}", self.next_number()));
+        for secrets in [vec![old.clone(), new.clone()], vec![new.clone(), old], vec![new]] {
+            self.secrets.replace(secrets);
+            for server in self.members() {
+                self.restart(server, || ()).await;
+                sleep(START_TIME).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Only the events that no survivor has may be lost.
+    pub(super) async fn recover(
+        &'static self,
+        mut survivors: Vec<&'static Server>,
+        resolves: bool,
+    ) -> Result<(), Skipped> {
+        let members = self.members();
+        survivors.retain(|server| members.contains(server));
+        survivors.truncate(members.len() / 2);
+        if survivors.is_empty() || members.iter().any(|server| server.is_impaired()) {
+            return Err("no intact minority would survive");
+        }
+        self.begin_era();
+        self.model.borrow_mut().is_suspended = true;
+        self.update_unsettled(|it| it.members = true);
+        let lost: Vec<_> = members.into_iter().filter(|server| !survivors.contains(server)).collect();
+        for server in &lost {
+            self.replace_data(server, &Image::empty_directory());
+            server.forgotten.take();
+            server.is_held.set(true);
+        }
+        // The manual says to start every survivor. A fault that interrupts this step may still hold one up.
+        self.machines.network.conditions.take();
+        for server in &survivors {
+            server.set_disk(DiskState::Healthy);
+            self.start(server);
+        }
+        sleep(ALERT_TIME).await;
+
+        let chosen = survivors[0];
+        let ends = self.ends_on(if resolves { &survivors[..1] } else { &survivors }).await;
+        self.tell(&format!("  the survivors have {ends:?}"));
+        for pipeline in ends.keys().filter(|_| resolves) {
+            // It refuses for a pipeline that has a leader, which then loses nothing.
+            self.command(chosen, &format!("cluster resolve {pipeline}")).await;
+        }
+        self.insist("cluster recover", async || self.run_recover(chosen).await).await;
+        for (pipeline, log) in &mut self.model.borrow_mut().logs {
+            log.rewind(ends.get(pipeline).copied().unwrap_or(0));
+        }
+        // Until a survivor has found the new history, it may serve events that were dropped.
+        lost.iter().for_each(|server| server.is_held.set(false));
+        self.settle().await;
+        Ok(())
+    }
+
+    /// A recovery that has changed nothing counts as failed, whatever its exit code.
+    async fn run_recover(&self, server: &Server) -> Ran {
+        let disturbed_at = server.disturbed_at.get();
+        let ran = self.command(server, "cluster recover --yes").await;
+        if !ran.is_ok() {
+            return ran;
+        }
+        sleep(ALERT_TIME).await;
+        if self.replica(server, self.main_pipeline()).await["leader"].is_string() {
+            return ran;
+        }
+        let has_cause =
+            !server.is_up() || server.disturbed_at.get() != disturbed_at || !self.has_good_links();
+        self.note(check!(has_cause, FalseExit, "there is no leader, but `cluster recover` had {ran}"));
+        Ran { exit: Exit::Code(1), ..ran }
+    }
+
+    /// Returns the highest end of each replicated pipeline on those of the servers that respond.
+    async fn ends_on(&self, servers: &[&Server]) -> BTreeMap<String, u64> {
+        let mut ends = BTreeMap::new();
+        let logs = self.model.borrow().logs.clone();
+        for (pipeline, _) in logs.into_iter().filter(|(_, log)| log.kind != Kind::Outputs) {
+            let mut end = 0;
+            for server in servers {
+                end = end.max(
+                    self.get(server, &format!("{API}/{pipeline}")).await.json()["next"].as_u64().unwrap_or(0),
+                );
+            }
+            ends.insert(pipeline, end);
+        }
+        ends
+    }
+}

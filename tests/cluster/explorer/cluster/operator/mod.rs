@@ -1,0 +1,176 @@
+//! Carries out each step as an operator would, who follows `docs/operating`.
+
+mod backups;
+mod definitions;
+mod members;
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
+use super::finding::check;
+use super::http::API;
+use super::model::ORDERS;
+use super::server::{Build, READ_TIMEOUT, Ran, Server};
+use super::{Check, Cluster, Finding, Skipped};
+use crate::scenario::Action;
+use crate::tracer::tasks::{sleep, timeout};
+pub(super) use backups::Backup;
+
+/// An operator repeats a command so often, and then ends all faults and repeats it as often again.
+const ATTEMPTS: u32 = 4;
+const RETRY_PAUSE: Duration = Duration::from_secs(3);
+
+impl Cluster {
+    /// Whether the manual asks for a cluster that is whole, or the model needs one.
+    pub(super) fn must_settle_before(&self, action: &Action) -> bool {
+        let unsettled = self.unsettled.get();
+        let is_too_much =
+            |who| self.is_replicated.get() && self.one(who).is_ok_and(|it| !self.may_impair(it));
+        let is_needed = match action {
+            Action::Damage { server, .. } | Action::Wipe { server } | Action::Copy { to: server, .. } => {
+                is_too_much(server) || unsettled.members
+            }
+            Action::Leave { .. } | Action::Rename { .. } | Action::Move { .. } => unsettled.members,
+            Action::Recover { .. } => {
+                unsettled.members || unsettled.definitions || self.members().iter().any(|it| it.is_impaired())
+            }
+            Action::CopyAll
+            | Action::Revert { .. }
+            | Action::SpoilInput
+            | Action::Backup { .. }
+            | Action::Restore { .. }
+            | Action::RestoreCluster { .. }
+            | Action::RestoreServer { .. }
+            | Action::Convert
+            | Action::Add { .. }
+            | Action::Replace { .. }
+            | Action::RotateSecret => true,
+            _ => false,
+        };
+        is_needed && !self.is_whole.get()
+    }
+
+    pub(super) async fn act(&'static self, action: Action) -> Result<(), Skipped> {
+        match action {
+            Action::Fault(fault) => self.inject(fault),
+            Action::Wait { time } => sleep(time).await,
+            Action::Settle => self.settle().await,
+            Action::Burst { requests, padding } => self.burst(requests, padding).await,
+            Action::Stall { server } => self.stall(self.one(&server)?).await?,
+            Action::Start { servers } => self.choose(&servers).into_iter().for_each(|it| self.start(it)),
+
+            Action::Damage { server, harm, file, last, live } => {
+                self.damage(self.one(&server)?, harm, &file, last, live).await?;
+            }
+            Action::Wipe { server } => self.wipe(self.one(&server)?)?,
+            Action::Copy { from, to } => self.copy(self.one(&from)?, self.one(&to)?).await?,
+            Action::CopyAll => self.copy_all().await,
+            Action::Revert { server, time } => self.revert(self.one(&server)?, time).await?,
+
+            Action::Promote { server, pipeline } => {
+                self.promote(self.one(&server)?, pipeline.map_or(self.main_pipeline(), |it| it.name()))
+                    .await?;
+            }
+            Action::Change { server, pipeline, retention } => {
+                self.change(self.one(&server)?, pipeline.name(), &retention).await?;
+            }
+            Action::Edit { one, other } => self.edit(self.one(&one)?, self.one(&other)?).await?,
+            Action::Delete { server, pipeline } => self.delete(self.one(&server)?, pipeline.name()).await?,
+            Action::Create { server } => self.create(self.one(&server)?).await?,
+            Action::Group { server, idle } => self.replace_group(self.one(&server)?, idle).await?,
+            Action::StopStages { server } => self.stop_stages(self.one(&server)?).await,
+            Action::Snapshot { server } => {
+                let service = self.service.as_ref().ok_or("there is no service")?;
+                self.routine_command(self.one(&server)?, &format!("service snapshot {}", service.name)).await;
+            }
+            Action::RotateInput => self.rotate_input()?,
+            Action::SpoilInput => self.spoil_input().await?,
+
+            Action::Backup { server } => self.back_up(self.one(&server)?).await,
+            Action::Restore { server } => self.restore(self.one(&server)?).await?,
+            Action::RestoreCluster { server } => self.restore_cluster(self.one(&server)?).await?,
+            Action::RestoreServer { server } => self.restore_server(self.one(&server)?).await?,
+
+            Action::Convert => self.convert().await?,
+            Action::Add { peer } => self.add(self.one(&peer)?)?,
+            Action::Leave { server } => self.leave(self.one(&server)?).await?,
+            Action::Replace { server, dead } => self.replace(self.one(&server)?, dead).await?,
+            Action::Rename { server } => self.rename(self.one(&server)?).await?,
+            Action::Move { server } => self.move_to_new_address(self.one(&server)?).await?,
+            Action::Recover { survivors, resolve } => self.recover(self.choose(&survivors), resolve).await?,
+            Action::RotateSecret => self.rotate_secret().await?,
+            Action::Upgrade { server } => self.switch_build(self.one(&server)?, Build::Tested).await?,
+            Action::RollBack { server } => self.switch_build(self.one(&server)?, Build::Release).await?,
+        }
+        Ok(())
+    }
+
+    /// Runs a command that must succeed if the cluster is whole.
+    async fn routine_command(&self, server: &Server, line: &str) -> Ran {
+        let ran = self.command(server, line).await;
+        let may_fail = !self.is_whole.get() || server.defect.borrow().is_some();
+        self.note(check!(ran.is_ok() || may_fail, CommandFailed, "`{line}` against {server} has {ran}"));
+        ran
+    }
+
+    /// Repeats a command without which the procedure can't go on.
+    async fn insist(&self, line: &str, mut attempt: impl AsyncFnMut() -> Ran) {
+        for number in 1.. {
+            let ran = attempt().await;
+            if ran.is_ok() {
+                return;
+            }
+            if number == ATTEMPTS {
+                self.end_faults();
+                self.members().into_iter().for_each(|server| self.start(server));
+            } else if number == 2 * ATTEMPTS {
+                let text = format!("`{line}` keeps failing, with {ran}");
+                return self.fail(Finding { check: Check::Unavailable, text }).await;
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// The caller must release the servers.
+    pub(super) async fn hold_and_stop(&self, servers: &[&Server]) {
+        self.is_whole.set(false);
+        servers.iter().for_each(|server| server.is_held.set(true));
+        join_all(servers.iter().map(|server| server.stop())).await;
+    }
+
+    /// Call this before removing events. Whatever has positions in them is no longer checked.
+    pub(super) fn begin_era(&self) {
+        let mut model = self.model.borrow_mut();
+        model.begin_era();
+        model.group = None;
+        self.load.has_exact_archive.set(false);
+    }
+
+    async fn promote(&self, server: &'static Server, pipeline: &str) -> Result<(), Skipped> {
+        if !self.is_replicated.get() || !self.model.borrow().logs.contains_key(pipeline) {
+            return Err("there is no such replicated pipeline");
+        }
+        let is_promoted = self.routine_command(server, &format!("cluster promote {pipeline}")).await.is_ok();
+        if is_promoted && pipeline == self.main_pipeline() {
+            self.leader.set(Some(server));
+        }
+        Ok(())
+    }
+
+    async fn stall(&self, server: &Server) -> Result<(), Skipped> {
+        let started_at = server.disturbed_at.get();
+        let mut connection = self.connect(server).await.map_err(|_| "the server is down")?;
+        let line = format!("POST {API}/{ORDERS}/events");
+        connection.send(&line, "Content-Length: 2\r\n", "{").await.map_err(|_| "the server is down")?;
+        let limit = READ_TIMEOUT * 3 / 2;
+        let has_ended = timeout(limit, connection.receive_more()).await.is_some();
+        let has_cause = !server.is_up() || server.disturbed_at.get() != started_at;
+        self.note(check!(
+            has_ended || has_cause,
+            Connection,
+            "{server} still waits for a body after {limit:?}"
+        ));
+        Ok(())
+    }
+}

@@ -1,0 +1,325 @@
+//! Configures, starts and stops servers, and runs the CLI.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::fmt::{self, Write};
+use std::fs;
+use std::net::SocketAddrV4;
+use std::rc::Rc;
+use std::time::Duration;
+
+use nix::sys::signal::Signal;
+use serde_json::{Value, json};
+
+use super::Cluster;
+use super::damage::Defect;
+use super::finding::{Checked, ensure};
+use super::http::{Connection, TOKEN, TOKEN_SHA256};
+use super::model::ORDERS;
+use crate::scenario::Names;
+use crate::tracer::tasks::{now, timeout};
+use crate::tracer::{DiskState, Exit, Host, Process};
+
+pub(super) const DATA: &str = "/disk/data";
+pub(super) const ARCHIVE: &str = "/shared/archive";
+pub(super) const INPUT: &str = "/shared/input/orders.ndjson";
+pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(10);
+
+const HTTP_PORT: u16 = 8_080;
+const PEER_PORT: u16 = 7_946;
+
+/// The manual promises an exit within 35 s of SIGTERM.
+const STOP_TIME: Duration = Duration::from_secs(40);
+
+/// After this time, the operator gives up on a command.
+const COMMAND_TIME: Duration = Duration::from_secs(90);
+
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Build {
+    Tested,
+    Release,
+}
+
+impl Build {
+    pub(super) fn directory(self) -> &'static str {
+        match self {
+            Self::Tested => "tested",
+            Self::Release => "release",
+        }
+    }
+}
+
+pub(super) struct Server {
+    pub(super) host: &'static Host,
+    pub(super) name: RefCell<String>,
+    pub(super) build: Cell<Build>,
+    /// All that it has run, the latest last.
+    processes: RefCell<Vec<Rc<Process>>>,
+    /// Whether the latest process has been told to end, or is a command.
+    pub(super) is_ending: Cell<bool>,
+    /// Whether the latest process has met a faulty disk or resolver, and so may exit with an error.
+    pub(super) may_exit: Cell<bool>,
+    /// Set while an operator works on it. Nothing else starts it meanwhile.
+    pub(super) is_held: Cell<bool>,
+    /// Set while it has local pipelines in place of the cluster's, so that their events prove nothing.
+    pub(super) is_apart: Cell<bool>,
+    /// When it last started, was paused or resumed, or its disk's state changed.
+    pub(super) disturbed_at: Cell<Duration>,
+    /// Set until the cluster settles, if its disk is new or has lost data: the known end of each pipeline then.
+    pub(super) forgotten: RefCell<Option<BTreeMap<String, u64>>>,
+    pub(super) defect: RefCell<Option<Defect>>,
+    pub(super) idle_connections: RefCell<Vec<Connection>>,
+}
+
+/// The result of a command.
+pub(super) struct Ran {
+    pub(super) exit: Exit,
+    pub(super) output: String,
+}
+
+impl Ran {
+    pub(super) fn is_ok(&self) -> bool {
+        self.exit == Exit::Code(0)
+    }
+}
+
+impl fmt::Display for Ran {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.exit, excerpt(&self.output))
+    }
+}
+
+/// Shortens a text to a part of one line.
+pub(super) fn excerpt(text: &str) -> String {
+    text.split_whitespace().collect::<Vec<_>>().join(" ").chars().take(400).collect()
+}
+
+impl PartialEq for Server {
+    fn eq(&self, other: &Self) -> bool {
+        std::ptr::eq(self, other)
+    }
+}
+
+impl fmt::Display for Server {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.name.borrow())
+    }
+}
+
+impl Server {
+    pub(super) fn new(host: &'static Host, build: Build) -> &'static Self {
+        Box::leak(Box::new(Self {
+            host,
+            name: RefCell::new(host.name.clone()),
+            build: Cell::new(build),
+            processes: RefCell::default(),
+            is_ending: Cell::new(false),
+            may_exit: Cell::new(false),
+            is_held: Cell::new(false),
+            is_apart: Cell::new(false),
+            disturbed_at: Cell::new(now()),
+            forgotten: RefCell::default(),
+            defect: RefCell::default(),
+            idle_connections: RefCell::default(),
+        }))
+    }
+
+    pub(super) fn http_address(&self) -> SocketAddrV4 {
+        SocketAddrV4::new(self.host.address.get(), HTTP_PORT)
+    }
+
+    /// Returns its process, unless that has ended.
+    pub(super) fn process(&self) -> Option<Rc<Process>> {
+        self.processes.borrow().last().filter(|process| process.exit().is_none()).cloned()
+    }
+
+    /// Whether it runs, and is neither paused nor stopping.
+    pub(super) fn is_up(&self) -> bool {
+        !self.is_ending.get() && self.process().is_some_and(|process| !process.is_paused())
+    }
+
+    pub(super) fn starts(&self) -> usize {
+        self.processes.borrow().len()
+    }
+
+    /// Returns the output of its processes, from this start on.
+    pub(super) fn output(&self, start: usize) -> String {
+        self.processes.borrow()[start..].iter().map(|process| process.output()).collect()
+    }
+
+    /// Checks that its latest process hasn't panicked, or ended without a cause.
+    pub(super) fn check_output(&self) -> Checked {
+        let Some(process) = self.processes.borrow().last().cloned() else { return Ok(()) };
+        let output = process.output();
+        let panic = output.find("panicked at").map(|start| excerpt(&output[start..]));
+        ensure!(panic.is_none(), Crash, "{self} has {}", panic.unwrap_or_default());
+        let Some(exit) = process.exit().filter(|_| !self.is_ending.get()) else { return Ok(()) };
+        let has_cause =
+            matches!(exit, Exit::Code(1..)) && (self.may_exit.get() || self.defect.borrow().is_some());
+        let last_lines = output.lines().rev().take(2).collect::<Vec<_>>();
+        ensure!(has_cause, Crash, "{self} has ended with {exit}, after {last_lines:?}");
+        Ok(())
+    }
+
+    fn launch(&self, program: &str, arguments: &[String]) -> Rc<Process> {
+        assert!(self.process().is_none(), "{self} runs one program at a time");
+        let path = format!("/programs/{}/{program}", self.build.get().directory());
+        let process = Process::start(self.host, &path, arguments, &[("DISRUPTOR_TOKEN", TOKEN)]);
+        let process = process.unwrap_or_else(|error| panic!("{error}"));
+        self.host.has_power.set(true);
+        self.disturbed_at.set(now());
+        self.processes.borrow_mut().push(Rc::clone(&process));
+        process
+    }
+
+    pub(super) fn kill(&self) {
+        if let Some(process) = self.process() {
+            self.is_ending.set(true);
+            process.kill();
+        }
+    }
+
+    pub(super) fn terminate(&self) {
+        if let Some(process) = self.process() {
+            self.is_ending.set(true);
+            process.set_paused(false);
+            process.signal(Signal::SIGTERM);
+        }
+    }
+
+    /// Sends SIGTERM, and SIGKILL if that takes too long, as a service manager does.
+    pub(super) async fn stop(&self) {
+        let Some(process) = self.process() else { return };
+        self.terminate();
+        timeout(STOP_TIME, process.wait()).await;
+        process.kill();
+    }
+
+    pub(super) fn set_disk(&self, state: DiskState) {
+        if state != self.host.disk.state() {
+            self.host.disk.set_state(state).expect("the disk can be resized");
+            self.disturbed_at.set(now());
+            self.may_exit.set(true);
+        }
+    }
+}
+
+impl Cluster {
+    /// The new server isn't started.
+    pub(super) fn add_member(&self) -> &'static Server {
+        let name = format!("n{}", self.servers.borrow().len() + 1);
+        let host = self.machines.add_host(&name).unwrap_or_else(|error| panic!("{error}"));
+        host.lookup_time.set(self.setup.lookups);
+        let server = Server::new(host, if self.setup.release { Build::Release } else { Build::Tested });
+        if self.setup.names == Names::OwnLoopback && self.servers.borrow().len() < self.setup.servers {
+            server.defect.replace(Some(Defect::OwnLoopback));
+        }
+        self.servers.borrow_mut().push(server);
+        self.members.borrow_mut().push(server);
+        self.write_host_names();
+        server
+    }
+
+    pub(super) fn write_host_names(&self) {
+        for server in self.servers.borrow().iter() {
+            let mut text = "127.0.0.1 localhost\n".to_owned();
+            for other in self.servers.borrow().iter() {
+                let is_loopback =
+                    other == server && matches!(*server.defect.borrow(), Some(Defect::OwnLoopback));
+                let address = if is_loopback { [127, 0, 1, 1].into() } else { other.host.address.get() };
+                writeln!(text, "{address} {}.test", other.host.name).expect("it is a string");
+            }
+            fs::write(server.host.path("/etc/hosts"), text).expect("the file has its block already");
+        }
+    }
+
+    pub(super) fn definition(&self, pipeline: &str) -> Value {
+        let retention = self.model.borrow().logs[pipeline].retention.clone();
+        let consistency = if self.is_replicated.get() { "quorum" } else { "local" };
+        let mut definition = json!({"name": pipeline, "consistency": consistency, "retention": retention});
+        if pipeline != ORDERS {
+            return definition;
+        }
+        if self.setup.routes.is_some() {
+            let route = json!({"by": ".to", "cases": {"even": "even", "odd": "odd"}});
+            definition["stages"]["spread"] = json!({"route": route});
+        }
+        if self.setup.archive {
+            definition["stages"]["archive"] = json!({"file": {"directory": ARCHIVE}});
+        }
+        if self.setup.archive && self.setup.routes.is_some() {
+            definition["flow"] = json!("< journal -> (spread, archive) >");
+        }
+        if self.setup.input {
+            definition["inputs"]["lines"] = json!({"file": {"path": INPUT}});
+        }
+        definition
+    }
+
+    fn configuration(&self, server: &Server, peers: &[&Server]) -> Value {
+        let mut config = json!({
+            "server": {
+                "tokens": [{"name": "explorer", "role": "admin", "sha256": TOKEN_SHA256}],
+                "limits": {"read_timeout": format!("{READ_TIMEOUT:?}")},
+            },
+            "allow": {"directories": [ARCHIVE], "read": ["/shared/input"]},
+        });
+        if self.is_replicated.get() {
+            let address = |peer: &Server| match self.setup.names {
+                Names::Addresses => format!("{}:{PEER_PORT}", peer.host.address.get()),
+                Names::Hosts | Names::OwnLoopback => format!("{}.test:{PEER_PORT}", peer.host.name),
+            };
+            config["server"]["cluster"] = json!({
+                "node": server.to_string(),
+                "peers": peers.iter().map(|peer| (peer.to_string(), address(peer))).collect::<Value>(),
+                "secrets": *self.secrets.borrow(),
+                "balance": !self.setup.no_balance,
+            });
+        }
+        if self.setup.configured {
+            let streams = self.model.borrow().streams();
+            config["pipelines"] = streams.iter().map(|name| self.definition(name)).collect();
+        }
+        config
+    }
+
+    /// Starts a member that is down, with the present members as its peers.
+    pub(super) fn start(&self, server: &Server) {
+        self.start_among(server, &self.members());
+    }
+
+    pub(super) fn start_among(&self, server: &Server, peers: &[&Server]) {
+        server.host.has_power.set(true);
+        if server.process().is_some() || server.is_held.get() || !self.members().contains(&server) {
+            return;
+        }
+        self.note(server.check_output());
+        let config = format!("/shared/config/{}.json", server.host.name);
+        let copy = self.machines.shared.root.join(&config["/shared/".len()..]);
+        fs::write(copy, self.configuration(server, peers).to_string()).expect("the shared disk has room");
+        let (program, command) = self.service.as_ref().map_or(("disruptor", "serve"), |it| (&it.name, ""));
+        let line = format!("{command} --config {config} --data {DATA} --bind {}", server.http_address());
+        server.launch(program, &line.split_whitespace().map(str::to_owned).collect::<Vec<_>>());
+        server.is_ending.set(false);
+        server.may_exit.set(server.host.disk.state() != DiskState::Healthy || !self.resolves_names(server));
+    }
+
+    /// Runs the CLI on the operator's machine, against a server.
+    pub(super) async fn command(&self, server: &Server, line: &str) -> Ran {
+        let ran =
+            self.run_cli(self.operator, &format!("--url http://{} {line}", server.http_address())).await;
+        self.tell(&format!("  `{line}` against {server}: {ran}"));
+        ran
+    }
+
+    /// Runs the CLI on a machine that runs nothing else.
+    pub(super) async fn run_cli(&self, machine: &Server, line: &str) -> Ran {
+        self.note(machine.check_output());
+        let process = machine.launch("disruptor", &line.split(' ').map(str::to_owned).collect::<Vec<_>>());
+        machine.is_ending.set(true);
+        timeout(COMMAND_TIME, process.wait()).await;
+        process.kill();
+        self.note(machine.check_output());
+        Ran { exit: process.wait().await, output: process.output() }
+    }
+}

@@ -1,0 +1,104 @@
+//! Describes a service well enough to load it. `docs/internals/explorer.md` has the format.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::finding::{Checked, ensure};
+use super::model::Log;
+
+/// What stands for a number in a call, which makes the call unique.
+const NUMBER: &str = "$n";
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Service {
+    /// The name of the service, and of its program.
+    #[serde(skip)]
+    pub(super) name: String,
+    calls: Vec<String>,
+    #[serde(default)]
+    pub(super) queries: Vec<Query>,
+    /// Whether no two outputs have the same data.
+    #[serde(default)]
+    pub(super) unique_outputs: bool,
+    /// Whether all timers fire within seconds.
+    #[serde(default)]
+    pub(super) timers_end: bool,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Query {
+    pub(super) name: Option<String>,
+    #[serde(default)]
+    pub(super) body: String,
+}
+
+impl Service {
+    pub(crate) fn read(directory: &Path, name: &str) -> Result<Self, String> {
+        let path = directory.join(format!("{name}.toml"));
+        let failed = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
+        let text = fs::read_to_string(&path).map_err(|error| failed(&error))?;
+        let service: Self = toml::from_str(&text).map_err(|error| failed(&error))?;
+        let is_valid = |call: &String| {
+            call.contains(NUMBER) && serde_json::from_str::<Value>(&call.replace(NUMBER, "1")).is_ok()
+        };
+        if service.calls.is_empty() || !service.calls.iter().all(is_valid) {
+            return Err(failed(&format!(
+                "`calls` needs JSON with `{NUMBER}`, which stands for a unique number"
+            )));
+        }
+        Ok(Self { name: name.to_owned(), ..service })
+    }
+
+    pub(super) fn outputs(&self) -> String {
+        format!("{}-outputs", self.name)
+    }
+
+    /// Returns an input as `serde_json` prints it, so that it can be recognized in the log.
+    pub(super) fn draw_call(&self, number: u64) -> String {
+        let template = fastrand::choice(&self.calls).expect("it has calls");
+        let input: Value = template.replace(NUMBER, &number.to_string()).parse().expect("it is JSON");
+        input.to_string()
+    }
+}
+
+/// Compares the ledger's replies, answers and outputs with a sequential model. `inputs` is its whole log.
+pub(super) fn check_ledger(inputs: &BTreeMap<u64, Value>, calls: &Log, outputs: &[Value]) -> Checked {
+    let mut balances: BTreeMap<&str, i64> = BTreeMap::new();
+    let mut booked = Vec::new();
+    let mut answers = calls.answers.iter().peekable();
+    for (sequence, transfer) in inputs {
+        while let Some(((seen, query), answer)) = answers.next_if(|((seen, _), _)| *seen < *sequence as i64) {
+            let query: Value = query.parse().expect("the ledger's queries are JSON");
+            let balance = balances.get(query["account"].as_str().unwrap_or_default()).unwrap_or(&0);
+            let right = json!({"balance": balance}).to_string();
+            ensure!(*answer == right, WrongReply, "at {seen}, {query} got {answer} instead of {right}");
+        }
+        let [from, to] = ["from", "to"].map(|field| transfer[field].as_str().unwrap_or_default());
+        let amount = transfer["amount"].as_i64().unwrap_or_default();
+        let is_covered = from == "bank" || *balances.entry(from).or_default() >= amount;
+        if is_covered {
+            *balances.entry(from).or_default() -= amount;
+            *balances.entry(to).or_default() += amount;
+            booked.push(transfer);
+        }
+        let right = json!({"ok": is_covered}).to_string();
+        let reply = calls.replies.get(sequence).unwrap_or(&right);
+        ensure!(*reply == right, WrongReply, "call {sequence} got {reply} instead of {right}");
+    }
+    let wrong = booked.iter().zip(outputs).position(|(transfer, output)| *transfer != output);
+    ensure!(wrong.is_none(), WrongReply, "output {wrong:?} isn't the transfer that was booked");
+    ensure!(
+        outputs.len() >= booked.len(),
+        Stuck,
+        "{} transfers have {} outputs",
+        booked.len(),
+        outputs.len()
+    );
+    Ok(())
+}

@@ -1,0 +1,162 @@
+//! Asks each server for its status once a second, and compares that with what is so.
+//!
+//! A status may be a few seconds old. So a claim is a finding only if it stays false for longer.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use serde_json::Value;
+
+use super::finding::{Checked, check, ensure};
+use super::model::{Existence, Kind};
+use super::server::Server;
+use super::{Check, Cluster};
+use crate::tracer::DiskState;
+use crate::tracer::tasks::{now, sleep};
+
+const POLL_TIME: Duration = Duration::from_secs(1);
+
+/// The manual allows 3 s until a pipeline is unavailable, and a second until `/health` shows it.
+const GRACE_TIME: Duration = Duration::from_secs(5);
+
+/// A server whose disk has hung for this time is unavailable.
+const HUNG_DISK_TIME: Duration = Duration::from_secs(11);
+
+/// A smaller lag may be rounded away.
+const MIN_LAG_EVENTS: u64 = 10;
+
+/// What one server says.
+struct View {
+    server: &'static Server,
+    is_healthy: bool,
+    cluster: Value,
+}
+
+fn replica_in(cluster: &Value, pipeline: &str) -> Value {
+    let mut replicas = cluster["pipelines"].as_array().into_iter().flatten();
+    replicas.find(|replica| replica["name"] == pipeline).cloned().unwrap_or_default()
+}
+
+impl Cluster {
+    /// Returns `null` if the server has no replica, or doesn't respond.
+    pub(super) async fn replica(&self, server: &Server, pipeline: &str) -> Value {
+        replica_in(&self.get(server, "/api/v1/cluster").await.json(), pipeline)
+    }
+
+    pub(super) async fn leader_of(&self, pipeline: &str) -> Option<&'static Server> {
+        for server in self.members().into_iter().filter(|server| server.is_up()) {
+            if !self.is_replicated.get() || self.replica(server, pipeline).await["role"] == "leader" {
+                return Some(server);
+            }
+        }
+        None
+    }
+
+    pub(super) async fn watch_status(&'static self) {
+        // Since when each claim of each server has been false.
+        let mut doubts: BTreeMap<(String, Check), Duration> = BTreeMap::new();
+        loop {
+            let ends: BTreeMap<_, _> = self.replicated_ends();
+            sleep(POLL_TIME).await;
+            if !self.is_replicated.get() || self.is_whole.get() && self.setup.no_balance {
+                doubts.clear();
+                continue;
+            }
+            let running =
+                self.members().into_iter().filter(|server| server.is_up() && !server.is_apart.get());
+            let views = join_all(running.map(async |server| View {
+                server,
+                is_healthy: self.get(server, "/health").await.is_ok(),
+                cluster: self.get(server, "/api/v1/cluster").await.json(),
+            }))
+            .await;
+            let earlier = std::mem::take(&mut doubts);
+            for view in &views {
+                if replica_in(&view.cluster, self.main_pipeline())["role"] == "leader" {
+                    self.leader.set(Some(view.server));
+                }
+                let checks = [self.check_health(view), check_lag(view, &ends), check_voter(view, &views)];
+                for finding in checks.into_iter().filter_map(Result::err) {
+                    let key = (view.server.to_string(), finding.check);
+                    let since =
+                        earlier.get(&key).copied().unwrap_or(now()).max(view.server.disturbed_at.get());
+                    doubts.insert(key, since);
+                    if now() > since + GRACE_TIME {
+                        self.note(Err(finding));
+                    }
+                }
+            }
+        }
+    }
+
+    /// Returns the known end of each pipeline that every member should have.
+    fn replicated_ends(&self) -> BTreeMap<String, u64> {
+        let model = self.model.borrow();
+        let logs = model
+            .logs
+            .iter()
+            .filter(|(_, log)| log.kind != Kind::Outputs && log.existence == Existence::Live);
+        logs.filter(|(_, log)| log.trusts_reads && !model.is_suspended)
+            .map(|(name, log)| (name.clone(), log.end()))
+            .collect()
+    }
+
+    fn check_health(&self, view: &View) -> Checked {
+        let (server, network) = (view.server, &self.machines.network);
+        let has_replicas = view.cluster["pipelines"].as_array().is_some_and(|all| !all.is_empty());
+        if !view.is_healthy || !has_replicas || self.unsettled.get().members {
+            return Ok(());
+        }
+        let is_hung =
+            server.host.disk.state() == DiskState::Hung && now() > server.disturbed_at.get() + HUNG_DISK_TIME;
+        ensure!(!is_hung, FalseHealth, "{server} is healthy, although its disk hangs");
+        let reaches = |other: &Server| {
+            network.is_open(server.host, other.host) && network.is_open(other.host, server.host)
+        };
+        let responds = |other: &Server| other.process().is_some_and(|process| !process.is_paused());
+        let has_peer =
+            self.members().into_iter().any(|other| other != server && responds(other) && reaches(other));
+        check!(has_peer, FalseHealth, "{server} is healthy, although it reaches no other server")
+    }
+}
+
+/// `ends` were known a second ago.
+fn check_lag(view: &View, ends: &BTreeMap<String, u64>) -> Checked {
+    for (pipeline, end) in ends.iter().filter(|_| view.is_healthy) {
+        let replica = replica_in(&view.cluster, pipeline);
+        let (Some(next), Some(lag)) = (replica["next"].as_u64(), replica["lag"].as_u64()) else { continue };
+        let behind = end.saturating_sub(next);
+        let is_true = behind < MIN_LAG_EVENTS || lag >= behind / 2;
+        ensure!(
+            is_true,
+            FalseLag,
+            "{} is {behind} events behind in {pipeline}, with the lag {lag}",
+            view.server
+        );
+    }
+    Ok(())
+}
+
+/// Checks what the others say of a server that has lost events, and has found its leader since.
+fn check_voter(view: &View, views: &[View]) -> Checked {
+    let server = view.server;
+    for (pipeline, end) in server.forgotten.borrow().iter().flatten() {
+        let own = replica_in(&view.cluster, pipeline);
+        let Some(next) = own["next"].as_u64().filter(|next| next < end && own["leader"].is_string()) else {
+            continue;
+        };
+        for other in views.iter().filter(|other| other.server != server && other.is_healthy) {
+            let replica = replica_in(&other.cluster, pipeline);
+            let is_voter =
+                replica["voters"].as_array().is_some_and(|all| all.contains(&server.to_string().into()));
+            ensure!(
+                !is_voter || replica["warning"].is_string(),
+                FalseVoters,
+                "{server} has {next} of the {end} events of {pipeline} that it lost, and {} shows it as a voter",
+                other.server
+            );
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,76 @@
+//! Shows that the model's checks can fail.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde_json::json;
+
+use super::Check;
+use super::finding::Checked;
+use super::model::{Existence, Kind, Log, Model, ORDERS, Replica, Sent};
+use super::service::check_ledger;
+
+/// The events `a`, `b` and `c` were sent, and the first two are known to be at 0 and 1.
+fn model(retention: &str) -> Model {
+    let mut model = Model::default();
+    model.logs.insert(ORDERS.into(), Log::new(Kind::Stream, Existence::Live, retention));
+    model
+        .sent
+        .extend(["a", "b", "c"].map(|name| (name.into(), Sent { time: Duration::ZERO, is_retried: true })));
+    for (sequence, name) in [(0, "a"), (1, "b"), (1, "b")] {
+        model.observe(ORDERS, sequence, name, "a test").expect("it is consistent");
+    }
+    model
+}
+
+fn failed(checked: Checked) -> Option<Check> {
+    checked.err().map(|finding| finding.check)
+}
+
+#[test]
+fn a_name_and_its_sequence_stay_together() {
+    assert_eq!(failed(model("all").observe(ORDERS, 1, "c", "a test")), Some(Check::Changed));
+    assert_eq!(failed(model("all").observe(ORDERS, 2, "a", "a test")), Some(Check::Doubled));
+    assert_eq!(failed(model("all").observe(ORDERS, 2, "d", "a test")), Some(Check::Invented));
+}
+
+#[test]
+fn a_rewind_frees_only_the_later_sequences() {
+    let mut model = model("all");
+    model.log(ORDERS).rewind(1);
+    assert_eq!(failed(model.observe(ORDERS, 1, "c", "a test")), None);
+    assert_eq!(failed(model.observe(ORDERS, 0, "b", "a test")), Some(Check::Changed));
+}
+
+#[test]
+fn only_retention_may_remove_events() {
+    let check = |retention, first, sequences: &[u64], seconds| {
+        let replica = Replica { server: "n1", first, end: 2, sequences: sequences.iter().copied().collect() };
+        failed(model(retention).check_replica(ORDERS, &replica, Duration::from_secs(seconds)))
+    };
+    assert_eq!(check("all", 0, &[0, 1], 9), None);
+    assert_eq!(check("all", 1, &[1], 9), Some(Check::Lost));
+    assert_eq!(check("8s", 1, &[1], 9), None);
+    assert_eq!(check("8s", 1, &[1], 7), Some(Check::RemovedEarly));
+    assert_eq!(check("1MiB", 1, &[1], 0), None);
+    assert_eq!(check("1MiB", 0, &[0], 0), Some(Check::Lost));
+}
+
+#[test]
+fn the_ledgers_model_finds_wrong_replies_answers_and_outputs() {
+    let deposit = json!({"from": "bank", "to": "anna", "amount": 5});
+    let inputs =
+        BTreeMap::from([(0, deposit.clone()), (2, json!({"from": "anna", "to": "ben", "amount": 6}))]);
+    let check = |is_covered: bool, balance: i64, outputs: &[_]| {
+        let mut calls = Log::new(Kind::Calls, Existence::Live, "all");
+        calls.note_reply(2, json!({"ok": is_covered}).to_string())?;
+        calls.note_answer(1, r#"{"account": "anna"}"#, json!({"balance": balance}).to_string())?;
+        check_ledger(&inputs, &calls, outputs)
+    };
+    let outputs = [deposit];
+    assert_eq!(failed(check(false, 5, &outputs)), None);
+    assert_eq!(failed(check(true, 5, &outputs)), Some(Check::WrongReply));
+    assert_eq!(failed(check(false, 0, &outputs)), Some(Check::WrongReply));
+    assert_eq!(failed(check(false, 5, &[json!({})])), Some(Check::WrongReply));
+    assert_eq!(failed(check(false, 5, &[])), Some(Check::Stuck));
+}

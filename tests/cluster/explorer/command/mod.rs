@@ -1,0 +1,190 @@
+//! The command line. Each run is a process of its own, because it needs new namespaces.
+
+mod kept;
+mod runner;
+mod search;
+
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
+use std::{fs, io};
+
+use clap::{CommandFactory, Parser, Subcommand, ValueEnum};
+
+use crate::cluster::Check;
+use crate::scenario::{Action, Scenario, Setup};
+use crate::tracer::{self, Exit, Machines, Process, Settings, tasks};
+use runner::Runner;
+
+type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
+
+/// Runs clusters of unmodified programs in virtual time, and checks their promises
+///
+/// The exit code is 1 for a finding, and 2 if the explorer itself can't work.
+#[derive(Parser)]
+#[command(name = "ci/explore")]
+struct Arguments {
+    #[command(subcommand)]
+    task: Task,
+    #[command(flatten)]
+    runner: Runner,
+}
+
+#[derive(Subcommand)]
+enum Task {
+    /// Draw scenarios from seeds, and shrink those that find something new
+    Search(search::Options),
+    /// Run one scenario, and print its history
+    Run {
+        /// A file, the name of a kept scenario, or a seed
+        scenario: String,
+        /// Also print the servers' logs
+        #[arg(long)]
+        logs: bool,
+        /// List each system call in this file
+        #[arg(long)]
+        trace: Option<PathBuf>,
+    },
+    /// Print the part of a scenario that a finding needs
+    Shrink {
+        /// A file, the name of a kept scenario, or a seed
+        scenario: String,
+        /// The check that must still fail [default: the last that fails]
+        #[arg(long, value_enum, hide_possible_values = true)]
+        check: Option<Check>,
+    },
+    /// Run the kept scenarios: those in unmended.txt must fail, and all others must pass
+    Kept,
+    /// Print the words of a scenario, and the checks
+    Language,
+    /// Run any program on one virtual host, such as a test that starts its servers in its own process
+    Exec {
+        program: PathBuf,
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        arguments: Vec<String>,
+    },
+    /// Run the scenario on the standard input in this process, and print the report as JSON
+    #[command(hide = true)]
+    Child {
+        lane: usize,
+        #[arg(long)]
+        trace: Option<PathBuf>,
+    },
+}
+
+pub(crate) fn main() -> ExitCode {
+    match run(Arguments::parse()) {
+        Ok(true) => ExitCode::SUCCESS,
+        Ok(false) => ExitCode::FAILURE,
+        Err(error) => {
+            eprintln!("explorer: {error}");
+            ExitCode::from(2)
+        }
+    }
+}
+
+/// Returns whether nothing was found.
+fn run(Arguments { task, runner }: Arguments) -> Result<bool> {
+    match task {
+        Task::Search(options) => search::search(&runner, &options),
+        Task::Run { scenario, logs, trace } => {
+            let scenario = load(&runner, &scenario)?;
+            let report = runner.run_traced(&scenario, runner::any_lane(), trace.as_deref())?;
+            if logs {
+                println!("{}", report.logs);
+            }
+            println!("{scenario}\n{}", report.history.join("\n"));
+            println!("{} system calls, with the hash {:016x}", report.trace.calls, report.trace.hash);
+            Ok(report.findings.is_empty())
+        }
+        Task::Shrink { scenario, check } => {
+            let (scenario, lane) = (load(&runner, &scenario)?, runner::any_lane());
+            let mut findings = runner.run(&scenario, lane)?.findings.into_iter();
+            let finding = findings.rfind(|it| check.is_none_or(|check| it.check == check));
+            let finding =
+                finding.ok_or("the scenario doesn't fail that way, so there is nothing to shrink")?;
+            print!("{}", runner.shrink(scenario, finding.check, lane)?);
+            Ok(true)
+        }
+        Task::Kept => kept::run_all(&runner),
+        Task::Language => {
+            print_language();
+            Ok(true)
+        }
+        Task::Exec { program, arguments } => exec(&program, arguments),
+        Task::Child { lane, trace } => runner.be_child(lane, trace.as_deref()).map(|()| true),
+    }
+}
+
+fn load(runner: &Runner, name: &str) -> Result<Scenario> {
+    if let Ok(seed) = name.parse() {
+        return runner.generate(seed);
+    }
+    let kept = kept::path_of(runner, name);
+    read_scenario(if kept.exists() { &kept } else { Path::new(name) })
+}
+
+fn read_scenario(path: &Path) -> Result<Scenario> {
+    let text = fs::read_to_string(path).map_err(|error| error.to_string());
+    Ok(text
+        .and_then(|text| Scenario::parse(&text))
+        .map_err(|error| format!("{}: {error}", path.display()))?)
+}
+
+/// Returns the names of a directory's files that have this extension, in order and without it.
+fn names_in(directory: &Path, extension: &str) -> Result<Vec<String>> {
+    let mut names = Vec::new();
+    for entry in fs::read_dir(directory).map_err(|error| format!("{}: {error}", directory.display()))? {
+        let name = entry?.file_name().to_string_lossy().into_owned();
+        names.extend(name.strip_suffix(extension).filter(|_| !name.starts_with('.')).map(str::to_owned));
+    }
+    names.sort();
+    Ok(names)
+}
+
+fn parse_seeds(text: &str) -> std::result::Result<Range<u64>, &'static str> {
+    let seeds = text.split_once("..").and_then(|(from, to)| Some(from.parse().ok()?..to.parse().ok()?));
+    seeds
+        .filter(|seeds| !seeds.is_empty())
+        .ok_or("write the first seed and the one after the last, as in 0..100")
+}
+
+fn print_language() {
+    println!("{}", Setup::command().disable_help_flag(true).render_long_help());
+    let mut steps = Action::command().disable_help_flag(true);
+    println!("{}\n", steps.get_about().unwrap_or_default());
+    for step in steps.get_subcommands_mut() {
+        let usage = step.render_usage().to_string();
+        let flags: Vec<_> =
+            step.get_arguments().filter_map(|it| it.get_long()).filter(|it| *it != "help").collect();
+        let flags: Vec<_> = flags.iter().map(|flag| format!("[--{flag}]")).collect();
+        println!("  {}", usage.trim_start_matches("Usage: ").replace("[OPTIONS]", &flags.join(" ")));
+        println!("      {}", step.get_about().unwrap_or_default());
+    }
+    println!("\nThe checks:");
+    for check in Check::value_variants().iter().filter_map(ValueEnum::to_possible_value) {
+        println!("  {:16} {}", check.get_name(), check.get_help().unwrap_or_default());
+    }
+}
+
+/// The program's output is printed when it has ended. `SEED` chooses the order of its threads.
+fn exec(program: &Path, arguments: Vec<String>) -> Result<bool> {
+    const LIMIT: Duration = Duration::from_secs(3_600);
+    let program = program.canonicalize().map_err(|error| format!("{}: {error}", program.display()))?;
+    let name = program.file_name().and_then(|name| name.to_str()).ok_or("the program's name isn't text")?;
+    let path = format!("/programs/tested/{name}");
+    let builds = vec![("tested", program.parent().expect("it is a file").to_owned())];
+    tracer::isolate(runner::any_lane())?;
+    fastrand::seed(testkit::seed(0));
+    let settings = Settings { builds, cores: 2, sync_time: Duration::from_millis(1), has_stalls: false };
+    let host = Machines::new(settings)?.add_host("localhost")?;
+    let ended = tasks::run(async move {
+        let process = Process::start(host, &path, &arguments, &[])?;
+        let exit = tasks::timeout(LIMIT, process.wait()).await;
+        io::Result::Ok((exit, process.output()))
+    });
+    let (exit, output) = ended?;
+    print!("{output}");
+    Ok(exit.ok_or("the program still runs after an hour of virtual time")? == Exit::Code(0))
+}

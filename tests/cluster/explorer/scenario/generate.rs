@@ -1,0 +1,254 @@
+//! Draws a scenario from a seed.
+//!
+//! Each seed turns on only a few kinds of steps and of load. Two rare steps then meet far more often than if
+//! every scenario drew from all kinds: see Groce et al., "Swarm Testing", ISSTA 2012.
+
+use fastrand::Rng;
+
+use super::Scenario;
+
+const STEPS: std::ops::RangeInclusive<usize> = 4..=12;
+
+/// A kind of step. In a line, `{x|y}` stands for one of its parts, and [`Draw::placeholder`] knows the others.
+struct Kind {
+    /// How likely a seed is to turn it on, relative to the others.
+    weight: u32,
+    needs: Needs,
+    lines: &'static [&'static str],
+}
+
+#[derive(Clone, Copy)]
+enum Needs {
+    Nothing,
+    Cluster,
+    Single,
+    Service,
+    Input,
+    Names,
+    /// Pipelines that the API may change.
+    Api,
+    Release,
+}
+
+const fn kind(weight: u32, needs: Needs, lines: &'static [&'static str]) -> Kind {
+    Kind { weight, needs, lines }
+}
+
+/// These can also interrupt an action.
+const FAULTS: &[Kind] = &[
+    kind(6, Needs::Nothing, &["kill {some} {span}"]),
+    kind(3, Needs::Nothing, &["stop {some} {span}", "reload {some}"]),
+    kind(5, Needs::Cluster, &["pause {some} --for {time}"]),
+    kind(6, Needs::Nothing, &["power {some} {span}", "power all --for {time}"]),
+    kind(4, Needs::Nothing, &["disk {slow|hung|failing|unreadable|full} {some} {span}"]),
+    kind(5, Needs::Cluster, &["cut {some} {|--one-way} {|--from {one}} {span}"]),
+    kind(3, Needs::Cluster, &["delay {5ms|50ms|300ms} {some} {span}"]),
+    kind(4, Needs::Cluster, &["throttle {50000|200000|1000000} {one} {span}"]),
+    kind(4, Needs::Cluster, &["resets {1|5|20|100} {some} {span}"]),
+    kind(2, Needs::Names, &["no-names {some} {span}"]),
+    kind(1, Needs::Nothing, &["clock {some} {-86400|-60|-2|2|60|86400}"]),
+];
+
+const ACTIONS: &[Kind] = &[
+    kind(2, Needs::Nothing, &["wait {long}"]),
+    kind(2, Needs::Cluster, &["cut {all|{some}} --for 5min\nwait {long}"]),
+    kind(4, Needs::Nothing, &["burst {20|60} --padding {20000|200000}"]),
+    kind(1, Needs::Nothing, &["stall {one}"]),
+    kind(8, Needs::Nothing, &["damage {one} {harm} {file} {|--last} {||--live}{start}"]),
+    kind(12, Needs::Single, &["damage a {harm} {file} {||--last}"]),
+    kind(5, Needs::Cluster, &["wipe {one}{start}"]),
+    kind(3, Needs::Cluster, &["copy {one} {one}{start}", "revert {one} {time}", "copy-all"]),
+    kind(5, Needs::Cluster, &["promote {one} {|{pipeline}}"]),
+    kind(4, Needs::Api, &["change {one} {pipeline} {retention}"]),
+    kind(2, Needs::Api, &["edit {one} {one}"]),
+    kind(4, Needs::Api, &["delete {one} {pipeline}", "create {one}"]),
+    kind(5, Needs::Nothing, &["group {one} {|--idle}"]),
+    kind(1, Needs::Nothing, &["stop-stages {one}"]),
+    kind(4, Needs::Service, &["snapshot {one}"]),
+    kind(8, Needs::Input, &["rotate-input", "spoil-input"]),
+    kind(3, Needs::Nothing, &["backup {one}"]),
+    kind(
+        4,
+        Needs::Nothing,
+        &["backup {one}", "restore {one}", "restore-cluster {one}", "restore-server {one}"],
+    ),
+    kind(6, Needs::Single, &["convert"]),
+    kind(4, Needs::Cluster, &["add {one}", "leave {one}"]),
+    kind(3, Needs::Cluster, &["replace {one} {|--dead}"]),
+    kind(2, Needs::Cluster, &["rename {one}", "move {one}"]),
+    kind(3, Needs::Cluster, &["recover {one},{one} {|||--resolve}"]),
+    kind(1, Needs::Cluster, &["rotate-secret"]),
+    kind(0, Needs::Release, &["upgrade {one}", "upgrade {one}", "roll-back {one}"]),
+];
+
+/// Every scenario may have these.
+const COMMON: Kind = kind(0, Needs::Nothing, &["start {some}", "burst {1|3|20}", "burst {1|3|20}", "settle"]);
+
+struct Draw {
+    random: Rng,
+    servers: usize,
+    options: Vec<String>,
+}
+
+/// `services` are the names of the services that may run. With `has_release`, builds are mixed.
+pub(crate) fn generate(seed: u64, services: &[String], has_release: bool) -> Scenario {
+    let mut random = Rng::with_seed(seed);
+    let servers = random.choice([1, 1, 1, 3, 3, 3, 3, 3, 3, 5]).expect("there are choices");
+    let mut draw =
+        Draw { random, servers, options: vec![format!("seed {seed}"), format!("servers {servers}")] };
+    draw.cluster(services, has_release);
+    let steps = draw.steps();
+    let text = format!("cluster --{}\n{steps}", draw.options.join(" --"));
+    Scenario::parse(&text).unwrap_or_else(|error| panic!("seed {seed} draws an invalid scenario: {error}"))
+}
+
+impl Draw {
+    fn chance(&mut self, percent: u32) -> bool {
+        self.random.u32(..100) < percent
+    }
+
+    fn option(&mut self, percent: u32, template: &str) {
+        if self.chance(percent) {
+            let option = self.expand(template);
+            self.options.push(option);
+        }
+    }
+
+    fn has(&self, option: &str) -> bool {
+        self.options.iter().any(|it| it.split(' ').next() == Some(option))
+    }
+
+    fn cluster(&mut self, services: &[String], has_release: bool) {
+        if !services.is_empty() {
+            self.option(35, &format!("service {{{}}}", services.join("|")));
+        }
+        if has_release {
+            self.option(100, "release");
+        }
+        if self.servers > 1 {
+            self.option(20, "names {hosts|hosts|hosts|hosts|hosts|hosts|hosts|own-loopback}");
+            self.option(50, "no-balance");
+            self.option(10, "hasty");
+        }
+        if self.has("names") {
+            self.option(30, "lookups {20ms|20ms|300ms|300ms|1s|3s}");
+        }
+        self.option(25, "cores {1|8}");
+        self.option(30, "sync {100us|5ms|30ms}");
+        self.option(20, "stalls");
+        self.option(5, "no-writeback");
+        self.option(15, "configured");
+        self.option(35, "retention {retention}");
+        self.option(30, "routes {all|{retention}}");
+        self.option(25, "archive");
+        self.option(15, "input");
+        self.option(70, "pace {30ms|100ms|100ms|300ms|1s}");
+        if self.has("pace") {
+            self.option(25, "padding {2000|20000|100000}");
+            self.option(20, "conditions");
+        }
+        if self.has("pace") && self.has("service") {
+            self.option(50, "connect");
+        }
+    }
+
+    fn allows(&self, kind: &Kind) -> bool {
+        match kind.needs {
+            Needs::Nothing => true,
+            Needs::Cluster => self.servers > 1,
+            Needs::Single => self.servers == 1,
+            Needs::Service => self.has("service"),
+            Needs::Input => self.has("input"),
+            Needs::Names => self.has("names"),
+            Needs::Api => !self.has("configured"),
+            Needs::Release => self.has("release"),
+        }
+    }
+
+    /// Turns on up to `most` kinds, and all that apply and have no weight.
+    fn swarm(&mut self, all: &'static [Kind], most: usize) -> Vec<&'static Kind> {
+        let allowed: Vec<_> = all.iter().filter(|kind| self.allows(kind)).collect();
+        let urn: Vec<_> = allowed.iter().flat_map(|kind| vec![*kind; kind.weight as usize]).collect();
+        let mut kinds: Vec<_> = allowed.into_iter().filter(|kind| kind.weight == 0).collect();
+        for _ in 0..self.random.usize(1..=most) {
+            kinds.push(urn[self.random.usize(..urn.len())]);
+        }
+        kinds
+    }
+
+    fn line(&mut self, kinds: &[&Kind]) -> String {
+        let lines = kinds[self.random.usize(..kinds.len())].lines;
+        let template = lines[self.random.usize(..lines.len())];
+        self.expand(template)
+    }
+
+    fn steps(&mut self) -> String {
+        let (faults, actions) = (self.swarm(FAULTS, 2), self.swarm(ACTIONS, 3));
+        let mut lines = vec![self.expand("burst {1|3|20}")];
+        if self.chance(25) {
+            lines.push(self.expand("group a {|--idle}"));
+        }
+        for _ in 0..self.random.usize(STEPS) {
+            let line = match self.random.u32(..10) {
+                0..2 => self.line(&[&COMMON]),
+                2..5 => self.line(&faults),
+                5..8 => self.line(&actions),
+                _ => {
+                    let (action, mut fault) = (self.line(&actions), self.line(&faults));
+                    if self.chance(15) {
+                        fault = self.expand("{kill|power|cut} operator --for {time}");
+                    }
+                    format!("{action} | {} {fault}", self.time(0.001, 3.0))
+                }
+            };
+            lines.push(line);
+            if self.chance(50) {
+                lines.push(self.expand("wait {time}"));
+            }
+        }
+        lines.join("\n")
+    }
+
+    /// Draws each order of magnitude equally often.
+    fn time(&mut self, least_seconds: f64, most_seconds: f64) -> String {
+        let seconds = least_seconds * (most_seconds / least_seconds).powf(self.random.f64());
+        if seconds < 2.0 { format!("{:.0}ms", seconds * 1000.0) } else { format!("{seconds:.0}s") }
+    }
+
+    fn placeholder(&mut self, name: &str) -> Option<String> {
+        let template = match name {
+            "time" => return Some(self.time(0.03, 12.0)),
+            "long" => return Some(self.time(6.0, 150.0)),
+            "one" if self.servers == 5 => "{leader|a|b|c|d|e}",
+            "one" => "{leader|a|b|c}",
+            "some" => "{{one}|{one}|{one}|{one},{one}|all}",
+            "start" => "{|\nstart all}",
+            "span" => "{|--for {time}|--for {time}}",
+            "pipeline" if self.has("routes") => "{orders|even|odd}",
+            "pipeline" => "orders",
+            "retention" => "{2s|8s|3600s|256KiB|1MiB}",
+            "harm" => "{bit|bit|bit|block|truncated|missing}",
+            "file" if self.servers == 1 => "{*|*.json|*.segment|*.segment}",
+            "file" => {
+                "{*|*|stream/*.json|{stream|stream|list}/{journal|journal|raft}/*.segment|{stream|list}/journal/*.segment}"
+            }
+            _ => return None,
+        };
+        Some(self.expand(template))
+    }
+
+    /// Replaces the braces in a template, from the inside out.
+    fn expand(&mut self, template: &str) -> String {
+        let mut text = template.to_owned();
+        while let Some(end) = text.find('}') {
+            let start = text[..end].rfind('{').expect("the braces match");
+            let inner = text[start + 1..end].to_owned();
+            let parts: Vec<_> = inner.split('|').collect();
+            let value =
+                self.placeholder(&inner).unwrap_or_else(|| parts[self.random.usize(..parts.len())].into());
+            text.replace_range(start..=end, &value);
+        }
+        // `leader` and `all` can't be part of a list.
+        text.replace("leader,", "a,").replace(",leader", ",a")
+    }
+}

@@ -1,0 +1,385 @@
+//! The words of a scenario. `ci/explore language` prints these comments.
+
+use std::num::NonZeroU64;
+use std::str::FromStr;
+use std::time::Duration;
+
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use clap::{Args, Parser, Subcommand, ValueEnum, value_parser};
+use humantime::parse_duration;
+
+use crate::tracer::DiskState;
+
+/// The first line: the cluster, and its load. Every cluster has the pipeline `orders`
+#[derive(Clone, Parser)]
+#[command(name = "cluster")]
+pub(crate) struct Setup {
+    /// Chooses the order of threads and requests, and all that the steps leave open
+    #[arg(long, default_value_t = 1)]
+    pub(crate) seed: u64,
+    #[arg(long, default_value = "3")]
+    #[arg(value_parser = PossibleValuesParser::new(["1", "3", "5"]).try_map(|count| count.parse::<usize>()))]
+    pub(crate) servers: usize,
+    /// Run this service's program instead of `disruptor serve`
+    #[arg(long)]
+    pub(crate) service: Option<String>,
+    /// Begin with the programs of the last release
+    #[arg(long)]
+    pub(crate) release: bool,
+    /// How `--peers` names the servers
+    #[arg(long, value_enum, default_value_t = Names::Addresses)]
+    pub(crate) names: Names,
+    /// How long each lookup of a name takes
+    #[arg(long, default_value = "0s", value_parser = parse_duration)]
+    pub(crate) lookups: Duration,
+    #[arg(long, default_value_t = 2, value_parser = value_parser!(u8).range(1..64))]
+    pub(crate) cores: u8,
+    /// The longest that a healthy disk needs for a sync
+    #[arg(long, default_value = "1ms", value_parser = parse_duration)]
+    pub(crate) sync: Duration,
+    /// Hold up threads now and then, for up to 30 ms
+    #[arg(long)]
+    pub(crate) stalls: bool,
+    #[arg(long)]
+    pub(crate) no_balance: bool,
+    /// Let only the programs' own syncs make anything durable. Otherwise the kernel writes all back whenever
+    /// the cluster has settled
+    #[arg(long)]
+    pub(crate) no_writeback: bool,
+    /// Go on as soon as `voters` shows a new disk. Otherwise the operator waits for some seconds more
+    #[arg(long)]
+    pub(crate) hasty: bool,
+    /// Define the pipelines in the configuration, instead of through the API
+    #[arg(long)]
+    pub(crate) configured: bool,
+    /// The retention of `orders`
+    #[arg(long, default_value = "all", value_parser = parse_retention)]
+    pub(crate) retention: String,
+    /// Route each event of `orders` to the pipeline `even` or `odd`, which have this retention
+    #[arg(long, value_name = "RETENTION", value_parser = parse_retention)]
+    pub(crate) routes: Option<String>,
+    /// Give `orders` a `file` stage, in a directory that all servers share
+    #[arg(long)]
+    pub(crate) archive: bool,
+    /// Give `orders` a `file` input
+    #[arg(long)]
+    pub(crate) input: bool,
+    /// The mean time between the requests of each client. Without it, only `burst` publishes
+    #[arg(long, value_parser = parse_duration)]
+    pub(crate) pace: Option<Duration>,
+    /// Pad events with up to so many bytes
+    #[arg(long, default_value_t = 0, value_parser = value_parser!(u32).range(..=MAX_PADDING_BYTES))]
+    pub(crate) padding: u32,
+    /// Add clients that append conditionally
+    #[arg(long)]
+    pub(crate) conditions: bool,
+    /// Add a client that calls the service over a WebSocket, in a session if the service has them
+    #[arg(long, requires = "service")]
+    pub(crate) connect: bool,
+}
+
+/// An event's default limit is 1 MiB.
+const MAX_PADDING_BYTES: i64 = 1_000_000;
+
+#[derive(Clone, Copy, PartialEq, ValueEnum)]
+pub(crate) enum Names {
+    Addresses,
+    Hosts,
+    /// Host names, of which each server resolves its own to a loopback address
+    OwnLoopback,
+}
+
+/// The other lines. SERVERS is `leader`, `all`, `operator` for the machine of the CLI, or letters such as `a` or
+/// `b,c`. `a` led when the cluster was last whole, and the other letters are its standbys
+#[derive(Clone, Parser)]
+#[command(name = "", no_binary_name = true, disable_help_subcommand = true)]
+pub(crate) enum Action {
+    #[command(flatten)]
+    Fault(Fault),
+    /// Let time pass
+    Wait {
+        #[arg(value_parser = parse_duration)]
+        time: Duration,
+    },
+    /// End all faults, and check everything. This also follows the last step
+    Settle,
+    /// Publish so many requests, one after the other
+    Burst {
+        requests: u32,
+        #[arg(long, default_value_t = 0, value_parser = value_parser!(u32).range(..=MAX_PADDING_BYTES))]
+        padding: u32,
+    },
+    /// Send half a request, and then nothing
+    Stall {
+        server: Who,
+    },
+    /// Start servers that are down
+    Start {
+        servers: Who,
+    },
+    /// Damage one file of a server, which is killed first unless it is to stay `--live`
+    Damage {
+        server: Who,
+        #[arg(value_enum)]
+        harm: Harm,
+        /// A part of the file's path, in which `*` stands for anything
+        file: String,
+        /// Choose the last write, instead of any
+        #[arg(long)]
+        last: bool,
+        #[arg(long)]
+        live: bool,
+    },
+    /// Kill a server, and empty its disk
+    Wipe {
+        server: Who,
+    },
+    /// Stop a server, and replace the data of another with a copy
+    Copy {
+        from: Who,
+        to: Who,
+    },
+    /// Stop all servers, and replace each one's data with a copy of itself
+    CopyAll,
+    /// Take a snapshot of a server's disk, and restore it after this time
+    Revert {
+        server: Who,
+        #[arg(value_parser = parse_duration)]
+        time: Duration,
+    },
+    /// Make a server the leader of a pipeline, by default that of the service or else `orders`
+    Promote {
+        server: Who,
+        pipeline: Option<Pipeline>,
+    },
+    /// Change a pipeline's retention
+    Change {
+        server: Who,
+        pipeline: Pipeline,
+        #[arg(value_parser = parse_retention)]
+        retention: String,
+    },
+    /// Edit the same revision of `orders` through two servers
+    Edit {
+        one: Who,
+        other: Who,
+    },
+    Delete {
+        server: Who,
+        pipeline: Pipeline,
+    },
+    /// Create the pipelines that were deleted
+    Create {
+        server: Who,
+    },
+    /// Replace the consumer group of `orders`
+    Group {
+        server: Who,
+        /// Its worker begins only after the last step
+        #[arg(long)]
+        idle: bool,
+    },
+    /// Stop the stages of `orders`, until the cluster settles
+    StopStages {
+        server: Who,
+    },
+    /// Have the service take a snapshot
+    Snapshot {
+        server: Who,
+    },
+    /// Rotate the input's file
+    RotateInput,
+    /// Put an invalid line into the input's file, ask each server, and remove the line
+    SpoilInput,
+    Backup {
+        server: Who,
+    },
+    /// Delete the pipelines, and restore them into the running cluster
+    Restore {
+        server: Who,
+    },
+    /// Give all servers empty disks, restore on one, and make a cluster of it
+    RestoreCluster {
+        server: Who,
+    },
+    /// Restore one server's directory while the others run, and later empty it
+    RestoreServer {
+        server: Who,
+    },
+    /// Turn a single server into a cluster of three
+    Convert,
+    /// Add a server, whose `--peers` has only itself and this one
+    Add {
+        peer: Who,
+    },
+    /// Run `cluster leave`, and stop the server for good
+    Leave {
+        server: Who,
+    },
+    /// Add a server, and remove this one
+    Replace {
+        server: Who,
+        /// It is lost for good before the new one starts
+        #[arg(long)]
+        dead: bool,
+    },
+    /// Restart a server under another name
+    Rename {
+        server: Who,
+    },
+    /// Restart a server at another address
+    Move {
+        server: Who,
+    },
+    /// Lose all servers but these, and run `cluster recover` against the first
+    Recover {
+        survivors: Who,
+        /// First choose its replicas, with `cluster resolve`
+        #[arg(long)]
+        resolve: bool,
+    },
+    /// Change the secret, in three rolling restarts
+    RotateSecret,
+    /// Restart a server with the programs under test
+    Upgrade {
+        server: Who,
+    },
+    /// Restart a server with the programs of the last release
+    RollBack {
+        server: Who,
+    },
+}
+
+/// These return at once, and so can interrupt an action.
+#[derive(Clone, Subcommand)]
+pub(crate) enum Fault {
+    /// Send SIGKILL
+    Kill(Span),
+    /// Send SIGTERM
+    Stop(Span),
+    /// Send SIGSTOP
+    Pause(Span),
+    /// Cut the power
+    Power(Span),
+    /// Send SIGHUP
+    Reload { servers: Who },
+    /// Let disks fail
+    Disk {
+        #[arg(value_enum)]
+        state: DiskState,
+        #[command(flatten)]
+        span: Span,
+    },
+    /// Let nothing pass between these servers and the others
+    Cut {
+        #[command(flatten)]
+        span: Span,
+        /// Only the links to these
+        #[arg(long)]
+        from: Option<Who>,
+        /// Only what these servers send
+        #[arg(long)]
+        one_way: bool,
+    },
+    /// Delay all that these servers send or receive
+    Delay {
+        #[arg(value_parser = parse_duration)]
+        delay: Duration,
+        #[command(flatten)]
+        span: Span,
+    },
+    /// Limit the rate of these servers' links
+    Throttle {
+        bytes_per_second: NonZeroU64,
+        #[command(flatten)]
+        span: Span,
+    },
+    /// Let so many percent of these servers' segments break their connection
+    Resets {
+        #[arg(value_parser = value_parser!(u8).range(..=100))]
+        percent: u8,
+        #[command(flatten)]
+        span: Span,
+    },
+    /// Let no name resolve
+    NoNames(Span),
+    /// Move wall clocks by so many seconds
+    Clock {
+        servers: Who,
+        #[arg(allow_negative_numbers = true, value_parser = value_parser!(i64).range(-31_536_000..=31_536_000))]
+        seconds: i64,
+    },
+}
+
+#[derive(Clone, Args)]
+pub(crate) struct Span {
+    pub(crate) servers: Who,
+    /// When the fault ends, and servers start again. Without it, the fault lasts until the cluster settles
+    #[arg(long = "for", value_parser = parse_duration)]
+    pub(crate) time: Option<Duration>,
+}
+
+#[derive(Clone, Copy, PartialEq, ValueEnum)]
+pub(crate) enum Harm {
+    /// One bit flips
+    Bit,
+    /// A block of 4 KiB becomes zeroes or noise
+    Block,
+    /// The file ends early
+    Truncated,
+    Missing,
+}
+
+#[derive(Clone, Copy, ValueEnum)]
+pub(crate) enum Pipeline {
+    Orders,
+    Even,
+    Odd,
+}
+
+impl Pipeline {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Orders => "orders",
+            Self::Even => "even",
+            Self::Odd => "odd",
+        }
+    }
+}
+
+#[derive(Clone)]
+pub(crate) enum Who {
+    Leader,
+    All,
+    Operator,
+    /// Places among the members, from 0 for `a`. They wrap around in a smaller cluster.
+    Places(Vec<usize>),
+}
+
+impl FromStr for Who {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let place = |letter: &str| match letter.as_bytes() {
+            [letter @ b'a'..=b'i'] => Ok(usize::from(letter - b'a')),
+            _ => {
+                Err("write `leader`, `all`, `operator`, or letters from `a` to `i` such as `b,c`".to_owned())
+            }
+        };
+        match text {
+            "leader" => Ok(Self::Leader),
+            "all" => Ok(Self::All),
+            "operator" => Ok(Self::Operator),
+            _ => text.split(',').map(place).collect::<Result<_, _>>().map(Self::Places),
+        }
+    }
+}
+
+fn parse_retention(text: &str) -> Result<String, &'static str> {
+    let is_number = |unit| text.strip_suffix(unit).is_some_and(|number| number.parse::<u32>().is_ok());
+    if text == "all" || ["s", "KiB", "MiB"].into_iter().any(is_number) {
+        Ok(text.to_owned())
+    } else {
+        Err("write `all`, seconds such as `8s`, or a size such as `256KiB` or `1MiB`")
+    }
+}

@@ -1,0 +1,199 @@
+//! Starts, signals and ends traced processes.
+
+use std::cell::{Cell, RefCell};
+use std::fs::{self, File};
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::rc::Rc;
+use std::{fmt, io};
+
+use nix::errno::Errno;
+use nix::libc;
+use nix::sys::personality::{self, Persona};
+use nix::sys::ptrace::{self, Options};
+use nix::sys::resource::{Resource, setrlimit};
+use nix::sys::signal::{SigHandler, Signal, kill, signal};
+use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
+use nix::unistd::{Pid, chdir, chroot};
+
+use super::calls::seccomp_filter;
+use super::host::Host;
+use super::namespaces::SCRATCH;
+use super::tasks::{self, TaskId};
+use super::thread::Thread;
+use super::waits::FutexWaiter;
+
+/// A thread that spins without any system call would hang the run. This ends it with SIGXCPU.
+const MAX_PROCESSOR_SECONDS: u64 = 600;
+
+/// Limits are fixed, because programs read them, and because the stack's limit moves other mappings.
+const LIMITS: [(Resource, u64); 4] = [
+    (Resource::RLIMIT_NOFILE, 4_096),
+    (Resource::RLIMIT_STACK, 8 << 20),
+    (Resource::RLIMIT_CORE, 0),
+    (Resource::RLIMIT_CPU, MAX_PROCESSOR_SECONDS),
+];
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Exit {
+    Code(i32),
+    Signal(Signal),
+}
+
+impl fmt::Display for Exit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Code(code) => write!(f, "exit code {code}"),
+            Self::Signal(signal) => write!(f, "{signal}"),
+        }
+    }
+}
+
+pub(crate) struct Process {
+    pub(super) host: &'static Host,
+    pub(super) id: Pid,
+    pidfd: OwnedFd,
+    output: PathBuf,
+    /// A task for each thread, the main thread first.
+    tasks: RefCell<Vec<TaskId>>,
+    pub(super) futex_waiters: RefCell<Vec<FutexWaiter>>,
+    /// Whether the main thread has a signal that it hasn't handled.
+    pub(super) has_signal: Cell<bool>,
+    is_paused: Cell<bool>,
+    exit: Cell<Option<Exit>>,
+}
+
+impl Process {
+    /// Starts a program, whose path is that on the host. It gets only this environment.
+    pub(crate) fn start(
+        host: &'static Host,
+        program: &str,
+        arguments: &[String],
+        environment: &[(&str, &str)],
+    ) -> io::Result<Rc<Self>> {
+        let starting = PathBuf::from(SCRATCH).join("starting.log");
+        let output = File::options().create_new(true).append(true).open(&starting)?;
+        let mut command = Command::new(program);
+        command.args(arguments).env_clear().envs(environment.iter().copied());
+        command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
+        let (root, filter) = (host.disk.root.clone(), seccomp_filter());
+        let prepare = move || {
+            chroot(&root)?;
+            chdir("/tmp")?;
+            make_repeatable()?;
+            ptrace::traceme()?;
+            seccompiler::apply_filter(&filter).map_err(io::Error::other)
+        };
+        // SAFETY: the tracer has one thread, so its child may do anything before `exec`.
+        let child = unsafe { command.pre_exec(prepare) }.spawn();
+        let child = child.map_err(|error| io::Error::other(format!("can't start {program}: {error}")))?;
+        let id = Pid::from_raw(child.id().cast_signed());
+        assert_eq!(waitpid(id, None)?, WaitStatus::Stopped(id, Signal::SIGTRAP));
+        let stops = Options::PTRACE_O_TRACESECCOMP | Options::PTRACE_O_TRACESYSGOOD;
+        ptrace::setoptions(id, stops | Options::PTRACE_O_TRACECLONE | Options::PTRACE_O_EXITKILL)?;
+
+        let output = starting.with_file_name(format!("{id}.log"));
+        fs::rename(starting, &output)?;
+        let process = Rc::new(Self {
+            host,
+            id,
+            pidfd: new_descriptor(libc::SYS_pidfd_open, id.as_raw(), 0)?,
+            output,
+            tasks: RefCell::default(),
+            futex_waiters: RefCell::default(),
+            has_signal: Cell::new(false),
+            is_paused: Cell::new(false),
+            exit: Cell::new(None),
+        });
+        let mut main = Thread::new(id, &process);
+        main.prepare_program()?;
+        process.add_thread(main);
+        Ok(process)
+    }
+
+    pub(super) fn add_thread(&self, thread: Thread) {
+        self.tasks.borrow_mut().push(tasks::spawn(thread.run()));
+    }
+
+    /// Returns a copy of one of the process's descriptors.
+    pub(super) fn borrow(&self, fd: u64) -> Result<File, Errno> {
+        new_descriptor(libc::SYS_pidfd_getfd, self.pidfd.as_raw_fd(), fd as i32).map(File::from)
+    }
+
+    /// Returns what the process has written to its standard output and error.
+    pub(crate) fn output(&self) -> String {
+        String::from_utf8_lossy(&fs::read(&self.output).expect("the log is readable")).into_owned()
+    }
+
+    pub(crate) fn exit(&self) -> Option<Exit> {
+        self.exit.get()
+    }
+
+    pub(crate) async fn wait(&self) -> Exit {
+        tasks::until(|| self.exit().is_some()).await;
+        self.exit().expect("it has ended")
+    }
+
+    pub(crate) fn is_paused(&self) -> bool {
+        self.is_paused.get()
+    }
+
+    /// Has the effect of SIGSTOP or SIGCONT.
+    pub(crate) fn set_paused(&self, is_paused: bool) {
+        self.is_paused.set(is_paused);
+        tasks::announce();
+    }
+
+    /// Sends a signal that the program may handle. It goes to the main thread, whose wait it interrupts.
+    pub(crate) fn signal(&self, signal: Signal) {
+        if self.exit().is_none() {
+            let id = self.id.as_raw();
+            // SAFETY: `tgkill` takes only numbers.
+            Errno::result(unsafe { libc::syscall(libc::SYS_tgkill, id, id, signal as i32) }).expect("sent");
+            self.has_signal.set(true);
+            tasks::wake(self.tasks.borrow()[0]);
+        }
+    }
+
+    pub(crate) fn kill(&self) {
+        self.end(Exit::Signal(Signal::SIGKILL));
+    }
+
+    /// Nothing else runs until the last thread is gone, and with it the process's descriptors and locks.
+    pub(super) fn end(&self, exit: Exit) {
+        if self.exit().is_some() {
+            return;
+        }
+        // The process may be gone already, if a signal has ended its only thread.
+        if kill(self.id, Signal::SIGKILL).is_ok() {
+            // The kernel reports the main thread last. The threads of other processes are all stopped.
+            while waitpid(None, Some(WaitPidFlag::__WALL)).expect("it has threads").pid() != Some(self.id) {}
+        }
+        self.exit.set(Some(exit));
+        self.tasks.take().into_iter().for_each(tasks::cancel);
+        tasks::announce();
+    }
+}
+
+/// Turns off what the kernel would choose at random, or take from the tracer's environment.
+fn make_repeatable() -> io::Result<()> {
+    personality::set(Persona::ADDR_NO_RANDOMIZE)?;
+    for (resource, limit) in LIMITS {
+        setrlimit(resource, limit, limit)?;
+    }
+    for ignorable in [Signal::SIGHUP, Signal::SIGINT, Signal::SIGQUIT, Signal::SIGTERM] {
+        // SAFETY: the default action runs none of our code.
+        unsafe { signal(ignorable, SigHandler::SigDfl) }?;
+    }
+    // SAFETY: this takes only numbers. `rdtsc` then raises SIGSEGV, and the tracer supplies its result.
+    Errno::result(unsafe { libc::prctl(libc::PR_SET_TSC, libc::PR_TSC_SIGSEGV) })?;
+    Ok(())
+}
+
+fn new_descriptor(call: i64, first: i32, second: i32) -> Result<OwnedFd, Errno> {
+    assert!(call == libc::SYS_pidfd_open || call == libc::SYS_pidfd_getfd);
+    // SAFETY: both calls take only numbers, and return a descriptor that nothing else owns.
+    unsafe { Errno::result(libc::syscall(call, first, second, 0)).map(|fd| OwnedFd::from_raw_fd(fd as i32)) }
+}
