@@ -1,13 +1,15 @@
 //! Destroys durable data: on one server at a time, because a cluster promises to survive only that.
 
 use std::fs::{self, File};
+use std::io;
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 use std::time::Duration;
 
 use super::model::{Existence, Kind, Log};
 use super::server::{DATA, Server};
 use super::{Cluster, Skipped};
-use crate::scenario::Harm;
+use crate::scenario::{Damage, Harm};
 use crate::tracer::tasks::sleep;
 use crate::tracer::{DiskState, Image};
 
@@ -53,6 +55,40 @@ fn matches(path: &str, pattern: &str) -> bool {
     pattern.split('*').try_fold(path, |rest, part| Some(rest.split_once(part)?.1)).is_some()
 }
 
+/// Returns the path and the bytes of a file that has something to lose.
+fn choose_file<'a>(image: &'a Image, damage: &Damage) -> Option<(&'a str, &'a [u8])> {
+    let is_segment = |path: &str| path.ends_with(".segment");
+    let has_frames = |bytes: &[u8]| bytes.get(BLOCK_BYTES..).is_some_and(|it| it.starts_with(FRAME_MAGIC));
+    let mut files: Vec<_> = image.files().filter_map(|(path, bytes)| Some((path.to_str()?, bytes))).collect();
+    files.retain(|(path, bytes)| matches(path, &damage.file) && bytes.len() > damage.at.unwrap_or(0));
+    files.retain(|(path, bytes)| !is_segment(path) || has_frames(bytes));
+    let (path, bytes) = *fastrand::choice(&files)?;
+    if !damage.last || !is_segment(path) {
+        return Some((path, bytes));
+    }
+    files
+        .into_iter()
+        .rfind(|(other, _)| is_segment(other) && Path::new(other).parent() == Path::new(path).parent())
+}
+
+/// `bytes` are the file's present contents.
+fn harm(path: &Path, bytes: &[u8], offset: usize, harm: Harm) -> io::Result<()> {
+    let file = File::options().write(true).open(path)?;
+    match harm {
+        Harm::Bit => file.write_all_at(&[bytes[offset] ^ (1 << fastrand::u8(..8))], offset as u64),
+        Harm::Block => {
+            let start = offset - offset % BLOCK_BYTES;
+            let mut block = vec![0; BLOCK_BYTES.min(bytes.len() - start)];
+            if fastrand::bool() {
+                fastrand::fill(&mut block);
+            }
+            file.write_all_at(&block, start as u64)
+        }
+        Harm::Truncated => file.set_len(offset as u64),
+        Harm::Missing => fs::remove_file(path),
+    }
+}
+
 /// Returns an offset in what was written. Each frame is as likely as any other, so that small ones are hit, too.
 fn choose_offset(bytes: &[u8], is_last: bool) -> usize {
     let end = bytes.iter().rposition(|byte| *byte != 0).map_or(1, |last| last + 1);
@@ -77,55 +113,23 @@ impl Cluster {
         if self.may_impair(server) { Ok(()) } else { Err("the others wouldn't be a good majority") }
     }
 
-    pub(super) async fn damage(
-        &'static self,
-        server: &'static Server,
-        harm: Harm,
-        pattern: &str,
-        is_last: bool,
-        is_live: bool,
-    ) -> Result<(), Skipped> {
-        let is_single = !self.is_replicated.get();
+    pub(super) async fn damage(&'static self, damage: &Damage) -> Result<(), Skipped> {
+        let (server, is_single) = (self.one(&damage.server)?, !self.is_replicated.get());
         if !is_single {
             self.check_impair(server)?;
         }
         let image = Image::take(server.host, DATA).expect("the files are readable");
-        let mut files: Vec<_> =
-            image.files().filter_map(|(path, bytes)| Some((path.to_str()?, bytes))).collect();
-        files.retain(|(path, _)| matches(path, pattern));
-        // A segment that was only prepared has nothing to lose.
-        let is_spare = |bytes: &[u8]| !bytes.get(BLOCK_BYTES..).is_some_and(|it| it.starts_with(FRAME_MAGIC));
-        files.retain(|(path, bytes)| !(bytes.is_empty() || path.ends_with(".segment") && is_spare(bytes)));
-        let &(mut path, mut bytes) = fastrand::choice(&files).ok_or("there is no such file")?;
-        if let Some((directory, _)) = path.rsplit_once('/').filter(|_| is_last && path.ends_with(".segment"))
-        {
-            let is_sibling = |other: &str| other.starts_with(directory) && other.ends_with(".segment");
-            (path, bytes) = *files.iter().rfind(|(other, _)| is_sibling(other)).expect("it is its own");
-        }
-
+        let (path, bytes) = choose_file(&image, damage).ok_or("there is no such file")?;
+        let offset = damage.at.unwrap_or_else(|| choose_offset(bytes, damage.last));
+        self.tell(&format!("  that is byte {offset} of {path} on {server}"));
         self.is_whole.set(false);
-        if !is_live || is_single {
+        if !damage.live || is_single {
             server.kill();
         }
         server.set_disk(DiskState::Healthy);
-        let offset = choose_offset(bytes, is_last);
-        self.tell(&format!("  that is byte {offset} of {path} on {server}"));
-        let full_path = server.host.path(DATA).join(path);
-        let file = File::options().write(true).open(&full_path).expect("the file exists");
-        let done = match harm {
-            Harm::Bit => file.write_all_at(&[bytes[offset] ^ (1 << fastrand::u8(..8))], offset as u64),
-            Harm::Block => {
-                let start = offset - offset % BLOCK_BYTES;
-                let mut block = vec![0; BLOCK_BYTES.min(bytes.len() - start)];
-                if fastrand::bool() {
-                    fastrand::fill(&mut block);
-                }
-                file.write_all_at(&block, start as u64)
-            }
-            Harm::Truncated => file.set_len(offset as u64),
-            Harm::Missing => fs::remove_file(full_path),
-        };
-        done.and_then(|()| server.host.disk.flush()).expect("the file can be changed");
+        harm(&server.host.path(DATA).join(path), bytes, offset, damage.harm)
+            .expect("the file can be changed");
+        server.host.disk.flush().expect("the files are readable");
 
         // A short name, such as `owner`, could be a word of any message.
         let name = path.rsplit('/').next().filter(|name| name.contains('.')).unwrap_or(path);

@@ -54,7 +54,11 @@ const ACTIONS: &[Kind] = &[
     kind(2, Needs::Cluster, &["cut {all|{some}} --for 5min\nwait {long}"]),
     kind(4, Needs::Nothing, &["burst {20|60} --padding {20000|200000}"]),
     kind(1, Needs::Nothing, &["stall {one}"]),
-    kind(8, Needs::Nothing, &["damage {one} {harm} {file} {|--last} {||--live}{start}"]),
+    kind(
+        8,
+        Needs::Nothing,
+        &["damage {one} {harm} {file} {||--last|--last|--at {8|20|50}} {||--live}{start}"],
+    ),
     kind(12, Needs::Single, &["damage a {harm} {file} {||--last}"]),
     kind(5, Needs::Cluster, &["wipe {one}{start}"]),
     kind(3, Needs::Cluster, &["copy {one} {one}{start}", "revert {one} {time}", "copy-all"]),

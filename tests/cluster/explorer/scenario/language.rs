@@ -118,18 +118,7 @@ pub(crate) enum Action {
         servers: Who,
     },
     /// Damage one file of a server, which is killed first unless it is to stay `--live`
-    Damage {
-        server: Who,
-        #[arg(value_enum)]
-        harm: Harm,
-        /// A part of the file's path, in which `*` stands for anything
-        file: String,
-        /// Choose the last write, instead of any
-        #[arg(long)]
-        last: bool,
-        #[arg(long)]
-        live: bool,
-    },
+    Damage(Damage),
     /// Kill a server, and empty its disk
     Wipe {
         server: Who,
@@ -309,6 +298,23 @@ pub(crate) enum Fault {
         #[arg(allow_negative_numbers = true, value_parser = value_parser!(i64).range(-31_536_000..=31_536_000))]
         seconds: i64,
     },
+}
+
+#[derive(Clone, Args)]
+pub(crate) struct Damage {
+    pub(crate) server: Who,
+    #[arg(value_enum)]
+    pub(crate) harm: Harm,
+    /// A part of the file's path, in which `*` stands for anything
+    pub(crate) file: String,
+    /// Choose the last write, instead of any
+    #[arg(long)]
+    pub(crate) last: bool,
+    /// Choose this byte
+    #[arg(long, conflicts_with = "last")]
+    pub(crate) at: Option<usize>,
+    #[arg(long)]
+    pub(crate) live: bool,
 }
 
 #[derive(Clone, Args)]

@@ -43,7 +43,12 @@ impl Cluster {
 
     /// Returns the group's name, if its worker is at work.
     fn working_group(&self) -> Option<String> {
-        self.model.borrow().group.as_ref().filter(|group| !group.is_idle).map(|group| group.name.clone())
+        let model = self.model.borrow();
+        model
+            .group
+            .as_ref()
+            .filter(|group| !group.is_idle && !model.is_suspended)
+            .map(|group| group.name.clone())
     }
 
     /// The worker goes on while the cluster settles.

@@ -219,8 +219,9 @@ impl Cluster {
         if self.replica(server, self.main_pipeline()).await["leader"].is_string() {
             return ran;
         }
-        let has_cause =
-            !server.is_up() || server.disturbed_at.get() != disturbed_at || !self.has_good_links();
+        let has_good_disk = server.host.disk.state() == DiskState::Healthy;
+        let is_undisturbed = server.is_up() && server.disturbed_at.get() == disturbed_at;
+        let has_cause = !is_undisturbed || !has_good_disk || !self.has_good_links();
         self.note(check!(has_cause, FalseExit, "there is no leader, but `cluster recover` had {ran}"));
         Ran { exit: Exit::Code(1), ..ran }
     }

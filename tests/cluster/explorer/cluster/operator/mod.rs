@@ -13,7 +13,7 @@ use super::http::API;
 use super::model::ORDERS;
 use super::server::{Build, READ_TIMEOUT, Ran, Server};
 use super::{Check, Cluster, Finding, Skipped};
-use crate::scenario::Action;
+use crate::scenario::{Action, Damage};
 use crate::tracer::tasks::{sleep, timeout};
 pub(super) use backups::Backup;
 
@@ -28,9 +28,9 @@ impl Cluster {
         let is_too_much =
             |who| self.is_replicated.get() && self.one(who).is_ok_and(|it| !self.may_impair(it));
         let is_needed = match action {
-            Action::Damage { server, .. } | Action::Wipe { server } | Action::Copy { to: server, .. } => {
-                is_too_much(server) || unsettled.members
-            }
+            Action::Damage(Damage { server, .. })
+            | Action::Wipe { server }
+            | Action::Copy { to: server, .. } => is_too_much(server) || unsettled.members,
             Action::Leave { .. } | Action::Rename { .. } | Action::Move { .. } => unsettled.members,
             Action::Recover { .. } => {
                 unsettled.members || unsettled.definitions || self.members().iter().any(|it| it.is_impaired())
@@ -60,9 +60,7 @@ impl Cluster {
             Action::Stall { server } => self.stall(self.one(&server)?).await?,
             Action::Start { servers } => self.choose(&servers).into_iter().for_each(|it| self.start(it)),
 
-            Action::Damage { server, harm, file, last, live } => {
-                self.damage(self.one(&server)?, harm, &file, last, live).await?;
-            }
+            Action::Damage(damage) => self.damage(&damage).await?,
             Action::Wipe { server } => self.wipe(self.one(&server)?)?,
             Action::Copy { from, to } => self.copy(self.one(&from)?, self.one(&to)?).await?,
             Action::CopyAll => self.copy_all().await,
