@@ -11,27 +11,23 @@ use crate::scenario::{Fault, Span};
 use crate::tracer::tasks::{self, now};
 use crate::tracer::{Condition, DiskState, Effect};
 
+/// What a fault affects. A later fault of the same part replaces the end of an earlier one.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Part {
+    Process,
+    Threads,
+    Disk,
+    Names,
+}
+
 impl Cluster {
     pub(super) fn inject(&'static self, fault: Fault) {
         self.is_whole.set(false);
-        let restart = |server| self.start(server);
         match fault {
-            Fault::Kill(span) => self.during(&span, Server::kill, restart),
-            Fault::Stop(span) => {
-                for server in self.announce(&span) {
-                    server.terminate();
-                    if let Some(time) = span.time {
-                        self.later(time, async move {
-                            if server.is_ending.get() && !server.is_held.get() {
-                                server.stop().await;
-                            }
-                            self.start(server);
-                        });
-                    }
-                }
-            }
-            Fault::Pause(span) => self.during(&span, |it| set_paused(it, true), |it| set_paused(it, false)),
-            Fault::Power(span) => self.during(&span, cut_power, restart),
+            Fault::Kill(span) => self.during(&span, Part::Process, Server::kill),
+            Fault::Stop(span) => self.during(&span, Part::Process, Server::terminate),
+            Fault::Power(span) => self.during(&span, Part::Process, cut_power),
+            Fault::Pause(span) => self.during(&span, Part::Threads, |server| server.set_paused(true)),
             Fault::Reload { servers } => {
                 for server in self.choose(&servers).into_iter().filter(|server| server.is_up()) {
                     // Until a server has installed its handler, the signal ends it.
@@ -40,26 +36,20 @@ impl Cluster {
                     }
                 }
             }
-            Fault::Disk { state, span } => {
-                self.during(&span, |it| it.set_disk(state), |it| it.set_disk(DiskState::Healthy));
-            }
+            Fault::Disk { state, span } => self.during(&span, Part::Disk, |server| server.set_disk(state)),
             Fault::Cut { span, from, one_way } => {
                 let others = from.map(|who| self.choose(&who));
                 self.disturb_links(&span, others, one_way, Effect::Cut);
             }
             Fault::Delay { delay, span } => self.disturb_links(&span, None, false, Effect::Delay(delay)),
             Fault::Throttle { bytes_per_second, span } => {
-                self.disturb_links(
-                    &span,
-                    None,
-                    false,
-                    Effect::Limit { bytes_per_second: bytes_per_second.get() },
-                );
+                let effect = Effect::Limit { bytes_per_second: bytes_per_second.get() };
+                self.disturb_links(&span, None, false, effect);
             }
             Fault::Resets { percent, span } => {
                 self.disturb_links(&span, None, false, Effect::Resets { percent })
             }
-            Fault::NoNames(span) => self.during(&span, forget_names, |_| self.write_host_names()),
+            Fault::NoNames(span) => self.during(&span, Part::Names, forget_names),
             Fault::Clock { servers, seconds } => {
                 for server in self.choose(&servers) {
                     server.host.clock_offset_seconds.update(|offset| offset + seconds);
@@ -78,17 +68,23 @@ impl Cluster {
         servers
     }
 
-    fn during(
-        &'static self,
-        span: &Span,
-        begin: impl Fn(&Server),
-        end: impl Fn(&'static Server) + Copy + 'static,
-    ) {
+    fn during(&'static self, span: &Span, part: Part, begin: impl Fn(&Server)) {
         for server in self.announce(span) {
             begin(server);
+            let mut ends = server.fault_ends.borrow_mut();
+            ends.remove(&part).into_iter().for_each(tasks::cancel);
             if let Some(time) = span.time {
-                self.later(time, async move { end(server) });
+                ends.insert(part, self.later(time, self.end_fault(server, part)));
             }
+        }
+    }
+
+    async fn end_fault(&self, server: &Server, part: Part) {
+        match part {
+            Part::Process => self.start_after_stop(server).await,
+            Part::Threads => server.set_paused(false),
+            Part::Disk => server.set_disk(DiskState::Healthy),
+            Part::Names => self.write_host_names_of(server),
         }
     }
 
@@ -137,20 +133,16 @@ impl Cluster {
     /// Servers that are down stay down, and clocks stay wrong.
     pub(super) fn end_faults(&self) {
         self.pending_faults.take().into_iter().for_each(tasks::cancel);
+        for _ in 0..self.awaited_interruptions.take() {
+            self.skip("the faults have ended before an interruption could begin");
+        }
         self.machines.network.conditions.take();
         for server in self.members().into_iter().chain([self.operator]) {
             server.host.has_power.set(true);
             server.set_disk(DiskState::Healthy);
-            set_paused(server, false);
+            server.set_paused(false);
         }
         self.write_host_names();
-    }
-}
-
-fn set_paused(server: &Server, is_paused: bool) {
-    if let Some(process) = server.process().filter(|process| process.is_paused() != is_paused) {
-        process.set_paused(is_paused);
-        server.disturbed_at.set(now());
     }
 }
 

@@ -79,6 +79,18 @@ pub(crate) struct Finding {
     pub(crate) text: String,
 }
 
+impl Finding {
+    /// Whether both have the same check and begin with the same words, apart from names and numbers.
+    pub(crate) fn resembles(&self, other: &Self) -> bool {
+        const WORDS: usize = 4;
+        let words = |text: &str| -> Vec<String> {
+            let words = text.split(' ').filter(|word| word.chars().all(char::is_alphabetic));
+            words.take(WORDS).map(str::to_owned).collect()
+        };
+        self.check == other.check && words(&self.text) == words(&other.text)
+    }
+}
+
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.check, self.text)

@@ -92,6 +92,7 @@ struct Cluster {
     load: load::State,
     /// The tasks that will begin or end a fault.
     pending_faults: RefCell<Vec<TaskId>>,
+    awaited_interruptions: Cell<u32>,
     /// Whether nothing has happened since the cluster settled.
     is_whole: Cell<bool>,
     unsettled: Cell<Unsettled>,
@@ -161,6 +162,7 @@ impl Cluster {
             backup: RefCell::default(),
             load: load::State::default(),
             pending_faults: RefCell::default(),
+            awaited_interruptions: Cell::new(0),
             is_whole: Cell::new(false),
             unsettled: Cell::default(),
             report: RefCell::default(),
@@ -195,8 +197,10 @@ impl Cluster {
         self.tell(&text);
         self.stir();
         if let Some(interruption) = interruption {
+            self.awaited_interruptions.update(|count| count + 1);
             self.later(interruption.delay, async move {
                 self.tell("  the interruption begins");
+                self.awaited_interruptions.update(|count| count - 1);
                 self.report.borrow_mut().actions += 1;
                 self.inject(interruption.fault);
             });
@@ -204,11 +208,13 @@ impl Cluster {
         let is_wait = matches!(action, Action::Wait { .. });
         match self.act(action).await {
             Ok(()) => self.report.borrow_mut().actions += u64::from(!is_wait),
-            Err(reason) => {
-                self.tell(&format!("  skipped, because {reason}"));
-                self.report.borrow_mut().skipped += 1;
-            }
+            Err(reason) => self.skip(reason),
         }
+    }
+
+    fn skip(&self, reason: Skipped) {
+        self.tell(&format!("  skipped, because {reason}"));
+        self.report.borrow_mut().skipped += 1;
     }
 
     /// Adds a line to the history.
@@ -234,12 +240,14 @@ impl Cluster {
     }
 
     /// Runs a job after some time, unless the cluster settles first.
-    fn later(&'static self, delay: Duration, job: impl Future<Output = ()> + 'static) {
-        self.pending_faults.borrow_mut().push(tasks::spawn(async move {
+    fn later(&'static self, delay: Duration, job: impl Future<Output = ()> + 'static) -> TaskId {
+        let task = tasks::spawn(async move {
             sleep(delay).await;
             self.stir();
             job.await;
-        }));
+        });
+        self.pending_faults.borrow_mut().push(task);
+        task
     }
 
     fn update_unsettled(&self, change: impl FnOnce(&mut Unsettled)) {
@@ -280,8 +288,10 @@ impl Cluster {
         chosen
     }
 
-    /// Returns the first server that is named.
     fn one(&self, who: &Who) -> Result<&'static Server, Skipped> {
-        self.choose(who).into_iter().find(|it| *it != self.operator).ok_or("the operator isn't a server")
+        match self.choose(who)[..] {
+            [server] if server != self.operator => Ok(server),
+            _ => Err("this step takes exactly one server"),
+        }
     }
 }

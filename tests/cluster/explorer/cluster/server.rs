@@ -13,11 +13,12 @@ use serde_json::{Value, json};
 
 use super::Cluster;
 use super::damage::Defect;
+use super::faults::Part;
 use super::finding::{Checked, ensure};
 use super::http::{Connection, TOKEN, TOKEN_SHA256};
 use super::model::ORDERS;
 use crate::scenario::Names;
-use crate::tracer::tasks::{now, timeout};
+use crate::tracer::tasks::{TaskId, now, timeout};
 use crate::tracer::{DiskState, Exit, Host, Process};
 
 pub(super) const DATA: &str = "/disk/data";
@@ -57,6 +58,7 @@ pub(super) struct Server {
     processes: RefCell<Vec<Rc<Process>>>,
     /// Whether the latest process has been told to end, or is a command.
     pub(super) is_ending: Cell<bool>,
+    has_ignored_stop: Cell<bool>,
     /// Whether the latest process has met a faulty disk or resolver, and so may exit with an error.
     pub(super) may_exit: Cell<bool>,
     /// Set while an operator works on it. Nothing else starts it meanwhile.
@@ -69,6 +71,8 @@ pub(super) struct Server {
     pub(super) forgotten: RefCell<Option<BTreeMap<String, u64>>>,
     pub(super) defect: RefCell<Option<Defect>>,
     pub(super) idle_connections: RefCell<Vec<Connection>>,
+    /// The task that will end its latest fault of each part.
+    pub(super) fault_ends: RefCell<BTreeMap<Part, TaskId>>,
 }
 
 /// The result of a command.
@@ -114,6 +118,7 @@ impl Server {
             build: Cell::new(build),
             processes: RefCell::default(),
             is_ending: Cell::new(false),
+            has_ignored_stop: Cell::new(false),
             may_exit: Cell::new(false),
             is_held: Cell::new(false),
             is_apart: Cell::new(false),
@@ -121,6 +126,7 @@ impl Server {
             forgotten: RefCell::default(),
             defect: RefCell::default(),
             idle_connections: RefCell::default(),
+            fault_ends: RefCell::default(),
         }))
     }
 
@@ -153,9 +159,15 @@ impl Server {
         let output = process.output();
         let panic = output.find("panicked at").map(|start| excerpt(&output[start..]));
         ensure!(panic.is_none(), Crash, "{self} has {}", panic.unwrap_or_default());
-        let Some(exit) = process.exit().filter(|_| !self.is_ending.get()) else { return Ok(()) };
-        let has_cause =
-            matches!(exit, Exit::Code(1..)) && (self.may_exit.get() || self.defect.borrow().is_some());
+        ensure!(!self.has_ignored_stop.take(), Crash, "{self} still runs {STOP_TIME:?} after SIGTERM");
+        let Some(exit) = process.exit() else { return Ok(()) };
+        let has_cause = match exit {
+            Exit::Signal(signal) => {
+                self.is_ending.get() && [Signal::SIGKILL, Signal::SIGTERM].contains(&signal)
+            }
+            Exit::Code(_) if self.is_ending.get() => true,
+            Exit::Code(code) => code != 0 && (self.may_exit.get() || self.defect.borrow().is_some()),
+        };
         let last_lines = output.lines().rev().take(2).collect::<Vec<_>>();
         ensure!(has_cause, Crash, "{self} has ended with {exit}, after {last_lines:?}");
         Ok(())
@@ -191,8 +203,18 @@ impl Server {
     pub(super) async fn stop(&self) {
         let Some(process) = self.process() else { return };
         self.terminate();
-        timeout(STOP_TIME, process.wait()).await;
+        let start = now();
+        if timeout(STOP_TIME, process.wait()).await.is_none() {
+            self.has_ignored_stop.set(self.disturbed_at.get() < start);
+        }
         process.kill();
+    }
+
+    pub(super) fn set_paused(&self, is_paused: bool) {
+        if let Some(process) = self.process().filter(|process| process.is_paused() != is_paused) {
+            process.set_paused(is_paused);
+            self.disturbed_at.set(now());
+        }
     }
 
     pub(super) fn set_disk(&self, state: DiskState) {
@@ -221,16 +243,18 @@ impl Cluster {
     }
 
     pub(super) fn write_host_names(&self) {
-        for server in self.servers.borrow().iter() {
-            let mut text = "127.0.0.1 localhost\n".to_owned();
-            for other in self.servers.borrow().iter() {
-                let is_loopback =
-                    other == server && matches!(*server.defect.borrow(), Some(Defect::OwnLoopback));
-                let address = if is_loopback { [127, 0, 1, 1].into() } else { other.host.address.get() };
-                writeln!(text, "{address} {}.test", other.host.name).expect("it is a string");
-            }
-            fs::write(server.host.path("/etc/hosts"), text).expect("the file has its block already");
+        self.servers.borrow().iter().for_each(|server| self.write_host_names_of(server));
+    }
+
+    pub(super) fn write_host_names_of(&self, server: &Server) {
+        let has_own_loopback = matches!(*server.defect.borrow(), Some(Defect::OwnLoopback));
+        let mut text = "127.0.0.1 localhost\n".to_owned();
+        for other in self.servers.borrow().iter() {
+            let is_loopback = has_own_loopback && *other == server;
+            let address = if is_loopback { [127, 0, 1, 1].into() } else { other.host.address.get() };
+            writeln!(text, "{address} {}.test", other.host.name).expect("it is a string");
         }
+        fs::write(server.host.path("/etc/hosts"), text).expect("the file has its block already");
     }
 
     pub(super) fn definition(&self, pipeline: &str) -> Value {
@@ -281,6 +305,14 @@ impl Cluster {
             config["pipelines"] = streams.iter().map(|name| self.definition(name)).collect();
         }
         config
+    }
+
+    /// Like [`start`](Self::start), but first waits for the end of a server that is stopping.
+    pub(super) async fn start_after_stop(&self, server: &Server) {
+        if server.is_ending.get() && !server.is_held.get() {
+            server.stop().await;
+        }
+        self.start(server);
     }
 
     /// Starts a member that is down, with the present members as its peers.

@@ -50,8 +50,7 @@ impl Cluster {
             if index > 0 && fastrand::bool() {
                 sleep(up_to(MAX_START_GAP)).await;
             }
-            server.stop().await;
-            self.start(server);
+            self.start_after_stop(server).await;
         }
         self.load.is_resting.set(true);
         if unsettled.request {

@@ -79,9 +79,20 @@ impl Fault {
         let earlier = report.history.iter().take_while(|line| !line.ends_with(&found));
         let cluster = scenario.to_string().lines().next().unwrap_or_default().to_owned();
         let lines: Vec<_> = earlier.chain([&cluster, &found]).collect();
-        let occurs = |word: &String| lines.iter().any(|line| line.contains(word));
+        let occurs = |word: &String| lines.iter().any(|line| has_words(line, word));
         self.checks.contains(&finding.check) && self.signs.iter().all(|words| words.iter().any(occurs))
     }
+}
+
+/// Whether a line has this text, other than as a part of longer words.
+fn has_words(line: &str, text: &str) -> bool {
+    let is_in_word = |letter: char| letter.is_alphanumeric() || letter == '-';
+    line.match_indices(text).any(|(start, _)| {
+        let joins_before = text.starts_with(char::is_alphanumeric) && line[..start].ends_with(is_in_word);
+        let joins_after =
+            text.ends_with(char::is_alphanumeric) && line[start + text.len()..].starts_with(is_in_word);
+        !joins_before && !joins_after
+    })
 }
 
 /// Runs the scenarios that begin with the last release if there is one, and otherwise all others.
@@ -152,4 +163,37 @@ fn judge(
     Ok(Err(format!(
         "{SEEDS_UNTIL_MENDED} seeds don't find its fault: if that is mended, remove its line from {LIST}"
     )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_finding_is_known_only_with_all_signs_before_it() {
+        let unmended = Unmended::parse("old; lost|changed; add|copy; power\n", |_| true).expect("valid");
+        let is_known = |check, earlier: &[&str]| {
+            let finding = Finding { check, text: "an event is gone".to_owned() };
+            let mut history: Vec<_> = earlier.iter().map(|line| (*line).to_owned()).collect();
+            history.extend([format!("FOUND {finding}"), "add a".to_owned()]);
+            let scenario = Scenario::parse("cluster --padding 1").expect("valid");
+            unmended.explain(&scenario, &Report { history, ..Report::default() }, &finding).is_some()
+        };
+        assert!(is_known(Check::Changed, &["copy a b", "power all"]));
+        assert!(!is_known(Check::Doubled, &["copy a b", "power all"]));
+        assert!(!is_known(Check::Lost, &["copy a b"]));
+        assert!(!is_known(Check::Lost, &["copy-all", "power all"]));
+    }
+
+    #[test]
+    fn a_wrong_line_of_the_list_is_named() {
+        for (text, expected) in [
+            ("# why\ngone; lost", "line 2: there is no file gone.scenario"),
+            ("old", "line 1: after `;`, name checks"),
+            ("old; lost; add|", "line 1: an empty sign"),
+        ] {
+            let error = Unmended::parse(text, |name| name == "old").err().expect(text);
+            assert!(error.starts_with(expected), "{error}");
+        }
+    }
 }

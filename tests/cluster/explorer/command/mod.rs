@@ -4,9 +4,12 @@ mod kept;
 mod runner;
 mod search;
 
+use std::io::Write;
 use std::ops::Range;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::rc::Rc;
 use std::time::Duration;
 use std::{fs, io};
 
@@ -91,20 +94,21 @@ fn run(Arguments { task, runner }: Arguments) -> Result<bool> {
         Task::Run { scenario, logs, trace } => {
             let scenario = load(&runner, &scenario)?;
             let report = runner.run_traced(&scenario, runner::any_lane(), trace.as_deref())?;
+            let mut out = io::stdout();
             if logs {
-                println!("{}", report.logs);
+                writeln!(out, "{}", report.logs)?;
             }
-            println!("{scenario}\n{}", report.history.join("\n"));
-            println!("{} system calls, with the hash {:016x}", report.trace.calls, report.trace.hash);
+            writeln!(out, "{scenario}\n{}", report.history.join("\n"))?;
+            writeln!(out, "{} system calls, with the hash {:016x}", report.trace.calls, report.trace.hash)?;
             Ok(report.findings.is_empty())
         }
         Task::Shrink { scenario, check } => {
             let (scenario, lane) = (load(&runner, &scenario)?, runner::any_lane());
-            let mut findings = runner.run(&scenario, lane)?.findings.into_iter();
-            let finding = findings.rfind(|it| check.is_none_or(|check| it.check == check));
+            let report = runner.run(&scenario, lane)?;
+            let finding = report.findings.iter().rfind(|it| check.is_none_or(|check| it.check == check));
             let finding =
                 finding.ok_or("the scenario doesn't fail that way, so there is nothing to shrink")?;
-            print!("{}", runner.shrink(scenario, finding.check, lane)?);
+            print!("{}", runner.shrink(scenario, &report, finding, lane)?);
             Ok(true)
         }
         Task::Kept => kept::run_all(&runner),
@@ -179,12 +183,16 @@ fn exec(program: &Path, arguments: Vec<String>) -> Result<bool> {
     fastrand::seed(testkit::seed(0));
     let settings = Settings { builds, cores: 2, sync_time: Duration::from_millis(1), has_stalls: false };
     let host = Machines::new(settings)?.add_host("localhost")?;
-    let ended = tasks::run(async move {
-        let process = Process::start(host, &path, &arguments, &[])?;
-        let exit = tasks::timeout(LIMIT, process.wait()).await;
-        io::Result::Ok((exit, process.output()))
-    });
-    let (exit, output) = ended?;
-    print!("{output}");
-    Ok(exit.ok_or("the program still runs after an hour of virtual time")? == Exit::Code(0))
+    let process = Process::start(host, &path, &arguments, &[])?;
+    let awaited = Rc::clone(&process);
+    // The tracer panics at a call that it doesn't know. The output so far may show what led to it.
+    let run = || tasks::run(async move { tasks::timeout(LIMIT, awaited.wait()).await });
+    let ended = catch_unwind(AssertUnwindSafe(run));
+    print!("{}", process.output());
+    let exit = ended.map_err(|_| "it can't trace this program")?;
+    let exit = exit.ok_or("the program still runs after an hour of virtual time")?;
+    if exit != Exit::Code(0) {
+        eprintln!("explorer: the program has ended with {exit}");
+    }
+    Ok(exit == Exit::Code(0))
 }

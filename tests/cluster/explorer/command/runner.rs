@@ -7,8 +7,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::thread;
 
+use super::kept::Unmended;
 use super::{Result, names_in};
-use crate::cluster::{self, Check, Programs, Report, Service};
+use crate::cluster::{self, Finding, Programs, Report, Service};
 use crate::scenario::{self, Scenario};
 use crate::tracer::{self, trace};
 
@@ -132,10 +133,22 @@ impl Runner {
     }
 
     /// Returns the shrunk scenario as the text of a file, with its finding and its history as comments.
-    pub(super) fn shrink(&self, scenario: Scenario, check: Check, lane: usize) -> Result<String> {
-        let finds = |report: &Report| report.findings.iter().any(|finding| finding.check == check);
+    pub(super) fn shrink(
+        &self,
+        scenario: Scenario,
+        report: &Report,
+        finding: &Finding,
+        lane: usize,
+    ) -> Result<String> {
+        // Fewer steps may find another fault, which mustn't take this one's place.
+        let unmended = Unmended::read(self)?;
+        let is_new = unmended.explain(&scenario, report, finding).is_none();
+        let is_same = |scenario: &Scenario, report: &Report, other: &Finding| {
+            other.resembles(finding) && !(is_new && unmended.explain(scenario, report, other).is_some())
+        };
         let mut last = None;
         let shrunk = scenario::shrink(scenario, |candidate| {
+            let finds = |report: &Report| report.findings.iter().any(|it| is_same(candidate, report, it));
             let report = self.run(candidate, lane).ok().filter(finds);
             let fails = report.is_some();
             last = report.or(last.take());

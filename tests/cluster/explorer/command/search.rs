@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use super::kept::Unmended;
 use super::runner::Runner;
 use super::{Result, parse_seeds};
-use crate::cluster::{Check, Report};
+use crate::cluster::{Check, Finding, Report};
 use crate::scenario::Scenario;
 
 #[derive(clap::Args)]
@@ -72,6 +72,9 @@ pub(super) fn search(runner: &Runner, options: &Options) -> Result<bool> {
 
     let totals = search.totals.into_inner().expect("no job panics");
     let Totals { runs, actions, skipped, .. } = totals;
+    if runs == 0 {
+        return Err("the time was up before the first seed: give --for a longer one".into());
+    }
     let (seconds, virtual_seconds) = (start.elapsed().as_secs_f64(), totals.virtual_time.as_secs());
     println!("{runs} seeds took {seconds:.0} s, for {virtual_seconds} s of virtual time");
     let hourly = actions as f64 * 3_600.0 / seconds;
@@ -107,7 +110,7 @@ impl Search<'_> {
                 *self.totals().known.entry(name.to_owned()).or_default() += 1;
             } else {
                 println!("seed {seed}: {finding}");
-                self.keep_finding(seed, &scenario, &report, finding.check, lane)?;
+                self.keep_finding(seed, &scenario, &report, finding, lane)?;
             }
         }
         Ok(())
@@ -118,13 +121,14 @@ impl Search<'_> {
         seed: u64,
         scenario: &Scenario,
         report: &Report,
-        check: Check,
+        finding: &Finding,
         lane: usize,
     ) -> Result<()> {
+        let check = finding.check;
         let count = *self.totals().new.entry(check).and_modify(|count| *count += 1).or_insert(1);
         let path = self.options.findings.join(format!("{check}-{seed}.scenario"));
         let text = if count <= self.options.shrink {
-            let text = self.runner.shrink(scenario.clone(), check, lane)?;
+            let text = self.runner.shrink(scenario.clone(), report, finding, lane)?;
             println!("seed {seed} shrinks to {}:\n{text}", path.display());
             text
         } else {

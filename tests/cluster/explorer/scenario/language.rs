@@ -30,12 +30,12 @@ pub(crate) struct Setup {
     #[arg(long, value_enum, default_value_t = Names::Addresses)]
     pub(crate) names: Names,
     /// How long each lookup of a name takes
-    #[arg(long, default_value = "0s", value_parser = parse_duration)]
+    #[arg(long, default_value = "0s", value_parser = parse_at_most(MAX_LOOKUP_TIME))]
     pub(crate) lookups: Duration,
     #[arg(long, default_value_t = 2, value_parser = value_parser!(u8).range(1..64))]
     pub(crate) cores: u8,
     /// The longest that a healthy disk needs for a sync
-    #[arg(long, default_value = "1ms", value_parser = parse_duration)]
+    #[arg(long, default_value = "1ms", value_parser = parse_at_most(MAX_SYNC_TIME))]
     pub(crate) sync: Duration,
     /// Hold up threads now and then, for up to 30 ms
     #[arg(long)]
@@ -77,6 +77,10 @@ pub(crate) struct Setup {
     #[arg(long, requires = "service")]
     pub(crate) connect: bool,
 }
+
+/// Beyond these, a cluster needn't recover in the time that the checks allow.
+const MAX_SYNC_TIME: Duration = Duration::from_millis(100);
+const MAX_LOOKUP_TIME: Duration = Duration::from_secs(5);
 
 /// An event's default limit is 1 MiB.
 const MAX_PADDING_BYTES: i64 = 1_000_000;
@@ -378,6 +382,13 @@ impl FromStr for Who {
             "operator" => Ok(Self::Operator),
             _ => text.split(',').map(place).collect::<Result<_, _>>().map(Self::Places),
         }
+    }
+}
+
+fn parse_at_most(limit: Duration) -> impl Fn(&str) -> Result<Duration, String> + Clone {
+    move |text| {
+        let time = parse_duration(text).map_err(|error| error.to_string())?;
+        if time <= limit { Ok(time) } else { Err(format!("write at most {limit:?}")) }
     }
 }
 

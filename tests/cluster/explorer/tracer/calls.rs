@@ -54,12 +54,9 @@ const UNTRACED: &[i64] = &[
 
 pub(super) fn seccomp_filter() -> BpfProgram {
     let mut untraced: BTreeMap<_, _> = UNTRACED.iter().map(|call| (*call, Vec::new())).collect();
-    let if_argument = |index, value| {
-        let condition = SeccompCondition::new(index, SeccompCmpArgLen::Dword, SeccompCmpOp::Eq, value);
-        vec![SeccompRule::new(vec![condition.expect("a valid condition")]).expect("a valid rule")]
-    };
-    untraced.insert(libc::SYS_setsockopt, if_argument(1, libc::SOL_SOCKET as u64));
-    untraced.insert(libc::SYS_epoll_wait, if_argument(3, 0));
+    let level = SeccompCondition::new(1, SeccompCmpArgLen::Dword, SeccompCmpOp::Eq, libc::SOL_SOCKET as u64);
+    let rule = SeccompRule::new(vec![level.expect("a valid condition")]).expect("a valid rule");
+    untraced.insert(libc::SYS_setsockopt, vec![rule]);
     let filter =
         SeccompFilter::new(untraced, SeccompAction::Trace(0), SeccompAction::Allow, TargetArch::x86_64);
     filter.and_then(BpfProgram::try_from).expect("a valid filter")
@@ -88,6 +85,8 @@ pub(super) async fn handle(thread: &mut Thread) -> Outcome {
         libc::SYS_fallocate => thread.resize(third..third.saturating_add(fourth)),
         libc::SYS_mkdir | libc::SYS_rmdir | libc::SYS_unlink => thread.change_names(&[(None, first)]),
         libc::SYS_mkdirat | libc::SYS_unlinkat => thread.change_names(&[(Some(first), second)]),
+        libc::SYS_symlink => thread.change_names(&[(None, second)]),
+        libc::SYS_symlinkat => thread.change_names(&[(Some(second), third)]),
         libc::SYS_rename | libc::SYS_link => thread.change_names(&[(None, first), (None, second)]),
         libc::SYS_renameat | libc::SYS_renameat2 | libc::SYS_linkat => {
             thread.change_names(&[(Some(first), second), (Some(third), fourth)])
@@ -114,7 +113,10 @@ pub(super) async fn handle(thread: &mut Thread) -> Outcome {
 
         libc::SYS_clone => only_threads(first),
         libc::SYS_clone3 => only_threads(thread.read_words::<1>(first)?[0]),
-        libc::SYS_exit => Ok(Answer::ByKernel),
+        libc::SYS_exit => {
+            assert!(thread.id != thread.process.id, "the main thread ends early, which isn't supported");
+            Ok(Answer::ByKernel)
+        }
         libc::SYS_exit_group => Ok(Answer::Exit(first as i32)),
         _ => describe_machine(thread),
     }

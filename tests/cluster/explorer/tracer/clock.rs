@@ -8,7 +8,7 @@ use std::ffi::CStr;
 use std::fs::File;
 use std::io::{self, Write};
 use std::num::NonZeroUsize;
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsRawFd, RawFd};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
@@ -20,6 +20,9 @@ use super::tasks::{advance_to, now};
 
 /// What the monotonic clock shows at the start of a run.
 pub(super) const UPTIME: Duration = Duration::from_secs(1_000);
+
+/// The descriptor by which a program has the pages. It is out of the way of those that the program opens.
+pub(super) const INHERITED_FD: RawFd = 4_000;
 
 const PAGE_BYTES: u64 = 4_096;
 const CODE_ADDRESS: u64 = 0x7000_0000;
@@ -74,14 +77,13 @@ struct Page {
 }
 
 pub(super) struct Clock {
-    /// Programs inherit this descriptor.
     file: File,
     page: &'static Page,
 }
 
 impl Clock {
     pub(super) fn new() -> io::Result<Self> {
-        let mut file = File::from(memfd_create("clock", MFdFlags::empty())?);
+        let mut file = File::from(memfd_create("clock", MFdFlags::MFD_CLOEXEC)?);
         file.write_all(&VIRTUAL_CLOCK_GETTIME)?;
         file.set_len(2 * PAGE_BYTES)?;
         let length = NonZeroUsize::new(size_of::<Page>()).expect("a page has fields");
@@ -93,11 +95,15 @@ impl Clock {
         Ok(Self { file, page })
     }
 
+    pub(super) fn descriptor(&self) -> RawFd {
+        self.file.as_raw_fd()
+    }
+
     /// Returns the arguments of the `mmap` with which a new process maps both pages.
     pub(super) fn mapping(&self) -> [u64; 6] {
         let access = libc::PROT_READ | libc::PROT_WRITE | libc::PROT_EXEC;
         let flags = libc::MAP_SHARED | libc::MAP_FIXED_NOREPLACE;
-        [CODE_ADDRESS, 2 * PAGE_BYTES, access as u64, flags as u64, self.file.as_raw_fd() as u64, 0]
+        [CODE_ADDRESS, 2 * PAGE_BYTES, access as u64, flags as u64, INHERITED_FD as u64, 0]
     }
 
     /// Lends the clock to a thread while `run` lets it run.

@@ -18,6 +18,7 @@ use super::clock::Clock;
 use super::disk::Disk;
 use super::namespaces::{SCRATCH, bind, bind_read_only};
 use super::network::Network;
+use super::process::check_limits;
 use super::tasks::now;
 
 /// The wall clock at the start of a run: 15 January 2027.
@@ -68,6 +69,7 @@ pub(crate) struct Host {
 impl Machines {
     /// The process must have been [isolated](super::isolate).
     pub(crate) fn new(settings: Settings) -> io::Result<&'static Self> {
+        check_limits()?;
         let shared = Disk::mount(Path::new(SCRATCH).join("shared"), 0)?;
         let hosts = RefCell::default();
         let machines = Self { settings, clock: Clock::new()?, hosts, network: Network::new()?, shared };

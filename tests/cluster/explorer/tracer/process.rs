@@ -1,8 +1,9 @@
 //! Starts, signals and ends traced processes.
 
 use std::cell::{Cell, RefCell};
+use std::ffi::CString;
 use std::fs::{self, File};
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -13,12 +14,13 @@ use nix::errno::Errno;
 use nix::libc;
 use nix::sys::personality::{self, Persona};
 use nix::sys::ptrace::{self, Options};
-use nix::sys::resource::{Resource, setrlimit};
-use nix::sys::signal::{SigHandler, Signal, kill, signal};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nix::sys::signal::{SigHandler, SigSet, Signal, kill, raise, signal};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
-use nix::unistd::{Pid, chdir, chroot};
+use nix::unistd::{Pid, chdir, chroot, execve};
 
 use super::calls::seccomp_filter;
+use super::clock::INHERITED_FD;
 use super::host::Host;
 use super::namespaces::SCRATCH;
 use super::tasks::{self, TaskId};
@@ -76,21 +78,32 @@ impl Process {
         let starting = PathBuf::from(SCRATCH).join("starting.log");
         let output = File::options().create_new(true).append(true).open(&starting)?;
         let mut command = Command::new(program);
-        command.args(arguments).env_clear().envs(environment.iter().copied());
         command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
-        let (root, filter) = (host.disk.root.clone(), seccomp_filter());
-        let prepare = move || {
+        let words = [program].into_iter().chain(arguments.iter().map(String::as_str));
+        let words = words.map(CString::new).collect::<Result<Vec<_>, _>>()?;
+        let variables = environment.iter().map(|(name, value)| CString::new(format!("{name}={value}")));
+        let variables = variables.collect::<Result<Vec<_>, _>>()?;
+        let (root, filter, clock) =
+            (host.disk.root.clone(), seccomp_filter(), host.machines.clock.descriptor());
+        let execute = move || {
             chroot(&root)?;
             chdir("/tmp")?;
-            make_repeatable()?;
+            make_repeatable(clock)?;
             ptrace::traceme()?;
-            seccompiler::apply_filter(&filter).map_err(io::Error::other)
+            seccompiler::apply_filter(&filter).map_err(io::Error::other)?;
+            // The filter would refuse the calls by which `Command` reports an error, and `spawn` would hang.
+            let _ = execve(&words[0], &words, &variables);
+            Ok(raise(Signal::SIGKILL)?)
         };
         // SAFETY: the tracer has one thread, so its child may do anything before `exec`.
-        let child = unsafe { command.pre_exec(prepare) }.spawn();
-        let child = child.map_err(|error| io::Error::other(format!("can't start {program}: {error}")))?;
-        let id = Pid::from_raw(child.id().cast_signed());
-        assert_eq!(waitpid(id, None)?, WaitStatus::Stopped(id, Signal::SIGTRAP));
+        let child = unsafe { command.pre_exec(execute) }.spawn();
+        let failed = |reason: &dyn fmt::Display| io::Error::other(format!("can't start {program}: {reason}"));
+        let id = Pid::from_raw(child.map_err(|error| failed(&error))?.id().cast_signed());
+        if waitpid(id, None)? != WaitStatus::Stopped(id, Signal::SIGTRAP) {
+            return Err(failed(
+                &"it must be an executable file, and neither a script nor a link to elsewhere",
+            ));
+        }
         let stops = Options::PTRACE_O_TRACESECCOMP | Options::PTRACE_O_TRACESYSGOOD;
         ptrace::setoptions(id, stops | Options::PTRACE_O_TRACECLONE | Options::PTRACE_O_EXITKILL)?;
 
@@ -177,8 +190,27 @@ impl Process {
     }
 }
 
+/// Fails if a program couldn't get its limits.
+pub(super) fn check_limits() -> io::Result<()> {
+    for (resource, limit) in LIMITS {
+        let (_, most) = getrlimit(resource)?;
+        if most < limit {
+            return Err(io::Error::other(format!(
+                "{resource:?} is at most {most}: raise it to {limit} with ulimit"
+            )));
+        }
+    }
+    Ok(())
+}
+
 /// Turns off what the kernel would choose at random, or take from the tracer's environment.
-fn make_repeatable() -> io::Result<()> {
+fn make_repeatable(clock: RawFd) -> io::Result<()> {
+    // SAFETY: these take only numbers, and the child uses no descriptor that they replace or mark.
+    unsafe {
+        Errno::result(libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_CLOEXEC))?;
+        Errno::result(libc::dup2(clock, INHERITED_FD))?;
+    }
+    SigSet::empty().thread_set_mask()?;
     personality::set(Persona::ADDR_NO_RANDOMIZE)?;
     for (resource, limit) in LIMITS {
         setrlimit(resource, limit, limit)?;

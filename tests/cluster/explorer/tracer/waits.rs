@@ -114,6 +114,9 @@ impl Thread {
 
     pub(super) async fn epoll_wait(&self) -> Outcome {
         let [fd, _, _, millis, ..] = self.arguments();
+        if millis as i32 == 0 {
+            return Ok(Answer::ByKernel);
+        }
         let epoll = self.process.borrow(fd)?;
         let is_ready = self.block(after_millis(millis), &[(&epoll, PollFlags::POLLIN)], || false).await?;
         if is_ready { Ok(Answer::ByKernel) } else { DONE }

@@ -59,6 +59,8 @@ impl Cluster {
         let response = self
             .ask(server, format!("POST {API}/{}/query{name}{parameter}", service.name), &query.body)
             .await;
+        let is_refused = [400, 404].contains(&response.status) && self.is_whole.get();
+        ensure!(!is_refused, CommandFailed, "{server} refuses the query `{name}{}`: {response}", query.body);
         let mut model = self.model.borrow_mut();
         if !response.is_ok() || !model.trusts(&service.name, era) {
             return Ok(());

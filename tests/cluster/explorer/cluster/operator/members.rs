@@ -187,13 +187,13 @@ impl Cluster {
         self.machines.network.conditions.take();
         for server in &survivors {
             server.set_disk(DiskState::Healthy);
-            self.start(server);
+            server.set_paused(false);
+            self.start_after_stop(server).await;
         }
-        sleep(ALERT_TIME).await;
-
         let chosen = survivors[0];
         let ends = self.ends_on(if resolves { &survivors[..1] } else { &survivors }).await;
         self.tell(&format!("  the survivors have {ends:?}"));
+        sleep(ALERT_TIME).await;
         for pipeline in ends.keys().filter(|_| resolves) {
             // It refuses for a pipeline that has a leader, which then loses nothing.
             self.command(chosen, &format!("cluster resolve {pipeline}")).await;
@@ -226,16 +226,21 @@ impl Cluster {
         Ran { exit: Exit::Code(1), ..ran }
     }
 
-    /// Returns the highest end of each replicated pipeline on those of the servers that respond.
-    async fn ends_on(&self, servers: &[&Server]) -> BTreeMap<String, u64> {
+    /// Returns the highest end of each replicated pipeline on these servers.
+    async fn ends_on(&'static self, servers: &[&Server]) -> BTreeMap<String, u64> {
         let mut ends = BTreeMap::new();
         let logs = self.model.borrow().logs.clone();
         for (pipeline, _) in logs.into_iter().filter(|(_, log)| log.kind != Kind::Outputs) {
             let mut end = 0;
             for server in servers {
-                end = end.max(
-                    self.get(server, &format!("{API}/{pipeline}")).await.json()["next"].as_u64().unwrap_or(0),
-                );
+                let read = async || {
+                    let response = self.get(server, &format!("{API}/{pipeline}")).await;
+                    let next = response.json()["next"].as_u64();
+                    end = end.max(next.unwrap_or(0));
+                    check!(next.is_some(), Unavailable, "the survivor {server} has no {pipeline}: {response}")
+                };
+                // No survivor has damage, so none is mended.
+                let _ = self.require(read).await;
             }
             ends.insert(pipeline, end);
         }

@@ -58,7 +58,9 @@ impl Cluster {
             Action::Settle => self.settle().await,
             Action::Burst { requests, padding } => self.burst(requests, padding).await,
             Action::Stall { server } => self.stall(self.one(&server)?).await?,
-            Action::Start { servers } => self.choose(&servers).into_iter().for_each(|it| self.start(it)),
+            Action::Start { servers } => {
+                join_all(self.choose(&servers).into_iter().map(|it| self.start_after_stop(it))).await;
+            }
 
             Action::Damage(damage) => self.damage(&damage).await?,
             Action::Wipe { server } => self.wipe(self.one(&server)?)?,
