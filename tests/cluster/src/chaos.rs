@@ -138,7 +138,11 @@ pub(crate) fn settle(client: &Client, load: &Shared) -> io::Result<()> {
             let votes = |it: &Value| it["voters"].as_array().is_some_and(|all| all.len() == 3);
             let is_whole = least > *target.get_or_insert(most)
                 && replicas.iter().all(|it| it["problem"].is_null() && votes(it));
-            if is_whole && load.acknowledged() > before { Ok(()) } else { Err(format!("{replicas:?}")) }
+            if is_whole && load.acknowledged() > before {
+                all_vote(client)
+            } else {
+                Err(format!("{replicas:?}"))
+            }
         });
         // A healthy replica's lag varies by a few batches, which doesn't count as progress.
         let has_caught_up = lags.first().zip(lags.last()).is_some_and(|(first, last)| *first > last + 10_000);
@@ -146,6 +150,18 @@ pub(crate) fn settle(client: &Client, load: &Shared) -> io::Result<()> {
             return result;
         }
     }
+}
+
+/// On Raft, checks that each pipeline's voters are the three nodes, under their current names. A count of
+/// three could include a node's former self.
+fn all_vote(client: &Client) -> Result<(), String> {
+    let views: Vec<_> = (0..3).map(|node| client.cluster(node).unwrap_or_default()).collect();
+    let names: Value = views.iter().map(|view| view["node"].clone()).collect();
+    let on_raft = views.iter().filter(|view| view["raft"] == true);
+    let mut pipelines = on_raft.flat_map(|view| view["pipelines"].as_array().into_iter().flatten());
+    pipelines
+        .find(|it| it["voters"] != names)
+        .map_or(Ok(()), |it| Err(format!("{names} should vote in {it}")))
 }
 
 /// Waits until a node has committed some more events.

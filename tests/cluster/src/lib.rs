@@ -1,5 +1,5 @@
-//! Injects faults into clusters in real time, and checks that no acknowledged event is lost. `ci/cluster` runs
-//! this crate. It needs Linux namespaces.
+//! Injects faults into clusters in real time, and checks that no acknowledged event is lost. `ci/cluster`
+//! runs this crate. It needs Linux namespaces.
 //!
 //! It covers what `../explorer` can't: real disks, real TCP, threads in parallel, NATS, and measurements.
 #![cfg(target_os = "linux")]

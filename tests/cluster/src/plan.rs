@@ -116,7 +116,8 @@ pub(crate) struct Planned {
 
 /// Returns the fault schedule for a seed. Faults come in groups of up to three overlapping faults, with a
 /// quiet period between groups. On NATS, each group is followed by one fault that must run
-/// [alone](Fault::is_alone), and the schedule cycles through all kinds of those. On Raft, the explorer has them.
+/// [alone](Fault::is_alone), and the schedule cycles through all kinds of those. The explorer has
+/// them for Raft.
 pub(crate) fn plan(backend: Backend, seed: u64, length: Duration) -> Vec<Planned> {
     let mut random = fastrand::Rng::with_seed(seed);
     let mut planned = Vec::new();

@@ -1,5 +1,5 @@
-//! A cluster of an earlier version on NATS is upgraded one server at a time, and then moves to Raft, all under
-//! load.
+//! A cluster of an earlier version on NATS is upgraded one server at a time, and then moves to Raft, all
+//! under load.
 
 use std::io;
 use std::path::{Path, PathBuf};

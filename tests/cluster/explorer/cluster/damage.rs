@@ -89,7 +89,7 @@ fn harm(path: &Path, bytes: &[u8], offset: usize, harm: Harm) -> io::Result<()> 
     }
 }
 
-/// Returns an offset in what was written. Each frame is as likely as any other, so that small ones are hit, too.
+/// Returns an offset in what was written. All frames are equally likely, so that small ones are hit, too.
 fn choose_offset(bytes: &[u8], is_last: bool) -> usize {
     let end = bytes.iter().rposition(|byte| *byte != 0).map_or(1, |last| last + 1);
     let is_frame = |offset: &usize| bytes[*offset..].starts_with(FRAME_MAGIC);

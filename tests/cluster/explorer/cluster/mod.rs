@@ -217,6 +217,12 @@ impl Cluster {
         self.report.borrow_mut().skipped += 1;
     }
 
+    /// Returns a number that changes when a step ends or an interruption begins. So within one step, a change
+    /// means that a fault has come between.
+    fn disturbances(&self) -> u64 {
+        self.report.borrow().actions
+    }
+
     /// Adds a line to the history.
     fn tell(&self, text: &str) {
         self.report.borrow_mut().history.push(format!("{:8.3} s  {text}", now().as_secs_f64()));

@@ -160,6 +160,12 @@ impl Model {
         era == self.era && !self.is_suspended && self.logs[pipeline].existence == Existence::Live
     }
 
+    /// Call this when all servers have the same pipelines again.
+    pub(super) fn trust_all(&mut self) {
+        self.is_suspended = false;
+        self.logs.values_mut().for_each(|log| log.trusts_reads = true);
+    }
+
     /// Call this before an operator removes events.
     pub(super) fn begin_era(&mut self) {
         self.era += 1;

@@ -67,7 +67,7 @@ pub(super) struct Server {
     pub(super) is_apart: Cell<bool>,
     /// When it last started, was paused or resumed, or its disk's state changed.
     pub(super) disturbed_at: Cell<Duration>,
-    /// Set until the cluster settles, if its disk is new or has lost data: the known end of each pipeline then.
+    /// Each pipeline's known end when its disk was replaced. Set until the cluster settles.
     pub(super) forgotten: RefCell<Option<BTreeMap<String, u64>>>,
     pub(super) defect: RefCell<Option<Defect>>,
     pub(super) idle_connections: RefCell<Vec<Connection>>,

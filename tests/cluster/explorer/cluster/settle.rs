@@ -78,10 +78,7 @@ impl Cluster {
         self.finish_definitions().await?;
         // No new event may be needed for this, because it would hide a commit that a standby has missed.
         self.require(async || self.check_converged().await).await?;
-        let mut model = self.model.borrow_mut();
-        model.is_suspended = false;
-        model.logs.values_mut().for_each(|log| log.trusts_reads = true);
-        drop(model);
+        self.model.borrow_mut().trust_all();
         for server in self.members() {
             self.require(async || {
                 let result = self.probe(Some(server)).await;
@@ -132,9 +129,9 @@ impl Cluster {
 
     /// Has no result if a fault begins meanwhile.
     pub(super) async fn check_majority_works(&self, when: &str) {
-        let (start, faults) = (now(), self.report.borrow().actions);
+        let (start, faults) = (now(), self.disturbances());
         while let Err(response) = self.probe(None).await {
-            if self.report.borrow().actions != faults {
+            if self.disturbances() != faults {
                 return;
             }
             if now() > start + FAILOVER_TIME {

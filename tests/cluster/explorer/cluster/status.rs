@@ -153,7 +153,7 @@ fn check_voter(view: &View, views: &[View]) -> Checked {
             ensure!(
                 !is_voter || replica["warning"].is_string(),
                 FalseVoters,
-                "{server} has {next} of the {end} events of {pipeline} that it lost, and {} shows it as a voter",
+                "{server} has {next} of its {end} former events of {pipeline}, and {} shows it as a voter",
                 other.server
             );
         }

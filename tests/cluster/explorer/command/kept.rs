@@ -23,7 +23,7 @@ const SEEDS_UNTIL_MENDED: u64 = 40;
 struct Fault {
     scenario: String,
     checks: Vec<Check>,
-    /// A finding of one of the checks is this fault if its scenario and its history have one word of each list.
+    /// A finding of one of the checks is this fault if its history has one text of each list.
     signs: Vec<Vec<String>>,
 }
 

@@ -9,7 +9,7 @@ use super::Scenario;
 
 const STEPS: std::ops::RangeInclusive<usize> = 4..=12;
 
-/// A kind of step. In a line, `{x|y}` stands for one of its parts, and [`Draw::placeholder`] knows the others.
+/// A kind of step. In a line, `{x|y}` stands for `x` or `y`. [`Draw::placeholder`] knows the other braces.
 struct Kind {
     /// How likely a seed is to turn it on, relative to the others.
     weight: u32,
@@ -232,10 +232,9 @@ impl Draw {
             "pipeline" => "orders",
             "retention" => "{2s|8s|3600s|256KiB|1MiB}",
             "harm" => "{bit|bit|bit|block|truncated|missing}",
+            "segments" => "{stream|list}/journal/*.segment",
             "file" if self.servers == 1 => "{*|*.json|*.segment|*.segment}",
-            "file" => {
-                "{*|*|stream/*.json|{stream|stream|list}/{journal|journal|raft}/*.segment|{stream|list}/journal/*.segment}"
-            }
+            "file" => "{*|*|stream/*.json|{stream|stream|list}/{journal|journal|raft}/*.segment|{segments}}",
             _ => return None,
         };
         Some(self.expand(template))

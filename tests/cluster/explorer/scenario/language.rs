@@ -82,6 +82,8 @@ pub(crate) struct Setup {
 const MAX_SYNC_TIME: Duration = Duration::from_millis(100);
 const MAX_LOOKUP_TIME: Duration = Duration::from_secs(5);
 
+const MAX_JUMP_SECONDS: i64 = 365 * 86_400;
+
 /// An event's default limit is 1 MiB.
 const MAX_PADDING_BYTES: i64 = 1_000_000;
 
@@ -93,8 +95,8 @@ pub(crate) enum Names {
     OwnLoopback,
 }
 
-/// The other lines. SERVERS is `leader`, `all`, `operator` for the machine of the CLI, or letters such as `a` or
-/// `b,c`. `a` led when the cluster was last whole, and the other letters are its standbys
+/// The other lines. SERVERS is `leader`, `all`, `operator` for the machine of the CLI, or letters such as `a`
+/// or `b,c`. `a` led when the cluster was last whole, and the other letters are its standbys
 #[derive(Clone, Parser)]
 #[command(name = "", no_binary_name = true, disable_help_subcommand = true)]
 pub(crate) enum Action {
@@ -299,7 +301,8 @@ pub(crate) enum Fault {
     /// Move wall clocks by so many seconds
     Clock {
         servers: Who,
-        #[arg(allow_negative_numbers = true, value_parser = value_parser!(i64).range(-31_536_000..=31_536_000))]
+        #[arg(allow_negative_numbers = true)]
+        #[arg(value_parser = value_parser!(i64).range(-MAX_JUMP_SECONDS..=MAX_JUMP_SECONDS))]
         seconds: i64,
     },
 }

@@ -118,9 +118,9 @@ impl Cluster {
         server.is_apart.set(true);
         // Its local pipeline writes to the same archive.
         self.load.has_exact_archive.set(false);
-        let is_whole = self.report.borrow().actions;
+        let faults = self.disturbances();
         let ran = self.restore_files(server, &backup).await;
-        let is_interrupted = self.report.borrow().actions != is_whole;
+        let is_interrupted = self.disturbances() != faults;
         self.note(check!(ran.is_ok() || is_interrupted, CommandFailed, "`restore --data` has {ran}"));
         server.is_held.set(false);
         self.start(server);

@@ -51,7 +51,7 @@ impl Cluster {
         self.check_changeable(pipeline)?;
         let is_steady = self.is_whole.get() && self.setup.no_balance && self.is_replicated.get();
         let before = self.leader_of(pipeline).await;
-        let faults = self.report.borrow().actions;
+        let faults = self.disturbances();
         self.model.borrow_mut().log(pipeline).set_retention(retention);
         self.model.borrow_mut().forgets_keys = true;
         self.send_change(server, format!("PUT {API}/{pipeline}"), &self.definition(pipeline).to_string())
@@ -59,7 +59,7 @@ impl Cluster {
         if is_steady {
             sleep(SPREAD_TIME).await;
             let after = self.leader_of(pipeline).await;
-            let is_interrupted = self.report.borrow().actions != faults;
+            let is_interrupted = self.disturbances() != faults;
             self.note(check!(
                 before == after || is_interrupted,
                 LeaderMoved,
@@ -104,7 +104,6 @@ impl Cluster {
             self.begin_era();
         }
         let mut model = self.model.borrow_mut();
-        // The keys of a route's events are its own, so only those of `orders` can be forgotten.
         model.era += 1;
         model.log(pipeline).existence = Existence::Unknown;
         for (name, log) in &mut model.logs {

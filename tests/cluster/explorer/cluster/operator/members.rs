@@ -88,13 +88,13 @@ impl Cluster {
             return Err("too few servers would remain");
         }
         let did_work = self.is_calm() && self.probe(None).await.is_ok();
-        let faults = self.report.borrow().actions;
+        let faults = self.disturbances();
         let has_left = self.routine_command(server, "cluster leave").await.is_ok();
         if has_left {
             self.hold_and_stop(&[server]).await;
             self.retire(server);
         }
-        if did_work && self.report.borrow().actions == faults {
+        if did_work && self.disturbances() == faults {
             self.check_majority_works("after `cluster leave`").await;
         }
         if !has_left {
@@ -202,7 +202,8 @@ impl Cluster {
         for (pipeline, log) in &mut self.model.borrow_mut().logs {
             log.rewind(ends.get(pipeline).copied().unwrap_or(0));
         }
-        // Until a survivor has found the new history, it may serve events that were dropped.
+        // The model stays suspended until the cluster has settled, because a survivor may serve dropped events
+        // until it has found the new history.
         lost.iter().for_each(|server| server.is_held.set(false));
         self.settle().await;
         Ok(())
