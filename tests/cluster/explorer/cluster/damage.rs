@@ -114,7 +114,8 @@ impl Cluster {
     }
 
     pub(super) async fn damage(&'static self, damage: &Damage) -> Result<(), Skipped> {
-        let (server, is_single) = (self.one(&damage.server)?, !self.is_replicated.get());
+        let server = self.one(&damage.server)?;
+        let is_single = !self.is_replicated.get();
         if !is_single {
             self.check_impair(server)?;
         }

@@ -238,7 +238,7 @@ impl Cluster {
         }
     }
 
-    /// Records a finding after which the scenario can't go on.
+    /// Records a finding after which the scenario can't continue.
     async fn fail<T>(&self, finding: Finding) -> T {
         assert!(finding.check.ends_run(), "{finding} doesn't end the run");
         self.note(Err(finding));

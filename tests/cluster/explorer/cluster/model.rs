@@ -193,7 +193,8 @@ impl Model {
 
     /// Checks that a replica has all known events below `end`, apart from those that retention may remove.
     pub(super) fn check_replica(&self, pipeline: &str, replica: &Replica<'_>, now: Duration) -> Checked {
-        let (log, Replica { server, first, end, sequences }) = (&self.logs[pipeline], replica);
+        let log = &self.logs[pipeline];
+        let Replica { server, first, end, sequences } = replica;
         for (sequence, name) in log.events.range(..end) {
             let place = format_args!("{server} lacks {name} at {pipeline}/{sequence}");
             if sequence >= first || log.keeps_all() {

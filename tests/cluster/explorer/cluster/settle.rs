@@ -129,7 +129,8 @@ impl Cluster {
 
     /// Has no result if a fault begins meanwhile.
     pub(super) async fn check_majority_works(&self, when: &str) {
-        let (start, faults) = (now(), self.disturbances());
+        let start = now();
+        let faults = self.disturbances();
         while let Err(response) = self.probe(None).await {
             if self.disturbances() != faults {
                 return;

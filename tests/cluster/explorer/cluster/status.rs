@@ -103,7 +103,8 @@ impl Cluster {
     }
 
     fn check_health(&self, view: &View) -> Checked {
-        let (server, network) = (view.server, &self.machines.network);
+        let server = view.server;
+        let network = &self.machines.network;
         let has_replicas = view.cluster["pipelines"].as_array().is_some_and(|all| !all.is_empty());
         if !view.is_healthy || !has_replicas || self.unsettled.get().members {
             return Ok(());
@@ -125,7 +126,8 @@ impl Cluster {
 fn check_lag(view: &View, ends: &BTreeMap<String, u64>) -> Checked {
     for (pipeline, end) in ends.iter().filter(|_| view.is_healthy) {
         let replica = replica_in(&view.cluster, pipeline);
-        let (Some(next), Some(lag)) = (replica["next"].as_u64(), replica["lag"].as_u64()) else { continue };
+        let Some(next) = replica["next"].as_u64() else { continue };
+        let Some(lag) = replica["lag"].as_u64() else { continue };
         let behind = end.saturating_sub(next);
         let is_true = behind < MIN_LAG_EVENTS || lag >= behind / 2;
         ensure!(

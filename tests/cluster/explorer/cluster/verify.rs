@@ -54,7 +54,8 @@ impl Cluster {
     }
 
     async fn verify_replica(&'static self, server: &'static Server, pipeline: &str) -> Result<(), Mended> {
-        let (end, path) = (self.model.borrow().logs[pipeline].end(), format!("{API}/{pipeline}"));
+        let end = self.model.borrow().logs[pipeline].end();
+        let path = format!("{API}/{pipeline}");
         self.require(async || {
             let next = self.get(server, &path).await.json()["next"].as_u64();
             ensure!(next >= Some(end), Behind, "{pipeline} had {end} events, and {server} has {next:?}");
@@ -62,7 +63,7 @@ impl Cluster {
                 Ok(events) => events,
                 Err(error) => return check!(false, Unavailable, "{server} can't read {pipeline}: {error}"),
             };
-            // Retention may have gone on during the read.
+            // Retention may have continued during the read.
             let first = self.get(server, &path).await.json()["first"].as_u64();
             ensure!(first.is_some(), Unavailable, "{server} has lost {pipeline} during a read");
             self.note(self.check_replica(server, pipeline, first.unwrap_or_default(), end, &events));
@@ -136,9 +137,9 @@ impl Cluster {
 
     async fn check_ledger(&self) -> Checked {
         let server = self.any_member();
-        let (Ok(inputs), Ok(outputs)) =
-            (self.read(server, "ledger", "").await, self.read(server, "ledger-outputs", "").await)
-        else {
+        let inputs = self.read(server, "ledger", "").await;
+        let outputs = self.read(server, "ledger-outputs", "").await;
+        let (Ok(inputs), Ok(outputs)) = (inputs, outputs) else {
             return check!(false, Unavailable, "{server} can't read the ledger's log or its outputs");
         };
         let outputs: Vec<_> = outputs.into_values().collect();

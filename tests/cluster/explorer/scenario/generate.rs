@@ -187,7 +187,8 @@ impl Draw {
     }
 
     fn steps(&mut self) -> String {
-        let (faults, actions) = (self.swarm(FAULTS, 2), self.swarm(ACTIONS, 3));
+        let faults = self.swarm(FAULTS, 2);
+        let actions = self.swarm(ACTIONS, 3);
         let mut lines = vec![self.expand("burst {1|3|20}")];
         if self.chance(25) {
             lines.push(self.expand("group a {|--idle}"));
@@ -198,7 +199,8 @@ impl Draw {
                 2..5 => self.line(&faults),
                 5..8 => self.line(&actions),
                 _ => {
-                    let (action, mut fault) = (self.line(&actions), self.line(&faults));
+                    let action = self.line(&actions);
+                    let mut fault = self.line(&faults);
                     if self.chance(15) {
                         fault = self.expand("{kill|power|cut} operator --for {time}");
                     }

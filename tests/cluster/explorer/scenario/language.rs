@@ -46,7 +46,7 @@ pub(crate) struct Setup {
     /// the cluster has settled
     #[arg(long)]
     pub(crate) no_writeback: bool,
-    /// Go on as soon as `voters` shows a new disk. Otherwise the operator waits for some seconds more
+    /// Continue as soon as `voters` shows a new disk. Otherwise the operator waits for some seconds more
     #[arg(long)]
     pub(crate) hasty: bool,
     /// Define the pipelines in the configuration, instead of through the API

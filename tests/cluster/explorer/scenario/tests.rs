@@ -11,7 +11,8 @@ fn seeds_draw_every_step_and_every_option() {
         let text = generate(seed, &["ledger".to_owned()], seed % 10 == 0).to_string();
         words.extend(text.split_whitespace().map(|word| word.trim_start_matches("--").to_owned()));
     }
-    let (steps, setup) = (Action::command(), Setup::command());
+    let steps = Action::command();
+    let setup = Setup::command();
     let options = steps.get_subcommands().chain([&setup]).flat_map(|it| it.get_arguments());
     let names = steps.get_subcommands().map(|it| it.get_name()).chain(options.filter_map(|it| it.get_long()));
     assert_eq!(names.filter(|name| !words.contains(*name)).collect::<Vec<_>>(), [""; 0]);

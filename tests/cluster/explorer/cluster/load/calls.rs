@@ -16,7 +16,8 @@ impl Cluster {
         server: Option<&'static Server>,
     ) -> Result<(), String> {
         let number = self.next_number();
-        let (key, body) = (format!("call-{number}"), service.draw_call(number));
+        let key = format!("call-{number}");
+        let body = service.draw_call(number);
         let request =
             Request { line: format!("POST {API}/{}/call", service.name), key: Some(&key), body: &body };
         self.note_sent(&key);
@@ -29,8 +30,8 @@ impl Cluster {
             }
             self.note(self.note_acknowledged(&service.name, &acknowledged, &key));
             let response = acknowledged.response.json();
-            let (sequence, reply) =
-                (response["sequence"].as_u64().unwrap_or(0), response["reply"].to_string());
+            let sequence = response["sequence"].as_u64().unwrap_or(0);
+            let reply = response["reply"].to_string();
             let checked = self.model.borrow_mut().log(&service.name).note_reply(sequence, reply);
             self.note(checked);
         }
@@ -65,7 +66,8 @@ impl Cluster {
         if !response.is_ok() || !model.trusts(&service.name, era) {
             return Ok(());
         }
-        let (answer, answered) = (response.json(), answered.map_or(-1, u64::cast_signed));
+        let answer = response.json();
+        let answered = answered.map_or(-1, u64::cast_signed);
         let seen = answer["sequence"].as_i64().unwrap_or(-1);
         ensure!(
             seen >= answered || !is_linearizable,

@@ -30,7 +30,8 @@ impl Cluster {
         if let Some(old) = old {
             self.ask(server, format!("DELETE {}", group_path(&old.name)), "").await;
         }
-        let (name, era) = (format!("group-{}", self.next_number()), self.model.borrow().era);
+        let name = format!("group-{}", self.next_number());
+        let era = self.model.borrow().era;
         let response = self.ask(server, format!("PUT {}", group_path(&name)), SETTINGS).await;
         self.tell(&format!("  {server} responds with {response}"));
         let mut model = self.model.borrow_mut();
@@ -51,7 +52,7 @@ impl Cluster {
             .map(|group| group.name.clone())
     }
 
-    /// The worker goes on while the cluster settles.
+    /// The worker continues while the cluster settles.
     pub(super) async fn work_for_group(&self, pace: Duration) {
         loop {
             sleep(up_to(pace * 2)).await;
@@ -64,7 +65,8 @@ impl Cluster {
     /// Returns whether more events may be waiting.
     async fn work_once(&self, name: &str) -> bool {
         const PULLED_EVENTS: usize = 50;
-        let (server, path) = (self.any_member(), group_path(name));
+        let server = self.any_member();
+        let path = group_path(name);
         let is_current = || self.working_group().is_some_and(|it| it == name) && !server.is_apart.get();
         let pulled =
             self.ask(server, format!("POST {path}/pull?max={PULLED_EVENTS}&wait=0"), "").await.json();

@@ -167,7 +167,8 @@ impl Cluster {
         request: &Request<'_>,
         names: &[String],
     ) -> Result<Option<Acknowledged>, Response> {
-        let (era, deadline) = (self.model.borrow().era, now() + RETRY_TIME);
+        let era = self.model.borrow().era;
+        let deadline = now() + RETRY_TIME;
         let was_trusted = self.model.borrow().trusts(pipeline, era);
         let earlier_end = self.model.borrow().logs[pipeline].end();
         let mut is_local = false;

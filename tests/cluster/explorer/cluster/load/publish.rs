@@ -55,7 +55,8 @@ impl Cluster {
         events: &[Value],
     ) -> Result<Option<u64>, Response> {
         let names: Vec<_> = events.iter().map(name_of).collect();
-        let (key, body) = (format!("event-{}", events[0]["n"]), json!(events).to_string());
+        let key = format!("event-{}", events[0]["n"]);
+        let body = json!(events).to_string();
         let request =
             Request { line: format!("POST {API}/{ORDERS}/events{query}"), key: Some(&key), body: &body };
         let Some(acknowledged) = self.send_until_answered(ORDERS, server, &request, &names).await? else {

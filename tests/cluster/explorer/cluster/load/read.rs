@@ -57,7 +57,8 @@ impl Cluster {
 
     fn note_read(&self, server: &Server, pipeline: &str, previous: Option<u64>, event: &Value) -> Checked {
         let mut model = self.model.borrow_mut();
-        let (sequence, kind) = (event["sequence"].as_u64().unwrap_or(0), model.logs[pipeline].kind);
+        let sequence = event["sequence"].as_u64().unwrap_or(0);
+        let kind = model.logs[pipeline].kind;
         if let Some(previous) = previous {
             let follows = sequence == previous + 1 || kind == Kind::Calls && sequence > previous;
             ensure!(follows, Lost, "on {server}, {pipeline}/{sequence} follows {previous}");

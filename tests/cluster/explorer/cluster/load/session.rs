@@ -135,7 +135,8 @@ impl Cluster {
         let resume =
             Frame::Resume { session: caller.session, received: caller.messages, time: caller.message_time };
         send(&connection, &[hello, resume]).await?;
-        let (mut is_welcome, mut heard_at) = (false, now());
+        let mut is_welcome = false;
+        let mut heard_at = now();
         while self.model.borrow().trusts(&service.name, caller.era) && now() < heard_at + SILENCE {
             let has_input = connection.has_input()
                 || match select(pin!(connection.receive_more()), pin!(sleep(up_to(pace * 2)))).await {
@@ -176,7 +177,8 @@ impl Cluster {
         connection: &Connection,
         caller: &mut Caller,
     ) -> io::Result<()> {
-        let (number, input) = (caller.calls, service.draw_call(self.next_number()));
+        let number = caller.calls;
+        let input = service.draw_call(self.next_number());
         self.note_sent(&name_of(&input.parse().expect("it is JSON")));
         caller.calls += 1;
         caller.unanswered.insert(number, input.clone());
@@ -206,8 +208,8 @@ impl Cluster {
             Frame::Reply(Outcome { number, status, sequence, payload, .. }) => {
                 let input = caller.unanswered.remove(&number);
                 let Some(input) = input.filter(|_| status == wire::OK) else { return Ok(()) };
-                let (mut model, name) =
-                    (self.model.borrow_mut(), name_of(&input.parse().expect("it is JSON")));
+                let mut model = self.model.borrow_mut();
+                let name = name_of(&input.parse().expect("it is JSON"));
                 model.observe(
                     &service.name,
                     sequence.cast_unsigned(),

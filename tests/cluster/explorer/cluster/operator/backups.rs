@@ -12,7 +12,7 @@ use crate::tracer::tasks::sleep;
 
 const DIRECTORY: &str = "/disk/backups";
 
-/// How long a restored server runs beside the others, before the operator sees the mistake.
+/// How long a restored server runs next to the others, before the operator sees the mistake.
 const APART_TIME: Duration = Duration::from_secs(5);
 
 /// The last backup that has succeeded.

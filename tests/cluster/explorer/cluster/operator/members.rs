@@ -82,7 +82,7 @@ impl Cluster {
         self.update_unsettled(|it| it.members = true);
     }
 
-    /// The command must refuse if the others can't go on, so it may be run at any time.
+    /// The command must refuse if the others can't continue, so it may be run at any time.
     pub(super) async fn leave(&self, server: &'static Server) -> Result<(), Skipped> {
         if self.members().len() < 3 {
             return Err("too few servers would remain");
@@ -150,8 +150,8 @@ impl Cluster {
 
     pub(super) async fn rotate_secret(&self) -> Result<(), Skipped> {
         self.check_replicated()?;
-        let (old, new) =
-            (self.secrets.borrow()[0].clone(), format!("the secret with the number {}", self.next_number()));
+        let old = self.secrets.borrow()[0].clone();
+        let new = format!("the secret with the number {}", self.next_number());
         for secrets in [vec![old.clone(), new.clone()], vec![new.clone(), old], vec![new]] {
             self.secrets.replace(secrets);
             for server in self.members() {

@@ -114,7 +114,7 @@ impl Cluster {
         ran
     }
 
-    /// Repeats a command without which the procedure can't go on.
+    /// Repeats a command without which the procedure can't continue.
     async fn insist(&self, line: &str, mut attempt: impl AsyncFnMut() -> Ran) {
         for number in 1.. {
             let ran = attempt().await;
