@@ -1,13 +1,17 @@
 //! Passes messages between sessions, and records enough to check each of them. `GRACE_MILLIS` sets the grace
-//! period, and `SNAPSHOT_CALLS` how often it takes a snapshot.
+//! period, and `SNAPSHOT_CALLS` how often it takes a snapshot. With `OTHER_BUILD`, it stands for a build
+//! with other results, so that a replica can diverge. With `NEXT_VERSION`, it can be upgraded to version 2.
 
 use std::collections::BTreeMap;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use disruptor_server::{Served, Server, WithCaller};
 use disruptor_service::{Caller, Context, Session, SessionEvent, disruptor, state_as_json, stored_as_json};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+
+static IS_OTHER_BUILD: LazyLock<bool> = LazyLock::new(|| std::env::var_os("OTHER_BUILD").is_some());
 
 disruptor! {
     struct Switchboard;
@@ -79,7 +83,11 @@ impl Lines {
             line.calls += 1;
             line.calls
         });
-        Reply { caller, session, calls }
+        let reply = Reply { caller, session, calls };
+        if *IS_OTHER_BUILD {
+            context.emit(&reply);
+        }
+        reply
     }
 
     fn record(&mut self, event: SessionEvent, context: &mut Context) {
@@ -97,6 +105,7 @@ fn main() -> std::process::ExitCode {
         .on_session(Lines::record)
         .sessions(Duration::from_millis(setting("GRACE_MILLIS", 10_000)))
         .snapshot_every(setting("SNAPSHOT_CALLS", 1_000_000))
+        .version(if std::env::var_os("NEXT_VERSION").is_some() { 2 } else { 1 })
         .schemas()
         .message_schema::<Note<'_>>();
     let served = Served::new(service)

@@ -204,6 +204,10 @@ impl Cluster {
         server.set_disk(DiskState::Healthy);
         data.put(server.host, DATA).expect("the disk has room");
         server.defect.take();
+        self.note_forgotten(server);
+    }
+
+    fn note_forgotten(&self, server: &Server) {
         let ends = self.model.borrow().logs.iter().map(|(name, log)| (name.clone(), log.end())).collect();
         server.forgotten.replace(Some(ends));
     }
@@ -212,6 +216,21 @@ impl Cluster {
         self.check_impair(server)?;
         self.replace_data(server, &Image::empty_directory());
         Ok(())
+    }
+
+    /// What the manual prescribes for a damaged replica. The server keeps its other replicas.
+    pub(super) async fn move_out(&self, server: &Server, pipeline: &str) -> Result<(), Skipped> {
+        self.check_impair(server)?;
+        let directory = server.host.path(DATA).join(pipeline);
+        self.hold_and_stop(&[server]).await;
+        let is_removed = fs::remove_dir_all(directory).is_ok();
+        if is_removed {
+            server.host.disk.flush().expect("the files are readable");
+            self.note_forgotten(server);
+        }
+        server.is_held.set(false);
+        self.start(server);
+        if is_removed { Ok(()) } else { Err("the server has no such directory") }
     }
 
     pub(super) async fn copy(&self, from: &Server, to: &Server) -> Result<(), Skipped> {

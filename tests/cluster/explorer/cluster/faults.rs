@@ -3,8 +3,6 @@
 use std::fs;
 use std::time::Duration;
 
-use nix::sys::signal::Signal;
-
 use super::Cluster;
 use super::server::Server;
 use crate::scenario::{Fault, Span};
@@ -28,14 +26,7 @@ impl Cluster {
             Fault::Stop(span) => self.during(&span, Part::Process, Server::terminate),
             Fault::Power(span) => self.during(&span, Part::Process, cut_power),
             Fault::Pause(span) => self.during(&span, Part::Threads, |server| server.set_paused(true)),
-            Fault::Reload { servers } => {
-                for server in self.choose(&servers).into_iter().filter(|server| server.is_up()) {
-                    // Until a server has installed its handler, the signal ends it.
-                    if now() > server.disturbed_at.get() + Duration::from_secs(1) {
-                        server.process().expect("it is up").signal(Signal::SIGHUP);
-                    }
-                }
-            }
+            Fault::Reload { servers } => self.choose(&servers).into_iter().for_each(Server::reload),
             Fault::Disk { state, span } => self.during(&span, Part::Disk, |server| server.set_disk(state)),
             Fault::Cut { span, from, one_way } => {
                 let others = from.map(|who| self.choose(&who));

@@ -51,6 +51,8 @@ pub(crate) enum Check {
     FalseExit,
     /// A command fails although the cluster is whole
     CommandFailed,
+    /// A reload ignores a valid configuration, or applies a part of an invalid one
+    Reload,
     /// The leader changes without a cause
     LeaderMoved,
     /// A server drops a connection without saying so, or ignores its timeout

@@ -86,6 +86,8 @@ struct Cluster {
     /// The last server that was seen to lead the [main pipeline](Self::main_pipeline).
     leader: Cell<Option<&'static Server>>,
     is_replicated: Cell<bool>,
+    /// Whether servers start the service with the variable that gives it its next version.
+    has_next_version: Cell<bool>,
     secrets: RefCell<Vec<String>>,
     model: RefCell<Model>,
     backup: RefCell<Option<Backup>>,
@@ -157,6 +159,7 @@ impl Cluster {
             members: RefCell::default(),
             leader: Cell::new(None),
             is_replicated: Cell::new(setup.servers > 1),
+            has_next_version: Cell::new(false),
             secrets: RefCell::new(vec!["the secret of a virtual cluster".to_owned()]),
             model: RefCell::new(Model { logs, forgets_keys, ..Model::default() }),
             backup: RefCell::default(),
@@ -196,6 +199,9 @@ impl Cluster {
         }
         self.tell(&text);
         self.stir();
+        if let Err(reason) = self.prepare(&action).await {
+            return self.skip(reason);
+        }
         if let Some(interruption) = interruption {
             self.awaited_interruptions.update(|count| count + 1);
             self.later(interruption.delay, async move {

@@ -32,6 +32,9 @@ const PEER_PORT: u16 = 7_946;
 /// The manual promises an exit within 35 s of SIGTERM.
 const STOP_TIME: Duration = Duration::from_secs(40);
 
+/// By this time after its start, a server has installed its signal handlers.
+pub(super) const HANDLER_TIME: Duration = Duration::from_secs(1);
+
 /// After this time, the operator gives up on a command.
 const COMMAND_TIME: Duration = Duration::from_secs(90);
 
@@ -54,6 +57,8 @@ pub(super) struct Server {
     pub(super) host: &'static Host,
     pub(super) name: RefCell<String>,
     pub(super) build: Cell<Build>,
+    /// Whether it starts the service with the variable that gives other results.
+    pub(super) has_other_build: Cell<bool>,
     /// All that it has run, the latest last.
     processes: RefCell<Vec<Rc<Process>>>,
     /// Whether the latest process has been told to end, or is a command.
@@ -116,6 +121,7 @@ impl Server {
             host,
             name: RefCell::new(host.name.clone()),
             build: Cell::new(build),
+            has_other_build: Cell::new(false),
             processes: RefCell::default(),
             is_ending: Cell::new(false),
             has_ignored_stop: Cell::new(false),
@@ -173,10 +179,13 @@ impl Server {
         Ok(())
     }
 
-    fn launch(&self, program: &str, arguments: &[String]) -> Rc<Process> {
+    fn launch(&self, program: &str, line: &str, variables: &[&str]) -> Rc<Process> {
         assert!(self.process().is_none(), "{self} runs one program at a time");
         let path = format!("/programs/{}/{program}", self.build.get().directory());
-        let process = Process::start(self.host, &path, arguments, &[("DISRUPTOR_TOKEN", TOKEN)]);
+        let arguments: Vec<_> = line.split_whitespace().map(str::to_owned).collect();
+        let mut environment = vec![("DISRUPTOR_TOKEN", TOKEN)];
+        environment.extend(variables.iter().map(|name| (*name, "1")));
+        let process = Process::start(self.host, &path, &arguments, &environment);
         let process = process.unwrap_or_else(|error| panic!("{error}"));
         self.host.has_power.set(true);
         self.disturbed_at.set(now());
@@ -188,6 +197,13 @@ impl Server {
         if let Some(process) = self.process() {
             self.is_ending.set(true);
             process.kill();
+        }
+    }
+
+    /// Sends SIGHUP, unless the server is so new that the signal might end it.
+    pub(super) fn reload(&self) {
+        if self.is_up() && now() > self.disturbed_at.get() + HANDLER_TIME {
+            self.process().expect("it is up").signal(Signal::SIGHUP);
         }
     }
 
@@ -226,6 +242,16 @@ impl Server {
     }
 }
 
+fn common_configuration() -> Value {
+    json!({
+        "server": {
+            "tokens": [{"name": "explorer", "role": "admin", "sha256": TOKEN_SHA256}],
+            "limits": {"read_timeout": format!("{READ_TIMEOUT:?}")},
+        },
+        "allow": {"directories": [ARCHIVE], "read": ["/shared/input"]},
+    })
+}
+
 impl Cluster {
     /// The new server isn't started.
     pub(super) fn add_member(&self) -> &'static Server {
@@ -233,6 +259,7 @@ impl Cluster {
         let host = self.machines.add_host(&name).unwrap_or_else(|error| panic!("{error}"));
         host.lookup_time.set(self.setup.lookups);
         let server = Server::new(host, if self.setup.release { Build::Release } else { Build::Tested });
+        server.has_other_build.set(self.members().first().is_some_and(|it| it.has_other_build.get()));
         if self.setup.names == Names::OwnLoopback && self.servers.borrow().len() < self.setup.servers {
             server.defect.replace(Some(Defect::OwnLoopback));
         }
@@ -280,14 +307,8 @@ impl Cluster {
         definition
     }
 
-    fn configuration(&self, server: &Server, peers: &[&Server]) -> Value {
-        let mut config = json!({
-            "server": {
-                "tokens": [{"name": "explorer", "role": "admin", "sha256": TOKEN_SHA256}],
-                "limits": {"read_timeout": format!("{READ_TIMEOUT:?}")},
-            },
-            "allow": {"directories": [ARCHIVE], "read": ["/shared/input"]},
-        });
+    pub(super) fn configuration(&self, server: &Server, peers: &[&Server]) -> Value {
+        let mut config = common_configuration();
         if self.is_replicated.get() {
             let address = |peer: &Server| match self.setup.names {
                 Names::Addresses => format!("{}:{PEER_PORT}", peer.host.address.get()),
@@ -305,6 +326,33 @@ impl Cluster {
             config["pipelines"] = streams.iter().map(|name| self.definition(name)).collect();
         }
         config
+    }
+
+    /// Returns the file's path, which is the same on all machines.
+    pub(super) fn write_configuration(&self, server: &Server, config: &Value) -> String {
+        let path = format!("config/{}.json", server.host.name);
+        fs::write(self.machines.shared.root.join(&path), config.to_string())
+            .expect("the shared disk has room");
+        format!("/shared/{path}")
+    }
+
+    /// Starts a server that is no member, and has no cluster, service or pipeline.
+    pub(super) fn start_spare(&self) -> &'static Server {
+        let host = self.machines.add_host(&format!("spare{}", self.next_number()));
+        let spare = Server::new(host.unwrap_or_else(|error| panic!("{error}")), Build::Tested);
+        spare.is_apart.set(true);
+        let config = self.write_configuration(spare, &common_configuration());
+        let line = format!("serve --config {config} --data {DATA} --bind {}", spare.http_address());
+        spare.launch("disruptor", &line, &[]);
+        spare
+    }
+
+    /// Returns the environment variables that choose the build of a server's service.
+    fn build_variables(&self, server: &Server) -> Vec<&str> {
+        let Some(service) = &self.service else { return Vec::new() };
+        let other = service.other_build.as_deref().filter(|_| server.has_other_build.get());
+        let next = service.next_version.as_ref().filter(|_| self.has_next_version.get());
+        other.into_iter().chain(next.map(|version| version.variable.as_str())).collect()
     }
 
     /// Like [`start`](Self::start), but first waits for the end of a server that is stopping.
@@ -326,12 +374,10 @@ impl Cluster {
             return;
         }
         self.note(server.check_output());
-        let config = format!("/shared/config/{}.json", server.host.name);
-        let copy = self.machines.shared.root.join(&config["/shared/".len()..]);
-        fs::write(copy, self.configuration(server, peers).to_string()).expect("the shared disk has room");
+        let config = self.write_configuration(server, &self.configuration(server, peers));
         let (program, command) = self.service.as_ref().map_or(("disruptor", "serve"), |it| (&it.name, ""));
         let line = format!("{command} --config {config} --data {DATA} --bind {}", server.http_address());
-        server.launch(program, &line.split_whitespace().map(str::to_owned).collect::<Vec<_>>());
+        server.launch(program, &line, &self.build_variables(server));
         server.is_ending.set(false);
         server.may_exit.set(server.host.disk.state() != DiskState::Healthy || !self.resolves_names(server));
     }
@@ -347,7 +393,7 @@ impl Cluster {
     /// Runs the CLI on a machine that runs nothing else.
     pub(super) async fn run_cli(&self, machine: &Server, line: &str) -> Ran {
         self.note(machine.check_output());
-        let process = machine.launch("disruptor", &line.split(' ').map(str::to_owned).collect::<Vec<_>>());
+        let process = machine.launch("disruptor", line, &[]);
         machine.is_ending.set(true);
         timeout(COMMAND_TIME, process.wait()).await;
         process.kill();

@@ -28,6 +28,20 @@ pub(crate) struct Service {
     /// Whether all timers fire within seconds.
     #[serde(default)]
     pub(super) timers_end: bool,
+    /// An input for which a stage returns an error.
+    pub(super) failing_call: Option<String>,
+    pub(super) next_version: Option<Version>,
+    /// An environment variable with which the program gives other results for each call.
+    pub(super) other_build: Option<String>,
+}
+
+/// A version to which the service can be upgraded.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Version {
+    pub(super) number: u32,
+    /// The environment variable with which the program has it. A new log begins at its program's version.
+    pub(super) variable: String,
 }
 
 #[derive(Deserialize)]

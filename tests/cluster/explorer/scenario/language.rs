@@ -129,6 +129,12 @@ pub(crate) enum Action {
     Wipe {
         server: Who,
     },
+    /// Stop a server, move a pipeline's directory out of its data, and start it
+    MoveOut {
+        server: Who,
+        /// By default that of the service, or else `orders`
+        pipeline: Option<Pipeline>,
+    },
     /// Stop a server, and replace the data of another with a copy
     Copy {
         from: Who,
@@ -153,6 +159,12 @@ pub(crate) enum Action {
         pipeline: Pipeline,
         #[arg(value_parser = parse_retention)]
         retention: String,
+    },
+    /// Add a pipeline to each server's configuration, validate that, and send SIGHUP
+    Reconfigure {
+        /// The file also has a mistake, so the old settings must stay
+        #[arg(long)]
+        invalid: bool,
     },
     /// Edit the same revision of `orders` through two servers
     Edit {
@@ -182,16 +194,44 @@ pub(crate) enum Action {
     Snapshot {
         server: Who,
     },
+    /// Send the call on which the service fails, and skip it
+    Skip {
+        server: Who,
+        /// First run `service restart`, after which it must fail again
+        #[arg(long)]
+        restart: bool,
+    },
+    /// Restart each server with the service's next version, and switch to that
+    UpgradeService {
+        server: Who,
+    },
+    /// Let a standby diverge with another build of the service, and repair it. A fault interrupts the repair
+    Diverge {
+        server: Who,
+    },
+    /// Let all replicas diverge with another build, accept this one's results, and repair the others
+    AcceptDivergence {
+        server: Who,
+    },
     /// Rotate the input's file
     RotateInput,
     /// Put an invalid line into the input's file, ask each server, and remove the line
     SpoilInput,
+    /// Take a backup, and verify it
     Backup {
         server: Who,
+        #[command(flatten)]
+        options: BackupOptions,
     },
     /// Delete the pipelines, and restore them into the running cluster
     Restore {
         server: Who,
+        /// Their stages must wait for `pipeline start`
+        #[arg(long)]
+        stopped: bool,
+        /// Leave the cluster alone, and restore them into a new server that has none
+        #[arg(long, conflicts_with = "stopped")]
+        local: bool,
     },
     /// Give all servers empty disks, restore on one, and make a cluster of it
     RestoreCluster {
@@ -322,6 +362,19 @@ pub(crate) struct Damage {
     pub(crate) at: Option<usize>,
     #[arg(long)]
     pub(crate) live: bool,
+}
+
+#[derive(Clone, Copy, Default, Args)]
+pub(crate) struct BackupOptions {
+    /// Remove all but so many backups
+    #[arg(long, value_parser = value_parser!(u8).range(1..))]
+    pub(crate) keep: Option<u8>,
+    /// Spare none of the others
+    #[arg(long, requires = "keep")]
+    pub(crate) remove_deleted: bool,
+    /// Damage a file of the last backup, and copy everything again
+    #[arg(long)]
+    pub(crate) full: bool,
 }
 
 #[derive(Clone, Args)]

@@ -10,7 +10,7 @@ use crate::cluster::service::Service;
 
 impl Cluster {
     /// Now and then, it repeats the call although it was answered.
-    pub(super) async fn call(
+    pub(in crate::cluster) async fn call(
         &self,
         service: &Service,
         server: Option<&'static Server>,

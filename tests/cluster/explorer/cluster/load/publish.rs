@@ -22,7 +22,11 @@ impl Cluster {
         event
     }
 
-    pub(super) async fn publish(&self, server: Option<&'static Server>, padding: u32) -> Result<(), String> {
+    pub(in crate::cluster) async fn publish(
+        &self,
+        server: Option<&'static Server>,
+        padding: u32,
+    ) -> Result<(), String> {
         let count = if fastrand::u8(..4) == 0 { fastrand::usize(2..=MAX_BATCH_EVENTS) } else { 1 };
         let events: Vec<_> = (0..count).map(|_| self.new_event(padding / count as u32)).collect();
         let query = if fastrand::bool() { format!("?key=k{}", fastrand::u8(..4)) } else { String::new() };

@@ -1,12 +1,19 @@
 //! Takes and restores backups: `docs/operating/backup.md`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
 use std::time::Duration;
 
-use crate::cluster::finding::check;
-use crate::cluster::model::{Kind, Log};
+use serde_json::json;
+
+use super::members::START_TIME;
+use crate::cluster::finding::{Checked, check, ensure};
+use crate::cluster::http::API;
+use crate::cluster::load::name_of;
+use crate::cluster::model::{Kind, Log, ORDERS};
 use crate::cluster::server::{DATA, Ran, Server};
 use crate::cluster::{Cluster, Skipped};
+use crate::scenario::BackupOptions;
 use crate::tracer::Image;
 use crate::tracer::tasks::sleep;
 
@@ -14,6 +21,12 @@ const DIRECTORY: &str = "/disk/backups";
 
 /// How long a restored server runs next to the others, before the operator sees the mistake.
 const APART_TIME: Duration = Duration::from_secs(5);
+
+/// The header of a record: see `docs/reference/formats.md`.
+const MIN_RECORD_BYTES: usize = 25;
+
+/// A stage that runs has handled a new event by this time.
+const STAGE_TIME: Duration = Duration::from_secs(1);
 
 /// The last backup that has succeeded.
 #[derive(Clone)]
@@ -24,24 +37,103 @@ pub(in crate::cluster) struct Backup {
     is_replicated: bool,
 }
 
+/// A manifest has the file `000001-000002` as `[1,2]`.
+fn is_listed(manifest: &str, file: &str) -> bool {
+    let numbers: Vec<u64> = file.split('-').filter_map(|number| number.parse().ok()).collect();
+    manifest.split_whitespace().collect::<String>().contains(&format!(r#""file":{}"#, json!(numbers)))
+}
+
+/// The command can be repeated after an interruption.
+fn restore_line(backup: &Backup, pipelines: &[String], options: &str) -> String {
+    format!(
+        "restore {DIRECTORY} --backup {} --skip-existing {} {options}",
+        backup.number,
+        pipelines.join(" ")
+    )
+}
+
 impl Cluster {
-    pub(super) async fn back_up(&self, server: &Server) {
+    pub(super) async fn back_up(&self, server: &Server, options: BackupOptions) {
         let logs = self.model.borrow().logs.clone();
-        let ran = self.routine_command(server, &format!("backup {DIRECTORY}")).await;
+        let earlier = self.manifests().into_keys().collect();
+        let mut line = format!("backup {DIRECTORY}");
+        if let Some(keep) = options.keep {
+            line += &format!(" --keep {keep}");
+        }
+        if options.remove_deleted {
+            line += " --remove-deleted";
+        }
+        if options.full {
+            line += " --full";
+            self.damage_backup(server).await;
+        }
+        let mut ran = self.routine_command(server, &line).await;
+        if !ran.is_ok() && options.full {
+            // Any other backup would share the damaged file.
+            ran = self.insist(&line, async || self.command(server, &line).await).await;
+        }
         if !ran.is_ok() {
+            // It may have added a backup, and removed the one that the model knows.
+            self.backup.borrow_mut().take_if(|_| options.keep.is_some());
             return;
         }
         let number =
             ran.output.split(" is complete").next().and_then(|text| text.rsplit(' ').next()?.parse().ok());
         let number = number.unwrap_or_else(|| panic!("the backup doesn't name its number: {ran}"));
         self.backup.replace(Some(Backup { number, logs, is_replicated: self.is_replicated.get() }));
+        if let Some(keep) = options.keep {
+            let may_spare = !options.remove_deleted && ran.output.contains("--remove-deleted");
+            self.note(self.check_kept(earlier, number, keep, may_spare));
+        }
         self.routine_command(server, &format!("verify {DIRECTORY} --backup {number}")).await;
+    }
+
+    /// Returns the text of each backup's manifest, by its number.
+    fn manifests(&self) -> BTreeMap<u64, String> {
+        let image = Image::take(self.operator.host, &format!("{DIRECTORY}/backups")).expect("it is readable");
+        let manifests = image.files().filter_map(|(path, bytes)| {
+            let number = path.to_str()?.strip_suffix(".json")?.parse().ok()?;
+            Some((number, String::from_utf8_lossy(bytes).into_owned()))
+        });
+        manifests.collect()
+    }
+
+    fn check_kept(&self, earlier: BTreeSet<u64>, number: u64, keep: u8, may_spare: bool) -> Checked {
+        let kept: BTreeSet<_> = self.manifests().into_keys().collect();
+        // An attempt that was interrupted may have added one.
+        let all = &(&earlier | &kept) | &BTreeSet::from([number]);
+        let newest: BTreeSet<_> = all.into_iter().rev().take(keep.into()).collect();
+        let is_right = kept == newest || may_spare && kept.is_superset(&newest);
+        check!(is_right, FalseExit, "`--keep {keep}` has left the backups {kept:?} instead of {newest:?}")
+    }
+
+    /// Flips a bit in a file of the newest backup, if there is one. `verify` must notice.
+    async fn damage_backup(&self, server: &Server) {
+        let Some(manifest) = self.manifests().into_values().next_back() else { return };
+        let host = self.operator.host;
+        let image = Image::take(host, &format!("{DIRECTORY}/data")).expect("it is readable");
+        let mut files: Vec<_> = image.files().collect();
+        files.retain(|(name, bytes)| !bytes.is_empty() && is_listed(&manifest, &name.to_string_lossy()));
+        let (name, bytes) = fastrand::choice(files).expect("a backup has files");
+        let mut bytes = bytes.to_vec();
+        // The end may be what an interrupted backup has appended, and belong to no backup.
+        let offset = fastrand::usize(..bytes.len().min(MIN_RECORD_BYTES));
+        bytes[offset] ^= 1;
+        fs::write(host.path(DIRECTORY).join("data").join(name), bytes).expect("the file can be changed");
+        host.disk.flush().expect("the files are readable");
+        let ran = self.command(server, &format!("verify {DIRECTORY}")).await;
+        self.note(check!(
+            !ran.is_ok(),
+            FalseExit,
+            "data/{} is damaged, but `verify` has {ran}",
+            name.display()
+        ));
     }
 
     /// Takes a backup if there is none.
     async fn last_backup(&self, server: &Server) -> Result<Backup, Skipped> {
         if self.backup.borrow().is_none() {
-            self.back_up(server).await;
+            self.back_up(server, BackupOptions::default()).await;
             self.burst(3, 0).await;
         }
         self.backup.borrow().clone().ok_or("there is no backup")
@@ -54,7 +146,11 @@ impl Cluster {
         model.is_suspended = false;
     }
 
-    pub(super) async fn restore(&'static self, server: &'static Server) -> Result<(), Skipped> {
+    pub(super) async fn restore(
+        &'static self,
+        server: &'static Server,
+        is_stopped: bool,
+    ) -> Result<(), Skipped> {
         if self.setup.configured {
             return Err("the configuration defines the pipelines");
         }
@@ -69,12 +165,61 @@ impl Cluster {
             self.end_faults();
         }
         while self.finish_deletions().await.is_err() {}
-        let line =
-            format!("restore {DIRECTORY} --backup {} --skip-existing {}", backup.number, streams.join(" "));
+        let line = restore_line(&backup, &streams, if is_stopped { "--stopped" } else { "" });
         self.insist(&line, async || self.command(server, &line).await).await;
         self.rewind_to(&backup, |log| log.kind == Kind::Stream);
+        if is_stopped {
+            self.note(self.check_stages_wait().await);
+            for pipeline in &streams {
+                let line = format!("pipeline start {pipeline}");
+                self.insist(&line, async || self.command(server, &line).await).await;
+            }
+        }
         self.settle().await;
         Ok(())
+    }
+
+    async fn check_stages_wait(&self) -> Checked {
+        // During a fault there may be no new event, which only weakens the check.
+        let _ = self.publish(None, 0).await;
+        sleep(STAGE_TIME).await;
+        for server in self.members() {
+            let pipeline = self.get(server, &format!("{API}/{ORDERS}")).await.json();
+            for stage in pipeline["status"]["stages"].as_array().into_iter().flatten() {
+                ensure!(stage["handled"] == 0, FalseExit, "after `--stopped`, {server} has run {stage}");
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn restore_locally(&self, server: &Server) -> Result<(), Skipped> {
+        let backup = self.last_backup(server).await?;
+        let streams = self.model.borrow().streams();
+        let spare = self.start_spare();
+        sleep(START_TIME).await;
+        // Its `file` stage would write to the cluster's archive.
+        let line = restore_line(&backup, &streams, "--local --stopped");
+        self.insist(&line, async || self.command(spare, &line).await).await;
+        for pipeline in &streams {
+            self.note(self.check_restored(spare, pipeline, &backup.logs[pipeline]).await);
+        }
+        spare.stop().await;
+        self.note(spare.check_output());
+        Ok(())
+    }
+
+    async fn check_restored(&self, spare: &Server, pipeline: &str, log: &Log) -> Checked {
+        let events = match self.read(spare, pipeline, "").await {
+            Ok(events) => events,
+            Err(error) => return check!(false, Unavailable, "{spare} can't read {pipeline}: {error}"),
+        };
+        let first = if log.keeps_all() { 0 } else { events.keys().next().copied().unwrap_or(u64::MAX) };
+        for (sequence, name) in log.events.range(first..) {
+            let restored = events.get(sequence).map(name_of);
+            ensure!(restored.as_ref() == Some(name), Lost, "{spare} lacks {name} at {pipeline}/{sequence}");
+        }
+        let response = self.ask(spare, format!("POST {API}/{pipeline}/events"), "1").await;
+        check!(response.is_ok(), Unavailable, "{spare} takes no event for {pipeline}: {response}")
     }
 
     /// Empties a held server's directory, and restores into it.

@@ -15,7 +15,7 @@ use crate::tracer::{DiskState, Exit, Image};
 const MAX_MEMBERS: usize = 6;
 
 /// How long an operator lets a server start before the next command.
-const START_TIME: Duration = Duration::from_secs(1);
+pub(super) const START_TIME: Duration = Duration::from_secs(1);
 
 /// After this time without a majority, the servers raise their alert.
 const ALERT_TIME: Duration = Duration::from_secs(4);
@@ -26,7 +26,7 @@ impl Cluster {
     }
 
     /// Restarts a server, and makes a change while it is down.
-    async fn restart(&self, server: &Server, change: impl FnOnce()) {
+    pub(super) async fn restart(&self, server: &Server, change: impl FnOnce()) {
         self.hold_and_stop(&[server]).await;
         change();
         server.is_held.set(false);

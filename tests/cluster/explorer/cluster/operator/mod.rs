@@ -1,8 +1,11 @@
 //! Carries out each step as an operator would, who follows `docs/operating`.
 
 mod backups;
+mod configuration;
 mod definitions;
+mod divergence;
 mod members;
+mod services;
 
 use std::time::Duration;
 
@@ -30,6 +33,7 @@ impl Cluster {
         let is_needed = match action {
             Action::Damage(Damage { server, .. })
             | Action::Wipe { server }
+            | Action::MoveOut { server, .. }
             | Action::Copy { to: server, .. } => is_too_much(server) || unsettled.members,
             Action::Leave { .. } | Action::Rename { .. } | Action::Move { .. } => unsettled.members,
             Action::Recover { .. } => {
@@ -37,6 +41,11 @@ impl Cluster {
             }
             Action::CopyAll
             | Action::Revert { .. }
+            | Action::Reconfigure { .. }
+            | Action::Skip { .. }
+            | Action::UpgradeService { .. }
+            | Action::Diverge { .. }
+            | Action::AcceptDivergence { .. }
             | Action::SpoilInput
             | Action::Backup { .. }
             | Action::Restore { .. }
@@ -49,6 +58,15 @@ impl Cluster {
             _ => false,
         };
         is_needed && !self.is_whole.get()
+    }
+
+    /// Causes the trouble that an action repairs, if the model can't follow a fault in between.
+    pub(super) async fn prepare(&'static self, action: &Action) -> Result<(), Skipped> {
+        match action {
+            Action::Diverge { server } => self.let_one_diverge(self.one(server)?).await,
+            Action::AcceptDivergence { server } => self.let_all_diverge(self.one(server)?).await,
+            _ => Ok(()),
+        }
     }
 
     pub(super) async fn act(&'static self, action: Action) -> Result<(), Skipped> {
@@ -64,6 +82,10 @@ impl Cluster {
 
             Action::Damage(damage) => self.damage(&damage).await?,
             Action::Wipe { server } => self.wipe(self.one(&server)?)?,
+            Action::MoveOut { server, pipeline } => {
+                let pipeline = pipeline.map_or(self.main_pipeline(), |it| it.name());
+                self.move_out(self.one(&server)?, pipeline).await?;
+            }
             Action::Copy { from, to } => self.copy(self.one(&from)?, self.one(&to)?).await?,
             Action::CopyAll => self.copy_all().await,
             Action::Revert { server, time } => self.revert(self.one(&server)?, time).await?,
@@ -75,6 +97,7 @@ impl Cluster {
             Action::Change { server, pipeline, retention } => {
                 self.change(self.one(&server)?, pipeline.name(), &retention).await?;
             }
+            Action::Reconfigure { invalid } => self.reconfigure(invalid).await,
             Action::Edit { one, other } => self.edit(self.one(&one)?, self.one(&other)?).await?,
             Action::Delete { server, pipeline } => self.delete(self.one(&server)?, pipeline.name()).await?,
             Action::Create { server } => self.create(self.one(&server)?).await?,
@@ -84,11 +107,16 @@ impl Cluster {
                 let service = self.service.as_ref().ok_or("there is no service")?;
                 self.routine_command(self.one(&server)?, &format!("service snapshot {}", service.name)).await;
             }
+            Action::Skip { server, restart } => self.fail_and_skip(self.one(&server)?, restart).await?,
+            Action::UpgradeService { server } => self.upgrade_service(self.one(&server)?).await?,
+            Action::Diverge { .. } => self.repair_diverged().await,
+            Action::AcceptDivergence { server } => self.accept_divergence(self.one(&server)?).await,
             Action::RotateInput => self.rotate_input()?,
             Action::SpoilInput => self.spoil_input().await?,
 
-            Action::Backup { server } => self.back_up(self.one(&server)?).await,
-            Action::Restore { server } => self.restore(self.one(&server)?).await?,
+            Action::Backup { server, options } => self.back_up(self.one(&server)?, options).await,
+            Action::Restore { server, local: true, .. } => self.restore_locally(self.one(&server)?).await?,
+            Action::Restore { server, stopped, .. } => self.restore(self.one(&server)?, stopped).await?,
             Action::RestoreCluster { server } => self.restore_cluster(self.one(&server)?).await?,
             Action::RestoreServer { server } => self.restore_server(self.one(&server)?).await?,
 
@@ -115,11 +143,13 @@ impl Cluster {
     }
 
     /// Repeats a command without which the procedure can't continue.
-    async fn insist(&self, line: &str, mut attempt: impl AsyncFnMut() -> Ran) {
-        for number in 1.. {
+    async fn insist(&self, line: &str, mut attempt: impl AsyncFnMut() -> Ran) -> Ran {
+        let mut number = 0;
+        loop {
+            number += 1;
             let ran = attempt().await;
             if ran.is_ok() {
-                return;
+                return ran;
             }
             if number == ATTEMPTS {
                 self.end_faults();
