@@ -202,8 +202,8 @@ impl Cluster {
         for (pipeline, log) in &mut self.model.borrow_mut().logs {
             log.rewind(ends.get(pipeline).copied().unwrap_or(0));
         }
-        // The model stays suspended until the cluster has settled, because a survivor may serve dropped events
-        // until it has found the new history.
+        // The model stays suspended until the cluster has settled, because a survivor may serve dropped
+        // events until it has found the new history.
         lost.iter().for_each(|server| server.is_held.set(false));
         self.settle().await;
         Ok(())
