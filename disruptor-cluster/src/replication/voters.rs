@@ -22,6 +22,8 @@ struct Peer {
     appeared: (Instant, u64),
     /// When the replica was last caught up, or last made progress.
     kept_up: Instant,
+    /// The most that it has acknowledged. A replica that fails and reopens gets there again and again.
+    furthest: Option<Sequence>,
 }
 
 /// The replicas of one term.
@@ -43,14 +45,16 @@ impl Voters {
     /// Handles an ack. The log has the events below `next`, and ends with the record `log`.
     pub(super) fn handle_ack(&mut self, ack: Ack, (next, log): (Sequence, u64), now: Instant) {
         let before = self.peers.get(&ack.node).filter(|peer| peer.ack.instance == ack.instance);
-        let has_moved = ack.next > before.and_then(|peer| peer.ack.next) || ack.next >= Some(next);
+        let furthest = before.and_then(|peer| peer.furthest);
+        let has_moved = ack.next > furthest || ack.next >= Some(next);
         let kept_up = if ack.term == self.term && has_moved {
             now
         } else {
             before.map_or(self.since, |peer| peer.kept_up)
         };
         let appeared = before.map_or((now, log), |peer| peer.appeared);
-        self.peers.insert(ack.node.clone(), Peer { ack, heard: now, appeared, kept_up });
+        let furthest = furthest.max(ack.next);
+        self.peers.insert(ack.node.clone(), Peer { ack, heard: now, appeared, kept_up, furthest });
     }
 
     /// Restarts every replica's timeout after an outage during which no replica was reachable.
@@ -246,6 +250,18 @@ mod tests {
         assert_eq!(voters.change(&names("abcd"), 9, LEASE, later), Some(names("abd")));
         voters.handle_ack(Ack { is_leaving: true, ..ack("d", 7, Some(10)) }, END, later);
         assert_eq!(voters.change(&names("abd"), 9, LEASE, later), Some(names("ab")));
+    }
+
+    #[test]
+    fn a_voter_that_keeps_reopening_without_progress_lapses() {
+        let start = Instant::now();
+        let mut voters = leader(start);
+        for leases in 0..3 {
+            for next in [None, Some(4), Some(9)] {
+                voters.handle_ack(ack("b", 7, next), END, start + LEASE * leases);
+            }
+        }
+        assert_eq!(voters.lapsed(&names("ab"), LEASE, start + LEASE * 2), ["b"]);
     }
 
     #[test]
