@@ -1,23 +1,20 @@
 //! The command line. Each run is a process of its own, because it needs new namespaces.
 
+mod exec;
 mod kept;
 mod runner;
 mod search;
 
 use std::io::Write;
 use std::ops::Range;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::rc::Rc;
-use std::time::Duration;
 use std::{fs, io};
 
 use clap::{CommandFactory, Parser, Subcommand, ValueEnum};
 
 use crate::cluster::Check;
 use crate::scenario::{Action, Scenario, Setup};
-use crate::tracer::{self, Exit, Machines, Process, Settings, tasks};
 use runner::Runner;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
@@ -61,12 +58,8 @@ enum Task {
     Kept,
     /// Print the words of a scenario, and the checks
     Language,
-    /// Run any program on one virtual host, such as a test that starts its servers in its own process
-    Exec {
-        program: PathBuf,
-        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
-        arguments: Vec<String>,
-    },
+    /// Run any program and its children on one virtual host, such as a test that starts its own servers
+    Exec(exec::Options),
     /// Run the scenario on the standard input in this process, and print the report as JSON
     #[command(hide = true)]
     Child {
@@ -116,7 +109,7 @@ fn run(Arguments { task, runner }: Arguments) -> Result<bool> {
             print_language();
             Ok(true)
         }
-        Task::Exec { program, arguments } => exec(&program, arguments),
+        Task::Exec(options) => exec::exec(options),
         Task::Child { lane, trace } => runner.be_child(lane, trace.as_deref()).map(|()| true),
     }
 }
@@ -170,29 +163,4 @@ fn print_language() {
     for check in Check::value_variants().iter().filter_map(ValueEnum::to_possible_value) {
         println!("  {:16} {}", check.get_name(), check.get_help().unwrap_or_default());
     }
-}
-
-/// The program's output is printed when it has ended. `SEED` chooses the order of its threads.
-fn exec(program: &Path, arguments: Vec<String>) -> Result<bool> {
-    const LIMIT: Duration = Duration::from_secs(3_600);
-    let program = program.canonicalize().map_err(|error| format!("{}: {error}", program.display()))?;
-    let name = program.file_name().and_then(|name| name.to_str()).ok_or("the program's name isn't text")?;
-    let path = format!("/programs/tested/{name}");
-    let builds = vec![("tested", program.parent().expect("it is a file").to_owned())];
-    tracer::isolate(runner::any_lane())?;
-    fastrand::seed(testkit::seed(0));
-    let settings = Settings { builds, cores: 2, sync_time: Duration::from_millis(1), has_stalls: false };
-    let host = Machines::new(settings)?.add_host("localhost")?;
-    let process = Process::start(host, &path, &arguments, &[])?;
-    let awaited = Rc::clone(&process);
-    // The tracer panics at a call that it doesn't know. The output so far may show what led to it.
-    let run = || tasks::run(async move { tasks::timeout(LIMIT, awaited.wait()).await });
-    let ended = catch_unwind(AssertUnwindSafe(run));
-    print!("{}", process.output());
-    let exit = ended.map_err(|_| "it can't trace this program")?;
-    let exit = exit.ok_or("the program still runs after an hour of virtual time")?;
-    if exit != Exit::Code(0) {
-        eprintln!("explorer: the program has ended with {exit}");
-    }
-    Ok(exit == Exit::Code(0))
 }

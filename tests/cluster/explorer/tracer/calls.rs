@@ -16,18 +16,20 @@ use super::tasks::now;
 use super::thread::Thread;
 
 pub(super) enum Answer {
-    /// The kernel makes the call, which won't block, and the thread goes on without another stop.
+    /// The kernel makes the call, which won't block, and the thread continues without another stop.
     ByKernel,
     Value(i64),
     /// The process ends.
     Exit(i32),
+    /// The process has sent SIGKILL to itself.
+    Killed,
 }
 
 pub(super) type Outcome = Result<Answer, Errno>;
 
 pub(super) const DONE: Outcome = Ok(Answer::Value(0));
 
-/// These calls never block, change no file, and give the same results in every run.
+/// These calls never block, change no file's contents, and give the same results in every run.
 #[rustfmt::skip]
 const UNTRACED: &[i64] = &[
     // Memory.
@@ -37,26 +39,36 @@ const UNTRACED: &[i64] = &[
     libc::SYS_rt_sigaction, libc::SYS_rt_sigprocmask, libc::SYS_rt_sigreturn, libc::SYS_sigaltstack,
     libc::SYS_tgkill,
     // The process itself.
-    libc::SYS_arch_prctl, libc::SYS_clock_getres, libc::SYS_execve, libc::SYS_getegid, libc::SYS_geteuid,
-    libc::SYS_getgid, libc::SYS_getpid, libc::SYS_getppid, libc::SYS_gettid, libc::SYS_getuid,
-    libc::SYS_prctl, libc::SYS_prlimit64, libc::SYS_set_robust_list, libc::SYS_set_tid_address,
-    libc::SYS_umask,
+    libc::SYS_arch_prctl, libc::SYS_capget, libc::SYS_capset, libc::SYS_clock_getres, libc::SYS_execve,
+    libc::SYS_getegid, libc::SYS_geteuid, libc::SYS_getgid, libc::SYS_getgroups, libc::SYS_getpid,
+    libc::SYS_getppid, libc::SYS_getresgid, libc::SYS_getresuid, libc::SYS_gettid, libc::SYS_getuid,
+    libc::SYS_prlimit64, libc::SYS_set_robust_list, libc::SYS_set_tid_address, libc::SYS_umask,
+    // Other processes.
+    libc::SYS_getpgid, libc::SYS_getpgrp, libc::SYS_pidfd_open, libc::SYS_setpgid, libc::SYS_setsid,
     // Descriptors.
-    libc::SYS_close, libc::SYS_dup, libc::SYS_dup2, libc::SYS_dup3, libc::SYS_epoll_create1,
-    libc::SYS_epoll_ctl, libc::SYS_eventfd2, libc::SYS_fcntl, libc::SYS_getsockopt, libc::SYS_ioctl,
-    libc::SYS_inotify_add_watch, libc::SYS_inotify_init1, libc::SYS_inotify_rm_watch, libc::SYS_listen,
-    libc::SYS_pipe2, libc::SYS_shutdown, libc::SYS_socketpair,
+    libc::SYS_close, libc::SYS_close_range, libc::SYS_dup, libc::SYS_dup2, libc::SYS_dup3,
+    libc::SYS_epoll_create1, libc::SYS_epoll_ctl, libc::SYS_eventfd2, libc::SYS_fcntl, libc::SYS_getsockopt,
+    libc::SYS_inotify_add_watch, libc::SYS_inotify_init1, libc::SYS_inotify_rm_watch, libc::SYS_ioctl,
+    libc::SYS_listen, libc::SYS_pipe2, libc::SYS_shutdown, libc::SYS_socketpair,
     // Files.
-    libc::SYS_access, libc::SYS_chdir, libc::SYS_chmod, libc::SYS_faccessat2, libc::SYS_fadvise64,
-    libc::SYS_fchmod, libc::SYS_getcwd, libc::SYS_getdents64, libc::SYS_lseek, libc::SYS_readlink,
-    libc::SYS_readlinkat,
+    libc::SYS_access, libc::SYS_chdir, libc::SYS_chmod, libc::SYS_chown, libc::SYS_faccessat,
+    libc::SYS_faccessat2, libc::SYS_fadvise64, libc::SYS_fchdir, libc::SYS_fchmod, libc::SYS_fchmodat,
+    libc::SYS_fchown, libc::SYS_fchownat, libc::SYS_fgetxattr, libc::SYS_flistxattr, libc::SYS_fsetxattr,
+    libc::SYS_getcwd, libc::SYS_getdents64, libc::SYS_getxattr, libc::SYS_lchown, libc::SYS_lgetxattr,
+    libc::SYS_listxattr, libc::SYS_llistxattr, libc::SYS_lseek, libc::SYS_readlink, libc::SYS_readlinkat,
+    libc::SYS_removexattr, libc::SYS_setxattr, libc::SYS_utimensat,
+    // A test may mount a small disk of its own, which no fault affects.
+    libc::SYS_mount, libc::SYS_umount2,
 ];
 
 pub(super) fn seccomp_filter() -> BpfProgram {
     let mut untraced: BTreeMap<_, _> = UNTRACED.iter().map(|call| (*call, Vec::new())).collect();
-    let level = SeccompCondition::new(1, SeccompCmpArgLen::Dword, SeccompCmpOp::Eq, libc::SOL_SOCKET as u64);
-    let rule = SeccompRule::new(vec![level.expect("a valid condition")]).expect("a valid rule");
-    untraced.insert(libc::SYS_setsockopt, vec![rule]);
+    let only_if = |argument, comparison, value: i32| {
+        let condition = SeccompCondition::new(argument, SeccompCmpArgLen::Dword, comparison, value as u64);
+        vec![SeccompRule::new(vec![condition.expect("a valid condition")]).expect("a valid rule")]
+    };
+    untraced.insert(libc::SYS_setsockopt, only_if(1, SeccompCmpOp::Eq, libc::SOL_SOCKET));
+    untraced.insert(libc::SYS_prctl, only_if(0, SeccompCmpOp::Ne, libc::PR_SET_PDEATHSIG));
     let filter =
         SeccompFilter::new(untraced, SeccompAction::Trace(0), SeccompAction::Allow, TargetArch::x86_64);
     filter.and_then(BpfProgram::try_from).expect("a valid filter")
@@ -111,8 +123,12 @@ pub(super) async fn handle(thread: &mut Thread) -> Outcome {
         // Only options of TCP and IP are traced. Virtual connections have none.
         libc::SYS_setsockopt => DONE,
 
-        libc::SYS_clone => only_threads(first),
-        libc::SYS_clone3 => only_threads(thread.read_words::<1>(first)?[0]),
+        // The new thread or process stops at once.
+        libc::SYS_clone | libc::SYS_clone3 | libc::SYS_fork | libc::SYS_vfork => Ok(Answer::ByKernel),
+        libc::SYS_wait4 => thread.wait_for_child().await,
+        libc::SYS_rt_sigsuspend => thread.wait_for_signal().await,
+        libc::SYS_prctl => thread.set_parent_death_signal(),
+        libc::SYS_kill => thread.send_signal(),
         libc::SYS_exit => {
             assert!(thread.id != thread.process.id, "the main thread ends early, which isn't supported");
             Ok(Answer::ByKernel)
@@ -120,11 +136,6 @@ pub(super) async fn handle(thread: &mut Thread) -> Outcome {
         libc::SYS_exit_group => Ok(Answer::Exit(first as i32)),
         _ => describe_machine(thread),
     }
-}
-
-fn only_threads(flags: u64) -> Outcome {
-    assert!(flags & libc::CLONE_THREAD as u64 != 0, "the program starts a process, which isn't supported");
-    Ok(Answer::ByKernel)
 }
 
 /// Answers the calls that would tell of the real machine.
@@ -169,6 +180,11 @@ fn describe_machine(thread: &Thread) -> Outcome {
         | libc::SYS_splice
         | libc::SYS_io_uring_setup
         | libc::SYS_epoll_pwait2
+        | libc::SYS_fanotify_init
+        | libc::SYS_fsopen
+        | libc::SYS_pkey_alloc
+        | libc::SYS_open_tree
+        | libc::SYS_mount_setattr
         | libc::SYS_sysinfo => return Err(Errno::ENOSYS),
         call => panic!("the program makes the system call {call}: add it to tracer/calls.rs"),
     }

@@ -8,7 +8,7 @@ use std::ffi::CStr;
 use std::fs::File;
 use std::io::{self, Write};
 use std::num::NonZeroUsize;
-use std::os::fd::{AsRawFd, RawFd};
+use std::os::fd::AsRawFd;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
@@ -20,9 +20,6 @@ use super::tasks::{advance_to, now};
 
 /// What the monotonic clock shows at the start of a run.
 pub(super) const UPTIME: Duration = Duration::from_secs(1_000);
-
-/// The descriptor by which a program has the pages. It is out of the way of those that the program opens.
-pub(super) const INHERITED_FD: RawFd = 4_000;
 
 const PAGE_BYTES: u64 = 4_096;
 const CODE_ADDRESS: u64 = 0x7000_0000;
@@ -95,15 +92,16 @@ impl Clock {
         Ok(Self { file, page })
     }
 
-    pub(super) fn descriptor(&self) -> RawFd {
-        self.file.as_raw_fd()
+    /// Returns the path at which a program on any host can open the pages, with its NUL.
+    pub(super) fn path(&self) -> String {
+        format!("/.proc/{}/fd/{}\0", std::process::id(), self.file.as_raw_fd())
     }
 
-    /// Returns the arguments of the `mmap` with which a new process maps both pages.
-    pub(super) fn mapping(&self) -> [u64; 6] {
+    /// Returns the arguments of the `mmap` with which a new program maps both pages.
+    pub(super) fn mapping(fd: u64) -> [u64; 6] {
         let access = libc::PROT_READ | libc::PROT_WRITE | libc::PROT_EXEC;
         let flags = libc::MAP_SHARED | libc::MAP_FIXED_NOREPLACE;
-        [CODE_ADDRESS, 2 * PAGE_BYTES, access as u64, flags as u64, INHERITED_FD as u64, 0]
+        [CODE_ADDRESS, 2 * PAGE_BYTES, access as u64, flags as u64, fd, 0]
     }
 
     /// Lends the clock to a thread while `run` lets it run.

@@ -15,7 +15,7 @@ use nix::poll::PollFlags;
 use nix::sys::stat::{FileStat, fstat, makedev};
 
 use super::calls::{Answer, DONE, Outcome};
-use super::disk::{DISK_BYTES, Disk};
+use super::disk::{DISK_BYTES, Disk, DiskState};
 use super::tasks::{sleep, until, up_to};
 use super::thread::Thread;
 use super::trace;
@@ -198,10 +198,10 @@ impl Thread {
     pub(super) fn statfs(&self) -> Outcome {
         let address = self.arguments()[1];
         let mut fields = self.perform_into::<statfs>(address)?;
-        fields.set::<8>(
-            offset_of!(statfs, f_blocks),
-            DISK_BYTES / fields.get::<8>(offset_of!(statfs, f_bsize)),
-        );
+        if self.host().disk.state() == DiskState::Full {
+            let blocks = DISK_BYTES / fields.get::<8>(offset_of!(statfs, f_bsize));
+            fields.set::<8>(offset_of!(statfs, f_blocks), blocks);
+        }
         fields.set::<8>(offset_of!(statfs, f_fsid), 0);
         self.write(address, &fields.0)?;
         DONE

@@ -11,6 +11,7 @@ use std::cell::{Cell, RefCell};
 use std::net::Ipv4Addr;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 use std::time::Duration;
 use std::{fs, io};
 
@@ -18,7 +19,7 @@ use super::clock::Clock;
 use super::disk::Disk;
 use super::namespaces::{SCRATCH, bind, bind_read_only};
 use super::network::Network;
-use super::process::check_limits;
+use super::process::{Process, check_limits};
 use super::tasks::now;
 
 /// The wall clock at the start of a run: 15 January 2027.
@@ -64,6 +65,10 @@ pub(crate) struct Host {
     pub(crate) lookup_time: Cell<Duration>,
     pub(crate) has_power: Cell<bool>,
     pub(super) power_failures: Cell<u32>,
+    /// Where its programs start.
+    pub(crate) working_directory: RefCell<PathBuf>,
+    /// Those that haven't ended.
+    pub(super) processes: RefCell<Vec<Rc<Process>>>,
 }
 
 impl Machines {
@@ -89,6 +94,8 @@ impl Machines {
             lookup_time: Cell::new(Duration::ZERO),
             has_power: Cell::new(true),
             power_failures: Cell::new(0),
+            working_directory: RefCell::new("/tmp".into()),
+            processes: RefCell::default(),
         }));
         self.hosts.borrow_mut().push(host);
         Ok(host)
@@ -101,7 +108,7 @@ impl Machines {
         for (path, content) in FIXED_FILES {
             fs::write(root.join(path), content)?;
         }
-        for name in ["lib", "lib64", "usr"] {
+        for name in ["bin", "lib", "lib64", "usr"] {
             let real = Path::new("/").join(name);
             if real.exists() {
                 bind_read_only(&real, &root.join(name))?;
@@ -124,6 +131,12 @@ impl Host {
     /// Returns where the tracer finds one of this host's absolute paths.
     pub(crate) fn path(&self, path: &str) -> PathBuf {
         self.disk.root.join(path.trim_start_matches('/'))
+    }
+
+    /// Makes a directory of the real machine appear at the same absolute path. No fault affects it.
+    pub(crate) fn share(&self, directory: &Path) -> io::Result<()> {
+        let target = self.disk.root.join(directory.strip_prefix("/").map_err(io::Error::other)?);
+        bind(directory, &target)
     }
 
     /// Returns the time since 1970, as this host sees it.

@@ -1,19 +1,20 @@
 //! Runs unmodified programs on virtual hosts: one thread at a time, in virtual time.
 //!
 //! A seccomp filter stops each thread before every system call that could block, or tell it of the real
-//! machine. The seed chooses which thread goes on, and when all threads wait, the clock jumps.
+//! machine. The seed chooses which thread runs next, and when all threads wait, the clock jumps.
 //!
 //! | module | job |
 //! |---|---|
 //! | `tasks` | virtual time, and the choice of what runs next |
 //! | `namespaces`, `host` | the isolation of a run, and the root directory of each host |
 //! | `process`, `thread`, `clock` | ptrace |
-//! | `calls` | what happens at each system call: see `waits`, `files` and `sockets` |
+//! | `calls` | what happens at each system call: see `waits`, `files`, `sockets` and `children` |
 //! | `disk`, `durability`, `image` | slow, full and failing disks, and what a power failure leaves |
 //! | `network`, `stream` | links and their faults |
 //! | `trace` | the hash by which two runs are compared |
 
 mod calls;
+mod children;
 mod clock;
 mod disk;
 mod durability;

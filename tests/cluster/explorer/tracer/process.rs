@@ -3,11 +3,11 @@
 use std::cell::{Cell, RefCell};
 use std::ffi::CString;
 use std::fs::{self, File};
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::{fmt, io};
 
 use nix::errno::Errno;
@@ -20,7 +20,6 @@ use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{Pid, chdir, chroot, execve};
 
 use super::calls::seccomp_filter;
-use super::clock::INHERITED_FD;
 use super::host::Host;
 use super::namespaces::SCRATCH;
 use super::tasks::{self, TaskId};
@@ -58,6 +57,15 @@ pub(crate) struct Process {
     pub(super) id: Pid,
     pidfd: OwnedFd,
     output: PathBuf,
+    /// Absent if the tracer has started it.
+    parent: Weak<Process>,
+    /// The thread that has started it, and what it wants to get when that ends.
+    pub(super) creator: Pid,
+    pub(super) parent_death_signal: Cell<Option<Signal>>,
+    /// Those that it has started, and not yet waited for.
+    pub(super) children: RefCell<Vec<Rc<Process>>>,
+    /// Whether it has replaced the program of its parent.
+    pub(super) has_executed: Cell<bool>,
     /// A task for each thread, the main thread first.
     tasks: RefCell<Vec<TaskId>>,
     pub(super) futex_waiters: RefCell<Vec<FutexWaiter>>,
@@ -68,7 +76,28 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    /// Starts a program, whose path is that on the host. It gets only this environment.
+    fn new(host: &'static Host, id: Pid, output: PathBuf, creator: Option<&Thread>) -> io::Result<Rc<Self>> {
+        let process = Rc::new(Self {
+            host,
+            id,
+            pidfd: new_descriptor(libc::SYS_pidfd_open, id.as_raw(), 0)?,
+            output,
+            parent: creator.map_or_else(Weak::new, |thread| Rc::downgrade(&thread.process)),
+            creator: creator.map_or_else(Pid::this, |thread| thread.id),
+            parent_death_signal: Cell::new(None),
+            children: RefCell::default(),
+            has_executed: Cell::new(false),
+            tasks: RefCell::default(),
+            futex_waiters: RefCell::default(),
+            has_signal: Cell::new(false),
+            is_paused: Cell::new(false),
+            exit: Cell::new(None),
+        });
+        host.processes.borrow_mut().push(Rc::clone(&process));
+        Ok(process)
+    }
+
+    /// Starts a program. The paths are those on the host, and it gets only this environment.
     pub(crate) fn start(
         host: &'static Host,
         program: &str,
@@ -83,12 +112,13 @@ impl Process {
         let words = words.map(CString::new).collect::<Result<Vec<_>, _>>()?;
         let variables = environment.iter().map(|(name, value)| CString::new(format!("{name}={value}")));
         let variables = variables.collect::<Result<Vec<_>, _>>()?;
-        let (root, filter, clock) =
-            (host.disk.root.clone(), seccomp_filter(), host.machines.clock.descriptor());
+        let root = host.disk.root.clone();
+        let directory = host.working_directory.borrow().clone();
+        let filter = seccomp_filter();
         let execute = move || {
             chroot(&root)?;
-            chdir("/tmp")?;
-            make_repeatable(clock)?;
+            chdir(&directory)?;
+            make_repeatable()?;
             ptrace::traceme()?;
             seccompiler::apply_filter(&filter).map_err(io::Error::other)?;
             // The filter would refuse the calls by which `Command` reports an error, and `spawn` would hang.
@@ -100,26 +130,15 @@ impl Process {
         let failed = |reason: &dyn fmt::Display| io::Error::other(format!("can't start {program}: {reason}"));
         let id = Pid::from_raw(child.map_err(|error| failed(&error))?.id().cast_signed());
         if waitpid(id, None)? != WaitStatus::Stopped(id, Signal::SIGTRAP) {
-            return Err(failed(
-                &"it must be an executable file, and neither a script nor a link to elsewhere",
-            ));
+            return Err(failed(&"it must be an executable file, and no link to a place that the host lacks"));
         }
         let stops = Options::PTRACE_O_TRACESECCOMP | Options::PTRACE_O_TRACESYSGOOD;
-        ptrace::setoptions(id, stops | Options::PTRACE_O_TRACECLONE | Options::PTRACE_O_EXITKILL)?;
+        let forks = Options::PTRACE_O_TRACECLONE | Options::PTRACE_O_TRACEFORK | Options::PTRACE_O_TRACEVFORK;
+        ptrace::setoptions(id, stops | forks | Options::PTRACE_O_TRACEEXEC | Options::PTRACE_O_EXITKILL)?;
 
         let output = starting.with_file_name(format!("{id}.log"));
         fs::rename(starting, &output)?;
-        let process = Rc::new(Self {
-            host,
-            id,
-            pidfd: new_descriptor(libc::SYS_pidfd_open, id.as_raw(), 0)?,
-            output,
-            tasks: RefCell::default(),
-            futex_waiters: RefCell::default(),
-            has_signal: Cell::new(false),
-            is_paused: Cell::new(false),
-            exit: Cell::new(None),
-        });
+        let process = Self::new(host, id, output, None)?;
         let mut main = Thread::new(id, &process);
         main.prepare_program()?;
         process.add_thread(main);
@@ -130,6 +149,19 @@ impl Process {
         self.tasks.borrow_mut().push(tasks::spawn(thread.run()));
     }
 
+    pub(super) fn add_child(&self, id: Pid, creator: &Thread) -> Rc<Self> {
+        let child = Self::new(self.host, id, self.output.clone(), Some(creator)).expect("it exists");
+        child.add_thread(Thread::new(id, &child));
+        self.children.borrow_mut().push(Rc::clone(&child));
+        child
+    }
+
+    pub(super) fn note_execution(&self) {
+        assert!(self.tasks.borrow().len() == 1, "a process with threads calls exec, which isn't supported");
+        self.has_executed.set(true);
+        tasks::announce();
+    }
+
     /// Returns a copy of one of the process's descriptors.
     pub(super) fn borrow(&self, fd: u64) -> Result<File, Errno> {
         new_descriptor(libc::SYS_pidfd_getfd, self.pidfd.as_raw_fd(), fd as i32).map(File::from)
@@ -138,6 +170,10 @@ impl Process {
     /// Returns what the process has written to its standard output and error.
     pub(crate) fn output(&self) -> String {
         String::from_utf8_lossy(&fs::read(&self.output).expect("the log is readable")).into_owned()
+    }
+
+    pub(crate) fn open_output(&self) -> io::Result<File> {
+        File::open(&self.output)
     }
 
     pub(crate) fn exit(&self) -> Option<Exit> {
@@ -165,27 +201,50 @@ impl Process {
             let id = self.id.as_raw();
             // SAFETY: `tgkill` takes only numbers.
             Errno::result(unsafe { libc::syscall(libc::SYS_tgkill, id, id, signal as i32) }).expect("sent");
-            self.has_signal.set(true);
+            // One that it ignores interrupts nothing.
+            let is_ignored = self.has_in_mask("SigIgn", signal);
+            self.has_signal.update(|has| has || !is_ignored);
             tasks::wake(self.tasks.borrow()[0]);
         }
     }
 
-    pub(crate) fn kill(&self) {
-        self.end(Exit::Signal(Signal::SIGKILL));
+    fn has_in_mask(&self, field: &str, signal: Signal) -> bool {
+        self.signal_mask(field) & 1 << (signal as i32 - 1) != 0
     }
 
-    /// Nothing else runs until the last thread is gone, and with it the process's descriptors and locks.
+    /// Returns one of the sets of signals that proc_pid_status(5) lists.
+    pub(super) fn signal_mask(&self, field: &str) -> u64 {
+        let status = fs::read_to_string(format!("/proc/{}/status", self.id)).expect("the process exists");
+        let mask = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(":\t"));
+        u64::from_str_radix(mask.expect("Linux shows it"), 16).expect("it is hexadecimal")
+    }
+
+    pub(crate) fn kill(&self) {
+        if self.exit().is_none() {
+            kill(self.id, Signal::SIGKILL).expect("it exists");
+            self.reap();
+            self.end(Exit::Signal(Signal::SIGKILL));
+        }
+    }
+
+    /// Lets nothing else run until the last thread of a dying process is gone, with its descriptors and locks.
+    pub(super) fn reap(&self) {
+        // The kernel reports the main thread last. The threads of other processes are all stopped.
+        while waitpid(None, Some(WaitPidFlag::__WALL)).expect("it has threads").pid() != Some(self.id) {}
+    }
+
+    /// Call this when the last thread is gone. The kernel has then sent SIGCHLD to the parent.
     pub(super) fn end(&self, exit: Exit) {
-        if self.exit().is_some() {
-            return;
-        }
-        // The process may be gone already, if a signal has ended its only thread.
-        if kill(self.id, Signal::SIGKILL).is_ok() {
-            // The kernel reports the main thread last. The threads of other processes are all stopped.
-            while waitpid(None, Some(WaitPidFlag::__WALL)).expect("it has threads").pid() != Some(self.id) {}
-        }
         self.exit.set(Some(exit));
         self.tasks.take().into_iter().for_each(tasks::cancel);
+        self.host.processes.borrow_mut().retain(|process| process.id != self.id);
+        if let Some(parent) = self.parent.upgrade().filter(|parent| parent.exit().is_none()) {
+            let is_caught = parent.has_in_mask("SigCgt", Signal::SIGCHLD);
+            parent.has_signal.update(|has| has || is_caught);
+            parent.tasks.borrow().iter().copied().for_each(tasks::wake);
+        }
+        self.bereave_children(|_| true);
+        self.children.take();
         tasks::announce();
     }
 }
@@ -204,12 +263,9 @@ pub(super) fn check_limits() -> io::Result<()> {
 }
 
 /// Turns off what the kernel would choose at random, or take from the tracer's environment.
-fn make_repeatable(clock: RawFd) -> io::Result<()> {
-    // SAFETY: these take only numbers, and the child uses no descriptor that they replace or mark.
-    unsafe {
-        Errno::result(libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_CLOEXEC))?;
-        Errno::result(libc::dup2(clock, INHERITED_FD))?;
-    }
+fn make_repeatable() -> io::Result<()> {
+    // SAFETY: this takes only numbers, and closes nothing before `exec`.
+    Errno::result(unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_CLOEXEC) })?;
     SigSet::empty().thread_set_mask()?;
     personality::set(Persona::ADDR_NO_RANDOMIZE)?;
     for (resource, limit) in LIMITS {

@@ -16,7 +16,7 @@ use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
 
 use super::calls::{self, Answer};
-use super::clock::vdso_patches;
+use super::clock::{Clock, vdso_patches};
 use super::host::Host;
 use super::process::{Exit, Process};
 use super::tasks::{advance_to, now, sleep, until, up_to, yield_now};
@@ -47,6 +47,8 @@ pub(super) struct Thread {
 
 enum Stop {
     AtCall,
+    /// The thread has made this child with `vfork`, and would wait for it in the kernel.
+    Lending(Rc<Process>),
     ThreadEnded,
     ProcessEnded(Exit),
 }
@@ -76,13 +78,24 @@ impl Thread {
                 _ => {}
             }
         }
-        // The program's first call is replaced with one that maps the clock, and is then made again.
+        // The kernel maps 128 KiB below a new stack, and no program needs half of them before its first call.
+        let path = ptrace::getregs(self.id)?.rsp - 16 * PAGE_BYTES;
+        self.write(path, self.host().machines.clock.path().as_bytes())?;
+        let fd = self.insert_call(libc::SYS_open, [path, libc::O_RDWR as u64, 0, 0, 0, 0])?;
+        self.insert_call(libc::SYS_mmap, Clock::mapping(fd))?;
+        self.insert_call(libc::SYS_close, [fd, 0, 0, 0, 0, 0])?;
+        Ok(())
+    }
+
+    /// Makes a call in place of the thread's next one, which it then makes again.
+    fn insert_call(&mut self, call: i64, arguments: [u64; 6]) -> io::Result<u64> {
         assert!(matches!(self.resume(), Stop::AtCall), "the program ends before its first system call");
         let mut again = self.registers();
-        self.perform_instead(libc::SYS_mmap, self.host().machines.clock.mapping())?;
+        let result = self.perform_instead(call, arguments)?;
         again.rip -= SYSCALL_BYTES;
         again.rax = again.orig_rax;
-        Ok(ptrace::setregs(self.id, again)?)
+        ptrace::setregs(self.id, again)?;
+        Ok(result.cast_unsigned())
     }
 
     pub(super) async fn run(mut self) {
@@ -90,7 +103,14 @@ impl Thread {
             until(|| !self.process.is_paused()).await;
             match self.resume() {
                 Stop::AtCall => {}
-                Stop::ThreadEnded => return self.wake_joiners(),
+                Stop::Lending(child) => {
+                    until(|| child.has_executed.get() || child.exit().is_some()).await;
+                    continue;
+                }
+                Stop::ThreadEnded => {
+                    self.wake_joiners();
+                    return self.process.bereave_children(|creator| creator == self.id);
+                }
                 Stop::ProcessEnded(exit) => return self.process.end(exit),
             }
             self.spend_time().await;
@@ -98,7 +118,12 @@ impl Thread {
             let result = match calls::handle(&mut self).await {
                 Ok(Answer::ByKernel) => None,
                 Ok(Answer::Value(value)) => Some(value),
-                Ok(Answer::Exit(code)) => return self.process.end(Exit::Code(code)),
+                Ok(Answer::Exit(code)) => {
+                    ptrace::cont(self.id, None).expect("it is stopped");
+                    self.process.reap();
+                    return self.process.end(Exit::Code(code));
+                }
+                Ok(Answer::Killed) => return self.process.kill(),
                 Err(errno) => Some(-(errno as i64)),
             };
             trace::note_call(&self.host().name, self.id.as_raw(), self.call(), result);
@@ -140,9 +165,17 @@ impl Thread {
                     return Stop::AtCall;
                 }
                 WaitStatus::PtraceEvent(_, _, libc::PTRACE_EVENT_CLONE) => {
-                    let id = Pid::from_raw(ptrace::getevent(self.id).expect("it is stopped") as i32);
-                    waitpid(id, Some(WaitPidFlag::__WALL)).expect("a new thread stops at once");
-                    self.process.add_thread(Self::new(id, &self.process));
+                    self.process.add_thread(Self::new(self.await_clone(), &self.process));
+                }
+                WaitStatus::PtraceEvent(_, _, libc::PTRACE_EVENT_FORK) => {
+                    self.process.add_child(self.await_clone(), self);
+                }
+                WaitStatus::PtraceEvent(_, _, libc::PTRACE_EVENT_VFORK) => {
+                    return Stop::Lending(self.process.add_child(self.await_clone(), self));
+                }
+                WaitStatus::PtraceEvent(_, _, libc::PTRACE_EVENT_EXEC) => {
+                    self.process.note_execution();
+                    self.prepare_program().expect("the new program gets the clock");
                 }
                 WaitStatus::Stopped(_, Signal::SIGSEGV) if self.emulate_rdtsc() => {}
                 WaitStatus::Stopped(_, arrived) => {
@@ -150,10 +183,22 @@ impl Thread {
                     signal = Some(arrived);
                 }
                 WaitStatus::Exited(..) => return Stop::ThreadEnded,
-                WaitStatus::Signaled(_, signal, _) => return Stop::ProcessEnded(Exit::Signal(signal)),
+                WaitStatus::Signaled(id, signal, _) => {
+                    if id != self.process.id {
+                        self.process.reap();
+                    }
+                    return Stop::ProcessEnded(Exit::Signal(signal));
+                }
                 other => panic!("a thread has stopped unexpectedly: {other:?}"),
             }
         }
+    }
+
+    /// Returns the id of the thread or process that this thread has just made.
+    fn await_clone(&self) -> Pid {
+        let id = Pid::from_raw(ptrace::getevent(self.id).expect("it is stopped") as i32);
+        waitpid(id, Some(WaitPidFlag::__WALL)).expect("a new thread stops at once");
+        id
     }
 
     fn next_status(&self, signal: Option<Signal>) -> WaitStatus {

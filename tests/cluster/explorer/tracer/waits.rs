@@ -29,7 +29,7 @@ impl Thread {
     /// Returns whether the condition holds or a descriptor is ready, or false at the deadline.
     ///
     /// The caller can rely on that until its next `await`, because nothing else runs meanwhile.
-    async fn block(
+    pub(super) async fn block(
         &self,
         deadline: Duration,
         descriptors: &[(&File, PollFlags)],
