@@ -1,6 +1,6 @@
-//! Tests of servers that replicate each other's pipelines. `ci/nats-tests` runs them on Raft in the
-//! explorer's virtual time, where a busy machine can't let a lease expire, and then on NATS. The ignored ones
-//! run only there: `ci/nats cargo test -p disruptor-server --test cluster -- --include-ignored`.
+//! Tests of servers that replicate each other's pipelines. `ci/nats-tests` runs them on Raft and on NATS,
+//! in the explorer's virtual time, where a busy machine can't let a lease expire. The ignored ones need
+//! NATS: `ci/nats cargo test -p disruptor-server --test cluster -- --include-ignored`.
 
 mod client;
 mod replicated;

@@ -71,8 +71,6 @@ fn a_new_leader_does_not_send_a_large_note_again() {
         let scratch = tempfile::tempdir().expect("a directory");
         let mut server = Server::start(scratch.path());
         server.keep = 64 << 20;
-        // A leader that is replaced while it compresses the note would never send it.
-        server.lease = std::time::Duration::from_secs(5);
         let mut first = Node::start(&server, &scratch, "a", Consistency::Quorum);
         first.wait_to_lead();
         let second = Node::start(&server, &scratch, "b", Consistency::Quorum);
@@ -95,7 +93,7 @@ fn a_new_leader_does_not_send_a_large_note_again() {
 fn a_failover_keeps_all_events_of_a_conditional_append_or_none() {
     within("a failover keeps a conditional append whole", || {
         let scratch = tempfile::tempdir().expect("a directory");
-        let mut server = crate::recovery::start_nats(&scratch);
+        let mut server = Server::start(scratch.path());
         server.keep = 64 << 20;
         let mut first = Node::start(&server, &scratch, "a", Consistency::Quorum);
         first.wait_to_lead();

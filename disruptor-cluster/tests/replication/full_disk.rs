@@ -11,7 +11,8 @@ use testkit::{until, within};
 
 use self::small_disk::SmallDisk;
 use crate::nodes::Node;
-use crate::recovery::{start_nats, three};
+use crate::recovery::three;
+use crate::servers::Server;
 
 const DISK_BYTES: u64 = 9 << 20;
 const EVENT_BYTES: usize = 60 << 10;
@@ -34,7 +35,7 @@ fn fill_and_heal(small: &[&str]) {
     let scratch = tempfile::tempdir().expect("a directory");
     let mount = |name: &&str| SmallDisk::mount(&scratch.path().join(name), DISK_BYTES);
     let Some(_disks) = small.iter().map(mount).collect::<Option<Vec<_>>>() else { return };
-    let mut server = start_nats(&scratch);
+    let mut server = Server::start(scratch.path());
     server.keep = 64 << 20;
     let nodes = three(&server, &scratch);
     let options = GroupOptions::default().ack_wait(Duration::from_secs(1)).attempts(1_000);

@@ -12,13 +12,6 @@ use testkit::{LONG, until, within};
 use crate::nodes::{Node, random};
 use crate::servers::Server;
 
-/// Starts a server with a long lease, so that standbys don't mistake a busy leader for a dead one.
-pub(crate) fn start_nats(scratch: &TempDir) -> Server {
-    let mut server = Server::start(scratch.path());
-    server.lease = Duration::from_millis(1500);
-    server
-}
-
 /// Starts three voters. The first leads.
 pub(crate) fn three(server: &Server, scratch: &TempDir) -> [Node; 3] {
     let nodes = ["a", "b", "c"].map(|name| Node::start(server, scratch, name, Consistency::Quorum));
@@ -51,7 +44,7 @@ fn events_aside(directory: &Path) -> Vec<String> {
 fn a_rolled_back_log_is_rebuilt_by_a_majority_without_the_leader() {
     within("a rolled back log is rebuilt by a majority without the leader", || {
         let scratch = tempfile::tempdir().expect("a directory");
-        let (mut server, path) = (start_nats(&scratch), |name| scratch.path().join(name));
+        let (mut server, path) = (Server::start(scratch.path()), |name| scratch.path().join(name));
         let [mut a, mut b, mut c] = three(&server, &scratch);
         a.publish(&["synced"]);
         c.wait_to_have(1);
@@ -83,7 +76,7 @@ fn a_rolled_back_log_is_rebuilt_by_a_majority_without_the_leader() {
 fn a_lost_log_is_rebuilt_while_the_nodes_run() {
     within("a lost log is rebuilt while the nodes run", || {
         let scratch = tempfile::tempdir().expect("a directory");
-        let mut server = start_nats(&scratch);
+        let mut server = Server::start(scratch.path());
         let nodes = three(&server, &scratch);
         nodes[0].publish(&["1", "2"]);
         server.kill();
@@ -104,7 +97,7 @@ fn a_lost_log_is_rebuilt_while_the_nodes_run() {
 fn a_leader_without_a_majority_acknowledges_nothing_until_it_is_resolved() {
     within("a leader without a majority acknowledges nothing until it is resolved", || {
         let scratch = tempfile::tempdir().expect("a directory");
-        let server = start_nats(&scratch);
+        let server = Server::start(scratch.path());
         let [a, mut b, mut c] = three(&server, &scratch);
         b.kill();
         c.kill();
@@ -124,7 +117,7 @@ fn a_leader_without_a_majority_acknowledges_nothing_until_it_is_resolved() {
 fn diverged_replicas_stop_and_the_loser_is_moved_aside() {
     within("diverged replicas stop, and the loser is moved aside", || {
         let scratch = tempfile::tempdir().expect("a directory");
-        let mut server = start_nats(&scratch);
+        let mut server = Server::start(scratch.path());
         let mut nodes = ["a", "b"].map(|name| {
             // Each node starts its own history, because NATS has lost the other node's log.
             let mut node = Node::start(&server, &scratch, name, Consistency::Quorum);
@@ -158,7 +151,7 @@ fn diverged_replicas_stop_and_the_loser_is_moved_aside() {
 fn a_clone_of_the_leader_with_its_name_is_no_second_leader() {
     within("a clone of the leader with its name is no second leader", || {
         let (scratch, other) = (tempfile::tempdir().expect("one"), tempfile::tempdir().expect("another"));
-        let server = start_nats(&scratch);
+        let server = Server::start(scratch.path());
         let mut a = Node::start(&server, &scratch, "a", Consistency::Quorum);
         a.wait_to_lead();
         a.publish(&["1"]);
@@ -186,7 +179,7 @@ fn a_clone_of_the_leader_with_its_name_is_no_second_leader() {
 fn a_new_node_replaces_a_lost_voter_and_one_that_leaves_is_dropped() {
     within("a new node replaces a lost voter, and one that leaves is dropped", || {
         let scratch = tempfile::tempdir().expect("a directory");
-        let server = start_nats(&scratch);
+        let server = Server::start(scratch.path());
         let [mut a, b, mut c] = three(&server, &scratch);
         a.publish(&["1"]);
         c.kill();
@@ -214,7 +207,7 @@ fn a_new_node_replaces_a_lost_voter_and_one_that_leaves_is_dropped() {
 fn a_replica_of_another_pipeline_is_moved_aside_and_a_local_stream_is_adopted() {
     within("a replica of another pipeline is moved aside, and a local stream is adopted", || {
         let scratch = tempfile::tempdir().expect("a directory");
-        let server = start_nats(&scratch);
+        let server = Server::start(scratch.path());
         for (name, text) in [("a", "local"), ("b", "other")] {
             let stream = crate::nodes::options().open(scratch.path().join(name)).expect("it opens");
             stream.publisher().publish(text).expect("published").wait().expect("committed");
@@ -235,8 +228,7 @@ fn a_replica_of_another_pipeline_is_moved_aside_and_a_local_stream_is_adopted() 
 fn an_event_from_before_a_lower_max_payload_arrives_and_the_next_is_refused() {
     within("an event from before a lower max_payload arrives, and the next is refused", || {
         let scratch = tempfile::tempdir().expect("a directory");
-        let mut server = start_nats(&scratch);
-        server.lease = Duration::from_secs(10);
+        let mut server = Server::start(scratch.path());
         let [a, b, _c] = three(&server, &scratch);
         server.kill();
         let large = random(40_000);
@@ -257,7 +249,7 @@ fn an_event_from_before_a_lower_max_payload_arrives_and_the_next_is_refused() {
 fn notes_dead_letters_and_changed_consumers_survive_a_failover() {
     within("notes, dead letters and changed consumers survive a failover", || {
         let scratch = tempfile::tempdir().expect("a directory");
-        let server = start_nats(&scratch);
+        let server = Server::start(scratch.path());
         let [mut a, b, _c] = three(&server, &scratch);
         a.publish(&["1", "2", "3"]);
         let stream = a.stream();
@@ -306,7 +298,7 @@ fn notes_dead_letters_and_changed_consumers_survive_a_failover() {
 fn servers_that_return_do_not_undo_a_resolve() {
     within("servers that return do not undo a resolve", || {
         let scratch = tempfile::tempdir().expect("a directory");
-        let server = start_nats(&scratch);
+        let server = Server::start(scratch.path());
         let [mut a, mut b, mut c] = three(&server, &scratch);
         a.publish(&["1"]);
         c.wait_to_have(1);
@@ -338,7 +330,7 @@ fn servers_that_return_do_not_undo_a_resolve() {
 fn a_crashed_leader_knows_its_last_acknowledged_event_when_the_others_have_lost_it() {
     within("a crashed leader knows its last acknowledged event when the others have lost it", || {
         let scratch = tempfile::tempdir().expect("a directory");
-        let (mut server, path) = (start_nats(&scratch), |name: &str| scratch.path().join(name));
+        let (mut server, path) = (Server::start(scratch.path()), |name: &str| scratch.path().join(name));
         let [mut a, mut b, mut c] = three(&server, &scratch);
         for (name, node) in [("b", &mut b), ("c", &mut c)] {
             node.kill();

@@ -7,6 +7,7 @@ use std::time::Duration;
 use async_nats::jetstream::Context;
 use async_nats::jetstream::message::PublishMessage;
 use async_nats::jetstream::stream::{Config, DiscardPolicy, Info, Stream};
+use disruptor_cluster::Settings;
 use futures_util::StreamExt;
 use rustix::process::{Pid, Signal, kill_process};
 use testkit::Nats;
@@ -25,7 +26,7 @@ pub(crate) struct Server {
 impl Server {
     pub(crate) fn start(directory: &Path) -> Self {
         let nats = Nats::start(&directory.join("nats"), Nats::JETSTREAM);
-        Self { nats, keep: 64 << 10, lease: Duration::from_millis(500), max_payload: 1 << 20 }
+        Self { nats, keep: 64 << 10, lease: Settings::default().lease, max_payload: 1 << 20 }
     }
 
     pub(crate) fn url(&self) -> String {

@@ -68,9 +68,7 @@ fn several_pages_of_dead_letters_reach_a_standby_and_a_new_replica() {
     within("several pages of dead letters reach a standby and a new replica", || {
         const LETTERS: usize = 60;
         let scratch = tempfile::tempdir().expect("a directory");
-        let mut server = Server::start(scratch.path());
-        // On a busy machine, encoding a page takes longer than a short lease.
-        server.lease = Duration::from_secs(10);
+        let server = Server::start(scratch.path());
         let first = Node::start(&server, &scratch, "a", Consistency::Quorum);
         first.wait_to_lead();
         let standby = Node::start(&server, &scratch, "b", Consistency::Quorum);
@@ -144,9 +142,7 @@ fn saved_states_reach_a_standby_through_the_log() {
         let scratch = tempfile::tempdir().expect("a directory");
         let mut server = Server::start(scratch.path());
         server.keep = 64 << 20;
-        // Use a long lease, so that a busy leader isn't mistaken for a dead one. The last state reaches the
-        // standby only in a graceful handover.
-        server.lease = Duration::from_secs(10);
+        // The last state reaches the standby only in a graceful handover.
         let first = Node::start(&server, &scratch, "a", Consistency::Quorum);
         first.wait_to_lead();
         let second = Node::start(&server, &scratch, "b", Consistency::Quorum);

@@ -8,12 +8,13 @@ use disruptor_engine::Start;
 use testkit::{LONG, until, within};
 
 use crate::nodes::{Node, random};
-use crate::recovery::{copy, start_nats, three, wait_for_problem};
+use crate::recovery::{copy, three, wait_for_problem};
+use crate::servers::Server;
 
 /// Checks that two replicas elect no leader while only `a`, which is down, has the acknowledged events.
 fn lose_events_of_a_voter(has_backup: bool) {
     let scratch = tempfile::tempdir().expect("a directory");
-    let (mut server, path) = (start_nats(&scratch), |name| scratch.path().join(name));
+    let (mut server, path) = (Server::start(scratch.path()), |name| scratch.path().join(name));
     let [mut a, mut b, mut c] = three(&server, &scratch);
     b.kill();
     copy(&path("b"), &path("backup"));
@@ -71,7 +72,7 @@ fn a_replaced_disk_elects_no_leader_that_lacks_events() {
 fn a_confirmed_note_survives_a_crash_of_all_nodes_and_the_loss_of_the_log() {
     within("a confirmed note survives a crash of all nodes and the loss of the log", || {
         let scratch = tempfile::tempdir().expect("a directory");
-        let (mut server, path) = (start_nats(&scratch), |name: &str| scratch.path().join(name));
+        let (mut server, path) = (Server::start(scratch.path()), |name: &str| scratch.path().join(name));
         let [mut a, mut b, mut c] = three(&server, &scratch);
         a.publish(&["1"]);
         c.wait_to_have(1);
@@ -99,7 +100,7 @@ fn a_confirmed_note_survives_a_crash_of_all_nodes_and_the_loss_of_the_log() {
 fn a_leader_whose_disk_was_rolled_back_gets_its_notes_from_the_log() {
     within("a leader whose disk was rolled back gets its notes from the log", || {
         let scratch = tempfile::tempdir().expect("a directory");
-        let (server, path) = (start_nats(&scratch), |name: &str| scratch.path().join(name));
+        let (server, path) = (Server::start(scratch.path()), |name: &str| scratch.path().join(name));
         let [mut a, _b, _c] = three(&server, &scratch);
         let save = |value: &[u8]| {
             a.stream().save_note("acks", value).expect("saved");
@@ -128,7 +129,7 @@ fn a_leader_whose_disk_was_rolled_back_gets_its_notes_from_the_log() {
 fn a_note_that_is_larger_than_the_log_is_replicated_and_blocks_no_ack() {
     within("a note that is larger than the log is replicated", || {
         let scratch = tempfile::tempdir().expect("a directory");
-        let server = start_nats(&scratch);
+        let server = Server::start(scratch.path());
         let [mut a, b, c] = three(&server, &scratch);
         let note = random(2 * server.keep as usize);
         a.publish(&["1", "2"]);
@@ -153,7 +154,7 @@ fn a_note_that_is_larger_than_the_log_is_replicated_and_blocks_no_ack() {
 fn disks_keep_their_votes_under_new_names() {
     within("disks keep their votes under new names", || {
         let scratch = tempfile::tempdir().expect("a directory");
-        let server = start_nats(&scratch);
+        let server = Server::start(scratch.path());
         let mut nodes = three(&server, &scratch);
         nodes[0].publish(&["1"]);
         nodes.iter_mut().for_each(Node::kill);
@@ -177,7 +178,7 @@ fn disks_keep_their_votes_under_new_names() {
 fn a_blocked_leader_stops_calling_itself_the_leader() {
     within("a blocked leader stops calling itself the leader", || {
         let scratch = tempfile::tempdir().expect("a directory");
-        let server = start_nats(&scratch);
+        let server = Server::start(scratch.path());
         let a = Node::start(&server, &scratch, "a", Consistency::Quorum);
         a.wait_to_lead();
         a.while_blocked(|| {
@@ -193,8 +194,8 @@ fn a_blocked_leader_stops_calling_itself_the_leader() {
 fn a_standby_that_restarts_between_the_chunks_of_a_note_gets_the_note() {
     within("a restarted standby gets the note", || {
         let scratch = tempfile::tempdir().expect("a directory");
-        let mut server = start_nats(&scratch);
-        (server.keep, server.lease) = (64 << 20, std::time::Duration::from_secs(10));
+        let mut server = Server::start(scratch.path());
+        server.keep = 64 << 20;
         let a = Node::start(&server, &scratch, "a", Consistency::Quorum);
         a.wait_to_lead();
         let mut b = Node::start(&server, &scratch, "b", Consistency::Quorum);

@@ -135,10 +135,7 @@ impl Trio {
 
     /// Returns a server's `cluster` settings.
     pub(super) fn cluster(&self, node: usize) -> Value {
-        let mut cluster = crate::cluster_settings(node, &NODES, &self.gossip, self.nats.as_ref());
-        // The tests need a stable leader, also on a busy machine.
-        cluster["lease"] = "3s".into();
-        cluster
+        crate::cluster_settings(node, &NODES, &self.gossip, self.nats.as_ref())
     }
 
     /// Stops all servers, and restarts NATS without its data.
