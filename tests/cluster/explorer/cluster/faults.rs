@@ -87,7 +87,7 @@ impl Cluster {
         effect: Effect,
     ) {
         let end = span.time.map_or(Duration::MAX, |time| now() + time);
-        let others = others.unwrap_or_else(|| self.servers.borrow().clone());
+        let others = others.unwrap_or_else(|| [self.servers.borrow().clone(), self.nats_servers()].concat());
         let servers = self.announce(span);
         // A part of the cluster keeps its own links, and the whole cluster loses all.
         let keeps_own_links = servers.len() < self.members().len();
@@ -114,26 +114,33 @@ impl Cluster {
         let works = |it: &&Server| {
             it.is_up() && it.host.disk.state() == DiskState::Healthy && self.resolves_names(it)
         };
-        self.has_good_links() && self.members().iter().all(works)
+        let has_nats = self.nats_servers().iter().all(|nats| nats.is_up());
+        self.has_good_links() && has_nats && self.members().iter().all(works)
     }
 
     pub(super) fn has_good_links(&self) -> bool {
         self.machines.network.conditions.borrow().iter().all(|condition| condition.end <= now())
     }
 
-    /// Servers that are down stay down, and clocks stay wrong.
+    /// Members that are down stay down, and clocks stay wrong.
     pub(super) fn end_faults(&self) {
         self.pending_faults.take().into_iter().for_each(tasks::cancel);
         for _ in 0..self.awaited_interruptions.take() {
             self.skip("the faults have ended before an interruption could begin");
         }
         self.machines.network.conditions.take();
-        for server in self.members().into_iter().chain([self.operator]) {
+        for server in self.members().into_iter().chain(self.nats_servers()).chain([self.operator]) {
             server.host.has_power.set(true);
             server.set_disk(DiskState::Healthy);
             server.set_paused(false);
         }
         self.write_host_names();
+        for nats in self.nats_servers() {
+            if nats.is_ending.get() {
+                nats.kill();
+            }
+            self.start(nats);
+        }
     }
 }
 

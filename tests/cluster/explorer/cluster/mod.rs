@@ -3,6 +3,7 @@
 //! | module | job |
 //! |---|---|
 //! | `server`, `http` | starts servers and commands, and sends requests |
+//! | `nats` | the nats-servers of a cluster that doesn't use Raft |
 //! | `load` | the clients |
 //! | `faults`, `damage`, `operator` | the steps |
 //! | `model`, `service` | what clients were told, and what follows from it |
@@ -15,6 +16,7 @@ mod finding;
 mod http;
 mod load;
 mod model;
+mod nats;
 mod operator;
 mod server;
 mod service;
@@ -35,7 +37,7 @@ use std::time::Duration;
 use futures_util::future::select;
 use serde::{Deserialize, Serialize};
 
-use crate::scenario::{Action, Scenario, Setup, Step, Who};
+use crate::scenario::{Action, Place, Scenario, Setup, Step, Who};
 use crate::tracer::tasks::{self, TaskId, now, sleep};
 use crate::tracer::{Host, Machines, Settings, trace};
 use finding::Checked;
@@ -49,6 +51,8 @@ pub(crate) use service::Service;
 pub(crate) struct Programs {
     pub(crate) tested: PathBuf,
     pub(crate) release: Option<PathBuf>,
+    /// The directory with `nats-server`.
+    pub(crate) nats: Option<PathBuf>,
     pub(crate) service: Option<Service>,
 }
 
@@ -83,6 +87,7 @@ struct Cluster {
     servers: RefCell<Vec<&'static Server>>,
     /// In the order of the letters by which steps name them.
     members: RefCell<Vec<&'static Server>>,
+    nats_servers: RefCell<Vec<&'static Server>>,
     /// The last server that was seen to lead the [main pipeline](Self::main_pipeline).
     leader: Cell<Option<&'static Server>>,
     is_replicated: Cell<bool>,
@@ -122,8 +127,8 @@ pub(crate) fn run(scenario: Scenario, programs: Programs) -> io::Result<Report> 
     });
     let servers = cluster.servers.take();
     servers.iter().for_each(|server| cluster.note(server.check_output()));
-    let logs =
-        servers.iter().map(|server| format!("== {}\n{}", server.host.name, server.output(0))).collect();
+    let all = servers.into_iter().chain(cluster.nats_servers());
+    let logs = all.map(|server| format!("== {}\n{}", server.host.name, server.output(0))).collect();
     Ok(Report { logs, trace: trace::summary(), virtual_time: now(), ..cluster.report.take() })
 }
 
@@ -132,6 +137,7 @@ impl Cluster {
         let mut builds = vec![(Build::Tested.directory(), programs.tested)];
         builds.extend(programs.release.map(|release| (Build::Release.directory(), release)));
         let has_release = builds.len() > 1;
+        builds.extend(programs.nats.map(|nats| (Build::Nats.directory(), nats)));
         let settings =
             Settings { builds, cores: setup.cores, sync_time: setup.sync, has_stalls: setup.stalls };
         let machines = Machines::new(settings)?;
@@ -157,6 +163,7 @@ impl Cluster {
             operator: Server::new(machines.add_host("operator")?, Build::Tested),
             servers: RefCell::default(),
             members: RefCell::default(),
+            nats_servers: RefCell::default(),
             leader: Cell::new(None),
             is_replicated: Cell::new(setup.servers > 1),
             has_next_version: Cell::new(false),
@@ -177,6 +184,7 @@ impl Cluster {
         for _ in 0..self.setup.servers {
             self.add_member();
         }
+        self.add_nats_servers();
         tasks::spawn(self.watch_status());
         self.settle().await;
         self.start_load();
@@ -289,7 +297,8 @@ impl Cluster {
             Who::Leader => vec![self.leader.get().filter(|it| members.contains(it)).unwrap_or(members[0])],
             Who::All => members,
             Who::Operator => vec![self.operator],
-            Who::Places(places) => places.iter().map(|place| members[place % members.len()]).collect(),
+            Who::Nats => self.nats_servers(),
+            Who::Places(places) => places.iter().filter_map(|place| self.server_at(*place)).collect(),
         };
         let mut chosen = Vec::new();
         for server in named {
@@ -300,9 +309,14 @@ impl Cluster {
         chosen
     }
 
+    fn server_at(&self, place: Place) -> Option<&'static Server> {
+        let servers = if place.is_nats { self.nats_servers() } else { self.members() };
+        Some(servers[place.index.checked_rem(servers.len())?])
+    }
+
     fn one(&self, who: &Who) -> Result<&'static Server, Skipped> {
         match self.choose(who)[..] {
-            [server] if server != self.operator => Ok(server),
+            [server] if self.members().contains(&server) => Ok(server),
             _ => Err("this step takes exactly one server"),
         }
     }

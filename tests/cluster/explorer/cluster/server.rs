@@ -27,7 +27,7 @@ pub(super) const INPUT: &str = "/shared/input/orders.ndjson";
 pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 const HTTP_PORT: u16 = 8_080;
-const PEER_PORT: u16 = 7_946;
+pub(super) const PEER_PORT: u16 = 7_946;
 
 /// The manual promises an exit within 35 s of SIGTERM.
 const STOP_TIME: Duration = Duration::from_secs(40);
@@ -42,6 +42,7 @@ const COMMAND_TIME: Duration = Duration::from_secs(90);
 pub(super) enum Build {
     Tested,
     Release,
+    Nats,
 }
 
 impl Build {
@@ -49,6 +50,7 @@ impl Build {
         match self {
             Self::Tested => "tested",
             Self::Release => "release",
+            Self::Nats => "nats",
         }
     }
 }
@@ -179,7 +181,7 @@ impl Server {
         Ok(())
     }
 
-    fn launch(&self, program: &str, line: &str, variables: &[&str]) -> Rc<Process> {
+    pub(super) fn launch(&self, program: &str, line: &str, variables: &[&str]) -> Rc<Process> {
         assert!(self.process().is_none(), "{self} runs one program at a time");
         let path = format!("/programs/{}/{program}", self.build.get().directory());
         let arguments: Vec<_> = line.split_whitespace().map(str::to_owned).collect();
@@ -314,12 +316,15 @@ impl Cluster {
                 Names::Addresses => format!("{}:{PEER_PORT}", peer.host.address.get()),
                 Names::Hosts | Names::OwnLoopback => format!("{}.test:{PEER_PORT}", peer.host.name),
             };
-            config["server"]["cluster"] = json!({
-                "node": server.to_string(),
-                "peers": peers.iter().map(|peer| (peer.to_string(), address(peer))).collect::<Value>(),
-                "secrets": *self.secrets.borrow(),
-                "balance": !self.setup.no_balance,
-            });
+            let mut cluster = if self.is_on_nats() {
+                self.nats_settings(server, peers.iter().map(|peer| address(peer)).collect())
+            } else {
+                json!({"peers": peers.iter().map(|peer| (peer.to_string(), address(peer))).collect::<Value>()})
+            };
+            cluster["node"] = server.to_string().into();
+            cluster["secrets"] = json!(*self.secrets.borrow());
+            cluster["balance"] = (!self.setup.no_balance).into();
+            config["server"]["cluster"] = cluster;
         }
         if self.setup.configured {
             let streams = self.model.borrow().streams();
@@ -363,8 +368,11 @@ impl Cluster {
         self.start(server);
     }
 
-    /// Starts a member that is down, with the present members as its peers.
+    /// Starts a nats-server that is down, or such a member with the present members as its peers.
     pub(super) fn start(&self, server: &Server) {
+        if self.nats_servers().contains(&server) && server.process().is_none() {
+            return self.start_nats(server);
+        }
         self.start_among(server, &self.members());
     }
 
@@ -376,7 +384,9 @@ impl Cluster {
         self.note(server.check_output());
         let config = self.write_configuration(server, &self.configuration(server, peers));
         let (program, command) = self.service.as_ref().map_or(("disruptor", "serve"), |it| (&it.name, ""));
-        let line = format!("{command} --config {config} --data {DATA} --bind {}", server.http_address());
+        let cluster = if self.is_on_nats() && self.is_replicated.get() { "--cluster" } else { "" };
+        let line =
+            format!("{command} {cluster} --config {config} --data {DATA} --bind {}", server.http_address());
         server.launch(program, &line, &self.build_variables(server));
         server.is_ending.set(false);
         server.may_exit.set(server.host.disk.state() != DiskState::Healthy || !self.resolves_names(server));

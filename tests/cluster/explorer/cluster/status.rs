@@ -112,6 +112,10 @@ impl Cluster {
         let is_hung =
             server.host.disk.state() == DiskState::Hung && now() > server.disturbed_at.get() + HUNG_DISK_TIME;
         ensure!(!is_hung, FalseHealth, "{server} is healthy, although its disk hangs");
+        if self.is_on_nats() {
+            // Its replicas need no link to each other.
+            return Ok(());
+        }
         let reaches = |other: &Server| {
             network.is_open(server.host, other.host) && network.is_open(other.host, server.host)
         };

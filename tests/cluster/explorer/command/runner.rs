@@ -21,6 +21,9 @@ pub(super) struct Runner {
     /// The directory with the programs of the last release. Seeds then mix both builds
     #[arg(long, global = true)]
     release: Option<PathBuf>,
+    /// The program `nats-server`, for clusters on NATS
+    #[arg(long, global = true, env = "NATS_SERVER")]
+    nats_server: Option<PathBuf>,
     /// The directory with a file NAME.toml for each service that seeds may run
     #[arg(long, global = true, default_value = "tests/cluster/services")]
     services: PathBuf,
@@ -78,6 +81,7 @@ impl Runner {
             ("--programs", Some(self.programs.as_path())),
             ("--services", Some(self.services.as_path())),
             ("--release", self.release.as_deref()),
+            ("--nats-server", self.nats_server.as_deref()),
             ("--trace", trace),
         ];
         for (flag, path) in paths {
@@ -100,6 +104,14 @@ impl Runner {
         Ok(serde_json::from_slice(&output.stdout)?)
     }
 
+    fn nats_directory(&self) -> Result<PathBuf> {
+        let program = self.nats_server.as_ref().and_then(|path| path.canonicalize().ok());
+        let program = program.filter(|path| path.is_file() && path.ends_with("nats-server"));
+        let program =
+            program.ok_or("the scenario runs on NATS: name a file `nats-server` with --nats-server")?;
+        Ok(program.parent().expect("it is a file").to_owned())
+    }
+
     pub(super) fn be_child(&self, lane: usize, trace: Option<&Path>) -> Result<()> {
         let scenario = Scenario::parse(&io::read_to_string(io::stdin())?)?;
         let setup = scenario.setup();
@@ -120,6 +132,7 @@ impl Runner {
             service: setup.service.as_ref().map(|name| Service::read(&self.services, name)).transpose()?,
             tested: checked(&self.programs)?,
             release: self.release.as_deref().map(checked).transpose()?,
+            nats: setup.nats.map(|_| self.nats_directory()).transpose()?,
         };
         if let Some(path) = trace {
             trace::list_in(File::create(path).map_err(|error| format!("{}: {error}", path.display()))?);

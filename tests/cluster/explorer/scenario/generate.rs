@@ -28,6 +28,7 @@ enum Needs {
     /// Pipelines that the API may change.
     Api,
     Release,
+    Nats,
 }
 
 const fn kind(weight: u32, needs: Needs, lines: &'static [&'static str]) -> Kind {
@@ -46,6 +47,7 @@ const FAULTS: &[Kind] = &[
     kind(4, Needs::Cluster, &["throttle {50000|200000|1000000} {one} {span}"]),
     kind(4, Needs::Cluster, &["resets {1|5|20|100} {some} {span}"]),
     kind(2, Needs::Names, &["no-names {some} {span}"]),
+    kind(12, Needs::Nats, &["{kill|stop|power|cut} {nats} {span}", "pause {nats} --for {time}"]),
     kind(1, Needs::Nothing, &["clock {some} {-86400|-60|-2|2|60|86400}"]),
 ];
 
@@ -90,6 +92,8 @@ const ACTIONS: &[Kind] = &[
     kind(2, Needs::Cluster, &["rename {one}", "move {one}"]),
     kind(3, Needs::Cluster, &["recover {one},{one} {|||--resolve}"]),
     kind(1, Needs::Cluster, &["rotate-secret"]),
+    kind(20, Needs::Nats, &["wipe-nats {nats|nats|x|y}"]),
+    kind(20, Needs::Nats, &["migrate {one}"]),
     kind(0, Needs::Release, &["upgrade {one}", "upgrade {one}", "roll-back {one}"]),
 ];
 
@@ -137,6 +141,10 @@ impl Draw {
         if has_release {
             self.option(100, "release");
         }
+        self.option(8, "nats {1|1|3}");
+        if self.has("nats") {
+            self.option(50, "keep-mib 2");
+        }
         if self.servers > 1 {
             self.option(20, "names {hosts|hosts|hosts|hosts|hosts|hosts|hosts|own-loopback}");
             self.option(50, "no-balance");
@@ -174,6 +182,7 @@ impl Draw {
             Needs::Names => self.has("names"),
             Needs::Api => !self.has("configured"),
             Needs::Release => self.has("release"),
+            Needs::Nats => self.has("nats"),
         }
     }
 
@@ -236,6 +245,7 @@ impl Draw {
             "one" if self.servers == 5 => "{leader|a|b|c|d|e}",
             "one" => "{leader|a|b|c}",
             "some" => "{{one}|{one}|{one}|{one},{one}|all}",
+            "nats" => "{nats|x|y|a,x}",
             "start" => "{|\nstart all}",
             "span" => "{|--for {time}|--for {time}}",
             "pipeline" if self.has("routes") => "{orders|even|odd}",

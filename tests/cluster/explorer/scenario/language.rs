@@ -26,6 +26,13 @@ pub(crate) struct Setup {
     /// Begin with the programs of the last release
     #[arg(long)]
     pub(crate) release: bool,
+    /// Replicate through so many nats-servers, instead of by Raft
+    #[arg(long)]
+    #[arg(value_parser = PossibleValuesParser::new(["1", "3"]).try_map(|count| count.parse::<usize>()))]
+    pub(crate) nats: Option<usize>,
+    /// How much of each pipeline NATS retains
+    #[arg(long, default_value_t = 64, requires = "nats", value_parser = value_parser!(u16).range(1..=256))]
+    pub(crate) keep_mib: u16,
     /// How `--peers` names the servers
     #[arg(long, value_enum, default_value_t = Names::Addresses)]
     pub(crate) names: Names,
@@ -46,7 +53,8 @@ pub(crate) struct Setup {
     /// the cluster has settled
     #[arg(long)]
     pub(crate) no_writeback: bool,
-    /// Continue as soon as `voters` shows a new disk. Otherwise the operator waits for some seconds more
+    /// Continue as soon as `voters` shows a new disk, or a converted server has started on NATS. Otherwise the
+    /// operator waits for some seconds more
     #[arg(long)]
     pub(crate) hasty: bool,
     /// Define the pipelines in the configuration, instead of through the API
@@ -96,7 +104,8 @@ pub(crate) enum Names {
 }
 
 /// The other lines. SERVERS is `leader`, `all`, `operator` for the machine of the CLI, or letters such as `a`
-/// or `b,c`. `a` led when the cluster was last whole, and the other letters are its standbys
+/// or `b,c`. `a` led when the cluster was last whole, and the next letters are its standbys. `x`, `y` and `z`
+/// are the nats-servers, and `nats` is all of them
 #[derive(Clone, Parser)]
 #[command(name = "", no_binary_name = true, disable_help_subcommand = true)]
 pub(crate) enum Action {
@@ -273,6 +282,14 @@ pub(crate) enum Action {
         #[arg(long)]
         resolve: bool,
     },
+    /// Restart nats-servers with empty disks
+    WipeNats {
+        servers: Who,
+    },
+    /// Move the cluster from NATS to Raft
+    Migrate {
+        server: Who,
+    },
     /// Change the secret, in three rolling restarts
     RotateSecret,
     /// Restart a server with the programs under test
@@ -418,8 +435,15 @@ pub(crate) enum Who {
     Leader,
     All,
     Operator,
-    /// Places among the members, from 0 for `a`. They wrap around in a smaller cluster.
-    Places(Vec<usize>),
+    Nats,
+    Places(Vec<Place>),
+}
+
+/// A place among the members or the nats-servers. It wraps around if there are fewer.
+#[derive(Clone, Copy)]
+pub(crate) struct Place {
+    pub(crate) is_nats: bool,
+    pub(crate) index: usize,
 }
 
 impl FromStr for Who {
@@ -427,14 +451,18 @@ impl FromStr for Who {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let place = |letter: &str| match letter.as_bytes() {
-            [letter @ b'a'..=b'i'] => Ok(usize::from(letter - b'a')),
+            [letter @ b'a'..=b'i'] => Ok(Place { is_nats: false, index: usize::from(letter - b'a') }),
+            [letter @ b'x'..=b'z'] => Ok(Place { is_nats: true, index: usize::from(letter - b'x') }),
             _ => {
-                Err("write `leader`, `all`, `operator`, or letters from `a` to `i` such as `b,c`".to_owned())
+                Err("write `leader`, `all`, `operator`, `nats`, or letters from `a` to `i` and from `x` to \
+                      `z`, such as `b,c`"
+                    .to_owned())
             }
         };
         match text {
             "leader" => Ok(Self::Leader),
             "all" => Ok(Self::All),
+            "nats" => Ok(Self::Nats),
             "operator" => Ok(Self::Operator),
             _ => text.split(',').map(place).collect::<Result<_, _>>().map(Self::Places),
         }

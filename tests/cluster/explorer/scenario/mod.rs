@@ -20,7 +20,7 @@ use std::time::Duration;
 use clap::Parser;
 
 pub(crate) use generate::generate;
-pub(crate) use language::{Action, BackupOptions, Damage, Fault, Harm, Names, Setup, Span, Who};
+pub(crate) use language::{Action, BackupOptions, Damage, Fault, Harm, Names, Place, Setup, Span, Who};
 pub(crate) use shrink::shrink;
 
 /// Its lines are valid, and have no comments.

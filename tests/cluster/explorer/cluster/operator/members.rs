@@ -56,6 +56,10 @@ impl Cluster {
             self.add_member();
         })
         .await;
+        if self.is_on_nats() {
+            // Only there, the manual says to start this one before the others.
+            sleep(if self.setup.hasty { START_TIME / 2 } else { 5 * START_TIME }).await;
+        }
         self.members().into_iter().for_each(|server| self.start(server));
         self.replicate_streams(first).await;
         self.settle().await;
@@ -191,6 +195,7 @@ impl Cluster {
             self.start_after_stop(server).await;
         }
         let chosen = survivors[0];
+        let resolves = resolves || self.is_on_nats();
         let ends = self.ends_on(if resolves { &survivors[..1] } else { &survivors }).await;
         self.tell(&format!("  the survivors have {ends:?}"));
         sleep(ALERT_TIME).await;
@@ -198,7 +203,13 @@ impl Cluster {
             // It refuses for a pipeline that has a leader, which then loses nothing.
             self.command(chosen, &format!("cluster resolve {pipeline}")).await;
         }
-        self.insist("cluster recover", async || self.run_recover(chosen).await).await;
+        if self.is_on_nats() {
+            for pipeline in ends.keys() {
+                self.insist("cluster resolve", async || self.run_resolve(chosen, pipeline).await).await;
+            }
+        } else {
+            self.insist("cluster recover", async || self.run_recover(chosen).await).await;
+        }
         for (pipeline, log) in &mut self.model.borrow_mut().logs {
             log.rewind(ends.get(pipeline).copied().unwrap_or(0));
         }
@@ -207,6 +218,14 @@ impl Cluster {
         lost.iter().for_each(|server| server.is_held.set(false));
         self.settle().await;
         Ok(())
+    }
+
+    /// Runs no command for a pipeline that has a leader.
+    async fn run_resolve(&self, server: &Server, pipeline: &str) -> Ran {
+        if self.replica(server, pipeline).await["leader"].is_string() {
+            return Ran { exit: Exit::Code(0), output: String::new() };
+        }
+        self.command(server, &format!("cluster resolve {pipeline}")).await
     }
 
     /// A recovery that has changed nothing counts as failed, whatever its exit code.

@@ -54,6 +54,8 @@ impl Cluster {
             | Action::Convert
             | Action::Add { .. }
             | Action::Replace { .. }
+            | Action::WipeNats { .. }
+            | Action::Migrate { .. }
             | Action::RotateSecret => true,
             _ => false,
         };
@@ -127,6 +129,8 @@ impl Cluster {
             Action::Rename { server } => self.rename(self.one(&server)?).await?,
             Action::Move { server } => self.move_to_new_address(self.one(&server)?).await?,
             Action::Recover { survivors, resolve } => self.recover(self.choose(&survivors), resolve).await?,
+            Action::WipeNats { servers } => self.wipe_nats(&self.choose(&servers))?,
+            Action::Migrate { server } => self.migrate(self.one(&server)?).await?,
             Action::RotateSecret => self.rotate_secret().await?,
             Action::Upgrade { server } => self.switch_build(self.one(&server)?, Build::Tested).await?,
             Action::RollBack { server } => self.switch_build(self.one(&server)?, Build::Release).await?,
@@ -143,7 +147,7 @@ impl Cluster {
     }
 
     /// Repeats a command without which the procedure can't continue.
-    async fn insist(&self, line: &str, mut attempt: impl AsyncFnMut() -> Ran) -> Ran {
+    pub(super) async fn insist(&self, line: &str, mut attempt: impl AsyncFnMut() -> Ran) -> Ran {
         let mut number = 0;
         loop {
             number += 1;
