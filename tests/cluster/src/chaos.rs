@@ -9,9 +9,8 @@ use serde_json::Value;
 use crate::client::Client;
 use crate::ledger::{self, Mix, Transfers};
 use crate::load::{Load, Shared};
-use crate::network::{Host, Hosts};
+use crate::network::Host;
 use crate::plan::{Fault, Planned};
-use crate::recreate::Recreated;
 use crate::servers::{Servers, panics};
 
 /// How long the cluster may take to recover from the last fault. Recovery normally takes seconds; the margin
@@ -33,7 +32,7 @@ pub(crate) fn prepare(servers: &mut Servers) -> io::Result<Client> {
 }
 
 /// Starts the clients of the ledger or the pipeline.
-pub(crate) fn start_workload(servers: &Servers, seed: u64, start: Instant) -> Box<dyn Workload> {
+fn start_workload(servers: &Servers, seed: u64, start: Instant) -> Box<dyn Workload> {
     let access = servers.access();
     if servers.programs.ledger {
         Box::new(Transfers::start(access, Mix::CHAOS, seed).logged(access, start))
@@ -42,47 +41,23 @@ pub(crate) fn start_workload(servers: &Servers, seed: u64, start: Instant) -> Bo
     }
 }
 
-/// Injects the planned faults for at most `length`, and returns whether the cluster's guarantees held.
-pub(crate) fn run(
-    servers: &mut Servers,
-    seed: u64,
-    mut plan: Vec<Planned>,
-    length: Duration,
-) -> io::Result<bool> {
+/// Injects the planned faults, and returns whether the cluster's guarantees held.
+pub(crate) fn run(servers: &mut Servers, seed: u64, plan: &[Planned]) -> io::Result<bool> {
     let client = prepare(servers)?;
-    let mut recreated = Recreated::new(servers.access());
-    recreated.again(0)?;
     let start = Instant::now();
     let log = |text: &str| println!("{:7.1} s  {text}", start.elapsed().as_secs_f64());
     log(&format!("seed {seed}: {} faults are planned on {:?}", plan.len(), servers.access().backend));
-    if servers.programs.ledger {
-        // Deleting a second pipeline wouldn't test the service, so replace that fault with the loss of a
-        // node's disk.
-        for one in &mut plan {
-            if let Fault::Recreate(node) = one.fault {
-                one.fault = Fault::Wipe(Hosts::new([node]));
-            }
-        }
-    }
     let workload = start_workload(servers, seed, start);
     let load = workload.shared();
 
     let mut steps: Vec<(Duration, bool, Planned)> = Vec::new();
-    for one in &plan {
+    for one in plan {
         steps.extend([(one.begins, true, *one), (one.ends, false, *one)]);
     }
     steps.sort_by_key(|(time, ..)| *time);
     let mut problems = Vec::new();
     let mut looked = (Duration::ZERO, 0);
-    // How far the fault schedule has slipped because of waits for the cluster.
-    let mut delay = Duration::ZERO;
-    let (mut begun, mut ended) = (0, 0);
     for (time, begins, planned) in steps {
-        let time = time + delay;
-        if begun == ended && time > length {
-            break;
-        }
-        *if begins { &mut begun } else { &mut ended } += 1;
         while start.elapsed() < time {
             thread::sleep(time.saturating_sub(start.elapsed()).min(Duration::from_millis(200)));
             for (host, status) in servers.ended()? {
@@ -95,33 +70,17 @@ pub(crate) fn run(
                 looked = (start.elapsed(), acknowledged);
             }
         }
-        let is_alone = planned.fault.is_alone();
-        let whole = || settle(&client, load).and_then(|()| recreated.check());
-        let mut recovered = if begins && is_alone { whole() } else { Ok(()) };
-        if begins && recovered.is_ok() {
+        if begins {
             let duration = (planned.ends - planned.begins).as_secs_f64();
             log(&format!("{} for {duration:.1} s", planned.fault));
-            recovered = planned.fault.begin(servers);
-            if let (Fault::Recreate(down), Ok(())) = (planned.fault, &recovered) {
-                recovered = recreated.again(usize::from(down == Host::NODES[0]));
-            }
-        } else if !begins && !matches!(planned.fault, Fault::Promote(_)) {
+            planned.fault.begin(servers)?;
+        } else if !matches!(planned.fault, Fault::Promote(_)) {
             log(&format!("end: {}", planned.fault));
-            recovered = planned.fault.end(servers).and_then(|()| if is_alone { whole() } else { Ok(()) });
-        }
-        if let Err(error) = recovered {
-            problems.push(error.to_string());
-            break;
-        }
-        if is_alone {
-            delay += start.elapsed().saturating_sub(time);
+            planned.fault.end(servers)?;
         }
     }
     log("all faults are over");
-    if problems.is_empty() {
-        problems.extend(recreated.check().err().map(|error| error.to_string()));
-    }
-    compare(servers, &client, workload, problems, &format!("seed {seed}, {begun} faults"))
+    compare(servers, &client, workload, problems, &format!("seed {seed}, {} faults", plan.len()))
 }
 
 /// Waits until events are being acknowledged, and all nodes vote and have the events published before this
@@ -164,19 +123,9 @@ fn all_vote(client: &Client) -> Result<(), String> {
         .map_or(Ok(()), |it| Err(format!("{names} should vote in {it}")))
 }
 
-/// Waits until a node has committed some more events.
-pub(crate) fn progress(client: &Client, node: usize) -> io::Result<()> {
-    let mut first = None;
-    wait("more events to be committed", || {
-        let replica = client.replica(node).ok_or("no response")?;
-        let next = replica["next"].as_u64().unwrap_or(0);
-        if next > *first.get_or_insert(next) + 20 { Ok(()) } else { Err(replica.to_string()) }
-    })
-}
-
 /// Stops the load, and compares the responses that clients got with the nodes' data. Returns whether they
 /// match and there are no other problems.
-pub(crate) fn compare(
+fn compare(
     servers: &Servers,
     client: &Client,
     workload: Box<dyn Workload>,

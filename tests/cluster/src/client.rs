@@ -72,11 +72,6 @@ impl Client {
         Self { access: access.clone(), agent: config.new_agent(), pipeline: access.pipeline, node: 0 }
     }
 
-    /// Returns a client for another pipeline.
-    pub(crate) fn of(self, pipeline: &'static str) -> Self {
-        Self { pipeline, ..self }
-    }
-
     pub(crate) fn path(&self) -> String {
         format!("{PIPELINES}/{}", self.pipeline)
     }
@@ -112,11 +107,6 @@ impl Client {
         let definition = json!({"name": self.pipeline, "consistency": consistency, "retention": retention});
         // 409: an earlier attempt created it.
         succeeded(self.post(node, PIPELINES, None, &definition.to_string()), Some(409))
-    }
-
-    pub(crate) fn delete(&self, node: usize) -> Result<(), String> {
-        let request = self.agent.delete(self.url(node, &self.path()));
-        succeeded(request.header("authorization", self.authorization()).call(), Some(404))
     }
 
     /// Creates the pipeline on all nodes, or on one node if the pipeline is local. Returns an error message
@@ -249,19 +239,6 @@ impl Client {
     pub(crate) fn promote(&self, node: usize) -> Result<(), String> {
         let path = format!("/api/v1/cluster/pipelines/{}/promote", self.pipeline);
         succeeded(self.post(node, &path, None, ""), None)
-    }
-
-    pub(crate) fn leave(&self, node: usize) -> Result<(), String> {
-        succeeded(self.post(node, "/api/v1/cluster/leave", None, ""), None)
-    }
-
-    /// Checks that a node fails its health check, and has a critical alert about its disk.
-    pub(crate) fn reports_disk(&self, node: usize) -> Result<(), String> {
-        let get = |path| self.get(node, path).map_err(|error| format!("{path}: {error}"));
-        let health = get("/health")?.status();
-        let alerts = get("/api/v1/alerts")?.body_mut().read_to_string().map_err(|error| error.to_string())?;
-        let is_reported = health == 503 && alerts.contains("critical") && alerts.contains("doesn't respond");
-        if is_reported { Ok(()) } else { Err(format!("its health is {health}, and its alerts are {alerts}")) }
     }
 }
 

@@ -1,7 +1,7 @@
 //! Injects faults into clusters in real time, and checks that no acknowledged event is lost. `ci/cluster`
 //! runs this crate. It needs Linux namespaces.
 //!
-//! It covers what `../explorer` can't: real disks, real TCP, threads in parallel, NATS, and measurements.
+//! It covers what `../explorer` can't: real disks, real TCP, threads in parallel, and measurements.
 #![cfg(target_os = "linux")]
 #![forbid(unsafe_code)]
 
@@ -12,19 +12,14 @@ mod config;
 mod cores;
 mod failover;
 mod inject;
-mod jetstream;
 mod ledger;
 mod load;
 mod network;
 mod plan;
-mod recreate;
 mod servers;
 mod speed;
-mod storage;
-mod upgrade;
 
 use std::io;
-use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -32,7 +27,7 @@ use clap::{Parser, Subcommand};
 
 use network::{Host, Hosts, Network};
 use plan::Fault;
-use servers::{Backend, Programs, Servers};
+use servers::{Programs, Servers};
 
 /// Breaks a cluster of three `disruptor` nodes, and checks what it promises
 #[derive(Parser)]
@@ -54,9 +49,6 @@ enum Task {
         /// For how long to inject faults, in seconds
         #[arg(long, default_value_t = 60)]
         seconds: u64,
-        /// Instead, go briefly through each fault of disks and each change of members
-        #[arg(long, conflicts_with = "seconds", requires = "nats")]
-        tour: bool,
     },
     /// Measure the time from the loss of the leader to the next acknowledged event
     Failover {
@@ -72,12 +64,6 @@ enum Task {
         /// How many clients call the ledger without a pause
         #[arg(long, default_value_t = 16, requires = "ledger")]
         clients: u16,
-    },
-    /// Upgrade a cluster on NATS under load, one server at a time, and then move it to Raft
-    Upgrade {
-        /// The earlier version of `disruptor`, or with --ledger that of `ledger`
-        #[arg(long, requires = "nats")]
-        from: PathBuf,
     },
     /// Measure how many events a second a pipeline takes in batches
     Speed(speed::Options),
@@ -108,17 +94,9 @@ pub fn main() -> ExitCode {
 fn run(Arguments { command, mut programs }: Arguments) -> io::Result<bool> {
     let backend = programs.backend();
     match command {
-        Task::Chaos { seed, seconds, tour } => {
-            programs.has_own_disks = backend == Backend::Nats;
+        Task::Chaos { seed, seconds } => {
             let mut servers = Servers::start(programs, Some(Network::new(seed)?))?;
-            let length = if tour { Duration::MAX } else { Duration::from_secs(seconds) };
-            let plan = if tour { plan::tour(seed) } else { plan::plan(backend, seed, length) };
-            chaos::run(&mut servers, seed, plan, length)
-        }
-        Task::Upgrade { from } => {
-            let cli = programs.disruptor.clone();
-            let new = programs.replace_node_program(from);
-            upgrade::run(&mut Servers::start(programs, Some(Network::new(0)?))?, new, &cli)
+            chaos::run(&mut servers, seed, &plan::plan(backend, seed, Duration::from_secs(seconds)))
         }
         Task::Failover { times, machine, handover, clients } => {
             let fault = |leader: usize| match (machine, handover) {

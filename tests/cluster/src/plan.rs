@@ -18,52 +18,6 @@ pub(crate) enum Fault {
     Network(Condition),
     /// Not a fault: an operator makes this node the leader.
     Promote(Host),
-    /// When the fault ends, all machines lose power, and their nats-servers lose everything written since the
-    /// fault began.
-    Blackout,
-    /// The machine `forgets` loses power and its unsynced NATS writes, while the machine `stalls` is paused.
-    /// The third machine's nats-server is down throughout.
-    Rollback {
-        forgets: usize,
-        stalls: usize,
-    },
-    /// These servers are killed, and start with empty disks.
-    Wipe(Hosts),
-    FullDisk(Host),
-    /// When the fault ends, a node restarts with the disk that `source` had when the fault began. This
-    /// simulates restoring the node's own backup, or cloning another node.
-    Restore {
-        node: Host,
-        source: Host,
-    },
-    /// A second pipeline is deleted and created again while this node is down.
-    Recreate(Host),
-    /// The node's syncs neither finish nor fail. The fault lasts until the node reports that.
-    HungDisk(Host),
-    /// The node leaves the voters. When the fault ends, it returns, with an empty disk if it `is_replaced`.
-    Leave {
-        node: Host,
-        is_replaced: bool,
-    },
-    /// The node `lags` is down until JetStream no longer has the records that it needs. Then the
-    /// other nodes crash, and `forgets` loses its disk, or all that it wrote during the fault if it
-    /// `has_backup`. These two nodes start before the only one that has all events.
-    Lag {
-        lags: usize,
-        forgets: usize,
-        has_backup: bool,
-    },
-}
-
-impl Fault {
-    /// Whether the cluster must be healthy before and after this fault. Two such faults at once could destroy
-    /// a majority of the replicas.
-    pub(crate) fn is_alone(&self) -> bool {
-        !matches!(
-            self,
-            Self::Kill(_) | Self::Pause(_) | Self::PowerOff(_) | Self::Network(_) | Self::Promote(_)
-        )
-    }
 }
 
 impl fmt::Display for Fault {
@@ -73,22 +27,6 @@ impl fmt::Display for Fault {
             Self::Pause(hosts) => write!(f, "pause {hosts}"),
             Self::PowerOff(hosts) => write!(f, "cut the power of {hosts}"),
             Self::Promote(node) => write!(f, "promote {node}"),
-            Self::Blackout => write!(f, "lose the unsynced writes of all nats-servers"),
-            Self::Rollback { forgets, stalls } => {
-                write!(f, "roll back {} while {} stalls", Host::NATS[*forgets], Host::NODES[*stalls])
-            }
-            Self::Wipe(hosts) => write!(f, "wipe {hosts}"),
-            Self::FullDisk(node) => write!(f, "fill the disk of {node}"),
-            Self::Restore { node, source } if node == source => write!(f, "restore a backup of {node}"),
-            Self::Restore { node, source } => write!(f, "clone the disk of {source} to {node}"),
-            Self::Recreate(node) => write!(f, "delete and create a pipeline without {node}"),
-            Self::HungDisk(node) => write!(f, "hang the disk of {node}"),
-            Self::Leave { node, is_replaced: false } => write!(f, "let {node} leave and rejoin"),
-            Self::Leave { node, is_replaced: true } => write!(f, "replace {node}"),
-            Self::Lag { lags, forgets, has_backup } => {
-                let loss = if *has_backup { "reverts to a backup" } else { "loses its disk" };
-                write!(f, "let {} lag while {} {loss}", Host::NODES[*lags], Host::NODES[*forgets])
-            }
             Self::Network(Condition { from, to, both_ways, effect }) => {
                 match effect {
                     Effect::Drop { percent: 100 } => write!(f, "drop all packets")?,
@@ -115,28 +53,18 @@ pub(crate) struct Planned {
 }
 
 /// Returns the fault schedule for a seed. Faults come in groups of up to three overlapping faults, with a
-/// quiet period between groups. On NATS, each group is followed by one fault that must run
-/// [alone](Fault::is_alone), and the schedule cycles through all kinds of those. The explorer has
-/// them for Raft.
+/// quiet period between groups.
 pub(crate) fn plan(backend: Backend, seed: u64, length: Duration) -> Vec<Planned> {
     let mut random = fastrand::Rng::with_seed(seed);
     let mut planned = Vec::new();
     let mut time = Duration::from_secs(2);
-    let mut kinds = random.usize(..QUICK_KINDS)..;
     loop {
         let mut group: Vec<Planned> = Vec::new();
-        let follows_group = planned.last().is_some_and(|last: &Planned| !last.fault.is_alone());
-        let is_alone = backend == Backend::Nats && follows_group;
-        for _ in 0..if is_alone { 1 } else { random.u32(1..=3) } {
+        for _ in 0..random.u32(1..=3) {
             let begins = time + Duration::from_millis(random.u64(..3_000));
             let lasts = if random.bool() { 300..3_000 } else { 3_000..15_000 };
             let ends = begins + Duration::from_millis(random.u64(lasts));
-            let fault = if is_alone {
-                let all = faults_alone(&mut random);
-                all[kinds.next().unwrap_or(0) % all.len()]
-            } else {
-                fault(backend, &mut random)
-            };
+            let fault = fault(backend, &mut random);
             // Faults that kill or pause the same process must not overlap.
             if !group.iter().any(|other| overlap(&other.fault, &fault)) {
                 group.push(Planned { begins, ends, fault });
@@ -152,18 +80,6 @@ pub(crate) fn plan(backend: Backend, seed: u64, length: Duration) -> Vec<Planned
     }
 }
 
-/// Returns a short schedule with each kind of fault that must run alone.
-pub(crate) fn tour(seed: u64) -> Vec<Planned> {
-    let mut random = fastrand::Rng::with_seed(seed);
-    let kinds = faults_alone(&mut random).len();
-    let planned = |kind: usize| {
-        let begins = TOUR_STEP * (2 * kind as u32 + 1);
-        let fault = faults_alone(&mut random)[(kind + seed as usize % kinds) % kinds];
-        Planned { begins, ends: begins + TOUR_STEP, fault }
-    };
-    (0..kinds).map(planned).collect()
-}
-
 fn programs(fault: &Fault) -> Option<Hosts> {
     match fault {
         Fault::Kill(hosts) | Fault::Pause(hosts) | Fault::PowerOff(hosts) => Some(*hosts),
@@ -173,34 +89,6 @@ fn programs(fault: &Fault) -> Option<Hosts> {
 
 fn overlap(one: &Fault, other: &Fault) -> bool {
     programs(one).zip(programs(other)).is_some_and(|(one, other)| one.iter().any(|host| other.contains(host)))
-}
-
-/// The length of each fault of a [`tour`], and of the pause before it.
-const TOUR_STEP: Duration = Duration::from_secs(1);
-
-/// A schedule begins with one of the first kinds. The others take much of a short run.
-const QUICK_KINDS: usize = 8;
-
-/// Returns one fault of each kind that must run alone.
-fn faults_alone(random: &mut fastrand::Rng) -> Vec<Fault> {
-    let index = random.usize(..3);
-    let other = (index + random.usize(1..3)) % 3;
-    let node = Host::NODES[index];
-    vec![
-        Fault::Rollback { forgets: index, stalls: other },
-        Fault::Restore { node, source: Host::NODES[other] },
-        Fault::Wipe(Hosts::new(Host::NATS)),
-        Fault::FullDisk(node),
-        Fault::Blackout,
-        Fault::Recreate(node),
-        Fault::Restore { node, source: node },
-        Fault::Wipe(Hosts::new([Host::NATS[index]])),
-        Fault::Lag { lags: index, forgets: other, has_backup: true },
-        Fault::HungDisk(node),
-        Fault::Leave { node, is_replaced: false },
-        Fault::Lag { lags: index, forgets: other, has_backup: false },
-        Fault::Leave { node, is_replaced: true },
-    ]
 }
 
 fn fault(backend: Backend, random: &mut fastrand::Rng) -> Fault {
@@ -250,8 +138,8 @@ mod tests {
 
     const LENGTH: Duration = Duration::from_secs(1_800);
 
-    fn plans(seeds: u64) -> impl Iterator<Item = (Backend, u64, Vec<Planned>)> {
-        let of = move |backend| (0..seeds).map(move |seed| (backend, seed, plan(backend, seed, LENGTH)));
+    fn plans(seeds: u64) -> impl Iterator<Item = (u64, Vec<Planned>)> {
+        let of = move |backend| (0..seeds).map(move |seed| (seed, plan(backend, seed, LENGTH)));
         of(Backend::Raft).chain(of(Backend::Nats))
     }
 
@@ -269,28 +157,8 @@ mod tests {
 
     #[test]
     fn plans_of_half_an_hour_have_every_kind_of_fault_on_every_node() {
-        for (backend, seed, plan) in plans(20) {
-            let alone: &[_] = match backend {
-                Backend::Raft => &[],
-                Backend::Nats => &[
-                    "unsynced",
-                    "roll back",
-                    "wipe",
-                    "fill",
-                    "restore",
-                    "clone",
-                    "delete",
-                    "hang",
-                    "rejoin",
-                    "replace",
-                    "reverts",
-                    "loses its disk",
-                ],
-            };
-            let alone = alone.iter().copied();
-            for word in
-                ["kill", "pause", "power", "drop all", "% of", "delay", "promote"].into_iter().chain(alone)
-            {
+        for (seed, plan) in plans(20) {
+            for word in ["kill", "pause", "power", "drop all", "% of", "delay", "promote"] {
                 assert!(plan.iter().any(|one| one.fault.to_string().contains(word)), "{seed} has no {word}");
             }
             for node in Host::NODES {
@@ -303,7 +171,7 @@ mod tests {
 
     #[test]
     fn programs_that_are_down_are_not_killed_or_paused_again() {
-        for (_, _, plan) in plans(50) {
+        for (_, plan) in plans(50) {
             for (index, one) in plan.iter().enumerate() {
                 let during = plan[index + 1..].iter().filter(|other| other.begins < one.ends);
                 assert_eq!(during.filter(|other| overlap(&one.fault, &other.fault)).count(), 0);

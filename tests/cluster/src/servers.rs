@@ -62,9 +62,6 @@ pub(crate) struct Programs {
     /// Whether nats-server syncs each message.
     #[arg(skip)]
     pub(crate) sync_nats: bool,
-    /// Whether each node has a file system of its own, which can fill up.
-    #[arg(skip)]
-    pub(crate) has_own_disks: bool,
     /// Whether standbys redirect requests instead of forwarding them.
     #[arg(skip)]
     pub(crate) redirects: bool,
@@ -73,11 +70,6 @@ pub(crate) struct Programs {
 impl Programs {
     pub(crate) fn backend(&self) -> Backend {
         if self.nats { Backend::Nats } else { Backend::Raft }
-    }
-
-    /// Sets the program that nodes run from their next start on, and returns the former one.
-    pub(crate) fn replace_node_program(&mut self, program: PathBuf) -> PathBuf {
-        std::mem::replace(if self.ledger { &mut self.ledger_program } else { &mut self.disruptor }, program)
     }
 }
 
@@ -93,11 +85,8 @@ pub(crate) struct Access {
     pub(crate) backend: Backend,
 }
 
-/// The fields are dropped in order: the tracer before the node that it holds, and the servers before their
-/// network.
+/// The fields are dropped in order, the servers before their network.
 pub(crate) struct Servers {
-    /// The process that holds back a node's syncs.
-    pub(crate) tracer: Option<Process>,
     running: Vec<(Host, Process)>,
     /// The simulated network. If `None`, all servers use this machine's network.
     network: Option<Network>,
@@ -129,15 +118,11 @@ impl Servers {
             network,
             programs,
             running: Vec::new(),
-            tracer: None,
         };
         servers.access.nodes = Host::NODES.map(|node| servers.address(node, 8_080));
         fs::create_dir_all(&servers.programs.directory)?;
         servers.programs.directory = servers.programs.directory.canonicalize()?;
         servers.configure()?;
-        if servers.programs.has_own_disks {
-            Host::NODES.into_iter().try_for_each(|node| crate::storage::mount(&servers.data(node)))?;
-        }
         for host in servers.access.backend.nats().iter().chain(&Host::NODES) {
             servers.start_one(*host)?;
         }
@@ -206,14 +191,6 @@ impl Servers {
     /// Returns the directory with a host's data.
     pub(crate) fn data(&self, host: Host) -> PathBuf {
         self.programs.directory.join(host.to_string())
-    }
-
-    /// Sends SIGTERM to a host's server and waits for it to exit.
-    pub(crate) fn stop(&mut self, host: Host) -> io::Result<()> {
-        self.signal(Hosts::new([host]), Signal::SIGTERM)?;
-        self.running
-            .extract_if(.., |(other, _)| *other == host)
-            .try_for_each(|(_, mut it)| it.wait().map(drop))
     }
 
     /// Kills the servers on these hosts simultaneously, to simulate a crash.
