@@ -47,7 +47,7 @@ impl Unmended {
             let mut fields = line.split('#').next().unwrap_or_default().split(';').map(str::trim);
             let Some(scenario) = fields.next().filter(|name| !name.is_empty()) else { continue };
             if !exists(scenario) {
-                return Err(format!("line {number}: there is no file {scenario}{EXTENSION} beside it"));
+                return Err(format!("line {number}: there is no file {scenario}{EXTENSION} next to it"));
             }
             let names = fields.next().unwrap_or_default().split('|');
             let checks: Option<_> = names.map(|name| Check::from_str(name.trim(), false).ok()).collect();

@@ -21,6 +21,7 @@ use super::namespaces::{SCRATCH, bind, bind_read_only};
 use super::network::Network;
 use super::process::{Process, check_limits};
 use super::tasks::now;
+use super::watchdog;
 
 /// The wall clock at the start of a run: 15 January 2027.
 const EPOCH: Duration = Duration::from_secs(1_800_000_000);
@@ -75,6 +76,7 @@ impl Machines {
     /// The process must have been [isolated](super::isolate).
     pub(crate) fn new(settings: Settings) -> io::Result<&'static Self> {
         check_limits()?;
+        watchdog::start()?;
         let shared = Disk::mount(Path::new(SCRATCH).join("shared"), 0)?;
         let hosts = RefCell::default();
         let machines = Self { settings, clock: Clock::new()?, hosts, network: Network::new()?, shared };

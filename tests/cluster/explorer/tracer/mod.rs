@@ -7,7 +7,7 @@
 //! |---|---|
 //! | `tasks` | virtual time, and the choice of what runs next |
 //! | `namespaces`, `host` | the isolation of a run, and the root directory of each host |
-//! | `process`, `thread`, `clock` | ptrace |
+//! | `process`, `thread`, `clock`, `watchdog` | ptrace |
 //! | `calls` | what happens at each system call: see `waits`, `files`, `sockets` and `children` |
 //! | `disk`, `durability`, `image` | slow, full and failing disks, and what a power failure leaves |
 //! | `network`, `stream` | links and their faults |
@@ -32,6 +32,7 @@ mod tests;
 mod thread;
 pub(crate) mod trace;
 mod waits;
+mod watchdog;
 
 pub(crate) use disk::DiskState;
 pub(crate) use host::{Host, Machines, Settings};

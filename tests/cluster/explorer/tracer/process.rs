@@ -26,7 +26,7 @@ use super::tasks::{self, TaskId};
 use super::thread::Thread;
 use super::waits::FutexWaiter;
 
-/// A thread that spins without any system call would hang the run. This ends it with SIGXCPU.
+/// A program that computes for ever would hang the run. This ends it with SIGXCPU.
 const MAX_PROCESSOR_SECONDS: u64 = 600;
 
 /// Limits are fixed, because programs read them, and because the stack's limit moves other mappings.

@@ -12,6 +12,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags};
 
@@ -60,7 +61,7 @@ impl Tasks {
         }
     }
 
-    /// Chooses a task that can go on. If there is none, time jumps to the next deadline.
+    /// Chooses a task that can continue. If there is none, time jumps to the next deadline.
     fn take_next(&mut self) -> Job {
         self.wake_due();
         while self.ready.is_empty() {
@@ -212,7 +213,11 @@ pub(crate) fn up_to(limit: Duration) -> Duration {
 }
 
 pub(super) fn is_ready(fd: BorrowedFd<'_>, events: PollFlags) -> bool {
-    poll(&mut [PollFd::new(fd, events)], PollTimeout::ZERO).expect("polled") > 0
+    match poll(&mut [PollFd::new(fd, events)], PollTimeout::ZERO) {
+        // The kernel reports the watchdog's signal only if nothing is ready.
+        Err(Errno::EINTR) => false,
+        ready => ready.expect("polled") > 0,
+    }
 }
 
 /// While this exists, the current task is woken whenever a descriptor is ready.

@@ -20,7 +20,7 @@ use super::clock::{Clock, vdso_patches};
 use super::host::Host;
 use super::process::{Exit, Process};
 use super::tasks::{advance_to, now, sleep, until, up_to, yield_now};
-use super::trace;
+use super::{trace, watchdog};
 
 const CALL_TIME: Duration = Duration::from_micros(1);
 
@@ -49,6 +49,8 @@ enum Stop {
     AtCall,
     /// The thread has made this child with `vfork`, and would wait for it in the kernel.
     Lending(Rc<Process>),
+    /// The watchdog has stopped it.
+    Spinning,
     ThreadEnded,
     ProcessEnded(Exit),
 }
@@ -107,6 +109,10 @@ impl Thread {
                     until(|| child.has_executed.get() || child.exit().is_some()).await;
                     continue;
                 }
+                Stop::Spinning => {
+                    sleep(MAX_STALL_TIME).await;
+                    continue;
+                }
                 Stop::ThreadEnded => {
                     self.wake_joiners();
                     return self.process.bereave_children(|creator| creator == self.id);
@@ -156,8 +162,8 @@ impl Thread {
     fn resume(&mut self) -> Stop {
         let mut signal = None;
         loop {
-            let status =
-                self.host().machines.clock.lend(self.host().wall_time(), || self.next_status(signal));
+            let run = || watchdog::watch(self.process.id, self.id, || self.next_status(signal));
+            let status = self.host().machines.clock.lend(self.host().wall_time(), run);
             signal = None;
             match status {
                 WaitStatus::PtraceEvent(_, _, libc::PTRACE_EVENT_SECCOMP) => {
@@ -178,6 +184,7 @@ impl Thread {
                     self.prepare_program().expect("the new program gets the clock");
                 }
                 WaitStatus::Stopped(_, Signal::SIGSEGV) if self.emulate_rdtsc() => {}
+                WaitStatus::Stopped(_, Signal::SIGSTOP) => return Stop::Spinning,
                 WaitStatus::Stopped(_, arrived) => {
                     self.process.has_signal.update(|has| has && self.id != self.process.id);
                     signal = Some(arrived);
