@@ -21,7 +21,7 @@ const PEERS: [&str; 3] = ["a", "b", "c"];
 fn seeds(default: Range<u64>) -> Range<u64> {
     let Ok(text) = std::env::var("SEEDS") else { return testkit::seeds(default) };
     let parsed = text.split_once("..").and_then(|(from, to)| Some(from.parse().ok()?..to.parse().ok()?));
-    parsed.expect("write `SEEDS` like 0..100")
+    parsed.filter(|seeds: &Range<u64>| !seeds.is_empty()).expect("write `SEEDS` like 0..100")
 }
 
 /// Runs a scenario for each seed, on a cluster that has some events.

@@ -126,7 +126,8 @@ impl Cluster {
     pub(super) fn end_faults(&self) {
         self.pending_faults.take().into_iter().for_each(tasks::cancel);
         for _ in 0..self.awaited_interruptions.take() {
-            self.skip("the faults have ended before an interruption could begin");
+            self.tell("  an earlier step's interruption is dropped, because it hasn't begun yet");
+            self.report.borrow_mut().skipped += 1;
         }
         self.machines.network.conditions.take();
         for server in self.members().into_iter().chain(self.nats_servers()).chain([self.operator]) {

@@ -1,5 +1,6 @@
 //! Runs any program in virtual time, with the caller's environment and working directory.
 
+use std::io::Write;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{PathBuf, absolute};
 use std::time::Duration;
@@ -24,7 +25,7 @@ pub(super) struct Options {
     arguments: Vec<String>,
 }
 
-/// `SEED` chooses the order of its threads.
+/// Exits with the program's code. It has no standard input, and `SEED` chooses the order of its threads.
 pub(super) fn exec(Options { mut share, program, arguments }: Options) -> Result<bool> {
     for path in share.iter().chain([&program]) {
         fs::metadata(path).map_err(|error| format!("{}: {error}", path.display()))?;
@@ -34,8 +35,12 @@ pub(super) fn exec(Options { mut share, program, arguments }: Options) -> Result
     share.push(working_directory.clone());
     share.extend(program.parent().map(PathBuf::from));
     // The host has a /tmp of its own.
-    let variables: Vec<_> = env::vars().filter(|(name, _)| name != "TMPDIR").collect();
-    let variables: Vec<_> = variables.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
+    let environment: Vec<_> = env::vars_os().filter(|(name, _)| name != "TMPDIR").collect();
+    let mut variables = Vec::new();
+    for (name, value) in &environment {
+        let variable = name.to_str().zip(value.to_str());
+        variables.push(variable.ok_or_else(|| format!("the variable {} isn't UTF-8", name.display()))?);
+    }
 
     tracer::isolate(runner::any_lane())?;
     fastrand::seed(testkit::seed(0));
@@ -43,7 +48,8 @@ pub(super) fn exec(Options { mut share, program, arguments }: Options) -> Result
     let settings = Settings { builds: Vec::new(), cores: 2, sync_time, has_stalls: false };
     let host = Machines::new(settings)?.add_host("localhost")?;
     for directory in share {
-        host.share(&absolute(directory)?)?;
+        let shared = absolute(&directory).and_then(|directory| host.share(&directory));
+        shared.map_err(|error| format!("can't share {}: {error}", directory.display()))?;
     }
     host.working_directory.replace(working_directory);
     let program = program.to_str().ok_or("the program's path isn't text")?;
@@ -62,8 +68,9 @@ pub(super) fn exec(Options { mut share, program, arguments }: Options) -> Result
     let ended = catch_unwind(AssertUnwindSafe(|| tasks::run(watch)));
     let exit = ended.map_err(|_| "it can't trace this program")??;
     let exit = exit.ok_or("the program still runs after a day of virtual time")?;
-    if exit != Exit::Code(0) {
-        eprintln!("explorer: the program has ended with {exit}");
+    io::stdout().flush()?;
+    match exit {
+        Exit::Code(code) => std::process::exit(code),
+        Exit::Signal(signal) => Err(format!("the program has ended with {signal}").into()),
     }
-    Ok(exit == Exit::Code(0))
 }

@@ -25,10 +25,10 @@ pub(super) struct Runner {
     #[arg(long, global = true, env = "NATS_SERVER")]
     nats_server: Option<PathBuf>,
     /// The directory with a file NAME.toml for each service that seeds may run
-    #[arg(long, global = true, default_value = "tests/cluster/services")]
+    #[arg(long, global = true, env = "SERVICES", default_value = "tests/cluster/services")]
     services: PathBuf,
     /// The directory with the kept scenarios and unmended.txt
-    #[arg(long, global = true, default_value = "tests/cluster/scenarios")]
+    #[arg(long, global = true, env = "SCENARIOS", default_value = "tests/cluster/scenarios")]
     pub(super) scenarios: PathBuf,
     /// How many runs to make at once [default: one for each core]
     #[arg(long, global = true)]

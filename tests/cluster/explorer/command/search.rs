@@ -28,7 +28,7 @@ pub(super) struct Options {
     #[arg(long, default_value_t = 1)]
     shrink: usize,
     /// Where to put a scenario for each finding
-    #[arg(long, default_value = "target/explorer")]
+    #[arg(long, env = "FINDINGS", default_value = "target/explorer")]
     findings: PathBuf,
 }
 

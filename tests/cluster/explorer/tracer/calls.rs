@@ -37,7 +37,7 @@ const UNTRACED: &[i64] = &[
     libc::SYS_mprotect, libc::SYS_mremap, libc::SYS_munlock, libc::SYS_munmap,
     // Signals.
     libc::SYS_rt_sigaction, libc::SYS_rt_sigprocmask, libc::SYS_rt_sigreturn, libc::SYS_sigaltstack,
-    libc::SYS_tgkill,
+   
     // The process itself.
     libc::SYS_arch_prctl, libc::SYS_capget, libc::SYS_capset, libc::SYS_clock_getres, libc::SYS_execve,
     libc::SYS_getegid, libc::SYS_geteuid, libc::SYS_getgid, libc::SYS_getgroups, libc::SYS_getpid,
@@ -68,21 +68,37 @@ pub(super) fn seccomp_filter() -> BpfProgram {
         vec![SeccompRule::new(vec![condition.expect("a valid condition")]).expect("a valid rule")]
     };
     untraced.insert(libc::SYS_setsockopt, only_if(1, SeccompCmpOp::Eq, libc::SOL_SOCKET));
+    untraced.insert(libc::SYS_tgkill, only_if(2, SeccompCmpOp::Ne, libc::SIGKILL));
     untraced.insert(libc::SYS_prctl, only_if(0, SeccompCmpOp::Ne, libc::PR_SET_PDEATHSIG));
     let filter =
         SeccompFilter::new(untraced, SeccompAction::Trace(0), SeccompAction::Allow, TargetArch::x86_64);
     filter.and_then(BpfProgram::try_from).expect("a valid filter")
 }
 
+/// The calls that a handler with `SA_RESTART` doesn't end.
+#[rustfmt::skip]
+const RESTARTABLE: &[i64] = &[
+    libc::SYS_accept, libc::SYS_accept4, libc::SYS_read, libc::SYS_readv, libc::SYS_recvfrom, libc::SYS_recvmsg,
+    libc::SYS_sendmsg, libc::SYS_sendto, libc::SYS_wait4, libc::SYS_write, libc::SYS_writev,
+];
+
 pub(super) async fn handle(thread: &mut Thread) -> Outcome {
+    match dispatch(thread).await {
+        // The signal is pending, so the kernel doesn't block, and knows whether to repeat the call.
+        Err(Errno::EINTR) if RESTARTABLE.contains(&thread.call()) => Ok(Answer::ByKernel),
+        outcome => outcome,
+    }
+}
+
+async fn dispatch(thread: &mut Thread) -> Outcome {
     let [first, second, third, fourth, ..] = thread.arguments();
     match thread.call() {
         libc::SYS_futex => thread.futex().await,
-        libc::SYS_nanosleep => thread.sleep_until(now() + thread.read_time(first)?).await,
-        libc::SYS_clock_nanosleep => {
-            let clock = (second as i32 & libc::TIMER_ABSTIME != 0).then_some(first as i32);
-            thread.sleep_until(thread.read_deadline(third, clock)?).await
+        libc::SYS_nanosleep => thread.sleep_for(thread.read_time(first)?, second).await,
+        libc::SYS_clock_nanosleep if second as i32 & libc::TIMER_ABSTIME != 0 => {
+            thread.sleep_until(thread.read_deadline(third, Some(first as i32))?).await
         }
+        libc::SYS_clock_nanosleep => thread.sleep_for(thread.read_time(third)?, fourth).await,
         libc::SYS_epoll_wait | libc::SYS_epoll_pwait => thread.epoll_wait().await,
         libc::SYS_poll | libc::SYS_ppoll => thread.poll().await,
         libc::SYS_flock => thread.lock().await,
@@ -128,7 +144,8 @@ pub(super) async fn handle(thread: &mut Thread) -> Outcome {
         libc::SYS_wait4 => thread.wait_for_child().await,
         libc::SYS_rt_sigsuspend => thread.wait_for_signal().await,
         libc::SYS_prctl => thread.set_parent_death_signal(),
-        libc::SYS_kill => thread.send_signal(),
+        libc::SYS_kill => thread.send_signal(first as i32, second as i32),
+        libc::SYS_tgkill => thread.send_signal(first as i32, third as i32),
         libc::SYS_exit => {
             assert!(thread.id != thread.process.id, "the main thread ends early, which isn't supported");
             Ok(Answer::ByKernel)

@@ -64,22 +64,20 @@ impl Thread {
     /// Shells wait for their children this way.
     pub(super) async fn wait_for_signal(&self) -> Outcome {
         let [blocked] = self.read_words(self.arguments()[0])?;
-        let pending = || self.process.signal_mask("SigPnd") | self.process.signal_mask("ShdPnd");
-        while self.block(NEVER, &[], || pending() & !blocked != 0).await.is_err() {}
+        while self.block(NEVER, &[], || self.process.pending_signals() & !blocked != 0).await.is_err() {}
         // The kernel lets the handler run.
         Ok(Answer::ByKernel)
     }
 
     /// Only the processes of the same host can get a signal.
-    pub(super) fn send_signal(&self) -> Outcome {
-        let [number, signal, ..] = self.arguments();
+    pub(super) fn send_signal(&self, number: i32, signal: i32) -> Outcome {
         if signal == 0 {
             return Ok(Answer::ByKernel);
         }
-        let signal = Signal::try_from(signal as i32)?;
+        let signal = Signal::try_from(signal)?;
         let mut targets = self.host().processes.borrow().clone();
-        targets.retain(|process| self.means(number as i32, process));
-        let is_zombie = self.process.children.borrow().iter().any(|child| self.means(number as i32, child));
+        targets.retain(|process| self.means(number, process));
+        let is_zombie = self.process.children.borrow().iter().any(|child| self.means(number, child));
         if targets.is_empty() && !is_zombie {
             return Err(Errno::ESRCH);
         }

@@ -114,6 +114,12 @@ impl Thread {
             }
             return Ok(Answer::ByKernel);
         }
+        if self.read_path(name.1)?.starts_with("/dev") {
+            // `/dev/stderr` is the file with the process's output, which a shell would truncate.
+            let flags = (flags - OFlag::O_TRUNC - OFlag::O_CREAT) | OFlag::O_APPEND;
+            let arguments = [name.1, flags.bits() as u64, 0, 0, 0, 0];
+            return self.perform_instead(libc::SYS_open, arguments).map(Answer::Value);
+        }
         let Ok(existing) = fs::metadata(self.resolve(name)?) else { return self.change_names(&[name]) };
         if let Some(disk) = self.host().disk_of(existing.dev())
             && flags.contains(OFlag::O_TRUNC)

@@ -119,11 +119,14 @@ impl Machines {
         for (name, directory) in &self.settings.builds {
             bind_read_only(directory, &root.join("programs").join(name))?;
         }
-        for device in ["dev/null", "dev/random", "dev/urandom"] {
+        for device in ["dev/null", "dev/random", "dev/urandom", "dev/zero"] {
             bind(&Path::new("/").join(device), &root.join(device))?;
         }
         bind(Path::new("/proc"), &root.join(".proc"))?;
         symlink("/.proc/self/fd", root.join("proc/self/fd"))?;
+        for (name, target) in [("fd", ""), ("stdin", "0"), ("stdout", "1"), ("stderr", "2")] {
+            symlink(Path::new("/.proc/self/fd").join(target), root.join("dev").join(name))?;
+        }
         symlink("/.proc/self/exe", root.join("proc/self/exe"))?;
         bind(&self.shared.root, &root.join("shared"))
     }
@@ -137,8 +140,10 @@ impl Host {
 
     /// Makes a directory of the real machine appear at the same absolute path. No fault affects it.
     pub(crate) fn share(&self, directory: &Path) -> io::Result<()> {
-        let target = self.disk.root.join(directory.strip_prefix("/").map_err(io::Error::other)?);
-        bind(directory, &target)
+        let relative = directory.strip_prefix("/").ok().filter(|it| !it.as_os_str().is_empty());
+        let relative =
+            relative.ok_or_else(|| io::Error::other("the host needs a root directory of its own"))?;
+        bind(directory, &self.disk.root.join(relative))
     }
 
     /// Returns the time since 1970, as this host sees it.

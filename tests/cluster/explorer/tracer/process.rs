@@ -69,7 +69,7 @@ pub(crate) struct Process {
     /// A task for each thread, the main thread first.
     tasks: RefCell<Vec<TaskId>>,
     pub(super) futex_waiters: RefCell<Vec<FutexWaiter>>,
-    /// Whether the main thread has a signal that it hasn't handled.
+    /// Whether the main thread may have a signal that it hasn't handled.
     pub(super) has_signal: Cell<bool>,
     is_paused: Cell<bool>,
     exit: Cell<Option<Exit>>,
@@ -201,19 +201,25 @@ impl Process {
             let id = self.id.as_raw();
             // SAFETY: `tgkill` takes only numbers.
             Errno::result(unsafe { libc::syscall(libc::SYS_tgkill, id, id, signal as i32) }).expect("sent");
-            // One that it ignores interrupts nothing.
-            let is_ignored = self.has_in_mask("SigIgn", signal);
-            self.has_signal.update(|has| has || !is_ignored);
+            self.has_signal.set(true);
             tasks::wake(self.tasks.borrow()[0]);
         }
     }
 
-    fn has_in_mask(&self, field: &str, signal: Signal) -> bool {
-        self.signal_mask(field) & 1 << (signal as i32 - 1) != 0
+    /// Whether the main thread has a pending signal that would end a wait.
+    pub(super) fn is_interrupted(&self) -> bool {
+        let bit = |signal: Signal| 1 << (signal as i32 - 1);
+        let ignored_by_default = bit(Signal::SIGCHLD) | bit(Signal::SIGURG) | bit(Signal::SIGWINCH);
+        let ignored = self.signal_mask("SigIgn") | (ignored_by_default & !self.signal_mask("SigCgt"));
+        self.pending_signals() & !self.signal_mask("SigBlk") & !ignored != 0
+    }
+
+    pub(super) fn pending_signals(&self) -> u64 {
+        self.signal_mask("SigPnd") | self.signal_mask("ShdPnd")
     }
 
     /// Returns one of the sets of signals that proc_pid_status(5) lists.
-    pub(super) fn signal_mask(&self, field: &str) -> u64 {
+    fn signal_mask(&self, field: &str) -> u64 {
         let status = fs::read_to_string(format!("/proc/{}/status", self.id)).expect("the process exists");
         let mask = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(":\t"));
         u64::from_str_radix(mask.expect("Linux shows it"), 16).expect("it is hexadecimal")
@@ -239,8 +245,7 @@ impl Process {
         self.tasks.take().into_iter().for_each(tasks::cancel);
         self.host.processes.borrow_mut().retain(|process| process.id != self.id);
         if let Some(parent) = self.parent.upgrade().filter(|parent| parent.exit().is_none()) {
-            let is_caught = parent.has_in_mask("SigCgt", Signal::SIGCHLD);
-            parent.has_signal.update(|has| has || is_caught);
+            parent.has_signal.set(true);
             parent.tasks.borrow().iter().copied().for_each(tasks::wake);
         }
         self.bereave_children(|_| true);

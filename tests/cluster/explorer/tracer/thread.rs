@@ -214,7 +214,9 @@ impl Thread {
         // for any thread is slower, so the main thread does that only if it may be needed.
         let awaited = if signal.is_some() { None } else { Some(self.id) };
         loop {
-            let status = waitpid(awaited, Some(WaitPidFlag::__WALL)).expect("it is traced");
+            let status = waitpid(awaited, Some(WaitPidFlag::__WALL));
+            let status =
+                status.expect("the program uses no real-time signal, and no exec in a second thread");
             if status.pid() == Some(self.id) || status.pid() == Some(self.process.id) {
                 return status;
             }
@@ -256,7 +258,9 @@ impl Thread {
     /// Lets the kernel make the current call, which must not block. The thread stops again after it.
     pub(super) fn perform(&self) -> Result<i64, Errno> {
         ptrace::syscall(self.id, None).expect("it is stopped");
-        assert_eq!(waitpid(self.id, Some(WaitPidFlag::__WALL)), Ok(WaitStatus::PtraceSyscall(self.id)));
+        let status =
+            watchdog::watch(self.process.id, self.id, || waitpid(self.id, Some(WaitPidFlag::__WALL)));
+        assert_eq!(status, Ok(WaitStatus::PtraceSyscall(self.id)));
         let result = ptrace::getregs(self.id).expect("it is stopped").rax.cast_signed();
         if result < 0 { Err(Errno::from_raw(-result as i32)) } else { Ok(result) }
     }

@@ -1,6 +1,8 @@
 //! The calls in which a thread waits. It waits in the tracer, so the kernel gets only calls that won't block.
 
 use std::fs::{File, TryLockError};
+use std::io::Write;
+use std::mem::offset_of;
 use std::os::fd::AsFd;
 use std::time::Duration;
 
@@ -44,7 +46,8 @@ impl Thread {
             if now() >= deadline {
                 return Ok(false);
             }
-            if self.id == self.process.id && self.process.has_signal.replace(false) {
+            let is_main = self.id == self.process.id;
+            if is_main && self.process.has_signal.replace(false) && self.process.is_interrupted() {
                 return Err(Errno::EINTR);
             }
             let _watches: Vec<_> =
@@ -74,6 +77,17 @@ impl Thread {
     pub(super) async fn sleep_until(&self, deadline: Duration) -> Outcome {
         self.block(deadline, &[], || false).await?;
         DONE
+    }
+
+    /// An interrupted sleep writes the rest of its time to `rest`.
+    pub(super) async fn sleep_for(&self, time: Duration, rest: u64) -> Outcome {
+        let deadline = now() + time;
+        let outcome = self.sleep_until(deadline).await;
+        if outcome.is_err() {
+            let left = deadline.saturating_sub(now());
+            self.write_words(rest, &[left.as_secs(), left.subsec_nanos().into()])?;
+        }
+        outcome
     }
 
     pub(super) async fn futex(&self) -> Outcome {
@@ -181,17 +195,45 @@ impl Thread {
         if self.block(deadline, &[(file, event)], || false).await? { Ok(true) } else { Err(Errno::EAGAIN) }
     }
 
-    /// Turns a blocking write to a socket or a pipe into a short one.
-    pub(super) async fn write_without_blocking(&self, file: &File, flags: u64) -> Outcome {
+    /// The thread makes a blocking write to a socket or a pipe as a short one, and the tracer adds the rest.
+    pub(super) async fn write_without_blocking(&self, mut file: &File, flags: u64) -> Outcome {
         if !self.wait_if_blocking(file, flags, PollFlags::POLLOUT).await? {
             return Ok(Answer::ByKernel);
         }
-        let status = status_flags(file)?;
-        fcntl(file, FcntlArg::F_SETFL(status | OFlag::O_NONBLOCK))?;
-        let written = self.perform();
-        fcntl(file, FcntlArg::F_SETFL(status))?;
-        written.map(Answer::Value)
+        let mut written = without_blocking(file, || self.perform())?? as usize;
+        let bytes = self.unwritten_bytes(written)?;
+        let mut rest = &bytes[..];
+        while !rest.is_empty() && self.wait_if_blocking(file, flags, PollFlags::POLLOUT).await.is_ok() {
+            let Ok(count) = without_blocking(file, move || file.write(rest))? else { break };
+            rest = &rest[count..];
+            written += count;
+        }
+        Ok(Answer::Value(written as i64))
     }
+
+    /// Returns what the current write has after its first bytes.
+    fn unwritten_bytes(&self, written: usize) -> Result<Vec<u8>, Errno> {
+        let [_, address, count, ..] = self.arguments();
+        let [vector, count] = match self.call() {
+            libc::SYS_writev => [address, count],
+            libc::SYS_sendmsg => self.read_words(address + offset_of!(libc::msghdr, msg_iov) as u64)?,
+            _ => return self.read(address + written as u64, count as usize - written),
+        };
+        let mut bytes = Vec::new();
+        for index in 0..count {
+            let [start, length] = self.read_words(vector + index * size_of::<libc::iovec>() as u64)?;
+            bytes.extend(self.read(start, length as usize)?);
+        }
+        Ok(bytes.split_off(written))
+    }
+}
+
+fn without_blocking<T>(file: &File, call: impl FnOnce() -> T) -> Result<T, Errno> {
+    let status = status_flags(file)?;
+    fcntl(file, FcntlArg::F_SETFL(status | OFlag::O_NONBLOCK))?;
+    let result = call();
+    fcntl(file, FcntlArg::F_SETFL(status))?;
+    Ok(result)
 }
 
 pub(super) fn status_flags(file: &File) -> Result<OFlag, Errno> {
