@@ -173,7 +173,7 @@ impl Journal {
 
     /// Removes the events that [`Retention::Age`] or [`Retention::Size`] no longer keeps, even if nothing
     /// is being written. Call it between batches, about ten times per retention period. When the journal runs
-    /// as a stage, it calls this method whenever its wait strategy times out.
+    /// as a stage, it calls this method that often after its batches, and whenever its wait strategy times out.
     ///
     /// Retention removes only whole segments. This method therefore starts a new segment once the current
     /// segment has held events for a quarter of the retention period.
@@ -379,6 +379,7 @@ fn recover(options: Options, directory: &Path) -> Result<Recovered, Error> {
     let mut factory = SegmentFactory::new(&options, directory, 0);
     let mut begun = None;
     let mut survey = if Listing::of(directory)?.segments.is_empty() {
+        recover::check_never_written(directory)?;
         // The directory's creator may not have synced the parent directory. Ignore errors, because we may
         // lack permission to sync it.
         let _ = sync_parent(directory.path());

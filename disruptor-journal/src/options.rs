@@ -147,8 +147,9 @@ impl Options {
         self
     }
 
-    /// Whether followers in other processes learn of each sync, which costs a system call. The default is
-    /// true. Without it, only this process can follow the journal.
+    /// Whether each sync is recorded in a file, which costs a system call. The default is true. Without it,
+    /// only this process can follow the journal, and recovery takes a damaged last batch or a missing last
+    /// segment for a write that never became durable.
     #[must_use]
     pub fn publish_progress(mut self, is_on: bool) -> Self {
         self.publishes_progress = is_on;

@@ -1,7 +1,7 @@
 //! Which segments are kept.
 
 use std::ops::Range;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use disruptor_runtime::Sequence;
 
@@ -22,13 +22,17 @@ pub enum Retention {
     /// remove events that no snapshot covers.
     Size(u64),
     /// Keeps the events that are younger than this age. This may remove events that no snapshot covers.
-    /// Retention normally runs when a segment fills up. If few events arrive, you must call
+    /// A stage applies it after its batches, and a handler also when its wait times out. Otherwise call
     /// [`Journal::apply_retention`](crate::Journal::apply_retention).
     Age(Duration),
 }
 
 /// Retention by size doesn't make segments smaller than this, so that several frames fit into each.
 const MIN_SEGMENT_BYTES: u64 = 1 << 20;
+
+/// How often a busy stage applies the retention by age. A turn may begin a segment, which takes syncs.
+const TURNS_PER_AGE: u32 = 10;
+const MIN_TURN_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A full segment, to which no more frames are written.
 #[derive(Clone, Copy, Debug)]
@@ -49,6 +53,8 @@ pub(crate) struct Expiry {
     events: Range<Sequence>,
     /// When the first and the last of these events were first seen.
     noticed: (SystemTime, SystemTime),
+    /// When a stage last applied the retention after a batch.
+    last_turn: Option<Instant>,
 }
 
 impl Expiry {
@@ -58,7 +64,18 @@ impl Expiry {
         let Retention::Age(age) = retention else { return None };
         // We don't know when the segment's first event was written. Assume the earliest possible time, so
         // that restarts don't delay the segment's expiry.
-        Some(Self { age, events: first..current.end, noticed: (SystemTime::UNIX_EPOCH, current.ended) })
+        let noticed = (SystemTime::UNIX_EPOCH, current.ended);
+        Some(Self { age, events: first..current.end, noticed, last_turn: None })
+    }
+
+    /// Whether a stage should apply the retention now.
+    pub(crate) fn take_turn(&mut self) -> bool {
+        let interval = (self.age / TURNS_PER_AGE).max(MIN_TURN_INTERVAL);
+        let is_due = self.last_turn.is_none_or(|last| last.elapsed() >= interval);
+        if is_due {
+            self.last_turn = Some(Instant::now());
+        }
+        is_due
     }
 
     /// Checks the events of the current segment. If it is time to seal the segment, returns when the last

@@ -69,7 +69,7 @@ impl Snapshots {
             return Err(Error::NotDurable { sequence, durable: shared.durable() });
         }
         let path = Name::Snapshot(sequence as u64).within(&self.directory);
-        if self.progress.as_ref().is_some_and(|it| matches!(it.read(), Ok(TRUNCATED))) {
+        if self.progress.as_ref().is_some_and(|it| it.read().is_ok_and(|it| it.durable == TRUNCATED)) {
             let reason = "the journal was truncated, so the state may include lost events: open it again";
             return Err(Error::io("save", &path)(std::io::Error::other(reason)));
         }

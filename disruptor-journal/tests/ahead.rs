@@ -252,6 +252,7 @@ fn a_journal_opens_with_any_subset_of_unsynced_pages_of_two_segments() {
     append(&mut journal, 0..60).expect("appended");
     testkit::until("the next segment is made", || segments(scratch.path()).len() >= 2);
     let before = files(scratch.path());
+    let progress = fs::read(scratch.path().join("progress")).expect("there");
     append(&mut journal, 60..400).expect("appended");
     let after = files(scratch.path());
     let pristine = common::scratch();
@@ -276,6 +277,7 @@ fn a_journal_opens_with_any_subset_of_unsynced_pages_of_two_segments() {
             for (name, bytes) in &image[..2] {
                 fs::write(work.path().join(name), bytes).expect("written");
             }
+            fs::write(work.path().join("progress"), &progress).expect("written");
             let opened = options_with_pieces().check(check).open(work.path());
             let mut journal = opened.unwrap_or_else(|error| panic!("{check:?}, {subset:b}: {error}"));
             let next = journal.next_sequence();

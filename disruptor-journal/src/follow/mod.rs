@@ -56,7 +56,12 @@ enum Source {
     /// From the writer, if it runs in the same process.
     Writer(Arc<Shared>),
     /// From the progress file, if the writer runs in another process.
-    File(Progress, Entry),
+    File {
+        progress: Progress,
+        path: Entry,
+        /// The id of the journal that the follower has opened.
+        journal: u64,
+    },
 }
 
 /// Makes all followers in other processes fail, and lets new followers read up to `end`. An old follower
@@ -76,12 +81,19 @@ impl Source {
     fn durable(&self) -> Result<Sequence, Error> {
         match self {
             Self::Writer(shared) => Ok(shared.durable()),
-            Self::File(progress, path) => match progress.read()? {
-                TRUNCATED => Err(Error::io("follow", path)(io::Error::other(
-                    "the journal was truncated, and new events reuse sequences: open it again",
-                ))),
-                durable => Ok(durable),
-            },
+            Self::File { progress, path, journal } => {
+                let ended = |reason| Err(Error::io("follow", path)(io::Error::other(reason)));
+                let record = progress.read()?;
+                if record.durable == TRUNCATED {
+                    return ended("the journal was truncated, and new events reuse sequences: open it again");
+                }
+                // If only this file was removed, the writer still updates it.
+                let is_removed = !path.exists() && !locate::has_segments(path.directory());
+                if is_removed || record.journal != *journal {
+                    return ended("the journal was removed or replaced: open it again");
+                }
+                Ok(record.durable)
+            }
         }
     }
 }
@@ -91,8 +103,8 @@ impl Follow {
     /// process.
     ///
     /// Retention may remove events that this follower hasn't read yet. If the follower falls that far behind,
-    /// it gets [`Error::Gone`]. If the journal is [truncated](crate::tools::Truncation), it gets
-    /// [`Error::Io`].
+    /// it gets [`Error::Gone`]. If the journal is [truncated](crate::tools::Truncation), removed or replaced,
+    /// it gets [`Error::Io`].
     ///
     /// # Errors
     /// [`Error::Gone`] or [`Error::Beyond`] if there is no such event; [`Error::Io`] if the journal was last
@@ -100,7 +112,8 @@ impl Follow {
     pub fn open(directory: impl AsRef<Path>, from: Sequence) -> Result<Self, Error> {
         let directory = Directory::open(directory.as_ref())?;
         let progress = Progress::open(&directory)?;
-        Self::new(&directory, from, Source::File(progress, directory.entry(progress::NAME)))
+        let journal = progress.read()?.journal;
+        Self::new(&directory, from, Source::File { progress, path: directory.entry(progress::NAME), journal })
     }
 
     fn new(directory: &Directory, from: Sequence, source: Source) -> Result<Self, Error> {
@@ -110,7 +123,7 @@ impl Follow {
         }
         let pin = match &source {
             Source::Writer(shared) => Some(Arc::clone(shared)),
-            Source::File(..) => None,
+            Source::File { .. } => None,
         };
         // Retention may remove the segment before the first read; that read then returns `Gone`.
         let segment = locate::segment_of(directory, from)?;

@@ -30,6 +30,9 @@ impl Watch {
             let inotify = inotify::init(inotify::CreateFlags::CLOEXEC | inotify::CreateFlags::NONBLOCK)?;
             // inotify accepts only paths, not directory descriptors.
             inotify::add_watch(&inotify, path.current(), CHANGES)?;
+            // The journal is gone with its last segment, and a new one has another progress file.
+            let names = inotify::WatchFlags::DELETE | inotify::WatchFlags::CREATE;
+            inotify::add_watch(&inotify, path.current().with_file_name(""), names)?;
             Ok(inotify)
         };
         let inotify = watched().map_err(|error| Error::io("watch", &path)(error.into()))?;

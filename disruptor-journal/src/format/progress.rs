@@ -1,4 +1,5 @@
-//! A small file that records a journal's durable position. Followers in other processes read it.
+//! A small file that records a journal's durable position. Followers in other processes read it, and recovery
+//! tells lost events from a torn write by it.
 //!
 //! | offset | bytes | content |
 //! |---|---|---|
@@ -32,6 +33,24 @@ const SIZE: usize = 32;
 
 /// How many times a read is retried when it races with a write.
 const MAX_ATTEMPTS: usize = 100;
+
+/// What the file says.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Record {
+    pub(crate) journal: u64,
+    /// Everything below this sequence is on the disk.
+    pub(crate) durable: Sequence,
+}
+
+impl Record {
+    /// Returns `None` without an intact record, which a power failure can cause.
+    pub(crate) fn find(directory: &Directory) -> Option<Self> {
+        let path = directory.entry(NAME);
+        let mut bytes = [0; SIZE];
+        path.open(OFlags::RDONLY).ok()?.read_exact_at(&mut bytes, 0).ok()?;
+        decode(&bytes, &path).ok()?
+    }
+}
 
 /// Writes the file.
 #[derive(Debug)]
@@ -72,23 +91,23 @@ impl Progress {
         Ok(Self { file: Mutex::new(file), path })
     }
 
-    /// Everything below the returned sequence is on the disk.
+    /// Reads the file that has the name now, or else the one that had it last.
     ///
     /// # Errors
     /// [`Error::Damaged`] if there is no intact record, [`Error::Version`], [`Error::Io`].
-    pub(crate) fn read(&self) -> Result<Sequence, Error> {
+    pub(crate) fn read(&self) -> Result<Record, Error> {
         let mut file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
         // A writer replaces the file if it has another name. Look for that first, so that the last value of
         // the old file is seen. A negative value isn't a position, and must reach the caller.
         let inode = |file: &File| file.metadata().map(|it| it.ino()).ok();
         let new = self.path.open(OFlags::RDONLY).ok().filter(|new| inode(new) != inode(&file));
-        let durable = self.read_from(&file)?;
-        let Some(new) = new.filter(|_| durable >= 0) else { return Ok(durable) };
+        let record = self.read_from(&file)?;
+        let Some(new) = new.filter(|_| record.durable >= 0) else { return Ok(record) };
         *file = new;
         self.read_from(&file)
     }
 
-    fn read_from(&self, file: &File) -> Result<Sequence, Error> {
+    fn read_from(&self, file: &File) -> Result<Record, Error> {
         let mut bytes = [0; SIZE];
         for _ in 0..MAX_ATTEMPTS {
             match file.read_exact_at(&mut bytes, 0) {
@@ -96,8 +115,8 @@ impl Progress {
                 Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => {}
                 Err(error) => return Err(Error::io("read", &self.path)(error)),
                 Ok(()) => {
-                    if let Some(durable) = self.decode(&bytes)? {
-                        return Ok(durable);
+                    if let Some(record) = decode(&bytes, &self.path)? {
+                        return Ok(record);
                     }
                 }
             }
@@ -105,19 +124,19 @@ impl Progress {
         }
         Err(Error::damaged(&self.path, 0, "a record of the journal's progress", "no intact record"))
     }
+}
 
-    /// Returns `None` if the record is half written.
-    fn decode(&self, bytes: &[u8; SIZE]) -> Result<Option<Sequence>, Error> {
-        let number = |at: usize| bytes[at..at + 4].try_into().map(u32::from_le_bytes).expect("four bytes");
-        if !bytes.starts_with(MAGIC) || number(12) != checksum(bytes) {
-            return Ok(None);
-        }
-        if number(8) != VERSION {
-            let (path, found) = (self.path.to_path_buf(), number(8));
-            return Err(Error::Version { path, found, known: VERSION });
-        }
-        Ok(bytes[24..].try_into().map(Sequence::from_le_bytes).ok())
+/// Returns `None` if the record is half written.
+fn decode(bytes: &[u8; SIZE], path: &Entry) -> Result<Option<Record>, Error> {
+    let number = |at: usize| bytes[at..at + 4].try_into().map(u32::from_le_bytes).expect("four bytes");
+    if !bytes.starts_with(MAGIC) || number(12) != checksum(bytes) {
+        return Ok(None);
     }
+    if number(8) != VERSION {
+        return Err(Error::Version { path: path.to_path_buf(), found: number(8), known: VERSION });
+    }
+    let word = |at: usize| bytes[at..at + 8].try_into().expect("eight bytes");
+    Ok(Some(Record { journal: u64::from_le_bytes(word(16)), durable: Sequence::from_le_bytes(word(24)) }))
 }
 
 fn encode(journal: u64, durable: Sequence) -> [u8; SIZE] {
@@ -148,7 +167,7 @@ mod tests {
         assert!(matches!(reader.read(), Err(Error::Damaged(_))));
         for durable in [0, 5, Sequence::MAX] {
             writer.write(durable);
-            assert_eq!(reader.read().expect("whole"), durable);
+            assert_eq!(reader.read().expect("whole"), Record { journal: 7, durable });
         }
         std::fs::write(scratch.path().join(NAME), [0; SIZE]).expect("written");
         assert!(matches!(reader.read(), Err(Error::Damaged(_))));

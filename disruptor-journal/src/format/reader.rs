@@ -162,6 +162,15 @@ impl SegmentReader {
         self.bytes(at + frame::HEAD, frame.length as usize)
     }
 
+    /// Whether so many bytes from this offset on are zero, as far as the segment has them.
+    ///
+    /// # Errors
+    /// [`Error::Io`]
+    pub(crate) fn has_zeroes(&mut self, at: u64, length: u64) -> Result<bool, Error> {
+        let length = length.min(self.head.size - at) as usize;
+        Ok(length == 0 || self.bytes(at, length)?.iter().all(|byte| *byte == 0))
+    }
+
     /// Searches for an intact frame that satisfies `is_it`, starting at an offset. Also returns the offset
     /// after the last nonzero byte.
     ///

@@ -12,6 +12,7 @@ use disruptor_runtime::{BoxError, Fatal, Handler, HandlerResult, Sequence};
 use crate::encode::{Encode, Encoder};
 use crate::error::Error;
 use crate::journal::Journal;
+use crate::retention::Expiry;
 
 /// The stage's position, in the ring's sequences.
 #[derive(Debug, Default)]
@@ -104,7 +105,11 @@ impl Journal {
             self.turn.thread = (!end_of_batch).then(|| thread::current().id());
             self.begin_shared_batch().map_err(|error| self.fails(error))?;
         }
-        Ok(self.append_with(end_of_batch, encode)?)
+        self.append_with(end_of_batch, encode)?;
+        if end_of_batch {
+            self.end_batch();
+        }
+        Ok(())
     }
 
     /// Journals an event of the ring.
@@ -133,6 +138,9 @@ impl Journal {
             // early, or the event is being replayed.
             self.turn.done = sequence + 1;
         }
+        if end_of_batch {
+            self.end_batch();
+        }
         Ok(())
     }
 
@@ -152,6 +160,15 @@ impl Journal {
         self.begin_shared_batch().map_err(|error| Fatal::from(self.fails(error)).into())
     }
 
+    /// A stage that gets a steady trickle of events never times out, and may take long to fill a segment.
+    #[inline]
+    fn end_batch(&mut self) {
+        if self.expiry.as_mut().is_some_and(Expiry::take_turn) {
+            self.timeout();
+        }
+    }
+
+    #[cold]
     fn timeout(&mut self) {
         // If this fails, the error is reported when the next event arrives.
         let _ = self.apply_retention();

@@ -66,6 +66,15 @@ pub(crate) fn journal_id(directory: &Directory) -> Result<Option<u64>, Error> {
     })
 }
 
+/// A directory that was removed has none.
+pub(crate) fn has_segments(directory: &Directory) -> bool {
+    match Listing::of(directory) {
+        Ok(listing) => !listing.segments.is_empty(),
+        Err(Error::Io { source, .. }) => source.kind() != ErrorKind::NotFound,
+        Err(_) => true,
+    }
+}
+
 /// Reads the beginning of a segment. `None` if it has no frame.
 fn begin(path: &Entry, id: u64) -> Result<Option<Surveyed>, Error> {
     let mut reader = SegmentReader::open(path, id)?;

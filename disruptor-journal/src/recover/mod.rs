@@ -4,7 +4,8 @@
 //! frame's. Any data after the end of the chain is a *torn tail*, unless it contains an intact frame which
 //! proves that durable data is missing. A frame proves this if its head records a durable sequence beyond the
 //! end of the chain. A frame with a later epoch also proves it, because an epoch begins only after its
-//! opening mark is durable. In both cases the journal has *damage*, and no file is changed.
+//! opening mark is durable. So does a progress file that is beyond the end of the chain. In all these cases the
+//! journal has *damage*, and no file is changed.
 
 mod index;
 pub(crate) mod index_file;
@@ -22,12 +23,17 @@ pub(crate) use listing::Listing;
 
 use crate::error::{Damage, Error};
 use crate::format::frame::{Frame, Kind};
+use crate::format::names::Name;
+use crate::format::progress;
 use crate::format::reader::{SegmentReader, Stand};
 use crate::format::segment::{self, SegmentHead};
 use crate::options::Check;
 use crate::storage::{Directory, Entry};
 use settle::Settle;
 use walk::Walk;
+
+/// After a closing mark, so many zeroes show that nothing else was written. Damage zeroes fewer.
+const UNUSED_BYTES: u64 = 16 << 10;
 
 /// The location of a torn tail: the incomplete data that a crash has left after the last intact frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -249,6 +255,8 @@ fn survey(
     progress: Progress<'_>,
     settle: Settle,
 ) -> Result<Survey, Error> {
+    // A writer may be running, so this comes before the segments that it vouches for.
+    let recorded = progress::Record::find(directory);
     let (mut readers, damage) = open(directory)?;
     let (journal, first_id) = (readers[0].0.head().journal, readers[0].0.head().id);
     let mut chain = Chain::default();
@@ -263,13 +271,20 @@ fn survey(
     let mut walk = Walk::new(skipped, chain, begin);
     walk.follow(&mut readers, progress)?;
     let behind = |readers: &mut [(SegmentReader, Stand)], walk: &Walk| {
-        let is_trusted = check == Check::Tail && walk.chain.is_closed;
-        if is_trusted { Ok(None) } else { end(readers, walk.segments.len() - 1, walk.at, &walk.chain) }
+        let last = walk.segments.len() - 1;
+        if check == Check::Tail && walk.chain.is_closed && is_unused_after(&mut readers[last..], walk.at)? {
+            return Ok(None);
+        }
+        end(readers, last, walk.at, &walk.chain)
     };
     let mut torn = match damage {
         Some(damage) => Err(Error::Damaged(damage)),
         None => behind(&mut readers, &walk),
     };
+    let durable = recorded.filter(|record| record.journal == journal).map_or(0, |record| record.durable);
+    if torn.is_ok() && durable > walk.chain.next() {
+        torn = Err(lost_end(&mut readers[walk.segments.len() - 1].0, &walk, durable));
+    }
     if torn.is_ok() {
         let end = walk.end();
         settle.settle(&mut walk, &mut readers)?;
@@ -353,6 +368,60 @@ pub(crate) fn follow(
         at += frame.size();
     }
     Ok(reader)
+}
+
+/// Whether no writer has opened the journal after the closing mark that ends at this offset of the first
+/// reader. That saves searching the rest of the segments. A damaged opening mark may read as zeroes, but the
+/// frames after its block don't.
+fn is_unused_after(readers: &mut [(SegmentReader, Stand)], at: u64) -> Result<bool, Error> {
+    let ((last, _), later) = readers.split_first_mut().expect("the chain ends in a segment");
+    if !last.has_zeroes(at, UNUSED_BYTES)? {
+        return Ok(false);
+    }
+    for (reader, _) in later {
+        if !reader.has_zeroes(segment::HEAD, UNUSED_BYTES)? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Describes a chain that ends before the events that were durable. `last` is the segment in which it ends.
+fn lost_end(last: &mut SegmentReader, walk: &Walk, durable: Sequence) -> Error {
+    let segment = |id| Name::Segment(id).within(last.path().directory());
+    let id = last.head().id;
+    let proof = format!("`{}` shows that the events below {durable} were durable", progress::NAME);
+    if walk.chain.next.is_none() {
+        // The segment was only prepared.
+        return Error::damaged(&segment(id - 1), 0, format!("a segment ({proof})"), "no file");
+    }
+    let next = segment(id + 1);
+    let found = match last.look(walk.at) {
+        Ok(stand @ (Stand::Blank | Stand::End)) if !next.exists() => {
+            format!("{}, and no file {}", describe(&stand), next.display())
+        }
+        Ok(stand) => describe(&stand),
+        Err(error) => return error,
+    };
+    Error::damaged(
+        last.path(),
+        walk.at,
+        format!("the frame of sequence {} ({proof})", walk.chain.next()),
+        found,
+    )
+}
+
+/// Fails if a directory without segments has had durable events.
+pub(crate) fn check_never_written(directory: &Directory) -> Result<(), Error> {
+    let Some(record) = progress::Record::find(directory).filter(|record| record.durable > 0) else {
+        return Ok(());
+    };
+    let expected = format!(
+        "a segment (`{}` shows that the events below {} were durable; without that file, a new journal begins)",
+        progress::NAME,
+        record.durable
+    );
+    Err(Error::damaged(directory.path(), 0, expected, "no file whose name ends with .segment"))
 }
 
 /// Classifies what follows the end of the chain: nothing, a torn tail, or damage.

@@ -108,6 +108,11 @@ pub(crate) fn restore(from: &Path, to: &Path) {
     copy(from, to);
 }
 
+/// Call this when tearing a write that has in fact been synced. A torn one never gets into the progress file.
+pub(crate) fn forget_progress(directory: &Path) {
+    std::fs::write(directory.join("progress"), "").expect("written");
+}
+
 /// Simulates a crash: drops the journal, but leaves its files as they were before the drop.
 pub(crate) fn crash(journal: Journal, directory: &Path) {
     let image = scratch();

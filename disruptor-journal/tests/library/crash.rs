@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use crate::common::{self, SMALL, append, copy, events, read, restore, segments, small};
+use crate::common::{self, SMALL, append, copy, events, forget_progress, read, restore, segments, small};
 use disruptor_journal::{Check, Error, Reader, Sequence, tools};
 
 /// Creates a journal without its closing mark, as after a crash. Returns its segment and the offsets of its
@@ -20,6 +20,7 @@ fn write_and_crash(directory: &Path, batches: &[Sequence]) -> (Vec<u8>, Vec<u64>
     drop(journal);
     let segment = segments(directory)[0].clone();
     fs::write(&segment, &bytes).expect("written");
+    forget_progress(directory);
     let mut frames = Vec::new();
     tools::inspect(directory, |_, offset, _| frames.push(offset)).expect("whole");
     (bytes, frames)
@@ -97,6 +98,7 @@ fn a_journal_opens_with_any_subset_of_unsynced_pages() {
         let mut journal = small().frame_size(frame_size).open(scratch.path()).expect("opened");
         append(&mut journal, 0..20).expect("appended");
         let before = fs::read(&segments(scratch.path())[0]).expect("there");
+        let progress = fs::read(scratch.path().join("progress")).expect("there");
         append(&mut journal, 20..190).expect("appended");
         let after = fs::read(&segments(scratch.path())[0]).expect("there");
         drop(journal);
@@ -113,6 +115,7 @@ fn a_journal_opens_with_any_subset_of_unsynced_pages() {
                 }
             }
             fs::write(&segments(scratch.path())[0], image).expect("written");
+            fs::write(scratch.path().join("progress"), &progress).expect("written");
             let found = recover_events(scratch.path()).expect("what is torn was never durable");
             // The reader finds the durable events, followed only by complete frames, without a gap.
             assert!(found.len() >= 20 && found[..] == events(0..found.len() as Sequence), "{subset}");
@@ -283,6 +286,7 @@ fn events_that_were_cut_off_do_not_come_back() {
     // The first frame of the second batch is damaged, the others are complete.
     bytes[end + 8] ^= 0xff;
     fs::write(&segments(scratch.path())[0], &bytes).expect("written");
+    forget_progress(scratch.path());
     for round in 0..3 {
         let mut journal = small().frame_size(300).open(scratch.path()).expect("opened");
         assert_eq!(journal.torn().is_some(), round == 0);
@@ -311,6 +315,7 @@ fn a_frame_of_an_older_epoch_is_ignored() {
     assert_eq!((lost.1.first, next.1.first), (5, lost.1.end()));
     bytes[lost.0 + 60] ^= 0xff;
     fs::write(&segment, &bytes).expect("written");
+    forget_progress(scratch.path());
 
     // Write a mark and a frame that end at the same offset as the lost frame, with the same number of events.
     let mut journal = small().open(scratch.path()).expect("opened");

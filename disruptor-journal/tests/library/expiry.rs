@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use disruptor_journal::{Check, Follow, Options, Retention, SyncPolicy};
+use disruptor_pipeline::Handler;
 use testkit::until;
 
 use crate::common::{append, events, read, segments};
@@ -60,5 +61,19 @@ fn young_and_protected_events_stay() {
         // Waits for the journal's own thread.
         journal.close().expect("closed");
         assert_eq!(read(scratch.path()).expect("whole"), events(0..3));
+    }
+}
+
+#[test]
+fn a_stage_that_never_times_out_lets_its_events_expire() {
+    for is_closure in [false, true] {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let mut journal = expiring().open(scratch.path()).expect("opened");
+        if is_closure {
+            journal.stage()(&7_u64, true).expect("written");
+        } else {
+            journal.on_event(&7_u64, 0, true).expect("written");
+        }
+        until("the event to expire", || journal.tail().first_sequence().expect("a segment") > 0);
     }
 }

@@ -5,6 +5,7 @@
 mod common;
 
 mod crash;
+mod damage;
 mod evolution;
 mod expiry;
 mod journal;

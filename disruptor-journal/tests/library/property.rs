@@ -103,6 +103,7 @@ proptest! {
                         let is_torn = bytes != fs::read(&path).expect("there");
                         fs::write(&path, bytes).expect("written");
                         if is_torn {
+                            common::forget_progress(directory);
                             written = frame.first;
                         }
                         last = written..written;

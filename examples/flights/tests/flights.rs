@@ -250,6 +250,8 @@ fn torn_journal_gives_its_whole_events_and_a_damaged_one_none() {
     let mut torn = whole.clone();
     torn[last + size / 2..].fill(0);
     fs::write(&segment, torn).expect("the segment");
+    // It would show that this write was complete.
+    fs::remove_file(path.join("progress")).expect("the progress file");
     let ran = run(&directory, &["--replay", "journal"]);
     assert!(ran.out.ends_with("events=4 cancelled=0 mean_dep_delay=-0.2500\n"), "{}{}", ran.out, ran.err);
     assert!(ran.err.contains(" was torn by a crash: "), "{}", ran.err);
