@@ -52,20 +52,25 @@ pub(crate) fn point(_step: &str) {
     disruptor_crash::point(_step);
 }
 
-/// Creates a directory durably, together with any parents that don't exist.
-pub(crate) fn create_directories(path: &Path) -> Result<(), Error> {
-    if path.is_dir() {
+/// Creates a directory durably, together with any parents that don't exist. Syncing a file doesn't make the
+/// names above it survive a power failure.
+///
+/// # Errors
+/// Returns the OS error.
+pub fn create_directories(path: &Path) -> io::Result<()> {
+    if path.is_dir() || path.as_os_str().is_empty() {
         return Ok(());
     }
-    let parent = path.parent().expect("an absolute path");
-    create_directories(parent)?;
+    path.parent().map_or(Ok(()), create_directories)?;
     match disk::create_directory(path) {
-        Err(error) if error.kind() != ErrorKind::AlreadyExists => {
-            return Err(Error::io("create", path)(error));
-        }
+        Err(error) if error.kind() != ErrorKind::AlreadyExists || !path.is_dir() => return Err(error),
         _ => {}
     }
-    disk::sync_directory(parent).map_err(Error::io("sync", parent))
+    match sync_parent(path) {
+        // A user may be allowed to write to a directory, but not to open it.
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
+        synced => synced,
+    }
 }
 
 /// Opens a file for reading and writing. Creates it durably if it doesn't exist.
@@ -140,7 +145,11 @@ pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
     sync_parent(to)
 }
 
-fn sync_parent(path: &Path) -> io::Result<()> {
+/// Makes the creation or the removal of this name durable.
+///
+/// # Errors
+/// Returns the OS error.
+pub fn sync_parent(path: &Path) -> io::Result<()> {
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     disk::sync_directory(directory.unwrap_or(Path::new(".")))
 }

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use disruptor_engine::files;
 use rustix::fs::FlockOperation;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
@@ -105,7 +106,11 @@ pub(super) struct Identity {
 impl Identity {
     pub(super) fn open(directory: &Path, world: &dyn World) -> io::Result<Self> {
         // The list of pipelines can have secrets.
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+        directory.parent().map_or(Ok(()), files::create_directories)?;
+        if !directory.is_dir() {
+            fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+            files::sync_parent(directory)?;
+        }
         let _lock = File::open(directory)?;
         let started = std::time::Instant::now();
         while rustix::fs::flock(&_lock, FlockOperation::NonBlockingLockExclusive).is_err() {

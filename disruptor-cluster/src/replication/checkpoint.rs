@@ -278,7 +278,7 @@ impl NatsCheckpoint {
     pub(crate) fn write(&self, directory: &Path) -> Result<(), Error> {
         let path = directory.join(FILE);
         let write = || {
-            fs::create_dir_all(directory)?;
+            files::create_directories(directory)?;
             files::replace(&path, &serde_json::to_vec(self).expect("it is plain data"))
         };
         write().map_err(|error| Error::Place { path: path.clone(), reason: error.to_string() })

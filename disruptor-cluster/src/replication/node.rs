@@ -363,7 +363,10 @@ impl Node {
         if !has_cut_events && self.open().is_ok_and(is_empty) {
             // The replica is empty, so there is nothing to move aside. Delete its journal, because an
             // existing journal's first sequence can't be changed.
-            std::fs::remove_dir_all(journal).map_err(|error| self.failed(&error))?;
+            // A crash must not leave half of it, which would count as damage.
+            super::move_aside(&journal)
+                .and_then(std::fs::remove_dir_all)
+                .map_err(|error| self.failed(&error))?;
         } else {
             self.set_aside("the leader's events don't follow on from this replica's events")?;
         }

@@ -36,7 +36,7 @@ impl Drop for Unfinished {
 }
 
 fn create_journal(stream: &Path, first: Sequence) -> Result<Journal, Error> {
-    files::create_directories(stream)?;
+    files::create_directories(stream).map_err(Error::io("create", stream))?;
     let options = disruptor_journal::Options::new().start_small(true).first_sequence(first);
     Ok(options.open(stream.join("journal"))?)
 }

@@ -93,7 +93,7 @@ impl Named {
     fn open(consumers: &Consumers, name: &str, before: Vec<Arc<Self>>) -> Result<Self, Error> {
         let Consumers { directory: consumers, fence, memory, .. } = consumers;
         let directory = consumers.join(name);
-        files::create_directories(&directory)?;
+        files::create_directories(&directory).map_err(Error::io("create", &directory))?;
         let (stored, position, counts) = Record::open(&directory.join("position"))?;
         let exceptions = Exceptions::open(&directory.join("outcomes"), memory)?;
         let has_slots = name.starts_with(GROUP_PREFIX) || name.starts_with(CHANGES_PREFIX);
@@ -399,7 +399,7 @@ impl Consumers {
     /// Opens all consumers that have a directory, and all consumers that are named in the `order` option.
     pub(crate) fn open(stream: &Path, order: Option<&str>, memory: Account) -> Result<Self, Error> {
         let directory = stream.join("consumers");
-        files::create_directories(&directory)?;
+        files::create_directories(&directory).map_err(Error::io("create", &directory))?;
         let fence = Arc::new(Fence::take_over(stream));
         let (all, mut by_name) = (
             Self { directory, fence, memory, by_name: RwLock::default(), rolled_back: Mutex::default() },

@@ -95,9 +95,8 @@ impl Cluster {
         }
         // The file decides: after a crash from here on, the server starts on Raft.
         let write = || {
-            fs::create_dir_all(&directory)?;
-            files::replace_with_mode(&directory.join(PEERS_FILE), &serde_json::to_vec_pretty(peers)?, 0o600)?;
-            fs::File::open(self.pipelines.directory())?.sync_all()
+            files::create_directories(&directory)?;
+            files::replace_with_mode(&directory.join(PEERS_FILE), &serde_json::to_vec_pretty(peers)?, 0o600)
         };
         write().map_err(|error| super::requests::failed(&directory, &error))?;
         let backend = Backend::start(raft)?;

@@ -77,7 +77,7 @@ impl Record {
     }
 
     pub(super) fn write(&self, directory: &Path) -> io::Result<()> {
-        fs::create_dir_all(directory)?;
+        files::create_directories(directory)?;
         files::replace_with_mode(&directory.join(RECORD), &serde_json::to_vec_pretty(self)?, 0o600)
     }
 }

@@ -257,10 +257,11 @@ impl Keeper {
         // The service can write outputs until the stream is closed, so read the stream's end only now.
         let is_empty = stream.next_sequence() == first;
         drop(stream);
+        // A journal that a crash has left half removed would count as damaged.
+        let aside = move_aside(&directory)?;
         if is_empty {
-            fs::remove_dir_all(&directory)?;
+            fs::remove_dir_all(aside)?;
         } else {
-            let aside = move_aside(&directory)?;
             log(format_args!("pipeline `{name}`: moved its stream to {}, because {reason}", aside.display()));
         }
         drop(one_at_a_time);

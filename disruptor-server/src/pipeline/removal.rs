@@ -10,7 +10,7 @@ use std::{fs, thread};
 
 use disruptor_api::Problem;
 use disruptor_engine::supervise::Backoff;
-use disruptor_engine::system;
+use disruptor_engine::{files, system};
 
 use super::DEFINITION;
 use crate::util::log;
@@ -34,6 +34,11 @@ pub(crate) fn remove_directory(directory: &Path) -> Result<(), Problem> {
         .and_then(|()| if_there(fs::rename(directory, &renamed)));
     let cannot = |error| format!("cannot remove {}: {}", directory.display(), system::explain(&error));
     deleted.map_err(|error| Problem::new(cannot(error)))?;
+    // This needs a file descriptor, and deleting a pipeline is how an operator frees some.
+    if let Err(error) = files::sync_parent(directory) {
+        let cause = system::explain(&error);
+        log(format_args!("warning: a power failure could bring {} back: {cause}", directory.display()));
+    }
     remove_files(renamed);
     Ok(())
 }

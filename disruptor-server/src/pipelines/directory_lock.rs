@@ -4,6 +4,8 @@ use std::fs::{self, File, TryLockError};
 use std::io;
 use std::path::Path;
 
+use disruptor_engine::files;
+
 use super::UNFINISHED_RESTORES;
 use crate::util::log;
 
@@ -13,7 +15,7 @@ pub(crate) struct DirectoryLock(File);
 impl DirectoryLock {
     /// Creates the directory if needed, locks it, and removes what an interrupted restore has left.
     pub(crate) fn take(directory: &Path) -> io::Result<Self> {
-        match fs::create_dir_all(directory) {
+        match files::create_directories(directory) {
             // The path is a broken symlink. The next step reports the error.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
             created => created?,

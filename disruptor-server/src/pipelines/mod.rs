@@ -429,7 +429,7 @@ impl Pipelines {
     pub(crate) fn prepare(&self, definition: &Definition) -> Result<Options, Vec<Problem>> {
         let options = Pipeline::stream_options(definition, &self.kinds())?;
         let directory = self.stream_directory(&definition.name);
-        fs::create_dir_all(&directory)
+        disruptor_engine::files::create_directories(&directory)
             .map_err(|error| vec![Problem::new(format!("cannot create {}: {error}", directory.display()))])?;
         Ok(options)
     }

@@ -122,8 +122,9 @@ impl Positions {
         let directory = self.file.parent().expect("the file is in a directory");
         // Don't create the parent directories, because the pipeline may have been deleted.
         match fs::create_dir(directory) {
-            Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
-            _ => {}
+            Ok(()) => disruptor_engine::files::sync_parent(directory)?,
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+            Err(error) => return Err(error),
         }
         disruptor_engine::files::replace(&self.file, text)
     }

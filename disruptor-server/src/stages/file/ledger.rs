@@ -159,8 +159,8 @@ impl Ledger {
     fn create_directory(&self) -> io::Result<()> {
         // The stage of a deleted pipeline may still be stopping, and must not recreate its directory.
         fs::metadata(&self.location.home)?;
-        fs::create_dir_all(self.location.ledger.parent().expect("a file is in a directory"))?;
-        fs::create_dir_all(self.directory())
+        files::create_directories(self.location.ledger.parent().expect("a file is in a directory"))?;
+        files::create_directories(self.directory())
     }
 
     /// Creates the file that will begin with this event. It never replaces a file with data.
