@@ -19,6 +19,9 @@ use super::types::{Key, Members};
 const SEARCH_DELAY: Duration = Duration::from_millis(5);
 const MAX_SEARCH_DELAY: Duration = Duration::from_secs(1);
 
+/// How long a follower waits for a commit, before it asks for one.
+const COMMIT_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// How long an election gets before the next one interrupts it.
 const ELECTION_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(3));
 
@@ -188,6 +191,23 @@ impl Replica {
         }
     }
 
+    /// Returns once the log has had entries for a while, and has heard of no commit. A leader announces each
+    /// commit only once, so a broken connection or a restart can lose the last one.
+    async fn miss_commit(&self) {
+        let log = &self.machine.log;
+        loop {
+            let committed = log.state().committed;
+            if committed >= log.state().last() {
+                log.activity()[3].notified().await;
+                continue;
+            }
+            sleep(COMMIT_TIMEOUT).await;
+            if log.state().committed == committed {
+                return;
+            }
+        }
+    }
+
     /// Watches a leader until it is gone. Returns whether it has ever replied.
     async fn follow(&self, leader: &Standing) -> io::Result<bool> {
         let Ok(peer) = self.node.peers.get(leader.member.disk) else { return Ok(false) };
@@ -210,6 +230,11 @@ impl Replica {
                 reply = self.call(&peer, Call::Watch(report, known)) => reply,
                 () = self.wait_until(|| is_replaced() && known.is_some() || self.leading().is_some()) => break,
                 _ = reports.changed() => continue,
+                () = self.miss_commit(), if known.is_some() => {
+                    // The leader greets a new follower with its commit.
+                    known = None;
+                    continue;
+                }
             };
             let Ok(Reply::View(view, end)) = reply else { break };
             known = Some(view);

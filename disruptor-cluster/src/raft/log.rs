@@ -40,8 +40,8 @@ struct Shared {
     wal: Mutex<Wal>,
     world: Arc<dyn World>,
     stream: Arc<WriteAhead>,
-    /// One for each of the three tasks that rest while nothing happens.
-    activity: [Notify; 3],
+    /// One for each of the four tasks that rest while nothing happens.
+    activity: [Notify; 4],
 }
 
 #[derive(Default)]
@@ -185,7 +185,7 @@ impl Log {
         &self.0.stream
     }
 
-    pub(super) fn activity(&self) -> &[Notify; 3] {
+    pub(super) fn activity(&self) -> &[Notify; 4] {
         &self.0.activity
     }
 
