@@ -25,6 +25,7 @@ mod embedded;
 mod follower;
 mod founding;
 mod group;
+mod heal;
 mod identity;
 mod leader;
 mod link;

@@ -7,7 +7,7 @@
 
 use std::fs;
 use std::io::{self, ErrorKind};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use disruptor_engine::replica::{self, NoteWatch, Source, WriteAhead};
@@ -74,7 +74,7 @@ impl Site {
             return self.open(Repair::Nothing, say);
         }
         let (path, is_new) = (self.raft().join(checkpoint::FILE), !self.directory.join("journal").exists());
-        create_directory(&self.raft())?;
+        files::create_directories(&self.raft())?;
         let (disk, births) =
             (self.node.identity.id(), [self.node.identity.birth, self.node.world.birth(&self.raft())]);
         let (stored, mut reason) = match read_file::<Checkpoint>(&path) {
@@ -109,8 +109,13 @@ impl Site {
             None => renew(reason, say)?,
         };
         NatsCheckpoint::read(&self.directory, self.id).map_err(io::Error::other)?;
-        let stream =
-            self.options.clone().write_ahead(REPLICATE).open(&self.directory).map_err(io::Error::other)?;
+        let stream = match self.options.clone().write_ahead(REPLICATE).open(&self.directory) {
+            Ok(stream) => stream,
+            Err(error) => {
+                self.heal(error, &checkpoint, say)?;
+                return self.open(repair, say);
+            }
+        };
         if stream.committed() < checkpoint.applied.next {
             checkpoint = renew(Some("its journal has lost events"), say)?;
         }
@@ -145,7 +150,7 @@ impl Site {
         Ok(Store { stream, machine, notes, replica, past })
     }
 
-    fn set_aside(&self, reason: &str, say: &mut dyn FnMut(String)) -> io::Result<PathBuf> {
+    pub(super) fn set_aside(&self, reason: &str, say: &mut dyn FnMut(String)) -> io::Result<PathBuf> {
         let aside = move_aside(&self.directory)?;
         say(format!("moved this server's replica to {}: {reason}", aside.display()));
         Ok(aside)
@@ -164,7 +169,7 @@ impl Site {
         let aside = if is_empty { move_aside(&self.directory)? } else { self.set_aside(reason, say)? };
         NatsCheckpoint::read(&self.directory, self.id).map_err(io::Error::other)?;
         drop(self.options.clone().first_sequence(first).open(&self.directory).map_err(io::Error::other)?);
-        create_directory(&self.raft())?;
+        files::create_directories(&self.raft())?;
         let log = log_name(stored.replica);
         files::rename(&aside.join(RAFT_DIRECTORY).join(&log), &self.raft().join(log))?;
         let births = [stored.births[0], self.node.world.birth(&self.raft())];
@@ -184,18 +189,6 @@ impl Site {
             }
         }
     }
-}
-
-fn create_directory(path: &Path) -> io::Result<()> {
-    if !path.is_dir() {
-        fs::create_dir_all(path)?;
-        path.ancestors()
-            .skip(1)
-            .take(2)
-            .filter(|it| it.is_dir())
-            .try_for_each(|it| fs::File::open(it)?.sync_all())?;
-    }
-    Ok(())
 }
 
 impl Store {

@@ -69,8 +69,8 @@ impl Wal {
         let disk_bytes = disk.map_or(u64::MAX, |it| it.f_blocks.saturating_mul(it.f_frsize));
         let options =
             Options::new().start_small(true).fill_disk_closely(true).check(Check::Tail).keep_from(from);
-        let options =
-            options.retention(Retention::Size(KEPT_BYTES.min(disk_bytes / 64))).publish_progress(false);
+        // Its progress file shows whether a damaged last record was durable, and so perhaps acknowledged.
+        let options = options.retention(Retention::Size(KEPT_BYTES.min(disk_bytes / 64)));
         let mut journal = options.open_suspended(directory).map_err(failure)?;
         let next = journal.next_sequence();
         if next < end {

@@ -28,6 +28,8 @@ pub(super) enum Defect {
         files: Vec<String>,
         /// The first of the server's starts that may have seen it.
         start: usize,
+        /// Whether the cluster must repair all of it by itself.
+        heals: bool,
     },
 }
 
@@ -41,9 +43,9 @@ impl Server {
     /// Whether a text, or the server's log, names its defect.
     pub(super) fn has_named_defect(&self, text: &str) -> bool {
         let (start, words) = match &*self.defect.borrow() {
-            None => return false,
+            None | Some(Defect::Damage { heals: true, .. }) => return false,
             Some(Defect::OwnLoopback) => (0, vec!["loopback".into(), "127.0.1.1".into()]),
-            Some(Defect::Damage { files, start }) => (*start, [&files[..], &["damage".into()]].concat()),
+            Some(Defect::Damage { files, start, .. }) => (*start, [&files[..], &["damage".into()]].concat()),
         };
         let text = self.output(start) + text;
         words.iter().any(|word| text.contains(word))
@@ -135,12 +137,14 @@ impl Cluster {
         // A short name, such as `owner`, could be a word of any message.
         let name = path.rsplit('/').next().filter(|name| name.contains('.')).unwrap_or(path);
         let earlier = server.defect.take();
+        let is_first = !matches!(earlier, Some(Defect::Damage { .. }));
+        let heals = damage.heals && !damage.live && !is_single && !self.is_on_nats() && is_first;
         let (mut files, start) = match earlier {
-            Some(Defect::Damage { files, start }) => (files, start),
+            Some(Defect::Damage { files, start, .. }) => (files, start),
             _ => (Vec::new(), server.starts() - usize::from(server.process().is_some())),
         };
         files.push(name.to_owned());
-        server.defect.replace(Some(Defect::Damage { files, start }));
+        server.defect.replace(Some(Defect::Damage { files, start, heals }));
         if is_single {
             self.await_report(server).await;
         }

@@ -63,7 +63,7 @@ impl Cluster {
 
         for server in self.members() {
             server.forgotten.take();
-            if !self.setup.no_writeback {
+            if self.setup.writeback {
                 server.host.disk.flush().expect("its files are readable");
             }
         }

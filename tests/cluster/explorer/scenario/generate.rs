@@ -61,6 +61,11 @@ const ACTIONS: &[Kind] = &[
         Needs::Nothing,
         &["damage {one} {harm} {file} {||--last|--last|--at {8|20|50}} {||--live}{start}"],
     ),
+    kind(
+        4,
+        Needs::Cluster,
+        &["damage {one} {harm} {orders/stream|list}/{journal|raft}/*.segment --last --heals"],
+    ),
     kind(12, Needs::Single, &["damage a {harm} {file} {||--last}"]),
     kind(5, Needs::Cluster, &["wipe {one}{start}", "wipe {one}{start}", "move-out {one} {|{pipeline}}"]),
     kind(3, Needs::Cluster, &["copy {one} {one}{start}", "revert {one} {time}", "copy-all"]),
@@ -156,7 +161,7 @@ impl Draw {
         self.option(25, "cores {1|8}");
         self.option(30, "sync {100us|5ms|30ms}");
         self.option(20, "stalls");
-        self.option(5, "no-writeback");
+        self.option(20, "writeback");
         self.option(15, "configured");
         self.option(35, "retention {retention}");
         self.option(30, "routes {all|{retention}}");

@@ -49,10 +49,10 @@ pub(crate) struct Setup {
     pub(crate) stalls: bool,
     #[arg(long)]
     pub(crate) no_balance: bool,
-    /// Let only the programs' own syncs make anything durable. Otherwise the kernel writes all back whenever
-    /// the cluster has settled
+    /// Let the kernel write all back whenever the cluster has settled. Otherwise only the programs' own syncs
+    /// make anything durable
     #[arg(long)]
-    pub(crate) no_writeback: bool,
+    pub(crate) writeback: bool,
     /// Continue as soon as `voters` shows a new disk, or a converted server has started on NATS. Otherwise the
     /// operator waits for some seconds more
     #[arg(long)]
@@ -379,6 +379,9 @@ pub(crate) struct Damage {
     pub(crate) at: Option<usize>,
     #[arg(long)]
     pub(crate) live: bool,
+    /// A cluster on Raft must repair it with no operator
+    #[arg(long)]
+    pub(crate) heals: bool,
 }
 
 #[derive(Clone, Copy, Default, Args)]
