@@ -418,9 +418,6 @@ fn recover(options: Options, directory: &Path) -> Result<Recovered, Error> {
     };
     let shared = Arc::new(Shared::new(next));
     shared.keep_from(options.keep_from);
-    shared.set_progress(
-        options.publishes_progress.then(|| ProgressFile::open(directory, survey.journal)).transpose()?,
-    );
     let locked = Locked { options, lock, journal: survey.journal, shared, start, expiry };
     Ok(Recovered {
         locked,
@@ -444,6 +441,9 @@ impl Locked {
     fn open(self, directory: Directory, segments: Segments) -> Result<Journal, Error> {
         let Self { options, lock, journal, shared, start, expiry } = self;
         let Segments { full, current, prepared } = segments;
+        // This comes before the helper, which uses the same temporary name as a file that is unshared.
+        let progress = options.publishes_progress.then(|| ProgressFile::open(&directory, journal));
+        let progress = progress.transpose()?;
         let factory = SegmentFactory::new(&options, &directory, journal);
         let helper = Helper::start(&options, factory, &shared, &current, full, prepared)?;
         let config = WriterConfig {
@@ -456,6 +456,8 @@ impl Locked {
         let mut writer = Writer::new(&config, start, current, helper, shared)?;
         let last_written = expiry.as_ref().and_then(|it| it.last_written(&writer.segment_events()));
         writer.mark(Kind::Opened, last_written)?;
+        // Before its first mark, a new journal has no frame with the sequence that the file would record.
+        writer.shared().set_progress(progress);
         Ok(Journal {
             writer,
             directory,

@@ -9,12 +9,17 @@ use disruptor_journal::Error as JournalError;
 use disruptor_journal::tools::Truncation;
 
 use super::checkpoint::Checkpoint;
+use super::message::Past;
 use super::store::Site;
 
 /// Whether the events from `end` on are also in this replica's log, or on another voter.
 fn has_other_copy(checkpoint: &Checkpoint, end: Option<Sequence>) -> bool {
     let applied = &checkpoint.applied;
-    let is_in_log = applied.last.is_some() && end >= Some(applied.next);
+    if applied.last.is_none() {
+        // Only a stream that came with events of its own has some that no log has brought.
+        return matches!(checkpoint.past, Past::Nothing | Past::Raft(_));
+    }
+    let is_in_log = end >= Some(applied.next);
     is_in_log || applied.members.1.voting().any(|(voter, _)| voter != checkpoint.replica)
 }
 
@@ -52,5 +57,30 @@ impl Site {
             Err(JournalError::Damaged(_) | JournalError::NoJournal { .. }) => Ok(None),
             Err(error) => Err(io::Error::other(error)),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::types::{Applied, Id, Member, Members};
+
+    /// Replica 1 has applied the events below 10.
+    fn checkpoint(voters: &[u64]) -> Checkpoint {
+        let member = |id: &u64| (*id, Member { disk: *id, name: id.to_string() });
+        let last = Some(Id { term: 1, leader: 1, index: 5 });
+        let members = (last, Members::of_voters(voters.iter().map(member).collect()));
+        let applied = Applied { last, members, next: 10, ..Applied::default() };
+        Checkpoint { replica: 1, applied, ..Checkpoint::default() }
+    }
+
+    #[test]
+    fn the_only_copy_of_an_event_is_never_cut_off() {
+        assert!(has_other_copy(&checkpoint(&[1, 2, 3]), None));
+        assert!(has_other_copy(&checkpoint(&[1]), Some(10)));
+        assert!(!has_other_copy(&checkpoint(&[1]), Some(9)));
+        assert!(!has_other_copy(&checkpoint(&[1]), None));
+        assert!(has_other_copy(&Checkpoint::default(), None));
+        assert!(!has_other_copy(&Checkpoint { past: Past::Local, ..Checkpoint::default() }, Some(0)));
     }
 }

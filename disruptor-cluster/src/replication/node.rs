@@ -362,8 +362,8 @@ impl Node {
         let has_cut_events = std::fs::read_dir(&journal).into_iter().flatten().flatten().any(is_cut);
         if !has_cut_events && self.open().is_ok_and(is_empty) {
             // The replica is empty, so there is nothing to move aside. Delete its journal, because an
-            // existing journal's first sequence can't be changed.
-            // A crash must not leave half of it, which would count as damage.
+            // existing journal's first sequence can't be changed. Half of one would count as damaged, so it
+            // is renamed first.
             super::move_aside(&journal)
                 .and_then(std::fs::remove_dir_all)
                 .map_err(|error| self.failed(&error))?;

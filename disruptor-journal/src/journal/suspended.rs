@@ -67,6 +67,10 @@ impl Options {
 
 impl Recovered {
     fn suspended(self) -> Result<Suspended, Error> {
+        let Locked { options, journal, shared, .. } = &self.locked;
+        if options.publishes_progress {
+            ProgressFile::open(&self.directory, *journal)?.write(shared.durable());
+        }
         Suspended::new(self.locked, &self.directory, self.segments)
     }
 }
@@ -209,9 +213,6 @@ impl Suspended {
         let (factory, current) = self.lock_unchanged()?;
         let Self { locked, full, prepared, .. } = self;
         let prepared = prepared.map(|prepared| prepared.open(&factory)).transpose()?;
-        if locked.options.publishes_progress {
-            locked.shared.set_progress(Some(ProgressFile::open(&factory.directory, locked.journal)?));
-        }
         locked.open(factory.directory, Segments { full, current, prepared })
     }
 

@@ -121,7 +121,9 @@ impl Truncation {
     /// # Errors
     /// [`Error::Io`]
     pub fn apply(self) -> Result<Cut, Error> {
-        end_followers(self.path.directory(), self.journal, self.end)?;
+        // If no frame stays, nothing can show that the journal has got that far.
+        let progress = if self.offset == HEAD { 0 } else { self.end };
+        end_followers(self.path.directory(), self.journal, progress)?;
         let mut kept = Vec::new();
         // Start with the last file, so that an interruption leaves no gap.
         for path in self.behind.iter().rev().chain(&self.snapshots) {
