@@ -312,7 +312,7 @@ fn a_read_only_journal_can_be_read_and_refuses_writers() {
 #[test]
 fn a_journal_that_never_got_its_first_mark_is_not_damaged() {
     let scratch = common::scratch();
-    faults::fail(scratch.path(), "frame.write.before", 1, EIO);
+    faults::fail(scratch.path(), "frame.write.before", 0, EIO);
     small().first_sequence(7).open(scratch.path()).expect_err("the mark can't be written");
     faults::mend(scratch.path());
     assert_eq!(small().first_sequence(7).open(scratch.path()).expect("opened").next_sequence(), 7);
