@@ -37,7 +37,6 @@ const UNTRACED: &[i64] = &[
     libc::SYS_mprotect, libc::SYS_mremap, libc::SYS_munlock, libc::SYS_munmap,
     // Signals.
     libc::SYS_rt_sigaction, libc::SYS_rt_sigprocmask, libc::SYS_rt_sigreturn, libc::SYS_sigaltstack,
-   
     // The process itself.
     libc::SYS_arch_prctl, libc::SYS_capget, libc::SYS_capset, libc::SYS_clock_getres, libc::SYS_execve,
     libc::SYS_getegid, libc::SYS_geteuid, libc::SYS_getgid, libc::SYS_getgroups, libc::SYS_getpid,

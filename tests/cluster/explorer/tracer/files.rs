@@ -114,8 +114,9 @@ impl Thread {
             }
             return Ok(Answer::ByKernel);
         }
-        if self.read_path(name.1)?.starts_with("/dev") {
-            // `/dev/stderr` is the file with the process's output, which a shell would truncate.
+        let path = self.read_path(name.1)?;
+        if path == Path::new("/dev/stdout") || path == Path::new("/dev/stderr") {
+            // That is the file with the process's output, which a shell would truncate.
             let flags = (flags - OFlag::O_TRUNC - OFlag::O_CREAT) | OFlag::O_APPEND;
             let arguments = [name.1, flags.bits() as u64, 0, 0, 0, 0];
             return self.perform_instead(libc::SYS_open, arguments).map(Answer::Value);
