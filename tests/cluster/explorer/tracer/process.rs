@@ -71,6 +71,8 @@ pub(crate) struct Process {
     pub(super) futex_waiters: RefCell<Vec<FutexWaiter>>,
     /// Whether the main thread may have a signal that it hasn't handled.
     pub(super) has_signal: Cell<bool>,
+    /// How often the watchdog has stopped one of its threads.
+    pub(super) spins: Cell<u32>,
     is_paused: Cell<bool>,
     exit: Cell<Option<Exit>>,
 }
@@ -90,6 +92,7 @@ impl Process {
             tasks: RefCell::default(),
             futex_waiters: RefCell::default(),
             has_signal: Cell::new(false),
+            spins: Cell::new(0),
             is_paused: Cell::new(false),
             exit: Cell::new(None),
         });

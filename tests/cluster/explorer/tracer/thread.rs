@@ -32,6 +32,9 @@ const CALLS_PER_TURN: u32 = 6;
 const CALLS_PER_STALL: u32 = 1_000;
 const MAX_STALL_TIME: Duration = Duration::from_millis(30);
 
+/// How often the pause after a stop by the watchdog doubles.
+const MAX_SPIN_DOUBLINGS: u32 = 12;
+
 const PAGE_BYTES: u64 = 4_096;
 const SYSCALL_BYTES: u64 = 2;
 
@@ -110,7 +113,9 @@ impl Thread {
                     continue;
                 }
                 Stop::Spinning => {
-                    sleep(MAX_STALL_TIME).await;
+                    // Each stop costs seconds of real time, and the loop may have no end.
+                    self.process.spins.update(|spins| (spins + 1).min(MAX_SPIN_DOUBLINGS));
+                    sleep(MAX_STALL_TIME * (1 << self.process.spins.get())).await;
                     continue;
                 }
                 Stop::ThreadEnded => {
