@@ -86,9 +86,20 @@ impl Thread {
         DONE
     }
 
-    fn bind_to(&self, socket: &File, mut address: SocketAddrV4) -> Result<SocketAddrV4, Errno> {
+    /// The ephemeral ports wrap around, so a socket that has lasted may still have the next one.
+    fn bind_to_any_port(&self, socket: &File, ip: Ipv4Addr) -> Result<SocketAddrV4, Errno> {
+        for _ in 0..u16::MAX {
+            match self.bind_to(socket, SocketAddrV4::new(ip, self.network().ephemeral_port())) {
+                Err(Errno::EADDRINUSE) => {}
+                bound => return bound,
+            }
+        }
+        Err(Errno::EADDRINUSE)
+    }
+
+    fn bind_to(&self, socket: &File, address: SocketAddrV4) -> Result<SocketAddrV4, Errno> {
         if address.port() == 0 {
-            address.set_port(self.network().ephemeral_port());
+            return self.bind_to_any_port(socket, *address.ip());
         }
         let name = bound_name(self.host(), socket::getsockopt(socket, sockopt::SockType)?, address);
         socket::bind(socket.as_raw_fd(), &name)?;
@@ -100,7 +111,7 @@ impl Thread {
         let (socket, network, host) = (self.own_socket()?, self.network(), self.host());
         let source = match own_address(&socket) {
             Some(source) => source,
-            None => self.bind_to(&socket, network.source(host, target))?,
+            None => self.bind_to_any_port(&socket, *network.source(host, target).ip())?,
         };
         // Programs connect a UDP socket only to learn their own address.
         if socket::getsockopt(&socket, sockopt::SockType)? == SockType::Datagram {
@@ -166,7 +177,8 @@ impl Thread {
         let target = if address == 0 { None } else { self.read_address(address)? };
         let Some(target) = target else { return self.write_without_blocking(&socket, flags).await };
         let usual = self.network().source(self.host(), target);
-        let mut source = own_address(&socket).map_or_else(|| self.bind_to(&socket, usual), Ok)?;
+        let mut source =
+            own_address(&socket).map_or_else(|| self.bind_to_any_port(&socket, *usual.ip()), Ok)?;
         if source.ip().is_unspecified() {
             source.set_ip(*usual.ip());
         }
