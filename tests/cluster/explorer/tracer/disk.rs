@@ -17,7 +17,8 @@ use super::namespaces::mount_memory;
 use super::tasks::{announce, up_to};
 
 /// Only written data takes memory.
-pub(super) const DISK_BYTES: u64 = 4 << 30;
+/// JetStream reserves 1 GiB for each pipeline by default.
+pub(super) const DISK_BYTES: u64 = 64 << 30;
 
 const MAX_SLOW_SYNC_TIME: Duration = Duration::from_millis(700);
 
