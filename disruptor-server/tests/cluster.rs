@@ -439,9 +439,15 @@ fn a_leader_with_https_is_trusted_through_its_private_authority() {
             config["server"]["cluster"]["bootstrap_expect"] = 1.into();
             config["pipelines"] = json!([{"name": "orders", "consistency": "quorum"}]);
         });
-        // Start `b` only after `a` has created the pipeline, so that `a` becomes the leader.
-        let has_replica = |file| directory.join("a/orders/stream").join(file).exists();
-        until("`a` has a replica", || ["replica.json", "raft"].into_iter().any(has_replica));
+        // Start `b` only after `a` has founded the pipeline alone, so that `a` is the leader.
+        let stream = directory.join("a/orders/stream");
+        let has_records = |log: std::fs::DirEntry| {
+            disruptor_journal::Reader::open(log.path()).is_ok_and(|log| log.next_sequence() > 0)
+        };
+        until("`a` has founded the pipeline", || match std::fs::read_dir(stream.join("raft")) {
+            Ok(files) => files.flatten().any(has_records),
+            Err(_) => pair.nats.is_some() && stream.join("replica.json").exists(),
+        });
         let ca_file = write("ca.pem", authority().pem());
         pair.start(B, |config| config["server"]["cluster"]["ca_file"] = json!(ca_file));
         pair.wait(B, "/api/v1/cluster", |cluster| cluster["pipelines"][0]["leader"] == "a");

@@ -264,6 +264,9 @@ fn a_diverged_replica_raises_an_alert_and_does_not_lead_until_it_is_repaired() {
         assert_eq!(last["reply"], 15);
         trio.wait(1, "/api/v1/cluster", |cluster| cluster["pipelines"][0]["leader"] == "c");
 
+        // A server that stops before it has written this file keeps its wrong outputs.
+        let marker = trio.data(1).join("sum-outputs/stream/diverged");
+        until("the server has recorded the divergence", || marker.exists());
         trio.stop(1);
         trio.set_error(1, 0);
         trio.start(1);
