@@ -161,7 +161,8 @@ impl Draw {
         self.option(25, "cores {1|8}");
         self.option(30, "sync {100us|5ms|30ms}");
         self.option(20, "stalls");
-        self.option(20, "writeback");
+        // The last release doesn't sync its new directories.
+        self.option(if has_release { 100 } else { 20 }, "writeback");
         self.option(15, "configured");
         self.option(35, "retention {retention}");
         self.option(30, "routes {all|{retention}}");
