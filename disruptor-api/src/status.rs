@@ -57,9 +57,30 @@ pub struct Overview {
     /// The disk that holds the data directory, if the operating system reports its size.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk: Option<DiskStatus>,
+    /// The checks and repairs of all files on this server.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scrub: Option<ScrubStatus>,
     /// The role of the request's token: `read`, `write` or `admin`. Absent if the server has no tokens.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub role: Option<String>,
+}
+
+/// What the scrub, which reads all files in the background, has done since the server started.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[non_exhaustive]
+pub struct ScrubStatus {
+    /// Every file has been found intact at this time or later. Absent until then.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "utoipa", schema(example = "2026-12-20T21:39:00Z"))]
+    pub checked_at: Option<String>,
+    /// The events that the last pass couldn't compare with another replica, because none had them or responded.
+    pub uncompared_events: u64,
+    /// The number of repairs.
+    pub repairs: u64,
+    /// What was repaired last.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_repair: Option<String>,
 }
 
 /// The size and the free space of a disk.
@@ -163,6 +184,9 @@ pub struct PipelineStatus {
     /// The disk space of the pipeline's files in bytes, measured every 10 s. Only the overview has this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_bytes: Option<u64>,
+    /// The checks and repairs of the pipeline's files on this server. Only the overview has this field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scrub: Option<ScrubStatus>,
     /// The stages, upstream first.
     pub stages: Vec<StageStatus>,
     /// The pipeline's inputs.

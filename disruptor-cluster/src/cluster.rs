@@ -10,7 +10,7 @@ use crate::blocking::outside_runtime;
 use crate::listing::{List, Listing, Slot};
 use crate::nats::Nats;
 use crate::raft::{Embedded, Key, RaftSettings, Recovered};
-use crate::replication::{Consistency, Host, Replication};
+use crate::replication::{Consistency, Details, Host, Replication};
 use crate::{Access, Error, Settings};
 
 /// A node's part in a cluster, which its replicated streams share.
@@ -226,6 +226,19 @@ impl Cluster {
     /// Returns [`Error::Unavailable`] if a chosen node doesn't respond, and [`Error::Refused`] on NATS.
     pub fn recover(&self) -> Result<Vec<Recovered>, Error> {
         self.raft("recover the cluster")?.recover()
+    }
+
+    /// On Raft, returns the state of this node's replica of the list of pipelines.
+    #[must_use]
+    pub fn list_details(&self) -> Option<Details> {
+        if let Backend::Raft(raft) = &self.0 { raft.list_details() } else { None }
+    }
+
+    /// On Raft, begins a check of this node's replica of the list of pipelines, which repairs itself if the
+    /// check finds damage.
+    #[must_use]
+    pub fn scrub_list(&self) -> Option<disruptor_engine::Scrub> {
+        if let Backend::Raft(raft) = &self.0 { raft.scrub_list() } else { None }
     }
 
     /// Checks that the other nodes could go on if this one [left](Self::leave).

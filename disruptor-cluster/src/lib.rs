@@ -73,6 +73,7 @@ mod nats;
 mod presence;
 mod provision;
 mod raft;
+mod repair;
 pub mod replication;
 mod requests;
 mod settings;

@@ -3,6 +3,7 @@
 //! The payload of a dead letter is the sequence (8 bytes), the consumer's name and the reason (each with a
 //! length of 2 bytes), and the event as it was stored.
 
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use disruptor_runtime::Sequence;
@@ -108,8 +109,10 @@ impl DeadLetters {
         let options = Options::new().ring(64).window(1 << 20).max_event(max_bytes);
         let options = options.memory(core.options.memory.clone());
         let options = options.segment_size(segment_bytes.clamp(16 << 20, 1 << 30));
-        let options = Options { idle: core.options.idle.clone(), is_nested: true, ..options };
-        let stream = core.consumers.fence.guard(|| options.open(core.directory.join(DIRECTORY)))?;
+        let findings = Some(Arc::clone(core.findings()));
+        let options = Options { idle: core.options.idle.clone(), is_nested: true, findings, ..options };
+        let opened = core.consumers.fence.guard(|| options.open(core.directory.join(DIRECTORY)));
+        let stream = opened.map_err(|error| core.noticed(error))?;
         *open = Some(stream.clone());
         Ok(Self { stream })
     }

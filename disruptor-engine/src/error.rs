@@ -30,6 +30,20 @@ pub enum Error {
         /// What is wrong with it.
         reason: &'static str,
     },
+    /// A file has lost contents that can't be rebuilt.
+    #[error(
+        "{} {reason}; restore it from a backup, or delete {} to go on without it",
+        path.display(),
+        witness.display()
+    )]
+    Lost {
+        /// The file.
+        path: PathBuf,
+        /// What is wrong with it.
+        reason: &'static str,
+        /// The file or directory that shows the loss.
+        witness: PathBuf,
+    },
     /// The order of the consumers is invalid.
     #[error("the order of consumers `{order}` is wrong\n{problems}")]
     Order {

@@ -2,9 +2,9 @@
 //! undo every write that wasn't synced.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind};
+use std::io::{self, BufRead, BufReader, ErrorKind, Read};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use disruptor_runtime::Sequence;
 
@@ -154,23 +154,124 @@ pub fn sync_parent(path: &Path) -> io::Result<()> {
     disk::sync_directory(directory.unwrap_or(Path::new(".")))
 }
 
-/// Makes the removal of a directory's entries durable.
-pub(crate) fn sync_directory(directory: &Path) -> Result<(), Error> {
-    disk::sync_directory(directory).map_err(Error::io("sync", directory))
-}
-
 /// Returns the contents that [`replace_checksummed`] has written, or `None` if there is no such file.
 pub(crate) fn read(path: &Path) -> Result<Option<Vec<u8>>, Error> {
     let mut bytes = match fs::read(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         read => read.map_err(Error::io("read", path))?,
     };
-    let is_whole = bytes.len() >= 4 && bytes[..4] == crc32c::crc32c(&bytes[4..]).to_le_bytes();
-    if !is_whole {
-        return Err(Error::Damaged { path: path.to_owned(), reason: "its checksum is wrong" });
-    }
+    check(path, &bytes)?;
     bytes.drain(..4);
     Ok(Some(bytes))
+}
+
+/// Checks the bytes of a file that [`replace_checksummed`] has written.
+pub(crate) fn check(path: &Path, bytes: &[u8]) -> Result<(), Error> {
+    if bytes.len() < 4 || bytes[..4] != crc32c::crc32c(&bytes[4..]).to_le_bytes() {
+        return Err(Error::Damaged { path: path.to_owned(), reason: "its checksum is wrong" });
+    }
+    Ok(())
+}
+
+/// Checks a file like [`read`] and [`check_not_lost`], without holding it in memory. Returns its size.
+pub(crate) fn verify(path: &Path) -> Result<u64, Error> {
+    const READ_BYTES: usize = 256 << 10;
+    let file = match File::open(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return check_not_lost(path).map(|()| 0),
+        opened => opened.map_err(Error::io("open", path))?,
+    };
+    let (mut reader, mut stored) = (BufReader::with_capacity(READ_BYTES, file), Vec::new());
+    (&mut reader).take(4).read_to_end(&mut stored).map_err(Error::io("read", path))?;
+    let (mut checksum, mut size) = (0, 0);
+    loop {
+        let bytes = reader.fill_buf().map_err(Error::io("read", path))?;
+        let count = bytes.len();
+        if count == 0 {
+            break;
+        }
+        checksum = crc32c::crc32c_append(checksum, bytes);
+        size += count as u64;
+        reader.consume(count);
+    }
+    if stored != checksum.to_le_bytes() {
+        return Err(Error::Damaged { path: path.to_owned(), reason: "its checksum is wrong" });
+    }
+    Ok(size)
+}
+
+/// Returns the empty file that shows that this file has been written.
+#[must_use]
+pub fn witness(path: &Path) -> PathBuf {
+    path.with_extension("written")
+}
+
+/// Records that a file has been durably written, so that [`check_not_lost`] notices its loss. If this fails,
+/// or a crash undoes it, the next call tries again.
+pub fn add_witness(path: &Path) {
+    let witness = witness(path);
+    if !witness.exists() {
+        let _ = disk::create(&witness);
+    }
+}
+
+/// Must be called before a file with a witness is removed or renamed.
+///
+/// # Errors
+/// Returns the OS error.
+pub fn remove_witness(path: &Path) -> io::Result<()> {
+    match fs::remove_file(witness(path)) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        removed => removed.and_then(|()| sync_parent(path)),
+    }
+}
+
+/// Checks that a file exists if it has a witness.
+///
+/// # Errors
+/// Returns [`Error::Lost`] if it is missing.
+pub fn check_not_lost(path: &Path) -> Result<(), Error> {
+    let witness = witness(path);
+    if witness.exists() && path.try_exists().is_ok_and(|exists| !exists) {
+        return Err(Error::Lost { path: path.to_owned(), reason: "is missing", witness });
+    }
+    Ok(())
+}
+
+/// The last line of sealed text: a character for each bit of a checksum, and a line feed.
+const SEAL_BYTES: usize = 33;
+
+/// Appends a checksum to text such as JSON, as a line of spaces and tabs. Other readers, including earlier
+/// releases, take it for white space.
+#[must_use]
+pub fn seal(text: &[u8]) -> Vec<u8> {
+    let mut sealed = text.to_vec();
+    if !sealed.ends_with(b"\n") {
+        sealed.push(b'\n');
+    }
+    let checksum = crc32c::crc32c(&sealed);
+    sealed.extend((0..32).map(|bit| if checksum >> bit & 1 == 1 { b'\t' } else { b' ' }));
+    sealed.push(b'\n');
+    sealed
+}
+
+/// Reads a file, and returns its text without the [seal], if it has one.
+///
+/// # Errors
+/// Returns [`ErrorKind::InvalidData`] if the text doesn't match its seal, or else the OS error.
+pub fn read_sealed(path: &Path) -> io::Result<Vec<u8>> {
+    let mut bytes = fs::read(path)?;
+    let Some((text, last_line)) = bytes.split_last_chunk::<SEAL_BYTES>() else { return Ok(bytes) };
+    let is_blank = last_line[..SEAL_BYTES - 1].iter().all(|byte| b" \t".contains(byte));
+    if !is_blank || !last_line.ends_with(b"\n") {
+        return Ok(bytes);
+    }
+    if seal(text) != bytes {
+        let reason =
+            "it is damaged, or was edited: if its contents are right, remove its last line, which is blank";
+        return Err(io::Error::new(ErrorKind::InvalidData, reason));
+    }
+    bytes.truncate(bytes.len() - SEAL_BYTES);
+    Ok(bytes)
 }
 
 /// Returns the sequence at the start of a checksummed file's contents, or `None` if there is no such file.
@@ -200,6 +301,22 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;
+
+    #[test]
+    fn no_changed_bit_gives_sealed_json_another_value() {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let (path, text) = (scratch.path().join("sealed.json"), b"{\"id\": 17}\n");
+        for intact in [seal(text), text.to_vec()] {
+            fs::write(&path, intact).expect("written");
+            assert_eq!(read_sealed(&path).expect("intact"), text);
+        }
+        for bit in 0..8 * seal(text).len() {
+            let mut flipped = seal(text);
+            flipped[bit / 8] ^= 1 << (bit % 8);
+            fs::write(&path, flipped).expect("written");
+            assert!(read_sealed(&path).map_or(true, |read| read.starts_with(text)), "bit {bit}");
+        }
+    }
 
     #[test]
     fn a_secret_gets_its_mode_despite_a_leftover_that_all_can_read() {

@@ -63,9 +63,10 @@ impl StreamCore {
     pub(crate) fn adopt_history(self: &Arc<Self>, end: Sequence) -> Result<(), Error> {
         let (consumers, mut result) = (&self.consumers, Ok(()));
         // A consumer that is reading has got its events from this stream.
+        consumers.accept_torn_files();
         for named in consumers.all().into_iter().filter(|named| !named.is_read()) {
             let was_ahead = is_ahead(consumers, &named, end);
-            let first = if was_ahead { self.tail().first_sequence()? } else { 0 };
+            let first = if was_ahead { self.first_sequence()? } else { 0 };
             let rolled_back = group::replace(self, &named.name, || roll_back(consumers, &named, first..end));
             if rolled_back.is_err() && named.is_group() {
                 group::seal_in_memory(self, &named, end);

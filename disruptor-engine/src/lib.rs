@@ -15,6 +15,7 @@
 //! | read from another process | [`Reader`] |
 //! | limit the memory of several streams | [`memory`] |
 //! | back up an open stream | [`Stream::back_up`] |
+//! | find damage before it matters | [`Scrub`], [`Stream::damage`] |
 //! | copy a stream to other machines | [`replica`] |
 //! | run handlers that are created anew when they fail | [`Engine`], [`Agent`] |
 //!
@@ -29,6 +30,7 @@ pub mod backup;
 #[cfg(feature = "config")]
 pub mod config;
 mod consumer;
+mod damage;
 mod dead;
 mod envelope;
 mod error;
@@ -50,6 +52,7 @@ mod reader;
 mod registry;
 pub mod replica;
 mod room;
+mod scrub;
 mod stream;
 pub mod supervise;
 #[doc(hidden)]
@@ -62,6 +65,7 @@ pub use agents::{
 };
 pub use attributes::Attributes;
 pub use consumer::{Consumer, Start, Stopper};
+pub use damage::Damage;
 pub use dead::{DeadLetter, DeadLetters};
 pub use disruptor_journal::{BoxError, Retention};
 pub use disruptor_runtime::Sequence;
@@ -75,6 +79,7 @@ pub use idle::{Alarm, IdlePolicy};
 pub use options::Options;
 pub use reader::Reader;
 pub use registry::{ConsumerInfo, HOLD_PREFIX, Outcome};
+pub use scrub::{Scrub, Scrubbed};
 pub use stream::{Condition, Position, Publisher, Receipt, Stream};
 #[doc(hidden)]
 pub use stream::{Cork, corked};

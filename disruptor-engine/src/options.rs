@@ -1,10 +1,12 @@
 //! The options of a stream.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use disruptor_journal::Retention;
 use disruptor_runtime::Sequence;
 
+use crate::damage::Findings;
 use crate::memory::Account;
 use crate::{Error, IdlePolicy, WaitStrategy};
 
@@ -23,6 +25,7 @@ pub struct Options {
     pub(crate) segment_size: u64,
     pub(crate) first_sequence: Sequence,
     pub(crate) retention: Retention,
+    pub(crate) shares_retention: bool,
     pub(crate) keep_at_most: u64,
     pub(crate) order: Option<String>,
     pub(crate) commit_after: Option<String>,
@@ -36,6 +39,8 @@ pub struct Options {
     pub(crate) idle: Option<IdlePolicy>,
     /// Whether another stream's lock protects the directory, so that this stream needs no lock while idle.
     pub(crate) is_nested: bool,
+    /// Where a nested stream reports its damage.
+    pub(crate) findings: Option<Arc<Findings>>,
 }
 
 impl Default for Options {
@@ -49,6 +54,7 @@ impl Default for Options {
             segment_size: 256 << 20,
             first_sequence: 0,
             retention: Retention::All,
+            shares_retention: false,
             keep_at_most: u64::MAX,
             order: None,
             commit_after: None,
@@ -61,6 +67,7 @@ impl Default for Options {
             wait: WaitStrategy::default(),
             idle: None,
             is_nested: false,
+            findings: None,
         }
     }
 }
@@ -91,6 +98,13 @@ impl Options {
     /// if the standby's disk is too full to replicate the progress of those consumers.
     pub fn release_before(self, sequence: Sequence) -> Self {
         Self { released: sequence, ..self }
+    }
+
+    /// Leaves retention to the replica that [leads](crate::Stream::lead), so that all replicas keep the same
+    /// events. The decision is a [note](crate::Stream::save_note), and takes effect once its replication is
+    /// [confirmed](crate::replica::NoteWatch::confirm).
+    pub fn share_retention(self) -> Self {
+        Self { shares_retention: true, ..self }
     }
 
     /// Sets the maximum size of an event with its envelope, in bytes. It is capped to what fits into a

@@ -202,6 +202,20 @@ impl Error {
         matches!(self, Self::Io { source, .. } if matches!(source.kind(), StorageFull | QuotaExceeded))
     }
 
+    /// Returns the file if it is damaged, missing or on a bad block.
+    #[must_use]
+    pub fn damaged_file(&self) -> Option<&Path> {
+        match self {
+            Self::Damaged(damage) => Some(&damage.path),
+            Self::NoJournal { path } => Some(path),
+            Self::Io { action: "read", path, .. } => Some(path),
+            Self::Io { path, source, .. } if source.kind() == io::ErrorKind::NotFound => {
+                path.extension().is_some_and(|extension| extension == "segment").then_some(path)
+            }
+            _ => None,
+        }
+    }
+
     pub(crate) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::Io { action, path: path.to_owned(), source }
     }

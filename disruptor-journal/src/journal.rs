@@ -1,5 +1,6 @@
 //! The journal's writer.
 
+mod idle_expiry;
 mod shared_ring;
 mod stage;
 mod suspended;
@@ -17,7 +18,7 @@ use crate::error::Error;
 use crate::follow::{Location, Tail};
 use crate::format::frame::Kind;
 use crate::format::names::Name;
-use crate::format::progress::ProgressFile;
+use crate::format::progress::{self, ProgressFile};
 use crate::format::ring;
 use crate::format::segment::{self, SegmentHead};
 use crate::lock::WriterLock;
@@ -39,7 +40,7 @@ use crate::writer::{Helper, Segment, SegmentFactory, Segments, Writer, WriterCon
 /// A journal has one writer at a time, which a lock ensures. [`close`](Self::close) it, or drop it.
 #[derive(Debug)]
 pub struct Journal {
-    pub(crate) writer: Writer,
+    pub(crate) writer: idle_expiry::Lendable,
     directory: Directory,
     journal: u64,
     /// The first error. The journal rejects all operations after it.
@@ -55,6 +56,7 @@ pub struct Journal {
     pub(crate) turn: stage::Turn,
     shared_ring: Option<shared_ring::SharedRing>,
     expiry: Option<Expiry>,
+    idle_expiry: Option<idle_expiry::IdleExpiry>,
     options: Options,
     /// `None` once the lock has moved to a [`Suspended`] journal.
     lock: Option<WriterLock>,
@@ -193,7 +195,9 @@ impl Journal {
         let now = SystemTime::now();
         let last_written = self.expiry.as_mut().and_then(|it| it.is_due(events, now));
         let last_written = last_written.or(must_go.then_some(now));
-        self.writer.expire(last_written).map_err(|error| self.fails(error))
+        self.writer.expire(last_written).map_err(|error| self.fails(error))?;
+        // The caller decides by what is expirable now.
+        if self.options.defers_retention { self.writer.helper().wait() } else { Ok(()) }
     }
 
     /// Appends an event. If `end_of_batch` is true, the batch is written and synced. When the call returns,
@@ -341,6 +345,7 @@ impl Journal {
         if std::mem::replace(&mut self.closed, true) {
             return Ok(());
         }
+        self.end_idle_expiry();
         self.recover_from_panic();
         match &self.failed {
             Some(reason) => Err(Error::Failed(reason.clone())),
@@ -416,7 +421,7 @@ fn recover(options: Options, directory: &Path) -> Result<Recovered, Error> {
         first,
         next,
     };
-    let shared = Arc::new(Shared::new(next));
+    let shared = Arc::new(Shared::new(if before.is_empty() { first } else { before[0].first }, next));
     shared.keep_from(options.keep_from);
     let locked = Locked { options, lock, journal: survey.journal, shared, start, expiry };
     Ok(Recovered {
@@ -430,6 +435,7 @@ fn recover(options: Options, directory: &Path) -> Result<Recovered, Error> {
 impl Recovered {
     fn open(self) -> Result<Journal, Error> {
         let mut journal = self.locked.open(self.directory, self.segments)?;
+        progress::write_oldest(&journal.directory, journal.journal, journal.writer.shared().oldest());
         journal.opened = journal.next_sequence();
         (journal.torn, journal.history) = (self.survey.torn, self.survey.segments);
         Ok(journal)
@@ -459,7 +465,7 @@ impl Locked {
         // Before its first mark, a new journal has no frame with the sequence that the file would record.
         writer.shared().set_progress(progress);
         Ok(Journal {
-            writer,
+            writer: writer.into(),
             directory,
             journal,
             failed: None,
@@ -474,6 +480,7 @@ impl Locked {
             turn: stage::Turn::default(),
             shared_ring: None,
             expiry,
+            idle_expiry: None,
             options,
             lock,
         })

@@ -46,6 +46,7 @@ pub struct Options {
     pub(crate) sync: SyncPolicy,
     pub(crate) segment_size: u64,
     pub(crate) retention: Retention,
+    pub(crate) defers_retention: bool,
     pub(crate) keep_at_most: u64,
     pub(crate) keep_from: Sequence,
     pub(crate) first_sequence: Sequence,
@@ -67,6 +68,7 @@ impl Default for Options {
             sync: SyncPolicy::default(),
             segment_size: 256 << 20,
             retention: Retention::default(),
+            defers_retention: false,
             keep_at_most: u64::MAX,
             keep_from: Sequence::MAX,
             first_sequence: 0,
@@ -160,6 +162,15 @@ impl Options {
     #[must_use]
     pub fn retention(mut self, retention: Retention) -> Self {
         self.retention = retention;
+        self
+    }
+
+    /// Makes retention remove only what [`Tail::release_before`](crate::Tail::release_before) has released,
+    /// and report what it would remove as [`Tail::expirable`](crate::Tail::expirable). One replica can then
+    /// decide for all.
+    #[must_use]
+    pub fn defer_retention(mut self, is_on: bool) -> Self {
+        self.defers_retention = is_on;
         self
     }
 

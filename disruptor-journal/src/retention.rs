@@ -22,8 +22,8 @@ pub enum Retention {
     /// remove events that no snapshot covers.
     Size(u64),
     /// Keeps the events that are younger than this age. This may remove events that no snapshot covers.
-    /// A stage applies it after its batches, and a handler also when its wait times out. Otherwise call
-    /// [`Journal::apply_retention`](crate::Journal::apply_retention).
+    /// A [closure stage](crate::Journal::stage) applies it by itself, and a handler after its batches and when
+    /// its wait times out. Otherwise call [`Journal::apply_retention`](crate::Journal::apply_retention).
     Age(Duration),
 }
 
@@ -68,10 +68,13 @@ impl Expiry {
         Some(Self { age, events: first..current.end, noticed, last_turn: None })
     }
 
+    pub(crate) fn turn_interval(&self) -> Duration {
+        (self.age / TURNS_PER_AGE).max(MIN_TURN_INTERVAL)
+    }
+
     /// Whether a stage should apply the retention now.
     pub(crate) fn take_turn(&mut self) -> bool {
-        let interval = (self.age / TURNS_PER_AGE).max(MIN_TURN_INTERVAL);
-        let is_due = self.last_turn.is_none_or(|last| last.elapsed() >= interval);
+        let is_due = self.last_turn.is_none_or(|last| last.elapsed() >= self.turn_interval());
         if is_due {
             self.last_turn = Some(Instant::now());
         }

@@ -22,6 +22,12 @@ pub(crate) struct Shared {
     pins: Mutex<Vec<u64>>,
     /// Retention keeps everything from this sequence on.
     kept_from: AtomicI64,
+    /// Retention has removed nothing from this sequence on.
+    oldest: AtomicI64,
+    /// With [`Options::defer_retention`](crate::Options::defer_retention): the sequence below which retention
+    /// would remove the events, and the one below which it may.
+    expirable: AtomicI64,
+    released: AtomicI64,
     /// The id of the newest segment that a follower has searched for an event, and an index of the frames
     /// that were scanned.
     scanned: Mutex<(u64, Index)>,
@@ -31,9 +37,10 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    /// The state of a journal that is durable up to `next`.
-    pub(crate) fn new(next: Sequence) -> Self {
+    /// The state of a journal that begins at `oldest`, and is durable up to `next`.
+    pub(crate) fn new(oldest: Sequence, next: Sequence) -> Self {
         Self {
+            oldest: oldest.into(),
             written: next.into(),
             durable: next.into(),
             kept_from: Sequence::MAX.into(),
@@ -91,6 +98,37 @@ impl Shared {
     /// Retention keeps everything from this sequence on.
     pub(crate) fn kept_from(&self) -> Sequence {
         self.kept_from.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn oldest(&self) -> Sequence {
+        // SeqCst: pairs with `set_oldest`. Whoever has seen that a file is gone, also sees why.
+        self.oldest.load(Ordering::SeqCst)
+    }
+
+    /// Must be called before the files are removed.
+    pub(crate) fn set_oldest(&self, sequence: Sequence) {
+        // SeqCst: pairs with `oldest`.
+        self.oldest.store(sequence, Ordering::SeqCst);
+    }
+
+    pub(crate) fn expirable(&self) -> Sequence {
+        // Relaxed: the number guards no other data.
+        self.expirable.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_expirable(&self, sequence: Sequence) {
+        // Relaxed: as in `expirable`.
+        self.expirable.store(sequence, Ordering::Relaxed);
+    }
+
+    pub(crate) fn released(&self) -> Sequence {
+        // Relaxed: the number guards no other data.
+        self.released.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_released(&self, sequence: Sequence) {
+        // Relaxed: as in `released`.
+        self.released.store(sequence, Ordering::Relaxed);
     }
 
     /// Records the helper's first error.

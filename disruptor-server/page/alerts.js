@@ -29,6 +29,8 @@ const LABELS = {
   unavailable: "takes no events",
   disk: "disk is nearly full",
   system_limit: "is near a limit of the OS",
+  damaged: "has a damaged file",
+  replicas_differ: "has replicas that differ",
   halted: "has halted",
   stuck: "is stuck",
   no_progress: "makes no progress",

@@ -174,6 +174,7 @@ impl Server {
         };
         let observer =
             Observer::open(Arc::clone(&pipelines), cluster.clone(), std::mem::take(&mut builder.embedded));
+        observer.scrubs.configure(config.options.scrub);
         let app = Arc::new(App::new(
             pipelines,
             cluster,
@@ -243,6 +244,7 @@ impl Server {
         let acceptor = tls::acceptor(config.server.tls.as_ref())?;
         let policy = Policy::new(&config.server, &config.options, &builder.data);
         memory::set_limit(&app.memory, config.options.memory);
+        app.observer.scrubs.configure(config.options.scrub);
         app.pipelines.set_kinds(kinds);
         create_pipelines(app, config)?;
         log_failures(app);

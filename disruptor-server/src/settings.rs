@@ -52,6 +52,9 @@ pub(crate) struct ServerOptions {
     /// How long a pipeline keeps its threads and its queue after its last event. The default is 5 seconds. A
     /// change takes effect at the next start.
     idle_timeout: Option<TimeSpan>,
+    /// How the server reads its files in the background, to find damage while another copy still exists.
+    #[serde(default)]
+    pub(crate) scrub: ScrubOptions,
     /// The secret that signs tickets, at least 16 bytes. Servers with the same secret and the same tokens
     /// accept each other's tickets. By default, a cluster uses `cluster.secrets`, and a single server
     /// generates a secret.
@@ -69,6 +72,22 @@ pub(crate) struct ServerOptions {
 impl ServerOptions {
     pub(crate) fn idle_timeout(&self) -> Duration {
         self.idle_timeout.map_or(Duration::from_secs(5), |timeout| timeout.0)
+    }
+}
+
+/// How the server reads its files in the background.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub(crate) struct ScrubOptions {
+    /// How much it reads each second. The default is 4 MiB, and 0 turns the scrub off.
+    pub(crate) rate: ByteSize,
+    /// The least time between two passes over a pipeline. The default is an hour.
+    pub(crate) interval: TimeSpan,
+}
+
+impl Default for ScrubOptions {
+    fn default() -> Self {
+        Self { rate: ByteSize(4 << 20), interval: TimeSpan(Duration::from_secs(3600)) }
     }
 }
 
@@ -97,6 +116,7 @@ fn add_options(schema: &mut schemars::Schema) {
 /// Also defines the types that only [`ServerOptions`] refers to, because [`add_options`] gets no generator.
 fn limits_schema(generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
     generator.subschema_for::<ServiceOptions>();
+    generator.subschema_for::<ScrubOptions>();
     generator.subschema_for::<Limits>()
 }
 
@@ -114,6 +134,7 @@ pub(crate) struct ServerTable {
     cluster: Option<ClusterTable>,
     memory: Option<ByteSize>,
     idle_timeout: Option<TimeSpan>,
+    scrub: ScrubOptions,
     services: BTreeMap<String, ServiceOptions>,
 }
 
@@ -130,6 +151,7 @@ impl ServerTable {
             cluster,
             memory,
             idle_timeout,
+            scrub,
             services,
         } = self;
         let (cluster, cluster_options) = cluster.map(ClusterTable::split).unzip();
@@ -137,7 +159,7 @@ impl ServerTable {
         let settings = Settings { bind, threads, tokens, tls, origins, limits, cluster };
         (
             settings,
-            ServerOptions { memory, idle_timeout, ticket_secret, services, grants },
+            ServerOptions { memory, idle_timeout, scrub, ticket_secret, services, grants },
             cluster_options.unwrap_or_default(),
         )
     }

@@ -347,7 +347,7 @@ fn keep_spares_a_definition_that_was_rolled_back_and_segments_that_were_removed_
     let site = restart(site, &|directory| {
         let path = directory.join("pipeline.json");
         let text = fs::read_to_string(&path).expect("read");
-        fs::write(&path, text.replace("\"1", "\"3")).expect("written");
+        fs::write(&path, text.trim_end().replace("\"1", "\"3")).expect("written");
         let file = fs::File::open(&path).expect("opened");
         file.set_modified(std::time::UNIX_EPOCH).expect("set");
     });
@@ -359,6 +359,8 @@ fn keep_spares_a_definition_that_was_rolled_back_and_segments_that_were_removed_
         for number in [1, 2] {
             fs::remove_file(directory.join(format!("stream/journal/{number:020}.segment"))).expect("removed");
         }
+        // With this file, the journal would report the loss itself.
+        fs::remove_file(directory.join("stream/journal/progress")).expect("removed");
     });
     assert_eq!(prune(&site), [2, 3, 5, 6]);
 }

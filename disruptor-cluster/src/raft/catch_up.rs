@@ -4,17 +4,19 @@
 //! leader goes on meanwhile. What it returns is at least as new as the snapshot, and the entries after the
 //! snapshot make the two replicas equal.
 
-use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
-use disruptor_engine::Sequence;
 use disruptor_engine::replica::{Batch, SavedState};
+use disruptor_engine::{Sequence, files};
 use sha2::{Digest, Sha256};
 
 use super::link::{Link, decode_reply, unexpected};
 use super::machine::{Machine, Shared};
 use super::message::{Call, Consumers, Fetch, Fingerprint, Reply, Request};
+use super::replica::{Order, Replica};
+use super::store::Repair;
 use super::types::{Events, History, Key};
 use super::wal::closed;
 
@@ -22,6 +24,9 @@ const PAGE_BYTES: usize = 4 << 20;
 
 /// How long retention gets to make room on a full disk.
 const ROOM_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a leader gets to send its snapshot again.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A leader's stream, and the connection to it.
 pub(super) struct Origin {
@@ -37,7 +42,29 @@ fn fingerprint(state: &SavedState) -> Fingerprint {
 impl Shared {
     fn read_events(&self, from: Sequence, max_bytes: usize) -> io::Result<Batch> {
         let mut batch = Batch::default();
-        self.read(|source| source.read_from(from..Sequence::MAX, &mut batch, max_bytes)).map(|()| batch)
+        self.read(|source| source.read_whole_from(from, &mut batch, max_bytes)).map(|()| batch)
+    }
+
+    fn begin_catch_up(&self) -> io::Result<()> {
+        if !self.partial.exists() {
+            files::replace(&self.partial, b"")?;
+        }
+        self.state().is_partial = true;
+        Ok(())
+    }
+
+    /// Makes the stream's files durable, which are whole again.
+    pub(super) fn end_catch_up(&self) -> io::Result<()> {
+        if !self.stream.flush(self.stream.committed()) {
+            return Err(io::Error::other("the journal doesn't take the events"));
+        }
+        self.checkpoint()?;
+        if self.partial.exists() {
+            fs::remove_file(&self.partial)?;
+            files::sync_parent(&self.partial)?;
+        }
+        self.state().is_partial = false;
+        Ok(())
     }
 
     /// Responds to another replica. This waits for the disk.
@@ -82,6 +109,31 @@ impl Shared {
     }
 }
 
+impl Replica {
+    /// Runs while an earlier catch-up is unfinished. The leader usually begins another one, but a new leader may
+    /// still have the entries that follow this replica's log.
+    pub(super) async fn finish_catch_up(self: Arc<Self>) {
+        while self.machine.state().is_partial {
+            tokio::time::sleep(SNAPSHOT_TIMEOUT).await;
+            let Ok(leader) = self.leader() else { continue };
+            let Ok(origin) = self.origin(leader.member.disk, self.history()).await else { continue };
+            if self.machine.state().installing.is_some() || !self.machine.state().is_partial {
+                continue;
+            }
+            self.machine.state().installing = Some(self.machine.stream.committed());
+            if origin.copy_to(&self.machine).await.is_ok() {
+                // After a failure, the next turn copies again.
+                let _ = self.machine.unblock(Shared::end_catch_up).await;
+            }
+            let mut state = self.machine.state();
+            state.installing = None;
+            if let Some(first) = state.restart_at {
+                return self.order(Order::Reopen(Repair::Restart(first)));
+            }
+        }
+    }
+}
+
 impl Origin {
     /// Passes the leader's reply to a job that may wait for the disk. Decoding a large reply takes long, too.
     async fn fetch<T: Send + 'static>(
@@ -106,7 +158,7 @@ impl Origin {
         self.fetch(machine, Fetch::Events(0, 0), first).await
     }
 
-    /// Whether the leader has all events of this stream. Each event includes its time, so streams that have
+    /// Whether this stream is the beginning of the leader's. Each event includes its time, so streams that have
     /// diverged never match again, and comparing the last event is enough.
     pub(super) async fn continues(&self, machine: &Machine) -> io::Result<bool> {
         let last = machine.stream.committed() - 1;
@@ -117,11 +169,17 @@ impl Origin {
         };
         // A new leader may not have applied all committed events yet.
         self.link.call(&Request::Group(self.key.clone(), Some(self.history), Call::ReadIndex)).await?;
+        // The other history's retention may have removed more than the leader's.
+        let own_first = machine.unblock(|machine| machine.read(|source| source.first_stored())).await?;
+        if own_first > self.first_sequence(machine).await? {
+            return Ok(false);
+        }
         self.fetch(machine, Fetch::Events(last, 0), compare).await
     }
 
     pub(super) async fn copy_to(&self, machine: &Machine) -> io::Result<()> {
         let first = self.first_sequence(machine).await?;
+        machine.unblock(Shared::begin_catch_up).await?;
         // Later events may show that these timers have fired. A stream with events has its timers already.
         if machine.unblock(move |it| it.read_events(0, 0)).await?.ends().is_empty() && first > 0 {
             let add = |machine: &Shared, reply| match reply {

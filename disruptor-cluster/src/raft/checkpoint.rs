@@ -30,6 +30,19 @@ pub(super) struct Checkpoint {
     pub(super) log: (Sequence, Sequence),
 }
 
+impl Checkpoint {
+    /// Returns the history of the replica's log, or else that of its events.
+    pub(super) fn lineage(&self) -> Option<History> {
+        self.history.or(self.past.history())
+    }
+
+    /// Returns the checkpoint of a replica with a new id and an empty log, which keeps its events.
+    pub(super) fn renewed(&self) -> Self {
+        let Self { disk, births, past, .. } = *self;
+        Self { replica: fastrand::u64(1..), disk, births, past, ..Self::default() }
+    }
+}
+
 /// Replaces a file with the CRC-32C of the rest, the format, and the value.
 pub(super) fn write_file(path: &Path, value: &impl Serialize) -> io::Result<()> {
     let mut bytes = encode(value, vec![0, 0, 0, 0, FORMAT]);

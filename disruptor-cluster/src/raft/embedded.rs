@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
-use disruptor_engine::{Options, Sequence};
+use disruptor_engine::{Options, Scrub, Sequence};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -22,7 +22,7 @@ use super::world::Os;
 use crate::blocking::outside_runtime;
 use crate::listing::{List, Listing, Slot};
 use crate::lock::lock;
-use crate::replication::{Host, Replication};
+use crate::replication::{Details, Host, Replication};
 use crate::{Error, Settings};
 
 /// The most jobs that wait for the disk at once.
@@ -134,6 +134,15 @@ impl Embedded {
         let list = self.node().replica(&Key::REGISTRY).ok();
         let rival = list.and_then(|list| lock(&list.rival).clone()).map(|rival| rival.alert);
         rival.into_iter().chain(self.node().peers.refusals()).collect()
+    }
+
+    pub(crate) fn list_details(&self) -> Option<Details> {
+        lock(&self.list).as_ref().map(Replication::details)
+    }
+
+    pub(crate) fn scrub_list(&self) -> Option<Scrub> {
+        lock(&self.list).iter().for_each(Replication::scrub);
+        self.node().registry.scrub()
     }
 
     pub(crate) fn check_leave(&self) -> Result<(), Error> {

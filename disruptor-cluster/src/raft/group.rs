@@ -8,20 +8,23 @@ use std::time::Duration;
 
 use disruptor_engine::memory::Use;
 use disruptor_engine::supervise::Backoff;
+use disruptor_engine::{Damage, Error};
 use openraft::async_runtime::WatchReceiver;
 use openraft::metrics::RaftServerMetrics;
 use openraft::type_config::alias::WatchReceiverOf;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
+use super::heal::Case;
 use super::log::next_index;
 use super::message::Report;
 use super::network::Network;
 use super::replica::{Following, Order, Raft, Replica, Watchers};
-use super::store::{Repair, Site, Store};
+use super::store::{Line, Repair, Site, Store};
 use super::types::{DiskId, Key, Members, ReplicaId, Types};
 use super::voters::MIN_VOTERS;
 use crate::lock::lock;
+use crate::repair::Part;
 use crate::replication::{Command, Host, Readiness, Role, Status, StatusPublisher, Task};
 
 /// How often an active group looks at its host, and for how long it counts as active.
@@ -29,6 +32,9 @@ pub(super) const TURN_INTERVAL: Duration = Duration::from_millis(20);
 const ACTIVE_TIME: Duration = Duration::from_millis(300);
 
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
+
+/// A replica writes a checkpoint every second.
+const PEER_CHECKPOINT_TIME: Duration = Duration::from_secs(2);
 
 /// How long a host has a problem before it gets the stream again.
 const HOST_RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -49,6 +55,7 @@ pub(super) struct Wishes {
     pub(super) resolve: Option<Instant>,
     pub(super) leave: Option<Instant>,
     pub(super) stop: Option<Instant>,
+    scrub: bool,
 }
 
 pub(super) struct Group {
@@ -60,6 +67,8 @@ pub(super) struct Group {
     pub(super) wishes: Wishes,
     /// The lines that the host hasn't logged yet.
     lines: Vec<String>,
+    /// The damage that the next opening must repair.
+    case: Option<Case>,
     pub(super) status_publisher: StatusPublisher,
     _count: Counted,
 }
@@ -87,6 +96,8 @@ pub(super) struct Run<'a> {
     /// The end of the log at the last turn, and until when the group counts as active.
     activity: (u64, Instant),
     resolving: Option<Task>,
+    /// Waits until the stream's damage can be repaired.
+    healing: Option<Task>,
     _tasks: Vec<Task>,
 }
 
@@ -147,8 +158,7 @@ pub(super) enum Woken {
 
 impl Group {
     pub(super) fn new(
-        site: Site,
-        key: Key,
+        site: Arc<Site>,
         host: Box<dyn Host>,
         commands: mpsc::Receiver<Command>,
         status_publisher: StatusPublisher,
@@ -156,12 +166,13 @@ impl Group {
         site.node.groups.send_modify(|groups| *groups += 1);
         let (_count, host) = (Counted(site.node.groups.clone()), Arc::new(Mutex::new(host)));
         Self {
-            site: Arc::new(site),
-            key,
+            key: site.key.clone(),
+            site,
             host,
             commands,
             wishes: Wishes::default(),
             lines: Vec::new(),
+            case: None,
             status_publisher,
             _count,
         }
@@ -189,6 +200,7 @@ impl Group {
             }
         }
         let Self { site, host, .. } = self;
+        lock(&site.node.sites).retain(|key, it| *key != site.key || it.as_ptr() != Arc::as_ptr(&site));
         site.node.world.unblock(move || drop(host)).await;
     }
 
@@ -242,29 +254,88 @@ impl Group {
         let until = |limit: Duration| Some(Instant::now() + limit.min(MAX_WISH_TIME));
         match command {
             Some(Command::Promote(limit)) => self.wishes.promote = until(limit),
-            Some(Command::Resolve) => self.wishes.resolve = until(RESOLVE_TIMEOUT),
+            Some(Command::Resolve) => {
+                self.wishes.resolve = until(RESOLVE_TIMEOUT);
+                self.site.let_give_up();
+            }
+            Some(Command::Scrub) => self.wishes.scrub = true,
             Some(Command::Leave(limit)) => self.wishes.leave = until(limit),
             Some(Command::Stop(limit)) => self.wishes.stop = until(limit),
             None => self.wishes.stop = until(Duration::ZERO),
         }
     }
 
+    fn add_lines(&mut self, lines: Vec<Line>) {
+        for line in lines {
+            if let Line::Repair(repair) = &line {
+                self.status_publisher.details.send_modify(|details| details.add_repair(repair));
+            }
+            let (Line::Change(text) | Line::Repair(text)) = line;
+            self.lines.push(text);
+        }
+    }
+
+    /// Records the damage that the stream has now. The same damage keeps its age.
+    fn note_damage(&mut self, damage: Option<Damage>, opens: bool) {
+        self.status_publisher.publish_damage(damage.as_ref());
+        let known =
+            self.case.take().filter(|case| Some(&case.damage.path) == damage.as_ref().map(|it| &it.path));
+        let since = known.map_or_else(Instant::now, |case| case.since);
+        self.case = damage.map(|damage| Case { damage, opens, since });
+    }
+
+    /// Tries to repair the closed stream.
+    async fn heal(&mut self) {
+        let Some(case) = self.case.clone() else { return };
+        let mut healed = self.site.heal(&case).await;
+        // Another replica's files must have caught up with the checkpoint that this one has just written.
+        let (closed, is_consumer) =
+            (Instant::now(), matches!(Part::of(&self.site.directory, &case.damage), Part::Consumer(_)));
+        while healed.is_err() && case.opens && is_consumer && closed.elapsed() < PEER_CHECKPOINT_TIME {
+            tokio::time::sleep(PEER_CHECKPOINT_TIME / 10).await;
+            healed = self.site.heal(&case).await;
+        }
+        match healed {
+            Ok(repair) => {
+                self.add_lines(repair.map(Line::Repair).into_iter().collect());
+                self.note_damage(None, true);
+            }
+            Err(error) => {
+                tracing::warn!(node = self.site.node.settings.node, group = self.key.name, %error, "cannot heal");
+            }
+        }
+    }
+
     /// Opens the files, and runs the replica until they must be closed. `repair` is reset once it is done.
     async fn open(&mut self, repair: &mut Repair) -> io::Result<Next> {
         let (site, node, wanted) = (Arc::clone(&self.site), Arc::clone(&self.site.node), *repair);
+        if self.case.as_ref().is_some_and(|case| case.opens) {
+            self.heal().await;
+        }
         let disk = node.identity.disk.subscribe();
         let open = move || {
             let mut lines = Vec::new();
             (site.open(wanted, &mut |line| lines.push(line)), lines)
         };
         let (opened, lines) = node.world.unblock(open).await;
-        self.lines.extend(lines);
+        self.add_lines(lines);
+        let damage =
+            opened.as_ref().err().and_then(|error| error.get_ref()?.downcast_ref::<Error>()?.damage());
+        if damage.is_some() {
+            self.note_damage(damage, false);
+            // The next attempt shows whether that was all.
+            self.heal().await;
+        }
         // The leader asks for a restart again if it is still needed, but a second one would lose the first's events.
         if opened.is_ok() || matches!(repair, Repair::Restart(_)) {
             *repair = Repair::Nothing;
         }
         let (store, mut is_given) = (opened?, false);
+        if let Some(case) = self.case.as_ref().filter(|case| case.opens && !case.damage.may_be_torn) {
+            store.stream.report_damage(case.damage.clone());
+        }
         let result = self.start(&store, wanted, disk, &mut is_given).await;
+        self.note_damage(store.stream.damage(), true);
         let host = Arc::clone(&self.host);
         node.world.unblock(move || store.close(|| _ = is_given.then(|| lock(&host).release()))).await;
         result
@@ -279,7 +350,7 @@ impl Group {
     ) -> io::Result<Next> {
         let (node, key, machine) = (Arc::clone(&self.site.node), self.key.clone(), store.machine.clone());
         if let Repair::Seed(history, term) = repair {
-            store.seed(&node, history, term).await?;
+            store.seed(&self.site, history, term).await?;
             self.lines.push(format!("this server continues alone from event {}", store.stream.committed()));
         }
         let ((orders, received), watchers, log) =
@@ -302,6 +373,7 @@ impl Group {
             key: key.clone(),
             id: store.replica,
             past: store.past,
+            salvaged: store.salvaged,
             expects_events: self.try_host().is_some_and(|host| host.expects_events()),
             raft: raft.clone(),
             machine,
@@ -335,7 +407,11 @@ impl Group {
             host_problem: None,
             activity: (0, Instant::now() + ACTIVE_TIME),
             resolving: None,
+            healing: None,
         };
+        if store.machine.state().is_partial {
+            run._tasks.push(Task(tokio::spawn(Arc::clone(&run.replica).finish_catch_up())));
+        }
         if self.key == Key::REGISTRY {
             run._tasks.push(Task(tokio::spawn(Arc::clone(&run.replica).keep_looking_for_rivals())));
         }
@@ -371,13 +447,20 @@ impl Group {
         let (full, stalled) =
             (run.store.stream.unavailable(), run.replica.is_stalled().then(|| STALLED.to_owned()));
         let (has_room, leaves) = (full.is_none(), self.wishes.leave.is_some());
-        let readiness = match (host_problem.clone(), stalled.clone().or(full.clone()), readiness) {
-            (Some(reason), ..) | (.., Readiness::Barred(reason)) => Readiness::Barred(reason),
-            (_, Some(reason), _) => Readiness::NotReady(reason),
+        let readiness = match (
+            host_problem.clone(),
+            stalled.clone().or(full.clone()),
+            readiness,
+            self.assess_damage(run),
+        ) {
+            (Some(reason), ..) | (.., Readiness::Barred(reason), _) | (.., Readiness::Barred(reason)) => {
+                Readiness::Barred(reason)
+            }
+            (_, Some(reason), ..) | (.., Readiness::NotReady(reason)) => Readiness::NotReady(reason),
             _ if leaves || !run.is_restored => {
                 Readiness::NotReady("its replica is leaving, or catching up".to_owned())
             }
-            (.., readiness) => readiness,
+            (.., readiness, _) => readiness,
         };
         let report = Report {
             replica: before.replica,
@@ -392,6 +475,28 @@ impl Group {
         Ok(Fitness { readiness, problem: host_problem.or(stalled).or(full) })
     }
 
+    /// Returns how fit the stream's files are for a leader, and looks for a way to repair them.
+    fn assess_damage(&mut self, run: &mut Run<'_>) -> Readiness {
+        let damage = run.store.stream.damage();
+        if damage.as_ref() != self.case.as_ref().map(|case| &case.damage) {
+            run.healing = None;
+        }
+        self.note_damage(damage, true);
+        let Some(case) = &self.case else { return Readiness::Ready };
+        let await_cure = || Arc::clone(&self.site).await_cure(case.clone(), Arc::clone(&run.replica));
+        if run.healing.is_none() {
+            run.healing = Some(Task(tokio::spawn(await_cure())));
+        }
+        // A leader would replace the other replicas' states with its own.
+        let is_consumer = matches!(Part::of(&self.site.directory, &case.damage), Part::Consumer(_));
+        let reason = case.damage.message.clone();
+        if is_consumer && !case.damage.may_be_torn {
+            Readiness::Barred(reason)
+        } else {
+            Readiness::NotReady(reason)
+        }
+    }
+
     /// Tells the host once the stream has the notes and states that belong to its events.
     pub(super) async fn restore(&mut self, run: &mut Run<'_>, is_current: bool) {
         let machine = &run.store.machine;
@@ -399,6 +504,7 @@ impl Group {
             Some(machine.state()).is_some_and(|it| {
                 it.applied.last.is_some()
                     && it.installing.is_none()
+                    && !it.is_partial
                     && it.applied.next == run.store.stream.committed()
             })
         };
@@ -421,6 +527,20 @@ impl Group {
         }
         if self.wishes.resolve.is_none() {
             run.resolving = None;
+        }
+        if std::mem::take(&mut self.wishes.scrub) {
+            let (replica, details) = (Arc::clone(&run.replica), self.status_publisher.details.clone());
+            let (site, host) = (Arc::clone(&self.site), Arc::clone(&self.host));
+            self.site.node.world.run(Box::new(move || {
+                let mut say = |repair: String| {
+                    details.send_modify(|details| details.add_repair(&repair));
+                    lock(&host).log(&repair);
+                };
+                // The next pass tries again after a failure.
+                if site.scrub(&replica.machine, &mut say).unwrap_or(false) {
+                    replica.order(Order::Reopen(Repair::Nothing));
+                }
+            }));
         }
         let is_active = run.is_active();
         let turn =

@@ -45,7 +45,8 @@ const MAX_OVERTAKING_STAMPS: u64 = 4;
 pub(super) struct Stamp {
     /// Random for each start of the node.
     pub(super) boot: u64,
-    /// Rises through all boots.
+    /// Rises through all boots. It is 0 while the disk is in doubt, so that peers don't take a copy's stamp for
+    /// that of its original.
     count: u64,
 }
 
@@ -65,8 +66,13 @@ impl Lineage {
         self.boots.last().copied().unwrap_or(Stamp { boot: 0, count: 0 })
     }
 
+    /// Returns the count after that of all stamps.
+    fn next_count(&self) -> u64 {
+        self.boots.iter().map(|stamp| stamp.count + 1).max().unwrap_or(1)
+    }
+
     fn reboot(&mut self) {
-        self.boots.push(Stamp { boot: fastrand::u64(..), count: self.stamp().count + 1 });
+        self.boots.push(Stamp { boot: fastrand::u64(..), count: self.next_count() });
         self.boots.drain(..self.boots.len().saturating_sub(MAX_BOOTS));
     }
 
@@ -128,6 +134,9 @@ impl Identity {
         let mut stored =
             known.clone().unwrap_or(Stored { lineage: Lineage::new(), birth, seen: BTreeMap::new() });
         stored.lineage.reboot();
+        if stored.birth.zip(birth).is_some_and(|(stored, actual)| stored != actual) {
+            stored.lineage.boots.last_mut().into_iter().for_each(|stamp| stamp.count = 0);
+        }
         if let Err(error) = write_file(&path, &stored) {
             // A node with a full disk must start, so that retention can make room. It continues its last boot.
             stored = known.ok_or(error)?;
@@ -171,7 +180,7 @@ impl Identity {
 
     pub(super) fn note(&self, peer: DiskId, stamp: Stamp) {
         let seen = &mut lock(&self.stored).seen;
-        if seen.get(&peer).is_none_or(|seen| seen.count < stamp.count)
+        if seen.get(&peer).map_or(0, |seen| seen.count) < stamp.count
             && seen.insert(peer, stamp).is_none_or(|earlier| earlier.boot != stamp.boot)
         {
             self.is_urgent.notify_one();
@@ -211,7 +220,8 @@ impl Identity {
         loop {
             let _ = tokio::time::timeout(STAMP_INTERVAL, self.is_urgent.notified()).await;
             let (mut next, path, disk) = (lock(&self.stored).clone(), self.path.clone(), Arc::clone(world));
-            next.lineage.boots.last_mut().into_iter().for_each(|stamp| stamp.count += 1);
+            let count = if self.is_in_doubt() { 0 } else { next.lineage.next_count() };
+            next.lineage.boots.last_mut().into_iter().for_each(|stamp| stamp.count = count);
             let lineage = next.lineage.clone();
             *lock(&self.writing_since) = Some(Instant::now());
             let written =

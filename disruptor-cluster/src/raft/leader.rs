@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use super::group::{Group, Next, Run, Woken};
 use super::log::next_index;
+use super::machine::Shared;
 use super::replica::Replica;
 use super::store::Repair;
 use super::types::{Ballot, Id, Key, Members, ReplicaId};
@@ -128,6 +129,10 @@ impl Group {
                 (Instant::now(), replica.machine.state().applied.last, replica.members());
             let is_current = applied.is_some_and(|id| (id.term, id.leader) == (vote.term, vote.leader));
             if is_current {
+                // Only a replica that founds a group can win without having caught up, and it has all there is.
+                if replica.machine.state().is_partial {
+                    replica.machine.unblock(Shared::end_catch_up).await?;
+                }
                 self.restore(run, true).await;
             }
             let (fitness, successors) = (self.assess(run)?, replica.successors(&members));

@@ -56,6 +56,8 @@ pub(super) struct Shared {
     /// The checkpoint's file and its last contents. It is locked while the file is written, and `None` once
     /// the file belongs to the next run.
     pub(super) file: (PathBuf, Mutex<Option<Checkpoint>>),
+    /// The file that stores [`State::is_partial`].
+    pub(super) partial: PathBuf,
 }
 
 impl std::ops::Deref for Machine {
@@ -79,15 +81,18 @@ pub(super) struct State {
     pub(super) checkpointed: Option<Id>,
     /// While a snapshot is being installed: the sequence after the leader's last event.
     pub(super) installing: Option<Sequence>,
+    /// Whether a catch-up has begun and not ended. No entry would bring what it has left out, so the replica
+    /// takes none.
+    pub(super) is_partial: bool,
     /// Set if the leader's events begin at this sequence, after the end of this stream.
     pub(super) restart_at: Option<Sequence>,
     pub(super) is_closed: bool,
 }
 
 impl State {
-    pub(super) fn new(applied: Applied) -> Self {
+    pub(super) fn new(applied: Applied, is_partial: bool) -> Self {
         let snapshot = applied.last.map(|_| applied.clone());
-        Self { checkpointed: applied.last, snapshot, applied, ..Self::default() }
+        Self { checkpointed: applied.last, snapshot, applied, is_partial, ..Self::default() }
     }
 
     /// Returns the latest point at which a checkpoint may lie.
@@ -363,7 +368,7 @@ impl RaftStateMachine<Types> for Machine {
             (state.partial, state.snapshot, state.applied) = (None, Some(applied.clone()), applied);
         }
         // The log has a gap before its next entry, which only a checkpoint closes.
-        self.unblock(Shared::checkpoint).await?;
+        self.unblock(Shared::end_catch_up).await?;
         self.state().installing = None;
         Ok(())
     }

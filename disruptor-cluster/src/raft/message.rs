@@ -19,6 +19,19 @@ pub(super) enum Request {
     Group(Key, Option<History>, Call),
     /// See [`Cluster::request`](crate::Cluster::request).
     Relay(Bytes),
+    /// A request of a damaged replica whose events belong to this history. The other one needn't be open.
+    Salvage(Key, History, Wanted),
+    /// An operator recovers the group, so a replica that doesn't open must do without what is damaged.
+    GiveUp(Key),
+}
+
+/// What a damaged replica needs.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) enum Wanted {
+    Events(Sequence),
+    DeadLetters(Sequence),
+    /// A consumer's files, with everything up to this entry.
+    Consumer(String, Id),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -111,6 +124,8 @@ pub(super) enum Reply {
     DeadLetters(Vec<Bytes>),
     Timers(Vec<(Sequence, Vec<u8>)>),
     Relayed(Bytes),
+    /// The name and the contents of each file.
+    Files(Vec<(String, Bytes)>),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -156,6 +171,12 @@ pub(super) enum Past {
     Local,
     Nats(NatsRank),
     Raft(History),
+}
+
+impl Past {
+    pub(super) fn history(self) -> Option<History> {
+        if let Self::Raft(history) = self { Some(history) } else { None }
+    }
 }
 
 /// What a follower tells its leader.

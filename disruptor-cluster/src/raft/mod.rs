@@ -9,6 +9,7 @@
 //! | `wal`, `log` | a group's log: a journal, and the entries since the checkpoint in memory |
 //! | `machine`, `catch_up` | applies entries to the stream, and fetches what the log no longer has |
 //! | `checkpoint`, `store` | what a replica knows after a restart, and how its files are opened |
+//! | `heal`, `salvage` | repairs damaged files, and reads what is intact for another replica |
 //! | `world`, `tls`, `link`, `peers` | sockets, and the connections between nodes |
 //! | `identity` | tells a disk from a copy of it |
 //! | `network`, `respond` | the calls between replicas |
@@ -41,6 +42,7 @@ mod registry;
 mod replica;
 mod respond;
 mod rivals;
+mod salvage;
 mod settings;
 mod store;
 #[cfg(test)]

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use disruptor_engine::{Options, Sequence};
+use futures_util::future::join_all;
 use openraft::{Config, SnapshotPolicy};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -15,13 +16,13 @@ use tokio::time::Instant;
 use super::group::Group;
 use super::identity::Identity;
 use super::link::unexpected;
-use super::message::{Call, Reply};
+use super::message::{Call, Reply, Request, Standing};
 use super::peers::Peers;
 use super::registry::{self, Registry};
 use super::replica::Replica;
 use super::settings::RaftSettings;
 use super::store::Site;
-use super::types::{Key, Member};
+use super::types::{History, Key, Member};
 use super::world::World;
 use crate::lock::lock;
 use crate::replication::{Host, Replication};
@@ -48,6 +49,8 @@ pub(super) struct Node {
     pub(super) identity: Identity,
     pub(super) peers: Peers,
     pub(super) replicas: Mutex<BTreeMap<Key, Arc<Replica>>>,
+    /// Also those of replicas that aren't open.
+    pub(super) sites: Mutex<BTreeMap<Key, Weak<Site>>>,
     pub(super) registry: Arc<Registry>,
     pub(super) relay: Mutex<Option<Relay>>,
     /// Each open log has a clone.
@@ -100,6 +103,7 @@ impl Node {
             config: Arc::new(config()),
             peers: Peers::default(),
             replicas: Mutex::default(),
+            sites: Mutex::default(),
             registry: Arc::default(),
             relay: Mutex::default(),
             open_logs: Arc::default(),
@@ -126,8 +130,10 @@ impl Node {
         host: Box<dyn Host>,
     ) -> Replication {
         let (replication, commands, status_publisher) = Replication::new(self.runtime.clone(), None);
-        let site = Site { node: Arc::clone(self), id: key.id, directory: directory.to_owned(), options };
-        self.runtime.spawn(Group::new(site, key, host, commands, status_publisher).run());
+        let (node, directory, gives_up_until) = (Arc::clone(self), directory.to_owned(), Mutex::default());
+        let site = Arc::new(Site { node, key: key.clone(), directory, options, gives_up_until });
+        lock(&self.sites).insert(key, Arc::downgrade(&site));
+        self.runtime.spawn(Group::new(site, host, commands, status_publisher).run());
         replication
     }
 
@@ -155,6 +161,23 @@ impl Node {
 
     pub(super) fn replica(&self, key: &Key) -> io::Result<Arc<Replica>> {
         lock(&self.replicas).get(key).cloned().ok_or_else(|| io::Error::other("the replica isn't open"))
+    }
+
+    pub(super) fn site(&self, key: &Key) -> io::Result<Arc<Site>> {
+        lock(&self.sites)
+            .get(key)
+            .and_then(Weak::upgrade)
+            .ok_or_else(|| io::Error::other("there is no replica"))
+    }
+
+    /// Asks all connected nodes about their replicas of a group.
+    pub(super) async fn survey(&self, key: &Key, history: Option<History>, is_first: bool) -> Vec<Standing> {
+        let (peers, request) =
+            (self.peers.all(), Request::Group(key.clone(), history, Call::Survey { is_first }));
+        let calls =
+            peers.iter().map(|peer| tokio::time::timeout(self.settings.lease, peer.link.call(&request)));
+        let standing = |reply| if let Ok(Ok(Reply::Standing(it))) = reply { Some(*it) } else { None };
+        join_all(calls).await.into_iter().filter_map(standing).collect()
     }
 
     /// Returns how often an idle group looks at its host, which can't announce a change.

@@ -2,23 +2,27 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use disruptor_engine::Sequence;
 use futures_util::future::join_all;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::link::lost;
-use super::message::{Call, Past, Standing};
+use super::message::{Call, Past, Reply, Request, Standing};
 use super::node::Node;
 use super::replica::{Order, Replica};
-use super::store::Repair;
+use super::store::{Repair, Site};
 use super::types::{History, Key};
 use crate::lock::lock;
 
 /// How long the other nodes get to elect a leader without this one, before it acts.
 const ELECTION_TIME: Duration = Duration::from_secs(2);
+
+/// How long a recovery waits for damaged replicas to open.
+const HEALING_TIME: Duration = Duration::from_secs(10);
+
 const DOUBT_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A stream that [`Cluster::recover`](crate::Cluster::recover) has continued.
@@ -36,7 +40,7 @@ pub struct Recovered {
 impl Standing {
     /// Returns the history of the replica's log, or else that of its events.
     fn lineage(&self) -> Option<History> {
-        self.history.or(if let Past::Raft(history) = self.past { Some(history) } else { None })
+        self.history.or(self.past.history())
     }
 }
 
@@ -46,7 +50,7 @@ fn best_survivor(all: &[Standing]) -> Option<&Standing> {
     let generation = all.iter().map(|it| it.lineage().map(|it| it.generation)).max()?;
     let latest = || all.iter().filter(|it| it.lineage().map(|it| it.generation) == generation);
     let committed = latest().map(|it| it.committed).max()?;
-    latest().max_by_key(|it| (it.end >= committed, it.last, it.past, it.end))
+    latest().max_by_key(|it| (it.end >= committed, it.last, it.past, it.end, it.history.is_some()))
 }
 
 impl Replica {
@@ -81,12 +85,38 @@ impl Replica {
         let led: BTreeSet<_> = all.iter().filter(|it| it.is_leader).map(|it| it.history).collect();
         (led.len() != 1).then_some(all)
     }
+}
+
+impl Site {
+    /// Lets the replica do without what is damaged, if no other replica has it.
+    pub(super) fn let_give_up(&self) {
+        *lock(&self.gives_up_until) = Some(Instant::now() + 2 * HEALING_TIME);
+    }
 
     async fn recover(&self) -> io::Result<Option<Recovered>> {
-        if self.survivors().await.is_none() {
+        let is_led = match self.node.replica(&self.key) {
+            Ok(replica) => replica.survivors().await.is_none(),
+            Err(_) => self.node.survey(&self.key, None, false).await.iter().any(|it| it.is_leader),
+        };
+        if is_led {
             return Ok(None);
         }
+        // A survivor that doesn't open may still have the most.
+        self.let_give_up();
+        let peers = self.node.peers.all();
+        let request = Request::GiveUp(self.key.clone());
+        let told =
+            join_all(peers.iter().map(|it| timeout(self.node.settings.lease, it.link.call(&request)))).await;
+        let replicas = 1 + told.iter().filter(|reply| matches!(reply, Ok(Ok(Reply::Done)))).count();
+        let started = Instant::now();
         sleep(ELECTION_TIME).await;
+        while started.elapsed() < HEALING_TIME {
+            let others = self.node.survey(&self.key, None, false).await.len();
+            if self.node.replica(&self.key).is_ok() && others + 1 >= replicas {
+                break;
+            }
+            sleep(DOUBT_INTERVAL).await;
+        }
         // The replica may have been opened again meanwhile.
         let this = self.node.replica(&self.key)?;
         let Some(all) = this.survivors().await else { return Ok(None) };
@@ -101,8 +131,8 @@ impl Replica {
 
 impl Node {
     pub(super) async fn recover(&self) -> io::Result<Vec<Recovered>> {
-        let replicas: Vec<_> = lock(&self.replicas).values().cloned().collect();
-        join_all(replicas.iter().map(|replica| replica.recover()))
+        let sites: Vec<_> = lock(&self.sites).values().filter_map(Weak::upgrade).collect();
+        join_all(sites.iter().map(|site| site.recover()))
             .await
             .into_iter()
             .filter_map(Result::transpose)

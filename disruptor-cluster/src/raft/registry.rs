@@ -6,7 +6,7 @@ use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
 
-use disruptor_engine::{Options, Sequence, Start, Stream};
+use disruptor_engine::{Options, Scrub, Sequence, Start, Stream};
 use serde::{Deserialize, Serialize};
 
 use super::founding::Founding;
@@ -127,6 +127,10 @@ impl Registry {
         let mut publisher = lock(&self.stream).as_ref().ok_or_else(closed)?.publisher();
         let receipt = publisher.try_publish(edit).map_err(io::Error::other)?;
         Ok(receipt.committed().await.map_err(io::Error::other)? + 1)
+    }
+
+    pub(super) fn scrub(&self) -> Option<Scrub> {
+        lock(&self.stream).as_ref().map(Scrub::new)
     }
 
     pub(super) fn founding(&self, group: &Key) -> Option<Founding> {

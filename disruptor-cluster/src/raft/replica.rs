@@ -6,10 +6,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use disruptor_engine::Sequence;
-use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver;
 use tokio::sync::{Notify, mpsc, watch};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use super::catch_up::Origin;
 use super::link::Pending;
@@ -18,6 +17,7 @@ use super::message::{Call, Past, Reply, Report, Request, Standing, View};
 use super::node::Node;
 use super::peers::Peer;
 use super::rivals::Rival;
+use super::salvage::SalvagedEnd;
 use super::store::Repair;
 use super::types::{Ballot, DiskId, History, Key, Member, Members, ReplicaId, Types};
 use super::wal::closed;
@@ -79,6 +79,8 @@ pub(super) struct Replica {
     pub(super) key: Key,
     pub(super) id: ReplicaId,
     pub(super) past: Past,
+    /// What a recovery would get from a former log.
+    pub(super) salvaged: Option<SalvagedEnd>,
     /// See [`Host::expects_events`](crate::replication::Host::expects_events).
     pub(super) expects_events: bool,
     pub(super) raft: Raft,
@@ -152,7 +154,9 @@ impl Replica {
     pub(super) fn standing(&self) -> Standing {
         let (last, logged, write_time) = {
             let log = self.machine.log.state();
-            (log.last(), log.events_end(), log.write_time.min(MAX_WRITE_TIME))
+            let salvaged = self.salvaged.filter(|_| log.history.is_none());
+            let last = log.last().or(salvaged.map(|it| it.last));
+            (last, log.events_end().or(salvaged.map(|it| it.next)), log.write_time.min(MAX_WRITE_TIME))
         };
         let (committed, has_applied) =
             (self.machine.stream.committed(), self.machine.state().applied.last.is_some());
@@ -202,12 +206,7 @@ impl Replica {
 
     /// Asks all connected nodes about their replicas.
     pub(super) async fn survey(&self, is_first: bool) -> Vec<Standing> {
-        let peers = self.node.peers.all();
-        let calls = peers
-            .iter()
-            .map(|peer| timeout(self.node.settings.lease, self.call(peer, Call::Survey { is_first })));
-        let standing = |reply| if let Ok(Ok(Reply::Standing(it))) = reply { Some(*it) } else { None };
-        join_all(calls).await.into_iter().filter_map(standing).collect()
+        self.node.survey(&self.key, self.history(), is_first).await
     }
 
     pub(super) async fn origin(&self, disk: DiskId, history: Option<History>) -> io::Result<Origin> {

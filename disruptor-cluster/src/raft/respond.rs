@@ -49,6 +49,19 @@ pub(super) async fn respond(
             }
             None => Reply::Done,
         },
+        Ok(Request::Salvage(key, history, wanted)) => match node.site(&key) {
+            Ok(site) => {
+                let reply = move || site.salvage(history, wanted).unwrap_or_else(refusal);
+                return node
+                    .world
+                    .run(Box::new(move || link.send_frame(frame(number, &reply(), Vec::new()))));
+            }
+            Err(error) => refusal(error),
+        },
+        Ok(Request::GiveUp(key)) => node.site(&key).map_or_else(refusal, |site| {
+            site.let_give_up();
+            Reply::Done
+        }),
         Ok(Request::Group(key, history, call)) => match (node.replica(&key), call) {
             (Err(error), _) => refusal(error),
             (Ok(replica), call) => match (replica.admit(history, &call), call) {
@@ -129,6 +142,11 @@ impl Replica {
         Ok(match message {
             Protocol::Append { ref entries, .. } if !entries.is_empty() && !self.has_room_for_entries() => {
                 refusal("the replica's disk is full, or too slow")
+            }
+            Protocol::Append { ref entries, .. }
+                if !entries.is_empty() && self.machine.state().is_partial =>
+            {
+                refusal("the replica is catching up")
             }
             Protocol::Append { vote, previous, entries, committed, checked } => {
                 // It concerns only committed events, so it holds even if its sender no longer leads.

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `raft/checkpoint` | a [`Checkpoint`] |
 //! | `raft/log-ID/` | the log of the replica with this id |
+//! | `raft/partial` | empty; it exists from the beginning of a catch-up to its end |
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -13,13 +14,15 @@ use std::sync::{Arc, Mutex};
 use disruptor_engine::replica::{self, NoteWatch, Source, WriteAhead};
 use disruptor_engine::{Options, Sequence, Stream, files};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::checkpoint::{self, Checkpoint, read_file, write_file};
 use super::log::{Log, next_index};
 use super::machine::{Machine, Shared, State};
 use super::message::Past;
 use super::node::Node;
-use super::types::{Applied, Ballot, History, Id, Members, ReplicaId};
+use super::salvage::SalvagedEnd;
+use super::types::{Applied, Ballot, History, Id, Key, Members, ReplicaId};
 use crate::lock::lock;
 use crate::replication::checkpoint::{NatsCheckpoint, RAFT_DIRECTORY};
 use crate::replication::{REPLICATE, move_aside};
@@ -39,9 +42,20 @@ pub(super) enum Repair {
 /// Where a replica is stored.
 pub(super) struct Site {
     pub(super) node: Arc<Node>,
-    pub(super) id: u64,
+    pub(super) key: Key,
     pub(super) directory: PathBuf,
     pub(super) options: Options,
+    /// Until when an operator lets the replica do without what is damaged.
+    pub(super) gives_up_until: Mutex<Option<Instant>>,
+}
+
+const PARTIAL: &str = "partial";
+
+/// A line for the application's log.
+#[derive(Debug)]
+pub(super) enum Line {
+    Change(String),
+    Repair(String),
 }
 
 /// A replica's open files.
@@ -51,21 +65,69 @@ pub(super) struct Store {
     pub(super) notes: NoteWatch,
     pub(super) replica: ReplicaId,
     pub(super) past: Past,
+    pub(super) salvaged: Option<SalvagedEnd>,
 }
 
-fn log_name(replica: ReplicaId) -> String {
+pub(super) fn log_name(replica: ReplicaId) -> String {
     format!("log-{replica:016x}")
 }
 
 impl Site {
-    fn raft(&self) -> PathBuf {
+    pub(super) fn raft(&self) -> PathBuf {
         self.directory.join(RAFT_DIRECTORY)
     }
 
+    /// Runs a job that waits for the disk.
+    pub(super) fn unblock<T: Send + 'static, F: FnOnce(&Self) -> T + Send + 'static>(
+        self: &Arc<Self>,
+        job: F,
+    ) -> impl Future<Output = T> + Send + use<T, F> {
+        let site = Arc::clone(self);
+        self.node.world.unblock(move || job(&site))
+    }
+
+    pub(super) fn checkpoint(&self) -> io::Result<Checkpoint> {
+        read_file(&self.raft().join(checkpoint::FILE))?.ok_or_else(|| ErrorKind::NotFound.into())
+    }
+
+    pub(super) fn write_checkpoint(&self, checkpoint: &Checkpoint) -> io::Result<()> {
+        write_file(&self.raft().join(checkpoint::FILE), checkpoint)
+    }
+
+    /// Whether a catch-up has begun and not ended, so that the stream may lack consumers, timers or dead letters.
+    pub(super) fn is_partial(&self) -> bool {
+        self.raft().join(PARTIAL).exists()
+    }
+
+    /// Replaces a damaged `replica.json`. Once there is a checkpoint, it only names the stream's id.
+    fn repair_place(&self, say: &mut dyn FnMut(String)) -> io::Result<()> {
+        if let Some(path) = NatsCheckpoint::find_damaged(&self.directory)
+            && self.checkpoint().is_ok()
+        {
+            fs::remove_file(&path)?;
+            NatsCheckpoint::read(&self.directory, self.key.id).map_err(io::Error::other)?;
+            say(format!("{} was damaged, and is rewritten", path.display()));
+        }
+        Ok(())
+    }
+
+    /// Checks and repairs the files beside an open stream. Returns whether only opening them again can do so.
+    pub(super) fn scrub(&self, machine: &Shared, say: &mut dyn FnMut(String)) -> io::Result<bool> {
+        let file = lock(&machine.file.1);
+        let Some(checkpoint) = &*file else { return Ok(false) };
+        if self.checkpoint().is_err() {
+            self.write_checkpoint(checkpoint)?;
+            say(format!("{} was damaged, and is rewritten", machine.file.0.display()));
+        }
+        self.repair_place(say)?;
+        Ok(machine.log.wal().is_damaged(&self.raft().join(log_name(checkpoint.replica))))
+    }
+
     /// Opens the files. `say` gets the lines for the application's log.
-    pub(super) fn open(&self, repair: Repair, say: &mut dyn FnMut(String)) -> io::Result<Store> {
+    pub(super) fn open(&self, repair: Repair, say: &mut dyn FnMut(Line)) -> io::Result<Store> {
+        self.repair_place(&mut |repair| say(Line::Repair(repair)))?;
         let place = NatsCheckpoint::stored(&self.directory).map_err(io::Error::other)?;
-        if place.as_ref().is_some_and(|place| place.id != self.id) {
+        if place.as_ref().is_some_and(|place| place.id != self.key.id) {
             self.set_aside("it belongs to another pipeline with the same name", say)?;
             return self.open(Repair::Nothing, say);
         }
@@ -93,11 +155,13 @@ impl Site {
             (None, None) if is_new => Past::Nothing,
             (None, None) => Past::Local,
         };
-        let renew = |reason: Option<&str>, say: &mut dyn FnMut(String)| {
-            reason
-                .into_iter()
-                .for_each(|it| say(format!("this replica votes again once it has caught up, because {it}")));
-            let new = Checkpoint { replica: fastrand::u64(1..), disk, births, past, ..Checkpoint::default() };
+        let renew = |reason: Option<&str>, say: &mut dyn FnMut(Line)| {
+            if let Some(reason) = reason {
+                say(Line::Repair(format!(
+                    "this replica votes again once it has caught up, because {reason}"
+                )));
+            }
+            let new = Checkpoint { disk, births, past, ..Checkpoint::default() }.renewed();
             write_file(&path, &new).map(|()| new)
         };
         let mut checkpoint = match stored.filter(|_| reason.is_none()) {
@@ -108,14 +172,8 @@ impl Site {
             }
             None => renew(reason, say)?,
         };
-        NatsCheckpoint::read(&self.directory, self.id).map_err(io::Error::other)?;
-        let stream = match self.options.clone().write_ahead(REPLICATE).open(&self.directory) {
-            Ok(stream) => stream,
-            Err(error) => {
-                self.heal(error, &checkpoint, say)?;
-                return self.open(repair, say);
-            }
-        };
+        NatsCheckpoint::read(&self.directory, self.key.id).map_err(io::Error::other)?;
+        let stream = self.open_stream()?;
         if stream.committed() < checkpoint.applied.next {
             checkpoint = renew(Some("its journal has lost events"), say)?;
         }
@@ -134,48 +192,60 @@ impl Site {
         let source = Source::new(&stream, REPLICATE).map_err(io::Error::other)?;
         // From now on, saving a note waits until the note is replicated.
         let (notes, replica) = (source.watch_notes(), checkpoint.replica);
+        let has_log = log.state().history.is_some();
+        let salvaged = if has_log { None } else { self.salvage_logs(replica, stream.committed()) };
         let machine = Machine::new(Shared {
             log,
             world,
             stream: ahead,
             consumers: replica::Replica::new(&stream).map_err(io::Error::other)?,
             source: Mutex::new(Some(source)),
-            state: Mutex::new(State::new(checkpoint.applied.clone())),
+            state: Mutex::new(State::new(checkpoint.applied.clone(), self.is_partial())),
+            partial: self.raft().join(PARTIAL),
             next: watch::Sender::new(checkpoint.applied.next),
             file: (path, Mutex::new(Some(checkpoint))),
         });
         machine.stream.close_files_if_idle();
         let past =
             if let Past::Nats(rank) = past { Past::Nats(rank.ending_at(stream.committed())) } else { past };
-        Ok(Store { stream, machine, notes, replica, past })
+        Ok(Store { stream, machine, notes, replica, past, salvaged: salvaged.map(|it| it.end) })
     }
 
-    pub(super) fn set_aside(&self, reason: &str, say: &mut dyn FnMut(String)) -> io::Result<PathBuf> {
+    fn open_stream(&self) -> io::Result<Stream> {
+        self.options
+            .clone()
+            .write_ahead(REPLICATE)
+            .share_retention()
+            .open(&self.directory)
+            .map_err(io::Error::other)
+    }
+
+    fn set_aside(&self, reason: &str, say: &mut dyn FnMut(Line)) -> io::Result<PathBuf> {
         let aside = move_aside(&self.directory)?;
-        say(format!("moved this server's replica to {}: {reason}", aside.display()));
+        say(Line::Change(format!("moved this server's replica to {}: {reason}", aside.display())));
         Ok(aside)
     }
 
     /// Replaces the stream with an empty one. The replica keeps its id and its log, because a majority may
     /// need its vote. If a crash interrupts this, it only loses those.
-    fn restart(&self, first: Sequence, say: &mut dyn FnMut(String)) -> io::Result<()> {
-        let stored =
-            read_file::<Checkpoint>(&self.raft().join(checkpoint::FILE))?.ok_or(ErrorKind::NotFound)?;
-        let old =
-            self.options.clone().write_ahead(REPLICATE).open(&self.directory).map_err(io::Error::other)?;
+    fn restart(&self, first: Sequence, say: &mut dyn FnMut(Line)) -> io::Result<()> {
+        let (stored, old) = (self.checkpoint()?, self.open_stream()?);
         let is_empty = old.first_sequence().is_ok_and(|first| first == old.committed());
         drop(old);
         let reason = "the leader's events don't follow on from this replica's events";
         let aside = if is_empty { move_aside(&self.directory)? } else { self.set_aside(reason, say)? };
-        NatsCheckpoint::read(&self.directory, self.id).map_err(io::Error::other)?;
+        NatsCheckpoint::read(&self.directory, self.key.id).map_err(io::Error::other)?;
         drop(self.options.clone().first_sequence(first).open(&self.directory).map_err(io::Error::other)?);
         files::create_directories(&self.raft())?;
+        if stored.applied.last.is_some() {
+            files::replace(&self.raft().join(PARTIAL), b"")?;
+        }
         let log = log_name(stored.replica);
         files::rename(&aside.join(RAFT_DIRECTORY).join(&log), &self.raft().join(log))?;
         let births = [stored.births[0], self.node.world.birth(&self.raft())];
         let past = stored.history.map_or(Past::Nothing, Past::Raft);
         let applied = Applied { dead_letters: 0, ..stored.applied.clone() };
-        write_file(&self.raft().join(checkpoint::FILE), &Checkpoint { births, past, applied, ..stored })?;
+        self.write_checkpoint(&Checkpoint { births, past, applied, ..stored })?;
         if is_empty { fs::remove_dir_all(aside) } else { Ok(()) }
     }
 
@@ -194,8 +264,14 @@ impl Site {
 impl Store {
     /// Makes the replica the only voter of a new history. Any entry in its log may have been acknowledged, so
     /// all of them count as committed.
-    pub(super) async fn seed(&self, node: &Node, history: History, term: u64) -> io::Result<()> {
-        let (machine, replica) = (&self.machine, self.replica);
+    pub(super) async fn seed(&self, site: &Arc<Site>, history: History, term: u64) -> io::Result<()> {
+        let (machine, replica, node) = (&self.machine, self.replica, &site.node);
+        let committed = self.stream.committed();
+        if self.salvaged.is_some() {
+            let salvaged = site.unblock(move |site| site.salvage_logs(replica, committed)).await;
+            let mut batches = salvaged.iter().flat_map(|it| &it.batches);
+            batches.try_for_each(|batch| machine.stream.commit(batch)).map_err(io::Error::other)?;
+        }
         let entries: Vec<_> = machine.log.state().entries().cloned().collect();
         for entry in entries {
             machine.apply_entry(entry.into()).await?;
@@ -206,11 +282,11 @@ impl Store {
             let id = Id { term, leader: replica, index: next_index(log.last()) };
             let members = (Some(id), Members::of_voters([(replica, node.member())].into()));
             let next = self.stream.committed();
-            *state = State::new(Applied { last: Some(id), members, next, ..Applied::default() });
+            *state = State::new(Applied { last: Some(id), members, next, ..Applied::default() }, false);
             machine.next.send_replace(next);
             log.restart(history, Ballot { term, leader: replica, is_won: false }, id);
         }
-        machine.unblock(Shared::checkpoint).await
+        machine.unblock(Shared::end_catch_up).await
     }
 
     /// Closes the files, after openraft has stopped. `release` takes the stream from the application.

@@ -6,7 +6,8 @@ use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::sync::Arc;
 
-use disruptor_journal::{Check, Encoder, Error, Journal, Options, Retention, Sequence, Suspended};
+use disruptor_journal::tools::{Patch, Salvage};
+use disruptor_journal::{Check, Encoder, Error, Journal, Options, Reader, Retention, Sequence, Suspended};
 use serde::{Deserialize, Serialize};
 
 use super::types::{Ballot, History, Id, StoredEntry, encode};
@@ -56,6 +57,43 @@ fn failure(error: Error) -> io::Error {
     io::Error::new(if is_damage { ErrorKind::InvalidData } else { ErrorKind::Other }, error)
 }
 
+/// Closes a gap among the records before `needed`, which are never read again. Returns false for any other.
+fn bridge_gap(directory: &Path, damaged: &Path, needed: Sequence) -> Result<bool, Error> {
+    let salvage = Salvage::open(directory)?;
+    let Some(gap) = salvage.find_gap(damaged)?.filter(|it| !it.is_at_end() && it.events().end <= needed)
+    else {
+        return Ok(false);
+    };
+    let empty_chunks: Vec<&[u8]> = gap.events().map(|_| &[0][..]).collect();
+    let mut patch = Patch::begin(salvage, gap)?;
+    patch.append(&empty_chunks)?;
+    patch.finish()?;
+    // Unlike a stream's, these files have nothing that an operator could want.
+    for entry in std::fs::read_dir(directory).into_iter().flatten().flatten() {
+        if entry.path().extension().is_some_and(|extension| extension == "cut") {
+            let _ = std::fs::remove_file(entry.path());
+        }
+    }
+    Ok(true)
+}
+
+/// Returns the intact records of a log that may be damaged.
+pub(super) fn salvage(directory: &Path) -> Vec<Record> {
+    let (mut records, mut record, mut next) = (Vec::new(), None::<Vec<u8>>, 0);
+    let take = |place, chunk: &[u8]| {
+        let Some((flags, bytes)) = chunk.split_first() else { return };
+        record = if flags & FIRST != 0 { Some(Vec::new()) } else { record.take().filter(|_| place == next) };
+        next = place + 1;
+        record.iter_mut().for_each(|record| record.extend_from_slice(bytes));
+        if flags & LAST != 0 {
+            records.extend(record.take().and_then(|bytes| postcard::from_bytes(&bytes).ok()));
+        }
+    };
+    // What can't be read counts as lost.
+    let _ = Salvage::open(directory).and_then(|salvage| salvage.read_all(take));
+    records
+}
+
 impl Wal {
     /// Opens or creates a log that once ended at `end`, and passes on its records since `from`, each with its
     /// place. Returns the log's end, too.
@@ -71,7 +109,13 @@ impl Wal {
             Options::new().start_small(true).fill_disk_closely(true).check(Check::Tail).keep_from(from);
         // Its progress file shows whether a damaged last record was durable, and so perhaps acknowledged.
         let options = options.retention(Retention::Size(KEPT_BYTES.min(disk_bytes / 64)));
-        let mut journal = options.open_suspended(directory).map_err(failure)?;
+        let mut opened = options.clone().open_suspended(directory);
+        if let Err(error) = &opened
+            && error.damaged_file().is_some_and(|path| bridge_gap(directory, path, from).unwrap_or(false))
+        {
+            opened = options.open_suspended(directory);
+        }
+        let mut journal = opened.map_err(failure)?;
         let next = journal.next_sequence();
         if next < end {
             return Err(io::Error::new(ErrorKind::InvalidData, "its Raft log is shorter than it was"));
@@ -150,6 +194,13 @@ impl Wal {
             (self.files, self.buffer) = (Some(Files::Suspended(Box::new(journal))), Vec::new());
         }
         Ok(())
+    }
+
+    /// Whether a suspended log wouldn't open again. A busy log soon replaces its files anyway.
+    pub(super) fn is_damaged(&self, directory: &Path) -> bool {
+        let check = || Reader::open_checked(directory, Check::Tail);
+        matches!(self.files, Some(Files::Suspended(_)))
+            && check().is_err_and(|it| it.damaged_file().is_some())
     }
 
     pub(super) fn close(&mut self) {

@@ -1,9 +1,8 @@
 //! A node's checkpoint: how far it has followed the log. It is stored in a small file beside the stream.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::io::ErrorKind;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use disruptor_engine::{Sequence, files};
 use serde::{Deserialize, Serialize};
@@ -267,11 +266,21 @@ impl NatsCheckpoint {
     pub(crate) fn stored(directory: &Path) -> Result<Option<Self>, Error> {
         let path = directory.join(FILE);
         let failed = |reason: String| Error::Place { path: path.clone(), reason };
-        match fs::read(&path) {
+        match files::read_sealed(&path) {
             Ok(text) => serde_json::from_slice(&text).map(Some).map_err(|error| failed(error.to_string())),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             Err(error) => Err(failed(error.to_string())),
         }
+    }
+
+    /// Returns the file in this directory if it is damaged.
+    pub(crate) fn find_damaged(directory: &Path) -> Option<PathBuf> {
+        let path = directory.join(FILE);
+        let is_damaged = match files::read_sealed(&path) {
+            Ok(text) => serde_json::from_slice::<Self>(&text).is_err(),
+            Err(error) => error.kind() == ErrorKind::InvalidData,
+        };
+        is_damaged.then_some(path)
     }
 
     /// Replaces the file atomically, so a crash leaves either the old or the new version.
@@ -279,7 +288,7 @@ impl NatsCheckpoint {
         let path = directory.join(FILE);
         let write = || {
             files::create_directories(directory)?;
-            files::replace(&path, &serde_json::to_vec(self).expect("it is plain data"))
+            files::replace(&path, &files::seal(&serde_json::to_vec(self).expect("it is plain data")))
         };
         write().map_err(|error| Error::Place { path: path.clone(), reason: error.to_string() })
     }

@@ -12,7 +12,7 @@
 //! | `backlog` | what consumers have done and saved, until the leader sends it |
 //! | `join`, `snapshot` | how a replica begins in the middle of the log |
 //! | `checkpoint` | what a node still knows after a restart |
-//! | `aside` | keeps replicas that are in the way |
+//! | `aside`, `heal` | keeps replicas that are in the way, and repairs damaged ones |
 //! | `stage` | a stream as a stage of a declared pipeline |
 //! | `rpc` | what nodes tell each other beside the log |
 
@@ -21,6 +21,7 @@ pub(crate) mod backlog;
 pub(crate) mod checkpoint;
 mod copy;
 mod election;
+mod heal;
 mod join;
 mod leader;
 mod log;
@@ -42,7 +43,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use disruptor_engine::{Options, Sequence, Stream};
+use disruptor_engine::{Damage, Options, Sequence, Stream};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 
@@ -212,7 +213,20 @@ pub struct Details {
     pub is_available: bool,
     /// A problem that needs an operator's attention, although events are accepted.
     pub warning: Option<String>,
+    /// A damaged file that isn't repaired yet, with the cause and the fix.
+    pub damage: Option<String>,
+    /// How often the replica has repaired itself since it was started.
+    pub repairs: u64,
+    /// What it has repaired last.
+    pub last_repair: Option<String>,
     pub(crate) is_resolving: bool,
+}
+
+impl Details {
+    pub(crate) fn add_repair(&mut self, repair: &str) {
+        self.repairs += 1;
+        self.last_repair = Some(repair.to_owned());
+    }
 }
 
 /// A replicated stream on this node. Dropping it stops replication immediately, without a handover.
@@ -239,6 +253,13 @@ pub(crate) struct StatusPublisher {
 }
 
 impl StatusPublisher {
+    pub(crate) fn publish_damage(&self, damage: Option<&Damage>) {
+        let message = damage.filter(|damage| !damage.may_be_torn).map(|damage| &damage.message);
+        if self.details.borrow().damage.as_ref() != message {
+            self.details.send_modify(|details| details.damage = message.cloned());
+        }
+    }
+
     /// Updates the status, and returns the lines that log a change of role or leader.
     pub(crate) fn publish_status(
         &mut self,
@@ -286,6 +307,8 @@ pub(crate) enum Command {
     Leave(Duration),
     /// Become the leader with this replica's history, regardless of the other replicas' histories.
     Resolve,
+    /// Check the files beside the stream.
+    Scrub,
 }
 
 /// A task that is aborted when this is dropped.
@@ -403,6 +426,15 @@ impl Replication {
         self.details.send_modify(|details| details.is_resolving = true);
         if self.commands.try_send(Command::Resolve).is_err() {
             self.details.send_modify(|details| details.is_resolving = false);
+        }
+    }
+
+    /// Makes the replica check and repair the files that it keeps beside the stream. A
+    /// [`Scrub`](disruptor_engine::Scrub) checks the stream itself. The call returns immediately.
+    pub fn scrub(&self) {
+        // A replica that is too busy for this gets another call later.
+        if self.commands.capacity() == self.commands.max_capacity() {
+            let _ = self.commands.try_send(Command::Scrub);
         }
     }
 

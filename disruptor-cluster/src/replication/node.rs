@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use super::checkpoint::{NatsCheckpoint, RAFT_DIRECTORY};
 use super::election::{self, Standing};
+use super::heal::Healing;
 use super::log::Log;
 use super::room::Room;
 use super::rpc::Rpc;
@@ -46,7 +47,8 @@ pub(super) struct Node {
     consistency: Consistency,
     pub(super) host: Box<dyn Host>,
     pub(super) commands: mpsc::Receiver<Command>,
-    status_publisher: StatusPublisher,
+    pub(super) status_publisher: StatusPublisher,
+    pub(super) healing: Healing,
     /// When the status was last updated.
     pub(super) renewed: Arc<Mutex<Instant>>,
     /// What needs attention while this node leads.
@@ -100,6 +102,7 @@ impl Node {
         Self {
             rpc: Rpc::new(cluster, name, id),
             room: Room::default(),
+            healing: Healing::default(),
             renewed,
             warnings: Vec::new(),
             standing: watch::Sender::default(),
@@ -141,6 +144,7 @@ impl Node {
     /// Updates the published status, and logs a change of role or leader.
     pub(super) fn publish_status(&mut self, is_available: bool, change: impl FnOnce(&mut Status)) {
         *lock(&self.renewed) = Instant::now();
+        self.status_publisher.publish_damage(self.healing.damage().as_ref());
         self.status_publisher
             .publish_status(is_available, change)
             .iter()
@@ -196,7 +200,7 @@ impl Node {
     /// Whether this node could serve immediately. Other nodes defer to a node, or hand over to it, only if it
     /// is ready.
     pub(super) fn is_ready(&self) -> bool {
-        self.is_fit() && !self.room.uses_reserve && self.host.readiness() == Readiness::Ready
+        self.is_fit() && !self.room.uses_reserve && self.readiness() == Readiness::Ready
     }
 
     /// Notifies the host that the replica is restored, unless the host has already been notified.
@@ -219,6 +223,8 @@ impl Node {
             Some(Command::Promote(limit)) => self.asks_until = until(limit),
             Some(Command::Leave(limit)) => self.leaves_until = Some(until(limit)),
             Some(Command::Resolve) => self.resolves_until = Some(until(RESOLVE_TIMEOUT)),
+            // The checkpoint is the only such file, and a change of the log rewrites it.
+            Some(Command::Scrub) => {}
             Some(Command::Stop(_)) | None => return true,
         }
         false
@@ -278,6 +284,9 @@ impl Node {
             return Err(Error::Unfit { reason });
         }
         let log = Log::open(&self.cluster, &self.name, self.id).await?;
+        if self.heal().await? {
+            *first = Next::Reset(0);
+        }
         if NatsCheckpoint::read(&self.directory, self.id)?.id != self.id {
             self.set_aside("it belongs to another pipeline with the same name")?;
         }
@@ -289,8 +298,9 @@ impl Node {
         // Mark the truncation or reset as done, so that a retry after a later error doesn't repeat it.
         *first = Next::Open;
         let mut checkpoint = NatsCheckpoint::read(&self.directory, self.id)?;
-        let stream = self.open()?;
+        let stream = self.open().inspect_err(|error| self.healing.fail(error))?;
         let mut source = Source::new(&stream, REPLICATE)?;
+        self.healing.watch(&stream);
         // From now on, saving a note waits until the note is replicated.
         let notes = source.watch_notes();
         self.host.follow(stream.clone());
@@ -307,6 +317,7 @@ impl Node {
             other => other,
         };
         self.warnings.clear();
+        self.healing.release();
         let problem = result.as_ref().err().map(ToString::to_string);
         self.publish_status(false, |status| (status.role, status.problem) = (Role::Standby, problem));
         if matches!(result, Err(Error::Write(_) | Error::Unfit { .. })) && self.host.problem().is_none() {
@@ -322,7 +333,7 @@ impl Node {
     }
 
     fn open(&mut self) -> Result<Stream, Error> {
-        let mut options = self.room.apply(self.options.clone().standby(), &self.directory);
+        let mut options = self.room.apply(self.options.clone().standby().share_retention(), &self.directory);
         if self.is_quorum() {
             options = options.commit_after(REPLICATE);
         }
@@ -342,7 +353,7 @@ impl Node {
     }
 
     /// Moves the stream's directory aside.
-    fn set_aside(&mut self, reason: &str) -> Result<(), Error> {
+    pub(super) fn set_aside(&mut self, reason: &str) -> Result<(), Error> {
         let aside = move_aside(&self.directory).map_err(|error| self.failed(&error))?;
         self.host.log(&format!("moved this server's replica to {}: {reason}", aside.display()));
         Ok(())

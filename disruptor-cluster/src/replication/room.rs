@@ -12,13 +12,15 @@
 //! only acks and other progress, which the replica can store.
 
 use std::path::Path;
+use std::time::Duration;
 
 use disruptor_engine::{Options, Sequence};
 use futures_util::StreamExt;
+use tokio::time::error::Elapsed;
 
 use super::node::{Node, RETRY_DELAY};
 use super::record::Record;
-use super::rpc::Ask;
+use super::rpc::{Ask, Rpc};
 use super::snapshot::download;
 
 /// The part of the reserve that events never take, because checkpoints and groups need it.
@@ -50,21 +52,26 @@ impl Room {
     }
 }
 
+/// Waits for the heartbeat of a leader that serves, and returns its term. Returns `None` if NATS fails.
+pub(super) async fn serving_term(rpc: &Rpc, lease: Duration) -> Result<Option<u64>, Elapsed> {
+    let serving = async {
+        let mut beats = rpc.subscribe_beats().await.ok()?;
+        loop {
+            let term = rpc.read_beat(&beats.next().await?).and_then(|(_, term, _)| term);
+            if let Some(term) = term.filter(|it| it.is_serving) {
+                return Some(term.term);
+            }
+        }
+    };
+    tokio::time::timeout(lease / 2, serving).await
+}
+
 impl Node {
     /// Decides how to open the stream after its journal has failed. The stream must still be open, so that
     /// its retention runs meanwhile.
     pub(super) async fn seek_room(&mut self) {
-        let serving = async {
-            let mut beats = self.rpc.subscribe_beats().await.ok()?;
-            loop {
-                let term = self.rpc.read_beat(&beats.next().await?).and_then(|(_, term, _)| term);
-                if let Some(term) = term.filter(|it| it.is_serving) {
-                    return Some(term.term);
-                }
-            }
-        };
         let (serving, ()) =
-            tokio::join!(tokio::time::timeout(self.lease() / 2, serving), tokio::time::sleep(RETRY_DELAY));
+            tokio::join!(serving_term(&self.rpc, self.lease()), tokio::time::sleep(RETRY_DELAY));
         match serving {
             Ok(Some(term)) => {
                 // A response begins with the leader's oldest event, even if it has no events.

@@ -11,6 +11,7 @@ use crate::dead::DeadLetters;
 use crate::registry::Named;
 use crate::replica::{Batch, Progress, SavedState};
 use crate::stream::StreamCore;
+use crate::stream::retention::RETENTION_NOTE;
 use crate::{ConsumeError, Error, HOLD_PREFIX, Stream, group};
 
 /// A part of a stream's [`State`].
@@ -49,7 +50,7 @@ impl State {
         // Read this before any position. Retention has then kept every event that the positions need.
         let (first, core) = (stream.first_sequence()?, Arc::clone(stream.core()));
         let mut states = core.consumers.all();
-        states.retain(|named| !core.is_confirmer(named));
+        states.retain(|named| !core.is_confirmer(named) && named.name != RETENTION_NOTE);
         let positions = upstream_first(states.clone());
         Ok(Self { timers: core.timers.before(first), core, first, states, positions, groups: HashMap::new() })
     }
@@ -170,7 +171,7 @@ impl Stream {
     /// # Errors
     /// Fails like [`first_sequence`](Self::first_sequence).
     pub fn expired_sequence(&self) -> Result<Sequence, Error> {
-        Ok(self.core().tail().expired_sequence()?)
+        Ok(self.core().tail().expired_sequence()?.max(self.core().first_visible()))
     }
 
     /// Returns the number of dead letters. Unlike [`dead_letters`](Self::dead_letters), this never creates

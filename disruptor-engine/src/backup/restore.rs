@@ -65,7 +65,7 @@ impl Restore {
         Ok(Self {
             journal: create_journal(&unfinished.0, first)?,
             dead: None,
-            consumers: Consumers::open(&unfinished.0, None, Account::default())?,
+            consumers: Consumers::open(&unfinished.0, None, Account::default(), Default::default())?,
             timers: Timers::open(&unfinished.0)?,
             directory,
             unfinished,

@@ -66,8 +66,9 @@ impl Consumer {
                 return Ok(true);
             }
             let lookup = self.core.find_hits(&filter.key, self.next..limit)?;
-            if self.next < lookup.indexed.start {
-                return Err(ConsumeError::Gone { wanted: self.next, first: lookup.indexed.start });
+            let first = lookup.indexed.start.max(self.core.first_visible());
+            if self.next < first {
+                return Err(ConsumeError::Gone { wanted: self.next, first });
             }
             if self.next >= lookup.indexed.end {
                 filter.scans_until = limit;

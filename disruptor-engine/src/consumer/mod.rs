@@ -314,7 +314,7 @@ impl Consumer {
     fn begin(&mut self) -> Result<(), Error> {
         match self.start.take() {
             None => return Ok(()),
-            Some(Start::First) => self.next = self.core.tail().first_sequence()?,
+            Some(Start::First) => self.next = self.core.first_sequence()?,
             Some(Start::Live) => self.next = self.core.signal.committed(),
             Some(Start::At(sequence)) => self.next = sequence,
         }
@@ -359,7 +359,7 @@ impl Consumer {
             self.stored = Instant::now();
             let has_many = lock(&named.exceptions).are_many();
             if has_many {
-                let first = self.core.tail().first_sequence()?;
+                let first = self.core.first_sequence()?;
                 self.core.consumers.fence.guard(|| lock(&named.exceptions).forget_before(first))?;
             }
             self.core.update_retention();
@@ -389,7 +389,7 @@ impl Consumer {
         if lock(&named.exceptions).make_room(outcome) {
             return Ok(());
         }
-        let first = self.core.tail().first_sequence()?;
+        let first = self.core.first_sequence()?;
         self.core.consumers.fence.guard(|| lock(&named.exceptions).forget_before(first))?;
         lock(&named.exceptions).make_room(outcome).then_some(()).ok_or(Error::TooManyOutcomes)
     }
@@ -513,8 +513,14 @@ impl Consumer {
         }
         // After the stream is closed, a new writer may change its files, so a read error doesn't prove
         // corruption. Report `Closed` instead. Any real corruption is reported when the stream is reopened.
-        if !self.core.signal.has_ended() {
-            read?;
+        if !self.core.signal.has_ended()
+            && let Err(error) = read
+        {
+            self.follow = None;
+            if let ConsumeError::Stream(error) = &error {
+                self.core.findings().notice(error);
+            }
+            return Err(error);
         }
         Err(ConsumeError::Closed { sequence })
     }
@@ -566,6 +572,9 @@ impl Consumer {
             self.core.live_consumers.fetch_sub(1, Ordering::Relaxed);
         }
         if self.follow.as_ref().is_none_or(|follow| follow.next_sequence() != self.next) {
+            if self.next < self.core.first_visible() {
+                return Err(ConsumeError::Gone { wanted: self.next, first: self.core.first_sequence()? });
+            }
             self.follow = Some(self.core.tail().follow(self.next)?);
         }
         let limit = self.readable();
@@ -573,11 +582,17 @@ impl Consumer {
         // Reuses the memory of the last batch, unless another consumer still reads it.
         let mut batch = Arc::try_unwrap(std::mem::take(&mut self.batch)).unwrap_or_default();
         batch.begin(self.next);
-        while batch.end() < limit
-            && batch.size() < READ_BYTES
-            && let Some(event) = follow.next_event()?
-        {
-            batch.push(event.bytes);
+        while batch.end() < limit && batch.size() < READ_BYTES {
+            match follow.next_event() {
+                Ok(Some(event)) => batch.push(event.bytes),
+                Ok(None) => break,
+                Err(error) if batch.size() == 0 => return Err(error.into()),
+                // The events before the damage are intact. The next read fails again.
+                Err(_) => {
+                    self.follow = None;
+                    break;
+                }
+            }
             // A frame doesn't say whether it is a conditional append, so each frame counts as one.
             batch.join(batch.end() - 1..follow.frame_end());
         }

@@ -88,7 +88,7 @@ fn wait_for_replicas(core: &StreamCore) -> Result<(), GroupError> {
 }
 
 fn resolve(core: &StreamCore, start: Start) -> Result<Sequence, GroupError> {
-    let (first, end) = (core.tail().first_sequence().map_err(Error::from)?, core.signal.committed());
+    let (first, end) = (core.first_sequence()?, core.signal.committed());
     match start {
         Start::First => Ok(first.min(end)),
         Start::Live => Ok(end),

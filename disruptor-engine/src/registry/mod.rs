@@ -3,6 +3,7 @@
 mod counts;
 mod fence;
 mod file;
+pub(crate) mod inspect;
 mod order;
 pub(crate) mod outcome;
 mod record;
@@ -19,11 +20,13 @@ use disruptor_runtime::Sequence;
 
 pub use counts::Counts;
 use fence::Fence;
+use inspect::Flaw;
 use outcome::Exceptions;
 pub use outcome::Outcome;
-use record::Record;
+use record::{Record, Stored};
 use slots::Slots;
 
+use crate::damage::Findings;
 use crate::lock::lock;
 use crate::memory::Account;
 use crate::{Error, files};
@@ -41,7 +44,9 @@ pub(crate) const CHANGES_PREFIX: &str = "_note-_g-";
 /// events. These positions are expected to lag, so they aren't listed as consumers.
 pub const HOLD_PREFIX: &str = "_hold-";
 
-/// The file of a consumer's saved state.
+/// The files of a consumer.
+const POSITION: &str = "position";
+const OUTCOMES: &str = "outcomes";
 const SNAPSHOT: &str = "snapshot";
 
 /// The state of a named consumer, as [`Stream::consumers`](crate::Stream::consumers) returns it.
@@ -64,6 +69,9 @@ pub(crate) struct Named {
     pub(crate) name: String,
     directory: PathBuf,
     fence: Arc<Fence>,
+    findings: Arc<Findings>,
+    /// The file of which one copy was unreadable when the stream was opened.
+    torn: Mutex<Option<PathBuf>>,
     /// Held while a supervisor moves the position, so that readers see matching position and counts.
     counts: Mutex<Counts>,
     /// Every event below this sequence is handled. The value is -1 until the consumer starts.
@@ -91,18 +99,32 @@ pub(crate) struct Named {
 
 impl Named {
     fn open(consumers: &Consumers, name: &str, before: Vec<Arc<Self>>) -> Result<Self, Error> {
-        let Consumers { directory: consumers, fence, memory, .. } = consumers;
+        let Consumers { directory: consumers, fence, memory, findings, .. } = consumers;
         let directory = consumers.join(name);
         files::create_directories(&directory).map_err(Error::io("create", &directory))?;
-        let (stored, position, counts) = Record::open(&directory.join("position"))?;
-        let exceptions = Exceptions::open(&directory.join("outcomes"), memory)?;
+        let flaw = inspect::inspect(&directory)?;
+        flaw.iter().filter_map(Flaw::damage).for_each(|damage| findings.report(damage));
+        let torn = match flaw {
+            Some(Flaw::Lost(error)) => return Err(error),
+            Some(Flaw::Torn(path)) => Some(path),
+            Some(Flaw::State(_)) | None => None,
+        };
+        let stored = Record::open(&directory.join(POSITION))?;
+        let position = stored.stored().map(|it| it.sequence);
+        let counts = stored.stored().map(|it| it.counts).unwrap_or_default();
+        let last_outcome = stored.stored().and_then(|it| it.last_outcome);
+        let exceptions = Exceptions::open(&directory.join(OUTCOMES), last_outcome, memory)?;
         let has_slots = name.starts_with(GROUP_PREFIX) || name.starts_with(CHANGES_PREFIX);
         let slots = has_slots.then(|| Slots::open(&directory)).transpose()?;
         // Damage is reported when the group is loaded, so that it doesn't keep the stream from opening.
         let in_slots = slots.as_ref().and_then(|slots| slots.read().ok()??.first_chunk().copied());
         let snapshot = match in_slots {
             Some(next) => Some(Sequence::from_le_bytes(next)),
-            None => files::read_sequence(&directory.join(SNAPSHOT))?,
+            None => {
+                // An earlier release may have saved it.
+                let path = directory.join(SNAPSHOT);
+                files::read_sequence(&path)?.inspect(|_| files::add_witness(&path))
+            }
         };
         let mut upstream: Vec<Arc<Self>> = Vec::new();
         for consumer in before.iter().flat_map(|direct| [direct].into_iter().chain(&direct.upstream)) {
@@ -114,6 +136,8 @@ impl Named {
             name: name.to_owned(),
             directory,
             fence: Arc::clone(fence),
+            findings: Arc::clone(findings),
+            torn: Mutex::new(torn),
             counts: Mutex::new(counts),
             position: position.unwrap_or(-1).into(),
             stored_position: position.unwrap_or(-1).into(),
@@ -197,9 +221,12 @@ impl Named {
         let mut stored = lock(&self.stored);
         let Some((position, counts)) = self.counts() else { return Ok(()) };
         self.fence.guard(|| {
-            lock(&self.exceptions).sync()?;
+            let mut exceptions = lock(&self.exceptions);
+            exceptions.sync()?;
+            let last_outcome = exceptions.witness(position);
+            drop(exceptions);
             files::point("position.store");
-            stored.store(position, &counts)
+            stored.store(Stored { sequence: position, counts, last_outcome })
         })?;
         // A stream may have a thousand groups, so they keep no file open.
         if self.is_group() {
@@ -249,7 +276,10 @@ impl Named {
         let contents = [&next.to_le_bytes(), state].concat();
         self.fence.guard(|| match &mut *slots {
             Some(slots) => slots.write(&contents),
-            None => files::replace_checksummed(&self.snapshot_path(), &contents),
+            None => {
+                let path = self.snapshot_path();
+                files::replace_checksummed(&path, &contents).map(|()| files::add_witness(&path))
+            }
         })?;
         self.snapshot.store(next, Ordering::Relaxed);
         self.saves.fetch_add(1, Ordering::Relaxed);
@@ -267,10 +297,18 @@ impl Named {
         // A replica that ran an earlier version has stored a group's state in the usual file.
         let has_slots = self.is_group() || self.is_changes();
         let in_slots = has_slots.then(|| lock(&self.saving).as_ref().map(Slots::read)).flatten();
-        match in_slots.transpose()?.flatten() {
-            Some(contents) => split_snapshot(self.snapshot_path(), contents),
-            None => load_snapshot(self.snapshot_path()),
+        let path = self.snapshot_path();
+        let loaded = in_slots.transpose().and_then(|contents| match contents.flatten() {
+            Some(contents) => split_snapshot(path.clone(), contents),
+            None => load_snapshot(path.clone()),
+        });
+        match &loaded {
+            Ok(Some(_)) => {}
+            // Deleting a snapshot is a way to make its consumer start over, so this is no error.
+            Ok(None) => files::check_not_lost(&path).unwrap_or_else(|error| self.findings.notice(&error)),
+            Err(error) => self.findings.notice(error),
         }
+        loaded
     }
 
     pub(crate) fn is_group(&self) -> bool {
@@ -332,7 +370,9 @@ impl Named {
         // Relaxed: the stream is closed, and only this thread uses it.
         if has_lost_state {
             let path = self.snapshot_path();
-            files::rename(&path, &path.with_extension("cut")).map_err(Error::io("move", &path))?;
+            let moved =
+                files::remove_witness(&path).and_then(|()| files::rename(&path, &path.with_extension("cut")));
+            moved.map_err(Error::io("move", &path))?;
             self.snapshot.store(Sequence::MAX, Ordering::Relaxed);
         }
         Ok(())
@@ -373,7 +413,7 @@ pub(crate) fn read_positions(stream: &Path, prefix: &str) -> Result<Vec<(String,
     let (directory, mut positions) = (&stream.join("consumers"), Vec::new());
     for entry in fs::read_dir(directory).map_err(Error::io("list", directory))? {
         let entry = entry.map_err(Error::io("list", directory))?;
-        let (name, path) = (entry.file_name().into_string(), entry.path().join("position"));
+        let (name, path) = (entry.file_name().into_string(), entry.path().join(POSITION));
         if let Some(name) = name.ok().filter(|name| name.starts_with(prefix) && path.is_file()) {
             let bytes = fs::read(&path).map_err(Error::io("read", &path))?;
             positions.extend(record::current(&bytes).1.map(|position| (name, position)));
@@ -390,6 +430,7 @@ pub(crate) struct Consumers {
     directory: PathBuf,
     pub(crate) fence: Arc<Fence>,
     memory: Account,
+    pub(crate) findings: Arc<Findings>,
     by_name: RwLock<ByName>,
     /// See [`Stream::rolled_back`](crate::Stream::rolled_back).
     pub(crate) rolled_back: Mutex<Vec<String>>,
@@ -397,12 +438,24 @@ pub(crate) struct Consumers {
 
 impl Consumers {
     /// Opens all consumers that have a directory, and all consumers that are named in the `order` option.
-    pub(crate) fn open(stream: &Path, order: Option<&str>, memory: Account) -> Result<Self, Error> {
+    pub(crate) fn open(
+        stream: &Path,
+        order: Option<&str>,
+        memory: Account,
+        findings: Arc<Findings>,
+    ) -> Result<Self, Error> {
         let directory = stream.join("consumers");
         files::create_directories(&directory).map_err(Error::io("create", &directory))?;
         let fence = Arc::new(Fence::take_over(stream));
         let (all, mut by_name) = (
-            Self { directory, fence, memory, by_name: RwLock::default(), rolled_back: Mutex::default() },
+            Self {
+                directory,
+                fence,
+                memory,
+                findings,
+                by_name: RwLock::default(),
+                rolled_back: Mutex::default(),
+            },
             ByName::new(),
         );
         let directory = &all.directory;
@@ -504,11 +557,20 @@ impl Consumers {
         let changes = consumer.is_group().then(|| consumer.changes_name());
         for name in [name].into_iter().chain(changes.as_deref()) {
             let Some(directory) = by_name.get(name).map(|it| &it.directory) else { continue };
-            self.fence.guard(|| fs::remove_dir_all(directory).map_err(Error::io("remove", directory)))?;
+            self.fence.guard(|| remove_directory(directory))?;
             by_name.remove(name);
         }
-        files::sync_directory(&self.directory)
+        Ok(())
     }
+}
+
+/// Removes a consumer's directory. It is renamed first, because half of it would count as damaged.
+fn remove_directory(directory: &Path) -> Result<(), Error> {
+    let renamed = directory.with_file_name(".removed");
+    // An earlier removal may have been interrupted.
+    let _ = fs::remove_dir_all(&renamed);
+    files::rename(directory, &renamed).map_err(Error::io("remove", directory))?;
+    fs::remove_dir_all(&renamed).map_err(Error::io("remove", &renamed))
 }
 
 /// A consumer's name is also the name of its directory, so it must be valid on every OS.

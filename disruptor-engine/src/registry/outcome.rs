@@ -54,6 +54,8 @@ pub(crate) struct Exceptions {
     known: BTreeMap<Sequence, Outcome>,
     pub(super) file: LazyFile,
     end: u64,
+    /// The exception that the stored position names. It stays in the file, so that its absence proves damage.
+    witnessed: Option<Sequence>,
     /// When the number of exceptions reaches this threshold, the exceptions of removed events are pruned.
     clean_from: usize,
     /// The memory that `known` takes up.
@@ -78,7 +80,7 @@ fn held_bytes(outcome: &Outcome) -> usize {
 const CLEAN_FROM: usize = 10_000;
 
 impl Exceptions {
-    pub(super) fn open(path: &Path, account: &Account) -> Result<Self, Error> {
+    pub(super) fn open(path: &Path, witnessed: Option<Sequence>, account: &Account) -> Result<Self, Error> {
         let (file, bytes) = LazyFile::read(path)?;
         let (mut known, mut rest) = (BTreeMap::new(), &bytes[..]);
         while let Some((sequence, outcome)) = decode(&mut rest) {
@@ -86,7 +88,8 @@ impl Exceptions {
         }
         let end = (bytes.len() - rest.len()) as u64;
         let reservation = account.empty(Use::Outcomes);
-        let mut exceptions = Self { known, file, end, clean_from: CLEAN_FROM, held_bytes: 0, reservation };
+        let mut exceptions =
+            Self { known, file, end, witnessed, clean_from: CLEAN_FROM, held_bytes: 0, reservation };
         exceptions.recount();
         Ok(exceptions)
     }
@@ -125,7 +128,7 @@ impl Exceptions {
     /// Prunes the exceptions of events that retention has removed.
     pub(crate) fn forget_before(&mut self, first: Sequence) -> Result<(), Error> {
         let before = self.known.len();
-        self.known = self.known.split_off(&first);
+        self.known.retain(|sequence, _| *sequence >= first || Some(*sequence) == self.witnessed);
         self.clean_from = (2 * self.known.len()).max(CLEAN_FROM);
         if self.known.len() < before { self.rewrite() } else { Ok(()) }
     }
@@ -137,7 +140,7 @@ impl Exceptions {
     }
 
     /// Rewrites the file with all known exceptions.
-    fn rewrite(&mut self) -> Result<(), Error> {
+    pub(super) fn rewrite(&mut self) -> Result<(), Error> {
         self.recount();
         let records: Vec<_> =
             self.known.iter().flat_map(|(sequence, outcome)| encode(*sequence, outcome)).collect();
@@ -183,6 +186,22 @@ impl Exceptions {
     pub(super) fn sync(&mut self) -> Result<(), Error> {
         self.file.sync()
     }
+
+    /// Returns the last exception below a position that is about to be stored.
+    pub(super) fn witness(&mut self, position: Sequence) -> Option<Sequence> {
+        self.witnessed = self.known.range(..position).next_back().map(|(sequence, _)| *sequence);
+        self.witnessed
+    }
+}
+
+/// Whether the records become unreadable before this event's. A crash tears only later ones.
+pub(super) fn has_lost(mut records: &[u8], synced: Sequence) -> bool {
+    while let Some((sequence, _)) = decode(&mut records) {
+        if sequence == synced {
+            return false;
+        }
+    }
+    !records.is_empty()
 }
 
 /// Returns the record of an exception.
@@ -259,17 +278,17 @@ mod tests {
     fn exceptions_are_read_back_and_a_torn_one_is_overwritten() {
         let scratch = tempfile::tempdir().expect("a directory");
         let path = scratch.path().join("outcomes");
-        let mut exceptions = Exceptions::open(&path, &Account::default()).expect("opened");
+        let mut exceptions = Exceptions::open(&path, None, &Account::default()).expect("opened");
         exceptions.add(5, Outcome::Rejected("too large".to_owned())).expect("written");
         exceptions.add(9, Outcome::Dead(String::new())).expect("written");
         let length = std::fs::metadata(&path).expect("there").len();
         let file = std::fs::File::options().write(true).open(&path).expect("opened");
         file.set_len(length - 1).expect("cut");
-        let mut again = Exceptions::open(&path, &Account::default()).expect("opened");
+        let mut again = Exceptions::open(&path, None, &Account::default()).expect("opened");
         assert_eq!(again.get(5), Some(&Outcome::Rejected("too large".to_owned())));
         assert_eq!(again.get(9), None);
         again.add(9, Outcome::Rejected("late".to_owned())).expect("written");
-        let known = Exceptions::open(&path, &Account::default()).expect("opened").known;
+        let known = Exceptions::open(&path, None, &Account::default()).expect("opened").known;
         assert_eq!(known.into_keys().collect::<Vec<_>>(), [5, 9]);
     }
 
@@ -277,7 +296,7 @@ mod tests {
     fn exceptions_of_removed_events_are_forgotten_and_later_ones_follow() {
         let scratch = tempfile::tempdir().expect("a directory");
         let path = scratch.path().join("outcomes");
-        let mut exceptions = Exceptions::open(&path, &Account::default()).expect("opened");
+        let mut exceptions = Exceptions::open(&path, None, &Account::default()).expect("opened");
         for sequence in [1, 5, 9] {
             exceptions.add(sequence, Outcome::Rejected("too large".to_owned())).expect("written");
         }
@@ -285,7 +304,7 @@ mod tests {
         exceptions.forget_before(5).expect("rewritten");
         assert!(std::fs::metadata(&path).expect("there").len() < length);
         exceptions.add(12, Outcome::Dead("never".to_owned())).expect("written");
-        let known = Exceptions::open(&path, &Account::default()).expect("opened").known;
+        let known = Exceptions::open(&path, None, &Account::default()).expect("opened").known;
         assert_eq!((known.len(), &known[&5]), (3, &Outcome::Rejected("too large".to_owned())));
         assert!(known.contains_key(&9) && known.contains_key(&12));
     }

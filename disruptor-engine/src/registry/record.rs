@@ -4,8 +4,8 @@
 //! checksum of both. The record with the higher counter is the current one. If a write is torn, the other
 //! record is still intact.
 //!
-//! Each record is followed by the [`Counts`] for its position. Older versions neither read nor write the
-//! counts.
+//! Each record is followed by the [`Counts`] for its position, and by the sequence of the last outcome below it
+//! (8 bytes) with a checksum of the counter and that sequence (4 bytes). Older versions know neither.
 //!
 //! The older record may be followed by a third record, which has the same counter as the newer record. The
 //! third record holds a later position that wasn't synced. It survives a process crash, but may not survive a
@@ -31,12 +31,21 @@ const UNSYNCED_OFFSET_BYTES: u64 = 512;
 pub(super) struct Record {
     pub(super) file: LazyFile,
     writes: u64,
+    /// What was stored last.
+    stored: Option<Stored>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Stored {
+    pub(super) sequence: Sequence,
+    pub(super) counts: Counts,
+    /// The last event below the sequence that has a record in the file of outcomes.
+    pub(super) last_outcome: Option<Sequence>,
 }
 
 impl Record {
-    /// Opens the file. Also returns the stored sequence, if there is one, and the newest counts that are
-    /// consistent with that sequence.
-    pub(super) fn open(path: &Path) -> Result<(Self, Option<Sequence>, Counts), Error> {
+    /// Opens the file.
+    pub(super) fn open(path: &Path) -> Result<Self, Error> {
         let (file, bytes) = LazyFile::read(path)?;
         let (writes, sequence) = current(&bytes);
         let read_counts = |block: u64| {
@@ -44,7 +53,26 @@ impl Record {
             Counts::decode(stored).filter(|counts| counts.total() <= sequence.unwrap_or(0).unsigned_abs())
         };
         let counts = read_counts(writes).or_else(|| read_counts(writes + 1)).unwrap_or_default();
-        Ok((Self { file, writes }, sequence, counts))
+        let stored = sequence.map(|sequence| Stored { sequence, counts, last_outcome: last_outcome(&bytes) });
+        Ok(Self { file, writes, stored })
+    }
+
+    /// Returns the stored sequence, if there is one, with the newest counts that are consistent with it.
+    pub(super) fn stored(&self) -> Option<Stored> {
+        self.stored
+    }
+
+    /// Replaces the file with two intact copies of what was stored last.
+    pub(super) fn rewrite(&mut self) -> Result<(), Error> {
+        let mut bytes = Vec::new();
+        if let Some(stored) = self.stored {
+            bytes = stored.encode(2);
+            bytes.resize(BLOCK as usize, 0);
+            bytes.extend(stored.encode(1));
+        }
+        self.file.replace(&bytes)?;
+        self.writes = if self.stored.is_some() { 2 } else { 0 };
+        Ok(())
     }
 
     /// Writes a sequence without waiting for the disk.
@@ -53,16 +81,46 @@ impl Record {
     }
 
     /// Stores a sequence durably.
-    pub(super) fn store(&mut self, sequence: Sequence, counts: &Counts) -> Result<(), Error> {
-        let writes = self.writes + 1;
-        let bytes = [&encode(writes, sequence)[..], &counts.encode()].concat();
-        if writes == 1 {
-            // Allocate the other block too, so that a consumer can advance on a full disk.
-            self.file.write_at(&[0], 0)?;
+    pub(super) fn store(&mut self, stored: Stored) -> Result<(), Error> {
+        // The first position goes to both blocks. One damaged block then never makes a consumer start over,
+        // and a consumer can advance on a full disk.
+        let last = (self.writes + 1).max(2);
+        for writes in self.writes + 1..=last {
+            self.file.write_at(&stored.encode(writes), writes % 2 * BLOCK)?;
         }
-        self.file.write_at(&bytes, writes % 2 * BLOCK)?;
-        self.writes = writes;
+        (self.writes, self.stored) = (last, Some(stored));
         self.file.sync()
+    }
+}
+
+impl Stored {
+    fn encode(&self, writes: u64) -> Vec<u8> {
+        let last_outcome = encode_outcome(writes, self.last_outcome.unwrap_or(-1));
+        [&encode(writes, self.sequence)[..], &self.counts.encode(), &last_outcome].concat()
+    }
+}
+
+fn encode_outcome(writes: u64, sequence: Sequence) -> Vec<u8> {
+    let checksum = crc32c::crc32c_append(crc32c::crc32c(&writes.to_le_bytes()), &sequence.to_le_bytes());
+    [&sequence.to_le_bytes()[..], &checksum.to_le_bytes()].concat()
+}
+
+/// Returns [`Stored::last_outcome`] of a file's current record.
+pub(super) fn last_outcome(bytes: &[u8]) -> Option<Sequence> {
+    let (writes, _) = current(bytes);
+    let stored = bytes.get((writes % 2 * BLOCK + RECORD_BYTES) as usize + Counts::BYTES..)?;
+    let sequence = Sequence::from_le_bytes(*stored.first_chunk()?);
+    (sequence >= 0 && stored.starts_with(&encode_outcome(writes, sequence))).then_some(sequence)
+}
+
+/// Whether a file lacks a record that was written, which may have been the current one.
+pub(super) fn lacks_record(bytes: &[u8]) -> bool {
+    let read = |offset: u64| decode(bytes.get(offset as usize..)?.first_chunk()?);
+    match (read(0), read(BLOCK)) {
+        (Some(_), Some(_)) => false,
+        (Some((writes, _)), None) | (None, Some((writes, _))) => writes > 1,
+        // The position may only have been written without a sync.
+        (None, None) => !bytes.is_empty() && current(bytes).1.is_none(),
     }
 }
 
@@ -98,17 +156,25 @@ fn decode(bytes: &[u8; 24]) -> Option<(u64, Sequence)> {
 mod tests {
     use super::*;
 
+    fn at(sequence: Sequence, counts: Counts) -> Stored {
+        Stored { sequence, counts, last_outcome: None }
+    }
+
+    fn read(path: &Path) -> Option<Stored> {
+        Record::open(path).expect("opened").stored()
+    }
+
     #[test]
     fn an_unsynced_sequence_holds_until_the_next_stored_one() {
         let scratch = tempfile::tempdir().expect("a directory");
         let path = scratch.path().join("position");
-        let (mut record, ..) = Record::open(&path).expect("opened");
-        record.store(5, &Counts::default()).expect("stored");
+        let mut record = Record::open(&path).expect("opened");
+        record.store(at(5, Counts::default())).expect("stored");
         record.write_unsynced(9).expect("written");
-        assert_eq!(Record::open(&path).expect("opened").1, Some(9));
+        assert_eq!(read(&path).map(|it| it.sequence), Some(9));
         for sequence in [3, 4] {
-            record.store(sequence, &Counts::default()).expect("stored");
-            assert_eq!(Record::open(&path).expect("opened").1, Some(sequence));
+            record.store(at(sequence, Counts::default())).expect("stored");
+            assert_eq!(read(&path).map(|it| it.sequence), Some(sequence));
         }
     }
 
@@ -116,26 +182,26 @@ mod tests {
     fn counts_survive_and_what_a_version_without_them_handles_is_uncounted() {
         let scratch = tempfile::tempdir().expect("a directory");
         let path = scratch.path().join("position");
-        let (mut record, ..) = Record::open(&path).expect("opened");
+        let mut record = Record::open(&path).expect("opened");
         let counts = Counts { passed: 3, dead: 2, ..Counts::default() };
-        record.store(5, &counts).expect("stored");
-        assert_eq!(Record::open(&path).expect("opened").2, counts);
-        record.file.write_at(&encode(2, 9), 0).expect("written");
-        let (_, position, found) = Record::open(&path).expect("opened");
-        assert_eq!((position, found.fit(9)), (Some(9), Counts { uncounted: 4, ..counts }));
+        record.store(at(5, counts)).expect("stored");
+        assert_eq!(read(&path).expect("stored").counts, counts);
+        record.file.write_at(&encode(3, 9), BLOCK).expect("written");
+        let found = read(&path).expect("stored");
+        assert_eq!((found.sequence, found.counts.fit(9)), (9, Counts { uncounted: 4, ..counts }));
     }
 
     #[test]
     fn a_torn_write_leaves_the_sequence_before() {
         let scratch = tempfile::tempdir().expect("a directory");
         let path = scratch.path().join("position");
-        let (mut record, none, _) = Record::open(&path).expect("opened");
-        assert_eq!(none, None);
+        let mut record = Record::open(&path).expect("opened");
+        assert!(record.stored().is_none());
         for sequence in [5, 6, 7] {
-            record.store(sequence, &Counts::default()).expect("stored");
+            record.store(at(sequence, Counts::default())).expect("stored");
         }
-        assert_eq!(Record::open(&path).expect("opened").1, Some(7));
-        record.file.write_at(&[1; 10], BLOCK).expect("written");
-        assert_eq!(Record::open(&path).expect("opened").1, Some(6));
+        assert_eq!(read(&path).map(|it| it.sequence), Some(7));
+        record.file.write_at(&[1; 10], 0).expect("written");
+        assert_eq!(read(&path).map(|it| it.sequence), Some(6));
     }
 }

@@ -4,6 +4,7 @@
 //! torn, the other file still has the previous state. A file holds a checksum, the length of the contents, a
 //! counter, and the contents. The file with the higher counter is the current one.
 
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use super::file::LazyFile;
@@ -33,7 +34,10 @@ impl Slots {
     /// Returns the contents of the last complete save.
     pub(super) fn read(&self) -> Result<Option<Vec<u8>>, Error> {
         let current = path(&self.directory, self.writes);
-        let bytes = std::fs::read(&current).map_err(Error::io("read", &current))?;
+        let bytes = match std::fs::read(&current) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+            read => read.map_err(Error::io("read", &current))?,
+        };
         match decode(&bytes) {
             Some((_, contents)) => Ok(Some(contents.to_vec())),
             // The first save goes to the other file, and may have been torn.
@@ -58,6 +62,20 @@ impl Slots {
         // Allocate the other file too, so that workers can let retention free a full disk.
         if writes == 1 { self.write(contents) } else { Ok(()) }
     }
+}
+
+/// Returns the file that lacks a save, which may have been the last one.
+pub(super) fn find_lost(files: [&[u8]; 2]) -> Option<usize> {
+    match files.map(|bytes| decode(bytes).map(|(writes, _)| writes)) {
+        [Some(writes), None] => (writes > 1).then_some(1),
+        [None, Some(writes)] => (writes > 1).then_some(0),
+        [None, None] => (!files[0].is_empty()).then_some(0),
+        [Some(_), Some(_)] => None,
+    }
+}
+
+pub(super) fn is_intact(bytes: &[u8]) -> bool {
+    decode(bytes).is_some()
 }
 
 fn path(directory: &Path, writes: u64) -> PathBuf {

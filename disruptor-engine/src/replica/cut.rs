@@ -23,7 +23,8 @@ pub fn cut(directory: &Path, options: &Options, to: Sequence) -> Result<(), Cons
     // Roll back the consumers' positions first, so that an interrupted truncation causes redelivery instead
     // of skipped events.
     let first = disruptor_journal::Reader::open(&path)?.first_sequence();
-    let consumers = Consumers::open(&directory, options.order.as_deref(), options.memory.clone())?;
+    let consumers =
+        Consumers::open(&directory, options.order.as_deref(), options.memory.clone(), Default::default())?;
     for named in consumers.all() {
         // The leader has its own notes. It also seals the groups, and its changes need its exact states.
         let is_in_group = named.is_group() || named.is_changes();

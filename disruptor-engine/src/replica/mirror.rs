@@ -10,6 +10,7 @@ use super::{Batch, Progress, SavedState};
 use crate::group::{replace, saved, stored_position};
 use crate::registry::Named;
 use crate::stream::StreamCore;
+use crate::stream::retention::RETENTION_NOTE;
 use crate::{ConsumeError, Error, HOLD_PREFIX, Stream};
 
 /// If a consumer's outcomes exceed this size, only the outcomes that a downstream consumer still needs are
@@ -147,6 +148,27 @@ impl Mirror {
         if named.is_read() || named.position().is_some_and(|position| position < state.next) {
             return Ok(());
         }
-        named.save_snapshot(state.next, &state.bytes)
+        named.save_snapshot(state.next, &state.bytes)?;
+        if named.name == RETENTION_NOTE {
+            self.0.load_retention(true);
+        }
+        Ok(())
+    }
+
+    /// With [`Options::share_retention`](crate::Options::share_retention), sets whether this machine decides
+    /// what all keep. Its decisions are among the [states](Self::states).
+    pub fn lead_retention(&self, leads: bool) {
+        self.0.lead_retention(leads);
+    }
+
+    /// Returns a number for [`confirm_notes`](Self::confirm_notes). Call this before [`states`](Self::states).
+    #[must_use]
+    pub fn saved_notes(&self) -> u64 {
+        self.0.notes.saved()
+    }
+
+    /// Confirms that the other machines have so many notes, which lets retention act on its decisions.
+    pub fn confirm_notes(&self, count: u64) {
+        self.0.confirm_retention(count);
     }
 }

@@ -37,6 +37,7 @@ mod progress;
 mod source;
 mod target;
 
+pub use crate::registry::inspect::ConsumerFiles;
 pub use crate::stream::notes::NoteWatch;
 pub use crate::stream::window::Batch;
 pub use crate::stream::write_ahead::WriteAhead;

@@ -58,6 +58,14 @@ impl Source {
         self.consumer.limit()
     }
 
+    /// Returns the oldest event in the journal's files, even if a leader has let it expire.
+    ///
+    /// # Errors
+    /// Fails like [`Stream::first_sequence`].
+    pub fn first_stored(&self) -> Result<Sequence, Error> {
+        Ok(self.consumer.core.tail().first_sequence()?)
+    }
+
     /// Moves the source to this event.
     pub fn seek(&mut self, next: Sequence) {
         self.consumer.next = next;
@@ -109,6 +117,14 @@ impl Source {
         most: usize,
     ) -> Result<(), ConsumeError> {
         read(&mut reader(&self.consumer.core, events.start)?, events.end, into, most)
+    }
+
+    /// Like [`read_from`](Self::read_from), but splits events like [`read_whole`](Self::read_whole).
+    ///
+    /// # Errors
+    /// Fails like [`Consumer::next`].
+    pub fn read_whole_from(&self, from: Sequence, into: &mut Batch, most: usize) -> Result<(), ConsumeError> {
+        read_units(&mut reader(&self.consumer.core, from)?, Sequence::MAX, into, most, Batch::is_joined)
     }
 
     /// Like [`read_from`](Self::read_from), but includes events that are on disk and not yet committed.
@@ -318,7 +334,7 @@ impl Source {
     /// Fails like [`Stream::first_sequence`].
     pub fn old_timers(&self) -> Result<Vec<(Sequence, Vec<u8>)>, Error> {
         let core = &self.consumer.core;
-        Ok(core.timers.before(core.tail().first_sequence()?))
+        Ok(core.timers.before(core.first_sequence()?))
     }
 }
 
@@ -328,7 +344,7 @@ fn saved_state(named: &Named) -> Result<Option<SavedState>, Error> {
 
 /// Returns an unnamed consumer at `from`, or at the oldest event if retention has removed that one.
 pub(super) fn reader(core: &Arc<StreamCore>, from: Sequence) -> Result<Consumer, Error> {
-    let first = from.max(core.tail().first_sequence()?);
+    let first = from.max(core.first_sequence()?);
     let mut consumer = Consumer::new(Arc::clone(core), Start::At(first));
     consumer.next = first;
     Ok(consumer)

@@ -12,6 +12,7 @@ use crate::lock::lock;
 use crate::registry::Outcome;
 use crate::stream::inlet::Encoded;
 use crate::stream::queue::Queue;
+use crate::stream::retention::RETENTION_NOTE;
 use crate::stream::{State, StreamCore};
 use crate::{CommitError, Error, PublishError, Stream, group};
 
@@ -142,7 +143,13 @@ impl Replica {
     /// Returns an [`Error`] if it can't be stored.
     pub fn save_state(&self, state: &SavedState) -> Result<(), Error> {
         let named = self.core.consumers.get_or_add(&state.consumer)?;
-        group::replace(&self.core, &named.name, || named.save_snapshot(state.next, &state.bytes))
+        group::replace(&self.core, &named.name, || named.save_snapshot(state.next, &state.bytes))?;
+        if named.name == RETENTION_NOTE {
+            // A position holds retention back until it is stored. The next call tries again after a failure.
+            let _ = self.core.consumers.all().iter().try_for_each(|consumer| consumer.store_if_moved());
+            self.core.load_retention(true);
+        }
+        Ok(())
     }
 
     /// Removes a consumer that the leader has removed, unless it is reading this stream.
@@ -152,6 +159,10 @@ impl Replica {
     pub fn remove_consumer(&self, name: &str) -> Result<(), Error> {
         match group::replace(&self.core, name, || self.core.consumers.remove(name)) {
             Err(Error::Taken { .. }) => Ok(()),
+            Ok(()) if name == RETENTION_NOTE => {
+                self.core.load_retention(true);
+                Ok(())
+            }
             removed => removed,
         }
     }

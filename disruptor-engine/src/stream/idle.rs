@@ -271,7 +271,10 @@ impl StreamCore {
         // Wait at least one retention period after going idle. Otherwise, a segment that is due but can't be
         // removed would wake the stream over and over.
         let earliest = self.retention_period().unwrap_or_default().saturating_sub(idle.since.elapsed());
-        let retention = idle.journal.retention_due().map(|due| time_until(due).max(earliest));
+        let mut retention = idle.journal.retention_due().map(|due| time_until(due).max(earliest));
+        if self.options.shares_retention && self.may_propose(idle.journal.tail().expirable()) {
+            retention = Some(earliest);
+        }
         self.timers.next_due().map(time_until).into_iter().chain(retention).min()
     }
 

@@ -339,7 +339,8 @@ impl Stream {
             match self.core.find_time(nanos(time), self.committed()) {
                 // Retention has removed the event during the search.
                 Err(Error::Journal(Gone { .. })) => {}
-                found => return found,
+                Err(error) => return Err(self.core.noticed(error)),
+                Ok(found) => return Ok(found.max(self.core.first_visible())),
             }
         }
     }

@@ -15,6 +15,7 @@ mod publisher;
 pub(crate) mod queue;
 mod receipt;
 mod recovery;
+pub(crate) mod retention;
 mod signal;
 pub(crate) mod timer;
 mod waits;
@@ -46,6 +47,7 @@ use timer::Timers;
 use window::Window;
 use write_ahead::Unwritten;
 
+use crate::damage::Findings;
 use crate::lock::lock;
 use crate::registry::{ConsumerInfo, Consumers, Named};
 use crate::{Error, Options};
@@ -100,6 +102,7 @@ pub(crate) struct StreamCore {
     pub(crate) consumers: Consumers,
     pub(crate) timers: Timers,
     pub(crate) notes: Notes,
+    retention: retention::SharedRetention,
     /// The consumer groups that are loaded, by the names of their consumers. The module `group` knows the
     /// type.
     pub(crate) groups: Mutex<LoadedGroups>,
@@ -144,13 +147,16 @@ impl StreamCore {
         lock(&self.tail).clone()
     }
 
-    /// Tells the journal which events consumers and timers still need.
-    pub(crate) fn update_retention(&self) {
-        let released = self.options.released.max(self.unwritten.as_ref().map_or(0, Unwritten::released));
-        let released = if self.is_standby() { released } else { 0 };
-        let consumers = self.consumers.needed(released).unwrap_or(Sequence::MAX);
-        self.tail().keep_from(consumers.min(self.timers.needed()));
-        self.update_alarm();
+    pub(crate) fn findings(&self) -> &Arc<Findings> {
+        &self.consumers.findings
+    }
+
+    /// Records the error if it is damage. After the stream has ended, another writer may change its files.
+    pub(crate) fn noticed(&self, error: Error) -> Error {
+        if !self.signal.has_ended() {
+            self.findings().notice(&error);
+        }
+        error
     }
 
     /// Returns the sequence below which every event is on the disk. With [`Options::commit_after`], these
@@ -353,6 +359,7 @@ impl Stream {
         }
         // Relaxed: the flag guards no other data, and `wake` orders it before the timers' next check.
         self.core.is_standby.store(false, Ordering::Relaxed);
+        self.core.lead_retention(true);
         self.core.update_retention();
         self.core.timers.wake();
     }
@@ -396,7 +403,7 @@ impl Stream {
     /// # Errors
     /// Returns [`Error::Journal`] if the journal's files can't be read.
     pub fn first_sequence(&self) -> Result<Sequence, Error> {
-        Ok(self.core.tail().first_sequence()?)
+        self.core.first_sequence()
     }
 
     /// Returns why the stream is temporarily rejecting events. Returns `None` if the stream is working

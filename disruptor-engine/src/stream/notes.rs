@@ -38,8 +38,7 @@ impl NoteWatch {
     /// Returns the number of notes that were saved since the stream was opened.
     #[must_use]
     pub fn saved(&self) -> u64 {
-        // Acquire: pairs with the Release in `announce`, so this thread finds that note.
-        self.0.notes.saved.load(Ordering::Acquire)
+        self.0.notes.saved()
     }
 
     /// Waits in an async task until more than `known` notes are saved.
@@ -63,6 +62,7 @@ impl NoteWatch {
     pub fn confirm(&self, count: u64) {
         // Relaxed: the number guards no other data, and `notify` orders it before the waiter's next check.
         if self.0.notes.replicated.fetch_max(count, Ordering::Relaxed) < count {
+            self.0.confirm_retention(count);
             self.0.notes.changed.notify(usize::MAX);
         }
     }
@@ -74,11 +74,17 @@ impl Notes {
         self.saves_whole_groups.load(Ordering::Relaxed)
     }
 
-    /// Tells the replication code that a note or a group has been saved.
-    pub(crate) fn announce(&self) {
-        // Release: pairs with the Acquire in `NoteWatch::saved`.
-        self.saved.fetch_add(1, Ordering::Release);
+    /// Tells the replication code that a note or a group has been saved. Returns the number of saves.
+    pub(crate) fn announce(&self) -> u64 {
+        // Release: pairs with the Acquire in `saved`.
+        let before = self.saved.fetch_add(1, Ordering::Release);
         self.wake();
+        before + 1
+    }
+
+    pub(crate) fn saved(&self) -> u64 {
+        // Acquire: pairs with the Release in `announce`, so this thread finds that note.
+        self.saved.load(Ordering::Acquire)
     }
 
     /// Wakes the threads that wait, because the stream is closed.

@@ -80,9 +80,10 @@ pub(super) fn start(options: Options, directory: &Path) -> Result<Arc<StreamCore
 fn load(options: Options, directory: PathBuf, tail: Tail) -> Result<Arc<StreamCore>, Error> {
     let next = tail.durable();
     let mut ids = Ids::new(options.id_window).charged_to(&options.memory);
-    let timers = Timers::open(&directory)?;
+    let findings = options.findings.clone().unwrap_or_default();
+    let timers = Timers::open_or_rebuild(&directory, tail.first_sequence()?, &findings)?;
     restore(&tail, &mut ids, &timers)?;
-    let consumers = Consumers::open(&directory, options.order.as_deref(), options.memory.clone())?;
+    let consumers = Consumers::open(&directory, options.order.as_deref(), options.memory.clone(), findings)?;
     let confirmer = options.commit_after.as_deref().map(|name| consumers.get_or_add(name)).transpose()?;
     if let Some(confirmer) = confirmer.as_ref().filter(|_| options.has_write_ahead) {
         confirmer.move_to(next);
@@ -96,6 +97,7 @@ fn load(options: Options, directory: PathBuf, tail: Tail) -> Result<Arc<StreamCo
         consumers,
         timers,
         notes: Notes::default(),
+        retention: Default::default(),
         groups: Mutex::default(),
         dead: Mutex::default(),
         max_event_bytes: options.max_event.into(),
@@ -119,6 +121,7 @@ fn load(options: Options, directory: PathBuf, tail: Tail) -> Result<Arc<StreamCo
         options,
     });
     core.open_history()?;
+    core.load_retention(false);
     core.update_retention();
     Ok(core)
 }
@@ -137,6 +140,7 @@ fn journal_options(options: &Options) -> disruptor_journal::Options {
         .segment_size(options.segment_size)
         .first_sequence(options.first_sequence)
         .retention(options.retention)
+        .defer_retention(options.shares_retention)
         .keep_at_most(options.keep_at_most)
         .leave_free(if options.is_nested { 0 } else { options.leave_free })
         // A replica may need the space that it leaves free, which is less than 4 MiB on a small disk.

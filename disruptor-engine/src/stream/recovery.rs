@@ -83,7 +83,8 @@ impl StreamCore {
         // otherwise reuse the sequences of acknowledged events.
         let path = self.directory.join("journal");
         let exists = path.try_exists().unwrap_or(true);
-        let journal = exists.then(|| open_suspended(&self.options, &self.directory)).transpose()?;
+        let journal = exists.then(|| open_suspended(&self.options, &self.directory)).transpose();
+        let journal = journal.map_err(|error| self.noticed(error))?;
         // A write-ahead log keeps all events that it has taken.
         let logged = self.unwritten.as_ref().map(Unwritten::end);
         let Some(journal) = journal.filter(|journal| journal.next_sequence() >= self.written()) else {
@@ -116,6 +117,7 @@ impl StreamCore {
         self.timers.save_if_useful();
         self.update_retention();
         journal.apply_retention()?;
+        self.propose_retention(journal.tail().expirable());
         self.remove_expired_runs();
         Ok(journal)
     }

@@ -16,6 +16,7 @@ use std::time::{Duration, Instant, SystemTime};
 use disruptor_runtime::Sequence;
 
 use self::schedule::Schedule;
+use crate::damage::Findings;
 use crate::envelope::Event;
 use crate::lock::lock;
 use crate::stream::{StreamCore, wait};
@@ -34,6 +35,8 @@ const TIMERS_PER_FIRING: usize = 4;
 
 /// The delay before a retry when the stream was unavailable.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+const FILE: &str = "timers";
 
 /// The timers of a stream.
 #[derive(Debug)]
@@ -79,7 +82,7 @@ impl Pending {
 
 impl Timers {
     pub(crate) fn open(stream: &Path) -> Result<Self, Error> {
-        let path = stream.join("timers");
+        let path = stream.join(FILE);
         let mut pending = Pending::default();
         if let Some(bytes) = files::read(&path)? {
             let damaged =
@@ -105,6 +108,40 @@ impl Timers {
             firing: Mutex::new(()),
             changed: event_listener::Event::new(),
         })
+    }
+
+    /// Like [`open`](Self::open), for a journal that begins at `first`. One that has all events can do without
+    /// a damaged file.
+    pub(crate) fn open_or_rebuild(
+        stream: &Path,
+        first: Sequence,
+        findings: &Findings,
+    ) -> Result<Self, Error> {
+        let path = stream.join(FILE);
+        if first > 0 {
+            return files::check_not_lost(&path).and_then(|()| Self::open(stream));
+        }
+        match Self::open(stream) {
+            Err(error) if error.damage().is_some() => {
+                std::fs::remove_file(&path).map_err(Error::io("remove", &path))?;
+                findings
+                    .add_repair(format!("{} was damaged, and is rebuilt from the journal", path.display()));
+                Self::open(stream)
+            }
+            opened => opened,
+        }
+    }
+
+    /// Reads the file, and rewrites it if it is damaged. Returns its size.
+    pub(crate) fn scrub(&self, findings: &Findings) -> Result<u64, Error> {
+        match files::verify(&self.path) {
+            Err(error) if error.damage().is_some() => {
+                self.save()?;
+                findings.add_repair(format!("{} was damaged, and is rewritten", self.path.display()));
+                Ok(0)
+            }
+            verified => verified,
+        }
     }
 
     /// Returns the first sequence that the file doesn't cover. Pass all events starting at that sequence to
@@ -235,6 +272,9 @@ impl Timers {
             (pending.committed, !pending.set.is_empty(), bytes)
         };
         files::replace_checksummed(&self.path, &bytes)?;
+        if has_timers {
+            files::add_witness(&self.path);
+        }
         let mut pending = lock(&self.pending);
         (pending.saved, pending.file_has_timers, pending.fired) = (committed, has_timers, 0);
         Ok(())

@@ -50,7 +50,8 @@ impl Batch {
     }
 
     /// Creates a batch of stored events with these lengths. Returns `None` unless they add up to `bytes`, and
-    /// all sequences are valid.
+    /// all sequences are valid. Any of the events may belong to one conditional append, so a crash keeps all
+    /// or none.
     #[must_use]
     pub fn from_lengths(first: Sequence, lengths: &[usize], bytes: &[u8]) -> Option<Self> {
         let mut ends = Vec::with_capacity(lengths.len() + 1);
@@ -61,7 +62,9 @@ impl Batch {
         let is_valid = ends.last() == Some(&bytes.len())
             && first >= 0
             && first.checked_add(ends.len() as Sequence).is_some();
-        is_valid.then(|| Self { first, bytes: bytes.to_vec(), ends, joined: Vec::new() })
+        let mut batch = is_valid.then(|| Self { first, bytes: bytes.to_vec(), ends, joined: Vec::new() })?;
+        batch.join(first..batch.end());
+        Some(batch)
     }
 
     /// Returns an empty batch for about this many bytes and events. It reuses an old batch, unless that has
@@ -105,6 +108,7 @@ impl Batch {
         let mut rest = Self::default();
         rest.begin(first);
         self.iter().skip((first - self.first) as usize).for_each(|event| rest.push(event));
+        rest.join(first..rest.end());
         rest
     }
 
@@ -131,7 +135,7 @@ impl Batch {
         self.ends.extend(ends.iter().map(|end| end - begin + offset));
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = &[u8]> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &[u8]> {
         Encoded::new(&self.bytes, self.ends()).iter()
     }
 

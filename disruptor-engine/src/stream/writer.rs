@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use disruptor_journal::{Encoder, Journal, Retention};
+use disruptor_journal::{Encoder, Journal, Retention, Tail};
 
 use super::idle::{Activity, Stopped};
 use super::lookup::UpdateTrigger;
@@ -80,6 +80,8 @@ impl Writer {
         // Retention runs at once, because that may be why the stream was woken, or the disk may be full.
         let mut retention_at = period.map(|_| Instant::now());
         let mut check_at = activity.as_deref().map(Activity::next_check);
+        let shared = core.options.shares_retention.then(|| self.journal.tail());
+        let mut expirable = 0;
         loop {
             let deadline = retention_at.into_iter().chain(check_at).min();
             let taken = match &core.unwritten {
@@ -96,17 +98,21 @@ impl Writer {
                 return Ok(Stopped::Closed);
             }
             let Some(now) = deadline.map(|_| Instant::now()) else { continue };
-            if retention_at.is_some_and(|at| at <= now) {
+            // A full segment makes the journal look at its size, too.
+            let has_surplus = shared.as_ref().is_some_and(|tail| tail.expirable() > expirable);
+            if has_surplus || retention_at.is_some_and(|at| at <= now) {
                 core.update_retention();
                 // An error can be ignored here. The next write then fails too, which reopens the journal.
                 let _ = self.journal.apply_retention();
+                expirable = shared.as_ref().map_or(0, Tail::expirable);
+                core.propose_retention(expirable);
                 core.remove_expired_runs();
                 retention_at = period.map(|period| Instant::now() + period);
             }
             if let Some(activity) = activity.as_deref_mut().filter(|_| check_at.is_some_and(|at| at <= now)) {
                 if let Some(paused) = core.begin_suspension(activity, &self.journal) {
                     let Self { journal, queue, waiting, _memory, .. } = self;
-                    drop((waiting, _memory));
+                    drop((waiting, _memory, shared));
                     return core.suspend(paused, *journal, queue.epoch);
                 }
                 check_at = Some(activity.next_check());

@@ -122,7 +122,7 @@ impl<T: Task> Supervisor<T> {
     }
 
     fn first_event(&self) -> Result<Sequence, Failure> {
-        self.consumer.core.tail().first_sequence().map_err(wait)
+        self.consumer.core.first_sequence().map_err(wait)
     }
 
     fn snapshot_error(&self, reason: &str, replays: bool) -> Failure {

@@ -5,10 +5,11 @@ use std::time::{Duration, SystemTime};
 
 use disruptor_engine::replica::{Batch, Replica, Source, cut};
 use disruptor_engine::{
-    CommitError, Condition, Consumer, Message, Options, Outcome, PublishError, Sequence, Start, Stream,
+    CommitError, Condition, Consumer, Message, Options, Outcome, PublishError, Retention, Sequence, Start,
+    Stream,
 };
 use disruptor_journal::tools::Truncation;
-use testkit::{LONG, within};
+use testkit::{LONG, until, within};
 
 const COPY: &str = "replicate";
 
@@ -270,4 +271,55 @@ fn a_conditional_append_is_read_and_replicated_whole() {
         let reopened = Stream::open(directory).expect("opened");
         assert!(read_all(&mut Source::new(&reopened, COPY).expect("created")) == batches);
     }
+}
+
+#[test]
+fn with_shared_retention_a_replica_removes_only_what_the_leader_has_decided() {
+    within("a replica removes only what the leader has decided", || {
+        let (_scratch, here, there) = directories();
+        let options = small().keep(Retention::Size(1)).share_retention();
+        let leader = options.clone().standby().open(&here).expect("opened");
+        let standby = options.standby().open(&there).expect("opened");
+        let mut source = Source::new(&leader, COPY).expect("created");
+        let mut replica = Replica::new(&standby).expect("created");
+        let notes = source.watch_notes();
+        leader.lead();
+        // The standby never hears of this consumer.
+        let behind = leader.position("behind", 0).expect("a position");
+        let mut batch = Batch::default();
+        let mut add_events = |count| {
+            for _ in 0..count {
+                leader
+                    .publisher()
+                    .publish(&*"x".repeat(7_000))
+                    .expect("published")
+                    .wait()
+                    .expect("committed");
+                source.read(&mut batch, 1 << 20).expect("read");
+                replica.append(&batch).expect("appended");
+                source.confirm(replica.next_sequence()).expect("confirmed");
+            }
+        };
+        add_events(40);
+        assert_eq!(standby.first_sequence().expect("readable"), 0);
+
+        drop(behind);
+        leader.remove_consumer("behind").expect("removed");
+        until("the leader to decide", || {
+            add_events(1);
+            leader.first_sequence().expect("readable") > 0
+        });
+        let oldest = |stream: &Path| stream.join("journal/00000000000000000001.segment").exists();
+        assert!(oldest(&here) && oldest(&there), "nothing goes before the decision is replicated");
+
+        until("both to remove the same events", || {
+            let saved = notes.saved();
+            for state in source.new_states().expect("readable") {
+                replica.save_state(&state).expect("saved");
+            }
+            notes.confirm(saved);
+            let is_same = leader.first_sequence().ok() == standby.first_sequence().ok();
+            is_same && !oldest(&here) && !oldest(&there)
+        });
+    });
 }

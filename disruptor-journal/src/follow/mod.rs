@@ -12,7 +12,7 @@ use disruptor_runtime::Sequence;
 
 use crate::error::Error;
 use crate::format::progress::{self, Progress, ProgressFile, TRUNCATED};
-use crate::recover::locate;
+use crate::recover::{self, Listing, locate};
 use crate::replay::{Event, Replay};
 use crate::shared::Shared;
 use crate::storage::{self, Directory, Entry};
@@ -248,7 +248,24 @@ impl Tail {
     /// # Errors
     /// [`Error::Gone`] or [`Error::Beyond`] if there is no such event.
     pub fn follow(&self, from: Sequence) -> Result<Follow, Error> {
-        Follow::new(&self.location.directory()?, from, Source::Writer(Arc::clone(&self.shared)))
+        match Follow::new(&self.location.directory()?, from, Source::Writer(Arc::clone(&self.shared))) {
+            // The events may be missing instead.
+            Err(gone @ Error::Gone { .. }) => self.first_sequence().and(Err(gone)),
+            followed => followed,
+        }
+    }
+
+    /// Like [`follow`](Self::follow), for a slow search for damage. The follower reads the disk instead of the
+    /// page cache. It doesn't hold retention back, and may fail in any way once retention has passed it.
+    ///
+    /// # Errors
+    /// The same as [`follow`](Self::follow).
+    pub fn scrub(&self, from: Sequence) -> Result<Follow, Error> {
+        let directory = self.location.directory()?;
+        let mut replay = Replay::new(&[locate::segment_of(&directory, from)?], from, from, None)?;
+        replay.follow(directory);
+        replay.read_directly();
+        Ok(Follow { replay, source: Source::Writer(Arc::clone(&self.shared)), watch: None })
     }
 
     /// The sequence of the oldest retained event.
@@ -256,7 +273,9 @@ impl Tail {
     /// # Errors
     /// [`Error::Io`], [`Error::Damaged`].
     pub fn first_sequence(&self) -> Result<Sequence, Error> {
-        locate::first_sequence(&self.location.directory()?)
+        let segment = locate::first_segment(&self.location.directory()?)?;
+        let oldest = self.shared.oldest();
+        if segment.first > oldest { Err(recover::lost_start(&segment, oldest)) } else { Ok(segment.first) }
     }
 
     /// The sequence below which retention has removed the events. If it is less than the
@@ -266,8 +285,20 @@ impl Tail {
     /// # Errors
     /// [`Error::Io`]
     pub fn expired_sequence(&self) -> Result<Sequence, Error> {
-        let markers = crate::recover::Listing::of(&self.location.directory()?)?.expired;
-        Ok(markers.last().map_or(0, |(sequence, _)| sequence.cast_signed()))
+        Ok(Listing::of(&self.location.directory()?)?.expired_sequence())
+    }
+
+    /// With [`Options::defer_retention`](crate::Options::defer_retention), the sequence below which retention
+    /// would have removed the events when it last ran, or 0.
+    #[must_use]
+    pub fn expirable(&self) -> Sequence {
+        self.shared.expirable()
+    }
+
+    /// With [`Options::defer_retention`](crate::Options::defer_retention), lets retention remove the events
+    /// below this sequence, whatever their age or size. [`keep_from`](Self::keep_from) still applies.
+    pub fn release_before(&self, sequence: Sequence) {
+        self.shared.set_released(sequence);
     }
 
     /// Makes retention keep all events starting at this sequence, up to a total of

@@ -8,9 +8,11 @@
 //! | 12 | 4 | checksum of the bytes 0 to 12 and 16 to 32 |
 //! | 16 | 8 | journal |
 //! | 24 | 8 | everything below this sequence is on the disk |
+//! | 32 | 8 | retention has kept everything from this sequence on |
+//! | 40 | 4 | checksum of the bytes 16 to 24 and 32 to 40 |
 //!
-//! The writer updates this file after each sync, but never syncs the file itself. The recorded position may
-//! therefore lag, but is never ahead of the durable data.
+//! The writer updates the durable position after each sync, but doesn't sync it. It may therefore lag, but is
+//! never ahead of the durable data. Earlier releases know only the first 32 bytes.
 
 use std::fs::File;
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -30,6 +32,7 @@ pub(crate) const TRUNCATED: Sequence = -1;
 
 const MAGIC: &[u8; 8] = b"DPJPROGR";
 const SIZE: usize = 32;
+const OLDEST_BYTES: usize = 12;
 
 /// How many times a read is retried when it races with a write.
 const MAX_ATTEMPTS: usize = 100;
@@ -50,6 +53,29 @@ impl Record {
         path.open(OFlags::RDONLY).ok()?.read_exact_at(&mut bytes, 0).ok()?;
         decode(&bytes, &path).ok()?
     }
+}
+
+/// Returns the sequence from which on this journal must have all events, if that is known.
+pub(crate) fn find_oldest(directory: &Directory, journal: u64) -> Option<Sequence> {
+    let mut bytes = [0; OLDEST_BYTES];
+    directory.entry(NAME).open(OFlags::RDONLY).ok()?.read_exact_at(&mut bytes, SIZE as u64).ok()?;
+    let oldest = Sequence::from_le_bytes(*bytes.first_chunk()?);
+    (bytes == encode_oldest(journal, oldest)).then_some(oldest)
+}
+
+/// Records the oldest event, if the journal has this file. Returns the file, for a sync.
+pub(crate) fn write_oldest(directory: &Directory, journal: u64, oldest: Sequence) -> Option<File> {
+    let file = directory.entry(NAME).open(OFlags::WRONLY).ok()?;
+    file.write_all_at(&encode_oldest(journal, oldest), SIZE as u64).ok()?;
+    Some(file)
+}
+
+fn encode_oldest(journal: u64, oldest: Sequence) -> [u8; OLDEST_BYTES] {
+    let checksum = crc32c::crc32c_append(crc32c::crc32c(&journal.to_le_bytes()), &oldest.to_le_bytes());
+    let mut bytes = [0; OLDEST_BYTES];
+    bytes[..8].copy_from_slice(&oldest.to_le_bytes());
+    bytes[8..].copy_from_slice(&checksum.to_le_bytes());
+    bytes
 }
 
 /// Writes the file.

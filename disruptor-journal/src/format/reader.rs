@@ -44,6 +44,9 @@ pub(crate) struct SegmentReader {
     piece: usize,
     /// Whether reads bypass the page cache.
     directly: bool,
+    /// Whether a block that can't be read counts as zeroes, and whether that has happened.
+    skips_bad_blocks: bool,
+    has_bad_block: bool,
 }
 
 impl SegmentReader {
@@ -63,7 +66,26 @@ impl SegmentReader {
             storage::open_to_read(path)?;
             Err(error)
         })?;
-        Ok(Self {
+        Ok(Self::new(file, path, head))
+    }
+
+    /// Opens a segment that may be damaged, as if it had this head.
+    pub(crate) fn open_damaged(path: &Entry, head: SegmentHead) -> Result<Self, Error> {
+        let file = storage::open_to_read(path)?;
+        let length = file.metadata().map_err(Error::io("look at", path))?.len();
+        let head = SegmentHead { size: length.next_multiple_of(BLOCK as u64), ..head };
+        let mut reader = Self { skips_bad_blocks: true, ..Self::new(file, path, head) };
+        reader.read_again(true);
+        reader.release_memory();
+        Ok(reader)
+    }
+
+    pub(crate) fn has_bad_block(&self) -> bool {
+        self.has_bad_block
+    }
+
+    fn new(file: File, path: &Entry, head: SegmentHead) -> Self {
+        Self {
             file,
             path: path.clone(),
             head,
@@ -73,7 +95,9 @@ impl SegmentReader {
             filled: 0,
             piece: READ_BYTES,
             directly: false,
-        })
+            skips_bad_blocks: false,
+            has_bad_block: false,
+        }
     }
 
     /// The segment's head.
@@ -212,7 +236,7 @@ impl SegmentReader {
 
     /// Returns this many bytes at an offset within the segment.
     #[inline]
-    fn bytes(&mut self, at: u64, length: usize) -> Result<&[u8], Error> {
+    pub(crate) fn bytes(&mut self, at: u64, length: usize) -> Result<&[u8], Error> {
         let begins = at.wrapping_sub(self.begins) as usize;
         let is_there = at >= self.begins && begins + length <= self.filled;
         if is_there { Ok(&self.buffer[self.base + begins..][..length]) } else { self.fill(at, length) }
@@ -232,7 +256,16 @@ impl SegmentReader {
             self.base = to_block(&self.buffer);
         }
         let buffer = &mut self.buffer[self.base..][..wanted];
-        self.file.read_exact_at(buffer, begins).map_err(Error::io("read", &self.path))?;
+        match self.file.read_exact_at(buffer, begins) {
+            Ok(()) => {}
+            Err(_) if self.skips_bad_blocks => {
+                for (block, offset) in buffer.chunks_mut(BLOCK).zip((begins..).step_by(BLOCK)) {
+                    block.fill(0);
+                    self.has_bad_block |= self.file.read_exact_at(block, offset).is_err();
+                }
+            }
+            Err(error) => return Err(Error::io("read", &self.path)(error)),
+        }
         #[cfg(feature = "faults")]
         if self.directly {
             crate::faults::reads(&self.file, &self.path, begins, buffer);

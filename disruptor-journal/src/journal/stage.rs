@@ -24,7 +24,7 @@ pub(crate) struct Turn {
     /// A batch has begun, and its first event hasn't arrived yet.
     begins: bool,
     /// For a closure stage: it has received an event of a batch, but not yet the last one.
-    is_in_batch: bool,
+    pub(super) is_in_batch: bool,
     /// The thread on which a closure stage has begun the journal's unfinished batch.
     pub(super) thread: Option<ThreadId>,
 }
@@ -41,6 +41,7 @@ impl Borrowed<'_> {
 
 impl Drop for Borrowed<'_> {
     fn drop(&mut self) {
+        self.0.end_idle_expiry();
         if thread::panicking() && self.0.turn.thread.is_some() && self.0.failed.is_none() {
             self.0.discard_after_panic();
         }
@@ -102,12 +103,14 @@ impl Journal {
         encode: impl FnOnce(&mut Encoder<'_>) -> Result<(), BoxError>,
     ) -> Result<(), Fatal> {
         if !std::mem::replace(&mut self.turn.is_in_batch, !end_of_batch) {
+            self.reclaim_writer();
             self.turn.thread = (!end_of_batch).then(|| thread::current().id());
             self.begin_shared_batch().map_err(|error| self.fails(error))?;
         }
         self.append_with(end_of_batch, encode)?;
         if end_of_batch {
             self.end_batch();
+            self.lend_writer();
         }
         Ok(())
     }
@@ -181,6 +184,7 @@ impl Journal {
         if self.has_panicked || self.turn.thread.is_some_and(|id| id != thread::current().id()) {
             self.start();
         }
+        self.begin_idle_expiry();
     }
 
     fn start(&mut self) {

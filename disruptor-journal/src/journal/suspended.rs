@@ -11,7 +11,7 @@ use super::{Journal, Locked, Recovered, recover};
 use crate::error::Error;
 use crate::follow::{Location, Tail, replaced};
 use crate::format::names::Name;
-use crate::format::progress::ProgressFile;
+use crate::format::progress::{self, ProgressFile};
 use crate::format::reader::{SegmentReader, Stand};
 use crate::format::{frame, segment};
 use crate::lock::WriterLock;
@@ -70,6 +70,7 @@ impl Recovered {
         let Locked { options, journal, shared, .. } = &self.locked;
         if options.publishes_progress {
             ProgressFile::open(&self.directory, *journal)?.write(shared.durable());
+            progress::write_oldest(&self.directory, *journal, shared.oldest());
         }
         Suspended::new(self.locked, &self.directory, self.segments)
     }
@@ -147,11 +148,14 @@ impl Suspended {
     /// `None` if no event will expire. Calling [`Tail::keep_from`] can change the result.
     #[must_use]
     pub fn retention_due(&self) -> Option<SystemTime> {
-        if let Retention::Size(_) = self.locked.options.retention {
-            return (self.removal(false).count(&self.full, None) > 0).then_some(SystemTime::UNIX_EPOCH);
+        let Locked { options, shared, expiry, .. } = &self.locked;
+        let is_counted = options.defers_retention || matches!(options.retention, Retention::Size(_));
+        if is_counted && self.removal(false).count(&self.full, None) > 0 {
+            return Some(SystemTime::UNIX_EPOCH);
         }
-        let kept_from = self.locked.shared.kept_from();
-        self.locked.expiry.as_ref()?.next_due(self.full.first().filter(|oldest| oldest.end <= kept_from))
+        // What is expirable already only waits for its release.
+        let oldest = self.full.iter().find(|segment| segment.end > shared.expirable() || segment.end == 0);
+        expiry.as_ref()?.next_due(oldest.filter(|oldest| oldest.end <= shared.kept_from()))
     }
 
     fn removal(&self, is_disk_full: bool) -> Removal<'_> {

@@ -57,6 +57,11 @@ impl Listing {
         }
     }
 
+    /// Returns the sequence below which retention accounts for the events.
+    pub(crate) fn expired_sequence(&self) -> Sequence {
+        self.expired.last().map_or(0, |(sequence, _)| sequence.cast_signed())
+    }
+
     /// Fails if the preceding segment is missing.
     pub(crate) fn comes_next(&self, directory: &Directory, place: usize) -> Result<(), Error> {
         let due = self.segments[0].0 + place as u64;

@@ -36,7 +36,7 @@ pub(crate) fn segment_of(directory: &Directory, sequence: Sequence) -> Result<Su
     })?;
     match found {
         Some(segment) => Ok(segment),
-        None => Err(Error::Gone { wanted: sequence, first: first_sequence(directory)? }),
+        None => Err(Error::Gone { wanted: sequence, first: first_segment(directory)?.first }),
     }
 }
 
@@ -44,18 +44,19 @@ pub(crate) fn segment_of(directory: &Directory, sequence: Sequence) -> Result<Su
 pub(crate) fn behind(directory: &Directory, head: &SegmentHead) -> Result<Surveyed, Error> {
     let id = head.id + 1;
     let path = Name::Segment(id).within(directory);
-    let found = begin(&path, id)?;
-    found.ok_or_else(|| Error::damaged(&path, HEAD, "the first frame of a segment", "none"))
+    begin(&path, id)?.ok_or_else(|| no_first_frame(&path))
 }
 
-/// Returns the sequence of the journal's first event. If the journal is empty, returns the next sequence to
-/// be written.
-pub(crate) fn first_sequence(directory: &Directory) -> Result<Sequence, Error> {
-    let first = retry(|| match Listing::of(directory)?.segments.first() {
-        Some((id, path)) => begin(path, *id),
-        None => Ok(None),
-    })?;
-    first.map(|segment| segment.first).ok_or_else(|| Error::NoJournal { path: directory.path().to_owned() })
+fn no_first_frame(path: &Entry) -> Error {
+    Error::damaged(path, HEAD, "the first frame of a segment", "none")
+}
+
+/// Returns the journal's oldest segment.
+pub(crate) fn first_segment(directory: &Directory) -> Result<Surveyed, Error> {
+    retry(|| match Listing::of(directory)?.segments.first() {
+        Some((id, path)) => begin(path, *id)?.ok_or_else(|| no_first_frame(path)),
+        None => Err(Error::NoJournal { path: directory.path().to_owned() }),
+    })
 }
 
 /// Returns the number that identifies the journal in this directory, or `None` if it has no segment.

@@ -285,6 +285,12 @@ fn survey(
     if torn.is_ok() && durable > walk.chain.next() {
         torn = Err(lost_end(&mut readers[walk.segments.len() - 1].0, &walk, durable));
     }
+    if torn.is_ok()
+        && let Some(oldest) = find_oldest(directory, journal)?
+        && walk.segments[0].first > oldest
+    {
+        torn = Err(lost_start(&walk.segments[0], oldest));
+    }
     if torn.is_ok() {
         let end = walk.end();
         settle.settle(&mut walk, &mut readers)?;
@@ -409,6 +415,21 @@ fn lost_end(last: &mut SegmentReader, walk: &Walk, durable: Sequence) -> Error {
         format!("the frame of sequence {} ({proof})", walk.chain.next()),
         found,
     )
+}
+
+/// Returns the sequence from which on a journal must have all events, if that is known. Call this after
+/// listing the segments, because retention raises it before it removes any.
+pub(crate) fn find_oldest(directory: &Directory, journal: u64) -> Result<Option<Sequence>, Error> {
+    let Some(recorded) = progress::find_oldest(directory, journal) else { return Ok(None) };
+    // The retention of an earlier release leaves only its marker.
+    Ok(Some(recorded.max(Listing::of(directory)?.expired_sequence())))
+}
+
+/// Describes a journal that begins with this segment, although retention has kept the events from `oldest` on.
+pub(crate) fn lost_start(first: &Surveyed, oldest: Sequence) -> Error {
+    let missing = Name::Segment(first.head.id - 1).within(first.path.directory());
+    let expected = format!("a segment (retention has kept the events from {oldest} to {})", first.first - 1);
+    Error::damaged(&missing, 0, expected, "no file")
 }
 
 /// Fails if a directory without segments has had durable events.

@@ -7,7 +7,9 @@ use crate::encode::Decode;
 use crate::error::Error;
 
 impl Replay {
-    /// Decodes all events straight into the ring's slots and publishes them. Returns their number.
+    /// Decodes all events straight into the ring's slots and publishes them. Returns their number. A replay
+    /// from [`resume`](crate::Journal::resume) waits until they have reached the journal's stage, or until
+    /// that stage hasn't moved for a second.
     ///
     /// # Errors
     /// [`Error::Closed`] if the pipeline has ended. [`Error::Decode`] if an event can't be decoded, in which
@@ -28,6 +30,17 @@ impl Replay {
     /// # Errors
     /// The same as [`replay_into`](Self::replay_into).
     pub fn replay_into_with<P: Publisher>(
+        &mut self,
+        producer: &mut P,
+        decode: impl FnMut(&mut P::Event, &[u8]) -> Result<(), BoxError>,
+    ) -> Result<u64, Error> {
+        self.handed.iter().for_each(|handed| handed.begin_placing());
+        let published = self.publish_all(producer, decode);
+        self.handed.iter().for_each(|handed| handed.end_placing());
+        published
+    }
+
+    fn publish_all<P: Publisher>(
         &mut self,
         producer: &mut P,
         mut decode: impl FnMut(&mut P::Event, &[u8]) -> Result<(), BoxError>,

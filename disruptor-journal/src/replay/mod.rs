@@ -45,6 +45,8 @@ pub struct Replay {
     pin: Option<(Arc<Shared>, u64)>,
     /// The directory in which a follower finds later segments.
     follows: Option<Directory>,
+    /// Whether reads bypass the page cache.
+    is_direct: bool,
 }
 
 /// The frame that is being read.
@@ -93,6 +95,7 @@ impl Replay {
             handed: None,
             pin,
             follows: None,
+            is_direct: false,
         };
         if from < end {
             replay.seek()?;
@@ -125,6 +128,11 @@ impl Replay {
     /// Makes the replay continue in segments that are created later.
     pub(crate) fn follow(&mut self, directory: Directory) {
         self.follows = Some(directory);
+    }
+
+    /// Makes the replay bypass the page cache in the segments that it opens from now on.
+    pub(crate) fn read_directly(&mut self) {
+        self.is_direct = true;
     }
 
     /// The directory that a follower reads.
@@ -272,16 +280,18 @@ impl Replay {
                 return Err(Error::Gone { wanted: self.next, first: self.next + 1 });
             }
             // The chain continues in the next segment, or is damaged.
-            self.next_segment()?;
+            let previous = self.next_segment()?.expect("a segment was open");
             let open = self.open.as_mut().expect("the next segment");
-            let first = open.reader.look(HEAD)?;
-            if !matches!(first, Stand::Frame(frame) if self.chain.takes(&frame)) {
-                return Err(open.is_broken(self.next, &first));
+            match open.reader.look(HEAD)? {
+                Stand::Frame(frame) if self.chain.takes(&frame) => {}
+                Stand::Frame(_) => return Err(previous.is_broken(self.next, &stand)),
+                first => return Err(open.is_broken(self.next, &first)),
             }
         }
     }
 
-    fn next_segment(&mut self) -> Result<(), Error> {
+    /// Returns the segment that was open before.
+    fn next_segment(&mut self) -> Result<Option<Open>, Error> {
         let Some(segment) = self.segments.pop() else {
             return Err(Error::Beyond { wanted: self.next, next: self.next });
         };
@@ -290,15 +300,15 @@ impl Replay {
             shared.unpin(*pinned);
             *pinned = segment.head.id;
         }
-        let reader = match SegmentReader::open(&segment.path, segment.head.id) {
+        let mut reader = match SegmentReader::open(&segment.path, segment.head.id) {
             Ok(reader) => reader,
             Err(Error::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {
                 return Err(Error::Gone { wanted: self.next, first: segment.end });
             }
             Err(error) => return Err(error),
         };
-        self.open = Some(Open { reader, at: HEAD, frame: None, offset: 0, left: 0 });
-        Ok(())
+        reader.read_again(self.is_direct);
+        Ok(self.open.replace(Open { reader, at: HEAD, frame: None, offset: 0, left: 0 }))
     }
 }
 

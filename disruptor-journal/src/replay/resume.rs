@@ -1,7 +1,9 @@
 //! Recognises stored events that reach the journal's stage again, so that they aren't written twice.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
 
 use disruptor_runtime::{BoxError, Sequence};
 
@@ -9,6 +11,11 @@ use super::Replay;
 use crate::buffer::Buffer;
 use crate::encode::Encoder;
 use crate::error::Error;
+
+/// How long a replay waits for a stage that doesn't move. The stage may belong to another pipeline, or to the
+/// replay's own thread.
+const MAX_STALL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_micros(200);
 
 /// The progress of a replay into the journal's own pipeline.
 #[derive(Debug)]
@@ -19,9 +26,42 @@ pub(crate) struct Handed {
     read: AtomicI64,
     /// The replay itself has decoded every event below this sequence into its slot in the ring.
     placed: AtomicI64,
+    arrivals: Arrivals,
+}
+
+/// What the stage uses for each event, on a cache line of its own.
+#[derive(Debug)]
+#[repr(align(128))]
+struct Arrivals {
+    /// The sequence after the last event that has reached the stage.
+    next: AtomicI64,
+    /// Set once the replay has returned, so that its caller may have published new events.
+    is_over: AtomicBool,
 }
 
 impl Handed {
+    pub(super) fn begin_placing(&self) {
+        // Relaxed: publishing the first event orders this before the load in `pass`.
+        self.arrivals.is_over.store(false, Ordering::Relaxed);
+    }
+
+    /// Waits while the placed events reach the stage. Nothing else shows that they were placed in its ring,
+    /// and that no filter keeps them from it.
+    pub(super) fn end_placing(&self) {
+        // Relaxed: the numbers only decide how long to wait.
+        let placed = self.placed.load(Ordering::Relaxed);
+        let arrived = || self.arrivals.next.load(Ordering::Relaxed);
+        let (mut seen, mut seen_at) = (arrived(), Instant::now());
+        while seen < placed && seen_at.elapsed() < MAX_STALL {
+            thread::sleep(POLL_INTERVAL);
+            if arrived() != seen {
+                (seen, seen_at) = (arrived(), Instant::now());
+            }
+        }
+        // Relaxed: publishing a new event orders this before the load in `pass`.
+        self.arrivals.is_over.store(true, Ordering::Relaxed);
+    }
+
     #[inline]
     pub(super) fn hand(&self, sequence: Sequence) {
         // Release: pairs with the Acquire in `compare`. The event is published later, so its stage sees this
@@ -54,6 +94,8 @@ pub(crate) struct Resuming {
     handed: Option<Arc<Handed>>,
     /// The last value of [`Handed::placed`] that was loaded.
     placed: Sequence,
+    /// Whether an event has arrived while the replay was placing events.
+    is_same_ring: bool,
     encoded: Buffer,
 }
 
@@ -61,14 +103,15 @@ impl Resuming {
     /// Expects a shared ring to redeliver the stored events that `held` reads.
     pub(crate) fn redelivered(held: Replay) -> Self {
         let next = held.next_sequence();
-        Self { held, next, handed: None, placed: next, encoded: Buffer::new() }
+        Self { held, next, handed: None, placed: next, is_same_ring: false, encoded: Buffer::new() }
     }
 
     /// Links two replays of the same events. The caller publishes the events of `replay`, and the journal's
     /// stage compares them with the events of `held`.
     pub(crate) fn replayed(held: Replay, mut replay: Replay) -> (Self, Replay) {
         let from = held.next_sequence();
-        let handed = Arc::new(Handed { from, read: from.into(), placed: from.into() });
+        let arrivals = Arrivals { next: from.into(), is_over: false.into() };
+        let handed = Arc::new(Handed { from, read: from.into(), placed: from.into(), arrivals });
         replay.handed = Some(Arc::clone(&handed));
         (Self { handed: Some(handed), ..Self::redelivered(held) }, replay)
     }
@@ -90,8 +133,8 @@ impl Resuming {
     /// Checks that an event matches the next stored event. `slot` is the event's sequence in the ring, if the
     /// stage knows it. Returns true after the last stored event.
     ///
-    /// The comparison is skipped if the replay itself has decoded the event into its slot. A newer build may
-    /// therefore encode the event differently from the stored bytes.
+    /// The comparison is skipped for an event that can only be the one that the replay has decoded into its
+    /// slot. A newer build may therefore encode the event differently from the stored bytes.
     pub(crate) fn pass(
         &mut self,
         slot: Option<Sequence>,
@@ -102,12 +145,24 @@ impl Resuming {
                 // Acquire: pairs with the Release in `place`.
                 self.placed = handed.placed.load(Ordering::Acquire);
             }
-            self.placed > self.next && slot.is_none_or(|slot| handed.belongs_at(self.next, slot))
+            // Relaxed: see `end_placing`.
+            let may_be_new = handed.arrivals.is_over.load(Ordering::Relaxed);
+            let is_replayed = match slot {
+                // Once an earlier event has shown that this is the replay's ring, the slot is proof enough.
+                Some(slot) => handed.belongs_at(self.next, slot) && (self.is_same_ring || !may_be_new),
+                None => !may_be_new,
+            };
+            self.placed > self.next && is_replayed
         });
+        self.is_same_ring |= is_placed;
         if !is_placed {
             self.compare(encode)?;
         }
         self.next += 1;
+        if let Some(handed) = &self.handed {
+            // Relaxed: see `end_placing`.
+            handed.arrivals.next.store(self.next, Ordering::Relaxed);
+        }
         Ok(self.next == self.held.end())
     }
 

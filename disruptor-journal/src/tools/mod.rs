@@ -1,8 +1,11 @@
-//! The functions behind the command `journal`: list, inspect, verify, dump, truncate.
+//! The functions behind the command `journal`: list, inspect, verify, dump, truncate. And those with which a
+//! replica repairs its journal from another one: [`Salvage`] and [`Patch`].
 //!
-//! Only [`Truncation`] modifies a journal, so the other tools don't need the journal's lock.
+//! Only [`Truncation`] and [`Patch`] modify a journal, so the other tools don't need the journal's lock.
 
 mod dump;
+mod patch;
+mod salvage;
 mod truncate;
 
 use std::path::{Path, PathBuf};
@@ -11,6 +14,8 @@ use std::time::SystemTime;
 use disruptor_runtime::Sequence;
 
 pub use dump::{Format, dump};
+pub use patch::Patch;
+pub use salvage::{Gap, Salvage};
 pub use truncate::{Cut, Truncation};
 
 use crate::error::{Damage, Error};

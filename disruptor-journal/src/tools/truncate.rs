@@ -158,7 +158,7 @@ impl Truncation {
 }
 
 /// Returns a free name that ends with `.cut`.
-fn free_name(path: &Entry) -> Entry {
+pub(super) fn free_name(path: &Entry) -> Entry {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let mut free = path.beside(format!("{name}.cut"));
     let mut number = 1;

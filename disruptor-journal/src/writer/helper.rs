@@ -157,6 +157,11 @@ impl Helper {
         self.ask(Task::IsBusy).unwrap_or(false)
     }
 
+    /// Waits until the helper has done the tasks that it has so far.
+    pub(crate) fn wait(&self) -> Result<(), Error> {
+        self.ask(Task::IsBusy).map(drop)
+    }
+
     pub(super) fn report(&self) -> Result<Report, Error> {
         self.ask(Task::Report)
     }

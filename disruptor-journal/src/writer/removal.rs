@@ -6,6 +6,7 @@ use disruptor_runtime::Sequence;
 
 use super::segment::SegmentFactory;
 use crate::format::names::Name;
+use crate::format::progress;
 use crate::options::Options;
 use crate::recover::Listing;
 use crate::retention::{Retention, SealedSegment};
@@ -30,7 +31,20 @@ pub(crate) struct Removal<'a> {
 impl Removal<'_> {
     /// Returns how many of these segments can be removed now, starting with the oldest.
     pub(crate) fn count(&self, full: &[SealedSegment], oldest_snapshot: Option<Sequence>) -> usize {
-        let Options { retention, keep_at_most, .. } = *self.options;
+        let expirable = self.count_expirable(full, oldest_snapshot);
+        if !self.options.defers_retention {
+            return expirable;
+        }
+        self.shared.set_expirable(full[..expirable].last().map_or(0, |segment| segment.end));
+        // As in `count_expirable`, a frame must stay.
+        let candidates = &full[..full.len().saturating_sub(usize::from(!self.is_marked))];
+        let released = self.shared.released();
+        self.count_unneeded(full, candidates.partition_point(|segment| segment.end <= released))
+    }
+
+    /// Returns how many of these segments the journal's own retention would remove.
+    fn count_expirable(&self, full: &[SealedSegment], oldest_snapshot: Option<Sequence>) -> usize {
+        let retention = self.options.retention;
         // Keep the newest full segment until the current segment has a durable frame. Otherwise a crash could
         // leave no frame from which to recover the next sequence. A size limit keeps that segment as long as
         // the disk has room, because the current one may have no events.
@@ -38,10 +52,14 @@ impl Removal<'_> {
         let stays = usize::from(!self.is_marked || is_spared);
         let (candidates, newest) = full.split_at(full.len().saturating_sub(stays));
         let rest = self.current_bytes + total_bytes(newest);
-        let surplus = retention.surplus(candidates, rest, oldest_snapshot, SystemTime::now());
-        let (mut total, kept_from) = (rest + total_bytes(candidates), self.shared.kept_from());
-        let removable = candidates[..surplus].iter().take_while(|segment| {
-            let is_kept = segment.end > kept_from && total <= keep_at_most;
+        self.count_unneeded(full, retention.surplus(candidates, rest, oldest_snapshot, SystemTime::now()))
+    }
+
+    /// Returns how many of the first `surplus` segments no reader holds back.
+    fn count_unneeded(&self, full: &[SealedSegment], surplus: usize) -> usize {
+        let (mut total, kept_from) = (self.current_bytes + total_bytes(full), self.shared.kept_from());
+        let removable = full[..surplus].iter().take_while(|segment| {
+            let is_kept = segment.end > kept_from && total <= self.options.keep_at_most;
             total -= segment.size;
             !is_kept && self.shared.is_free(segment.id)
         });
@@ -64,7 +82,11 @@ impl Removal<'_> {
         let mut spares = listing.spares.len();
         let count = self.count(full, oldest);
         if let Some(last) = full[..count].last() {
+            // Without either record, the removed segments would count as missing. A failure must not keep a
+            // full disk full.
             listing.mark_expired(directory, last.end);
+            let _ = progress::write_oldest(directory, factory.journal, last.end).map(|file| file.sync_data());
+            self.shared.set_oldest(last.end);
         }
         for _ in 0..count {
             let segment = full[0];

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use disruptor_journal::tools::Truncation;
+use disruptor_journal::tools::{Patch, Salvage, Truncation};
 use disruptor_journal::{Check, Error, Follow, Journal, Reader, Sequence};
 
 use crate::common::{append, copy, crash, events, read, scratch, segments, small};
@@ -35,7 +35,9 @@ fn check_noticed(original: &Path, what: &str, change: impl FnOnce(&Path)) {
     change(changed.path());
     for check in [Check::Tail, Check::All] {
         match Reader::open_checked(changed.path(), check) {
-            Ok(reader) => assert_eq!(reader.next_sequence(), END, "{what}, read with {check:?}"),
+            Ok(reader) => {
+                assert_eq!(reader.first_sequence()..reader.next_sequence(), 0..END, "{what}, {check:?}")
+            }
             Err(error) => assert!(matches!(error, Error::Damaged(_)), "{what}: {error}"),
         }
     }
@@ -143,4 +145,72 @@ fn a_follower_notices_that_its_journal_was_removed_or_replaced() {
         assert!(waited.contains("removed or replaced"), "{waited}");
         assert!(follow.next_event().is_err());
     }
+}
+
+/// Fills each gap from the original. Returns how many there were.
+fn patch(directory: &Path, original: &Path) -> usize {
+    for patches in 0..10 {
+        let near = match Reader::open(directory) {
+            Ok(_) => return patches,
+            Err(error) => error.damaged_file().expect("it is damage").to_owned(),
+        };
+        let salvage = Salvage::open(directory).expect("opened");
+        let gap = salvage.find_gap(&near).expect("searched").expect("there is a gap");
+        let (lost, mut stored) = (gap.events(), Vec::new());
+        let take = |event: &[u8]| {
+            stored.push(event.to_vec());
+            true
+        };
+        Salvage::open(original).expect("opened").read(lost.start, take).expect("read");
+        let mut patch = Patch::begin(salvage, gap).expect("begun");
+        for page in stored[..(lost.end - lost.start) as usize].chunks(5) {
+            patch.append(&page.iter().map(Vec::as_slice).collect::<Vec<_>>()).expect("appended");
+        }
+        patch.finish().expect("finished");
+    }
+    panic!("the gaps don't end");
+}
+
+#[test]
+fn any_damaged_block_or_segment_is_patched_from_another_copy() {
+    let original = scratch();
+    write_journal(original.path(), false);
+    let mut patches = 0;
+    for path in segments(original.path()) {
+        let bytes = fs::read(&path).expect("readable");
+        let mut changes = vec![None, Some(Vec::new()), Some(bytes[..bytes.len() / 2 + 1].to_vec())];
+        for start in (0..bytes.len()).step_by(BLOCK_BYTES) {
+            let mut overwritten = bytes.clone();
+            overwritten[start..start + BLOCK_BYTES].fill(0xa5);
+            changes.push(Some(overwritten));
+        }
+        for (number, change) in changes.into_iter().enumerate() {
+            let (changed, what) = (scratch(), format!("change {number} of {}", path.display()));
+            copy(original.path(), changed.path());
+            let file = changed.path().join(path.file_name().expect("a name"));
+            change.map_or_else(|| fs::remove_file(&file), |bytes| fs::write(&file, bytes)).expect("changed");
+            patches += patch(changed.path(), original.path());
+            let mut journal = small().open(changed.path()).expect(&what);
+            append(&mut journal, END..END + 1).expect(&what);
+            drop(journal);
+            assert_eq!(read(changed.path()).expect(&what), events(0..END + 1), "{what}");
+        }
+    }
+    assert!(patches > 10, "{patches}");
+}
+
+#[test]
+fn a_missing_oldest_segment_is_named_while_the_journal_is_open_and_afterwards() {
+    let directory = scratch();
+    write_journal(directory.path(), false);
+    let journal = small().open(directory.path()).expect("opened");
+    let oldest = segments(directory.path()).remove(0);
+    fs::remove_file(&oldest).expect("removed");
+    assert_eq!(journal.tail().follow(0).expect_err("it is missing").damaged_file(), Some(&*oldest));
+    drop(journal);
+    let error = small().check(Check::Tail).open(directory.path()).expect_err("it is missing");
+    assert_eq!(error.damaged_file(), Some(&*oldest));
+
+    Truncation::plan(directory.path(), None).expect("planned").apply().expect("the loss is accepted");
+    assert_eq!(small().open(directory.path()).expect("opened").next_sequence(), END);
 }

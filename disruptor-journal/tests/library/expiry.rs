@@ -77,3 +77,18 @@ fn a_stage_that_never_times_out_lets_its_events_expire() {
         until("the event to expire", || journal.tail().first_sequence().expect("a segment") > 0);
     }
 }
+
+#[test]
+fn an_idle_closure_stage_lets_its_events_expire() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let options = Options::new().retention(Retention::Age(Duration::from_millis(200)));
+    let mut journal = options.open(scratch.path()).expect("opened");
+    let tail = journal.tail();
+    let mut stage = journal.stage();
+    for sequence in 0..2 {
+        stage(&7_u64, true).expect("written");
+        until("the event to expire", || tail.first_sequence().expect("a segment") > sequence);
+    }
+    drop(stage);
+    append(&mut journal, 2..3).expect("the journal has its writer back");
+}

@@ -290,6 +290,47 @@ fn publishing_before_the_replay_is_an_error_and_loses_no_event() {
     });
 }
 
+#[test]
+fn after_a_replay_that_missed_the_stage_no_new_event_passes_unstored() {
+    within("a replay that misses the stage", || {
+        for is_closure in [false, true] {
+            let scratch = scratch();
+            let mut journal = small().open(scratch.path()).expect("opened");
+            (0..20_u64).for_each(|order| _ = journal.append(&order, true).expect("written"));
+            drop(journal);
+            let mut journal = small().open(scratch.path()).expect("opened");
+            let mut replay = journal.resume(0).expect("there");
+            let rebuild = disruptor! { event: u64; book(&*) = |_| {}; < book > };
+            rebuild.run(|producer| replay.replay_into(producer).expect("replayed")).expect("all went well");
+
+            let mut booked = 0;
+            let failure = if is_closure {
+                let live = disruptor! {
+                    event: u64;
+                    journal(&*, end_of_batch) = journal.stage();
+                    book(&*) = |_| booked += 1;
+                    < journal -> book >
+                };
+                live.run(|producer| drop(producer.publish(|order| *order = 1_000)))
+                    .err()
+                    .map(|it| it.to_string())
+            } else {
+                let live = disruptor! {
+                    event: u64;
+                    journal = &mut journal;
+                    book(&*) = |_| booked += 1;
+                    < journal -> book >
+                };
+                live.run(|producer| drop(producer.publish(|order| *order = 1_000)))
+                    .err()
+                    .map(|it| it.to_string())
+            };
+            assert!(failure.expect("it is refused").contains("differs from the one in the journal"));
+            assert_eq!(booked, 0);
+        }
+    });
+}
+
 /// Encodes a number as 100 KB, and panics in the middle of 13. A few such events are written before their
 /// batch ends.
 fn encode_or_panic(number: &u64, into: &mut disruptor_journal::Encoder<'_>) -> Result<(), BoxError> {

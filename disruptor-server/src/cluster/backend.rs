@@ -5,7 +5,7 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use std::{fs, io, thread};
+use std::{io, thread};
 
 use disruptor_api::Problem;
 use disruptor_cluster::{Cluster as Backend, Error, Recovered};
@@ -39,11 +39,14 @@ pub(super) fn find_peers(options: &ClusterOptions, data: &Path) -> io::Result<Op
             "this server runs on Raft, but {cause}; start it with `--node` and `--peers`"
         ))
     };
-    match fs::read(directory.join(PEERS_FILE)) {
+    match files::read_sealed(&directory.join(PEERS_FILE)) {
         Ok(text) => serde_json::from_slice(&text)
             .map(Some)
             .map_err(|error| unknown(&format_args!("{DIRECTORY}/{PEERS_FILE} is damaged: {error}"))),
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+            Err(unknown(&format_args!("{DIRECTORY}/{PEERS_FILE} is damaged")))
+        }
         Err(_) if directory.join("list").exists() => Err(unknown(&"it has no peers")),
         Err(_) => Ok(None),
     }
@@ -96,7 +99,11 @@ impl Cluster {
         // The file decides: after a crash from here on, the server starts on Raft.
         let write = || {
             files::create_directories(&directory)?;
-            files::replace_with_mode(&directory.join(PEERS_FILE), &serde_json::to_vec_pretty(peers)?, 0o600)
+            files::replace_with_mode(
+                &directory.join(PEERS_FILE),
+                &files::seal(&serde_json::to_vec_pretty(peers)?),
+                0o600,
+            )
         };
         write().map_err(|error| super::requests::failed(&directory, &error))?;
         let backend = Backend::start(raft)?;

@@ -126,6 +126,10 @@ impl Cluster {
             && self.offers(service, false).0.iter().any(|(_, it)| it.first < first && it.next >= next))
     }
 
+    pub(super) fn has_other_outputs(&self, service: &str) -> bool {
+        !self.offers(service, false).0.is_empty()
+    }
+
     /// Asks the other voters which outputs they have. Also returns whether one of them can't tell now.
     /// With `needs_all`, that includes a server of an earlier release, which has outputs but can't send them.
     fn offers(&self, service: &str, needs_all: bool) -> (Vec<(String, Offer)>, bool) {

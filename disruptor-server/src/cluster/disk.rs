@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::pipeline::{Pipeline, STREAM, read_definition};
 use crate::pipelines::{RECORD, is_replica};
+use crate::util::log;
 
 /// What marks a stream's directory as a replica, on NATS and on Raft.
 const POSITION_FILE: &str = "replica.json";
@@ -60,9 +61,13 @@ impl Record {
         Ok(fs::read_dir(data)?.flatten().filter_map(read).collect())
     }
 
+    /// Returns `None` if the file is missing or damaged.
+    pub(super) fn stored(directory: &Path) -> Option<Self> {
+        serde_json::from_slice(&files::read_sealed(&directory.join(RECORD)).ok()?).ok()
+    }
+
     fn read(directory: &Path) -> Option<Self> {
-        let stored = fs::read(directory.join(RECORD)).ok();
-        let stored: Option<Self> = stored.and_then(|text| serde_json::from_slice(&text).ok());
+        let stored = Self::stored(directory);
         // Earlier releases don't write the record, so it may be missing or stale. In that case, rebuild it
         // from the replica's other files.
         let definition = read_definition(directory).ok().filter(|definition| definition.is_replicated());
@@ -78,7 +83,11 @@ impl Record {
 
     pub(super) fn write(&self, directory: &Path) -> io::Result<()> {
         files::create_directories(directory)?;
-        files::replace_with_mode(&directory.join(RECORD), &serde_json::to_vec_pretty(self)?, 0o600)
+        files::replace_with_mode(
+            &directory.join(RECORD),
+            &files::seal(&serde_json::to_vec_pretty(self)?),
+            0o600,
+        )
     }
 }
 
@@ -123,12 +132,15 @@ pub(super) struct Tombstones {
 impl Tombstones {
     pub(super) fn read(data: &Path) -> io::Result<Self> {
         let path = data.join(TOMBSTONES);
-        let all: BTreeSet<_> = match fs::read(&path) {
+        let parse =
+            |text: Vec<u8>| serde_json::from_slice(&text).map_err(|_| io::ErrorKind::InvalidData.into());
+        let all: BTreeSet<_> = match files::read_sealed(&path).and_then(parse) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeSet::new(),
-            text => serde_json::from_slice(&text?).map_err(|error| {
-                let hint = "remove the file; the server will restore it from the cluster";
-                io::Error::other(format!("{TOMBSTONES}: {error}; {hint}"))
-            })?,
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                log(format_args!("{} is damaged, and is restored from the pipeline list", path.display()));
+                BTreeSet::new()
+            }
+            read => read?,
         };
         Ok(Self { path, saved: all.len(), all })
     }
@@ -141,7 +153,8 @@ impl Tombstones {
     /// deletion, so a failed write is simply retried by a later call.
     pub(super) fn add(&mut self, more: impl IntoIterator<Item = (String, u64)>) {
         self.all.extend(more);
-        let write = || files::replace_with_mode(&self.path, &serde_json::to_vec(&self.all)?, 0o600);
+        let write =
+            || files::replace_with_mode(&self.path, &files::seal(&serde_json::to_vec(&self.all)?), 0o600);
         if self.saved < self.all.len() && write().is_ok() {
             self.saved = self.all.len();
         }

@@ -10,6 +10,7 @@
 //! | `host` | a replicated stream as a pipeline |
 //! | `service`, `outputs` | a replica of a service, and the stages that read its outputs |
 //! | `backfill` | copies a service's older outputs to a new replica |
+//! | `compare` | whether the replicas have the same events |
 //! | `probe` | whether the disk responds |
 //! | `relay` | events for pipelines that other servers lead |
 //! | `balance` | spreads the leaders |
@@ -18,6 +19,7 @@ mod backend;
 mod backfill;
 mod balance;
 mod bootstrap;
+mod compare;
 mod disk;
 mod host;
 mod outputs;
@@ -39,6 +41,7 @@ use disruptor_cluster::Error;
 use disruptor_cluster::membership::Membership;
 use disruptor_cluster::replication::{self, Details, Replication, Role, Status};
 
+pub(crate) use compare::{Comparison, Verdict};
 pub(crate) use outputs::export_groups;
 
 use crate::pipelines::{Created, Hosted, Pipelines, Refusal, Replicated, is_replica, moved_aside_from};

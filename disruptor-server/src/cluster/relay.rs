@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use disruptor_engine::Sequence;
 
-use super::{Cluster, backfill, bootstrap};
+use super::{Cluster, backfill, bootstrap, compare};
 use crate::inlet::InletError;
 use crate::pipeline::{Delivery, Relay};
 
@@ -29,6 +29,9 @@ pub(super) fn serve(cluster: &Arc<Cluster>) -> Result<(), disruptor_cluster::Err
     cluster.backend().serve(move |request| {
         if let [backfill::FORMAT, request @ ..] = request {
             return this.upgrade().map_or(vec![backfill::FORMAT], |cluster| cluster.share_outputs(request));
+        }
+        if let [compare::FORMAT, request @ ..] = request {
+            return this.upgrade().map_or(Vec::new(), |cluster| cluster.share_checksum(request));
         }
         if let [bootstrap::FORMAT, name @ ..] = request {
             return this.upgrade().map_or(Vec::new(), |cluster| cluster.tell_peer(name));

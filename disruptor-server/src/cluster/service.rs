@@ -6,14 +6,16 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use disruptor_api::{Definition, Retention};
+use disruptor_api::{Definition, Problem, Retention};
 use disruptor_cluster::replication::{copy_id, move_aside, moved_aside};
+use disruptor_engine::replica::Mirror;
 use disruptor_engine::{BoxError, Sequence, Stream, files};
 use disruptor_service::{Error, FailureKind, Phase, first_output};
 
 use super::backfill::{Backfill, Filled};
 use super::outputs::{self, StageProgress};
 use super::{Cluster, POLL_INTERVAL, describe};
+use crate::pipeline::{DAMAGE_HELP, read_definition};
 use crate::pipelines::Hosted;
 use crate::services::{Action, LogState, OutputsState, ServiceHost, outputs_name};
 use crate::util::log;
@@ -26,6 +28,9 @@ const COPY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How often a replica whose outputs begin late asks whether another server has earlier ones.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// How often a replica with damaged outputs asks for intact ones.
+const DONOR_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long stages and readers have to release outputs that are being replaced.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -49,6 +54,7 @@ pub(super) struct Keeper {
     closed: Option<Definition>,
     /// The last error that was written to the server's log.
     logged: Option<String>,
+    asked_for_donor: Option<Instant>,
 }
 
 /// The keeper's state for one pair of an open log and an open outputs pipeline.
@@ -67,6 +73,9 @@ struct Open {
     lacks_outputs: bool,
     compared: Option<Instant>,
     backfill: Option<Backfill>,
+    /// How many notes of the outputs the log has.
+    exported_notes: u64,
+    damage: Option<String>,
     /// Whether the next turn follows without a pause.
     is_busy: bool,
 }
@@ -77,13 +86,14 @@ impl Open {
         if self.backfill.is_some() || self.lacks_outputs {
             return Some("it lacks outputs that another server has".to_owned());
         }
-        self.missing.map(|first| format!("it lacks the output {first}, which a stage needs"))
+        let missing = self.missing.map(|first| format!("it lacks the output {first}, which a stage needs"));
+        missing.or(self.damage.clone())
     }
 }
 
 impl Keeper {
     pub(super) fn new(host: Arc<ServiceHost>) -> Self {
-        Self { host, open: Open::default(), closed: None, logged: None }
+        Self { host, open: Open::default(), closed: None, logged: None, asked_for_donor: None }
     }
 
     pub(super) fn turn(&mut self, cluster: &Cluster) {
@@ -103,11 +113,17 @@ impl Keeper {
         let name = outputs_name(&self.host.name);
         let Some(outputs) = cluster.pipelines.get(&name) else {
             let failure = cluster.pipelines.failure(&name);
+            let is_damage = |problem: &Problem| problem.help.as_deref() == Some(DAMAGE_HELP);
+            if failure.iter().flatten().any(is_damage) && self.has_donor(cluster) {
+                return self.replace_unopened(cluster, &name);
+            }
             return failure
                 .map_or(Ok(()), |it| Err(format!("`{name}` isn't open: {}", describe(&it)).into()));
         };
         let (state, leads) = self.host.log_state();
+        let mirror = Mirror::new(outputs.pipeline.stream());
         if !leads {
+            mirror.lead_retention(false);
             self.host.replica.set_runs_stages(false);
             outputs.pipeline.stop(Duration::ZERO);
         }
@@ -133,6 +149,12 @@ impl Keeper {
             drop(hosted);
             return self.replace(cluster, outputs, reason);
         }
+        self.open.damage = stream.damage().filter(|it| is_replicated && !it.may_be_torn).map(|it| it.message);
+        if self.open.damage.is_some() && !leads && self.has_donor(cluster) {
+            self.host.set_first_output(first_output(journal)?);
+            drop(hosted);
+            return self.replace(cluster, outputs, "it is damaged");
+        }
         if is_replicated && state == LogState::Restored {
             match self.fill(cluster, journal, stream, leads)? {
                 Filled::Done => (self.open.backfill, self.open.outputs_at_start) = (None, stream.committed()),
@@ -150,7 +172,7 @@ impl Keeper {
         }
         if is_replicated {
             let has_diverged = self.host.backend.phase().1 == Some(FailureKind::Diverged);
-            self.host.replica.set_outputs(if has_diverged {
+            self.host.replica.set_outputs(if has_diverged || self.open.damage.is_some() {
                 OutputsState::Wrong
             } else {
                 OutputsState::Complete
@@ -160,8 +182,10 @@ impl Keeper {
         let takes_over = leads && !self.host.replica.runs_stages();
         if is_replicated && (takes_over || self.open.copied.is_none_or(|it| it.elapsed() >= COPY_INTERVAL)) {
             if leads && !takes_over {
+                let notes = mirror.saved_notes();
                 self.open.progress.export(journal, stream)?;
                 outputs::export_groups(journal, &outputs.pipeline)?;
+                self.open.exported_notes = notes;
             } else {
                 self.open.progress.import(journal, stream, &outputs.pipeline.stage_names())?;
             }
@@ -169,7 +193,13 @@ impl Keeper {
             self.open.missing = self.open.progress.needed().filter(|needed| !leads && *needed < first);
             self.open.copied = Some(Instant::now());
         }
+        if !is_replicated {
+            mirror.confirm_notes(mirror.saved_notes());
+        } else if leads && journal.wait_for_notes(Duration::ZERO) {
+            mirror.confirm_notes(self.open.exported_notes);
+        }
         if takes_over {
+            mirror.lead_retention(true);
             self.host.replica.set_runs_stages(true);
             outputs.pipeline.resume();
         }
@@ -182,6 +212,34 @@ impl Keeper {
             self.open.compared = Some(Instant::now());
         }
         Ok(())
+    }
+
+    /// Whether another server has intact outputs, so that this one can do without its damaged ones.
+    fn has_donor(&mut self, cluster: &Cluster) -> bool {
+        if self.asked_for_donor.is_some_and(|at| at.elapsed() < DONOR_INTERVAL) {
+            return false;
+        }
+        self.asked_for_donor = Some(Instant::now());
+        cluster.has(&self.host.name) && cluster.has_other_outputs(&self.host.name)
+    }
+
+    /// Like [`replace`](Self::replace), for outputs that are too damaged to open.
+    fn replace_unopened(&mut self, cluster: &Cluster, name: &str) -> Result<(), BoxError> {
+        let one_at_a_time = cluster.pipelines.lock_changes();
+        if cluster.pipelines.get(name).is_none() {
+            let definition =
+                read_definition(&cluster.pipelines.directory().join(name)).map_err(|it| describe(&it))?;
+            self.host.replica.set_outputs(OutputsState::Unchecked);
+            self.host.advance_log(LogState::Usable, LogState::Restored);
+            let aside = move_aside(&cluster.pipelines.stream_directory(name))?;
+            log(format_args!(
+                "pipeline `{name}`: moved its stream to {}, because it is damaged",
+                aside.display()
+            ));
+            self.closed = Some(definition);
+        }
+        drop(one_at_a_time);
+        self.reopen(cluster)
     }
 
     /// Takes the next step of copying outputs from another server, if the outputs stream is new.
@@ -308,7 +366,7 @@ fn has_origin(journal: &Stream, outputs: &Stream) -> Result<bool, BoxError> {
     if !path.exists() {
         files::replace(&path, format!("{id} {aside}").as_bytes())?;
     }
-    let origin = fs::read_to_string(path)?;
+    let origin = String::from_utf8_lossy(&fs::read(path)?).into_owned();
     // The log was replaced if its id has changed, or if a replica was moved aside after the origin was
     // recorded. An older or missing moved-aside directory only means that an operator has cleaned up.
     Ok(origin.split_once(' ').is_some_and(|(known_id, known)| known_id == id && aside.as_str() <= known))

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use disruptor_api::{
     Alert, AlertLevel, GroupStatus, InputState, InputStatus, PipelineState, PipelineStatus, StageStatus,
@@ -15,6 +15,7 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 
 use super::disk::DiskUse;
+use super::scrub::Record;
 use super::source::{Sample, StageSample};
 use super::{Observer, services};
 use crate::util::lock;
@@ -39,6 +40,7 @@ struct Scrape {
     replicas: Vec<(String, Status, Details)>,
     alerts: Vec<Alert>,
     disk: DiskUse,
+    scrubs: BTreeMap<String, Record>,
 }
 
 /// A metric's name after `disruptor_`, its help text, and how it is read.
@@ -98,6 +100,20 @@ const REPLICAS: [PairMetric<Status, Details>; 6] = [
     ("replication_failovers_total", "Changes of leader that this server has seen", |_, it| it.failovers),
 ];
 
+const SCRUBS: [Metric<Record>; 5] = [
+    ("scrub_checked_timestamp_seconds", "When the last pass began that found no damage, or 0", |it| {
+        it.checked_at.and_then(|time| time.duration_since(UNIX_EPOCH).ok()).map_or(0, |it| it.as_secs())
+    }),
+    ("scrub_read_bytes_total", "Bytes that the scrub has read", |it| it.read_bytes),
+    ("scrub_uncompared_events", "Events that the last pass couldn't compare with a replica", |it| {
+        it.uncompared_events
+    }),
+    ("scrub_repairs_total", "Repairs of the pipeline's files", |it| it.repairs),
+    ("scrub_damaged", "1 while a file is damaged, or the replicas differ", |it| {
+        (it.damage.is_some() || it.difference.is_some()).into()
+    }),
+];
+
 impl Observer {
     /// Returns the metrics of the whole server.
     pub(crate) fn metrics(&self, http: HttpMetrics) -> String {
@@ -120,7 +136,9 @@ impl Observer {
         alerts.retain(|alert| alert.pipeline.as_deref().map_or(http.is_some(), is_wanted));
         let (samples, disk) = (self.samples(&self.outages(), is_wanted), lock(&self.disk).clone());
         let (mut registry, mut text) = (Registry::with_prefix("disruptor"), String::new());
-        registry.register_collector(Box::new(Scrape { http, samples, replicas, alerts, disk }));
+        let mut scrubs = self.scrubs.records();
+        scrubs.retain(|name, _| is_wanted(name));
+        registry.register_collector(Box::new(Scrape { http, samples, replicas, alerts, disk, scrubs }));
         text::encode_registry(&mut text, &registry).expect("a string takes all text");
         text
     }
@@ -140,6 +158,9 @@ impl Collector for Scrape {
         for (name, help, read) in REPLICAS.into_iter().filter(|_| !self.replicas.is_empty()) {
             let values = self.replicas.iter().map(|it| (labels(&it.0, []), read(&it.1, &it.2)));
             family(&mut encoder, name, help, values)?;
+        }
+        for (name, help, read) in SCRUBS {
+            family(&mut encoder, name, help, self.scrubs.iter().map(|it| (labels(it.0, []), read(it.1))))?;
         }
         let mut counts = BTreeMap::<Labels, u64>::new();
         for Alert { level, kind, pipeline, stage, .. } in &self.alerts {

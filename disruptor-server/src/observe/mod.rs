@@ -16,6 +16,7 @@ mod embedded;
 mod history;
 mod metrics;
 mod outages;
+mod scrub;
 mod services;
 mod source;
 mod watch;
@@ -41,6 +42,7 @@ use history::History;
 pub(crate) use metrics::HttpMetrics;
 use outages::Detector;
 pub(crate) use outages::{CLUSTER, Outages};
+use scrub::{Record, Scrubs};
 use source::{Sample, Source};
 pub(crate) use watch::Watch;
 
@@ -55,6 +57,7 @@ pub(crate) struct Observer {
     /// Loaded on first use, because reading a large server's history file would delay startup.
     pub(crate) history: LazyLock<Mutex<History>, Box<dyn FnOnce() -> Mutex<History> + Send>>,
     detector: Detector,
+    pub(crate) scrubs: Scrubs,
     /// Held while sources are sampled and judged, so that the rules get their readings in order.
     alerts: Mutex<Alerts>,
     /// The result of the last evaluation. Probes and scrapes use it, so that they never wait for a disk.
@@ -75,6 +78,7 @@ impl Observer {
             // If the history file can't be read, start with an empty history.
             history: LazyLock::new(Box::new(move || Mutex::new(History::open(&path).unwrap_or_default()))),
             detector: Detector::default(),
+            scrubs: Scrubs::default(),
             alerts: Mutex::default(),
             last_alerts: Mutex::default(),
             disk: Mutex::default(),
@@ -159,6 +163,8 @@ impl Observer {
         if let Some(cluster) = &self.cluster {
             observe_cluster(cluster, &mut observed);
         }
+        self.collect_damage();
+        observed.scrubs = self.scrubs.records();
         let now = SystemTime::now();
         let mut alerts = rules.update(&observed, Instant::now(), now);
         lock(&self.last_alerts).clone_from(&alerts);
@@ -167,8 +173,10 @@ impl Observer {
         }
         // Omit replicas that are closed only for a handover, because they have no status to show.
         observed.samples.retain(|it| !it.is_closed || it.status.state == PipelineState::Unavailable);
-        let pipelines = observed.samples.into_iter().map(|sample| sample.status).collect();
-        let mut overview = build!(Overview { status: HealthStatus::of(&alerts), alerts, pipelines });
+        let mut pipelines: Vec<_> = observed.samples.into_iter().map(|sample| sample.status).collect();
+        pipelines.iter_mut().for_each(|it| it.scrub = observed.scrubs.get(&it.name).map(Record::status));
+        let scrub = Some(Record::total(&observed.scrubs).status());
+        let mut overview = build!(Overview { status: HealthStatus::of(&alerts), alerts, pipelines, scrub });
         lock(&self.disk).add_to(&mut overview);
         overview
     }

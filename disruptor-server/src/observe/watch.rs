@@ -1,4 +1,5 @@
-//! The background thread that evaluates the alerts, records the history and measures disk use.
+//! The background thread that evaluates the alerts, records the history and measures disk use, and the one
+//! that scrubs.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -33,11 +34,11 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(300);
 /// its files.
 const IDLE_DISK_INTERVAL: Duration = Duration::from_secs(300);
 
-/// The background thread. Dropping this value stops the thread.
-#[derive(Debug)]
+/// The background threads. Dropping this value stops them.
+#[derive(Debug, Default)]
 pub(crate) struct Watch {
-    stop: Option<Sender<()>>,
-    thread: Option<JoinHandle<()>>,
+    stops: Vec<Sender<()>>,
+    threads: Vec<JoinHandle<()>>,
 }
 
 impl Watch {
@@ -45,17 +46,30 @@ impl Watch {
         // Measure now, so that even the first scrape has all metrics.
         observer.measure_disk();
         observer.evaluate(&AlertOverrides::default());
+        let mut watch = Self::default();
+        watch.spawn("watch", Arc::clone(&observer), Observer::watch)?;
+        watch.spawn("scrub", observer, Observer::scrub)?;
+        Ok(watch)
+    }
+
+    fn spawn(
+        &mut self,
+        name: &str,
+        observer: Arc<Observer>,
+        run: fn(&Observer, &Receiver<()>),
+    ) -> std::io::Result<()> {
         let (stop, stopped) = mpsc::channel();
-        let thread =
-            thread::Builder::new().name("watch".to_owned()).spawn(move || observer.watch(&stopped))?;
-        Ok(Self { stop: Some(stop), thread: Some(thread) })
+        self.stops.push(stop);
+        self.threads
+            .push(thread::Builder::new().name(name.to_owned()).spawn(move || run(&observer, &stopped))?);
+        Ok(())
     }
 }
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        drop(self.stop.take());
-        if let Some(thread) = self.thread.take() {
+        self.stops.clear();
+        for thread in self.threads.drain(..) {
             // A thread that panicked has already printed its message.
             let _ = thread.join();
         }

@@ -8,6 +8,7 @@
 //! | `running`, `runner` | starts and stops the stages, and gives a stage a thread while it has work |
 //! | `worker` | the task of a stage: batches, retries, positions |
 //! | `examples` | tries the examples of a definition |
+//! | `stored` | the definition in the pipeline's directory |
 //! | `removal` | removes the files of a deleted pipeline |
 //! | `topology` | the order as data and as drawings |
 //! | `released` | the functions that take or return frozen views |
@@ -22,12 +23,11 @@ mod released;
 mod removal;
 mod runner;
 mod running;
+mod stored;
 mod topology;
 mod worker;
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
@@ -38,7 +38,7 @@ use disruptor_engine::config::Keep;
 pub use disruptor_engine::config::Problem;
 use disruptor_engine::supervise::Status;
 pub use disruptor_engine::{BoxError, Event, Start};
-use disruptor_engine::{CommitError, Error, Options, Outcome, Receipt, Sequence, Stream, files, system};
+use disruptor_engine::{CommitError, Error, Options, Outcome, Receipt, Sequence, Stream, system};
 
 pub(crate) use definition::problems as own_problems;
 pub(crate) use examples::run_examples;
@@ -49,6 +49,7 @@ pub use kinds::StageKinds;
 pub use released::try_examples;
 pub(crate) use removal::{remove_directory, remove_leftovers};
 use running::Stages;
+pub(crate) use stored::{check_definition_exists, defined_micros, read_definition, write_definition};
 
 pub use crate::inlet::Turn;
 use crate::inlet::{Inlet, Turns};
@@ -69,6 +70,9 @@ use crate::util::lock;
 
 /// The file in a pipeline's directory that has its definition.
 const DEFINITION: &str = "pipeline.json";
+
+/// The help of a problem that is caused by damage in the pipeline's stream.
+pub(crate) const DAMAGE_HELP: &str = "check the disk";
 
 /// The directory of a pipeline's stream.
 pub(crate) const STREAM: &str = "stream";
@@ -189,7 +193,10 @@ impl Pipeline {
         let plan = Plan::new(&definition, kinds)?;
         let has_this_size = stored.as_ref().is_some_and(|stored| stored.size == definition.size);
         let options = plan.stream_options(&definition, kinds, has_this_size)?;
-        let stream = options.open(directory.join(STREAM)).map_err(|error| failed(&error))?;
+        let stream = options.open(directory.join(STREAM)).map_err(|error| match error.damage() {
+            Some(damage) => vec![api::Problem::new(damage.message).help(DAMAGE_HELP)],
+            None => failed(&error),
+        })?;
         let rolled_back = stream.rolled_back();
         if !rolled_back.is_empty() {
             let (name, end, names) = (&definition.name, stream.committed(), rolled_back.join(", "));
@@ -539,34 +546,4 @@ fn stream_options(definition: &api::Definition, flow: &Flow) -> Options {
         options = options.order(order);
     }
     options
-}
-
-pub(crate) fn read_definition(directory: &Path) -> Result<api::Definition, Vec<api::Problem>> {
-    let document = disruptor_engine::config::Document::open(directory.join(DEFINITION));
-    document.and_then(|document| document.get()).map_err(|error| {
-        // The error is in the server's stored file rather than in the user's definition, so put the file and
-        // line into the message text.
-        let named = |problem| {
-            let text = Problem { help: None, ..problem }.to_string();
-            let help = "correct or restore this file, or make the server's user its owner; the pipeline's \
-                        events are intact";
-            api::Problem::new(text).help(help)
-        };
-        error.problems.into_iter().map(named).collect()
-    })
-}
-
-/// Returns when the stored definition last changed, in microseconds since 1970.
-pub(crate) fn defined_micros(directory: &Path) -> Option<u64> {
-    let modified = fs::metadata(directory.join(DEFINITION)).and_then(|it| it.modified()).ok()?;
-    modified.duration_since(std::time::UNIX_EPOCH).ok()?.as_micros().try_into().ok()
-}
-
-pub(crate) fn write_definition(directory: &Path, definition: &api::Definition) -> std::io::Result<()> {
-    // The definition contains secrets, so only the owner may read the file.
-    let (path, text, mode) = (directory.join(DEFINITION), stages::to_stored(definition)?, 0o600);
-    let is_current = fs::metadata(&path).is_ok_and(|it| it.permissions().mode() & 0o777 == mode)
-        && fs::read(&path).is_ok_and(|stored| stored == text.as_bytes());
-    // Skip the write if nothing has changed. Its two syncs add up when a server opens thousands of pipelines.
-    if is_current { Ok(()) } else { files::replace_with_mode(&path, text.as_bytes(), mode) }
 }

@@ -30,7 +30,8 @@ pub(crate) fn remove_directory(directory: &Path) -> Result<(), Problem> {
     // earlier deletion may still be there, so each gets a name of its own.
     let renamed = directory.with_extension(format!("{:016x}.{EXTENSION}", fastrand::u64(..)));
     // Without its definition, the directory is no pipeline, even if a crash undoes the renaming.
-    let deleted = if_there(fs::remove_file(directory.join(DEFINITION)))
+    let deleted = if_there(fs::remove_file(files::witness(&directory.join(DEFINITION))))
+        .and_then(|()| if_there(fs::remove_file(directory.join(DEFINITION))))
         .and_then(|()| if_there(fs::rename(directory, &renamed)));
     let cannot = |error| format!("cannot remove {}: {}", directory.display(), system::explain(&error));
     deleted.map_err(|error| Problem::new(cannot(error)))?;

@@ -220,6 +220,11 @@ impl Pipelines {
         lock(&self.changes)
     }
 
+    /// Like [`lock_changes`](Self::lock_changes), but returns `None` during a change.
+    pub(crate) fn try_lock_changes(&self) -> Option<MutexGuard<'_, ()>> {
+        self.changes.try_lock().ok()
+    }
+
     /// Records in a user's definition which service owns the pipeline, if any.
     fn adopt(&self, definition: Definition) -> Result<Definition, Vec<Problem>> {
         let stored = self.get(&definition.name).and_then(|known| known.pipeline.spec().service.clone());

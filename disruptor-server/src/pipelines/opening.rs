@@ -13,8 +13,8 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::watch;
 
 use super::{Hosted, Pipelines, is_replica, needs_cluster};
-use crate::pipeline::{Pipeline, targets};
-use crate::util::lock;
+use crate::pipeline::{Pipeline, check_definition_exists, targets};
+use crate::util::{lock, log};
 
 /// The number of pipelines that are opened synchronously while the server starts.
 const FOREGROUND_PIPELINES: usize = 32;
@@ -123,7 +123,7 @@ impl Pipelines {
                 // Record no failure for a directory without a definition, because the cluster may still
                 // create a replica in it.
                 if !Pipeline::exists(&directory) {
-                    return false;
+                    return check_definition_exists(&directory).is_err() && !is_replica(&directory);
                 }
                 let is_replica = is_replica(&directory);
                 if is_replica {
@@ -187,10 +187,22 @@ impl Pipelines {
             } else if Pipeline::exists(&self.directory.join(&claim.name)) {
                 self.open_stored(&claim.name).map_err(|problems| self.fail(&claim.name, problems)).ok()
             } else {
+                self.notice_lost_definition(&claim.name);
                 claim.configured.take().and_then(|definition| self.create_configured(*definition))
             };
             let names = hosted.iter().flat_map(|hosted| targets(hosted.pipeline.spec()).into_keys());
             claims.extend(names.filter_map(|name| self.unopened.claim(Some(&name))));
+        }
+    }
+
+    fn notice_lost_definition(&self, name: &str) {
+        // A name with a dot belongs to a copy, or to a pipeline that is being removed.
+        if let Err(problem) = check_definition_exists(&self.directory.join(name))
+            && !name.contains('.')
+        {
+            // The configuration may create the pipeline again before the failures are logged.
+            log(format_args!("pipeline `{name}`: {}", problem.text));
+            self.fail(name, vec![problem]);
         }
     }
 

@@ -77,6 +77,7 @@ impl ServiceHost {
     /// outputs, the stream's sequences continue after those outputs.
     pub(crate) fn outputs_options(&self, options: Options) -> Options {
         let options = options.fallocate_in_bulk();
+        let options = if self.replica.is_clustered() { options.share_retention() } else { options };
         if let Some(first) = lock(&self.streams).first_output {
             return options.first_sequence(first);
         }

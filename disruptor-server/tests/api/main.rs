@@ -11,6 +11,7 @@ mod browsers;
 mod cluster;
 mod codes;
 mod crashes;
+mod damage;
 mod directory;
 mod editing;
 mod followers;

@@ -1,5 +1,6 @@
 //! A service on three servers.
 
+mod damage;
 mod rig;
 
 use std::collections::VecDeque;

@@ -236,7 +236,7 @@ fn input_without_its_positions_reuses_no_ids() {
         rig.append("a.log", "1\n");
         rig.start("a.log", "");
         rig.expect(&["1"]);
-        rig.while_down(|rig| rig.shell("rm ../a/inputs/log.json; echo 2 > a.log"));
+        rig.while_down(|rig| rig.shell("rm ../a/inputs/log.*; echo 2 > a.log"));
         rig.expect(&["1", "2"]);
     });
 }

@@ -23,9 +23,10 @@ impl StoreBuilder<Types, Log, Machine, Guard> for Builder {
         let directory = tempfile::tempdir().expect("created");
         let site = Site {
             node: Arc::clone(&self.0),
-            id: 1,
+            key: super::super::Key::new("stream", 1),
             directory: directory.path().join("stream"),
             options: options(),
+            gives_up_until: Default::default(),
         };
         let store = site.open(Repair::Nothing, &mut drop).expect("opened");
         let machine = store.machine.clone();

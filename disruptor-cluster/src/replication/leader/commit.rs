@@ -140,7 +140,7 @@ impl Leading<'_> {
     /// Hands over leadership if this node's disk has failed or its host isn't ready, provided that another
     /// node can take over.
     pub(super) fn check_fitness(&mut self) {
-        let not_ready = self.node.host.readiness().reason();
+        let not_ready = self.node.readiness().reason();
         if not_ready.is_none() {
             self.was_ready = Instant::now();
         }

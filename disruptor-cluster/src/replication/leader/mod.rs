@@ -332,7 +332,7 @@ impl Leading<'_> {
                 Some(ask) = asks.next() => self.respond(ask).await?,
                 // Commands that arrive at the end of a handover stay queued until this node is a standby.
                 command = self.node.commands.recv(), if !hands_over => match command {
-                    Some(Command::Promote(_)) => {}
+                    Some(Command::Promote(_) | Command::Scrub) => {}
                     Some(Command::Stop(limit)) => self.begin_end(None, limit, Next::Stop),
                     Some(Command::Leave(limit)) => {
                         self.node.handle_command(command);

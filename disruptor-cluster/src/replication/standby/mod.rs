@@ -161,7 +161,7 @@ impl Standby<'_> {
             }
             // Only reopening the stream makes it leave the reserve free again.
             let has_all = !self.is_behind() && self.term_beat().is_some_and(|beat| beat.is_serving);
-            if has_all && self.node.check_room() {
+            if has_all && (self.node.check_room() || self.node.should_heal()) {
                 return Ok(Next::Open);
             }
             let (due, check) = (self.due(), Instant::now() + self.node.lease() / 5);

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use disruptor_api::Definition;
-use disruptor_engine::Stream;
+use disruptor_engine::{Stream, files};
 
 use super::known::AllKnown;
 use crate::auth::digest;
@@ -71,12 +71,16 @@ impl Positions {
         if let Some(text) = self.read_note().map_err(|error| failed(error.to_string()))? {
             return serde_json::from_slice(&text).map(Some).map_err(|error| failed(error.to_string()));
         }
-        let failed = |reason: String| {
-            let file = self.file.display();
-            format!("cannot read {file}: {reason}; remove it to read all files from their beginning")
-        };
-        let text = self.read_file().map_err(|error| failed(error.to_string()))?;
-        text.map(|text| serde_json::from_slice(&text)).transpose().map_err(|error| failed(error.to_string()))
+        let text = self.read_file().map_err(|error| error.to_string())?;
+        text.map(|text| serde_json::from_slice(&text)).transpose().map_err(|error| self.unreadable(&error))
+    }
+
+    fn unreadable(&self, reason: &dyn std::fmt::Display) -> String {
+        format!(
+            "cannot read {}: {reason}; restore it, or remove it and {} to read all files from their beginning",
+            self.file.display(),
+            files::witness(&self.file).display()
+        )
     }
 
     fn read_note(&self) -> Result<Option<Vec<u8>>, disruptor_engine::Error> {
@@ -84,9 +88,13 @@ impl Positions {
     }
 
     fn read_file(&self) -> io::Result<Option<Vec<u8>>> {
-        match fs::read(&self.file) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            read => read.map(Some),
+        match files::read_sealed(&self.file) {
+            Err(error)
+                if error.kind() == ErrorKind::NotFound && files::check_not_lost(&self.file).is_ok() =>
+            {
+                Ok(None)
+            }
+            read => read.map(Some).map_err(|error| io::Error::new(error.kind(), self.unreadable(&error))),
         }
     }
 
@@ -114,7 +122,7 @@ impl Positions {
         }
         // The positions are now replicated in the note, so remove any old file. A failure is harmless,
         // because the note takes precedence over the file.
-        let _ = fs::remove_file(&self.file);
+        let _ = files::remove_witness(&self.file).and_then(|()| fs::remove_file(&self.file));
         Ok(())
     }
 
@@ -122,10 +130,10 @@ impl Positions {
         let directory = self.file.parent().expect("the file is in a directory");
         // Don't create the parent directories, because the pipeline may have been deleted.
         match fs::create_dir(directory) {
-            Ok(()) => disruptor_engine::files::sync_parent(directory)?,
+            Ok(()) => files::sync_parent(directory)?,
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
             Err(error) => return Err(error),
         }
-        disruptor_engine::files::replace(&self.file, text)
+        files::replace(&self.file, &files::seal(text)).map(|()| files::add_witness(&self.file))
     }
 }

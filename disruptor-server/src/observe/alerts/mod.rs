@@ -16,6 +16,7 @@ use disruptor_engine::system::LimitUse;
 
 use super::disk::Space;
 use super::outages::{CLUSTER, Outages};
+use super::scrub::Record;
 use super::source::Sample;
 use crate::letters::OpenLetters;
 use rules::Finding;
@@ -43,6 +44,7 @@ pub(super) struct Observed {
     pub(super) down: Vec<(String, SystemTime)>,
     /// Why this server can't reach a part of the cluster.
     pub(super) cluster: Option<String>,
+    pub(super) scrubs: BTreeMap<String, Record>,
 }
 
 /// What identifies an alert: its kind, pipeline, stage and key.
@@ -142,6 +144,7 @@ impl Alerts {
             found.extend(observed.cluster.as_deref().map(rules::cluster));
         }
         found.extend(observed.outages.0.iter().filter_map(|(name, outage)| rules::outage(name, outage)));
+        found.extend(observed.scrubs.iter().flat_map(|(name, record)| rules::files(name, record)));
         found.extend(observed.warnings.iter().map(|(name, text)| rules::warning(name.as_deref(), text)));
         found.extend(observed.moved_aside.iter().map(|(name, path)| rules::moved_aside(path).of(name)));
         found.extend(observed.letters.iter().map(|(name, letters)| rules::dead(letters).of(name)));

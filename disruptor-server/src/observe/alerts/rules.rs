@@ -13,6 +13,7 @@ use super::Identity;
 use crate::letters::OpenLetters;
 use crate::observe::disk::Space;
 use crate::observe::outages::{CLUSTER, Cause, Outage};
+use crate::observe::scrub::Record;
 
 /// An alert quotes only the beginning of a dead letter's reason.
 const MAX_REASON_CHARACTERS: usize = 500;
@@ -97,6 +98,21 @@ pub(super) fn outage(name: &str, Outage { cause, reason }: &Outage) -> Option<Fi
     };
     let finding = Finding::new(Critical, kind, format!("{text}: {reason}"), help);
     Some(if name == CLUSTER { finding } else { finding.of(name) })
+}
+
+/// Reports what is wrong with the files of a pipeline, or of the cluster's list.
+pub(super) fn files(name: &str, record: &Record) -> impl Iterator<Item = Finding> {
+    let damaged = record.damage.clone().map(|text| {
+        let help = "A replica repairs itself once another server has an intact copy, so start those that are \
+                    down. On a single server, restore the file from a backup. Check the disk.";
+        Finding::new(Critical, AlertKind::Damaged, text, help)
+    });
+    let differs = record.difference.clone().map(|text| {
+        let help = "Compare the events with `disruptor journal dump`. Then stop the server whose events are wrong, \
+                    move the pipeline's directory away, and start the server again.";
+        Finding::new(Critical, AlertKind::ReplicasDiffer, text, help)
+    });
+    damaged.into_iter().chain(differs).map(move |it| if name == CLUSTER { it } else { it.of(name) })
 }
 
 /// Reports the most severe problem of a service.

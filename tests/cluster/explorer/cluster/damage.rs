@@ -1,22 +1,23 @@
-//! Destroys durable data: on one server at a time, because a cluster promises to survive only that.
+//! Destroys durable data, but no more than a cluster promises to survive: anything on one server, or another
+//! place on each.
 
-use std::fs::{self, File};
-use std::io;
-use std::os::unix::fs::FileExt;
-use std::path::Path;
-use std::time::Duration;
+use std::collections::BTreeMap;
+use std::fs;
+use std::time::{Duration, SystemTime};
 
+use humantime::parse_rfc3339;
+
+use super::corruption::{Choice, Target};
+use super::finding::{Checked, ensure};
 use super::model::{Existence, Kind, Log};
-use super::server::{DATA, Server};
+use super::server::{DATA, Server, excerpt};
 use super::{Cluster, Skipped};
 use crate::scenario::{Damage, Harm};
 use crate::tracer::tasks::sleep;
 use crate::tracer::{DiskState, Image};
 
-const BLOCK_BYTES: usize = 4_096;
-
-/// What each frame of a journal begins with: see `docs/reference/journal-format.md`.
-const FRAME_MAGIC: &[u8] = b"DPJf";
+/// How often a byte is drawn, in search of a place that no other server has lost.
+const MAX_DRAWS: usize = 20;
 
 /// How long a single server gets to report its damage, before clients use it again.
 const REPORT_TIME: Duration = Duration::from_secs(3);
@@ -24,84 +25,42 @@ const REPORT_TIME: Duration = Duration::from_secs(3);
 /// Something that a server may be unable to mend. It must name it, and an operator then mends it.
 pub(super) enum Defect {
     OwnLoopback,
-    Damage {
-        files: Vec<String>,
-        /// The first of the server's starts that may have seen it.
-        start: usize,
-        /// Whether the cluster must repair all of it by itself.
-        heals: bool,
-    },
+    Damage(Damaged),
+}
+
+#[derive(Default)]
+pub(super) struct Damaged {
+    files: Vec<String>,
+    /// The first of the server's starts that may have seen any of it.
+    first_start: usize,
+    /// Whether the cluster must repair all of it by itself.
+    heals: bool,
+    /// The number of the server's starts, and its clock, at the last damage.
+    starts: usize,
+    wall_time: Duration,
 }
 
 impl Server {
-    /// Whether it may lack what it has acknowledged. Damage counts until the disk is replaced, because it may
-    /// be in a file that isn't read for a long time.
+    fn image(&self) -> Image {
+        Image::take(self.host, DATA).expect("the files are readable")
+    }
+
+    /// Whether it may lack what it has acknowledged. Damage counts until a scrub has ended or the disk is
+    /// replaced, because it may be in a file that nothing else reads.
     pub(super) fn is_impaired(&self) -> bool {
-        self.forgotten.borrow().is_some() || matches!(*self.defect.borrow(), Some(Defect::Damage { .. }))
+        self.forgotten.borrow().is_some() || matches!(*self.defect.borrow(), Some(Defect::Damage(_)))
     }
 
     /// Whether a text, or the server's log, names its defect.
     pub(super) fn has_named_defect(&self, text: &str) -> bool {
         let (start, words) = match &*self.defect.borrow() {
-            None | Some(Defect::Damage { heals: true, .. }) => return false,
+            None | Some(Defect::Damage(Damaged { heals: true, .. })) => return false,
             Some(Defect::OwnLoopback) => (0, vec!["loopback".into(), "127.0.1.1".into()]),
-            Some(Defect::Damage { files, start, .. }) => (*start, [&files[..], &["damage".into()]].concat()),
+            Some(Defect::Damage(it)) => (it.first_start, [&it.files[..], &["damage".into()]].concat()),
         };
         let text = self.output(start) + text;
         words.iter().any(|word| text.contains(word))
     }
-}
-
-/// Whether a path has the parts of a pattern, between which `*` stands for anything.
-fn matches(path: &str, pattern: &str) -> bool {
-    pattern.split('*').try_fold(path, |rest, part| Some(rest.split_once(part)?.1)).is_some()
-}
-
-/// Returns the path and the bytes of a file that has something to lose.
-fn choose_file<'a>(image: &'a Image, damage: &Damage) -> Option<(&'a str, &'a [u8])> {
-    let is_segment = |path: &str| path.ends_with(".segment");
-    let has_frames = |bytes: &[u8]| bytes.get(BLOCK_BYTES..).is_some_and(|it| it.starts_with(FRAME_MAGIC));
-    let mut files: Vec<_> = image.files().filter_map(|(path, bytes)| Some((path.to_str()?, bytes))).collect();
-    files.retain(|(path, bytes)| matches(path, &damage.file) && bytes.len() > damage.at.unwrap_or(0));
-    files.retain(|(path, bytes)| !is_segment(path) || has_frames(bytes));
-    let (path, bytes) = *fastrand::choice(&files)?;
-    if !damage.last || !is_segment(path) {
-        return Some((path, bytes));
-    }
-    files
-        .into_iter()
-        .rfind(|(other, _)| is_segment(other) && Path::new(other).parent() == Path::new(path).parent())
-}
-
-/// `bytes` are the file's present contents.
-fn harm(path: &Path, bytes: &[u8], offset: usize, harm: Harm) -> io::Result<()> {
-    let file = File::options().write(true).open(path)?;
-    match harm {
-        Harm::Bit => file.write_all_at(&[bytes[offset] ^ (1 << fastrand::u8(..8))], offset as u64),
-        Harm::Block => {
-            let start = offset - offset % BLOCK_BYTES;
-            let mut block = vec![0; BLOCK_BYTES.min(bytes.len() - start)];
-            if fastrand::bool() {
-                fastrand::fill(&mut block);
-            }
-            file.write_all_at(&block, start as u64)
-        }
-        Harm::Truncated => file.set_len(offset as u64),
-        Harm::Missing => fs::remove_file(path),
-    }
-}
-
-/// Returns an offset in what was written. All frames are equally likely, so that small ones are hit, too.
-fn choose_offset(bytes: &[u8], is_last: bool) -> usize {
-    let end = bytes.iter().rposition(|byte| *byte != 0).map_or(1, |last| last + 1);
-    let is_frame = |offset: &usize| bytes[*offset..].starts_with(FRAME_MAGIC);
-    let starts: Vec<_> = [0].into_iter().chain((8..end).step_by(8).filter(is_frame)).chain([end]).collect();
-    let frames = starts.len() - 1;
-    let frame = fastrand::usize(if is_last { frames.saturating_sub(2) } else { 0 }..frames);
-    let frame = starts[frame]..starts[frame + 1];
-    // A header or a slot may be followed by unused zeroes.
-    let used = bytes[frame.clone()].iter().rposition(|byte| *byte != 0).unwrap_or(0);
-    frame.start + fastrand::usize(..=used)
 }
 
 impl Cluster {
@@ -121,33 +80,103 @@ impl Cluster {
         if !is_single {
             self.check_impair(server)?;
         }
-        let image = Image::take(server.host, DATA).expect("the files are readable");
-        let (path, bytes) = choose_file(&image, damage).ok_or("there is no such file")?;
-        let offset = damage.at.unwrap_or_else(|| choose_offset(bytes, damage.last));
-        self.tell(&format!("  that is byte {offset} of {path} on {server}"));
-        self.is_whole.set(false);
+        let choice = Choice { file: &damage.file, is_last_write: damage.last, offset: damage.at };
+        let target = Target::choose(&server.image(), choice).ok_or("there is no such file")?;
         if !damage.live || is_single {
             server.kill();
         }
-        server.set_disk(DiskState::Healthy);
-        harm(&server.host.path(DATA).join(path), bytes, offset, damage.harm)
-            .expect("the file can be changed");
-        server.host.disk.flush().expect("the files are readable");
-
-        // A short name, such as `owner`, could be a word of any message.
-        let name = path.rsplit('/').next().filter(|name| name.contains('.')).unwrap_or(path);
-        let earlier = server.defect.take();
-        let is_first = !matches!(earlier, Some(Defect::Damage { .. }));
-        let heals = damage.heals && !damage.live && !is_single && !self.is_on_nats() && is_first;
-        let (mut files, start) = match earlier {
-            Some(Defect::Damage { files, start, .. }) => (files, start),
-            _ => (Vec::new(), server.starts() - usize::from(server.process().is_some())),
-        };
-        files.push(name.to_owned());
-        server.defect.replace(Some(Defect::Damage { files, start, heals }));
+        self.corrupt(server, &target, damage.harm);
         if is_single {
             self.await_report(server).await;
         }
+        Ok(())
+    }
+
+    pub(super) fn damage_all(&self, file: &str, is_live: bool) -> Result<(), Skipped> {
+        let members = self.members();
+        if !self.heals_itself() || self.is_on_nats() || members.iter().any(|server| server.is_impaired()) {
+            return Err("it is no intact cluster of this build on Raft");
+        }
+        let mut targets: Vec<Target> = Vec::new();
+        for server in &members {
+            let image = server.image();
+            let mut drawn =
+                (0..MAX_DRAWS).filter_map(|_| Target::choose(&image, Choice { file, ..Choice::default() }));
+            let is_free = |it: &Target| !targets.iter().any(|other| other.place().overlaps(&it.place()));
+            let target = drawn.find(is_free).ok_or("there are too few places")?;
+            targets.push(target);
+        }
+        for (server, target) in members.iter().zip(&targets) {
+            if !is_live {
+                server.kill();
+            }
+            self.corrupt(server, target, Harm::Bit);
+        }
+        Ok(())
+    }
+
+    /// The journal has all events once the server has stopped, so that a recovery may lose none.
+    pub(super) async fn damage_survivor(&self, server: &Server) {
+        self.hold_and_stop(&[server]).await;
+        let file = format!("{}/stream/raft/", self.main_pipeline());
+        let target = Target::choose(&server.image(), Choice { file: &file, ..Choice::default() });
+        if let Some(target) = target.filter(|_| self.heals_itself() && server.has_stopped_cleanly()) {
+            self.corrupt(server, &target, Harm::Bit);
+        }
+        server.is_held.set(false);
+        self.start(server);
+    }
+
+    fn heals_itself(&self) -> bool {
+        self.is_replicated.get() && !self.setup.release
+    }
+
+    fn corrupt(&self, server: &Server, target: &Target, harm: Harm) {
+        let path = target.path.as_str();
+        self.tell(&format!("  that is byte {} of {path} on {server}", target.offset));
+        self.is_whole.set(false);
+        server.set_disk(DiskState::Healthy);
+        target.harm(&server.host.path(DATA), harm).expect("the file can be changed");
+        server.host.disk.flush().expect("the files are readable");
+
+        let mut damaged = match server.defect.take() {
+            Some(Defect::Damage(earlier)) => earlier,
+            _ => Damaged {
+                first_start: server.starts() - usize::from(server.process().is_some()),
+                heals: self.heals_itself(),
+                ..Damaged::default()
+            },
+        };
+        // A short name, such as `owner`, could be a word of any message.
+        let name = path.rsplit('/').next().filter(|name| name.contains('.')).unwrap_or(path);
+        damaged.files.push(name.to_owned());
+        damaged.starts = server.starts();
+        damaged.wall_time = server.host.wall_time();
+        server.defect.replace(Some(Defect::Damage(damaged)));
+    }
+
+    /// Requires a server's next scrub to end, if one is due. After it, the server counts as intact.
+    pub(super) async fn check_scrubbed(&self, server: &Server) -> Checked {
+        let not_before = match &*server.defect.borrow() {
+            Some(Defect::Damage(Damaged { heals: true, starts, wall_time, .. })) => {
+                if server.starts() > *starts {
+                    SystemTime::UNIX_EPOCH
+                } else if self.setup.scrub.is_some() && self.load.has_true_clocks.get() {
+                    SystemTime::UNIX_EPOCH + *wall_time
+                } else {
+                    return Ok(());
+                }
+            }
+            _ => return Ok(()),
+        };
+        let overview = self.get(server, "/api/v1/overview").await.json();
+        let checked_at = overview["scrub"]["checked_at"].as_str().and_then(|it| parse_rfc3339(it).ok());
+        let alerts = excerpt(&overview["alerts"].to_string());
+        ensure!(checked_at > Some(not_before), Stuck, "{server} doesn't finish its scrub: {alerts}");
+        self.tell(&format!("  {server} has found its files intact"));
+        server.defect.take();
+        // The repair may have taken its vote, or some of its events.
+        server.forgotten.replace(Some(BTreeMap::new()));
         Ok(())
     }
 
@@ -241,7 +270,7 @@ impl Cluster {
         self.check_impair(to)?;
         from.is_held.set(true);
         from.stop().await;
-        let image = Image::take(from.host, DATA).expect("the files are readable").without_times();
+        let image = from.image().without_times();
         from.is_held.set(false);
         if from == to && to.defect.borrow().is_some() {
             return Err("the copy would be as damaged as the original");
@@ -255,7 +284,7 @@ impl Cluster {
         self.hold_and_stop(&self.members()).await;
         for server in self.members() {
             server.set_disk(DiskState::Healthy);
-            let image = Image::take(server.host, DATA).expect("the files are readable").without_times();
+            let image = server.image().without_times();
             image.put(server.host, DATA).expect("the disk has room");
             server.is_held.set(false);
         }
@@ -268,7 +297,7 @@ impl Cluster {
         if server.defect.borrow().is_some() {
             return Err("the snapshot would be damaged");
         }
-        let image = Image::take(server.host, DATA).expect("the files are readable");
+        let image = server.image();
         sleep(time).await;
         if !self.is_whole.get() {
             self.settle().await;

@@ -6,10 +6,12 @@
 //! | `nats` | the nats-servers of a cluster that doesn't use Raft |
 //! | `load` | the clients |
 //! | `faults`, `damage`, `operator` | the steps |
+//! | `corruption` | chooses the bytes that `damage` changes |
 //! | `model`, `service` | what clients were told, and what follows from it |
 //! | `status` | compares what servers say with what is so, at all times |
 //! | `settle`, `verify` | ends all faults, waits for the recovery, and reads every replica |
 
+mod corruption;
 mod damage;
 mod faults;
 mod finding;

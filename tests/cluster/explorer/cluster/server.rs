@@ -152,6 +152,11 @@ impl Server {
         !self.is_ending.get() && self.process().is_some_and(|process| !process.is_paused())
     }
 
+    pub(super) fn has_stopped_cleanly(&self) -> bool {
+        let exit = self.processes.borrow().last().and_then(|process| process.exit());
+        exit == Some(Exit::Code(0)) && !self.may_exit.get()
+    }
+
     pub(super) fn starts(&self) -> usize {
         self.processes.borrow().len()
     }
@@ -311,6 +316,9 @@ impl Cluster {
 
     pub(super) fn configuration(&self, server: &Server, peers: &[&Server]) -> Value {
         let mut config = common_configuration();
+        if let Some(interval) = self.setup.scrub.filter(|_| server.build.get() == Build::Tested) {
+            config["server"]["scrub"]["interval"] = format!("{interval:?}").into();
+        }
         if self.is_replicated.get() {
             let address = |peer: &Server| match self.setup.names {
                 Names::Addresses => format!("{}:{PEER_PORT}", peer.host.address.get()),

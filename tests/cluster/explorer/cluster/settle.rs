@@ -76,6 +76,9 @@ impl Cluster {
 
     async fn become_whole(&'static self) -> Result<(), Mended> {
         self.finish_definitions().await?;
+        for server in self.members() {
+            self.require(async || self.check_scrubbed(server).await).await?;
+        }
         // No new event may be needed for this, because it would hide a commit that a standby has missed.
         self.require(async || self.check_converged().await).await?;
         self.model.borrow_mut().trust_all();

@@ -26,6 +26,10 @@ impl Cluster {
                 self.verify_replica(server, pipeline).await?;
             }
             self.require(async || self.check_expected(pipeline).await).await?;
+            self.require(async || self.check_same_first(pipeline).await).await?;
+        }
+        for server in self.members() {
+            self.require(async || self.check_no_damage(server).await).await?;
         }
         self.require(async || self.check_group_is_done().await).await?;
         if self.setup.archive && self.load.has_exact_archive.get() {
@@ -33,6 +37,29 @@ impl Cluster {
         }
         if self.main_pipeline() == "ledger" {
             self.require(async || self.check_ledger().await).await?;
+        }
+        Ok(())
+    }
+
+    /// The last release lets each replica apply the retention by itself.
+    async fn check_same_first(&self, pipeline: &str) -> Checked {
+        if self.setup.release {
+            return Ok(());
+        }
+        let mut firsts = BTreeMap::new();
+        for server in self.members() {
+            let first = self.get(server, &format!("{API}/{pipeline}")).await.json()["first"].as_u64();
+            firsts.insert(server.to_string(), first);
+        }
+        let is_same = firsts.values().min() == firsts.values().max();
+        check!(is_same, Behind, "the replicas of {pipeline} begin at {firsts:?}")
+    }
+
+    async fn check_no_damage(&self, server: &Server) -> Checked {
+        let alerts = self.get(server, "/api/v1/alerts").await.json();
+        for alert in alerts.as_array().into_iter().flatten() {
+            ensure!(alert["kind"] != "replicas_differ", Changed, "{server} reports {}", alert["text"]);
+            ensure!(alert["kind"] != "damaged", Unavailable, "{server} reports {}", alert["text"]);
         }
         Ok(())
     }

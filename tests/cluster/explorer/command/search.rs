@@ -21,6 +21,9 @@ pub(super) struct Options {
     /// Start no run after this time, such as 2h [default: 10min, unless there are --seeds]
     #[arg(long = "for", value_parser = humantime::parse_duration)]
     time: Option<Duration>,
+    /// Run only the seeds whose scenarios contain one of these words, as in damage,power
+    #[arg(long, value_delimiter = ',')]
+    with: Vec<String>,
     /// Run each seed twice, and compare the traces
     #[arg(long)]
     twice: bool,
@@ -73,7 +76,7 @@ pub(super) fn search(runner: &Runner, options: &Options) -> Result<bool> {
     let totals = search.totals.into_inner().expect("no job panics");
     let Totals { runs, actions, skipped, .. } = totals;
     if runs == 0 {
-        return Err("the time was up before the first seed: give --for a longer one".into());
+        return Err("no seed has run: give --for a longer time, or --with other words".into());
     }
     let (seconds, virtual_seconds) = (start.elapsed().as_secs_f64(), totals.virtual_time.as_secs());
     println!("{runs} seeds took {seconds:.0} s, for {virtual_seconds} s of virtual time");
@@ -94,6 +97,10 @@ impl Search<'_> {
 
     fn try_seed(&self, seed: u64, lane: usize) -> Result<()> {
         let scenario = self.runner.generate(seed)?;
+        let (text, words) = (scenario.to_string(), &self.options.with);
+        if !words.is_empty() && !words.iter().any(|word| text.contains(word)) {
+            return Ok(());
+        }
         let report = self.runner.run(&scenario, lane)?;
         if self.options.twice && self.runner.run(&scenario, lane)?.trace != report.trace {
             println!("seed {seed} gave two traces: compare the files of `run {seed} --trace FILE`");

@@ -61,11 +61,8 @@ const ACTIONS: &[Kind] = &[
         Needs::Nothing,
         &["damage {one} {harm} {file} {||--last|--last|--at {8|20|50}} {||--live}{start}"],
     ),
-    kind(
-        4,
-        Needs::Cluster,
-        &["damage {one} {harm} {orders/stream|list}/{journal|raft}/*.segment --last --heals"],
-    ),
+    kind(4, Needs::Cluster, &["damage {one} {harm} {orders/stream|list}/{journal|raft}/*.segment --last"]),
+    kind(6, Needs::Cluster, &["damage-all {*|{segments}|orders/stream/journal/*.segment} {|--live}{start}"]),
     kind(12, Needs::Single, &["damage a {harm} {file} {||--last}"]),
     kind(5, Needs::Cluster, &["wipe {one}{start}", "wipe {one}{start}", "move-out {one} {|{pipeline}}"]),
     kind(3, Needs::Cluster, &["copy {one} {one}{start}", "revert {one} {time}", "copy-all"]),
@@ -95,7 +92,7 @@ const ACTIONS: &[Kind] = &[
     kind(4, Needs::Cluster, &["add {one}", "leave {one}"]),
     kind(3, Needs::Cluster, &["replace {one} {|--dead}"]),
     kind(2, Needs::Cluster, &["rename {one}", "move {one}"]),
-    kind(3, Needs::Cluster, &["recover {one},{one} {|||--resolve}"]),
+    kind(3, Needs::Cluster, &["recover {one},{one} {||--damaged|--resolve}"]),
     kind(1, Needs::Cluster, &["rotate-secret"]),
     kind(20, Needs::Nats, &["wipe-nats {nats|nats|x|y}"]),
     kind(20, Needs::Nats, &["migrate {one}"]),
@@ -161,6 +158,7 @@ impl Draw {
         self.option(25, "cores {1|8}");
         self.option(30, "sync {100us|5ms|30ms}");
         self.option(20, "stalls");
+        self.option(40, "scrub {1s|5s}");
         // The last release doesn't sync its new directories.
         self.option(if has_release { 100 } else { 20 }, "writeback");
         self.option(15, "configured");
@@ -260,7 +258,9 @@ impl Draw {
             "harm" => "{bit|bit|bit|block|truncated|missing}",
             "segments" => "{stream|list}/journal/*.segment",
             "file" if self.servers == 1 => "{*|*.json|*.segment|*.segment}",
-            "file" => "{*|*|stream/*.json|{stream|stream|list}/{journal|journal|raft}/*.segment|{segments}}",
+            "file" => {
+                "{*|*|stream/*.json|consumers/*|{stream|stream|list}/{journal|journal|raft}/*.segment|{segments}}"
+            }
             _ => return None,
         };
         Some(self.expand(template))

@@ -49,6 +49,9 @@ pub(crate) struct Setup {
     pub(crate) stalls: bool,
     #[arg(long)]
     pub(crate) no_balance: bool,
+    /// The time between two scrubs. By default a server scrubs only after its start
+    #[arg(long, value_parser = parse_at_most(MAX_SCRUB_INTERVAL))]
+    pub(crate) scrub: Option<Duration>,
     /// Let the kernel write all back whenever the cluster has settled. Otherwise only the programs' own syncs
     /// make anything durable
     #[arg(long)]
@@ -89,6 +92,7 @@ pub(crate) struct Setup {
 /// Beyond these, a cluster needn't recover in the time that the checks allow.
 const MAX_SYNC_TIME: Duration = Duration::from_millis(100);
 const MAX_LOOKUP_TIME: Duration = Duration::from_secs(5);
+const MAX_SCRUB_INTERVAL: Duration = Duration::from_secs(10);
 
 const MAX_JUMP_SECONDS: i64 = 365 * 86_400;
 
@@ -134,6 +138,14 @@ pub(crate) enum Action {
     },
     /// Damage one file of a server, which is killed first unless it is to stay `--live`
     Damage(Damage),
+    /// Flip a bit on every server at once, each in another place: in other events of a journal, or in the files
+    /// of another pipeline
+    DamageAll {
+        /// A part of the files' paths, in which `*` stands for anything
+        file: String,
+        #[arg(long)]
+        live: bool,
+    },
     /// Kill a server, and empty its disk
     Wipe {
         server: Who,
@@ -281,6 +293,9 @@ pub(crate) enum Action {
         /// First choose its replicas, with `cluster resolve`
         #[arg(long)]
         resolve: bool,
+        /// It is the only survivor, and a bit has flipped in its files of Raft
+        #[arg(long)]
+        damaged: bool,
     },
     /// Restart nats-servers with empty disks
     WipeNats {
@@ -379,9 +394,6 @@ pub(crate) struct Damage {
     pub(crate) at: Option<usize>,
     #[arg(long)]
     pub(crate) live: bool,
-    /// A cluster on Raft must repair it with no operator
-    #[arg(long)]
-    pub(crate) heals: bool,
 }
 
 #[derive(Clone, Copy, Default, Args)]

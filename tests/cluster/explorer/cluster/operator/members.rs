@@ -20,6 +20,12 @@ pub(super) const START_TIME: Duration = Duration::from_secs(1);
 /// After this time without a majority, the servers raise their alert.
 const ALERT_TIME: Duration = Duration::from_secs(4);
 
+#[derive(Clone, Copy)]
+pub(super) struct Recovery {
+    pub(super) resolves: bool,
+    pub(super) is_damaged: bool,
+}
+
 impl Cluster {
     fn check_replicated(&self) -> Result<(), Skipped> {
         if self.is_replicated.get() { Ok(()) } else { Err("it is a single server") }
@@ -170,11 +176,14 @@ impl Cluster {
     pub(super) async fn recover(
         &'static self,
         mut survivors: Vec<&'static Server>,
-        resolves: bool,
+        Recovery { resolves, is_damaged }: Recovery,
     ) -> Result<(), Skipped> {
         let members = self.members();
         survivors.retain(|server| members.contains(server));
         survivors.truncate(members.len() / 2);
+        if is_damaged {
+            survivors.truncate(1);
+        }
         if survivors.is_empty() || members.iter().any(|server| server.is_impaired()) {
             return Err("no intact minority would survive");
         }
@@ -198,6 +207,9 @@ impl Cluster {
         let resolves = resolves || self.is_on_nats();
         let ends = self.ends_on(if resolves { &survivors[..1] } else { &survivors }).await;
         self.tell(&format!("  the survivors have {ends:?}"));
+        if is_damaged {
+            self.damage_survivor(chosen).await;
+        }
         sleep(ALERT_TIME).await;
         for pipeline in ends.keys().filter(|_| resolves) {
             // It refuses for a pipeline that has a leader, which then loses nothing.

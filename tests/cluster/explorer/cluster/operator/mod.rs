@@ -19,6 +19,7 @@ use super::{Check, Cluster, Finding, Skipped};
 use crate::scenario::{Action, Damage};
 use crate::tracer::tasks::{sleep, timeout};
 pub(super) use backups::Backup;
+use members::Recovery;
 
 /// An operator repeats a command so often, and then ends all faults and repeats it as often again.
 const ATTEMPTS: u32 = 4;
@@ -39,7 +40,8 @@ impl Cluster {
             Action::Recover { .. } => {
                 unsettled.members || unsettled.definitions || self.members().iter().any(|it| it.is_impaired())
             }
-            Action::CopyAll
+            Action::DamageAll { .. }
+            | Action::CopyAll
             | Action::Revert { .. }
             | Action::Reconfigure { .. }
             | Action::Skip { .. }
@@ -83,6 +85,7 @@ impl Cluster {
             }
 
             Action::Damage(damage) => self.damage(&damage).await?,
+            Action::DamageAll { file, live } => self.damage_all(&file, live)?,
             Action::Wipe { server } => self.wipe(self.one(&server)?)?,
             Action::MoveOut { server, pipeline } => {
                 let pipeline = pipeline.map_or(self.main_pipeline(), |it| it.name());
@@ -128,7 +131,10 @@ impl Cluster {
             Action::Replace { server, dead } => self.replace(self.one(&server)?, dead).await?,
             Action::Rename { server } => self.rename(self.one(&server)?).await?,
             Action::Move { server } => self.move_to_new_address(self.one(&server)?).await?,
-            Action::Recover { survivors, resolve } => self.recover(self.choose(&survivors), resolve).await?,
+            Action::Recover { survivors, resolve, damaged } => {
+                self.recover(self.choose(&survivors), Recovery { resolves: resolve, is_damaged: damaged })
+                    .await?;
+            }
             Action::WipeNats { servers } => self.wipe_nats(&self.choose(&servers))?,
             Action::Migrate { server } => self.migrate(self.one(&server)?).await?,
             Action::RotateSecret => self.rotate_secret().await?,

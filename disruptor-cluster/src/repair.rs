@@ -1,0 +1,72 @@
+//! What both backends need to repair a damaged replica from another one. Everything here waits for the disk.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use disruptor_engine::replica::{Batch, ConsumerFiles};
+use disruptor_engine::{Damage, Sequence};
+use disruptor_journal::tools::{Gap, Patch, Salvage};
+
+/// The size of the events in one response, which become one frame.
+const PAGE_BYTES: usize = 1 << 20;
+
+/// The part of a stream to which a file belongs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Part {
+    Events,
+    DeadLetters,
+    Consumer(String),
+    Timers,
+}
+
+impl Part {
+    pub(crate) fn of(stream: &Path, damage: &Damage) -> Self {
+        // The stream names its files by their absolute paths.
+        let stream = std::path::absolute(stream).unwrap_or_else(|_| stream.to_owned());
+        match ConsumerFiles::owner(&stream, &damage.path) {
+            Some(consumer) => Self::Consumer(consumer.to_owned()),
+            None if damage.path.starts_with(stream.join("dead")) => Self::DeadLetters,
+            None if damage.path == stream.join("timers") => Self::Timers,
+            None => Self::Events,
+        }
+    }
+
+    /// Returns the part's journal, if it has one.
+    pub(crate) fn journal(&self, stream: &Path) -> Option<PathBuf> {
+        match self {
+            Self::Events => Some(stream.join("journal")),
+            Self::DeadLetters => Some(stream.join("dead").join("journal")),
+            Self::Consumer(_) | Self::Timers => None,
+        }
+    }
+}
+
+pub(crate) fn find_gap(journal: &Path, damage: &Damage) -> io::Result<Option<Gap>> {
+    Salvage::open(journal).and_then(|salvage| salvage.find_gap(&damage.path)).map_err(io::Error::other)
+}
+
+/// Returns a page of a journal's intact events, which is empty if the first one is lost.
+pub(crate) fn salvage_events(journal: &Path, from: Sequence) -> io::Result<Batch> {
+    let mut batch = Batch::default();
+    batch.begin(from);
+    let add = |event: &[u8]| {
+        batch.push(event);
+        batch.size() < PAGE_BYTES
+    };
+    Salvage::open(journal).and_then(|salvage| salvage.read(from, add)).map_err(io::Error::other)?;
+    Ok(batch)
+}
+
+pub(crate) fn begin_patch(journal: &Path, gap: Gap) -> io::Result<Patch> {
+    Salvage::open(journal).and_then(|salvage| Patch::begin(salvage, gap)).map_err(io::Error::other)
+}
+
+/// Adds those of another replica's events that come next and lie below `end`. Fails if there are none.
+pub(crate) fn add_events(patch: &mut Patch, batch: &Batch, end: Sequence) -> io::Result<()> {
+    let next = patch.next_sequence();
+    let events: Vec<_> = (next..end).map_while(|sequence| batch.get(sequence)).collect();
+    if events.is_empty() {
+        return Err(io::Error::other(format!("no other server has sent event {next}")));
+    }
+    patch.append(&events).map_err(io::Error::other)
+}

@@ -1,0 +1,112 @@
+//! What a stream has found to be wrong with its files, and what it has repaired by itself.
+
+use std::path::PathBuf;
+use std::sync::Mutex;
+
+use crate::lock::lock;
+use crate::{Error, Stream};
+
+/// A file of a stream that is damaged, missing or unreadable.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Damage {
+    /// The file.
+    pub path: PathBuf,
+    /// Names the file, the cause and the fix.
+    pub message: String,
+    /// Whether a crash could have caused it, too. The file is one of two copies, and the stream uses the other.
+    pub may_be_torn: bool,
+}
+
+impl Error {
+    /// Returns the damage, if that is the cause of this error.
+    #[must_use]
+    pub fn damage(&self) -> Option<Damage> {
+        let path = match self {
+            Self::Journal(error) => error.damaged_file()?,
+            Self::Damaged { path, .. } | Self::Lost { path, .. } => path,
+            // Unlike a lack of file descriptors or permissions, this concerns the contents.
+            Self::Io { action: "read", path, error } if error.raw_os_error() == Some(EIO) => path,
+            _ => return None,
+        };
+        Some(Damage { path: path.to_owned(), message: self.to_string(), may_be_torn: false })
+    }
+}
+
+/// The same on every Unix.
+const EIO: i32 = 5;
+
+#[derive(Debug, Default)]
+pub(crate) struct Findings(Mutex<Found>);
+
+#[derive(Debug, Default)]
+struct Found {
+    damage: Option<Damage>,
+    reports: u64,
+    repairs: Vec<String>,
+}
+
+/// Nobody may ever take the repairs.
+const MAX_REPAIRS: usize = 100;
+
+impl Findings {
+    /// Keeps the first damage that is certain.
+    pub(crate) fn report(&self, damage: Damage) {
+        let mut found = lock(&self.0);
+        found.reports += 1;
+        if found.damage.as_ref().is_none_or(|known| known.may_be_torn) {
+            found.damage = Some(damage);
+        }
+    }
+
+    pub(crate) fn notice(&self, error: &Error) {
+        error.damage().into_iter().for_each(|damage| self.report(damage));
+    }
+
+    pub(crate) fn damage(&self) -> Option<Damage> {
+        lock(&self.0).damage.clone()
+    }
+
+    pub(crate) fn reports(&self) -> u64 {
+        lock(&self.0).reports
+    }
+
+    /// Records the result of a check that began after so many reports.
+    pub(crate) fn conclude(&self, reports: u64, damage: Option<Damage>) {
+        let mut found = lock(&self.0);
+        if damage.is_some() || found.reports == reports {
+            found.damage = damage;
+        }
+    }
+
+    pub(crate) fn forget_torn(&self) {
+        lock(&self.0).damage.take_if(|damage| damage.may_be_torn);
+    }
+
+    pub(crate) fn add_repair(&self, repair: String) {
+        let repairs = &mut lock(&self.0).repairs;
+        if repairs.len() < MAX_REPAIRS {
+            repairs.push(repair);
+        }
+    }
+}
+
+impl Stream {
+    /// Returns the damage that a reader or a [`Scrub`](crate::Scrub) has found in the stream's files, or in its
+    /// dead letters. This never waits for the disk.
+    #[must_use]
+    pub fn damage(&self) -> Option<Damage> {
+        self.core().findings().damage()
+    }
+
+    /// Makes the stream remember damage that was found before it was opened again.
+    pub fn report_damage(&self, damage: Damage) {
+        self.core().findings().report(damage);
+    }
+
+    /// Returns a description of each file that the stream has rewritten by itself since the last call.
+    #[must_use]
+    pub fn take_repairs(&self) -> Vec<String> {
+        std::mem::take(&mut lock(&self.core().findings().0).repairs)
+    }
+}

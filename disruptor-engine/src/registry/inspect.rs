@@ -1,0 +1,219 @@
+//! Finds damage in a consumer's files, and replaces them with those of another replica.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use super::{
+    Consumers, Named, OUTCOMES, POSITION, SNAPSHOT, check_name, outcome, record, remove_directory, slots,
+};
+use crate::lock::lock;
+use crate::{Damage, Error, files};
+
+const SLOTS: [&str; 2] = ["snapshot.0", "snapshot.1"];
+
+/// The order in which a running consumer's files can be read: each covers what the earlier ones do.
+const FILES: [&str; 5] = [SNAPSHOT, SLOTS[0], SLOTS[1], POSITION, OUTCOMES];
+
+/// What is wrong with a consumer's small files.
+#[derive(Debug)]
+pub(super) enum Flaw {
+    /// One of two copies is unreadable, so the consumer may be one save behind.
+    Torn(PathBuf),
+    /// The position or the outcomes can't be trusted.
+    Lost(Error),
+    /// The state is reported when it is loaded.
+    State(Error),
+}
+
+impl Flaw {
+    pub(super) fn damage(&self) -> Option<Damage> {
+        match self {
+            Self::Torn(path) => {
+                let message = format!("{} is damaged, or a crash has torn it", path.display());
+                Some(Damage { path: path.clone(), message, may_be_torn: true })
+            }
+            Self::Lost(error) | Self::State(error) => error.damage(),
+        }
+    }
+}
+
+/// The files of a named consumer, a note or a group. Each has its name and its contents.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ConsumerFiles(pub Vec<(String, Vec<u8>)>);
+
+impl ConsumerFiles {
+    /// Returns the consumer to which this file of the stream in `directory` belongs.
+    #[must_use]
+    pub fn owner<'a>(directory: &Path, file: &'a Path) -> Option<&'a str> {
+        file.strip_prefix(directory.join("consumers")).ok()?.iter().next()?.to_str()
+    }
+
+    /// Reads a consumer's files from the stream in this directory, which may be open. There are none if it has
+    /// no such consumer.
+    ///
+    /// # Errors
+    /// Returns an [`Error`] if they are damaged or can't be read.
+    pub fn read(directory: &Path, consumer: &str) -> Result<Self, Error> {
+        let directory = consumer_directory(directory, consumer)?;
+        let found = Self::read_some(&directory, &FILES)?;
+        let snapshot = directory.join(SNAPSHOT);
+        found.get(SNAPSHOT).map_or(Ok(()), |bytes| files::check(&snapshot, bytes))?;
+        match found.find_flaw(&directory) {
+            None => Ok(found),
+            Some(Flaw::Torn(path)) => Err(Error::Damaged { path, reason: "one of its copies is unreadable" }),
+            Some(Flaw::Lost(error) | Flaw::State(error)) => Err(error),
+        }
+    }
+
+    /// Replaces a consumer's files in the closed stream in this directory. If this is interrupted, the
+    /// consumer counts as damaged.
+    ///
+    /// # Errors
+    /// Returns an [`Error`] if they can't be written.
+    pub fn write(&self, directory: &Path, consumer: &str) -> Result<(), Error> {
+        let directory = consumer_directory(directory, consumer)?;
+        let Some(position) = self.get(POSITION) else { return remove_directory(&directory) };
+        let replace = |name: &str, contents: Option<&[u8]>| {
+            let path = directory.join(name);
+            let replaced = match contents {
+                Some(contents) => files::replace(&path, contents),
+                None if path.exists() => fs::remove_file(&path).and_then(|()| files::sync_parent(&path)),
+                None => Ok(()),
+            };
+            replaced.map_err(Error::io("replace", &path))
+        };
+        replace(OUTCOMES, Some(self.get(OUTCOMES).unwrap_or_default()))?;
+        replace(POSITION, None)?;
+        files::remove_witness(&directory.join(SNAPSHOT)).map_err(Error::io("change", &directory))?;
+        for name in [SNAPSHOT, SLOTS[0], SLOTS[1]] {
+            replace(name, self.get(name))?;
+        }
+        replace(POSITION, Some(position))
+    }
+
+    fn read_some(directory: &Path, names: &[&str]) -> Result<Self, Error> {
+        let mut found = Vec::new();
+        for name in names {
+            let path = directory.join(name);
+            match fs::read(&path) {
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                read => found.push(((*name).to_owned(), read.map_err(Error::io("read", &path))?)),
+            }
+        }
+        Ok(Self(found))
+    }
+
+    fn get(&self, name: &str) -> Option<&[u8]> {
+        self.0.iter().find(|(known, _)| known == name).map(|(_, bytes)| &bytes[..])
+    }
+
+    fn find_flaw(&self, directory: &Path) -> Option<Flaw> {
+        let lost = |name, reason| {
+            Some(Flaw::Lost(Error::Lost {
+                path: directory.join(name),
+                reason,
+                witness: directory.to_owned(),
+            }))
+        };
+        // The file of the position is created first.
+        let Some(position) = self.get(POSITION) else {
+            return self.get(OUTCOMES).and_then(|_| lost(POSITION, "is missing"));
+        };
+        match (record::last_outcome(position), self.get(OUTCOMES)) {
+            (Some(_), None) => return lost(OUTCOMES, "is missing"),
+            (Some(last), Some(records)) if outcome::has_lost(records, last) => {
+                return lost(OUTCOMES, "is damaged");
+            }
+            _ => {}
+        }
+        if let Err(error) = files::check_not_lost(&directory.join(SNAPSHOT)) {
+            return Some(Flaw::State(error));
+        }
+        let saves = SLOTS.map(|name| self.get(name).unwrap_or_default());
+        if let Some(slot) = slots::find_lost(saves) {
+            let path = directory.join(SLOTS[slot]);
+            if slots::is_intact(saves[1 - slot]) {
+                return Some(Flaw::Torn(path));
+            }
+            return Some(Flaw::State(Error::Damaged { path, reason: "its checksum is wrong" }));
+        }
+        record::lacks_record(position).then(|| Flaw::Torn(directory.join(POSITION)))
+    }
+}
+
+fn consumer_directory(stream: &Path, consumer: &str) -> Result<PathBuf, Error> {
+    check_name(consumer).map(|()| stream.join("consumers").join(consumer))
+}
+
+/// Checks all files but the snapshot, which may be large.
+pub(super) fn inspect(directory: &Path) -> Result<Option<Flaw>, Error> {
+    Ok(ConsumerFiles::read_some(directory, &FILES[1..])?.find_flaw(directory))
+}
+
+impl Named {
+    /// Rewrites the position and the outcomes from memory.
+    fn rewrite(&self) -> Result<(), Error> {
+        let mut stored = lock(&self.stored);
+        self.fence.guard(|| lock(&self.exceptions).rewrite().and_then(|()| stored.rewrite()))
+    }
+
+    /// Saves the last state that is readable again, over the other copy.
+    fn rewrite_slot(&self) -> Result<(), Error> {
+        let mut saving = lock(&self.saving);
+        let Some(slots) = &mut *saving else { return Ok(()) };
+        self.fence.guard(|| slots.read()?.map_or(Ok(()), |contents| slots.write(&contents)))
+    }
+
+    /// Like [`inspect`], but no write can be under way.
+    fn inspect_at_rest(&self) -> Result<Option<Flaw>, Error> {
+        let (_stored, _saving) = (lock(&self.stored), lock(&self.saving));
+        let _exceptions = lock(&self.exceptions);
+        inspect(&self.directory)
+    }
+}
+
+impl Consumers {
+    /// Makes do with the copies that are readable, because this stream is about to lead.
+    pub(crate) fn accept_torn_files(&self) {
+        for named in self.all() {
+            let Some(path) = lock(&named.torn).take() else { continue };
+            // After a failure, the next open finds the same.
+            let _ = named.rewrite().and_then(|()| named.rewrite_slot());
+            self.findings.add_repair(format!(
+                "{} was damaged, or a crash had torn it, so `{}` may get some events again",
+                path.display(),
+                named.name
+            ));
+            self.findings.forget_torn();
+        }
+    }
+
+    /// Checks a consumer's files, and rewrites those whose contents are in memory. Returns the bytes read.
+    pub(crate) fn scrub(&self, name: &str) -> Result<u64, Error> {
+        let Some(named) = self.get(name) else { return Ok(0) };
+        let checked = self.scrub_named(&named);
+        let is_removed = self.get(name).is_none_or(|current| !std::sync::Arc::ptr_eq(&current, &named));
+        if is_removed { Ok(0) } else { checked }
+    }
+
+    fn scrub_named(&self, named: &Named) -> Result<u64, Error> {
+        let is_suspect = !matches!(inspect(&named.directory), Ok(None));
+        // A standby may still get the lost save from another replica.
+        let flaw = if is_suspect && lock(&named.torn).is_none() { named.inspect_at_rest()? } else { None };
+        if let Some(Flaw::State(error)) = flaw {
+            return Err(error);
+        }
+        if let Some(Damage { path, .. }) = flaw.as_ref().and_then(Flaw::damage) {
+            let is_slot = SLOTS.iter().any(|slot| path.ends_with(slot));
+            if is_slot { named.rewrite_slot() } else { named.rewrite() }?;
+            self.findings.add_repair(format!("{} was damaged, and is rewritten", path.display()));
+        }
+        files::verify(&named.snapshot_path())
+    }
+
+    /// Returns a copy that was unreadable when the stream was opened.
+    pub(crate) fn torn_file(&self) -> Option<Damage> {
+        self.all().iter().find_map(|named| Flaw::Torn(lock(&named.torn).clone()?).damage())
+    }
+}

@@ -1,0 +1,141 @@
+//! Decides which events retention may remove.
+//!
+//! With [`Options::share_retention`](crate::Options::share_retention), only the leader looks at ages and sizes.
+//! It proposes the first event to keep in a note. Once that is replicated, each replica removes the segments
+//! before it. Replicas have different segments, so each also hides what is left of the earlier events.
+
+use std::sync::Mutex;
+
+use disruptor_runtime::Sequence;
+
+use super::StreamCore;
+use super::write_ahead::Unwritten;
+use crate::Error;
+use crate::lock::lock;
+
+/// The note has the first sequence to keep (8 bytes).
+pub(crate) const RETENTION_NOTE: &str = "_note-_retention";
+
+#[derive(Debug, Default)]
+pub(crate) struct SharedRetention {
+    state: Mutex<State>,
+    /// Held while the note is saved.
+    proposing: Mutex<()>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct State {
+    leads: bool,
+    /// The value of the note.
+    proposed: Sequence,
+    /// How many notes must be replicated for the proposal to count.
+    notes: u64,
+    /// The last value that is known to be replicated.
+    decided: Sequence,
+    /// Readers get no earlier event.
+    first: Sequence,
+}
+
+impl StreamCore {
+    fn shared_retention(&self) -> State {
+        *lock(&self.retention.state)
+    }
+
+    /// Tells the journal which events consumers, timers and other replicas still need.
+    pub(crate) fn update_retention(&self) {
+        let State { leads, proposed, decided, .. } = self.shared_retention();
+        let forced = self.options.released.max(self.unwritten.as_ref().map_or(0, Unwritten::released));
+        let released = decided.max(if self.is_standby() { forced } else { 0 });
+        // The leader's consumers are ahead of their copies.
+        let needed =
+            |released| self.consumers.needed(if leads { 0 } else { released }).unwrap_or(Sequence::MAX);
+        let tail = self.tail();
+        tail.keep_from(needed(released).min(self.timers.needed()));
+        tail.release_before(released);
+        if self.options.shares_retention && !leads {
+            // A standby that runs a service may need earlier events for it.
+            let first = proposed.min(needed(proposed));
+            let mut state = lock(&self.retention.state);
+            if !state.leads && state.proposed == proposed {
+                state.first = first;
+            }
+        }
+        self.update_alarm();
+    }
+
+    /// Returns the oldest event that readers get.
+    pub(crate) fn first_sequence(&self) -> Result<Sequence, Error> {
+        let stored = self.tail().first_sequence().map_err(|error| self.noticed(error.into()))?;
+        Ok(stored.max(self.first_visible()))
+    }
+
+    /// Returns the sequence below which the leader has let events expire.
+    pub(crate) fn first_visible(&self) -> Sequence {
+        self.shared_retention().first.min(self.signal.committed())
+    }
+
+    /// Reads the note. Unless it has just come from the leader, it may be a proposal that has failed.
+    pub(crate) fn load_retention(&self, is_decided: bool) {
+        if !self.options.shares_retention {
+            return;
+        }
+        // Without the note, more is kept until the next decision.
+        let note = self.consumers.get(RETENTION_NOTE).and_then(|note| note.load_snapshot().ok()?);
+        let proposed = note.and_then(|(_, bytes)| bytes.try_into().ok()).map_or(0, Sequence::from_le_bytes);
+        let mut state = lock(&self.retention.state);
+        (state.proposed, state.decided) = (proposed, if is_decided { proposed } else { 0 });
+        drop(state);
+        self.update_retention();
+    }
+
+    /// Begins or ends deciding for all replicas.
+    pub(crate) fn lead_retention(&self, leads: bool) {
+        if !self.options.shares_retention || self.shared_retention().leads == leads {
+            return;
+        }
+        let mut state = lock(&self.retention.state);
+        state.leads = leads;
+        if leads {
+            // A new leader replicates all its notes again.
+            state.first = state.proposed;
+            state.notes = if state.proposed > state.decided { self.notes.announce() } else { 0 };
+        }
+        drop(state);
+        // This replica may have begun later than the others, under an earlier release.
+        self.propose_retention(self.tail().first_sequence().unwrap_or(0));
+        self.update_retention();
+    }
+
+    /// Whether this stream leads, and could let the events below this sequence expire.
+    pub(super) fn may_propose(&self, first: Sequence) -> bool {
+        let state = self.shared_retention();
+        state.leads && first > state.proposed
+    }
+
+    /// Proposes to remove the events below `first`. After a failure, retention's next turn tries again.
+    pub(super) fn propose_retention(&self, first: Sequence) {
+        let _one_at_a_time = lock(&self.retention.proposing);
+        if !self.may_propose(first) {
+            return;
+        }
+        // No consumer may begin before it from now on.
+        let before = std::mem::replace(&mut lock(&self.retention.state).first, first);
+        let note = self.consumers.get_or_add(RETENTION_NOTE);
+        let saved = note.and_then(|note| note.save_snapshot(self.signal.committed(), &first.to_le_bytes()));
+        let mut state = lock(&self.retention.state);
+        match saved {
+            Ok(()) => (state.proposed, state.notes) = (first, self.notes.announce()),
+            Err(_) => state.first = before,
+        }
+    }
+
+    /// Takes note that so many notes are replicated.
+    pub(crate) fn confirm_retention(&self, notes: u64) {
+        let mut state = lock(&self.retention.state);
+        if state.leads && notes >= state.notes && state.decided < state.proposed {
+            state.decided = state.proposed;
+            drop(state);
+            self.update_retention();
+        }
+    }
+}

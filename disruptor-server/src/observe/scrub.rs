@@ -1,0 +1,260 @@
+//! Reads every pipeline's files slowly in the background, and keeps count of damage and repairs.
+//!
+//! The pipelines take turns. A replica that is found damaged repairs itself; this module only looks.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::time::{Duration, Instant, SystemTime};
+
+use disruptor_api::{ScrubStatus, build};
+use disruptor_cluster::replication::Details;
+use disruptor_engine::{Error, Scrub};
+
+use super::{CLUSTER, Observer};
+use crate::cluster::{Comparison, Verdict};
+use crate::settings::ScrubOptions;
+use crate::util::{lock, log};
+
+/// A server that has just started has other things to read.
+const START_DELAY: Duration = Duration::from_secs(2);
+
+/// How soon a new pipeline gets its first pass, and one with damage its next.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A step counts as at least this much, because opening files takes time, too.
+const MIN_STEP_BYTES: u64 = 16 << 10;
+
+/// A pass goes on after a handover if the replica is open again within this time.
+const REOPEN_TIMEOUT: Duration = Duration::from_secs(10);
+const REOPEN_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// What is known about the files of a pipeline, or of the cluster's list.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Record {
+    /// When the last pass began that found nothing.
+    pub(super) checked_at: Option<SystemTime>,
+    /// When the last pass began, unless another must follow soon.
+    rests_since: Option<Instant>,
+    pub(super) read_bytes: u64,
+    pub(super) uncompared_events: u64,
+    pub(super) damage: Option<String>,
+    /// Damage in a file beside the stream.
+    other_damage: Option<String>,
+    pub(super) difference: Option<String>,
+    pub(super) repairs: u64,
+    last_repair: Option<(SystemTime, String)>,
+    /// The last value of [`Details::repairs`].
+    replica_repairs: u64,
+}
+
+impl Record {
+    fn add_repairs(&mut self, count: u64, last: String) {
+        self.repairs += count;
+        self.last_repair = Some((SystemTime::now(), last));
+        // One bad block is seldom alone.
+        self.rests_since = None;
+    }
+
+    pub(super) fn status(&self) -> ScrubStatus {
+        build!(ScrubStatus {
+            checked_at: self.checked_at.map(|time| humantime::format_rfc3339_seconds(time).to_string()),
+            uncompared_events: self.uncompared_events,
+            repairs: self.repairs,
+            last_repair: self.last_repair.clone().map(|(_, text)| text),
+        })
+    }
+
+    /// Sums up a whole server.
+    pub(super) fn total(all: &BTreeMap<String, Self>) -> Self {
+        Self {
+            checked_at: all.values().map(|it| it.checked_at).min().flatten(),
+            uncompared_events: all.values().map(|it| it.uncompared_events).sum(),
+            repairs: all.values().map(|it| it.repairs).sum(),
+            last_repair: all.values().filter_map(|it| it.last_repair.as_ref()).max().cloned(),
+            ..Self::default()
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Scrubs {
+    options: Mutex<ScrubOptions>,
+    records: Mutex<BTreeMap<String, Record>>,
+}
+
+impl Scrubs {
+    pub(crate) fn configure(&self, options: ScrubOptions) {
+        *lock(&self.options) = options;
+    }
+
+    pub(super) fn records(&self) -> BTreeMap<String, Record> {
+        lock(&self.records).clone()
+    }
+
+    fn update(&self, name: &str, change: impl FnOnce(&mut Record)) {
+        lock(&self.records).get_mut(name).map(change);
+    }
+}
+
+/// What a stream and its replica say now.
+#[derive(Default)]
+struct Found {
+    damage: Option<String>,
+    repairs: Vec<String>,
+    details: Option<Details>,
+}
+
+/// The server is stopping.
+struct Stopped;
+
+fn pause(stopped: &Receiver<()>, time: Duration) -> Result<(), Stopped> {
+    if stopped.recv_timeout(time) == Err(RecvTimeoutError::Timeout) { Ok(()) } else { Err(Stopped) }
+}
+
+impl Observer {
+    /// Collects what the streams and replicas have found and repaired. This doesn't wait for the disk.
+    pub(super) fn collect_damage(&self) {
+        let mut found: BTreeMap<String, Found> = BTreeMap::new();
+        found.extend(self.pipelines.failures().into_keys().map(|name| (name, Default::default())));
+        for hosted in self.pipelines.list() {
+            let stream = hosted.pipeline.stream();
+            let damage = stream.damage().filter(|it| !it.may_be_torn).map(|it| it.message);
+            found.insert(
+                hosted.pipeline.spec().name.clone(),
+                Found { damage, repairs: stream.take_repairs(), details: None },
+            );
+        }
+        if let Some(cluster) = &self.cluster {
+            for name in cluster.statuses().into_keys() {
+                found.entry(name.clone()).or_default().details = cluster.details(&name);
+            }
+            if let details @ Some(_) = cluster.list_details() {
+                found.insert(CLUSTER.to_owned(), Found { details, ..Found::default() });
+            }
+        }
+        let mut records = lock(&self.scrubs.records);
+        // A replica is in neither list for a moment while it is opened again.
+        records.retain(|name, _| {
+            found.contains_key(name) || self.cluster.as_ref().is_some_and(|it| it.has(name))
+        });
+        for (name, Found { damage, repairs, details }) in found {
+            let (record, details) = (records.entry(name.clone()).or_default(), details.unwrap_or_default());
+            let damage = damage.or(details.damage).or(record.other_damage.clone());
+            if let Some(damage) = damage.as_ref().filter(|_| damage != record.damage) {
+                log(format_args!("{}: {damage}", subject(&name)));
+            }
+            record.damage = damage;
+            for repair in repairs {
+                log(format_args!("{}: {repair}", subject(&name)));
+                record.add_repairs(1, repair);
+            }
+            // The count begins again with each change of the definition.
+            let known = std::mem::replace(&mut record.replica_repairs, details.repairs);
+            let added = details.repairs.checked_sub(known).unwrap_or(details.repairs);
+            if let Some(repair) = details.last_repair.filter(|_| added > 0) {
+                // A pipeline's replica has logged it already.
+                (name == CLUSTER).then(|| log(format_args!("{}: {repair}", subject(&name))));
+                record.add_repairs(added, repair);
+            }
+        }
+    }
+
+    /// Runs until the server stops.
+    pub(super) fn scrub(&self, stopped: &Receiver<()>) {
+        let mut delay = START_DELAY;
+        while pause(stopped, delay).is_ok() {
+            let ScrubOptions { rate, interval } = *lock(&self.scrubs.options);
+            let is_due = |(_, record): &(&String, &Record)| {
+                record.damage.is_some()
+                    || record.rests_since.is_none_or(|since| since.elapsed() >= interval.0)
+            };
+            let due: Vec<_> =
+                lock(&self.scrubs.records).iter().filter(is_due).map(|it| it.0.clone()).collect();
+            if rate.0 > 0 && due.iter().any(|name| self.pass(name, stopped).is_err()) {
+                return;
+            }
+            delay = interval.0.clamp(REOPEN_POLL_INTERVAL, POLL_INTERVAL);
+        }
+    }
+
+    fn pass(&self, name: &str, stopped: &Receiver<()>) -> Result<(), Stopped> {
+        let Some(mut scrub) = self.begin_pass(name) else { return Ok(()) };
+        let (began, began_at) = (Instant::now(), SystemTime::now());
+        let mut comparison = self.cluster.as_deref().map(|cluster| Comparison::new(cluster, name));
+        let (mut uncompared_events, mut difference) = (0, None);
+        loop {
+            let epoch = comparison.as_ref().and_then(Comparison::epoch);
+            let scrubbed = match scrub.step() {
+                Ok(Some(scrubbed)) => scrubbed,
+                Ok(None) => break,
+                Err(Error::Fenced) if self.resume(name, &mut scrub, stopped)? => continue,
+                // The stream has recorded any damage. After other errors, too, the next pass follows soon.
+                Err(_) => {
+                    self.scrubs.update(name, |record| record.rests_since = None);
+                    return Ok(());
+                }
+            };
+            match comparison.as_mut().map_or(Verdict::Same, |it| it.compare(&scrubbed, epoch)) {
+                Verdict::Same => {}
+                Verdict::Unknown => uncompared_events += scrubbed.events.end.abs_diff(scrubbed.events.start),
+                Verdict::Differs(text) => {
+                    let first = difference.get_or_insert(text).clone();
+                    self.scrubs.update(name, |record| record.difference = Some(first));
+                }
+            }
+            self.scrubs.update(name, |record| record.read_bytes += scrubbed.bytes);
+            let rate = lock(&self.scrubs.options).rate.0;
+            if rate == 0 {
+                return Ok(());
+            }
+            pause(stopped, Duration::from_secs_f64(scrubbed.bytes.max(MIN_STEP_BYTES) as f64 / rate as f64))?;
+        }
+        let other_damage = self.check_other_files(name).err();
+        self.scrubs.update(name, |record| {
+            // A difference may lie among the events that weren't compared.
+            record.difference = difference.or(record.difference.take().filter(|_| uncompared_events > 0));
+            record.checked_at = if other_damage.is_none() { Some(began_at) } else { record.checked_at };
+            record.rests_since = record.difference.is_none().then_some(began);
+            (record.uncompared_events, record.other_damage) = (uncompared_events, other_damage);
+        });
+        Ok(())
+    }
+
+    fn begin_pass(&self, name: &str) -> Option<Scrub> {
+        if name == CLUSTER {
+            return self.cluster.as_ref()?.scrub_list();
+        }
+        self.cluster.iter().for_each(|cluster| cluster.scrub(name));
+        Some(Scrub::new(self.pipelines.get(name)?.pipeline.stream()))
+    }
+
+    /// Returns whether the pass can go on in a stream that has been opened again.
+    fn resume(&self, name: &str, scrub: &mut Scrub, stopped: &Receiver<()>) -> Result<bool, Stopped> {
+        let deadline = Instant::now() + REOPEN_TIMEOUT;
+        while Instant::now() < deadline && self.cluster.as_ref().is_some_and(|cluster| cluster.has(name)) {
+            pause(stopped, REOPEN_POLL_INTERVAL)?;
+            if let Some(hosted) = self.pipelines.get(name) {
+                scrub.resume(hosted.pipeline.stream());
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Checks the files of a pipeline that aren't part of its stream.
+    fn check_other_files(&self, name: &str) -> Result<(), String> {
+        // Otherwise this could write the definition of a pipeline that has just been changed or deleted.
+        let Some(_one_at_a_time) = self.pipelines.try_lock_changes() else { return Ok(()) };
+        let Some(hosted) = self.pipelines.get(name) else { return Ok(()) };
+        if let Some(repair) = hosted.pipeline.scrub().map_err(|error| error.to_string())? {
+            log(format_args!("{}: {repair}", subject(name)));
+            self.scrubs.update(name, |record| record.add_repairs(1, repair));
+        }
+        Ok(())
+    }
+}
+
+fn subject(name: &str) -> String {
+    if name == CLUSTER { "the pipeline list".to_owned() } else { format!("pipeline `{name}`") }
+}

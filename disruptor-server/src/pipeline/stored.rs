@@ -1,0 +1,78 @@
+//! The definition in a pipeline's directory.
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+use disruptor_api as api;
+use disruptor_engine::config::Problem;
+use disruptor_engine::files;
+
+use super::{DEFINITION, Pipeline};
+use crate::inputs::export_positions;
+use crate::stages;
+
+pub(crate) fn read_definition(directory: &Path) -> Result<api::Definition, Vec<api::Problem>> {
+    let path = directory.join(DEFINITION);
+    if let Err(error) = files::read_sealed(&path)
+        && error.kind() == ErrorKind::InvalidData
+    {
+        let problem = api::Problem::new(format!("cannot use {}: {error}", path.display()));
+        return Err(vec![problem.help("correct or restore this file; the pipeline's events are intact")]);
+    }
+    let document = disruptor_engine::config::Document::open(path);
+    document.and_then(|document| document.get()).map_err(|error| {
+        // The error is in the server's stored file rather than in the user's definition, so put the file and
+        // line into the message text.
+        let named = |problem| {
+            let text = Problem { help: None, ..problem }.to_string();
+            let help = "correct or restore this file, or make the server's user its owner; the pipeline's \
+                        events are intact";
+            api::Problem::new(text).help(help)
+        };
+        error.problems.into_iter().map(named).collect()
+    })
+}
+
+/// Returns when the stored definition last changed, in microseconds since 1970.
+pub(crate) fn defined_micros(directory: &Path) -> Option<u64> {
+    let modified = fs::metadata(directory.join(DEFINITION)).and_then(|it| it.modified()).ok()?;
+    modified.duration_since(std::time::UNIX_EPOCH).ok()?.as_micros().try_into().ok()
+}
+
+pub(crate) fn write_definition(directory: &Path, definition: &api::Definition) -> io::Result<()> {
+    // The definition contains secrets, so only the owner may read the file.
+    let (path, mode) = (directory.join(DEFINITION), 0o600);
+    let sealed = files::seal(stages::to_stored(definition)?.as_bytes());
+    let is_current = fs::metadata(&path).is_ok_and(|it| it.permissions().mode() & 0o777 == mode)
+        && fs::read(&path).is_ok_and(|stored| stored == sealed);
+    // Skip the write if nothing has changed. Its two syncs add up when a server opens thousands of pipelines.
+    if !is_current {
+        files::replace_with_mode(&path, &sealed, mode)?;
+    }
+    files::add_witness(&path);
+    Ok(())
+}
+
+/// Fails if a directory has lost its definition.
+pub(crate) fn check_definition_exists(directory: &Path) -> Result<(), api::Problem> {
+    let path = directory.join(DEFINITION);
+    files::check_not_lost(&path).map_err(|_| {
+        let help = "restore this file, or create the pipeline again, which keeps its events";
+        api::Problem::new(format!("{} is missing", path.display())).help(help)
+    })
+}
+
+impl Pipeline {
+    /// Checks the files beside the stream. Rewrites a damaged definition, and then says so.
+    pub(crate) fn scrub(&self) -> io::Result<Option<String>> {
+        let is_damaged = read_definition(&self.directory).is_err();
+        if is_damaged {
+            write_definition(&self.directory, &self.definition)?;
+        }
+        export_positions(&self.directory, &self.definition, &self.stream)?;
+        let path = self.directory.join(DEFINITION);
+        Ok(is_damaged.then(|| format!("{} was damaged, and is rewritten", path.display())))
+    }
+}
