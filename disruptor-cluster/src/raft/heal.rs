@@ -72,7 +72,7 @@ enum Need {
 
 enum Cure {
     Nothing,
-    Cut,
+    Cut(Gap),
     /// The gap, its end, and the peers that have the same events.
     Patch(Gap, Sequence, Vec<Arc<Peer>>),
     Files(String, ConsumerFiles),
@@ -119,7 +119,11 @@ impl Site {
         let diagnosis = self.diagnose(case).await?;
         let done = match self.find_cure(case, &diagnosis).await? {
             Cure::Nothing => return Ok(None),
-            Cure::Cut => self.unblock(|site| site.cut(false)).await?,
+            Cure::Cut(gap) => {
+                let start = gap.events().start;
+                self.patch(&diagnosis, gap.extended_to_end(), start, &[]).await?;
+                format!("gets the events from {start} on again; it keeps the old ones as *.cut")
+            }
             Cure::Patch(gap, end, peers) => self.patch(&diagnosis, gap, end, &peers).await?,
             Cure::Files(name, files) => {
                 let write = move |site: &Self| files.write(&site.directory, &name).map_err(io::Error::other);
@@ -143,7 +147,13 @@ impl Site {
                 continue;
             }
             if diagnosis.is_none() {
-                diagnosis = self.diagnose(&case).await.ok();
+                match self.diagnose(&case).await {
+                    // Even the checkpoint is gone, and only opening makes a new one.
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                        return replica.order(Order::Reopen(Repair::Nothing));
+                    }
+                    diagnosed => diagnosis = diagnosed.ok(),
+                }
             }
             let Some(diagnosis) = &mut diagnosis else { continue };
             if self.find_cure(&case, diagnosis).await.is_ok() {
@@ -169,7 +179,7 @@ impl Site {
         let has_cure = need != Need::LastResort;
         let cure = match (need, gap.clone()) {
             (Need::Nothing, _) => case.opens.then_some(Cure::Nothing),
-            (Need::Cut, _) => Some(Cure::Cut),
+            (Need::Cut, Ok(Some(gap))) => Some(Cure::Cut(gap)),
             (Need::Patch(end), Ok(Some(gap))) => {
                 let peers = self.find_donors(diagnosis, &gap, end).await;
                 (gap.events().start >= end || !peers.is_empty()).then_some(Cure::Patch(gap, end, peers))
@@ -177,7 +187,7 @@ impl Site {
             (Need::Files(name), _) => {
                 self.fetch_files(checkpoint, &name).await.map(|it| Cure::Files(name, it))
             }
-            (Need::Patch(_) | Need::LastResort, _) => None,
+            (Need::Cut | Need::Patch(_) | Need::LastResort, _) => None,
         };
         if let Some(cure) = cure {
             return Ok(cure);

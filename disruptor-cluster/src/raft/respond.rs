@@ -224,7 +224,9 @@ impl Replica {
 
         let (vote, id, call) = (self.leading().ok_or_else(not_leader)?, report.replica, fastrand::u64(..));
         self.watchers.send_modify(|all| {
-            _ = all.insert(id, Watcher { member: caller.clone(), report, call, left: None })
+            // A replica that has taken a new id keeps its connection, so its earlier call would never end.
+            all.retain(|_, it| it.member.disk != caller.disk);
+            all.insert(id, Watcher { member: caller.clone(), report, call, left: None });
         });
         let _leaving = Leaving(self, id, call);
         if known.is_none() {

@@ -301,6 +301,7 @@ impl Group {
     /// # Errors
     /// Fails like [`ack`](Self::ack), and if the stream doesn't have that event.
     pub fn rewind(&self, start: Start) -> Result<(), GroupError> {
+        let _pause = self.0.core.pause_retention();
         let to = resolve(&self.0.core, start)?;
         self.0.change(|state| {
             state.rewind(to);

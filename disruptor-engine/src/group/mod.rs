@@ -172,6 +172,7 @@ impl Stream {
         if let Some(after) = options.after.clone().filter(|after| core.consumers.get(after).is_none()) {
             return Err(GroupError::NoUpstream { after });
         }
+        let _pause = core.pause_retention();
         let mut loaded = lock(&core.groups);
         let shared = match load(core, &mut loaded, name, None)? {
             Some(shared) => shared,

@@ -115,9 +115,10 @@ impl StreamCore {
     /// Applies retention to a journal that has no writer.
     fn make_room(&self, mut journal: Suspended) -> Result<Suspended, Error> {
         self.timers.save_if_useful();
+        let round = self.retention_round();
         self.update_retention();
         journal.apply_retention()?;
-        self.propose_retention(journal.tail().expirable());
+        self.propose_retention(journal.tail().expirable(), round);
         self.remove_expired_runs();
         Ok(journal)
     }

@@ -6,6 +6,7 @@
 
 use std::sync::Mutex;
 
+use disruptor_journal::Retention;
 use disruptor_runtime::Sequence;
 
 use super::StreamCore;
@@ -34,9 +35,35 @@ struct State {
     decided: Sequence,
     /// Readers get no earlier event.
     first: Sequence,
+    /// The number of [`RetentionPause`]s that exist, and that have ended.
+    pauses: u32,
+    round: u64,
+}
+
+/// Holds back the leader's decisions while a group moves to an earlier event, which retention sees only once
+/// the position is stored.
+pub(crate) struct RetentionPause<'a>(&'a StreamCore);
+
+impl Drop for RetentionPause<'_> {
+    fn drop(&mut self) {
+        let mut state = lock(&self.0.retention.state);
+        state.pauses -= 1;
+        state.round += 1;
+    }
 }
 
 impl StreamCore {
+    pub(crate) fn pause_retention(&self) -> RetentionPause<'_> {
+        lock(&self.retention.state).pauses += 1;
+        RetentionPause(self)
+    }
+
+    /// Call this before looking at what consumers need, and pass the result to
+    /// [`propose_retention`](Self::propose_retention).
+    pub(super) fn retention_round(&self) -> u64 {
+        self.shared_retention().round
+    }
+
     fn shared_retention(&self) -> State {
         *lock(&self.retention.state)
     }
@@ -101,8 +128,11 @@ impl StreamCore {
             state.notes = if state.proposed > state.decided { self.notes.announce() } else { 0 };
         }
         drop(state);
-        // This replica may have begun later than the others, under an earlier release.
-        self.propose_retention(self.tail().first_sequence().unwrap_or(0));
+        // Under an earlier release, this replica's retention may have removed more than the others'. Without a
+        // retention, a late start is a loss, which must not spread.
+        if self.options.retention != Retention::All {
+            self.propose_retention(self.tail().first_sequence().unwrap_or(0), self.retention_round());
+        }
         self.update_retention();
     }
 
@@ -113,13 +143,18 @@ impl StreamCore {
     }
 
     /// Proposes to remove the events below `first`. After a failure, retention's next turn tries again.
-    pub(super) fn propose_retention(&self, first: Sequence) {
+    pub(super) fn propose_retention(&self, first: Sequence, round: u64) {
         let _one_at_a_time = lock(&self.retention.proposing);
         if !self.may_propose(first) {
             return;
         }
+        let mut state = lock(&self.retention.state);
+        if state.pauses > 0 || state.round != round {
+            return;
+        }
         // No consumer may begin before it from now on.
-        let before = std::mem::replace(&mut lock(&self.retention.state).first, first);
+        let before = std::mem::replace(&mut state.first, first);
+        drop(state);
         let note = self.consumers.get_or_add(RETENTION_NOTE);
         let saved = note.and_then(|note| note.save_snapshot(self.signal.committed(), &first.to_le_bytes()));
         let mut state = lock(&self.retention.state);

@@ -101,11 +101,12 @@ impl Writer {
             // A full segment makes the journal look at its size, too.
             let has_surplus = shared.as_ref().is_some_and(|tail| tail.expirable() > expirable);
             if has_surplus || retention_at.is_some_and(|at| at <= now) {
+                let round = core.retention_round();
                 core.update_retention();
                 // An error can be ignored here. The next write then fails too, which reopens the journal.
                 let _ = self.journal.apply_retention();
                 expirable = shared.as_ref().map_or(0, Tail::expirable);
-                core.propose_retention(expirable);
+                core.propose_retention(expirable, round);
                 core.remove_expired_runs();
                 retention_at = period.map(|period| Instant::now() + period);
             }

@@ -274,6 +274,19 @@ fn a_conditional_append_is_read_and_replicated_whole() {
 }
 
 #[test]
+fn a_leader_that_lacks_the_first_events_makes_no_replica_drop_them() {
+    let (_scratch, here, _) = directories();
+    let late = small().share_retention().first_sequence(7).standby().open(&here).expect("opened");
+    late.lead();
+    assert_eq!(late.note("_retention").expect("readable"), None);
+    drop(late);
+    let limited = small().share_retention().keep(Retention::Size(1 << 20)).standby();
+    let late = limited.open(&here).expect("opened");
+    late.lead();
+    assert!(late.note("_retention").expect("readable").is_some());
+}
+
+#[test]
 fn with_shared_retention_a_replica_removes_only_what_the_leader_has_decided() {
     within("a replica removes only what the leader has decided", || {
         let (_scratch, here, there) = directories();

@@ -16,7 +16,7 @@ pub use import::decoded;
 
 use crate::error::{Damage, Error};
 use crate::follow::Follow;
-use crate::tools::{self, Format, Truncation};
+use crate::tools::{self, Format, Salvage, Truncation};
 
 /// Inspects a journal, exports and imports its events, and truncates it.
 #[derive(Clone, Debug, Subcommand)]
@@ -229,13 +229,20 @@ fn follow(
 fn truncate(directory: &Path, to: Option<Sequence>, yes: bool, out: &mut dyn Write) -> io::Result<bool> {
     let plan = Truncation::plan(directory, to).map_err(io_error)?;
     let (path, offset) = plan.place();
+    let mut events = plan.events();
+    if plan.damage().is_some() {
+        // The events after the damage may be intact.
+        events = 0;
+        let count = |sequence, _: &[u8]| events += u64::from(sequence >= plan.end());
+        Salvage::open(directory).and_then(|salvage| salvage.read_all(count)).map_err(io_error)?;
+    }
     writeln!(
         out,
         "the journal would end with sequence {} ({} at offset {offset}); {} readable events would be \
          removed",
         plan.end(),
         path.display(),
-        plan.events()
+        events
     )?;
     if let Some(damage) = plan.damage() {
         writeln!(out, "damage at that point: {damage}")?;

@@ -271,7 +271,13 @@ impl Replay {
             if self.segments.is_empty() {
                 match &self.follows {
                     // The next event is durable but isn't in this segment, so the next segment must exist.
-                    Some(directory) => self.segments.push(locate::behind(directory, open.reader.head())?),
+                    Some(directory) => match locate::behind(directory, open.reader.head()) {
+                        Ok(next) => self.segments.push(next),
+                        Err(_) if open.has_frames_after(&stand) => {
+                            return Err(open.is_broken(self.next, &stand));
+                        }
+                        Err(error) => return Err(error),
+                    },
                     None => return Err(open.is_broken(self.next, &stand)),
                 }
             }
@@ -334,6 +340,13 @@ impl Open {
             }
             None => Err(self.damaged("an event".to_owned(), "an invalid event length".to_owned())),
         }
+    }
+
+    /// Whether the segment was written beyond the place where its chain ends.
+    #[cold]
+    fn has_frames_after(&mut self, stand: &Stand) -> bool {
+        let is_garbled = matches!(stand, Stand::Nothing(_)) && !self.reader.head().recycled;
+        is_garbled || self.reader.find(self.at, |_| true).is_ok_and(|(found, _)| found.is_some())
     }
 
     /// Returns the error for a chain of frames that ends too early.

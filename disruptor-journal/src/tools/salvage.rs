@@ -54,6 +54,12 @@ impl Gap {
     pub fn is_at_end(&self) -> bool {
         self.end.is_none()
     }
+
+    /// Makes the gap include all that follows it, so that a [patch](super::Patch) ends the journal there.
+    #[must_use]
+    pub fn extended_to_end(self) -> Self {
+        Self { end: None, ..self }
+    }
 }
 
 /// A segment whose intact frames are being read.

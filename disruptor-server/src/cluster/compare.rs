@@ -128,6 +128,11 @@ impl Cluster {
         }
     }
 
+    /// Returns what was repaired in these outputs since the last call.
+    pub(crate) fn take_repairs(&self, pipeline: &str) -> Vec<String> {
+        lock(&self.state).repairs.remove(pipeline).unwrap_or_default()
+    }
+
     pub(crate) fn scrub_list(&self) -> Option<Scrub> {
         self.backend().scrub_list()
     }

@@ -10,6 +10,7 @@
 //! | `host` | a replicated stream as a pipeline |
 //! | `service`, `outputs` | a replica of a service, and the stages that read its outputs |
 //! | `backfill` | copies a service's older outputs to a new replica |
+//! | `outputs_gap` | repairs a service's damaged outputs |
 //! | `compare` | whether the replicas have the same events |
 //! | `probe` | whether the disk responds |
 //! | `relay` | events for pipelines that other servers lead |
@@ -23,6 +24,7 @@ mod compare;
 mod disk;
 mod host;
 mod outputs;
+mod outputs_gap;
 mod probe;
 mod reconcile;
 mod relay;
@@ -101,6 +103,8 @@ struct State {
     unused_logs: BTreeSet<(String, u64)>,
     /// Why this server has no replica of some pipelines in the list.
     unfollowed: Vec<String>,
+    /// What was repaired in each service's outputs, until the observer takes it.
+    repairs: BTreeMap<String, Vec<String>>,
     /// The voters that gossip doesn't know, and since when.
     strangers: BTreeMap<String, Instant>,
     /// Whether this server has tried to open the replicas that the list names.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use disruptor_engine::Sequence;
 
-use super::{Cluster, backfill, bootstrap, compare};
+use super::{Cluster, backfill, bootstrap, compare, outputs_gap};
 use crate::inlet::InletError;
 use crate::pipeline::{Delivery, Relay};
 
@@ -32,6 +32,9 @@ pub(super) fn serve(cluster: &Arc<Cluster>) -> Result<(), disruptor_cluster::Err
         }
         if let [compare::FORMAT, request @ ..] = request {
             return this.upgrade().map_or(Vec::new(), |cluster| cluster.share_checksum(request));
+        }
+        if let [outputs_gap::FORMAT, request @ ..] = request {
+            return this.upgrade().map_or(Vec::new(), |cluster| cluster.share_stored_outputs(request));
         }
         if let [bootstrap::FORMAT, name @ ..] = request {
             return this.upgrade().map_or(Vec::new(), |cluster| cluster.tell_peer(name));

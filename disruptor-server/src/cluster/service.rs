@@ -2,6 +2,7 @@
 //! outputs that don't match the log. While this server is the leader, it also runs the stages that read the
 //! outputs.
 
+use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
@@ -18,7 +19,7 @@ use super::{Cluster, POLL_INTERVAL, describe};
 use crate::pipeline::{DAMAGE_HELP, read_definition};
 use crate::pipelines::Hosted;
 use crate::services::{Action, LogState, OutputsState, ServiceHost, outputs_name};
-use crate::util::log;
+use crate::util::{lock, log};
 
 const TURN_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -55,6 +56,13 @@ pub(super) struct Keeper {
     /// The last error that was written to the server's log.
     logged: Option<String>,
     asked_for_donor: Option<Instant>,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Cure {
+    /// It loses nothing, so it works even if all servers have damage.
+    FillGap,
+    Replace,
 }
 
 /// The keeper's state for one pair of an open log and an open outputs pipeline.
@@ -114,8 +122,10 @@ impl Keeper {
         let Some(outputs) = cluster.pipelines.get(&name) else {
             let failure = cluster.pipelines.failure(&name);
             let is_damage = |problem: &Problem| problem.help.as_deref() == Some(DAMAGE_HELP);
-            if failure.iter().flatten().any(is_damage) && self.has_donor(cluster) {
-                return self.replace_unopened(cluster, &name);
+            if failure.iter().flatten().any(is_damage)
+                && let Some(cure) = self.find_cure(cluster, Path::new(""))
+            {
+                return self.repair(cluster, None, Path::new(""), cure);
             }
             return failure
                 .map_or(Ok(()), |it| Err(format!("`{name}` isn't open: {}", describe(&it)).into()));
@@ -144,16 +154,22 @@ impl Keeper {
             return Ok(());
         }
         let is_replicated = hosted.pipeline.spec().is_replicated();
+        let damage = stream.damage().filter(|it| is_replicated && !it.may_be_torn);
+        self.open.damage = damage.as_ref().map(|it| it.message.clone());
+        if let Some(damage) = damage.filter(|_| !leads)
+            && let Some(cure) = self.find_cure(cluster, &damage.path)
+        {
+            if cure == Cure::Replace {
+                self.host.set_first_output(first_output(journal)?);
+            }
+            drop(hosted);
+            return self.repair(cluster, Some(outputs), &damage.path, cure);
+        }
+        // This reads the outputs, so damage is dealt with first.
         if is_replicated && let Some(reason) = self.misfit(journal, stream, state, leads)? {
             self.host.set_first_output(first_output(journal)?);
             drop(hosted);
             return self.replace(cluster, outputs, reason);
-        }
-        self.open.damage = stream.damage().filter(|it| is_replicated && !it.may_be_torn).map(|it| it.message);
-        if self.open.damage.is_some() && !leads && self.has_donor(cluster) {
-            self.host.set_first_output(first_output(journal)?);
-            drop(hosted);
-            return self.replace(cluster, outputs, "it is damaged");
         }
         if is_replicated && state == LogState::Restored {
             match self.fill(cluster, journal, stream, leads)? {
@@ -214,32 +230,51 @@ impl Keeper {
         Ok(())
     }
 
-    /// Whether another server has intact outputs, so that this one can do without its damaged ones.
-    fn has_donor(&mut self, cluster: &Cluster) -> bool {
-        if self.asked_for_donor.is_some_and(|at| at.elapsed() < DONOR_INTERVAL) {
-            return false;
+    /// Looks for a way to repair the outputs. `damaged` is the file, if it is known.
+    fn find_cure(&mut self, cluster: &Cluster, damaged: &Path) -> Option<Cure> {
+        let service = &self.host.name;
+        if self.asked_for_donor.is_some_and(|at| at.elapsed() < DONOR_INTERVAL) || !cluster.has(service) {
+            return None;
         }
         self.asked_for_donor = Some(Instant::now());
-        cluster.has(&self.host.name) && cluster.has_other_outputs(&self.host.name)
+        if cluster.can_fill_outputs(service, damaged) {
+            return Some(Cure::FillGap);
+        }
+        cluster.has_other_outputs(service).then_some(Cure::Replace)
     }
 
-    /// Like [`replace`](Self::replace), for outputs that are too damaged to open.
-    fn replace_unopened(&mut self, cluster: &Cluster, name: &str) -> Result<(), BoxError> {
+    /// Repairs outputs that are open, or too damaged to open.
+    fn repair(
+        &mut self,
+        cluster: &Cluster,
+        outputs: Option<Arc<Hosted>>,
+        damaged: &Path,
+        cure: Cure,
+    ) -> Result<(), BoxError> {
+        let name = outputs_name(&self.host.name);
         let one_at_a_time = cluster.pipelines.lock_changes();
-        if cluster.pipelines.get(name).is_none() {
-            let definition =
-                read_definition(&cluster.pipelines.directory().join(name)).map_err(|it| describe(&it))?;
-            self.host.replica.set_outputs(OutputsState::Unchecked);
-            self.host.advance_log(LogState::Usable, LogState::Restored);
-            let aside = move_aside(&cluster.pipelines.stream_directory(name))?;
-            log(format_args!(
-                "pipeline `{name}`: moved its stream to {}, because it is damaged",
-                aside.display()
-            ));
-            self.closed = Some(definition);
+        if let Some(outputs) = outputs {
+            if !self.close(cluster, outputs)? {
+                return Ok(());
+            }
+        } else if cluster.pipelines.get(&name).is_some() {
+            return Ok(());
+        } else {
+            let definition = read_definition(&cluster.pipelines.directory().join(&name));
+            self.closed = Some(definition.map_err(|it| describe(&it))?);
+            self.withdraw_outputs();
         }
+        let repair = match cure {
+            Cure::FillGap => cluster.fill_outputs(&self.host.name, damaged)?,
+            Cure::Replace => {
+                let aside = move_aside(&cluster.pipelines.stream_directory(&name))?;
+                format!("its stream was damaged, and is fetched anew; the old one is in {}", aside.display())
+            }
+        };
         drop(one_at_a_time);
-        self.reopen(cluster)
+        let reopened = self.reopen(cluster);
+        lock(&cluster.state).repairs.entry(name).or_default().push(repair);
+        reopened
     }
 
     /// Takes the next step of copying outputs from another server, if the outputs stream is new.
@@ -292,28 +327,42 @@ impl Keeper {
         Ok((open.lacks_outputs && !leads).then_some("another server has earlier outputs"))
     }
 
-    /// Creates a new outputs stream. It is filled from another server, and by replaying the log.
-    fn replace(&mut self, cluster: &Cluster, outputs: Arc<Hosted>, reason: &str) -> Result<(), BoxError> {
-        let one_at_a_time = cluster.pipelines.lock_changes();
-        let (definition, users) = (outputs.pipeline.spec().clone(), Arc::downgrade(&outputs));
-        // Do nothing if the pipeline was reopened with a new definition in the meantime, or if the server has
-        // stopped.
-        if cluster.pipelines.get(&definition.name).is_none_or(|current| !Arc::ptr_eq(&current, &outputs)) {
-            return Ok(());
-        }
-        // Keep the service off the new stream until that has the earlier outputs.
+    /// Keeps the service off the next stream of outputs until that has been checked.
+    fn withdraw_outputs(&self) {
         self.host.replica.set_outputs(OutputsState::Unchecked);
         self.host.advance_log(LogState::Usable, LogState::Restored);
-        let stream = outputs.pipeline.stream().clone();
-        let (directory, first) = (stream.directory().to_owned(), stream.first_sequence()?);
+    }
+
+    /// Closes the outputs until the next [`reopen`](Self::reopen). The caller holds the change lock. Returns
+    /// false if the pipeline was reopened with a new definition in the meantime, or if the server has stopped.
+    fn close(&mut self, cluster: &Cluster, outputs: Arc<Hosted>) -> Result<bool, BoxError> {
+        let (definition, users) = (outputs.pipeline.spec().clone(), Arc::downgrade(&outputs));
+        if cluster.pipelines.get(&definition.name).is_none_or(|current| !Arc::ptr_eq(&current, &outputs)) {
+            return Ok(false);
+        }
+        self.withdraw_outputs();
         cluster.pipelines.close_local(outputs, CLOSE_TIMEOUT).map_err(|it| describe(&it.problems()))?;
-        let name = self.closed.insert(definition).name.clone();
+        self.closed = Some(definition);
         let deadline = Instant::now() + CLOSE_TIMEOUT;
         while users.strong_count() > 0 && Instant::now() < deadline {
             thread::sleep(POLL_INTERVAL);
         }
+        Ok(true)
+    }
+
+    /// Creates a new outputs stream. It is filled from another server, and by replaying the log.
+    fn replace(&mut self, cluster: &Cluster, outputs: Arc<Hosted>, reason: &str) -> Result<(), BoxError> {
+        let one_at_a_time = cluster.pipelines.lock_changes();
+        let name = outputs_name(&self.host.name);
+        let stream = outputs.pipeline.stream().clone();
+        let directory = stream.directory().to_owned();
+        // A damaged stream may be unable to tell.
+        let first = stream.first_sequence().ok();
+        if !self.close(cluster, outputs)? {
+            return Ok(());
+        }
         // The service can write outputs until the stream is closed, so read the stream's end only now.
-        let is_empty = stream.next_sequence() == first;
+        let is_empty = Some(stream.next_sequence()) == first;
         drop(stream);
         // A journal that a crash has left half removed would count as damaged.
         let aside = move_aside(&directory)?;
@@ -356,20 +405,35 @@ impl Cluster {
     }
 }
 
+/// Returns what the file [`ORIGIN`] must say about outputs that are computed from this log.
+fn origin_of(log: &Path) -> Result<String, BoxError> {
+    let id = copy_id(log).ok_or("the id of the replicated log can't be read")?;
+    let aside = moved_aside(log).pop().unwrap_or_default();
+    Ok(format!("{id} {}", aside.file_name().unwrap_or_default().to_string_lossy()))
+}
+
 /// Returns whether the outputs were computed from this replica of the log. Outputs without a recorded origin
 /// are new, or come from the local log that was converted.
 fn has_origin(journal: &Stream, outputs: &Stream) -> Result<bool, BoxError> {
-    let id = copy_id(journal.directory()).ok_or("the id of the replicated log can't be read")?.to_string();
-    let aside = moved_aside(journal.directory()).pop().unwrap_or_default();
-    let aside = aside.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    let path = outputs.directory().join(ORIGIN);
+    let (expected, path) = (origin_of(journal.directory())?, outputs.directory().join(ORIGIN));
     if !path.exists() {
-        files::replace(&path, format!("{id} {aside}").as_bytes())?;
+        files::replace(&path, expected.as_bytes())?;
     }
-    let origin = String::from_utf8_lossy(&fs::read(path)?).into_owned();
-    // The log was replaced if its id has changed, or if a replica was moved aside after the origin was
-    // recorded. An older or missing moved-aside directory only means that an operator has cleaned up.
-    Ok(origin.split_once(' ').is_some_and(|(known_id, known)| known_id == id && aside.as_str() <= known))
+    Ok(is_same_origin(&fs::read(path)?, &expected))
+}
+
+/// The log was replaced if its id has changed, or if a replica was moved aside after the origin was recorded. An
+/// older or missing moved-aside directory only means that an operator has cleaned up.
+fn is_same_origin(recorded: &[u8], expected: &str) -> bool {
+    let recorded = String::from_utf8_lossy(recorded);
+    let parts = recorded.split_once(' ').zip(expected.split_once(' '));
+    parts.is_some_and(|((known_id, known_aside), (id, aside))| known_id == id && aside <= known_aside)
+}
+
+/// Whether the files of these outputs belong to the log with this id, and aren't known to be wrong.
+pub(super) fn may_be_copied(log: &Path, outputs: &Path, id: u64) -> bool {
+    let (Ok(recorded), Ok(expected)) = (fs::read(outputs.join(ORIGIN)), origin_of(log)) else { return false };
+    copy_id(log) == Some(id) && is_same_origin(&recorded, &expected) && !outputs.join(DIVERGED).exists()
 }
 
 fn is_empty(stream: &Stream) -> Result<bool, BoxError> {

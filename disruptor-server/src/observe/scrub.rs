@@ -1,6 +1,7 @@
 //! Reads every pipeline's files slowly in the background, and keeps count of damage and repairs.
 //!
-//! The pipelines take turns. A replica that is found damaged repairs itself; this module only looks.
+//! The pipelines take turns. A replica that is found damaged repairs itself; this module only looks,
+//! and has pipelines opened again that a failing disk has kept closed.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -81,6 +82,8 @@ impl Record {
 pub(crate) struct Scrubs {
     options: Mutex<ScrubOptions>,
     records: Mutex<BTreeMap<String, Record>>,
+    /// When the pipelines that can't be opened were last looked at.
+    retried: Mutex<Option<Instant>>,
 }
 
 impl Scrubs {
@@ -126,6 +129,9 @@ impl Observer {
             );
         }
         if let Some(cluster) = &self.cluster {
+            for (name, found) in &mut found {
+                found.repairs.extend(cluster.take_repairs(name));
+            }
             for name in cluster.statuses().into_keys() {
                 found.entry(name.clone()).or_default().details = cluster.details(&name);
             }
@@ -164,6 +170,7 @@ impl Observer {
     pub(super) fn scrub(&self, stopped: &Receiver<()>) {
         let mut delay = START_DELAY;
         while pause(stopped, delay).is_ok() {
+            self.retry_failed_pipelines();
             let ScrubOptions { rate, interval } = *lock(&self.scrubs.options);
             let is_due = |(_, record): &(&String, &Record)| {
                 record.damage.is_some()
@@ -204,11 +211,9 @@ impl Observer {
                 }
             }
             self.scrubs.update(name, |record| record.read_bytes += scrubbed.bytes);
-            let rate = lock(&self.scrubs.options).rate.0;
-            if rate == 0 {
+            if !self.pause_after(scrubbed.bytes.max(MIN_STEP_BYTES), stopped)? {
                 return Ok(());
             }
-            pause(stopped, Duration::from_secs_f64(scrubbed.bytes.max(MIN_STEP_BYTES) as f64 / rate as f64))?;
         }
         let other_damage = self.check_other_files(name).err();
         self.scrubs.update(name, |record| {
@@ -219,6 +224,29 @@ impl Observer {
             (record.uncompared_events, record.other_damage) = (uncompared_events, other_damage);
         });
         Ok(())
+    }
+
+    /// Waits as long as the rate demands, which a reload may change meanwhile. Returns false if it is now 0.
+    fn pause_after(&self, mut bytes: u64, stopped: &Receiver<()>) -> Result<bool, Stopped> {
+        while bytes > 0 {
+            self.retry_failed_pipelines();
+            let rate = lock(&self.scrubs.options).rate.0;
+            if rate == 0 {
+                return Ok(false);
+            }
+            let part = bytes.min(rate);
+            pause(stopped, Duration::from_secs_f64(part as f64 / rate as f64))?;
+            bytes -= part;
+        }
+        Ok(true)
+    }
+
+    fn retry_failed_pipelines(&self) {
+        let mut retried = lock(&self.scrubs.retried);
+        if retried.is_none_or(|at| at.elapsed() >= POLL_INTERVAL) {
+            *retried = Some(Instant::now());
+            self.pipelines.retry_after_disk_errors();
+        }
     }
 
     fn begin_pass(&self, name: &str) -> Option<Scrub> {

@@ -30,8 +30,11 @@ pub(crate) fn remove_directory(directory: &Path) -> Result<(), Problem> {
     // earlier deletion may still be there, so each gets a name of its own.
     let renamed = directory.with_extension(format!("{:016x}.{EXTENSION}", fastrand::u64(..)));
     // Without its definition, the directory is no pipeline, even if a crash undoes the renaming.
-    let deleted = if_there(fs::remove_file(files::witness(&directory.join(DEFINITION))))
-        .and_then(|()| if_there(fs::remove_file(directory.join(DEFINITION))))
+    let definition = directory.join(DEFINITION);
+    // A power failure must keep these steps in order, but a sync may lack a file descriptor.
+    let remove = |path: &Path| if_there(fs::remove_file(path)).map(|()| drop(files::sync_parent(path)));
+    let deleted = remove(&files::witness(&definition))
+        .and_then(|()| remove(&definition))
         .and_then(|()| if_there(fs::rename(directory, &renamed)));
     let cannot = |error| format!("cannot remove {}: {}", directory.display(), system::explain(&error));
     deleted.map_err(|error| Problem::new(cannot(error)))?;

@@ -13,7 +13,7 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::watch;
 
 use super::{Hosted, Pipelines, is_replica, needs_cluster};
-use crate::pipeline::{Pipeline, check_definition_exists, targets};
+use crate::pipeline::{Pipeline, check_definition_exists, read_definition, targets};
 use crate::util::{lock, log};
 
 /// The number of pipelines that are opened synchronously while the server starts.
@@ -192,6 +192,28 @@ impl Pipelines {
             };
             let names = hosted.iter().flat_map(|hosted| targets(hosted.pipeline.spec()).into_keys());
             claims.extend(names.filter_map(|name| self.unopened.claim(Some(&name))));
+        }
+    }
+
+    /// Tries again to open the local pipelines that an I/O error has kept closed. Any other failure needs an
+    /// operator, who may be in the middle of restoring the files.
+    pub(crate) fn retry_after_disk_errors(&self) {
+        let disk_error = std::io::Error::from(rustix::io::Errno::IO).to_string();
+        for (name, problems) in self.failures() {
+            if !problems.iter().any(|problem| problem.text.contains(&disk_error)) {
+                continue;
+            }
+            let Some(_one_at_a_time) = self.try_lock_changes() else { return };
+            let directory = self.directory.join(&name);
+            // An unreadable definition could be that of a replica.
+            let is_local = read_definition(&directory).is_ok() && !is_replica(&directory);
+            if !is_local || self.failure(&name).is_none() {
+                continue;
+            }
+            match self.open_stored(&name) {
+                Ok(_) => log(format_args!("pipeline `{name}`: it is open, because the disk works again")),
+                Err(problems) => self.fail(&name, problems),
+            }
         }
     }
 

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::net::SocketAddr;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Mutex;
@@ -154,6 +155,27 @@ fn check(scratch: &Path, change: &Change, expected: &Value) -> Result<bool, Stri
         }
         None => Ok(false),
     }
+}
+
+#[test]
+fn a_running_server_names_the_segment_in_which_a_bit_has_flipped() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let scratch = directory.path();
+    let config = json!({"server": {"scrub": {"interval": "1 ms"}}, "pipelines": [{"name": "orders"}]});
+    fs::write(scratch.join("server.json"), config.to_string()).expect("written");
+    let server = start(scratch, &scratch.join("data")).expect("started");
+    curl(server.address(), EVENTS, "1").expect(200);
+    let segment = scratch.join("data/orders/stream/journal/00000000000000000001.segment");
+    let bytes = fs::read(&segment).expect("readable");
+    let last = bytes.iter().rposition(|byte| *byte != 0).expect("it has an event");
+    let file = fs::File::options().write(true).open(&segment).expect("opened");
+    file.write_all_at(&[bytes[last] ^ 1], last as u64).expect("written");
+    let mut alert = Value::Null;
+    until("the alert", || {
+        alert = get(server.address(), "/api/v1/alerts").json()[0].clone();
+        alert["kind"] == "damaged"
+    });
+    assert!(alert["text"].to_string().contains("00000000000000000001.segment"), "{alert}");
 }
 
 #[test]

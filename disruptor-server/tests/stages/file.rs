@@ -171,7 +171,7 @@ fn files_of_an_older_server_are_continued_unless_they_have_other_events() {
         let pipeline = rig.create("orders", &["save"], "keep: 1, rotate: 1 KiB");
         write(&pipeline, 0..3);
         let directory = rig.close(pipeline);
-        fs::remove_file(directory.join("files/save.ledger")).expect("removed");
+        fs::remove_dir_all(directory.join("files")).expect("removed");
         let other = rig.out.join("00000000000000000001.ndjson");
         let line = "{\"sequence\":1,\"time\":\"2020-01-01T00:00:00.000000000Z\",\"data\":-1}\n";
         fs::write(&other, line).expect("written");
@@ -232,4 +232,26 @@ fn stage_waits_while_it_cannot_write() {
         settle(&pipeline);
         assert_eq!(rig.numbers(".ndjson"), [2]);
     });
+}
+
+#[test]
+fn a_damaged_or_missing_ledger_doubles_no_line() {
+    let harms: [fn(&Path); 3] = [
+        |ledger| fs::remove_file(ledger).expect("removed"),
+        |ledger| fs::write(ledger, [0; 100]).expect("written"),
+        |ledger| {
+            let text = fs::read_to_string(ledger).expect("readable");
+            fs::write(ledger, text.replace("\"time\":\"2", "\"time\":\"3")).expect("written");
+        },
+    ];
+    for harm in harms {
+        within("a damaged or missing ledger doubles no line", move || {
+            let rig = Rig::new();
+            let pipeline = rig.create("orders", &["save"], "rotate: 1 KiB");
+            write(&pipeline, 0..40);
+            harm(&rig.scratch.path().join("orders/files/save.ledger"));
+            write(&rig.crash(pipeline), 40..50);
+            assert_eq!(rig.numbers(".ndjson"), all(0..50));
+        });
+    }
 }

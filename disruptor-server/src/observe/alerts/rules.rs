@@ -203,8 +203,10 @@ pub(super) fn warning(pipeline: Option<&str>, text: &str) -> Finding {
 }
 
 pub(super) fn moved_aside(path: &Path) -> Finding {
-    let text =
-        format!("A replica doesn't belong to the pipeline's history, and was moved to {}", path.display());
+    let text = format!(
+        "A replica is damaged or doesn't belong to the pipeline's history, and was moved to {}",
+        path.display()
+    );
     let help = "The replica may have events that the pipeline lacks. Read them with `disruptor journal`. \
                 Remove the directory when you no longer need it.";
     Finding { key: Some(text.clone()), ..Finding::new(Warning, AlertKind::Replication, text, help) }

@@ -2,7 +2,7 @@
 //! this list.
 //!
 //! The ledger has one line of JSON per file, oldest first. A line holds the `sequence` and `time` of the
-//! file's first event, and the `suffix` of the file's name. A file belongs to the stage only while it is
+//! file's first event, the `suffix` of the file's name, and a `checksum` of these. A file belongs to the stage only while it is
 //! empty or begins with the recorded event.
 
 use std::fs::{self, File};
@@ -11,6 +11,8 @@ use std::path::{Path, PathBuf};
 
 use disruptor_engine::{Event, Sequence, files};
 use serde::{Deserialize, Serialize};
+
+use crate::util::log;
 
 const EXTENSION: &str = ".ndjson";
 
@@ -52,6 +54,33 @@ struct Entry {
     suffix: String,
 }
 
+#[derive(Serialize, Deserialize)]
+struct Line {
+    #[serde(flatten)]
+    entry: Entry,
+    /// Earlier releases wrote none.
+    checksum: Option<u32>,
+}
+
+impl Entry {
+    fn checksum(&self) -> u32 {
+        let Self { first: Stamp { sequence, time }, suffix } = self;
+        crc32c::crc32c(format!("{sequence} {time} {suffix}").as_bytes())
+    }
+
+    fn encode(&self) -> io::Result<Vec<u8>> {
+        let mut line = serde_json::to_vec(&Line { entry: self.clone(), checksum: Some(self.checksum()) })?;
+        line.push(b'\n');
+        Ok(line)
+    }
+
+    fn decode(line: &[u8]) -> Option<Self> {
+        let Line { entry, checksum } = serde_json::from_slice(line).ok()?;
+        let is_intact = checksum.is_none_or(|stored| stored == entry.checksum());
+        (is_intact && !entry.suffix.contains('/')).then_some(entry)
+    }
+}
+
 /// Where a stage keeps its files and its ledger.
 #[derive(Clone, Debug)]
 pub(super) struct Location {
@@ -84,12 +113,14 @@ impl Ledger {
         let mut ledger = Self { location, entries: Vec::new() };
         ledger.create_directory()?;
         let (candidates, is_listed) = match fs::read(&ledger.location.ledger) {
-            // A crash can leave the last line incomplete. In that case, the file for that line was never
-            // created.
             Ok(text) => {
-                let lines = text.split(|byte| *byte == b'\n');
-                let entries = lines.filter_map(|line| serde_json::from_slice::<Entry>(line).ok());
-                (entries.filter(|entry| !entry.suffix.contains('/')).collect(), true)
+                let lines = text.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
+                let intact: Vec<_> = lines.clone().filter_map(Entry::decode).collect();
+                // A crash, too, can leave the last line incomplete.
+                if intact.len() == lines.count() { (intact, true) } else { (ledger.rebuild(intact)?, false) }
+            }
+            Err(_) if files::check_not_lost(&ledger.location.ledger).is_err() => {
+                (ledger.rebuild(Vec::new())?, false)
             }
             Err(error) if error.kind() == ErrorKind::NotFound => (ledger.unlisted()?, false),
             Err(error) => return Err(error),
@@ -108,6 +139,9 @@ impl Ledger {
         ledger.entries.reverse();
         ledger.forget_missing()?;
         ledger.save()?;
+        if ledger.location.ledger.starts_with(&ledger.location.home) {
+            files::add_witness(&ledger.location.ledger);
+        }
         Ok(ledger)
     }
 
@@ -117,14 +151,34 @@ impl Ledger {
 
     /// Returns the files that a stage without a ledger may have written.
     fn unlisted(&self) -> io::Result<Vec<Entry>> {
-        let (names, mut entries) = (self.names()?, Vec::new());
-        let is_shared = names.iter().any(|name| name.starts_with('.') && name.ends_with(".ledger"));
+        let is_shared = self.names()?.iter().any(|name| name.starts_with('.') && name.ends_with(".ledger"));
         if !self.location.is_private && (is_shared || !self.location.has_run) {
-            return Ok(entries);
+            return Ok(Vec::new());
         }
-        for name in names.iter().filter(|name| after_sequence(name) == Some(EXTENSION)) {
+        self.find_files("")
+    }
+
+    /// Adds the files that the lost lines of a ledger may have named.
+    fn rebuild(&self, mut entries: Vec<Entry>) -> io::Result<Vec<Entry>> {
+        let ledger = self.location.ledger.display();
+        log(format_args!("{ledger} is incomplete or missing, so the stage looks for its files"));
+        let mut found = self.find_files(&format!(".{}", self.location.owner))?;
+        if found.is_empty() {
+            found = self.find_files(entries.last().map_or("", |last| &last.suffix))?;
+        }
+        found.retain(|entry| !entries.contains(entry));
+        entries.append(&mut found);
+        entries.sort_by_key(|entry| entry.first.sequence);
+        Ok(entries)
+    }
+
+    /// Returns the files whose names have this suffix, oldest first.
+    fn find_files(&self, suffix: &str) -> io::Result<Vec<Entry>> {
+        let end = format!("{suffix}{EXTENSION}");
+        let mut entries = Vec::new();
+        for name in self.names()?.iter().filter(|name| after_sequence(name) == Some(&end)) {
             let first = head(&self.directory().join(name))?.and_then(|head| Stamp::of_line(&head));
-            entries.extend(first.map(|first| Entry { first, suffix: String::new() }));
+            entries.extend(first.map(|first| Entry { first, suffix: suffix.to_owned() }));
         }
         entries.sort_by_key(|entry| entry.first.sequence);
         Ok(entries)
@@ -203,7 +257,7 @@ impl Ledger {
     }
 
     fn add(&mut self, entry: Entry) -> io::Result<()> {
-        let (listed, mut line) = (self.entries.len(), serde_json::to_vec(&entry)?);
+        let (listed, line) = (self.entries.len(), entry.encode()?);
         self.entries.retain(|known| *known != entry);
         self.entries.push(entry);
         // Checking only when the count is a power of two keeps the amortized cost per file constant.
@@ -212,7 +266,6 @@ impl Ledger {
         }
         match File::options().append(true).open(&self.location.ledger) {
             Ok(mut file) if self.entries.len() == listed + 1 => {
-                line.push(b'\n');
                 file.write_all(&line).and_then(|()| file.sync_data())
             }
             _ => self.save(),
@@ -247,8 +300,7 @@ impl Ledger {
     fn save(&self) -> io::Result<()> {
         let mut text = Vec::new();
         for entry in &self.entries {
-            serde_json::to_writer(&mut text, entry)?;
-            text.push(b'\n');
+            text.extend(entry.encode()?);
         }
         files::replace(&self.location.ledger, &text)
     }

@@ -101,8 +101,11 @@ impl Target {
         Some(Self { path: path.to_owned(), offset, bytes: bytes.to_vec() })
     }
 
-    /// Returns the events of the frame with the byte. A segment's header counts for all events.
+    /// Returns the events of the frame with the byte. A segment's header has none.
     fn sequences(&self) -> Option<Range<u64>> {
+        if self.offset < BLOCK_BYTES {
+            return Some(0..0);
+        }
         let mut starts = (BLOCK_BYTES..=self.offset).rev().filter(|start| start % 8 == 0);
         let frame = &self.bytes[starts.find(|start| self.bytes[*start..].starts_with(FRAME_MAGIC))?..];
         let first = u64::from_le_bytes(frame.get(FRAME_FIRST)?.try_into().ok()?);
@@ -110,12 +113,16 @@ impl Target {
         Some(first..first + u64::from(count))
     }
 
+    /// Each server defines a service's outputs by itself, so no other has a copy of that file.
+    pub(super) fn is_replicated(&self) -> bool {
+        !self.path.ends_with("-outputs/pipeline.json")
+    }
+
     pub(super) fn place(&self) -> Place {
         let top = self.path.split('/').next().unwrap_or_default();
         let journal = self.path.rsplit_once('/').map_or("", |(directory, _)| directory);
-        // Each server computes its outputs by itself, and replaces them only as a whole.
-        let is_replicated = journal.ends_with("/journal") && !top.ends_with("-outputs");
-        match self.sequences().filter(|_| is_replicated && is_segment(&self.path)) {
+        let has_gaps_filled = journal.ends_with("/journal");
+        match self.sequences().filter(|_| has_gaps_filled && is_segment(&self.path)) {
             Some(sequences) => Place::Events { journal: journal.to_owned(), sequences },
             None => Place::Directory(top.to_owned()),
         }

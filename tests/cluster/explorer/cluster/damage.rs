@@ -100,10 +100,11 @@ impl Cluster {
         let mut targets: Vec<Target> = Vec::new();
         for server in &members {
             let image = server.image();
-            let mut drawn =
+            let drawn =
                 (0..MAX_DRAWS).filter_map(|_| Target::choose(&image, Choice { file, ..Choice::default() }));
             let is_free = |it: &Target| !targets.iter().any(|other| other.place().overlaps(&it.place()));
-            let target = drawn.find(is_free).ok_or("there are too few places")?;
+            let target =
+                drawn.filter(Target::is_replicated).find(is_free).ok_or("there are too few places")?;
             targets.push(target);
         }
         for (server, target) in members.iter().zip(&targets) {
@@ -150,6 +151,7 @@ impl Cluster {
         // A short name, such as `owner`, could be a word of any message.
         let name = path.rsplit('/').next().filter(|name| name.contains('.')).unwrap_or(path);
         damaged.files.push(name.to_owned());
+        damaged.heals &= target.is_replicated();
         damaged.starts = server.starts();
         damaged.wall_time = server.host.wall_time();
         server.defect.replace(Some(Defect::Damage(damaged)));
@@ -175,9 +177,22 @@ impl Cluster {
         ensure!(checked_at > Some(not_before), Stuck, "{server} doesn't finish its scrub: {alerts}");
         self.tell(&format!("  {server} has found its files intact"));
         server.defect.take();
+        self.has_healed.set(true);
         // The repair may have taken its vote, or some of its events.
         server.forgotten.replace(Some(BTreeMap::new()));
         Ok(())
+    }
+
+    /// A healed cluster must survive the loss of a standby again. Its leader keeps what it knew of the others.
+    pub(super) async fn try_healed_votes(&'static self) {
+        let members = self.members();
+        if self.has_healed.get() && members.len() >= 3 {
+            let standby = members[fastrand::usize(1..members.len())];
+            self.tell(&format!("  {standby} is killed, to see whether the cluster has healed"));
+            standby.kill();
+            self.is_whole.set(false);
+            self.settle().await;
+        }
     }
 
     /// A single server has no good copy. It may lose events, but only if it says so.

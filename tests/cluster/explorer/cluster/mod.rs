@@ -104,6 +104,8 @@ struct Cluster {
     awaited_interruptions: Cell<u32>,
     /// Whether nothing has happened since the cluster settled.
     is_whole: Cell<bool>,
+    /// Whether a server has healed, so that the run ends with a test of its vote.
+    has_healed: Cell<bool>,
     unsettled: Cell<Unsettled>,
     report: RefCell<Report>,
 }
@@ -176,6 +178,7 @@ impl Cluster {
             pending_faults: RefCell::default(),
             awaited_interruptions: Cell::new(0),
             is_whole: Cell::new(false),
+            has_healed: Cell::new(false),
             unsettled: Cell::default(),
             report: RefCell::default(),
             setup,
@@ -198,6 +201,7 @@ impl Cluster {
             group.is_idle = false;
         }
         self.settle().await;
+        self.try_healed_votes().await;
         while self.try_new_pipeline().await.is_err() {
             self.settle().await;
         }

@@ -12,7 +12,7 @@ use super::http::API;
 use super::load::name_of;
 use super::model::{ORDERS, Replica};
 use super::server::Server;
-use super::service::check_ledger;
+use super::service::{Service, check_ledger};
 use super::settle::Mended;
 use crate::tracer::tasks::now;
 
@@ -72,7 +72,9 @@ impl Cluster {
         for stage in response["status"]["stages"].as_array().into_iter().flatten() {
             ensure!(stage["lag"] == 0, Stuck, "on {leader}, a stage doesn't finish: {stage}");
         }
-        let Some(service) = self.service.as_ref().filter(|service| service.timers_end) else { return Ok(()) };
+        // A timer waits for a clock that was set back.
+        let timers_end = |service: &&Service| service.timers_end && self.load.has_true_clocks.get();
+        let Some(service) = self.service.as_ref().filter(timers_end) else { return Ok(()) };
         for server in self.members() {
             let status = self.get(server, &format!("{API}/{}/service", service.name)).await;
             ensure!(status.json()["timers"] == 0, Stuck, "on {server}, timers don't fire: {status}");

@@ -32,6 +32,8 @@ impl Cluster {
         let is_too_much =
             |who| self.is_replicated.get() && self.one(who).is_ok_and(|it| !self.may_impair(it));
         let is_needed = match action {
+            // After a power failure, nothing on a disk tells damage in the last writes from a torn write.
+            Action::Damage(_) if !self.is_replicated.get() => true,
             Action::Damage(Damage { server, .. })
             | Action::Wipe { server }
             | Action::MoveOut { server, .. }

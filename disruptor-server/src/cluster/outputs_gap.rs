@@ -1,0 +1,118 @@
+//! Fills a gap in a service's outputs from the other servers' files.
+//!
+//! Those may be damaged too, and needn't be open. A request is [`FORMAT`] and a [`Request`], and a response is
+//! [`FORMAT`] and a list of outputs, both encoded with `postcard`. Earlier releases respond with an error that
+//! begins with another byte.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use disruptor_cluster::replication::copy_id;
+use disruptor_engine::{BoxError, Sequence};
+use disruptor_journal::tools::{Gap, Patch, Salvage};
+use serde::{Deserialize, Serialize};
+
+use super::Cluster;
+use super::relay::encode;
+use super::service::may_be_copied;
+use crate::services::outputs_name;
+
+/// The first byte of a message. It differs from that of the other requests between servers.
+pub(super) const FORMAT: u8 = 5;
+
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A response ends with the output that reaches this size.
+const PAGE_BYTES: usize = 128 << 10;
+
+#[derive(Serialize, Deserialize)]
+struct Request<'a> {
+    service: &'a str,
+    /// The id of the log from which the outputs must have been computed.
+    log: u64,
+    from: Sequence,
+}
+
+impl Cluster {
+    fn outputs_journal(&self, service: &str) -> PathBuf {
+        self.pipelines.stream_directory(&outputs_name(service)).join("journal")
+    }
+
+    fn find_outputs_gap(&self, service: &str, near: &Path) -> Option<(Salvage, Gap)> {
+        let salvage = Salvage::open(&self.outputs_journal(service)).ok()?;
+        let gap = salvage.find_gap(near).ok()??;
+        Some((salvage, gap))
+    }
+
+    /// Whether the outputs have a gap, and other servers have its first and its last output. `near` is the
+    /// damaged file, if that is known.
+    pub(super) fn can_fill_outputs(&self, service: &str, near: &Path) -> bool {
+        let Some((_, gap)) = self.find_outputs_gap(service, near) else { return false };
+        let lost = gap.events();
+        let exists = |sequence| !self.salvage_outputs(service, sequence).is_empty();
+        lost.is_empty() || exists(lost.start) && exists(lost.end - 1)
+    }
+
+    /// Fills the gap of the closed outputs, and returns what was done.
+    pub(super) fn fill_outputs(&self, service: &str, near: &Path) -> Result<String, BoxError> {
+        let (salvage, gap) = self.find_outputs_gap(service, near).ok_or("the gap in its outputs has gone")?;
+        let lost = gap.events();
+        let mut patch = Patch::begin(salvage, gap)?;
+        while patch.next_sequence() < lost.end {
+            let next = patch.next_sequence();
+            let outputs = self.salvage_outputs(service, next);
+            if outputs.is_empty() {
+                return Err(format!("no other server has sent the output {next}").into());
+            }
+            let needed = lost.end.abs_diff(next) as usize;
+            patch.append(&outputs.iter().take(needed).map(Vec::as_slice).collect::<Vec<_>>())?;
+        }
+        patch.finish()?;
+        let journal = self.outputs_journal(service);
+        Ok(format!(
+            "{} was damaged, so it has got {} outputs again; it keeps the old file as *.cut",
+            journal.display(),
+            lost.end - lost.start
+        ))
+    }
+
+    /// Returns some outputs from `from` on, from the first server that has any.
+    fn salvage_outputs(&self, service: &str, from: Sequence) -> Vec<Vec<u8>> {
+        let Some(log) = copy_id(&self.pipelines.stream_directory(service)) else { return Vec::new() };
+        let request = Request { service, log, from };
+        let voters = self.details(service).map(|it| it.voters).unwrap_or_default();
+        for node in voters.iter().filter(|node| *node != self.node()) {
+            let response = self.backend().request(node, encode(&request, vec![FORMAT]), TIMEOUT);
+            if let Some([FORMAT, list @ ..]) = response.ok().flatten().as_deref()
+                && let Ok(outputs) = postcard::from_bytes::<Vec<Vec<u8>>>(list)
+                && !outputs.is_empty()
+            {
+                return outputs;
+            }
+        }
+        Vec::new()
+    }
+
+    /// Responds to another server's request, which is given without its format byte.
+    pub(super) fn share_stored_outputs(&self, request: &[u8]) -> Vec<u8> {
+        let outputs = postcard::from_bytes(request).ok().and_then(|it| self.read_stored_outputs(&it));
+        encode(&outputs.unwrap_or_default(), vec![FORMAT])
+    }
+
+    fn read_stored_outputs(&self, Request { service, log, from }: &Request<'_>) -> Option<Vec<Vec<u8>>> {
+        // The name comes from another server, so it must be known before it becomes a path.
+        self.pipelines.kinds().services.get(service)?;
+        let stream = |name: &str| self.pipelines.stream_directory(name);
+        if !may_be_copied(&stream(service), &stream(&outputs_name(service)), *log) {
+            return None;
+        }
+        let (mut outputs, mut bytes) = (Vec::new(), 0);
+        let add = |output: &[u8]| {
+            outputs.push(output.to_vec());
+            bytes += output.len();
+            bytes < PAGE_BYTES
+        };
+        Salvage::open(&self.outputs_journal(service)).ok()?.read(*from, add).ok()?;
+        Some(outputs)
+    }
+}
