@@ -69,13 +69,14 @@ fn a_replica_gets_its_damaged_dead_letters_again_and_counts_the_repair() {
     within("a replica gets its damaged dead letters again", || {
         let mut pair = Pair::started(|_, config| scrub_often(config));
         pair.create(A, json!({"name": "orders", "stages": {"check": {"filter": ".n + 1 > 1"}}}));
-        let letters = |pair: &Pair, node| pair.get(node, &format!("{ORDERS}/dead")).text().lines().count();
-        for (count, text) in (1..).zip(["first", "second", "third"]) {
+        let segment = pair.scratch.path().join("b/orders/stream/dead/journal/00000000000000000001.segment");
+        for text in ["first", "second", "third"] {
             pair.call(A, &format!("{PUBLISH}?until=check"), &[], &json!({"n": text}).to_string());
-            until("the standby to have the letter", || letters(&pair, B) == count);
+            until("the standby to have the letter", || {
+                String::from_utf8_lossy(&fs::read(&segment).unwrap_or_default()).contains(text)
+            });
         }
         pair.stop(B);
-        let segment = pair.scratch.path().join("b/orders/stream/dead/journal/00000000000000000001.segment");
         flip_bit_in(&segment, "first");
         pair.start(B, scrub_often);
 
@@ -88,7 +89,7 @@ fn a_replica_gets_its_damaged_dead_letters_again_and_counts_the_repair() {
             pair.get(B, "/metrics").text().contains("disruptor_scrub_repairs_total{pipeline=\"orders\"} 1")
         );
         pair.promote(B, "orders");
-        until("all letters to be back", || letters(&pair, B) == 3);
+        assert_eq!(pair.get(B, &format!("{ORDERS}/dead")).expect(200).lines().len(), 3);
         assert!(!pair.has_alert(B, "damaged"));
     });
 }
