@@ -13,7 +13,6 @@ use crate::replication::checkpoint::NatsRank;
 use crate::replication::record::ConsumerProgress;
 
 #[derive(Debug, Serialize, Deserialize)]
-#[expect(clippy::large_enum_variant, reason = "the large variant is the frequent one")]
 pub(super) enum Request {
     /// A call to a replica, from one with this history.
     Group(Key, Option<History>, Call),

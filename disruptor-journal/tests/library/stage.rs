@@ -296,7 +296,9 @@ fn after_a_replay_that_missed_the_stage_no_new_event_passes_unstored() {
         for is_closure in [false, true] {
             let scratch = scratch();
             let mut journal = small().open(scratch.path()).expect("opened");
-            (0..20_u64).for_each(|order| _ = journal.append(&order, true).expect("written"));
+            for order in 0..20_u64 {
+                journal.append(&order, true).expect("written");
+            }
             drop(journal);
             let mut journal = small().open(scratch.path()).expect("opened");
             let mut replay = journal.resume(0).expect("there");
