@@ -229,7 +229,7 @@ impl Site {
         let wanted = Wanted::Consumer(consumer.to_owned(), checkpoint.applied.last?);
         for peer in self.node.peers.all() {
             if let Ok(Reply::Files(files)) = self.ask(&peer, checkpoint, wanted.clone()).await {
-                return Some(ConsumerFiles(files.into_iter().map(|(name, it)| (name, it.into())).collect()));
+                return Some(files.into_iter().map(|(name, it)| (name, it.into())).collect());
             }
         }
         None

@@ -44,7 +44,7 @@ impl Site {
             }
             Wanted::Consumer(name, _) => {
                 let files = ConsumerFiles::read(&self.directory, &name).map_err(io::Error::other)?;
-                return Ok(Reply::Files(files.0.into_iter().map(|(name, it)| (name, it.into())).collect()));
+                return Ok(Reply::Files(files.into_files().map(|(name, it)| (name, it.into())).collect()));
             }
         };
         let journal = part.journal(&self.directory).expect("both parts have one");

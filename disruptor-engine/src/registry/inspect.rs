@@ -40,9 +40,20 @@ impl Flaw {
 
 /// The files of a named consumer, a note or a group. Each has its name and its contents.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ConsumerFiles(pub Vec<(String, Vec<u8>)>);
+pub struct ConsumerFiles(Vec<(String, Vec<u8>)>);
+
+impl FromIterator<(String, Vec<u8>)> for ConsumerFiles {
+    fn from_iter<I: IntoIterator<Item = (String, Vec<u8>)>>(files: I) -> Self {
+        Self(files.into_iter().collect())
+    }
+}
 
 impl ConsumerFiles {
+    /// Returns the name and the contents of each file, to be collected on another replica.
+    pub fn into_files(self) -> impl Iterator<Item = (String, Vec<u8>)> {
+        self.0.into_iter()
+    }
+
     /// Returns the consumer to which this file of the stream in `directory` belongs.
     #[must_use]
     pub fn owner<'a>(directory: &Path, file: &'a Path) -> Option<&'a str> {

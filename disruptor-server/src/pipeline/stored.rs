@@ -45,11 +45,16 @@ pub(crate) fn write_definition(directory: &Path, definition: &api::Definition) -
     // The definition contains secrets, so only the owner may read the file.
     let (path, mode) = (directory.join(DEFINITION), 0o600);
     let sealed = files::seal(stages::to_stored(definition)?.as_bytes());
-    let is_current = fs::metadata(&path).is_ok_and(|it| it.permissions().mode() & 0o777 == mode)
-        && fs::read(&path).is_ok_and(|stored| stored == sealed);
+    let metadata = fs::metadata(&path).ok();
+    let stored = fs::read(&path).unwrap_or_default();
+    let has_mode = metadata.as_ref().is_some_and(|it| it.permissions().mode() & 0o777 == mode);
     // Skip the write if nothing has changed. Its two syncs add up when a server opens thousands of pipelines.
-    if !is_current {
+    if !has_mode || stored != sealed {
         files::replace_with_mode(&path, &sealed, mode)?;
+        // Backups take the file's time for that of the definition, which a new seal doesn't change.
+        if let Some(old) = metadata.filter(|_| stored.trim_ascii_end() == sealed.trim_ascii_end()) {
+            fs::File::open(&path)?.set_modified(old.modified()?)?;
+        }
     }
     files::add_witness(&path);
     Ok(())
