@@ -9,7 +9,7 @@ use serde_json::json;
 use super::finding::{Checked, check, ensure};
 use super::http::API;
 use super::model::{Existence, Kind};
-use super::server::{Server, excerpt};
+use super::server::{Build, Server, excerpt};
 use super::{Cluster, Unsettled};
 use crate::tracer::tasks::{announce, now, sleep, up_to};
 
@@ -179,7 +179,10 @@ impl Cluster {
             let names: Vec<_> = members.iter().map(|server| server.to_string()).collect();
             let text = format_args!("{pipeline} had {end} events, and {names:?} have {ends:?}");
             ensure!(ends.iter().any(|next| *next >= end), Lost, "{text}");
-            ensure!(ends.iter().all(|next| *next >= end), Behind, "{text}");
+            // A standby of the last release may hear of a commit only with the next event.
+            let has_all =
+                |(next, server): (&u64, &&Server)| *next >= end || server.build.get() == Build::Release;
+            ensure!(ends.iter().zip(&members).all(has_all), Behind, "{text}");
         }
         Ok(())
     }
