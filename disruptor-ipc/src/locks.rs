@@ -32,6 +32,15 @@ pub(crate) fn release(file: &File, byte: usize) {
     let _ = set(file, byte, libc::F_UNLCK);
 }
 
+/// Releases every byte. Closing the file isn't enough: while another thread spawns a child process, the child
+/// has a copy of the descriptor until it calls `exec`, and the locks last as long as any copy.
+pub(crate) fn release_all(file: &File) {
+    // A length of 0 means the whole file, also beyond its end.
+    let mut everything = libc::flock { l_len: 0, ..range(0, libc::F_UNLCK) };
+    // This never fails for an open file.
+    let _ = call(file, libc::F_OFD_SETLK, &mut everything);
+}
+
 /// The kind of lock held on a byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lock {

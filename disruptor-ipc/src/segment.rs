@@ -45,6 +45,8 @@ pub(crate) struct Segment {
     path: PathBuf,
     /// The locks on this file show which parts of the ring this process owns.
     file: File,
+    /// The process that has opened the file. A forked child shares its locks, and must not release them.
+    opener: u32,
     pub(crate) front: Arc<Front>,
     /// True if this process created the file.
     pub(crate) is_new: bool,
@@ -154,7 +156,8 @@ impl Segment {
         let id =
             u128::from(file.metadata().map_or(0, |file| file.ino())) << 32 | u128::from(front.header().nonce);
         let (turn, removal) = (Mutex::default(), Once::new());
-        Self { name, path, file, front: Arc::new(front), is_new, mine, memory, turn, removal, id }
+        let opener = std::process::id();
+        Self { name, path, file, opener, front: Arc::new(front), is_new, mine, memory, turn, removal, id }
     }
 
     /// Registers this process as a user of the ring. If called after [`is_alone`](Self::is_alone), this

@@ -211,7 +211,9 @@ impl Drop for Segment {
                 _ => {}
             }
         }
-        // Closing the file releases the locks.
+        if self.opener == process::id() {
+            locks::release_all(&self.file);
+        }
         self.front.header().news.raise();
     }
 }
@@ -254,5 +256,19 @@ mod tests {
         assert!(refused.contains("which has died; another process is temporarily holding"), "{refused}");
         other.take(0).expect("it has the lock");
         assert_eq!(looks.owner(0).status, Status::Alive);
+    }
+
+    #[test]
+    fn child_that_is_being_spawned_keeps_no_lock_of_a_dropped_segment() {
+        let folder = tempfile::tempdir_in("/dev/shm").expect("a folder in memory");
+        let options = Options::new("seats").folder(folder.path());
+        let first = Segment::create(&options, &Parts::tap("", 1, 2, 8)).expect("there is room");
+        first.link(None).expect("the name is free");
+        first.take(0).expect("the seat is free");
+        assert!(first.is_alone());
+        let _descriptor_of_the_child = first.file.try_clone().expect("a copy");
+        drop(first);
+        let next = Segment::open(folder.path(), "seats", Kind::Tap).expect("it joins").expect("it is there");
+        next.take(0).expect("the seat is free");
     }
 }
