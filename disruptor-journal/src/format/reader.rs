@@ -142,12 +142,17 @@ impl SegmentReader {
         (self.buffer, self.filled, self.piece) = (Vec::new(), 0, LIVE_READ_BYTES);
     }
 
-    /// True if the file is still the segment that was opened, and hasn't been recycled.
+    /// False if the file has been recycled since it was opened. A failed read is no evidence of that.
     pub(crate) fn is_same(&self) -> bool {
-        let mut bytes = vec![0; segment::HEAD as usize];
-        self.file.read_exact_at(&mut bytes, 0).is_ok()
-            && SegmentHead::from_bytes(&bytes, self.head.id, self.head.size, &self.path)
-                .is_ok_and(|head| head == self.head)
+        // Direct reads need aligned memory.
+        let mut buffer = vec![0; segment::HEAD as usize + BLOCK];
+        let base = to_block(&buffer);
+        let bytes = &mut buffer[base..][..segment::HEAD as usize];
+        match self.file.read_exact_at(bytes, 0) {
+            Ok(()) => SegmentHead::from_bytes(bytes, self.head.id, self.head.size, &self.path)
+                .is_ok_and(|head| head == self.head),
+            Err(error) => error.kind() != std::io::ErrorKind::UnexpectedEof,
+        }
     }
 
     /// Returns what is at an offset.

@@ -40,8 +40,10 @@ pub(super) struct Record {
     pub(super) read_bytes: u64,
     pub(super) uncompared_events: u64,
     pub(super) damage: Option<String>,
-    /// Damage in a file beside the stream.
+    /// Damage in a file beside the stream, or why the stream can't be checked.
     other_damage: Option<String>,
+    /// The passes in a row that have ended with an error that the stream doesn't count as damage.
+    failures: u32,
     pub(super) difference: Option<String>,
     pub(super) repairs: u64,
     last_repair: Option<(SystemTime, String)>,
@@ -49,7 +51,21 @@ pub(super) struct Record {
     replica_repairs: u64,
 }
 
+/// After so many failed passes in a row, the error is no passing shortage, and may hide damage.
+const MAX_FAILED_PASSES: u32 = 3;
+
 impl Record {
+    fn add_failure(&mut self, error: &Error) {
+        self.rests_since = None;
+        if error.damage().is_some() || matches!(error, Error::Fenced) {
+            return;
+        }
+        self.failures += 1;
+        if self.failures >= MAX_FAILED_PASSES {
+            self.other_damage = Some(format!("the scrub cannot read its files: {error}"));
+        }
+    }
+
     fn add_repairs(&mut self, count: u64, last: String) {
         self.repairs += count;
         self.last_repair = Some((SystemTime::now(), last));
@@ -197,8 +213,8 @@ impl Observer {
                 Ok(None) => break,
                 Err(Error::Fenced) if self.resume(name, &mut scrub, stopped)? => continue,
                 // The stream has recorded any damage. After other errors, too, the next pass follows soon.
-                Err(_) => {
-                    self.scrubs.update(name, |record| record.rests_since = None);
+                Err(error) => {
+                    self.scrubs.update(name, |record| record.add_failure(&error));
                     return Ok(());
                 }
             };
@@ -221,6 +237,7 @@ impl Observer {
             record.difference = difference.or(record.difference.take().filter(|_| uncompared_events > 0));
             record.checked_at = if other_damage.is_none() { Some(began_at) } else { record.checked_at };
             record.rests_since = record.difference.is_none().then_some(began);
+            record.failures = 0;
             (record.uncompared_events, record.other_damage) = (uncompared_events, other_damage);
         });
         Ok(())
@@ -285,4 +302,21 @@ impl Observer {
 
 fn subject(name: &str) -> String {
     if name == CLUSTER { "the pipeline list".to_owned() } else { format!("pipeline `{name}`") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_error_that_keeps_ending_the_passes_is_reported() {
+        let (mut record, error) =
+            (Record::default(), Error::from(disruptor_journal::Error::Gone { wanted: 0, first: 1 }));
+        for _ in 0..MAX_FAILED_PASSES {
+            record.add_failure(&Error::Fenced);
+            assert_eq!(record.other_damage, None);
+            record.add_failure(&error);
+        }
+        assert!(record.other_damage.is_some_and(|text| text.contains(&error.to_string())));
+    }
 }
