@@ -29,6 +29,11 @@ impl Mirror {
         Self(Arc::clone(stream.core()))
     }
 
+    /// Makes publishers reject all events with this reason, until a call with `None`.
+    pub fn refuse_events(&self, reason: Option<String>) {
+        self.0.refuse_events(reason);
+    }
+
     /// Reads events for a machine that can't compute them, like
     /// [`Source::read_from`](super::Source::read_from).
     ///

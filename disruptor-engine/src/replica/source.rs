@@ -169,11 +169,7 @@ impl Source {
 
     /// Makes publishers reject all events with this reason, until a call with `None`.
     pub fn refuse_events(&self, reason: Option<String>) {
-        let core = &self.consumer.core;
-        let mut refusal = crate::lock::lock(&core.refusal);
-        // Relaxed: the flag only says whether to take the lock.
-        core.has_refusal.store(reason.is_some(), Ordering::Relaxed);
-        *refusal = reason;
+        self.consumer.core.refuse_events(reason);
     }
 
     /// Returns a handle that signals when [notes](Stream::save_note) are saved. Saved notes appear among the

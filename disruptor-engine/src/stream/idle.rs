@@ -169,6 +169,10 @@ impl StreamCore {
         if !activity.is_quiet(next) || self.written() != next || self.consumers.must_wait(next) {
             return None;
         }
+        // An idle stream wouldn't notice the end of a hold.
+        if self.first_held().is_some() {
+            return None;
+        }
         if self.timers.next_due().is_some_and(|due| time_until(due) <= activity.timeout()) {
             return None;
         }

@@ -19,6 +19,7 @@ use crate::memory::Account;
 use crate::{Message, PublishError};
 
 const MAX_LINGER: Duration = Duration::from_secs(60);
+const MAX_HOLD: Duration = Duration::from_secs(3600);
 
 /// Publishes events to a stream, in the order of its calls. Each thread needs its own; clone
 /// one to get another.
@@ -68,6 +69,13 @@ impl Publisher {
     pub fn detach(&mut self) {
         self.inlet.leave();
         (self.stored, self.ends, self.digests) = Default::default();
+    }
+
+    /// Keeps retention from removing the next events for this long, or an hour at most, while their ids are in
+    /// the window. A stream reads its ids from its events when it opens. So call this before you publish events
+    /// that you would publish again after a crash.
+    pub fn hold_retention(&self, time: Duration) {
+        self.core.hold_retention(time.min(MAX_HOLD));
     }
 
     /// Lets this publisher's events wait for up to this long, or a minute at most, so that they share a sync
@@ -450,6 +458,13 @@ impl StreamCore {
         }
         // Relaxed: the limit guards no other data.
         Ok(self.max_event_bytes.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn refuse_events(&self, reason: Option<String>) {
+        let mut refusal = lock(&self.refusal);
+        // Relaxed: the flag only says whether to take the lock.
+        self.has_refusal.store(reason.is_some(), Ordering::Relaxed);
+        *refusal = reason;
     }
 }
 

@@ -4,7 +4,9 @@
 //! It proposes the first event to keep in a note. Once that is replicated, each replica removes the segments
 //! before it. Replicas have different segments, so each also hides what is left of the earlier events.
 
+use std::collections::VecDeque;
 use std::sync::Mutex;
+use std::time::{Duration, Instant};
 
 use disruptor_journal::Retention;
 use disruptor_runtime::Sequence;
@@ -17,11 +19,23 @@ use crate::lock::lock;
 /// The note has the first sequence to keep (8 bytes).
 pub(crate) const RETENTION_NOTE: &str = "_note-_retention";
 
+/// A hold lasts this much longer than was asked for, so that the following requests need no new one.
+const HOLD_SLACK: Duration = Duration::from_secs(1);
+
 #[derive(Debug, Default)]
 pub(crate) struct SharedRetention {
     state: Mutex<State>,
     /// Held while the note is saved.
     proposing: Mutex<()>,
+    /// In the order of their sequences.
+    holds: Mutex<VecDeque<Hold>>,
+}
+
+/// Keeps the events from `first` on.
+#[derive(Debug)]
+struct Hold {
+    first: Sequence,
+    until: Instant,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -58,6 +72,28 @@ impl StreamCore {
         RetentionPause(self)
     }
 
+    /// Keeps the events that aren't committed yet for at least this long.
+    pub(super) fn hold_retention(&self, time: Duration) {
+        if self.retention_period().is_none() {
+            return;
+        }
+        let (until, mut holds) = (Instant::now() + time, lock(&self.retention.holds));
+        if holds.back().is_none_or(|last| last.until < until) {
+            holds.push_back(Hold { first: self.signal.committed(), until: until + HOLD_SLACK });
+            drop(holds);
+            self.update_retention();
+        }
+    }
+
+    /// Returns the first event that is held for its id. Ids outside the window are forgotten anyway.
+    pub(super) fn first_held(&self) -> Option<Sequence> {
+        let mut holds = lock(&self.retention.holds);
+        while holds.front().is_some_and(|oldest| oldest.until <= Instant::now()) {
+            holds.pop_front();
+        }
+        Some(holds.front()?.first.max(self.signal.committed() - self.options.id_window))
+    }
+
     /// Call this before looking at what consumers need, and pass the result to
     /// [`propose_retention`](Self::propose_retention).
     pub(super) fn retention_round(&self) -> u64 {
@@ -77,7 +113,8 @@ impl StreamCore {
         let needed =
             |released| self.consumers.needed(if leads { 0 } else { released }).unwrap_or(Sequence::MAX);
         let tail = self.tail();
-        tail.keep_from(needed(released).min(self.timers.needed()));
+        let held = self.first_held().unwrap_or(Sequence::MAX);
+        tail.keep_from(needed(released).min(self.timers.needed()).min(held));
         tail.release_before(released);
         if self.options.shares_retention && !leads {
             // A standby that runs a service may need earlier events for it.

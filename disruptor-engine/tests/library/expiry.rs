@@ -54,3 +54,18 @@ fn ids_that_fill_their_budget_give_way_once_retention_has_removed_their_events()
     hold.store().expect("stored");
     until("a new id is accepted", || publish(refused).is_ok());
 }
+
+#[test]
+fn a_hold_keeps_the_events_whose_ids_are_in_the_window() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let options = Options::new().segment_size(16 << 10).max_event(4 << 10).keep(Retention::Size(1));
+    let stream = options.id_window(40).open(scratch.path()).expect("opened");
+    let mut publisher = stream.publisher();
+    publisher.hold_retention(Duration::from_secs(3600));
+    for _ in 0..100 {
+        publisher.publish(&*"x".repeat(3_000)).expect("published").wait().expect("committed");
+    }
+    let first = || stream.first_sequence().expect("readable");
+    until("the events outside the window to be removed", || first() > 50);
+    assert!(first() <= 60, "{}", first());
+}
