@@ -2,14 +2,14 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use disruptor_engine::{Options, Sequence};
 
 use crate::blocking::outside_runtime;
 use crate::listing::{List, Listing, Slot};
 use crate::nats::Nats;
-use crate::raft::{Embedded, Key, RaftSettings, Recovered};
+use crate::raft::{Embedded, Key, RaftSettings, Recovered, RecoveryPlan};
 use crate::replication::{Consistency, Details, Host, Replication};
 use crate::{Access, Error, Settings};
 
@@ -198,6 +198,12 @@ impl Cluster {
         matches!(&self.0, Backend::Raft(raft) if !raft.is_connected(node))
     }
 
+    /// On Raft, returns the names of the nodes to which this one has a connection.
+    #[must_use]
+    pub fn connected_nodes(&self) -> Vec<String> {
+        if let Backend::Raft(raft) = &self.0 { raft.connected_nodes() } else { Vec::new() }
+    }
+
     /// Returns the size that a request or a response should not exceed.
     #[must_use]
     pub fn max_request_bytes(&self) -> usize {
@@ -218,14 +224,52 @@ impl Cluster {
         async move { reading?.await }
     }
 
+    /// Checks that this node leads a stream, before it causes an effect outside the stream, such as a write to a
+    /// file. Returns until when it needn't ask again. While events are being committed, this returns at once.
+    ///
+    /// # Errors
+    /// Returns [`Error::Unavailable`] if no majority confirms that within 2 s, and [`Error::Refused`] on NATS.
+    pub fn confirm_lead(&self, name: &str, id: u64) -> Result<Instant, Error> {
+        self.raft("confirm the leader")?.confirm_lead(&Key::new(name, id))
+    }
+
+    /// Like [`recover_without`](Self::recover_without), for the nodes that have been silent for 10 s. It waits
+    /// for the rest of that time.
+    ///
+    /// # Errors
+    /// As [`recover_without`](Self::recover_without).
+    pub fn recover(&self) -> Result<Vec<Recovered>, Error> {
+        self.raft("recover the cluster")?.recover(None)
+    }
+
     /// After a majority of the nodes is lost for good, continues each stream that has no leader from the best
-    /// replica that responds. **Events that only the lost nodes had are dropped.** This covers the list of
+    /// replica of the other nodes. **Events that only the lost nodes had are dropped.** This covers the list of
     /// pipelines, and the streams that this node replicates.
     ///
     /// # Errors
-    /// Returns [`Error::Unavailable`] if a chosen node doesn't respond, and [`Error::Refused`] on NATS.
-    pub fn recover(&self) -> Result<Vec<Recovered>, Error> {
-        self.raft("recover the cluster")?.recover()
+    /// Returns [`Error::Unavailable`] if any other node doesn't respond, or a chosen replica can't lead. Repeating
+    /// the call is harmless. Returns [`Error::Refused`] on NATS.
+    pub fn recover_without(&self, lost: &[String]) -> Result<Vec<Recovered>, Error> {
+        self.raft("recover the cluster")?.recover(Some(lost))
+    }
+
+    /// Returns what a recovery would do, and changes nothing. Without `lost`, it finds the lost nodes as
+    /// [`recover`](Self::recover) does.
+    ///
+    /// # Errors
+    /// As [`recover_without`](Self::recover_without).
+    pub fn plan_recovery(&self, lost: Option<&[String]>) -> Result<RecoveryPlan, Error> {
+        self.raft("recover the cluster")?.plan_recovery(lost)
+    }
+
+    /// Takes the votes of a node that is lost for good, which makes the cluster smaller. Returns false if no voter
+    /// has this name. The streams follow the list of pipelines within seconds.
+    ///
+    /// # Errors
+    /// Returns [`Error::Unavailable`] if the node is running or the list has no leader, and [`Error::Refused`] on
+    /// NATS.
+    pub fn remove_voter(&self, node: &str) -> Result<bool, Error> {
+        self.raft("remove the server")?.remove_voter(node)
     }
 
     /// On Raft, returns the state of this node's replica of the list of pipelines.
@@ -244,7 +288,7 @@ impl Cluster {
     /// Checks that the other nodes could go on if this one [left](Self::leave).
     ///
     /// # Errors
-    /// On Raft, returns [`Error::Unavailable`] if too few of the other voters are connected.
+    /// On Raft, returns [`Error::Unavailable`] if too few of the other voters have working replicas.
     pub fn check_leave(&self) -> Result<(), Error> {
         if let Backend::Raft(raft) = &self.0 { raft.check_leave() } else { Ok(()) }
     }

@@ -85,7 +85,7 @@ pub use cluster::Cluster;
 pub use declarations::Declaration;
 pub use error::Error;
 pub use listing::{Content, List, Listing, Slot};
-pub use raft::{RaftSettings, Recovered};
+pub use raft::{RaftSettings, Recovered, RecoveryPlan, Survivor};
 #[cfg(feature = "_fuzzing")]
 #[doc(hidden)]
 pub use replication::record::check::check_record;

@@ -60,7 +60,10 @@ impl Default for Settings {
 
 impl Settings {
     /// Rejects values that other nodes or NATS would misinterpret.
-    pub(crate) fn check(&self) -> Result<(), Error> {
+    ///
+    /// # Errors
+    /// Returns [`Error::Setting`] for an invalid setting.
+    pub fn check(&self) -> Result<(), Error> {
         let is_plain = |name: &str| {
             (1..=100).contains(&name.len())
                 && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_')

@@ -108,7 +108,11 @@ impl Settings {
         Self { packet_size: bytes, ..self }
     }
 
-    pub(super) fn check(&self) -> Result<(), Error> {
+    /// Checks the settings without starting a node.
+    ///
+    /// # Errors
+    /// Returns the first setting that [`Membership::start`](super::Membership::start) would reject.
+    pub fn check(&self) -> Result<(), Error> {
         let allowed = |letter: u8| letter.is_ascii_alphanumeric() || b"-_.".contains(&letter);
         if !(1..=100).contains(&self.name.len()) || !self.name.bytes().all(allowed) {
             return Err(Error::Name { name: self.name.clone() });

@@ -12,6 +12,7 @@ use openraft::raft::TransferLeaderRequest;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::message::{Call, Reply, Standing};
+use super::peers::Peer;
 use super::replica::{Following, Order, Replica, SUPERSEDED};
 use super::store::Repair;
 use super::types::{Key, Members};
@@ -124,8 +125,13 @@ impl Replica {
             }
             let slowest = others.iter().map(|it| it.write_time).fold(own.write_time, Duration::max);
             let writes = WRITES_PER_ELECTION * slowest;
-            let is_overdue = since.elapsed() >= self.node.settings.lease + writes;
-            let step = decide(&self.key, (&own, &members), &others, self.node.cluster_id(), is_overdue);
+            let returning = self.returning().filter(|leader| leader.term >= vote.term);
+            let returns = returning.is_some_and(|leader| leader.disk == own.member.disk);
+            let is_overdue = returns || since.elapsed() >= self.node.settings.lease + writes;
+            let mut step = decide(&self.key, (&own, &members), &others, self.node.cluster_id(), is_overdue);
+            if step == Step::Stand && returning.is_some() && !returns {
+                step = Step::Wait;
+            }
             tracing::debug!(node = own.member.name, group = self.key.name, ?step, "no leader is known");
             let problem = match step {
                 _ if own.is_in_doubt => Some(self.describe_doubt()),
@@ -208,6 +214,18 @@ impl Replica {
         }
     }
 
+    /// Keeps the leader's end current while this replica is behind. An earlier release refuses the call.
+    async fn track_end(&self, leader: &Peer) -> std::convert::Infallible {
+        while let Ok(Reply::Sequence(latest)) = self.call(leader, Call::WatchLag(self.id)).await {
+            self.following.send_modify(|following| {
+                if let Following::Leader { end, .. } = following {
+                    *end = latest;
+                }
+            });
+        }
+        std::future::pending().await
+    }
+
     /// Watches a leader until it is gone. Returns whether it has ever replied.
     async fn follow(&self, leader: &Standing) -> io::Result<bool> {
         let Ok(peer) = self.node.peers.get(leader.member.disk) else { return Ok(false) };
@@ -223,6 +241,7 @@ impl Replica {
         }
         let (mut reports, mut known) = (self.report.subscribe(), None);
         let is_replaced = || Some(self.vote()).is_some_and(|vote| vote.is_won && vote > leader.vote);
+        let mut tracking = std::pin::pin!(self.track_end(&peer));
         loop {
             let report = reports.borrow_and_update().clone();
             let reply = tokio::select! {
@@ -230,6 +249,7 @@ impl Replica {
                 reply = self.call(&peer, Call::Watch(report, known)) => reply,
                 () = self.wait_until(|| is_replaced() && known.is_some() || self.leading().is_some()) => break,
                 _ = reports.changed() => continue,
+                never = &mut tracking => match never {},
                 () = self.miss_commit(), if known.is_some() => {
                     // The leader greets a new follower with its commit.
                     known = None;
@@ -272,8 +292,9 @@ impl Replica {
             members.voting().filter(|(id, _)| !is_here(*id)).map(|(_, it)| &*it.name).collect();
         let missing = if missing.is_empty() { "the other servers".to_owned() } else { missing.join(", ") };
         format!(
-            "too few replicas respond; check that {missing} run, can be reached, and have their data and free disk \
-             space. If a majority is lost for good, run `disruptor cluster recover`"
+            "{}; check that {missing} run, can be reached, and have their data and free disk space. If a majority \
+             is lost for good, run `disruptor cluster recover`",
+            self.node.with_causes("too few replicas respond".to_owned())
         )
     }
 

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex, mpsc};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use disruptor_engine::{Options, Scrub, Sequence};
 use tokio::runtime::Handle;
@@ -13,8 +13,7 @@ use tokio::time::timeout;
 use super::link::unexpected;
 use super::message::{Call, Reply, Request};
 use super::node::{Node, Relay};
-use super::peers::Peer;
-use super::recovery::Recovered;
+use super::recovery::{Recovered, RecoveryPlan};
 use super::settings::RaftSettings;
 use super::tls::Tls;
 use super::types::Key;
@@ -54,8 +53,8 @@ fn unavailable(action: &'static str) -> impl Fn(io::Error) -> Error {
 
 impl Embedded {
     pub(crate) fn start(settings: RaftSettings) -> Result<Self, Error> {
-        let address = settings.address()?;
-        let address = settings.bind.unwrap_or(address);
+        settings.check()?;
+        let address = settings.bind.map_or_else(|| settings.address(), Ok)?;
         let mut builder = tokio::runtime::Builder::new_current_thread();
         builder.enable_all().thread_name("raft-disk").max_blocking_threads(MAX_JOB_THREADS);
         let runtime = builder.thread_keep_alive(JOB_THREAD_TIMEOUT).build().map_err(Error::Thread)?;
@@ -66,7 +65,7 @@ impl Embedded {
             })?;
         let (handle, common, directory) =
             (runtime.handle().clone(), settings.common(), settings.directory.clone());
-        let world = Os { listener, tls: Tls::new(&settings.secrets).map(Arc::new), runtime: handle.clone() };
+        let world = Os::new(listener, Tls::new(&settings.secrets), handle.clone());
         let (node, list) =
             Node::start(settings, Arc::new(world), handle.clone()).map_err(|error| Error::Unavailable {
                 action: "open the cluster's directory",
@@ -133,7 +132,7 @@ impl Embedded {
     pub(crate) fn warnings(&self) -> Vec<String> {
         let list = self.node().replica(&Key::REGISTRY).ok();
         let rival = list.and_then(|list| lock(&list.rival).clone()).map(|rival| rival.alert);
-        rival.into_iter().chain(self.node().peers.refusals()).collect()
+        rival.into_iter().chain(self.node().world.obstacle()).chain(self.node().peers.refusals()).collect()
     }
 
     pub(crate) fn list_details(&self) -> Option<Details> {
@@ -146,7 +145,16 @@ impl Embedded {
     }
 
     pub(crate) fn check_leave(&self) -> Result<(), Error> {
-        self.node().check_leave().map_err(unavailable("leave the cluster"))
+        self.block_on(self.node().check_leave()).map_err(unavailable("leave the cluster"))
+    }
+
+    pub(crate) fn remove_voter(&self, node: &str) -> Result<bool, Error> {
+        self.block_on(self.node().remove_voter(node)).map_err(unavailable("remove the server"))
+    }
+
+    pub(crate) fn confirm_lead(&self, key: &Key) -> Result<Instant, Error> {
+        let confirmed = self.node().replica(key).and_then(|replica| self.block_on(replica.confirm_lead()));
+        confirmed.map(Into::into).map_err(unavailable("act as the leader"))
     }
 
     pub(crate) fn serve(&self, relay: Relay) {
@@ -154,11 +162,11 @@ impl Embedded {
     }
 
     pub(crate) fn is_connected(&self, node: &str) -> bool {
-        self.peer(node).is_some()
+        self.node().peers.named(node).is_some()
     }
 
-    fn peer(&self, name: &str) -> Option<Arc<Peer>> {
-        self.node().peers.all().into_iter().find(|peer| peer.member.name == name)
+    pub(crate) fn connected_nodes(&self) -> Vec<String> {
+        self.node().peers.all().iter().map(|peer| peer.member.name.clone()).collect()
     }
 
     pub(crate) fn request(
@@ -167,7 +175,7 @@ impl Embedded {
         request: Vec<u8>,
         limit: Duration,
     ) -> Result<Option<Vec<u8>>, Error> {
-        let Some(peer) = self.peer(node) else { return Ok(None) };
+        let Some(peer) = self.node().peers.named(node) else { return Ok(None) };
         let call = async {
             match timeout(limit, peer.link.call(&Request::Relay(request.into()))).await?? {
                 Reply::Relayed(response) => Ok(Some(response.into())),
@@ -189,8 +197,12 @@ impl Embedded {
         }
     }
 
-    pub(crate) fn recover(&self) -> Result<Vec<Recovered>, Error> {
-        self.block_on(self.node().recover()).map_err(unavailable("recover the cluster"))
+    pub(crate) fn plan_recovery(&self, lost: Option<&[String]>) -> Result<RecoveryPlan, Error> {
+        self.block_on(self.node().plan_recovery(lost)).map_err(unavailable("recover the cluster"))
+    }
+
+    pub(crate) fn recover(&self, lost: Option<&[String]>) -> Result<Vec<Recovered>, Error> {
+        self.block_on(self.node().recover(lost)).map_err(unavailable("recover the cluster"))
     }
 
     pub(crate) fn leave(&self, limit: Duration) -> bool {

@@ -82,7 +82,7 @@ impl Group {
                 }
                 Following::Nobody(reason) => (problem.or(reason), None, None),
             };
-            self.show(run, &members, None);
+            self.show(run, None);
             self.publish_status(is_available && status.leader.is_some(), |old| *old = status);
             tokio::select! {
                 biased;

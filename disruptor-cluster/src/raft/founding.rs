@@ -118,16 +118,22 @@ impl Replica {
                     "no server has the pipeline's events; run `disruptor cluster recover`",
                 ));
             }
+            Step::Lacks(_) if is_registry && needed > census.named => {
+                return Err(io::Error::other(format!(
+                    "`bootstrap_expect` is {needed}, but `peers` names only {} servers; lower it, or add the others",
+                    census.named
+                )));
+            }
             Step::Lacks(count) => {
                 let silent = node
                     .settings
                     .peers
                     .keys()
                     .filter(|name| others.iter().chain([own]).all(|it| it.member.name != **name));
-                return Err(io::Error::other(format!(
+                return Err(io::Error::other(node.with_causes(format!(
                     "it begins once {count} more of the servers {} respond, because one of them may have its data",
                     silent.map(String::as_str).collect::<Vec<_>>().join(", ")
-                )));
+                ))));
             }
         };
         let cluster = if is_registry { Some(fastrand::u64(..)) } else { node.cluster_id() };

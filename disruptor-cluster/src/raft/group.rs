@@ -21,7 +21,7 @@ use super::message::Report;
 use super::network::Network;
 use super::replica::{Following, Order, Raft, Replica, Watchers};
 use super::store::{Line, Repair, Site, Store};
-use super::types::{DiskId, Key, Members, ReplicaId, Types};
+use super::types::{DiskId, Key, ReplicaId, Types};
 use super::voters::MIN_VOTERS;
 use crate::lock::lock;
 use crate::repair::Part;
@@ -55,6 +55,8 @@ pub(super) struct Wishes {
     pub(super) resolve: Option<Instant>,
     pub(super) leave: Option<Instant>,
     pub(super) stop: Option<Instant>,
+    /// Whether the replica stops only to start again with other settings.
+    pub(super) returns: bool,
     scrub: bool,
 }
 
@@ -228,15 +230,10 @@ impl Group {
     }
 
     /// Publishes the voters, and what needs an operator's attention.
-    pub(super) fn show(&mut self, run: &Run<'_>, members: &Members, warning: Option<String>) {
-        let (id, own) = (run.replica.id, &self.site.node.settings);
-        // The vote of this node's name may still belong to a disk that it has lost.
-        let voters = members.voting().filter(|(voter, it)| *voter == id || it.name != own.node);
-        let mut voters: Vec<_> =
-            voters.map(|(voter, it)| if voter == id { &own.node } else { &it.name }.clone()).collect();
-        voters.sort();
-        voters.dedup();
-        let is_small = (1..MIN_VOTERS).contains(&members.voting().count()) && own.peers.len() >= MIN_VOTERS;
+    pub(super) fn show(&mut self, run: &Run<'_>, warning: Option<String>) {
+        let voters = run.replica.voter_names();
+        let is_small =
+            (1..MIN_VOTERS).contains(&voters.len()) && self.site.node.settings.peers.len() >= MIN_VOTERS;
         let small = "fewer than three replicas vote, so the loss of one server stops the pipeline; start or add a server";
         let warning = warning.or_else(|| is_small.then(|| small.to_owned()));
         if run.replica.leading().is_some() && self.status_publisher.details.borrow().voters != voters {
@@ -261,6 +258,7 @@ impl Group {
             Some(Command::Scrub) => self.wishes.scrub = true,
             Some(Command::Leave(limit)) => self.wishes.leave = until(limit),
             Some(Command::Stop(limit)) => self.wishes.stop = until(limit),
+            Some(Command::Restart(limit)) => (self.wishes.stop, self.wishes.returns) = (until(limit), true),
             None => self.wishes.stop = until(Duration::ZERO),
         }
     }
@@ -372,6 +370,7 @@ impl Group {
             node: Arc::clone(&node),
             key: key.clone(),
             id: store.replica,
+            disk: store.disk,
             past: store.past,
             salvaged: store.salvaged,
             expects_events: self.try_host().is_some_and(|host| host.expects_events()),
@@ -388,6 +387,7 @@ impl Group {
             is_serving: watch::Sender::new(Some(false)),
             watchers,
             rival: Mutex::default(),
+            lease_end: Mutex::new(Instant::now()),
         });
         lock(&node.replicas).insert(key, Arc::clone(&replica));
         let upkeep = Arc::clone(&replica)

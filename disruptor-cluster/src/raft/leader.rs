@@ -162,7 +162,10 @@ impl Group {
                 .wishes
                 .stop
                 .or(self.wishes.leave.filter(|until| !successors.is_empty() || now >= *until));
-            let is_unfit = !is_ready && is_current && (task.is_none() || now - was_ready >= UNFIT_TIME);
+            // After a change of settings, all replicas have just been opened, and this one gets time to be ready.
+            let has_returned = replica.returning().is_some_and(|leader| leader.disk == node.identity.id());
+            let may_stay = is_ready || has_returned && !is_barred;
+            let is_unfit = !may_stay && is_current && (task.is_none() || now - was_ready >= UNFIT_TIME);
             // A leader may have finished a change that an earlier leader began, and that removes it.
             let is_removed =
                 is_current && !members.is_voter(replica.id) && members == replica.committed_members();
@@ -191,6 +194,10 @@ impl Group {
                 self.publish_status(false, |status| {
                     (status.role, status.leader, status.url) = (Role::Standby, None, None)
                 });
+                if self.wishes.returns {
+                    replica.announce_return(vote.term).await;
+                    return reopen;
+                }
                 let has_moved = self.transfer(&replica, vote, to, deadline.min(now + TRANSFER_TIMEOUT)).await;
                 return if has_moved && task.is_none() { Ok(None) } else { reopen };
             }
@@ -225,7 +232,7 @@ impl Group {
             } else {
                 refusal.clone()
             };
-            self.show(run, &members, warning);
+            self.show(run, warning);
             self.publish_status(is_available, |status| {
                 *status = Status { role, leader, url, epoch: vote.term, next, lag: 0, problem }
             });

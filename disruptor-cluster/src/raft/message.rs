@@ -22,6 +22,8 @@ pub(super) enum Request {
     Salvage(Key, History, Wanted),
     /// An operator recovers the group, so a replica that doesn't open must do without what is damaged.
     GiveUp(Key),
+    /// The caller has led this term, and stands again once it has reopened its replica.
+    Returning(Key, u64),
 }
 
 /// What a damaged replica needs.
@@ -52,6 +54,11 @@ pub(super) enum Call {
     Fetch(Fetch),
     /// Appends an event to the list of pipelines.
     Publish(Bytes),
+    /// Asks the leader for the sequence after its last event, as soon as this follower falls behind. The appends
+    /// would tell too late, because they are what is slow.
+    WatchLag(ReplicaId),
+    /// Takes the vote of the server with this name, which is lost for good.
+    Remove(String),
 }
 
 #[derive(Debug, Serialize, Deserialize)]

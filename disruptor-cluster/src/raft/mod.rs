@@ -10,15 +10,17 @@
 //! | `machine`, `catch_up` | applies entries to the stream, and fetches what the log no longer has |
 //! | `checkpoint`, `store` | what a replica knows after a restart, and how its files are opened |
 //! | `heal`, `salvage` | repairs damaged files, and reads what is intact for another replica |
-//! | `world`, `tls`, `link`, `peers` | sockets, and the connections between nodes |
+//! | `world`, `tls`, `link`, `peers`, `addresses` | sockets, and the connections between nodes |
 //! | `identity` | tells a disk from a copy of it |
 //! | `network`, `respond` | the calls between replicas |
 //! | `group`, `replica`, `follower`, `leader`, `proposals`, `upkeep` | a replica's life |
 //! | `election`, `founding`, `voters`, `recovery` | when to ask openraft for an election or for other voters |
+//! | `lease` | whether a leader's stages may act, and its return after a change of settings |
 //! | `rivals` | notices a second history with a leader |
 //! | `registry` | the list of pipelines |
 //! | `node`, `embedded`, `settings` | what the groups share, and its blocking interface |
 
+mod addresses;
 mod catch_up;
 mod checkpoint;
 mod election;
@@ -29,6 +31,7 @@ mod group;
 mod heal;
 mod identity;
 mod leader;
+mod lease;
 mod link;
 mod log;
 mod machine;
@@ -55,6 +58,6 @@ mod wal;
 mod world;
 
 pub(crate) use embedded::Embedded;
-pub use recovery::Recovered;
+pub use recovery::{Recovered, RecoveryPlan, Survivor};
 pub use settings::RaftSettings;
 pub(crate) use types::Key;

@@ -13,8 +13,10 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::addresses::Learned;
 use super::group::Group;
 use super::identity::Identity;
+use super::lease::Returning;
 use super::link::unexpected;
 use super::message::{Call, Reply, Request, Standing};
 use super::peers::Peers;
@@ -48,6 +50,8 @@ pub(super) struct Node {
     pub(super) config: Arc<Config>,
     pub(super) identity: Identity,
     pub(super) peers: Peers,
+    pub(super) learned: Mutex<Learned>,
+    pub(super) returning: Mutex<BTreeMap<Key, Returning>>,
     pub(super) replicas: Mutex<BTreeMap<Key, Arc<Replica>>>,
     /// Also those of replicas that aren't open.
     pub(super) sites: Mutex<BTreeMap<Key, Weak<Site>>>,
@@ -94,14 +98,18 @@ impl Node {
         world: Arc<dyn World>,
         runtime: Handle,
     ) -> io::Result<(Arc<Self>, Replication)> {
+        let address = settings.peers[&settings.node].clone();
+        let learned = Learned::read(&settings.directory, &address);
         let node = Arc::new(Self {
-            address: settings.peers[&settings.node].clone(),
+            address,
             has_few_cores: world.has_few_cores(),
             identity: Identity::open(&settings.directory, &*world)?,
             settings,
             world,
             config: Arc::new(config()),
             peers: Peers::default(),
+            learned: Mutex::new(learned.clone()),
+            returning: Mutex::default(),
             replicas: Mutex::default(),
             sites: Mutex::default(),
             registry: Arc::default(),
@@ -113,7 +121,8 @@ impl Node {
             is_closed: watch::Sender::default(),
         });
         node.spawn(Arc::clone(&node).keep_accepting());
-        node.settings.peers.values().for_each(|address| node.add_address(address));
+        node.settings.peers.values().chain(learned.peers.values()).for_each(|it| node.add_address(it));
+        node.spawn(Arc::clone(&node).keep_learning());
         let this = Arc::clone(&node);
         node.spawn(async move { this.identity.keep_stamping(&this.world).await });
         node.spawn(Arc::clone(&node).settle_doubt());

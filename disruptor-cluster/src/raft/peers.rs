@@ -36,7 +36,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 /// A connection for bulk data decides no election, so it may be silent for longer.
 const BULK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long an address that isn't in the settings is dialled in vain.
+/// How long an address is dialled in vain, unless it is in the settings or belongs to a member.
 const ADDRESS_LIFETIME: Duration = Duration::from_secs(60);
 
 const DIAL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
@@ -61,7 +61,7 @@ pub(super) struct Peer {
     pub(super) member: Member,
     pub(super) url: String,
     pub(super) link: Arc<Link>,
-    address: String,
+    pub(super) address: String,
     /// The connection for snapshots, which would delay commits.
     bulk: tokio::sync::Mutex<Option<Arc<Link>>>,
 }
@@ -71,14 +71,16 @@ pub(super) struct Peers {
     /// By their addresses.
     pub(super) connected: watch::Sender<BTreeMap<String, Arc<Peer>>>,
     addresses: Mutex<BTreeMap<String, Address>>,
+    /// When a connection last ended.
+    pub(super) last_loss: Mutex<Option<Instant>>,
 }
 
 #[derive(Default)]
 struct Address {
     retry: Arc<Notify>,
     heard: Option<Instant>,
-    /// Why the node at this address can't be a peer, if waiting won't help.
-    refusal: Option<String>,
+    /// Why the last attempt to connect has failed.
+    failure: Option<io::Error>,
 }
 
 impl Peers {
@@ -92,9 +94,19 @@ impl Peers {
         by_disk.into_values().cloned().collect()
     }
 
+    pub(super) fn named(&self, name: &str) -> Option<Arc<Peer>> {
+        self.connected.borrow().values().find(|peer| peer.member.name == name).cloned()
+    }
+
+    /// Returns the failures that need an operator: a peer of another kind, or a name that doesn't resolve.
     pub(super) fn refusals(&self) -> Vec<String> {
+        self.failures(|error| matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::NotFound))
+    }
+
+    fn failures(&self, is_wanted: impl Fn(&io::Error) -> bool) -> Vec<String> {
         let describe = |(address, it): (&String, &Address)| {
-            Some(format!("the peer at {address}: {}", it.refusal.as_ref()?))
+            let error = it.failure.as_ref().filter(|error| is_wanted(error))?;
+            Some(format!("the peer at {address}: {error}"))
         };
         lock(&self.addresses).iter().filter_map(describe).collect()
     }
@@ -105,6 +117,13 @@ impl Peers {
 }
 
 impl Node {
+    /// Adds to a problem why this node lacks connections.
+    pub(super) fn with_causes(&self, problem: String) -> String {
+        let mut causes = Vec::from_iter(self.world.obstacle());
+        causes.extend(self.peers.failures(|_| true));
+        if causes.is_empty() { problem } else { format!("{problem} ({})", causes.join("; ")) }
+    }
+
     /// Keeps a connection to this address.
     pub(super) fn add_address(self: &Arc<Self>, address: &str) {
         let mut addresses = lock(&self.peers.addresses);
@@ -117,26 +136,24 @@ impl Node {
     async fn keep_dialling(self: Arc<Self>, address: String, retry: Arc<Notify>) {
         let is_configured = self.settings.peers.values().any(|known| *known == address);
         let (mut backoff, mut useful_at) = (DIAL_BACKOFF, Instant::now());
-        while is_configured || useful_at.elapsed() < ADDRESS_LIFETIME {
+        while is_configured || useful_at.elapsed() < ADDRESS_LIFETIME || self.has_member_at(&address) {
             match self.dial(&address, self.settings.lease).await {
                 Ok((socket, greeting)) => {
                     let (link, member) = (Arc::<Link>::default(), member(&greeting));
                     tracing::info!(node = self.settings.node, peer = member.name, "connected");
                     let (url, bulk) = (greeting.url.clone(), Default::default());
                     let peer = Peer { member, url, link: Arc::clone(&link), address: address.clone(), bulk };
-                    self.peers.update(&address, |it| it.refusal = None);
+                    self.peers.update(&address, |it| it.failure = None);
                     self.peers.connected.send_modify(|all| _ = all.insert(address.clone(), Arc::new(peer)));
                     let error = self
                         .run_link(&link, socket, &greeting, |number, reply| link.settle(number, reply))
                         .await;
                     self.peers.connected.send_modify(|all| _ = all.remove(&address));
+                    *lock(&self.peers.last_loss) = Some(Instant::now());
                     tracing::info!(node = self.settings.node, peer = greeting.name, %error, "disconnected");
                     (backoff, useful_at) = (DIAL_BACKOFF, Instant::now());
                 }
-                Err(error) => {
-                    let refusal = (error.kind() == ErrorKind::InvalidData).then(|| error.to_string());
-                    self.peers.update(&address, |it| it.refusal = refusal);
-                }
+                Err(error) => self.peers.update(&address, |it| it.failure = Some(error)),
             }
             let _ = timeout(backoff.next_delay(), retry.notified()).await;
         }
@@ -155,13 +172,15 @@ impl Node {
     }
 
     async fn dial(self: &Arc<Self>, address: &str, silence: Duration) -> io::Result<(Socket, Greeting)> {
+        let opening = self.world.dial(address).await?;
         let own = self.greeting(silence, false);
         let open = async {
-            let mut socket = self.world.dial(address).await?;
+            let mut socket = opening.await?;
             write_greeting(&mut socket, &own).await?;
             read_greeting(&mut socket).await.map(|greeting| (socket, greeting))
         };
-        let (socket, greeting) = timeout(OPEN_TIMEOUT, open).await??;
+        let silent = |_| io::Error::new(ErrorKind::TimedOut, "it doesn't respond");
+        let (socket, greeting) = timeout(OPEN_TIMEOUT, open).await.map_err(silent)??;
         self.check(&greeting)?;
         if greeting.is_outdated {
             self.identity.renew(own.lineage.disk);

@@ -9,6 +9,7 @@ use disruptor_engine::replica::NoteWatch;
 use openraft::impls::ProgressResponder;
 use openraft::raft::ClientWriteResult;
 use tokio::sync::{Notify, oneshot};
+use tokio::time::Instant;
 
 use super::replica::Replica;
 use super::types::{Ballot, Change, Events, Part, Types, Vote};
@@ -81,14 +82,17 @@ impl Replica {
     }
 
     async fn propose_events(&self, vote: Ballot) -> io::Result<()> {
-        let (mut flights, mut is_open, mut max_flights) = (VecDeque::new(), true, 1);
+        // Each with the time of its proposal.
+        let mut flights = VecDeque::<(Flight, Instant)>::new();
+        let (mut is_open, mut max_flights) = (true, 1);
         while is_open || !flights.is_empty() {
             let (has_flights, has_room) = (!flights.is_empty(), is_open && flights.len() < max_flights);
             tokio::select! {
                 biased;
-                landed = async { land(&mut flights[0]).await }, if has_flights => {
+                landed = async { land(&mut flights[0].0).await }, if has_flights => {
                     landed?;
-                    flights.pop_front();
+                    let (_, proposed) = flights.pop_front().expect("it has landed");
+                    self.renew_lease(proposed);
                     self.machine.wait_for_journal().await;
                 }
                 batches = self.machine.stream.take(), if has_room => {
@@ -96,7 +100,8 @@ impl Replica {
                     for batch in batches.into_iter().flatten() {
                         let change = Change::Events(Events(batch));
                         max_flights = if change.bytes() < BULK_BYTES { 1 } else { MAX_IN_FLIGHT_BATCHES };
-                        flights.push_back(self.propose(vote, change).await?);
+                        let proposed = Instant::now();
+                        flights.push_back((self.propose(vote, change).await?, proposed));
                     }
                 }
             }
@@ -164,7 +169,7 @@ impl Replica {
     }
 
     /// Returns the next multiple of the interval, so that the timers of all groups share a wake-up.
-    pub(super) fn next_turn(&self, interval: Duration) -> tokio::time::Instant {
+    pub(super) fn next_turn(&self, interval: Duration) -> Instant {
         let (now, millis) =
             (self.node.started.elapsed().as_millis() as u64, interval.as_millis().max(1) as u64);
         self.node.started + Duration::from_millis((now / millis + 1) * millis)

@@ -1,4 +1,7 @@
 //! After a majority is lost, or a disk was copied.
+//!
+//! A recovery begins by dividing the servers into lost ones and survivors. From then on, it fails if a survivor is
+//! silent, because that one may have the most events.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -6,10 +9,10 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use disruptor_engine::Sequence;
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::link::lost;
+use super::link::{decode_reply, lost};
 use super::message::{Call, Past, Reply, Request, Standing};
 use super::node::Node;
 use super::replica::{Order, Replica};
@@ -23,7 +26,16 @@ const ELECTION_TIME: Duration = Duration::from_secs(2);
 /// How long a recovery waits for damaged replicas to open.
 const HEALING_TIME: Duration = Duration::from_secs(10);
 
-const DOUBT_INTERVAL: Duration = Duration::from_millis(50);
+/// Unless the operator names the lost servers, they are those that have been silent for this long.
+const SILENCE_TIME: Duration = Duration::from_secs(10);
+
+/// How long a survivor has for a reply.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long the chosen replica has to begin its history.
+const LEADING_TIMEOUT: Duration = Duration::from_secs(10);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A stream that [`Cluster::recover`](crate::Cluster::recover) has continued.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,6 +47,30 @@ pub struct Recovered {
     pub node: String,
     /// The sequence after that replica's last event.
     pub next: Sequence,
+}
+
+/// What [`Cluster::recover_without`](crate::Cluster::recover_without) would do now.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RecoveryPlan {
+    /// The nodes that count as lost. Events that only they have would be dropped.
+    pub lost: Vec<String>,
+    /// The open replicas of the streams that have no leader.
+    pub survivors: Vec<Survivor>,
+}
+
+/// A surviving replica of a stream that has no leader.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Survivor {
+    /// The stream's name, which is empty for the list of pipelines.
+    pub name: String,
+    /// The node that has the replica.
+    pub node: String,
+    /// The sequence after the replica's last event.
+    pub next: Sequence,
+    /// Whether the stream would continue from this replica.
+    pub is_chosen: bool,
 }
 
 impl Standing {
@@ -73,19 +109,16 @@ impl Replica {
         self.order(Order::Reopen(Repair::Seed(History::begin(cluster, generation), term.unwrap_or(0))));
         Ok(())
     }
-
-    /// Returns all replicas of this cluster that respond, unless exactly one history has a leader.
-    async fn survivors(&self) -> Option<Vec<Standing>> {
-        let mut all = self.survey(false).await;
-        let own = self.standing();
-        all.retain(|it| {
-            it.history.zip(own.history).is_none_or(|(theirs, own)| theirs.cluster == own.cluster)
-        });
-        all.push(own);
-        let led: BTreeSet<_> = all.iter().filter(|it| it.is_leader).map(|it| it.history).collect();
-        (led.len() != 1).then_some(all)
-    }
 }
+
+/// Whether exactly one history has a leader.
+fn is_led(all: &[Standing]) -> bool {
+    let led: BTreeSet<_> = all.iter().filter(|it| it.is_leader).map(|it| it.history).collect();
+    led.len() == 1
+}
+
+/// The names of the other nodes that take part in a recovery.
+type Survivors = BTreeSet<String>;
 
 impl Site {
     /// Lets the replica do without what is damaged, if no other replica has it.
@@ -93,50 +126,165 @@ impl Site {
         *lock(&self.gives_up_until) = Some(Instant::now() + 2 * HEALING_TIME);
     }
 
-    async fn recover(&self) -> io::Result<Option<Recovered>> {
-        let is_led = match self.node.replica(&self.key) {
-            Ok(replica) => replica.survivors().await.is_none(),
-            Err(_) => self.node.survey(&self.key, None, false).await.iter().any(|it| it.is_leader),
-        };
-        if is_led {
+    /// Returns the open replicas of this cluster, including this one.
+    async fn open_replicas(&self, survivors: &Survivors) -> io::Result<Vec<Standing>> {
+        let request = Request::Group(self.key.clone(), None, Call::Survey { is_first: false });
+        let mut all = Vec::new();
+        for (_, reply) in self.node.ask_all(survivors, &request).await? {
+            if let Reply::Standing(standing) = reply {
+                all.push(*standing);
+            }
+        }
+        if let Ok(replica) = self.node.replica(&self.key) {
+            let own = replica.standing();
+            all.retain(|it| {
+                it.history.zip(own.history).is_none_or(|(theirs, own)| theirs.cluster == own.cluster)
+            });
+            all.push(own);
+        }
+        Ok(all)
+    }
+
+    /// Has the survivors open their replicas even if these are damaged, because they may still have the most.
+    async fn open_all_replicas(&self, survivors: &Survivors) -> io::Result<Vec<Standing>> {
+        self.let_give_up();
+        let told = self.node.ask_all(survivors, &Request::GiveUp(self.key.clone())).await?;
+        let mut holders: Vec<_> = told.into_iter().map(|(name, _)| name).collect();
+        holders.push(self.node.settings.node.clone());
+        let deadline = Instant::now() + HEALING_TIME;
+        sleep(ELECTION_TIME).await;
+        loop {
+            let all = self.open_replicas(survivors).await?;
+            let closed = holders.iter().find(|name| all.iter().all(|it| it.member.name != **name));
+            let Some(closed) = closed.filter(|_| !is_led(&all)) else { return Ok(all) };
+            if Instant::now() >= deadline {
+                return Err(io::Error::other(format!(
+                    "`{closed}` can't open its replica of {}, or belongs to another cluster; follow its alerts, or \
+                     count it as lost",
+                    self.key
+                )));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn recover(&self, survivors: &Survivors) -> io::Result<Option<Recovered>> {
+        if is_led(&self.open_replicas(survivors).await?) {
             return Ok(None);
         }
-        // A survivor that doesn't open may still have the most.
-        self.let_give_up();
-        let peers = self.node.peers.all();
-        let request = Request::GiveUp(self.key.clone());
-        let told =
-            join_all(peers.iter().map(|it| timeout(self.node.settings.lease, it.link.call(&request)))).await;
-        let replicas = 1 + told.iter().filter(|reply| matches!(reply, Ok(Ok(Reply::Done)))).count();
-        let started = Instant::now();
-        sleep(ELECTION_TIME).await;
-        while started.elapsed() < HEALING_TIME {
-            let others = self.node.survey(&self.key, None, false).await.len();
-            if self.node.replica(&self.key).is_ok() && others + 1 >= replicas {
-                break;
+        let all = self.open_all_replicas(survivors).await?;
+        if is_led(&all) {
+            return Ok(None);
+        }
+        let (this, best) = (self.node.replica(&self.key)?, best_survivor(&all).expect("this replica is one"));
+        if best.replica == this.id {
+            this.resolve().await?;
+        } else {
+            this.call(&*self.node.peers.get(best.member.disk)?, Call::Resolve).await?;
+        }
+        drop(this);
+        let generation = |it: &Standing| it.lineage().map(|history| history.generation);
+        let (name, replaced) = (&best.member.name, all.iter().map(generation).max().flatten());
+        let deadline = Instant::now() + LEADING_TIMEOUT;
+        while !self.open_replicas(survivors).await?.iter().any(|it| it.is_leader && generation(it) > replaced)
+        {
+            if Instant::now() >= deadline {
+                return Err(io::Error::other(format!(
+                    "`{name}` has the best replica of {}, but can't continue it; follow its alerts, and repeat this",
+                    self.key
+                )));
             }
-            sleep(DOUBT_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
         }
-        // The replica may have been opened again meanwhile.
-        let this = self.node.replica(&self.key)?;
-        let Some(all) = this.survivors().await else { return Ok(None) };
-        let best = best_survivor(&all).expect("this replica is one");
-        match best.replica == this.id {
-            true => this.resolve().await?,
-            false => drop(this.call(&*self.node.peers.get(best.member.disk)?, Call::Resolve).await?),
-        }
-        Ok(Some(Recovered { name: self.key.name.clone(), node: best.member.name.clone(), next: best.end }))
+        Ok(Some(Recovered { name: self.key.name.clone(), node: name.clone(), next: best.end }))
     }
 }
 
 impl Node {
-    pub(super) async fn recover(&self) -> io::Result<Vec<Recovered>> {
-        let sites: Vec<_> = lock(&self.sites).values().filter_map(Weak::upgrade).collect();
-        join_all(sites.iter().map(|site| site.recover()))
-            .await
-            .into_iter()
-            .filter_map(Result::transpose)
-            .collect()
+    /// Sends a request to each survivor, and returns the replies that aren't refusals.
+    async fn ask_all(&self, survivors: &Survivors, request: &Request) -> io::Result<Vec<(String, Reply)>> {
+        let ask = async |name: &String| {
+            let silent = || {
+                io::Error::other(format!(
+                    "`{name}` doesn't respond, and may have the most events; repeat this once it responds, or count \
+                     it as lost"
+                ))
+            };
+            let peer = self.peers.named(name).ok_or_else(silent)?;
+            let Ok(Ok(reply)) = timeout(REPLY_TIMEOUT, peer.link.call(request).raw()).await else {
+                return Err(silent());
+            };
+            Ok(decode_reply(&reply).ok().map(|reply| (name.clone(), reply)))
+        };
+        Ok(try_join_all(survivors.iter().map(ask)).await?.into_iter().flatten().collect())
+    }
+
+    /// Returns the names of the other nodes that may have data.
+    fn other_servers(&self) -> BTreeSet<String> {
+        let replicas: Vec<_> = lock(&self.replicas).values().cloned().collect();
+        let mut names = BTreeSet::new();
+        for members in replicas.iter().map(|replica| replica.members()) {
+            // A voter that is here may have been renamed.
+            let is_away = |disk| disk != self.identity.id() && self.peers.get(disk).is_err();
+            names.extend(members.voting().filter(|(_, it)| is_away(it.disk)).map(|(_, it)| it.name.clone()));
+        }
+        if self.cluster_id().is_none() {
+            names.extend(self.settings.peers.keys().cloned());
+        }
+        names.extend(self.peers.all().iter().map(|peer| peer.member.name.clone()));
+        names.remove(&self.settings.node);
+        names
+    }
+
+    /// Waits until it is clear which nodes have been silent for [`SILENCE_TIME`].
+    async fn find_lost(&self) -> Vec<String> {
+        let deadline = lock(&self.peers.last_loss).unwrap_or(self.started) + SILENCE_TIME;
+        let mut silent = self.other_servers();
+        loop {
+            silent.retain(|name| self.peers.named(name).is_none());
+            if silent.is_empty() || Instant::now() >= deadline {
+                return silent.into_iter().collect();
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns the lost nodes, and the others.
+    async fn divide(&self, lost: Option<&[String]>) -> (Vec<String>, Survivors) {
+        let lost = match lost {
+            Some(named) => named.to_vec(),
+            None => self.find_lost().await,
+        };
+        let mut survivors = self.other_servers();
+        survivors.retain(|name| !lost.contains(name));
+        (lost, survivors)
+    }
+
+    fn all_sites(&self) -> Vec<Arc<Site>> {
+        lock(&self.sites).values().filter_map(Weak::upgrade).collect()
+    }
+
+    pub(super) async fn plan_recovery(&self, lost: Option<&[String]>) -> io::Result<RecoveryPlan> {
+        let (lost, survivors) = self.divide(lost).await;
+        let mut plan = RecoveryPlan { lost, survivors: Vec::new() };
+        for site in self.all_sites() {
+            let all = site.open_replicas(&survivors).await?;
+            let Some(best) = best_survivor(&all).filter(|_| !is_led(&all)) else { continue };
+            plan.survivors.extend(all.iter().map(|it| Survivor {
+                name: site.key.name.clone(),
+                node: it.member.name.clone(),
+                next: it.end,
+                is_chosen: it.replica == best.replica,
+            }));
+        }
+        Ok(plan)
+    }
+
+    pub(super) async fn recover(&self, lost: Option<&[String]>) -> io::Result<Vec<Recovered>> {
+        let (_, survivors) = self.divide(lost).await;
+        let sites = self.all_sites();
+        let results = join_all(sites.iter().map(|site| site.recover(&survivors))).await;
+        results.into_iter().filter_map(Result::transpose).collect()
     }
 
     /// Decides whether a copied disk keeps its votes. It gives them up if the others can do without them. It
@@ -144,7 +292,7 @@ impl Node {
     pub(super) async fn settle_doubt(self: Arc<Self>) {
         let (disk, mut vouched_since) = (self.identity.id(), None);
         while self.identity.is_in_doubt() {
-            sleep(DOUBT_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
             let Ok(registry) = self.replica(&Key::REGISTRY) else { continue };
             if registry.survey(false).await.iter().any(|it| it.is_leader) {
                 return self.identity.renew(disk);

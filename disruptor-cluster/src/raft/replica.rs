@@ -78,6 +78,8 @@ pub(super) struct Replica {
     pub(super) node: Arc<Node>,
     pub(super) key: Key,
     pub(super) id: ReplicaId,
+    /// The disk's id when this run began.
+    pub(super) disk: DiskId,
     pub(super) past: Past,
     /// What a recovery would get from a former log.
     pub(super) salvaged: Option<SalvagedEnd>,
@@ -95,6 +97,8 @@ pub(super) struct Replica {
     pub(super) is_serving: watch::Sender<Option<bool>>,
     pub(super) watchers: Watchers,
     pub(super) rival: Mutex<Option<Rival>>,
+    /// Until when the stages of this leader may act.
+    pub(super) lease_end: Mutex<Instant>,
 }
 
 impl Replica {
@@ -142,6 +146,10 @@ impl Replica {
     /// Whether the replica must stay out of Raft, because its disk may have forgotten something. A sole voter
     /// has nobody to mislead, unless peers have joined it since the copy was made.
     pub(super) fn is_in_doubt(&self) -> bool {
+        // The disk has given up its id, and this run is about to end. The replica's id may be its original's.
+        if self.disk != self.node.identity.id() {
+            return true;
+        }
         let is_alone = || self.node.settings.peers.len() == 1 || *lock(&self.node.identity.has_lost_peers);
         self.node.identity.is_in_doubt() && !(is_alone() && self.members().is_majority(|id| id == self.id))
     }

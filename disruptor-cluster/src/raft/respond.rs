@@ -2,6 +2,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use openraft::ReadPolicy;
@@ -15,7 +16,7 @@ use super::message::{Call, Protocol, Reply, Report, Request, View};
 use super::node::Node;
 use super::replica::{Order, Replica, SUPERSEDED, Watcher};
 use super::store::Repair;
-use super::types::{History, Key, Member};
+use super::types::{History, Key, Member, ReplicaId};
 use crate::lock::lock;
 
 /// A follower takes no more entries while this many committed bytes wait to be applied.
@@ -24,6 +25,9 @@ const MAX_UNAPPLIED_BYTES: u64 = 64 << 20;
 /// The same for events that a full disk doesn't take. Up to here, progress still arrives, which lets
 /// retention make room.
 const MAX_UNSTORED_BYTES: usize = 4 << 20;
+
+/// A follower that lacks a committed entry for this long is told where the leader's events end.
+const LAG_INTERVAL: Duration = Duration::from_millis(250);
 
 fn refusal(error: impl ToString) -> Reply {
     Reply::Refused(error.to_string())
@@ -62,6 +66,10 @@ pub(super) async fn respond(
             site.let_give_up();
             Reply::Done
         }),
+        Ok(Request::Returning(key, term)) => {
+            node.expect_return(key, caller.disk, term);
+            Reply::Done
+        }
         Ok(Request::Group(key, history, call)) => match (node.replica(&key), call) {
             (Err(error), _) => refusal(error),
             (Ok(replica), call) => match (replica.admit(history, &call), call) {
@@ -124,6 +132,8 @@ impl Replica {
             }
             Call::Resolve => Box::pin(self.resolve()).await.map(|()| Reply::Done)?,
             Call::Publish(event) => Reply::Sequence(Box::pin(self.node.registry.publish(&event)).await?),
+            Call::WatchLag(follower) => Box::pin(self.hold_lag_watch(follower)).await?,
+            Call::Remove(name) => Box::pin(self.remove_voter(&name)).await?,
             Call::Fetch(fetch) => self.machine.unblock(|machine| machine.fetch(fetch)).await?,
         })
     }
@@ -205,6 +215,25 @@ impl Replica {
         })
     }
 
+    async fn hold_lag_watch(&self, follower: ReplicaId) -> io::Result<Reply> {
+        let (mut applied, mut serving) = (self.machine.next.subscribe(), self.is_serving.subscribe());
+        while self.leading().is_some() {
+            applied.mark_unchanged();
+            let committed = next_index(self.machine.log.state().committed);
+            tokio::time::sleep(LAG_INTERVAL).await;
+            if self.matched().get(&follower).is_none_or(|next| *next < committed) {
+                return Ok(Reply::Sequence(self.machine.stream.committed()));
+            }
+            tokio::select! {
+                biased;
+                _ = serving.wait_for(Option::is_none) => {}
+                () = self.wait_until(|| self.leading().is_none()) => {}
+                _ = applied.changed() => {}
+            }
+        }
+        Err(not_leader())
+    }
+
     /// Counts the caller as a follower, until the view differs from the one that it knows.
     async fn hold_watch(&self, caller: &Member, report: Report, known: Option<View>) -> io::Result<Reply> {
         /// Also runs when the connection fails.
@@ -223,6 +252,10 @@ impl Replica {
         }
 
         let (vote, id, call) = (self.leading().ok_or_else(not_leader)?, report.replica, fastrand::u64(..));
+        // A replica's id never moves to another disk, so the caller is a copy of that member.
+        if self.members().all.get(&id).is_some_and(|member| member.disk != caller.disk) {
+            return Err(io::Error::other("another server has this replica's id"));
+        }
         self.watchers.send_modify(|all| {
             // A replica that has taken a new id keeps its connection, so its earlier call would never end.
             all.retain(|_, it| it.member.disk != caller.disk);

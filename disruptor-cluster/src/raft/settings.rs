@@ -1,12 +1,19 @@
 //! The settings of a node that replicates by Raft.
 
 use std::collections::BTreeMap;
-use std::net::{SocketAddr, ToSocketAddrs};
+use std::io::ErrorKind;
+use std::net::{SocketAddr, ToSocketAddrs, UdpSocket};
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::membership::Secret;
 use crate::{Error, Settings};
+
+const LOOKUP_INTERVAL: Duration = Duration::from_millis(250);
+
+fn wrong(setting: &'static str, value: &str, remedy: &'static str) -> Error {
+    Error::Setting { setting, value: value.to_owned(), remedy }
+}
 
 /// The settings of a node that replicates by Raft.
 #[derive(Clone, Debug)]
@@ -55,13 +62,11 @@ impl RaftSettings {
         }
     }
 
-    /// Checks the settings, and resolves this node's address in [`peers`](Self::peers).
+    /// Checks the settings, without looking up any name.
     ///
     /// # Errors
     /// Returns [`Error::Setting`] for an invalid setting.
-    pub fn address(&self) -> Result<SocketAddr, Error> {
-        let wrong =
-            |setting, value: &str, remedy| Error::Setting { setting, value: value.to_owned(), remedy };
+    pub fn check(&self) -> Result<(), Error> {
         self.common().check()?;
         for (name, address) in &self.peers {
             let peer = format!("{name}={address}");
@@ -88,24 +93,72 @@ impl RaftSettings {
                 ));
             }
         }
-        let own = self
-            .peers
-            .get(&self.node)
-            .ok_or_else(|| wrong("node", &self.node, "use one of the names in `peers`"))?;
+        if !self.peers.contains_key(&self.node) {
+            return Err(wrong("node", &self.node, "use one of the names in `peers`"));
+        }
+        let literal = self.peers.values().filter_map(|address| address.parse::<SocketAddr>().ok());
+        literal.chain(self.bind).try_for_each(|address| self.check_protected(address))
+    }
+
+    fn check_protected(&self, address: SocketAddr) -> Result<(), Error> {
+        if address.ip().is_loopback() || !self.secrets.is_empty() {
+            return Ok(());
+        }
+        Err(wrong("peers", &address.to_string(), "beyond loopback, give all nodes the same `secrets`"))
+    }
+
+    /// Checks the settings, and resolves this node's address in [`peers`](Self::peers).
+    ///
+    /// # Errors
+    /// Returns [`Error::Setting`] for an invalid setting.
+    pub fn address(&self) -> Result<SocketAddr, Error> {
+        self.check()?;
+        let address = self.look_up()?;
+        self.check_protected(address).map(|()| address)
+    }
+
+    /// Like [`address`](Self::address), but waits for at most `limit` while this node's name doesn't resolve, or
+    /// still resolves to another machine. An orchestrator publishes a name only after it has started the node.
+    /// `on_wait` gets the reason for each further attempt.
+    ///
+    /// # Errors
+    /// As [`address`](Self::address).
+    pub fn wait_for_address(
+        &self,
+        limit: Duration,
+        mut on_wait: impl FnMut(&Error),
+    ) -> Result<SocketAddr, Error> {
+        self.check()?;
+        let started = Instant::now();
+        loop {
+            match self.look_up().and_then(|address| self.check_local(address).map(|()| address)) {
+                Ok(address) => return self.check_protected(address).map(|()| address),
+                Err(error) if started.elapsed() >= limit => return Err(error),
+                Err(error) => on_wait(&error),
+            }
+            std::thread::sleep(LOOKUP_INTERVAL);
+        }
+    }
+
+    fn look_up(&self) -> Result<SocketAddr, Error> {
+        let own = &self.peers[&self.node];
         let mut found: Vec<_> = own.to_socket_addrs().into_iter().flatten().collect();
         // Gossip uses one address family, so all nodes must choose alike.
         found.sort_by_key(SocketAddr::is_ipv6);
-        let address = *found.first().ok_or_else(|| wrong("peers", own, "use a host name that resolves"))?;
-        let literal = self.peers.values().filter_map(|address| address.parse::<SocketAddr>().ok());
-        match literal
-            .chain([address])
-            .chain(self.bind)
-            .find(|it| !it.ip().is_loopback() && self.secrets.is_empty())
-        {
-            Some(open) => {
-                Err(wrong("peers", &open.to_string(), "beyond loopback, give all nodes the same `secrets`"))
+        found.first().copied().ok_or_else(|| wrong("peers", own, "use a host name that resolves"))
+    }
+
+    /// Fails if the node would listen on the address of its name, and this machine doesn't have that.
+    fn check_local(&self, address: SocketAddr) -> Result<(), Error> {
+        let own = &self.peers[&self.node];
+        if self.bind.is_some() || own.parse::<SocketAddr>().is_ok() {
+            return Ok(());
+        }
+        match UdpSocket::bind(address) {
+            Err(error) if error.kind() == ErrorKind::AddrNotAvailable => {
+                Err(wrong("peers", own, "use a host name that resolves to an address of this machine"))
             }
-            None => Ok(address),
+            _ => Ok(()),
         }
     }
 

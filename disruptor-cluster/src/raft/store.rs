@@ -22,7 +22,7 @@ use super::machine::{Machine, Shared, State};
 use super::message::Past;
 use super::node::Node;
 use super::salvage::SalvagedEnd;
-use super::types::{Applied, Ballot, History, Id, Key, Members, ReplicaId};
+use super::types::{Applied, Ballot, DiskId, History, Id, Key, Members, ReplicaId};
 use crate::lock::lock;
 use crate::replication::checkpoint::{NatsCheckpoint, RAFT_DIRECTORY};
 use crate::replication::{REPLICATE, move_aside};
@@ -64,6 +64,8 @@ pub(super) struct Store {
     pub(super) machine: Machine,
     pub(super) notes: NoteWatch,
     pub(super) replica: ReplicaId,
+    /// The disk's id, to which the replica's id belongs.
+    pub(super) disk: DiskId,
     pub(super) past: Past,
     pub(super) salvaged: Option<SalvagedEnd>,
 }
@@ -208,7 +210,7 @@ impl Site {
         machine.stream.close_files_if_idle();
         let past =
             if let Past::Nats(rank) = past { Past::Nats(rank.ending_at(stream.committed())) } else { past };
-        Ok(Store { stream, machine, notes, replica, past, salvaged: salvaged.map(|it| it.end) })
+        Ok(Store { stream, machine, notes, replica, disk, past, salvaged: salvaged.map(|it| it.end) })
     }
 
     fn open_stream(&self) -> io::Result<Stream> {

@@ -50,6 +50,16 @@ impl Key {
     }
 }
 
+impl fmt::Display for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if *self == Self::REGISTRY {
+            f.write_str("the list of pipelines")
+        } else {
+            write!(f, "`{}`", self.name)
+        }
+    }
+}
+
 /// Where a replica is.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Member {

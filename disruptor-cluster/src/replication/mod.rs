@@ -205,7 +205,8 @@ impl Status {
 #[non_exhaustive]
 pub struct Details {
     /// The voting nodes. Under [`Quorum`](Consistency::Quorum), an event is committed once a majority of them
-    /// have it on disk. A replica becomes a voter when it has caught up.
+    /// have it on disk. A replica becomes a voter when it has caught up. On Raft, this has only committed voters, and
+    /// omits a node that is known to have lost its replica.
     pub voters: Vec<String>,
     /// How many changes of leader this node has seen, including its own takeovers.
     pub failovers: u64,
@@ -303,6 +304,8 @@ pub(crate) enum Command {
     Promote(Duration),
     /// Hand over, and stop within this time.
     Stop(Duration),
+    /// Like `Stop`, but without a handover, because the replica is about to start again.
+    Restart(Duration),
     /// Like `Stop`, and also leave the voters.
     Leave(Duration),
     /// Become the leader with this replica's history, regardless of the other replicas' histories.
@@ -490,6 +493,14 @@ impl Replication {
     #[must_use]
     pub fn stop(self, limit: Duration) -> bool {
         self.end(Command::Stop(limit), limit)
+    }
+
+    /// Like [`stop`](Self::stop), for a replica that you [start](Self::start) again at once with other options. On
+    /// Raft, a leader doesn't hand over, and the other nodes wait up to 5 s for its return.
+    #[must_use]
+    pub fn stop_for_restart(self, limit: Duration) -> bool {
+        let is_raft = self.renewed.is_none();
+        self.end(if is_raft { Command::Restart(limit) } else { Command::Stop(limit) }, limit)
     }
 
     /// Like [`stop`](Self::stop), without blocking the thread.

@@ -225,7 +225,7 @@ impl Node {
             Some(Command::Resolve) => self.resolves_until = Some(until(RESOLVE_TIMEOUT)),
             // The checkpoint is the only such file, and a change of the log rewrites it.
             Some(Command::Scrub) => {}
-            Some(Command::Stop(_)) | None => return true,
+            Some(Command::Stop(_) | Command::Restart(_)) | None => return true,
         }
         false
     }

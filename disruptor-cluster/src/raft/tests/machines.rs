@@ -118,11 +118,11 @@ impl Network {
 }
 
 impl World for Machine {
-    fn dial(&self, address: &str) -> Opening {
+    fn dial<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Opening>> {
         let (network, mut is_on) = (Arc::clone(&self.network), self.is_on.subscribe());
         let (there, back) =
             ((self.address.clone(), address.to_owned()), (address.to_owned(), self.address.clone()));
-        Box::pin(async move {
+        let open: Opening = Box::pin(async move {
             let peer = lock(&network.listeners).get(&there.1).cloned();
             let peer = peer
                 .filter(|it| *it.is_on.borrow() && *is_on.borrow())
@@ -140,7 +140,8 @@ impl World for Machine {
                 }
             });
             Ok(Box::new(socket) as Socket)
-        })
+        });
+        std::future::ready(Ok(open)).boxed()
     }
 
     fn accept(&self) -> BoxFuture<'_, io::Result<Opening>> {

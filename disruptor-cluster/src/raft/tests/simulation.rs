@@ -355,13 +355,13 @@ fn a_second_cluster_and_a_second_recovery_take_no_events_once_they_meet_the_firs
         servers.rest(Duration::from_secs(5)).await;
         assert!(problem(servers, "a").is_some_and(|it| it.contains("belongs to another cluster")));
         assert!(!servers.takes_events("a") && servers.takes_events(&servers.leader_among(&["b", "c"])));
-        assert!(servers.running["a"].node.recover().await.expect("it is harmless").is_empty());
+        assert!(servers.running["a"].node.recover(None).await.expect("it is harmless").is_empty());
 
         servers.crash("a");
         isolate(servers, "b", 3);
         servers.rest(Duration::from_secs(3)).await;
         for name in ["b", "c"] {
-            servers.running[name].node.recover().await.expect("recovered");
+            servers.running[name].node.recover(None).await.expect("recovered");
         }
         servers.rest(Duration::from_secs(1)).await;
         servers.network.weather.send_replace(Default::default());
@@ -370,7 +370,7 @@ fn a_second_cluster_and_a_second_recovery_take_no_events_once_they_meet_the_firs
             assert!(problem(servers, name).is_some_and(|it| it.contains("recovered separately")));
             assert!(!servers.takes_events(name));
         }
-        assert_eq!(servers.running["b"].node.recover().await.expect("recovered").len(), 2);
+        assert_eq!(servers.running["b"].node.recover(None).await.expect("recovered").len(), 2);
         servers.rest(Duration::from_secs(3)).await;
         servers.is_split = false;
     });
@@ -382,7 +382,10 @@ fn the_list_has_changed_its_voters_when_a_pipeline_shows_the_change() {
         for (old, new, seed) in [("a", "d", "b"), ("b", "e", "d"), ("c", "f", "e")] {
             servers.crash(old);
             servers.work(millis(50..100)).await;
-            assert!(servers.running[seed].node.check_leave().is_err(), "one of two voters would remain");
+            assert!(
+                servers.running[seed].node.check_leave().await.is_err(),
+                "one of two voters would remain"
+            );
             let disk = servers.empty_disk();
             servers.start(new, &[seed], disk);
             let names: Vec<_> = servers.running.keys().cloned().collect();
@@ -393,7 +396,7 @@ fn the_list_has_changed_its_voters_when_a_pipeline_shows_the_change() {
                 assert!(turn < 1000, "`{new}` doesn't replace `{old}`");
                 servers.work(millis(1..2)).await;
             }
-            servers.running[new].node.check_leave().expect("two voters would remain");
+            servers.running[new].node.check_leave().await.expect("two voters would remain");
         }
     });
 }
@@ -411,7 +414,7 @@ fn a_survivor_recovers_alone_and_new_servers_join_it() {
         servers.work(Duration::from_secs(4)).await;
         assert_eq!(servers.leader(), None, "empty disks don't make a majority");
         let node = servers.running[lost().next().expect("two are lost")].node.clone();
-        let recovered = node.recover().await.expect("recovered");
+        let recovered = node.recover(None).await.expect("recovered");
         assert_eq!(recovered.iter().map(|it| &it.node).collect::<Vec<_>>(), [&survivor; 2]);
     });
 }

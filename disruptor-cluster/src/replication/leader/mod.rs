@@ -333,7 +333,9 @@ impl Leading<'_> {
                 // Commands that arrive at the end of a handover stay queued until this node is a standby.
                 command = self.node.commands.recv(), if !hands_over => match command {
                     Some(Command::Promote(_) | Command::Scrub) => {}
-                    Some(Command::Stop(limit)) => self.begin_end(None, limit, Next::Stop),
+                    Some(Command::Stop(limit) | Command::Restart(limit)) => {
+                        self.begin_end(None, limit, Next::Stop);
+                    }
                     Some(Command::Leave(limit)) => {
                         self.node.handle_command(command);
                         self.begin_end(None, limit, Next::Open);
