@@ -160,6 +160,45 @@ pub struct Migration {
     pub dry_run: bool,
 }
 
+/// A request to recover from the loss of a majority.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct LostServers {
+    /// The servers that are lost for good. Every other server must respond. The default is those that have been
+    /// silent for 10 s.
+    pub lost: Option<Vec<String>>,
+}
+
+/// What a recovery would do.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[non_exhaustive]
+pub struct RecoveryPlan {
+    /// The servers that count as lost. Events that only they have would be dropped.
+    pub lost: Vec<String>,
+    /// The server whose pipeline list would be chosen, if the list has no leader.
+    pub list: Option<String>,
+    /// The surviving replicas of the pipelines that have no leader.
+    pub replicas: Vec<SurvivingReplica>,
+}
+
+/// A surviving replica of a pipeline that has no leader.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[non_exhaustive]
+pub struct SurvivingReplica {
+    /// The pipeline's name.
+    pub pipeline: String,
+    /// The server that has the replica.
+    pub node: String,
+    /// The sequence after the replica's last event.
+    pub next: i64,
+    /// Whether the pipeline would continue from this replica.
+    pub chosen: bool,
+}
+
 /// What was recovered after the loss of a majority.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]

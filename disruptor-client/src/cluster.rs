@@ -2,12 +2,15 @@
 
 use std::time::Duration;
 
-use disruptor_api::{ClusterDetails, ClusterRecovery, Migration, Seed, build};
+use disruptor_api::{ClusterDetails, ClusterRecovery, LostServers, Migration, RecoveryPlan, Seed, build};
 
 use crate::client::Client;
 use crate::error::Error;
 use crate::http::Call;
 use crate::pipeline::Pipeline;
+
+/// A recovery waits for silent servers, for damaged replicas, and for the new leaders.
+const RECOVERY_TIME: Duration = Duration::from_secs(90);
 
 impl Client {
     /// Returns the servers and the replicated pipelines of the cluster.
@@ -26,6 +29,11 @@ impl Client {
         self.http.json(&Call::new("POST /api/v1/cluster/leave", &[]))
     }
 
+    /// Takes the votes of a server that is lost for good, and won't be replaced.
+    pub fn remove_cluster_member(&self, node: &str) -> Result<ClusterDetails, Error> {
+        self.http.json(&Call::new("DELETE /api/v1/cluster/members/{node}", &[node]))
+    }
+
     /// Moves this server from NATS to Raft. Send the same migration to every server. Replicated pipelines pause
     /// until the last one has moved.
     pub fn migrate_cluster(&self, migration: &Migration) -> Result<ClusterDetails, Error> {
@@ -36,10 +44,28 @@ impl Client {
     }
 
     /// After a majority of the servers is lost for good, continues each pipeline from its best surviving
-    /// replica. Acknowledged events that only the lost servers had are dropped.
+    /// replica. Acknowledged events that only the lost servers had are dropped. A server counts as lost once it has
+    /// been silent for 10 s.
     pub fn recover_cluster(&self) -> Result<ClusterRecovery, Error> {
         let mut call = Call::new("POST /api/v1/cluster/recover", &[]);
-        call.extra_time = Duration::from_secs(30);
+        call.extra_time = RECOVERY_TIME;
+        self.http.json(&call)
+    }
+
+    /// Like [`recover_cluster`](Self::recover_cluster), but fails if a server other than these doesn't respond.
+    pub fn recover_cluster_without(&self, lost: &[String]) -> Result<ClusterRecovery, Error> {
+        let body =
+            serde_json::to_vec(&build!(LostServers { lost: Some(lost.to_vec()) })).map_err(Error::data)?;
+        let mut call = Call::new("POST /api/v1/cluster/recover", &[]).body("application/json", &body);
+        call.extra_time = RECOVERY_TIME;
+        self.http.json(&call)
+    }
+
+    /// Returns what a recovery would do, and changes nothing. If `lost` is empty, the server finds the lost ones.
+    pub fn recovery_plan(&self, lost: &[String]) -> Result<RecoveryPlan, Error> {
+        let lost = (!lost.is_empty()).then(|| lost.join(","));
+        let mut call = Call::new("GET /api/v1/cluster/recover", &[]).query(&[("lost", lost)]);
+        call.extra_time = RECOVERY_TIME;
         self.http.json(&call)
     }
 }

@@ -13,6 +13,11 @@ impl Client {
         self.read_health(&Call::new("GET /health", &[]))
     }
 
+    /// Checks only that the server responds, even if it accepts no events. This needs no token.
+    pub fn ping(&self) -> Result<(), Error> {
+        self.http.fetch(&Call::new("GET /health/live", &[])).map(drop)
+    }
+
     /// Returns the metrics of the server and all pipelines, in the text format of Prometheus.
     pub fn metrics(&self) -> Result<String, Error> {
         self.http.fetch(&Call::new("GET /metrics", &[]))

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Instant;
 
+use disruptor_api::Defaults;
 use disruptor_engine::memory::Budget;
 use tokio::sync::{Semaphore, watch};
 
@@ -49,6 +50,8 @@ pub(crate) struct Policy {
     settings: Settings,
     pub(crate) grants: Vec<Arc<Grant>>,
     pub(crate) ticket_keys: TicketKeys,
+    /// For pipelines that clients create.
+    pub(crate) defaults: Defaults,
 }
 
 impl Policy {
@@ -58,6 +61,7 @@ impl Policy {
             settings: settings.clone(),
             grants: options.grants.iter().cloned().map(Arc::new).collect(),
             ticket_keys: TicketKeys::new(options.ticket_secret.as_ref(), cluster_secrets, data),
+            defaults: options.defaults.clone(),
         }
     }
 

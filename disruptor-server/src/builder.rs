@@ -25,6 +25,7 @@ pub struct Builder {
     pub(crate) tokens: Vec<Grant>,
     pub(crate) origins: Vec<String>,
     pub(crate) pipelines: Vec<Definition>,
+    pub(crate) streams: Vec<String>,
     pub(crate) kinds: StageKinds,
     pub(crate) services: Vec<(String, Arc<dyn Backend>)>,
     pub(crate) embedded: Embedded,
@@ -46,6 +47,7 @@ impl Default for Builder {
             tokens: Vec::new(),
             origins: Vec::new(),
             pipelines: Vec::new(),
+            streams: Vec::new(),
             kinds: StageKinds::default(),
             services: Vec::new(),
             embedded: Embedded::default(),
@@ -81,6 +83,13 @@ impl Builder {
     /// it doesn't exist.
     pub fn definition(mut self, definition: Definition) -> Self {
         self.pipelines.push(definition);
+        self
+    }
+
+    /// Adds a pipeline that has only a name, as `disruptor serve NAME` does. On a server with peers, it is
+    /// replicated, so that all servers share it.
+    pub fn stream(mut self, name: impl Into<String>) -> Self {
+        self.streams.push(name.into());
         self
     }
 

@@ -5,7 +5,7 @@ mod badbatch;
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use disruptor_api::{Defaults, Definition, Problem, renamed};
+use disruptor_api::{Defaults, Definition, Problem, build, renamed};
 use disruptor_engine::config::Document;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -186,12 +186,17 @@ impl Config {
     }
 
     fn read(mut document: Document, kinds: &mut StageKinds) -> Result<Self, Error> {
+        let has_badbatch_defaults = badbatch::has_defaults(&document);
         for warning in translate_badbatch(&mut document)? {
             log(format_args!("warning: {warning}"));
         }
         let file: ConfigFile = document.get()?;
         let (server, options, cluster_options) = file.server.split();
         let mut config = Self { server, options, cluster_options, pipelines: Vec::new() };
+        if has_badbatch_defaults {
+            let Defaults { size, producers, wait_strategy, .. } = file.defaults;
+            config.options.defaults = build!(Defaults { size, producers, wait_strategy });
+        }
         let mut problems = Vec::new();
         let mut add = |found: Vec<Problem>, place: &str| {
             problems.extend(found.into_iter().map(|problem| problem.within(place)));
@@ -199,6 +204,10 @@ impl Config {
         add(crate::memory::check(config.options.memory).into_iter().collect(), "/server/memory");
         add(crate::auth::check_scopes(&config.options.grants), "/server/tokens");
         add(crate::tickets::check_secret(config.options.ticket_secret.as_ref()), "/server/ticket_secret");
+        if file.pipelines.is_empty() {
+            let new = Definition::new("new").with_defaults(&config.options.defaults);
+            add(crate::pipeline::own_problems(&new), "/defaults");
+        }
         add(kinds.permit(&file.allow).err().unwrap_or_default(), "/allow");
         for (index, definition) in file.pipelines.into_iter().enumerate() {
             let definition = definition.with_defaults(&file.defaults);

@@ -3,9 +3,14 @@
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use disruptor_decode::Part;
 use disruptor_engine::{CommitError, Message, PublishError, Publisher, Sequence};
+
+/// Stages and inputs store their positions well within this time. After a crash before that, they publish the
+/// events again, and the pipeline must still know their ids.
+const RESEND_TIME: Duration = Duration::from_secs(5);
 
 /// Returns decoded events as messages.
 #[inline]
@@ -122,6 +127,7 @@ impl Inlet {
         messages: impl IntoIterator<Item = Message<'a>>,
     ) -> Result<Sequence, InletError> {
         let _turn = self.turns.take().ok_or(InletError::Busy)?;
+        self.publisher.hold_retention(RESEND_TIME);
         let published = self.publisher.publish_batch(messages);
         // The inlet may be unused for a long time, and must not keep the queue of an idle pipeline in memory.
         self.publisher.detach();

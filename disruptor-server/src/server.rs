@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
-use disruptor_api::{Definition, Problem, build};
+use disruptor_api::{Consistency, Definition, Problem, build};
 use disruptor_cluster::{outside_runtime, unblock};
 use disruptor_engine::IdlePolicy;
 use disruptor_engine::config::Document;
@@ -26,7 +26,7 @@ use crate::observe::{Observer, Watch};
 use crate::pipeline::{Pipeline, StageKinds, read_definition};
 use crate::pipelines::{Created, Opener, Pipelines, Refusal};
 use crate::services::{Services, outputs_name};
-use crate::settings::ADDRESS;
+use crate::settings::{ADDRESS, with_scheme};
 use crate::signals::{Request, Signals};
 use crate::traces::Traces;
 use crate::util::log;
@@ -80,14 +80,29 @@ impl fmt::Debug for Server {
 }
 
 impl Builder {
-    /// Checks the configuration without starting a server.
+    /// Checks the configuration without starting a server, and without looking up any host name.
     ///
     /// # Errors
     /// Returns [`Error::Config`] with every error, its location and a hint.
     pub fn check(&self) -> Result<(), Error> {
         let mut builder = self.clone();
         builder.kinds.services = Services::new(&self.services)?;
-        read_config(&builder).map(drop)
+        let (config, _) = read_config(&builder)?;
+        let mut problems = Vec::new();
+        let address = self.address.as_ref().or(config.server.bind.as_ref());
+        problems.extend(address.and_then(|it| check_address(it, &config)).map(|it| it.at("/server/bind")));
+        if let Err(error) = tls::acceptor(config.server.tls.as_ref()) {
+            problems.push(Problem::new(error.to_string()).at("/server/tls"));
+        }
+        if let Some(cluster) = &config.server.cluster {
+            let found = cluster.check(&config.cluster_options);
+            problems.extend(found.into_iter().map(|problem| problem.within("/server/cluster")));
+        }
+        match &self.config {
+            _ if problems.is_empty() => Ok(()),
+            Some(path) => Err(Document::open(path)?.place_all(problems).into()),
+            None => Err(problems.into()),
+        }
     }
 
     /// Starts the server on threads of its own, and blocks until its pipelines can be used. A server with
@@ -167,7 +182,7 @@ impl Server {
             Some(settings) => {
                 pipelines.find_replicas();
                 let scheme = if config.server.tls.is_some() { "https" } else { "http" };
-                let url = settings.url.clone().unwrap_or_else(|| format!("{scheme}://{local}"));
+                let url = with_scheme(&settings.url.clone().unwrap_or_else(|| local.to_string()), scheme);
                 Some(Cluster::start(settings, &config.cluster_options, &url, Arc::clone(&pipelines))?)
             }
             None => None,
@@ -175,10 +190,16 @@ impl Server {
         let observer =
             Observer::open(Arc::clone(&pipelines), cluster.clone(), std::mem::take(&mut builder.embedded));
         observer.scrubs.configure(config.options.scrub);
+        let observer = Arc::new(observer);
+        if let Some(cluster) = &cluster {
+            let observer = Arc::downgrade(&observer);
+            cluster
+                .share_alerts_of(Box::new(move |limits| Some(observer.upgrade()?.evaluate(limits).alerts)));
+        }
         let app = Arc::new(App::new(
             pipelines,
             cluster,
-            Arc::new(observer),
+            observer,
             Policy::new(&config.server, &config.options, &builder.data),
             acceptor,
             builder.logs,
@@ -361,9 +382,28 @@ fn read_config(builder: &Builder) -> Result<(Config, StageKinds), Error> {
         return Err(problems.into_iter().map(|it| it.within("/server/tokens")).collect::<Vec<_>>().into());
     }
     config.pipelines.extend(builder.pipelines.iter().cloned());
+    let consistency = config.cluster_options.peers.is_some().then_some(Consistency::Quorum);
+    for name in &builder.streams {
+        if config.pipelines.iter().all(|defined| defined.name != *name) {
+            let definition = build!(Definition { consistency, ..Definition::new(name) });
+            Pipeline::validate(&definition, &kinds)?;
+            config.pipelines.push(definition);
+        }
+    }
     let is_cluster = config.server.cluster.is_some();
     kinds.services.add_pipelines(&mut config.pipelines, is_cluster).map_err(|problem| vec![problem])?;
     Ok((config, kinds))
+}
+
+/// Returns why a server would refuse to listen on this address.
+fn check_address(address: &str, config: &Config) -> Option<Problem> {
+    if !address.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok()) {
+        let text = format!("`{}` isn't an address with a port", address.escape_debug());
+        return Some(Problem::new(text).help(format!("write it like {ADDRESS}")));
+    }
+    let is_reachable = address.parse::<SocketAddr>().is_ok_and(|address| !address.ip().is_loopback());
+    let error = Error::Open { address: address.to_owned() };
+    (is_reachable && config.server.tokens.is_empty()).then(|| Problem::new(error.to_string()))
 }
 
 /// Only a start checks `server.services`, because other programs and machines may validate the same file.

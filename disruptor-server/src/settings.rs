@@ -6,13 +6,14 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use disruptor_api::{ByteSize, CoreList, Secret, TimeSpan, WaitStrategy};
+use disruptor_api::{ByteSize, CoreList, Defaults, Secret, TimeSpan, WaitStrategy};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::auth::{Grant, Token};
 use cluster::ClusterTable;
+pub(crate) use cluster::with_scheme;
 pub use cluster::{ClusterOptions, ClusterSettings};
 
 /// The default address.
@@ -67,6 +68,9 @@ pub(crate) struct ServerOptions {
     /// The tokens with their scopes.
     #[serde(skip)]
     pub(crate) grants: Vec<Grant>,
+    /// The defaults for pipelines that clients create.
+    #[serde(skip)]
+    pub(crate) defaults: Defaults,
 }
 
 impl ServerOptions {
@@ -159,7 +163,15 @@ impl ServerTable {
         let settings = Settings { bind, threads, tokens, tls, origins, limits, cluster };
         (
             settings,
-            ServerOptions { memory, idle_timeout, scrub, ticket_secret, services, grants },
+            ServerOptions {
+                memory,
+                idle_timeout,
+                scrub,
+                ticket_secret,
+                services,
+                grants,
+                defaults: Defaults::default(),
+            },
             cluster_options.unwrap_or_default(),
         )
     }

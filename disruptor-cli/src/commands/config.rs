@@ -182,8 +182,10 @@ mod tests {
         // Enables the settings that are commented out.
         let mut all = String::new();
         let example = EXAMPLE.replace("-> archive >", "-> archive -> (notify, publish, large, score) >");
-        // Skip `ca_files`, because the files that it names would have to exist.
-        for line in example.lines().filter(|line| !line.starts_with("#: ca_files")) {
+        // Skip the certificates, because their files would have to exist.
+        let names_file =
+            |line: &str| ["#: ca_files", "#: [server.tls]", ".pem\""].iter().any(|it| line.contains(it));
+        for line in example.lines().filter(|line| !names_file(line)) {
             all += line.strip_prefix("#: ").unwrap_or(line);
             all += "\n";
         }

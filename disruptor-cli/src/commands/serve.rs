@@ -1,7 +1,6 @@
 //! `disruptor serve`
 
 use clap::Args;
-use disruptor_server::api::Definition;
 use disruptor_server::{Arguments, Builder, Error, Server};
 
 use crate::failure::{Code, CommandError};
@@ -11,11 +10,11 @@ use crate::failure::{Code, CommandError};
 #[command(after_help = "Examples:
   disruptor serve orders                           with a pipeline `orders`
   disruptor serve --bind 127.0.0.1:9000 --data /var/lib/disruptor --config disruptor.toml
-  disruptor serve --cluster --seed 10.0.0.2:7946 --nats nats://10.0.0.1:4222 --config disruptor.toml
+  disruptor serve --config disruptor.toml --node n1 --peers n1=db1:7946,n2=db2:7946,n3=db3:7946
 
 SIGTERM and Ctrl-C stop the server after in-flight requests finish. SIGHUP reloads its config.")]
 pub(crate) struct Serve {
-    /// Pipelines to create if they don't exist
+    /// Pipelines to create if they don't exist. With peers, they are replicated
     #[arg(value_name = "PIPELINE")]
     pipelines: Vec<String>,
     #[command(flatten)]
@@ -25,8 +24,7 @@ pub(crate) struct Serve {
 impl Serve {
     pub(crate) fn run(self) -> Result<(), CommandError> {
         let builder = Server::builder().arguments(self.server);
-        let definitions = self.pipelines.into_iter().map(Definition::new);
-        Ok(definitions.fold(builder, Builder::definition).announce_and_run()?)
+        Ok(self.pipelines.into_iter().fold(builder, Builder::stream).announce_and_run()?)
     }
 }
 

@@ -136,3 +136,16 @@ fn the_commands_of_badbatch_work() {
     let checked = config("validate", "defaults:\n  buffer_size: 64\n  batch_size: 5\n");
     assert!(checked.status.success() && errors(&checked).contains("server.yaml:3:"), "{checked:?}");
 }
+
+#[test]
+fn the_defaults_of_badbatch_apply_to_pipelines_that_clients_create() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let path = directory.path().join("server.yaml");
+    fs::write(&path, "defaults:\n  buffer_size: 64\n").expect("written");
+    let server = Server::configured(directory, &path);
+    for (arguments, size) in [(&["ticks"][..], 64), (&["quotes", "--size", "128"], 128)] {
+        server.run(&[&["pipeline", "create"], arguments].concat());
+        let shown = server.run(&["-f", "json", "disruptor", "show", arguments[0]]);
+        assert!(shown.contains(&format!(r#""size":{size}"#)), "{shown}");
+    }
+}

@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use disruptor_api::Problem;
-use disruptor_cluster::{Cluster as Backend, Error, Recovered};
+use disruptor_cluster::{Cluster as Backend, Error, RaftSettings, Recovered, RecoveryPlan};
 use disruptor_engine::{Sequence, files};
 
 use super::{Cluster, INTERVAL, relay};
 use crate::pipelines::Refusal;
-use crate::settings::ClusterOptions;
+use crate::settings::{ClusterOptions, ClusterSettings};
 use crate::util::{lock, log};
 
 /// The Raft node's directory. No pipeline's name has a dot.
@@ -25,6 +25,10 @@ const PEERS_FILE: &str = "peers.json";
 /// One round recovers the list, and the next one the pipelines that this server then learns of.
 const MAX_RECOVERY_ROUNDS: usize = 3;
 const RECOVERY_ROUND_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a starting server waits for its own name. Name servers remember a missing or an old address for up
+/// to half of that.
+const OWN_NAME_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) type Peers = BTreeMap<String, String>;
 
@@ -50,6 +54,22 @@ pub(super) fn find_peers(options: &ClusterOptions, data: &Path) -> io::Result<Op
         Err(_) if directory.join("list").exists() => Err(unknown(&"it has no peers")),
         Err(_) => Ok(None),
     }
+}
+
+/// Starts the node once its own name resolves, and gives gossip the same addresses.
+pub(super) fn start_raft(
+    mut raft: RaftSettings,
+    settings: &mut ClusterSettings,
+) -> Result<Arc<Backend>, Error> {
+    let mut is_logged = false;
+    let own = raft.wait_for_address(OWN_NAME_TIMEOUT, |reason| {
+        if !std::mem::replace(&mut is_logged, true) {
+            log(format_args!("cluster: waiting up to {OWN_NAME_TIMEOUT:?} for this server's name: {reason}"));
+        }
+    })?;
+    settings.gossip_with_peers(&raft, own);
+    raft.bind.get_or_insert(own);
+    Backend::start(raft)
 }
 
 impl Cluster {
@@ -125,12 +145,22 @@ impl Cluster {
             .try_for_each(|(name, it)| self.follow(name, it))
     }
 
-    /// Continues each pipeline that has no leader from its best replica that responds.
-    pub(crate) fn recover(&self) -> Result<Vec<Recovered>, Refusal> {
+    pub(crate) fn remove_voter(&self, node: &str) -> Result<bool, Refusal> {
+        Ok(self.backend().remove_voter(node)?)
+    }
+
+    pub(crate) fn plan_recovery(&self, lost: Option<&[String]>) -> Result<RecoveryPlan, Refusal> {
+        Ok(self.backend().plan_recovery(lost)?)
+    }
+
+    /// Continues each pipeline that has no leader from its best replica outside the lost servers.
+    pub(crate) fn recover(&self, lost: Option<&[String]>) -> Result<Vec<Recovered>, Refusal> {
+        // All rounds use the same servers, so a survivor that falls silent in between isn't left out.
+        let lost = self.plan_recovery(lost)?.lost;
         let mut all = Vec::new();
         for _ in 0..MAX_RECOVERY_ROUNDS {
             self.ensure_running()?;
-            let recovered = self.backend().recover()?;
+            let recovered = self.backend().recover_without(&lost)?;
             if recovered.is_empty() {
                 break;
             }
@@ -152,11 +182,30 @@ impl Cluster {
         Ok(all)
     }
 
-    /// Returns the last sequence that a linearizable read of a pipeline must wait for, or -1 if the pipeline
-    /// isn't replicated.
+    fn id_of(&self, name: &str) -> Option<u64> {
+        lock(&self.replicas).get(name).map(|replica| replica.record.listing.id)
+    }
+
+    /// Returns until when this server may act as a pipeline's leader, or `None` unless it is replicated by Raft.
+    /// This may wait for the other servers.
+    pub(crate) fn confirm_lead(&self, name: &str) -> Result<Option<Instant>, Error> {
+        let id = self.id_of(name).filter(|_| self.is_raft());
+        id.map(|id| self.backend().confirm_lead(name, id)).transpose()
+    }
+
+    /// Returns the last sequence that a linearizable read of a service must wait for, or -1 if the service is
+    /// local on purpose.
     pub(crate) async fn read_index(&self, name: &str) -> Result<Sequence, Error> {
-        let Some(id) = lock(&self.replicas).get(name).map(|it| it.record.listing.id) else { return Ok(-1) };
-        let reading = self.backend().read_index(name, id);
-        Ok(reading.await? - 1)
+        if let Some(id) = self.id_of(name) {
+            return Ok(self.backend().read_index(name, id).await? - 1);
+        }
+        // A restored log is older than the one that the other servers run.
+        let is_wanted = lock(&self.state).wanted.iter().any(|wanted| wanted.name == name);
+        if is_wanted || !self.has_reconciled() {
+            let reason =
+                self.problem().unwrap_or_else(|| "this server has no replica of the service yet".to_owned());
+            return Err(Error::Unavailable { action: "read linearizably", reason });
+        }
+        Ok(-1)
     }
 }

@@ -134,7 +134,8 @@ impl Cluster {
     /// With `needs_all`, that includes a server of an earlier release, which has outputs but can't send them.
     fn offers(&self, service: &str, needs_all: bool) -> (Vec<(String, Offer)>, bool) {
         let Some(details) = self.details(service) else { return (Vec::new(), true) };
-        let (mut offers, mut is_anyone_silent) = (Vec::new(), false);
+        // A replica that has just joined doesn't know the voters yet.
+        let (mut offers, mut is_anyone_silent) = (Vec::new(), self.is_raft() && details.voters.is_empty());
         for node in details.voters.into_iter().filter(|node| node != self.node()) {
             match self.ask(&node, &Request { service, wanted: None }, OFFER_TIMEOUT) {
                 None => is_anyone_silent |= needs_all,

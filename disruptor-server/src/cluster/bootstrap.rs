@@ -1,18 +1,21 @@
-//! Decides whether this server may create a pipeline that is missing from the list in NATS.
+//! Decides whether this server may create a pipeline that is missing from the list.
 //!
 //! After NATS has lost its data, a server with an empty disk can't tell a lost pipeline from a new one. If it
 //! created the pipeline, it would start a second history. So it first waits for the other servers, which
-//! announce their replicas by gossip. On Raft, founding the list has waited for them already. There, a
-//! server only asks whether a peer is about to replicate a service that it has run alone.
+//! announce their replicas by gossip. On Raft, founding the list has waited for them already.
+//!
+//! A server also asks its peers whether one has a local pipeline of that name, as after a restore. A pipeline from
+//! the configuration waits for every voter, because nobody has decided that a silent one has nothing.
 
 use std::collections::BTreeSet;
 use std::net::ToSocketAddrs;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use disruptor_api::{Definition, Problem};
 use disruptor_cluster::membership::Member;
 
 use super::Cluster;
+use super::disk::Record;
 use crate::pipelines::Refusal;
 use crate::util::lock;
 
@@ -23,8 +26,14 @@ const ANNOUNCEMENT_DELAY: Duration = Duration::from_secs(1);
 /// byte, which is 1 if it has.
 pub(super) const FORMAT: u8 = 3;
 
-/// How long the silence of a peer delays a new service.
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Who wants a pipeline.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Creator {
+    Configuration,
+    Operator,
+}
 
 #[derive(Clone, Copy, Default)]
 pub(super) struct Bootstrap {
@@ -33,8 +42,6 @@ pub(super) struct Bootstrap {
     /// A majority of the servers that the seeds name, including this server. `None` until the seeds have been
     /// resolved.
     majority: Option<usize>,
-    /// When this server first asked its peers.
-    asked: Option<Instant>,
 }
 
 impl Cluster {
@@ -63,9 +70,13 @@ impl Cluster {
     }
 
     /// Refuses to create a pipeline until this server has heard from enough servers.
-    pub(super) fn ensure_bootstrapped(&self, definition: &Definition) -> Result<(), Refusal> {
+    pub(super) fn ensure_bootstrapped(
+        &self,
+        definition: &Definition,
+        creator: Creator,
+    ) -> Result<(), Refusal> {
         if self.is_raft() {
-            return if definition.service.is_some() { self.ask_peers(&definition.name) } else { Ok(()) };
+            return self.ask_raft_peers(definition, creator);
         }
         let Bootstrap { heard, majority, .. } = lock(&self.state).bootstrap;
         // Released versions let the first server create ordinary pipelines alone, and deployments rely on it.
@@ -73,7 +84,7 @@ impl Cluster {
             if definition.service.is_some() { majority.unwrap_or(self.settings.seeds.len() + 1) } else { 1 };
         let expected = self.options.bootstrap_expect.unwrap_or(default);
         if heard.max(1) >= expected {
-            return Ok(());
+            return if definition.service.is_some() { self.ask_members(definition) } else { Ok(()) };
         }
         let text = format!(
             "this server creates the pipeline only after {expected} servers have joined the cluster, because \
@@ -84,26 +95,64 @@ impl Cluster {
         Err(Refusal::Later(Problem::new(text).help(help)))
     }
 
-    fn ask_peers(&self, name: &str) -> Result<(), Refusal> {
-        let since = *lock(&self.state).bootstrap.asked.get_or_insert_with(Instant::now);
-        let members = self.membership.members();
-        let members = members.iter().filter(|it| it.is_active()).map(|it| it.name.clone());
-        let peers: BTreeSet<_> =
-            self.options.peers.iter().flatten().map(|it| it.0.clone()).chain(members).collect();
+    fn ask_raft_peers(&self, definition: &Definition, creator: Creator) -> Result<(), Refusal> {
+        let voters = self.backend().list_details().map(|it| it.voters).unwrap_or_default();
+        let mut peers = BTreeSet::from_iter(self.backend().connected_nodes());
+        if creator == Creator::Configuration {
+            if voters.is_empty() {
+                return Err(Refusal::Later(Problem::new("this server is still joining the cluster")));
+            }
+            peers.extend(voters);
+        }
         for peer in peers.iter().filter(|peer| *peer != self.node()) {
-            let request = [&[FORMAT], name.as_bytes()].concat();
-            let text = match self.backend().request(peer, request, PEER_TIMEOUT).ok().flatten().as_deref() {
-                Some([1]) => format!("`{peer}` has the service's data, and is about to replicate it"),
-                None if since.elapsed() < PEER_TIMEOUT => format!("`{peer}` may have the service's data"),
-                _ => continue,
-            };
-            return Err(Refusal::Later(Problem::new(text)));
+            let has_answered = self.ask_peer(peer, definition)?;
+            if !has_answered && (creator == Creator::Configuration || !self.has_lost(peer)) {
+                let text = format!("`{peer}` doesn't respond, and may have this pipeline's data");
+                let help = "start that server; if it is down and has none, create the pipeline with `disruptor \
+                            pipeline apply`";
+                return Err(Refusal::Later(Problem::new(text).help(help)));
+            }
         }
         Ok(())
     }
 
+    /// On NATS, asks the servers that gossip knows. Those of the first release don't respond.
+    fn ask_members(&self, definition: &Definition) -> Result<(), Refusal> {
+        let members = self.membership.members();
+        let mut others = members.iter().filter(|member| member.is_active() && member.name != self.node());
+        others.try_for_each(|member| self.ask_peer(&member.name, definition).map(drop))
+    }
+
+    /// Fails if a server has the pipeline's data. Returns whether it has answered.
+    fn ask_peer(&self, peer: &str, definition: &Definition) -> Result<bool, Refusal> {
+        let name = &definition.name;
+        let request = [&[FORMAT], name.as_bytes()].concat();
+        match self.backend().request(peer, request, PEER_TIMEOUT).ok().flatten().as_deref() {
+            Some([1]) if definition.service.is_some() => {
+                let text = format!("`{peer}` has the service's data, and is about to replicate it");
+                Err(Refusal::Later(Problem::new(text)))
+            }
+            Some([1]) => {
+                let help = format!(
+                    "run `disruptor cluster replicate {name}` against that server, or delete it there"
+                );
+                Err(Refusal::Conflict(
+                    Problem::new(format!("`{peer}` has a local pipeline `{name}`")).help(help),
+                ))
+            }
+            None | Some([]) => Ok(false),
+            Some(_) => Ok(true),
+        }
+    }
+
     pub(super) fn tell_peer(&self, name: &[u8]) -> Vec<u8> {
-        let name = str::from_utf8(name).ok().filter(|name| self.has_service(name));
-        vec![name.is_some_and(|name| self.has_local(name) || self.has(name)).into()]
+        let Some(name) = str::from_utf8(name).ok().filter(|name| !name.contains(['/', '.'])) else {
+            return vec![0];
+        };
+        // A conversion marks the directory before it registers the replica, and both before the list knows.
+        let is_local = self.has_local(name);
+        let is_converting =
+            || Record::stored(&self.pipelines.directory().join(name)).is_some_and(|it| it.is_converting);
+        vec![(is_local || is_converting()).into()]
     }
 }

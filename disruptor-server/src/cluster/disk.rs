@@ -102,17 +102,14 @@ fn was_never_led(directory: &Path) -> bool {
 
 /// Removes the files that mark a directory as a replica. The events are kept.
 pub(super) fn unmark(directory: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(directory.join(STREAM).join(RAFT_DIRECTORY)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    for path in [directory.join(STREAM).join(POSITION_FILE), directory.join(RECORD)] {
-        match fs::remove_file(path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
-    }
-    Ok(())
+    let removed = |result: io::Result<()>| match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        other => other,
+    };
+    // A position without a Raft log would look like damage, so the position goes first.
+    removed(fs::remove_file(directory.join(STREAM).join(POSITION_FILE)))?;
+    removed(fs::remove_dir_all(directory.join(STREAM).join(RAFT_DIRECTORY)))?;
+    removed(fs::remove_file(directory.join(RECORD)))
 }
 
 /// Whether the directory belongs to a local pipeline. A pipeline with an unreadable definition counts as

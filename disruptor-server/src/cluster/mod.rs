@@ -13,9 +13,13 @@
 //! | `outputs_gap` | repairs a service's damaged outputs |
 //! | `compare` | whether the replicas have the same events |
 //! | `probe` | whether the disk responds |
-//! | `relay` | events for pipelines that other servers lead |
+//! | `relay` | events for pipelines that other servers lead, and the dispatch of all requests between servers |
+//! | `announce` | makes the other servers act on a change before it is answered |
+//! | `alerts` | fetches the alerts of the pipelines that other servers lead |
 //! | `balance` | spreads the leaders |
 
+mod alerts;
+mod announce;
 mod backend;
 mod backfill;
 mod balance;
@@ -34,7 +38,7 @@ mod step;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
@@ -46,7 +50,9 @@ use disruptor_cluster::replication::{self, Details, Replication, Role, Status};
 pub(crate) use compare::{Comparison, Verdict};
 pub(crate) use outputs::export_groups;
 
-use crate::pipelines::{Created, Hosted, Pipelines, Refusal, Replicated, is_replica, moved_aside_from};
+use crate::pipelines::{
+    Created, Hosted, Pipelines, Refusal, Replicated, is_replica, moved_aside_from, unfinished_restores,
+};
 use crate::settings::{ClusterOptions, ClusterSettings};
 use crate::util::{lock, log};
 use balance::{Balancer, Steadiness};
@@ -87,6 +93,8 @@ pub(crate) struct Cluster {
     /// The fingerprints of the gossip secrets.
     fingerprints: BTreeSet<String>,
     disk: Arc<DiskProbe>,
+    /// The observer provides them. It is created after the cluster.
+    own_alerts: OnceLock<alerts::OwnAlerts>,
     /// Every publish request takes this lock, so never block while holding it.
     replicas: Mutex<BTreeMap<String, Replica>>,
     tombstones: Mutex<Tombstones>,
@@ -98,6 +106,8 @@ pub(crate) struct Cluster {
 struct State {
     /// Pipelines from the configuration that aren't declared in the cluster yet.
     wanted: Vec<Definition>,
+    /// Restored pipelines that aren't replicated yet.
+    restored: Vec<Definition>,
     bootstrap: Bootstrap,
     /// The names and ids of logs that are to be removed.
     unused_logs: BTreeSet<(String, u64)>,
@@ -161,13 +171,14 @@ impl Cluster {
             Some(peers) => {
                 let directory = pipelines.directory().join(backend::DIRECTORY);
                 let raft = settings.for_raft(options, &peers, url, &directory).map_err(|it| failed(&it))?;
-                settings.gossip_with_peers(&raft).and_then(|()| disruptor_cluster::Cluster::start(raft))
+                backend::start_raft(raft, &mut settings)
             }
             None => disruptor_cluster::Cluster::connect_with(settings.for_nats(url), &options.access()),
         };
         let backend = backend.map_err(|error| failed(&error))?;
         // On Raft, the list itself waits for the other servers.
         let is_alone = settings.seeds.is_empty() || backend.is_raft();
+        let restored = unfinished_restores(pipelines.directory());
         let cluster = Arc::new(Self {
             node: backend.settings().node.clone(),
             url: url.to_owned(),
@@ -181,9 +192,10 @@ impl Cluster {
             fingerprints: settings.fingerprints().map_err(|error| failed(&error))?,
             settings,
             disk: Arc::default(),
+            own_alerts: OnceLock::new(),
             replicas: Mutex::default(),
             tombstones: Mutex::new(tombstones),
-            state: Mutex::default(),
+            state: Mutex::new(State { restored, ..State::default() }),
         });
         cluster.pipelines.join(Arc::<Self>::downgrade(&cluster));
         cluster.pipelines.kinds().relay_through(Box::new(Arc::downgrade(&cluster)));
@@ -255,9 +267,16 @@ impl Cluster {
         if (has_joined || Instant::now() >= alone_until)
             && (result.is_ok() || self.backend().list(None).is_ok())
         {
-            result = result.and(self.declare_wanted());
+            result = result.and(self.declare_wanted()).and(self.finish_restores());
         }
-        let problem = result.err().map(|refusal| describe(&refusal.problems()));
+        let mut problem = result.err().map(|refusal| describe(&refusal.problems()));
+        let has_default_nats = !self.is_raft() && self.settings.nats.is_empty();
+        if let Some(problem) =
+            problem.as_mut().filter(|_| has_default_nats && lock(&self.state).unsettled.is_none())
+        {
+            problem
+                .push_str("; to replicate without NATS, use `--node` and `--peers` instead of `--cluster`");
+        }
         if self.ensure_running().is_ok() && self.problem() != problem {
             log(format_args!(
                 "cluster: {}",
@@ -328,7 +347,9 @@ impl Cluster {
 
     /// Whether the cluster may have this pipeline, although this server has no replica of it yet.
     pub(crate) fn may_have(&self, name: &str) -> bool {
-        lock(&self.state).unsettled.as_ref().is_none_or(|names| names.contains(name))
+        let state = lock(&self.state);
+        state.unsettled.as_ref().is_none_or(|names| names.contains(name))
+            || state.wanted.iter().any(|wanted| wanted.name == name)
     }
 
     pub(crate) fn has_reconciled(&self) -> bool {
@@ -406,7 +427,9 @@ impl Cluster {
 
     /// Declares this pipeline as soon as the list is reachable.
     pub(crate) fn want(&self, definition: Definition) {
-        lock(&self.state).wanted.push(definition);
+        let wanted = &mut lock(&self.state).wanted;
+        wanted.retain(|earlier| earlier.name != definition.name);
+        wanted.push(definition);
     }
 
     /// Makes this server the leader of a pipeline, and prevents the balancer from moving the leadership away
@@ -502,8 +525,19 @@ impl Replicated for Cluster {
         self.create(definition)
     }
 
-    fn change(&self, definition: &Definition, limit: Duration) -> Result<Arc<Hosted>, Refusal> {
-        self.change(definition, limit)
+    fn change(
+        &self,
+        definition: &Definition,
+        original: Option<&Definition>,
+        limit: Duration,
+    ) -> Result<Arc<Hosted>, Refusal> {
+        self.change(definition, original, limit)
+    }
+
+    fn finish_restore(&self, definition: Definition) {
+        let restored = &mut lock(&self.state).restored;
+        restored.retain(|earlier| earlier.name != definition.name);
+        restored.push(definition);
     }
 
     fn delete(&self, name: &str) -> Result<bool, Refusal> {

@@ -9,7 +9,9 @@ use disruptor_api::{Consistency, Definition, Problem};
 use disruptor_cluster::replication::{self, Replication, Role};
 use disruptor_cluster::{List, Listing, Slot};
 use disruptor_engine::config::{ConfigError, Document};
+use disruptor_engine::replica::Mirror;
 
+use super::bootstrap::Creator;
 use super::disk::{Record, is_local};
 use super::host::Program;
 use super::requests::stored;
@@ -70,12 +72,14 @@ impl Cluster {
         let (mut result, mut unfollowed, mut unsettled) = (Ok(()), Vec::new(), BTreeSet::new());
         for name in names {
             let slot = list.slots.get(&name).cloned().unwrap_or_default();
-            match self.step(&name, &slot, &list) {
+            let step = self.step(&name, &slot, &list);
+            self.fence_local(&name, matches!(step, Step::Follow(_)));
+            match step {
                 Step::Nothing => {}
                 Step::Follow(listing) if self.follows(&name, &listing, &slot) => {}
                 Step::Follow(_) if self.has_local(&name) => unfollowed.push(format!(
                     "this server has no replica of the cluster's pipeline `{name}`, because it has a local \
-                     pipeline with the same name; delete one of them"
+                     pipeline with the same name, which takes no events now; delete one of them"
                 )),
                 Step::Foreign => unfollowed.push(describe(&[foreign(&name)])),
                 _ => {
@@ -116,7 +120,14 @@ impl Cluster {
             let slot = list.slots.get(name).cloned().unwrap_or_default();
             match self.step(name, &slot, &list) {
                 Step::Nothing => return Ok(slot),
-                Step::Follow(_) if self.has_local(name) => return Ok(slot),
+                Step::Follow(_) if self.has_local(name) => {
+                    self.fence_local(name, true);
+                    return Ok(slot);
+                }
+                Step::Resume(record) => {
+                    self.follow(name, record)?;
+                    return Ok(slot);
+                }
                 Step::Follow(listing) => {
                     let known = self.record(name).unwrap_or_else(|| Record::new(listing.clone()));
                     let seen_micros = slot.written_micros;
@@ -148,9 +159,28 @@ impl Cluster {
             is_deleted: &|id| lock(&self.tombstones).has(name, id),
         };
         let leads = || self.status(name).is_some_and(|status| status.role == Role::Leader);
-        match facts.step() {
-            Step::Restore(_) if own.is_some_and(|own| own.is_converting) && !leads() => Step::Nothing,
-            step => step,
+        match (facts.step(), own) {
+            (Step::Restore(_), Some(own)) if own.is_converting && !leads() => {
+                if self.status(name).is_some() {
+                    Step::Nothing
+                } else {
+                    Step::Resume(own)
+                }
+            }
+            (step, _) => step,
+        }
+    }
+
+    /// Makes a local pipeline refuse events while the cluster has another one with its name. It can still be read
+    /// and backed up.
+    fn fence_local(&self, name: &str, is_listed: bool) {
+        if self.has(name) {
+            return;
+        }
+        if let Some(local) = self.pipelines.get(name).filter(|it| !it.pipeline.spec().is_replicated()) {
+            let reason =
+                "it is local, and the cluster has another pipeline with this name; delete one of them";
+            Mirror::new(local.pipeline.stream()).refuse_events(is_listed.then(|| reason.to_owned()));
         }
     }
 
@@ -214,10 +244,11 @@ impl Cluster {
     /// Replicates a pipeline with this record. The caller holds the change lock, and has moved aside any
     /// replica with another id.
     pub(super) fn follow(&self, name: &str, record: Record) -> Result<(), Refusal> {
+        let mut has_led = false;
         if self.record(name).is_some_and(|known| known.listing.definition != record.listing.definition) {
-            // The definition has changed, so restart replication. If this server is the leader, another
-            // server takes over.
-            self.halt(name, HANDOVER_TIMEOUT)?;
+            // The stream's options may have changed, so it is opened again.
+            has_led = self.status(name).is_some_and(|status| status.role == Role::Leader);
+            self.end_replication(name, HANDOVER_TIMEOUT, Replication::stop_for_restart)?;
         }
         let listing = record.listing.clone();
         let is_running = {
@@ -237,6 +268,10 @@ impl Cluster {
         let thread = Arc::downgrade(&alive);
         match self.start_replication(name, &listing, alive) {
             Ok(replication) => {
+                if has_led {
+                    // Servers on NATS, and those of an earlier release, don't wait for the leader's return.
+                    replication.ask_to_lead(HANDOVER_TIMEOUT);
+                }
                 let mut replicas = lock(&self.replicas);
                 // Check for a shutdown while holding the lock. Either the shutdown runs later and stops this
                 // replication, or it has already begun and the replication is dropped here.
@@ -292,11 +327,20 @@ impl Cluster {
     /// Stops replicating a pipeline, and waits until nothing uses its directory. If this server is the
     /// leader, `limit` is the timeout for the handover.
     pub(super) fn halt(&self, name: &str, limit: Duration) -> Result<(), Refusal> {
+        self.end_replication(name, limit, Replication::stop)
+    }
+
+    fn end_replication(
+        &self,
+        name: &str,
+        limit: Duration,
+        end: fn(Replication, Duration) -> bool,
+    ) -> Result<(), Refusal> {
         let taken = lock(&self.replicas).get_mut(name).map(|it| (it.replication.take(), it.thread.clone()));
         let Some((replication, thread)) = taken else { return Ok(()) };
         let deadline = Instant::now() + limit + HANDOVER_TIMEOUT;
         // The replication only has to stop. It doesn't matter here whether the handover succeeded.
-        let _ = replication.map(|replication| replication.stop(limit));
+        let _ = replication.map(|replication| end(replication, limit));
         while thread.strong_count() > 0 {
             if Instant::now() >= deadline {
                 return Err(Refusal::Later(Problem::new(format!("the pipeline `{name}` is still closing"))));
@@ -369,12 +413,13 @@ impl Cluster {
 
     /// Declares the configured pipelines that don't exist in the cluster yet.
     pub(super) fn declare_wanted(&self) -> Result<(), Refusal> {
-        let (wanted, mut result) = (std::mem::take(&mut lock(&self.state).wanted), Ok(()));
+        let (wanted, mut result) = (lock(&self.state).wanted.clone(), Ok(()));
         for definition in wanted {
             let name = &definition.name;
             let one_at_a_time = self.pipelines.lock_changes();
             let declared = if !self.has_local(name) {
-                self.declare(&definition).map(|(listing, _)| log_if_changed(&definition, &listing))
+                let declared = self.declare(&definition, Creator::Configuration);
+                declared.map(|(listing, _)| log_if_changed(&definition, &listing))
             } else if let Some(local) = self.pipelines.get(name).filter(|_| definition.service.is_some()) {
                 // Convert the service's local log to a replicated log. If it stayed local, the other servers
                 // would start a second instance of the service with an empty state.
@@ -382,24 +427,48 @@ impl Cluster {
                 let mut replicated = local.pipeline.spec().clone();
                 replicated.consistency = definition.consistency;
                 drop(local);
-                self.change(&replicated, HANDOVER_TIMEOUT).map(drop)
+                self.change(&replicated, None, HANDOVER_TIMEOUT).map(drop)
             } else {
                 log(format_args!(
-                    "pipeline `{name}` stays local: to replicate it, run `disruptor pipeline apply`"
+                    "pipeline `{name}` stays local: to replicate it, run `disruptor cluster replicate {name}`"
                 ));
                 Ok(())
             };
-            if let Err(refusal) = declared {
-                let text = format!("pipeline `{name}`: {}", describe(&refusal.problems()));
-                result = result.and(Err(Refusal::Later(Problem::new(text))));
-                lock(&self.state).wanted.push(definition);
+            match declared {
+                Ok(()) => lock(&self.state).wanted.retain(|wanted| *wanted != definition),
+                Err(refusal) => result = result.and(Err(postponed(name, refusal))),
             }
+        }
+        result
+    }
+
+    /// Replicates the pipelines whose restore has failed or was interrupted.
+    pub(super) fn finish_restores(&self) -> Result<(), Refusal> {
+        let (restored, mut result) = (lock(&self.state).restored.clone(), Ok(()));
+        for definition in restored {
+            let name = &definition.name;
+            if self.pipelines.is_restoring(name) && self.record(name).is_none_or(|own| own.is_converting) {
+                match self.change(&definition, None, HANDOVER_TIMEOUT) {
+                    // If another pipeline has taken the name, an alert says so.
+                    Ok(_) | Err(Refusal::Conflict(_)) => {}
+                    Err(refusal) => {
+                        result = result.and(Err(postponed(name, refusal)));
+                        continue;
+                    }
+                }
+            }
+            self.pipelines.end_restore(name);
+            lock(&self.state).restored.retain(|other| other.name != *name);
         }
         result
     }
 }
 
-fn definition(listing: &Listing) -> Result<Definition, Vec<Problem>> {
+fn postponed(name: &str, refusal: Refusal) -> Refusal {
+    Refusal::Later(Problem::new(format!("pipeline `{name}`: {}", describe(&refusal.problems()))))
+}
+
+pub(super) fn definition(listing: &Listing) -> Result<Definition, Vec<Problem>> {
     Document::parse("", listing.definition.as_bytes()).map_err(ConfigError::into_syntax_problems)?.read()
 }
 

@@ -4,11 +4,11 @@
 //! authorize them. Any peer, and anyone who may publish to NATS, can change pipelines anyway.
 
 use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use disruptor_engine::Sequence;
 
-use super::{Cluster, backfill, bootstrap, compare, outputs_gap};
+use super::{Cluster, alerts, announce, backfill, bootstrap, compare, outputs_gap};
 use crate::inlet::InletError;
 use crate::pipeline::{Delivery, Relay};
 
@@ -22,42 +22,45 @@ const FORMAT: u8 = 1;
 /// The sequence of the last event, or an error and whether it is permanent.
 type Response = Result<Sequence, (String, bool)>;
 
-/// Lets other servers' stages publish to pipelines that this server leads. Requests for outputs arrive here,
-/// too.
+/// Responds to the requests of other servers. The first byte says what each is about.
 pub(super) fn serve(cluster: &Arc<Cluster>) -> Result<(), disruptor_cluster::Error> {
-    let (pipelines, this) = (Arc::downgrade(&cluster.pipelines), Arc::downgrade(cluster));
-    cluster.backend().serve(move |request| {
-        if let [backfill::FORMAT, request @ ..] = request {
-            return this.upgrade().map_or(vec![backfill::FORMAT], |cluster| cluster.share_outputs(request));
-        }
-        if let [compare::FORMAT, request @ ..] = request {
-            return this.upgrade().map_or(Vec::new(), |cluster| cluster.share_checksum(request));
-        }
-        if let [outputs_gap::FORMAT, request @ ..] = request {
-            return this.upgrade().map_or(Vec::new(), |cluster| cluster.share_stored_outputs(request));
-        }
-        if let [bootstrap::FORMAT, name @ ..] = request {
-            return this.upgrade().map_or(Vec::new(), |cluster| cluster.tell_peer(name));
-        }
-        let publish = || -> Response {
-            let unknown = || {
-                ("the leader can't read the request; run the same version on both servers".to_owned(), false)
-            };
-            let (name, events) = decode(request).ok_or_else(unknown)?;
-            let pipelines = pipelines.upgrade().ok_or(("it stops".to_owned(), false))?;
-            let mut inlet = pipelines.kinds().inlet(name).map_err(|reason| (reason, false))?;
-            let published = inlet.publish(events.iter().map(Delivery::message));
-            published.map_err(|error| (error.to_string(), error.is_lasting()))
-        };
-        encode(&publish(), Vec::new())
+    let this = Arc::downgrade(cluster);
+    cluster.backend().serve(move |request| match (this.upgrade(), request) {
+        (Some(cluster), [backfill::FORMAT, rest @ ..]) => cluster.share_outputs(rest),
+        (Some(cluster), [compare::FORMAT, rest @ ..]) => cluster.share_checksum(rest),
+        (Some(cluster), [outputs_gap::FORMAT, rest @ ..]) => cluster.share_stored_outputs(rest),
+        (Some(cluster), [bootstrap::FORMAT, name @ ..]) => cluster.tell_peer(name),
+        (Some(cluster), [announce::FORMAT, name @ ..]) => cluster.act_on_change(name),
+        (Some(cluster), [alerts::FORMAT, rest @ ..]) => cluster.share_alerts(rest),
+        (Some(cluster), _) => encode(&cluster.publish_relayed(request), Vec::new()),
+        (None, [FORMAT, ..]) => encode(&Response::Err(("it stops".to_owned(), false)), Vec::new()),
+        (None, [backfill::FORMAT, ..]) => vec![backfill::FORMAT],
+        (None, _) => Vec::new(),
     })
 }
 
+impl Cluster {
+    fn publish_relayed(&self, request: &[u8]) -> Response {
+        let unknown = "the leader can't read the request; run the same version on both servers";
+        let (name, events) = decode(request).ok_or_else(|| (unknown.to_owned(), false))?;
+        let mut inlet = self.pipelines.kinds().inlet(name).map_err(|reason| (reason, false))?;
+        let published = inlet.publish(events.iter().map(Delivery::message));
+        published.map_err(|error| (error.to_string(), error.is_lasting()))
+    }
+}
+
 impl Relay for Weak<Cluster> {
+    fn confirm_lead(&self, pipeline: &str) -> Result<Option<Instant>, String> {
+        let cluster = self.upgrade().ok_or("the server is stopping")?;
+        cluster.confirm_lead(pipeline).map_err(|error| error.to_string())
+    }
+
     fn publish(&self, pipeline: &str, events: &[Delivery]) -> Result<Sequence, InletError> {
         let retry = |reason: String| InletError::Remote { reason, is_lasting: false };
         let cluster = self.upgrade().ok_or_else(|| retry("the server is stopping".to_owned()))?;
         let leader = cluster.status(pipeline).and_then(|status| status.leader);
+        // This server is named for a moment while it reopens its replica.
+        let leader = leader.filter(|leader| leader != cluster.node());
         let leader = leader.ok_or_else(|| retry("no server leads it now".to_owned()))?;
         let mut last = -1;
         for request in requests(pipeline, events, cluster.backend().max_request_bytes()) {

@@ -9,9 +9,12 @@ use disruptor_cluster::membership::State;
 use disruptor_cluster::replication::{Details, REPLICATE, Role, Status};
 use disruptor_cluster::{Content, Error, Listing, Slot};
 
+use super::bootstrap::Creator;
 use super::disk::{Record, unmark};
-use super::{Cluster, POLL_INTERVAL, describe};
-use crate::pipeline::Pipeline;
+use super::reconcile;
+use super::{Cluster, POLL_INTERVAL, Replica, describe};
+use crate::inputs::share_positions;
+use crate::pipeline::{Pipeline, write_definition};
 use crate::pipelines::{Created, Hosted, Refusal};
 use crate::util::lock;
 
@@ -44,8 +47,11 @@ impl Cluster {
             let refusal = Refusal::Conflict(problem.help("choose another name, or delete it"));
             return self.pipelines.get(name).map(Created::Other).ok_or(refusal);
         }
-        let (listing, is_new) = self.declare(definition)?;
+        let (listing, is_new) = self.declare(definition, Creator::Operator)?;
         drop(one_at_a_time);
+        if is_new {
+            self.announce(name);
+        }
         let hosted = self.wait_for_leader(name)?;
         Ok(match listing.definition == stored(definition)? {
             true if is_new => Created::New(hosted),
@@ -56,7 +62,11 @@ impl Cluster {
 
     /// Declares a pipeline unless the name is taken. Returns the pipeline that now has the name, and whether
     /// it is new. The caller holds the change lock.
-    pub(super) fn declare(&self, definition: &Definition) -> Result<(Listing, bool), Refusal> {
+    pub(super) fn declare(
+        &self,
+        definition: &Definition,
+        creator: Creator,
+    ) -> Result<(Listing, bool), Refusal> {
         let (name, new) = (&definition.name, self.new_listing(&stored(definition)?));
         loop {
             // Reconcile the name first. If this server has a replica whose entry is missing from the list, that
@@ -65,7 +75,7 @@ impl Cluster {
             if let Some(known) = slot.listing() {
                 return Ok((known.clone(), known.id == new.id));
             }
-            self.ensure_bootstrapped(definition)?;
+            self.ensure_bootstrapped(definition, creator)?;
             self.ensure_unused(name, &slot)?;
             // Create the log first, so that nothing is declared if NATS has no room for the log.
             let created = self.backend().create_log(name, new.id);
@@ -100,9 +110,14 @@ impl Cluster {
         Err(Refusal::Later(Problem::new(text).help(help)))
     }
 
-    /// Changes a pipeline's definition on all servers. If the pipeline is local, its stages have up to
-    /// `limit` to finish their current event.
-    pub(crate) fn change(&self, definition: &Definition, limit: Duration) -> Result<Arc<Hosted>, Refusal> {
+    /// Changes a pipeline's definition on all servers, if the list still has the `original` or that is `None`. If
+    /// the pipeline is local, its stages have up to `limit` to finish their current event.
+    pub(crate) fn change(
+        &self,
+        definition: &Definition,
+        original: Option<&Definition>,
+        limit: Duration,
+    ) -> Result<Arc<Hosted>, Refusal> {
         let (name, text) = (&definition.name, stored(definition)?);
         Pipeline::validate(definition, &self.pipelines.kinds())?;
         self.backend().wait_for_connection("change the pipeline")?;
@@ -113,20 +128,28 @@ impl Cluster {
             loop {
                 let slot = self.settle(name)?;
                 let known = slot.listing().ok_or_else(Refusal::deleted_meanwhile)?;
-                if known.definition == text
-                    || self.backend().put_listing(name, &known.changed_to(&text), &slot)?
+                if known.definition == text {
+                    break;
+                }
+                // The list takes the change only if the slot is as it was read, so this check holds at the commit.
+                if original
+                    .is_some_and(|original| reconcile::definition(known).ok().as_ref() != Some(original))
                 {
+                    return Err(Refusal::Outdated);
+                }
+                if self.backend().put_listing(name, &known.changed_to(&text), &slot)? {
                     break;
                 }
             }
         }
         self.settle(name)?;
         drop(one_at_a_time);
+        self.announce(name);
         self.wait_for_leader(name)
     }
 
     /// Converts a local pipeline to a replicated pipeline, keeping its events. If the conversion fails, the
-    /// pipeline stays local.
+    /// pipeline stays local. If even that can't be stored, a later round finishes the conversion.
     fn convert(&self, name: &str, text: &str, limit: Duration) -> Result<(), Refusal> {
         let slot = self.settle(name)?;
         let taken = || {
@@ -144,7 +167,12 @@ impl Cluster {
             return Err(taken());
         }
         self.ensure_unused(name, &slot)?;
-        let local = self.pipelines.get(name).ok_or_else(Refusal::deleted_meanwhile)?;
+        let Some(local) = self.pipelines.get(name) else {
+            let Some(problems) = self.pipelines.failure(name) else {
+                return Err(Refusal::deleted_meanwhile());
+            };
+            return Err(Refusal::Later(Problem::new(format!("it isn't open: {}", describe(&problems)))));
+        };
         let (old, mut listing) = (local.pipeline.spec().clone(), self.new_listing(text));
         listing.has_events = local.pipeline.stream().committed() > 0;
         let give_up = |refusal| {
@@ -152,8 +180,15 @@ impl Cluster {
             refusal
         };
         self.backend().create_log(name, listing.id).map_err(Refusal::from).map_err(give_up)?;
-        self.pipelines.close_local(local, limit).map_err(give_up)?;
-        let refusal = match self.lead_alone(name, &listing) {
+        self.pipelines.stop_local(&local, limit).map_err(give_up)?;
+        let directory = self.pipelines.directory().join(name);
+        // The next leader may be another server, and only notes are replicated.
+        let shared = share_positions(&directory, &old, local.pipeline.stream());
+        local.pipeline.stream().clone().close();
+        drop(local);
+        let led =
+            shared.map_err(|error| failed(&directory, &error)).and_then(|()| self.lead_alone(name, &listing));
+        let refusal = match led {
             // If the list didn't respond, the pipeline may have been declared anyway, so the conversion can't be
             // rolled back. The next round completes the conversion.
             Ok(()) if self.backend().put_listing(name, &listing, &slot)? => return Ok(()),
@@ -161,8 +196,12 @@ impl Cluster {
             Err(refusal) => refusal,
         };
         self.halt(name, Duration::ZERO)?;
-        let directory = self.pipelines.directory().join(name);
-        unmark(&directory).map_err(|error| failed(&directory, &error))?;
+        // The definition comes first. Without the record, a replicated definition would be nobody's to open.
+        if let Err(error) = write_definition(&directory, &old).and_then(|()| unmark(&directory))
+            && self.has(name)
+        {
+            return Err(failed(&directory, &error));
+        }
         self.forget(name);
         // An error needs no handling here: `reopen_local` records it, and clients see it when they use the
         // pipeline.
@@ -181,7 +220,10 @@ impl Cluster {
         let record = Record { is_converting: true, ..Record::new(listing.clone()) };
         // First remove any replica markers, because an earlier release may have left another pipeline's id in
         // this directory. Then write the record, so that the conversion resumes if the server crashes.
-        unmark(&directory).and_then(|()| record.write(&directory)).map_err(|it| failed(&directory, &it))?;
+        unmark(&directory).map_err(|error| failed(&directory, &error))?;
+        // A write that fails may leave the record, so the replica is known first.
+        lock(&self.replicas).insert(name.to_owned(), Replica::new(record.clone()));
+        record.write(&directory).map_err(|error| failed(&directory, &error))?;
         self.follow(name, record)?;
         let led = self.wait_for(name, |status| status.role == Role::Leader);
         led.map(drop).map_err(|reason| Refusal::Later(Problem::new(format!("it stays local: {reason}"))))
@@ -190,7 +232,7 @@ impl Cluster {
     /// Deletes a pipeline on all servers. Returns false if the pipeline doesn't exist.
     pub(crate) fn delete(&self, name: &str) -> Result<bool, Refusal> {
         self.backend().wait_for_connection("delete the pipeline")?;
-        let _one_at_a_time = self.pipelines.lock_changes();
+        let one_at_a_time = self.pipelines.lock_changes();
         // Delete by the id of this server's replica rather than by name, because another server may have
         // created a new pipeline with the same name in the meantime.
         let Some(own) = self.record(name) else { return Ok(false) };
@@ -198,7 +240,10 @@ impl Cluster {
         // effect later, after the client was told that it failed.
         self.ensure_running()?;
         self.backend().list(Some(name))?;
-        self.erase(name, own.listing.id).map(|()| true)
+        self.erase(name, own.listing.id)?;
+        drop(one_at_a_time);
+        self.announce(name);
+        Ok(true)
     }
 
     fn wait_for_leader(&self, name: &str) -> Result<Arc<Hosted>, Refusal> {

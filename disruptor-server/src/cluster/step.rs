@@ -30,6 +30,8 @@ pub(super) enum Step {
     Nothing,
     /// Replicate this pipeline.
     Follow(Listing),
+    /// Start the replica of an interrupted conversion again.
+    Resume(Record),
     /// Write this entry to the list.
     Restore(Listing),
     /// Delete the pipeline with this id from this server and from the list, because it was already deleted

@@ -52,6 +52,13 @@ fn name(pointer: &str) -> String {
     format!("`{}`", pointer[1..].replace('/', "."))
 }
 
+/// Whether `defaults` has one of BadBatch's keys. There, it applies to all new pipelines, and not only to those
+/// in the file.
+pub(super) fn has_defaults(document: &Document) -> bool {
+    let written = document.get::<Value>().unwrap_or_default();
+    ["buffer_size", "producer_type", "batch_size"].iter().any(|key| written["defaults"].get(key).is_some())
+}
+
 /// Replaces BadBatch's keys in a server's configuration. Returns a warning for each key that has no effect.
 ///
 /// # Errors
@@ -96,9 +103,6 @@ pub fn translate_badbatch(document: &mut Document) -> Result<Vec<Problem>, Confi
             ignore(key, "`server.cluster_mode` isn't true");
             document.remove(key);
             continue;
-        }
-        if key != equivalent && key.starts_with("/defaults/") && current.get("pipelines").is_none() {
-            ignore(key, "defaults apply only to the `pipelines` in the file");
         }
         let converted = convert(&value);
         if let Some(converted) = &converted {

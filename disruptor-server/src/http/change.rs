@@ -12,6 +12,7 @@ use utoipa::IntoParams;
 use super::manage::{blocking, details, read_definition, revision};
 use super::problem::{ApiError, OtherResponses, json};
 use super::{Access, Path, Payload, Query, Shared, find};
+use crate::pipelines::Refusal;
 use crate::util::lock;
 
 /// How long a request waits for stages to finish their current events.
@@ -78,7 +79,7 @@ pub(super) async fn change(
             ]));
         }
         let before = find(&app, &pipeline)?.pipeline.spec().clone();
-        let hosted = app.pipelines.change(definition, STOP_TIMEOUT)?;
+        let hosted = app.pipelines.change(definition, original.as_ref(), STOP_TIMEOUT)?;
         Ok(build!(PipelineDetails { changed: Some(*hosted.pipeline.spec() != before), ..details(&hosted)? }))
     });
     Ok(json(StatusCode::OK, &changed.await??))
@@ -88,9 +89,7 @@ pub(super) async fn change(
 fn original(app: &Shared, pipeline: &str, expected: Option<&str>) -> Result<Option<Definition>, ApiError> {
     let hosted = find(app, pipeline)?;
     if expected.is_some_and(|expected| expected != revision(&hosted)) {
-        let detail = format!("the definition of `{pipeline}` has changed since you read it");
-        let help = "read the definition again, and repeat your edit";
-        return Err(ApiError::new(StatusCode::PRECONDITION_FAILED, detail).help(help));
+        return Err(Refusal::Outdated.into());
     }
     Ok(expected.map(|_| hosted.pipeline.spec().clone()))
 }

@@ -7,20 +7,24 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
 use disruptor_api::{
-    ClusterDetails, ClusterRecovery, Code, MemberDetails, MemberState, Migration, RecoveredPipeline, Replica,
-    ReplicaRole, ReplicatedPipeline, Seed, build,
+    ClusterDetails, ClusterRecovery, Code, LostServers, MemberDetails, MemberState, Migration,
+    RecoveredPipeline, RecoveryPlan, Replica, ReplicaRole, ReplicatedPipeline, Seed, SurvivingReplica, build,
 };
 use disruptor_cluster::membership;
 use disruptor_cluster::replication::Role;
+use serde::Deserialize;
+use utoipa::IntoParams;
 
 use super::manage::blocking;
 use super::problem::{ApiError, OtherResponses, json};
-use super::{Access, Path, Payload, Shared};
+use super::{Access, Path, Payload, Query, Shared};
 use crate::app::App;
 use crate::cluster::Cluster;
 
 /// How long a request waits for another server to hand over.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(15);
+
+const RESOLVE_HELP: &str = "run `disruptor cluster resolve` for each pipeline";
 
 /// How long a join request waits for the other server.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -109,6 +113,15 @@ fn cluster(app: &App) -> Result<Arc<Cluster>, ApiError> {
             .code(Code::NoCluster)
             .help("start it with `--node` and `--peers`")
     })
+}
+
+/// `help` says what to do instead on NATS.
+fn raft_cluster(app: &App, help: &str) -> Result<Arc<Cluster>, ApiError> {
+    let cluster = cluster(app)?;
+    if !cluster.is_raft() {
+        return Err(ApiError::new(StatusCode::CONFLICT, "this cluster runs on NATS").help(help));
+    }
+    Ok(cluster)
 }
 
 /// Show the cluster
@@ -237,6 +250,33 @@ pub(super) async fn leave(State(app): State<Shared>, access: Access) -> Result<R
     Ok(json(StatusCode::OK, &details(&app, &access, &cluster)))
 }
 
+/// Remove a server that is lost for good
+///
+/// The cluster then has one voter less. A server that a new one replaces needs no removal.
+#[utoipa::path(
+    delete,
+    path = "/api/v1/cluster/members/{node}",
+    tag = "cluster",
+    params(("node" = String, Path, description = "The name of the server")),
+    responses(
+        (status = 200, description = "The server no longer votes", body = ClusterDetails),
+        OtherResponses,
+    ),
+)]
+pub(super) async fn remove_member(
+    State(app): State<Shared>,
+    Path(node): Path<String>,
+    access: Access,
+) -> Result<Response, ApiError> {
+    let cluster = raft_cluster(&app, "on NATS, an absent server loses its votes by itself")?;
+    let (it, name) = (Arc::clone(&cluster), node.clone());
+    if !blocking(move || it.remove_voter(&name)).await?? {
+        let detail = format!("the cluster has no voter `{}`", node.escape_debug());
+        return Err(ApiError::new(StatusCode::NOT_FOUND, detail).help("GET /api/v1/cluster lists the voters"));
+    }
+    Ok(json(StatusCode::OK, &details(&app, &access, &cluster)))
+}
+
 /// Move this server from NATS to Raft
 ///
 /// Send the same request to every server. Replicated pipelines pause until the last one has moved. Repeating
@@ -263,27 +303,74 @@ pub(super) async fn migrate(
     Ok(json(StatusCode::OK, &details(&app, &access, &cluster)))
 }
 
+/// Which servers a plan counts as lost.
+#[derive(Clone, Debug, Default, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields, default)]
+#[into_params(parameter_in = Query)]
+pub(super) struct PlanQuery {
+    /// Their names, separated by commas. The default is those that have been silent for 10 s.
+    #[param(required = false)]
+    lost: Option<String>,
+}
+
+/// Show what a recovery would do
+///
+/// This changes nothing. It covers the pipelines of which this server has a replica.
+#[utoipa::path(
+    get,
+    path = "/api/v1/cluster/recover",
+    tag = "cluster",
+    params(PlanQuery),
+    responses(
+        (status = 200, description = "The lost servers, and what each survivor has", body = RecoveryPlan),
+        OtherResponses,
+    ),
+)]
+pub(super) async fn plan_recovery(
+    State(app): State<Shared>,
+    Query(query): Query<PlanQuery>,
+) -> Result<Response, ApiError> {
+    let cluster = raft_cluster(&app, RESOLVE_HELP)?;
+    let lost: Option<Vec<_>> =
+        query.lost.map(|names| names.split(',').map(|it| it.trim().to_owned()).collect());
+    let plan = blocking(move || cluster.plan_recovery(lost.as_deref())).await??;
+    let mut shown = build!(RecoveryPlan { lost: plan.lost });
+    for it in plan.survivors {
+        if !it.name.is_empty() {
+            let replica = build!(SurvivingReplica {
+                pipeline: it.name,
+                node: it.node,
+                next: it.next,
+                chosen: it.is_chosen
+            });
+            shown.replicas.push(replica);
+        } else if it.is_chosen {
+            shown.list = Some(it.node);
+        }
+    }
+    Ok(json(StatusCode::OK, &shown))
+}
+
 /// Recover from the loss of a majority
 ///
-/// Each pipeline without a leader continues from its best replica that responds. Acknowledged events that only
-/// the lost servers had are dropped. Pipelines that have a leader are left alone.
+/// Each pipeline without a leader continues from its best surviving replica. Acknowledged events that only the
+/// lost servers had are dropped. Pipelines that have a leader are left alone. The request fails if a server
+/// that isn't lost doesn't respond, and can be repeated.
 #[utoipa::path(
     post,
     path = "/api/v1/cluster/recover",
     tag = "cluster",
+    request_body(content = Option<LostServers>, content_type = "application/json"),
     responses(
         (status = 200, description = "What was recovered", body = ClusterRecovery),
         OtherResponses,
     ),
 )]
-pub(super) async fn recover(State(app): State<Shared>) -> Result<Response, ApiError> {
-    let cluster = cluster(&app)?;
-    if !cluster.is_raft() {
-        let failure = ApiError::new(StatusCode::CONFLICT, "this cluster runs on NATS");
-        return Err(failure.help("run `disruptor cluster resolve` for each pipeline"));
-    }
-    let (list, pipelines): (Vec<_>, Vec<_>) =
-        blocking(move || cluster.recover()).await??.into_iter().partition(|it| it.name.is_empty());
+pub(super) async fn recover(State(app): State<Shared>, Payload(body): Payload) -> Result<Response, ApiError> {
+    let cluster = raft_cluster(&app, RESOLVE_HELP)?;
+    let LostServers { lost, .. } = super::object::parse(&body, r#"{"lost": ["n1", "n2"]}"#)?;
+    let recovered = blocking(move || cluster.recover(lost.as_deref())).await??;
+    let (list, pipelines): (Vec<_>, Vec<_>) = recovered.into_iter().partition(|it| it.name.is_empty());
     let pipelines = pipelines
         .into_iter()
         .map(|it| build!(RecoveredPipeline { name: it.name, node: it.node, next: it.next }));

@@ -36,6 +36,12 @@ pub(super) fn check<B>(
             .retry(Duration::from_secs(1)));
     }
     let (method, path, headers) = (request.method(), request.uri().path(), request.headers());
+    // RFC 9112, section 3.2. A proxy and this server could otherwise each go by another host. A request without
+    // any is accepted, because released versions do that, and simple clients rely on it.
+    let hosts = headers.get_all(HOST).iter().count();
+    if hosts > 1 {
+        return Err(ApiError::bad_request(format!("the request has {hosts} `Host` headers")).help("send one"));
+    }
     // Skip the origin check for the dashboard's static files, which contain no data. The dashboard can then
     // load, and show the user why its API requests are rejected.
     if !page::has(path) {

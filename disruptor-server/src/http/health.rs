@@ -46,6 +46,23 @@ pub(super) async fn health(State(app): State<Shared>, access: Access) -> Respons
     respond(problems, status)
 }
 
+/// Check that the server is alive
+///
+/// Needs no token. It succeeds even if no pipeline works, because a restart brings back neither a majority nor
+/// disk space. Use it as a liveness probe, and `/health` as a readiness probe.
+#[utoipa::path(
+    get,
+    path = "/health/live",
+    tag = "server",
+    responses(
+        (status = 204, description = "The server responds"),
+        OtherResponses,
+    ),
+)]
+pub(super) async fn live() -> StatusCode {
+    StatusCode::NO_CONTENT
+}
+
 fn respond(problems: BTreeMap<String, String>, status: HealthStatus) -> Response {
     let code = if problems.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     json(code, &build!(Health { healthy: problems.is_empty(), problems, status }))

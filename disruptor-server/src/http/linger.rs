@@ -5,18 +5,20 @@
 //! while (RFC 9112, section 9.6).
 
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody};
+use http_body_util::BodyExt;
 use hyper::body::{Frame, Incoming, SizeHint};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
 use super::socket::Socket;
 use crate::app::App;
+use crate::util::lock;
 
 /// A client that is silent for this long has finished sending.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -25,33 +27,69 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 const STOPPING_IDLE_TIMEOUT: Duration = Duration::from_millis(250);
 const STOPPING_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How long a response waits for the rest of a small body that nobody wants.
+const SKIP_TIMEOUT: Duration = Duration::from_millis(250);
+
 const READ_BYTES: usize = 16 << 10;
 
 /// Whether a connection's latest request has input that hasn't been read.
 #[derive(Clone, Default)]
-pub(super) struct Unread(Arc<AtomicBool>);
+pub(super) struct Unread(Arc<State>);
+
+#[derive(Default)]
+struct State {
+    is_unread: AtomicBool,
+    /// The body that a handler has dropped before its end.
+    dropped: Mutex<Option<Incoming>>,
+}
 
 impl Unread {
     pub(super) fn get(&self) -> bool {
         // Relaxed: the flag guards no other data.
-        self.0.load(Ordering::Relaxed)
+        self.0.is_unread.load(Ordering::Relaxed)
     }
 
     pub(super) fn set(&self, is_unread: bool) {
         // Relaxed: as above.
-        self.0.store(is_unread, Ordering::Relaxed);
+        self.0.is_unread.store(is_unread, Ordering::Relaxed);
     }
 
     /// Sets the flag until this body has been read to its end.
-    pub(super) fn watch(&self, body: Incoming) -> Body {
+    pub(super) fn watch(&self, body: Incoming, may_skip: bool) -> Body {
         self.set(!body.is_end_stream());
-        Body::new(Watched { body, unread: self.clone() })
+        Body::new(Watched { body: Some(body), may_skip, unread: self.clone() })
+    }
+
+    /// Returns a body that may be skipped, if its handler has dropped it before its end.
+    pub(super) fn take_dropped(&self) -> Option<Incoming> {
+        lock(&self.0.dropped).take()
+    }
+
+    /// Reads the rest of a body, so that the connection can serve another request.
+    pub(super) async fn skip(&self, mut body: Incoming) {
+        while let Ok(frame) = timeout(SKIP_TIMEOUT, body.frame()).await {
+            match frame {
+                Some(Ok(_)) => {}
+                Some(Err(_)) => return,
+                None => return self.set(false),
+            }
+        }
     }
 }
 
 struct Watched {
-    body: Incoming,
+    /// `None` only while this is dropped.
+    body: Option<Incoming>,
+    may_skip: bool,
     unread: Unread,
+}
+
+impl Drop for Watched {
+    fn drop(&mut self) {
+        if self.may_skip && self.unread.get() {
+            *lock(&self.unread.0.dropped) = self.body.take();
+        }
+    }
 }
 
 impl HttpBody for Watched {
@@ -62,19 +100,20 @@ impl HttpBody for Watched {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<hyper::Result<Frame<Bytes>>>> {
-        let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
-        if frame.is_none() || self.body.is_end_stream() {
+        let Some(body) = &mut self.body else { return Poll::Ready(None) };
+        let frame = ready!(Pin::new(body).poll_frame(context));
+        if frame.is_none() || self.is_end_stream() {
             self.unread.set(false);
         }
         Poll::Ready(frame)
     }
 
     fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
+        self.body.as_ref().is_none_or(Incoming::is_end_stream)
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
+        self.body.as_ref().map(Incoming::size_hint).unwrap_or_default()
     }
 }
 

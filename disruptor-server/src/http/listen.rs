@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use axum::Router;
 use axum::body::{Body, Bytes, HttpBody};
-use axum::http::header::CONNECTION;
+use axum::http::header::{CONNECTION, EXPECT};
 use axum::http::{HeaderValue, Method, Request, StatusCode};
 use axum::response::Response;
 use disruptor_api::Code;
@@ -62,8 +62,8 @@ const TLS_BYTES: usize = 24 << 10;
 /// The maximum size of a request's line and headers.
 const MAX_HEAD_BYTES: usize = 64 << 10;
 
-/// If a larger body is left unread, the response announces that the connection closes. A smaller body has
-/// usually arrived by then, and hyper skips it.
+/// The server skips an unread body up to this size, as the fast path does. After a larger one, the response
+/// announces that the connection closes.
 const MAX_SKIPPED_BYTES: u64 = 32 << 10;
 
 /// How often the server logs that an OS limit prevents it from accepting connections.
@@ -248,16 +248,23 @@ where
         reads.store(*request.method() == Method::GET, Ordering::Relaxed);
         connection.begin_request();
         input.expect_head(false);
-        let is_large = request.body().size_hint().exact().is_none_or(|bytes| bytes > MAX_SKIPPED_BYTES);
-        let mut request = request.map(|body| unread.watch(body));
+        let is_small = request.body().size_hint().exact().is_some_and(|bytes| bytes <= MAX_SKIPPED_BYTES);
+        // Reading would ask a waiting client to send its body.
+        let may_skip = is_small && !request.headers().contains_key(EXPECT);
+        let mut request = request.map(|body| unread.watch(body, may_skip));
         request.extensions_mut().insert(connection.clone());
-        let response = if guard::has_allowed_origin(app, request.headers()) {
-            // Box this future, so that the futures of all other requests stay small.
-            Box::pin(cors::serve(request, respond)).left_future()
-        } else {
-            respond(request).right_future()
-        };
-        response.map(move |mut response: Response| {
+        async move {
+            // Box the rare futures, so that the futures of all other requests stay small.
+            let mut response: Response = if guard::has_allowed_origin(app, request.headers()) {
+                Box::pin(cors::serve(request, respond)).await
+            } else {
+                respond(request).await
+            };
+            if let Some(body) =
+                unread.take_dropped().filter(|_| response.status() != StatusCode::REQUEST_TIMEOUT)
+            {
+                Box::pin(unread.skip(body)).await;
+            }
             // After a complete response, the next bytes from the client are a request head. During a streamed
             // response or a WebSocket, they may instead be the rest of the request body or messages.
             let is_complete = response.body().size_hint().exact().is_some();
@@ -265,7 +272,7 @@ where
             input.expect_head(has_ended);
             if has_ended {
                 connection.keep_open();
-                if is_large && unread.get() {
+                if unread.get() {
                     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
                 }
             } else if response.status() == StatusCode::SWITCHING_PROTOCOLS {
@@ -276,7 +283,7 @@ where
                 *lock(stalled) = Some(Box::pin(unsent.clone().stalled(app.settings().limits.pause.0)));
             }
             Ok::<_, Infallible>(response)
-        })
+        }
     });
     let mut http = http1::Builder::new();
     http.half_close(true).timer(TokioTimer::new()).header_read_timeout(app.settings().limits.pause.0);

@@ -5,7 +5,9 @@ use axum::extract::State;
 use axum::http::header::{CONTENT_TYPE, LOCATION};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-use disruptor_api::{Code, Definition, PipelineDetails, PipelineStatus, Problem, Topology, Validity, build};
+use disruptor_api::{
+    Code, Defaults, Definition, PipelineDetails, PipelineStatus, Problem, Topology, Validity, build,
+};
 use disruptor_engine::config::{ConfigError, Document};
 use serde::Deserialize;
 use std::sync::Arc;
@@ -17,7 +19,7 @@ use super::service::{check_deletion, check_switch};
 use super::{Access, Path, Payload, Query, Shared, find, find_led, wait_for_notes};
 use crate::app::App;
 use crate::pipeline::Pipeline;
-use crate::pipelines::{Created, Hosted, Refusal};
+use crate::pipelines::{Created, Hosted, OUTDATED, Refusal};
 
 /// How long a request waits for stages to finish their current events.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -52,6 +54,8 @@ impl From<Refusal> for ApiError {
         match refusal {
             Refusal::Wrong(problems) => Self::problems(StatusCode::UNPROCESSABLE_ENTITY, problems),
             Refusal::Conflict(it) => plain(Self::new(StatusCode::CONFLICT, it.text), it.help),
+            Refusal::Outdated => Self::new(StatusCode::PRECONDITION_FAILED, OUTDATED)
+                .help("read it again, and repeat your edit"),
             Refusal::Later(it) => plain(Self::later(it.text), it.help),
             Refusal::NoRoom(it) => plain(Self::new(StatusCode::INSUFFICIENT_STORAGE, it.text), it.help),
             Refusal::Failed(it) => Self::problems(StatusCode::INTERNAL_SERVER_ERROR, vec![it]),
@@ -85,9 +89,26 @@ pub(super) fn read_definition(
     if !forbidden.is_empty() {
         return Err(document.place_all(forbidden));
     }
+    let definition = with_defaults(app, definition);
     Pipeline::validate(&definition, &app.pipelines.kinds())
         .map_err(|problems| document.place_all(problems))?;
     Ok(definition)
+}
+
+/// Adds the server's defaults. A pipeline that exists gets only those that it has, so that repeating its
+/// definition changes nothing.
+fn with_defaults(app: &App, definition: Definition) -> Definition {
+    let mut defaults = app.settings().defaults.clone();
+    if defaults == Defaults::default() {
+        return definition;
+    }
+    if let Some(hosted) = app.pipelines.get(&definition.name) {
+        let known = hosted.pipeline.spec();
+        defaults.size.take_if(|size| known.size != Some(*size));
+        defaults.producers.take_if(|producers| known.producers != Some(*producers));
+        defaults.wait_strategy.take_if(|wait| known.wait_strategy != Some(*wait));
+    }
+    definition.with_defaults(&defaults)
 }
 
 /// Create a pipeline

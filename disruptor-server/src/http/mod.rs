@@ -256,6 +256,8 @@ routes! {
     post "/api/v1/cluster/join" => cluster::join [Admin, Server, Any],
     post "/api/v1/cluster/leave" => cluster::leave [Admin, Server, Any],
     post "/api/v1/cluster/migrate" => cluster::migrate [Admin, Server, Any],
+    delete "/api/v1/cluster/members/{node}" => cluster::remove_member [Admin, Server, Any],
+    get "/api/v1/cluster/recover" => cluster::plan_recovery [Admin, Server, Any],
     post "/api/v1/cluster/recover" => cluster::recover [Admin, Server, Any],
     get "/api/v1/disruptor/{pipeline}/health" => health::pipeline_health [Read, Pipeline, Any],
     get "/api/v1/disruptor/{pipeline}/metrics" => health::pipeline_metrics [Read, Pipeline, Any],
@@ -264,6 +266,7 @@ routes! {
     get "/api/v1/alerts" => watch::alerts [Read, Filtered, Any],
     get "/api/v1/overview" => watch::overview [Read, Filtered, Any],
     get "/health" => health::health [Read, Public, Any],
+    get "/health/live" => health::live [Read, Public, Any],
     get "/metrics" => health::metrics [Read, Filtered, Any],
     get "/api/v1/version" => health::version [Read, Filtered, Any],
 }

@@ -13,7 +13,7 @@ use std::future::poll_fn;
 use std::mem::MaybeUninit;
 use std::pin::pin;
 use std::task::{Context, Poll};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use axum::body::Bytes;
 use axum::http::header::{
@@ -49,6 +49,10 @@ const MIN_READ_BYTES: usize = 512;
 
 const MAX_HEADERS: usize = 32;
 
+/// Hyper gets a request that stays incomplete for this long, because it has the timeouts for heads and bodies, and
+/// rejects a request without waiting for its body.
+const MAX_INCOMPLETE_TIME: Duration = Duration::from_millis(250);
+
 /// What the fast path leaves behind.
 pub(super) enum Rest {
     /// The bytes that were already read of a request that the fast path can't handle.
@@ -77,6 +81,7 @@ where
     let (mut queue, mut input, mut output) = (Queue::new(&logged), Input::new(), Output::default());
     let (mut gather, mut repeats) = (Gather::default(), Repeats::default());
     let mut last_request = Instant::now();
+    let mut incomplete_since = None::<Instant>;
     let mut timer = pin!(tokio::time::sleep(pause));
     let mut advance = |gather: &mut Gather, context: &mut Context<'_>| {
         loop {
@@ -139,12 +144,20 @@ where
             if is_sent && (input.has_ended || app.is_stopping()) {
                 return Poll::Ready(Ending::HandOver);
             }
+            let mut deadline = last_request + pause;
+            if is_sent && !input.read.is_empty() {
+                incomplete_since.take_if(|since| *since < last_request);
+                deadline = *incomplete_since.get_or_insert_with(Instant::now) + MAX_INCOMPLETE_TIME;
+                if timer.deadline().into_std() > deadline {
+                    timer.as_mut().reset(deadline.into());
+                }
+            }
             // Resetting the timer for each request would cost more than checking the deadline when it fires.
             while timer.as_mut().poll(context).is_ready() {
-                if last_request.elapsed() >= pause {
+                if Instant::now() >= deadline {
                     return Poll::Ready(if is_sent { Ending::HandOver } else { Ending::Drop });
                 }
-                timer.as_mut().reset((last_request + pause).into());
+                timer.as_mut().reset(deadline.into());
             }
             return Poll::Pending;
         }

@@ -61,6 +61,9 @@ pub(super) async fn overview(
 /// Returns the overview that the caller may see. A scoped token sees nothing about the server itself.
 fn evaluate(app: &Shared, access: &Access, overrides: &AlertOverrides) -> Overview {
     let mut all = app.observer.evaluate(overrides);
+    if let Some(cluster) = &app.cluster {
+        cluster.add_leaders_alerts(&mut all, overrides);
+    }
     if !access.is_scoped() {
         all.memory = Some(crate::memory::status(&app.memory));
         return all;

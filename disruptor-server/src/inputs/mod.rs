@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 use disruptor_api::{InputDefinition, InputStatus, Problem};
 use disruptor_engine::Stream;
 use feed::{Feed, Progress};
-pub(crate) use file::{POSITIONS_NOTE_PREFIX, export_positions, import_positions};
+pub(crate) use file::{POSITIONS_NOTE_PREFIX, export_positions, import_positions, share_positions};
 pub(crate) use sources::Sources;
 
 use crate::inlet::Inlet;

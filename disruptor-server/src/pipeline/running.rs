@@ -17,6 +17,7 @@ use super::worker::Worker;
 use super::{Plan, StageKinds};
 use crate::stages::crashes::PipelineCrashes;
 use crate::stages::handler::Recipe;
+use crate::stages::lease::Lease;
 use crate::stages::view::View;
 use crate::stages::{self, Context};
 use crate::util::lock;
@@ -39,6 +40,7 @@ struct Stage {
     recipe: Recipe,
     /// The filters and maps before the stage.
     view: View,
+    lease: Lease,
     crashes: PipelineCrashes,
     /// Locked while the stage's thread decides to exit, and while the stage is restarted.
     running: Arc<Mutex<Running>>,
@@ -82,8 +84,8 @@ impl Stage {
         let consumer = stream.named(&self.name, Start::First)?;
         let (stopper, progress) = (consumer.stopper(), Arc::new(Progress::new(&self.name)));
         let guarded = (consumer, self.crashes.guard(&self.name, stream.committed()));
-        let supervisor =
-            Worker::supervised(&self.name, self.recipe.clone(), self.view.clone(), guarded, &progress);
+        let (recipe, view, lease) = (self.recipe.clone(), self.view.clone(), self.lease.clone());
+        let supervisor = Worker::supervised(&self.name, recipe, view, lease, guarded, &progress);
         let (mut supervisor, mut parking) = (Some(supervisor), Parking::default());
         let shared = Arc::clone(&self.running);
         let job = move |waker: &Waker| {
@@ -128,6 +130,7 @@ impl Stages {
                 pure: plan.pure.get(name),
             }),
             view: plan.view(name, false),
+            lease: Lease::new(&kinds.stages.neighbours, definition),
             crashes: kinds.stages.crashes.of(&definition.name),
             running: Arc::new(Mutex::new(Running::stopped(name, None))),
         };

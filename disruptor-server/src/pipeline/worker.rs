@@ -11,6 +11,7 @@ use tracing::Span;
 
 use crate::stages::crashes::{Activity, CrashGuard};
 use crate::stages::handler::{Failure, Handler, Link, Recipe, Taken};
+use crate::stages::lease::Lease;
 use crate::stages::view::{Passage, STOP_CHECK_INTERVAL, View};
 
 /// A batch up to this size needs no reservation, so small batches never take the budget's lock.
@@ -25,6 +26,7 @@ pub(super) struct Worker {
     guard: CrashGuard,
     stopper: Stopper,
     has_state: bool,
+    lease: Lease,
     stage: Stage,
 }
 
@@ -58,6 +60,7 @@ impl Worker {
         name: &str,
         recipe: Recipe,
         mut view: View,
+        lease: Lease,
         (consumer, guard): (Consumer, CrashGuard),
         progress: &Arc<Progress>,
     ) -> Supervisor<Self> {
@@ -76,7 +79,7 @@ impl Worker {
             spans: Vec::new(),
         };
         Supervisor::new(
-            Self { guard, stopper, has_state: false, stage },
+            Self { guard, stopper, has_state: false, lease, stage },
             consumer,
             retry,
             Arc::clone(progress),
@@ -194,7 +197,7 @@ impl Stage {
 
 impl Task for Worker {
     fn start(&mut self, _: Sequence) -> Result<bool, Failure> {
-        let Self { guard, stopper, has_state, stage } = self;
+        let Self { guard, stopper, has_state, stage, .. } = self;
         guard.perform(Activity::Start, stopper, || {
             // Drop the old handler first, because it may hold resources that the new handler needs.
             stage.handler = None;
@@ -237,7 +240,10 @@ impl Task for Worker {
     }
 
     fn take(&mut self, event: Event<'_>, is_replay: bool) -> Result<Taken, Failure> {
-        let Self { guard, stopper, stage, .. } = self;
+        let Self { guard, stopper, stage, lease, .. } = self;
+        if stage.batch.is_none() && !is_replay {
+            lease.check()?;
+        }
         let taken = guard.handle(event.sequence, stopper, || stage.take(event, is_replay, stopper));
         match taken {
             Err(_) => stage.release(),
@@ -253,6 +259,10 @@ impl Task for Worker {
     }
 
     fn finish(&mut self) -> Result<Vec<(Sequence, Outcome)>, Failure> {
+        // Most stages act only now, and their filters may have taken long.
+        if self.stage.batch.is_some() && !self.has_state {
+            self.lease.check()?;
+        }
         self.guard.attribute(Activity::Finish, || self.stage.finish())
     }
 

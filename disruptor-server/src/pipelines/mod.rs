@@ -30,7 +30,9 @@ pub(crate) use hosted::{Claim, Deletion, Hosted};
 pub(crate) use instance::Instance;
 pub(crate) use opening::Opener;
 pub(crate) use reserve::adjust_reserve;
-pub(crate) use restoring::{RESTORED_NOTE, UNFINISHED_RESTORES, move_into_place, restored_note};
+pub(crate) use restoring::{
+    RESTORED_NOTE, UNFINISHED_RESTORES, move_into_place, restored_note, unfinished_restores,
+};
 
 /// How long to wait for a pipeline's journal to be reopened when its definition changes.
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -44,6 +46,8 @@ const CLOSED_TOGETHER: usize = 64;
 
 /// The number of permits of [`Pipelines::creations`].
 const MAX_CREATIONS: usize = 16;
+
+pub(crate) const OUTDATED: &str = "the definition has changed since you read it";
 
 fn needs_cluster() -> Problem {
     Problem::new("the pipeline is replicated, but this server isn't part of a cluster")
@@ -68,6 +72,8 @@ pub(crate) enum Refusal {
     Wrong(Vec<Problem>),
     /// Another pipeline has the name.
     Conflict(Problem),
+    /// The definition isn't the one that the caller has edited.
+    Outdated,
     /// The same request may succeed later.
     Later(Problem),
     /// NATS has no room for the pipeline, or an OS limit has been reached.
@@ -80,6 +86,7 @@ impl Refusal {
     pub(crate) fn problems(self) -> Vec<Problem> {
         match self {
             Self::Wrong(problems) => problems,
+            Self::Outdated => vec![Problem::new(OUTDATED)],
             Self::Conflict(it) | Self::Later(it) | Self::NoRoom(it) | Self::Failed(it) => vec![it],
         }
     }
@@ -118,7 +125,14 @@ pub(crate) trait Replicated: Send + Sync {
     /// Whether this server has a replica of the pipeline, even one that doesn't run now.
     fn has(&self, name: &str) -> bool;
     fn create(&self, definition: &Definition) -> Result<Created, Refusal>;
-    fn change(&self, definition: &Definition, limit: Duration) -> Result<Arc<Hosted>, Refusal>;
+    fn change(
+        &self,
+        definition: &Definition,
+        original: Option<&Definition>,
+        limit: Duration,
+    ) -> Result<Arc<Hosted>, Refusal>;
+    /// Keeps trying to replicate a restored pipeline that is still local.
+    fn finish_restore(&self, definition: Definition);
     fn delete(&self, name: &str) -> Result<bool, Refusal>;
 }
 
@@ -300,11 +314,17 @@ impl Pipelines {
         }
     }
 
-    /// Changes a pipeline's definition. The stages have up to `limit` to finish their current event.
-    pub(crate) fn change(&self, definition: Definition, limit: Duration) -> Result<Arc<Hosted>, Refusal> {
+    /// Changes a pipeline's definition, if it is still the `original` or that is `None`. The stages have up to
+    /// `limit` to finish their current event.
+    pub(crate) fn change(
+        &self,
+        definition: Definition,
+        original: Option<&Definition>,
+        limit: Duration,
+    ) -> Result<Arc<Hosted>, Refusal> {
         let definition = self.adopt(definition)?;
         if definition.is_replicated() {
-            return self.cluster().ok_or_else(|| vec![needs_cluster()])?.change(&definition, limit);
+            return self.cluster().ok_or_else(|| vec![needs_cluster()])?.change(&definition, original, limit);
         }
         let _one_at_a_time = self.lock_changes();
         let known = self.get(&definition.name).ok_or_else(Refusal::deleted_meanwhile)?;
@@ -316,6 +336,9 @@ impl Pipelines {
         }
         if old == definition {
             return Ok(known);
+        }
+        if original.is_some_and(|original| *original != old) {
+            return Err(Refusal::Outdated);
         }
         Pipeline::validate(&definition, &self.kinds())?;
         self.capacity.check(&definition, Some(&old)).map_err(Refusal::NoRoom)?;
@@ -331,6 +354,13 @@ impl Pipelines {
     /// Closes a local pipeline whose definition is changing. The caller holds the [change
     /// lock](Self::lock_changes).
     pub(crate) fn close_local(&self, known: Arc<Hosted>, limit: Duration) -> Result<(), Refusal> {
+        self.stop_local(&known, limit)?;
+        known.pipeline.stream().clone().close();
+        Ok(())
+    }
+
+    /// Like [`close_local`](Self::close_local), but the caller has to close the stream.
+    pub(crate) fn stop_local(&self, known: &Hosted, limit: Duration) -> Result<(), Refusal> {
         let busy = known.pipeline.stop(limit);
         if !busy.is_empty() {
             known.pipeline.resume();
@@ -344,7 +374,6 @@ impl Pipelines {
         self.take_out(name);
         known.drop_publishers();
         known.pipeline.stop_inputs();
-        known.pipeline.stream().clone().close();
         Ok(())
     }
 

@@ -1,5 +1,6 @@
 //! Adds pipelines that were restored from a backup.
 
+use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,12 +10,16 @@ use disruptor_engine::{Sequence, files};
 
 use super::{Hosted, Instance, Pipelines, Refusal};
 use crate::pipeline::{Pipeline, as_local, remove_directory};
+use crate::stages::to_stored;
 
 /// The directory in the data directory that holds pipelines while they are being restored.
 pub(crate) const UNFINISHED_RESTORES: &str = ".restoring";
 
 /// The name of the note that records from which pipelines a pipeline was restored.
 pub(crate) const RESTORED_NOTE: &str = "restored";
+
+/// A file in a restored pipeline's directory. It has the replicated definition until the pipeline has that.
+const WANTED_DEFINITION: &str = "replicate.json";
 
 /// How long the stages have to finish their current event before a restored pipeline becomes replicated.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -50,6 +55,15 @@ impl Hosted {
             None => self.instance.is_some_and(|own| instance.contradicts(own)),
         }
     }
+}
+
+/// Returns the definitions of the restored pipelines that were to be replicated, and may still be local.
+pub(crate) fn unfinished_restores(data: &Path) -> Vec<Definition> {
+    let read = |entry: fs::DirEntry| {
+        let text = files::read_sealed(&entry.path().join(WANTED_DEFINITION)).ok()?;
+        serde_json::from_slice::<Definition>(&text).ok().filter(|it| entry.file_name() == *it.name)
+    };
+    fs::read_dir(data).into_iter().flatten().flatten().filter_map(read).collect()
 }
 
 fn exists(name: &str) -> Refusal {
@@ -101,7 +115,7 @@ impl Pipelines {
     }
 
     /// Opens a restored directory as a local pipeline, and then replicates the pipeline if its definition
-    /// asks for that.
+    /// asks for that. If that fails or is interrupted, the cluster finishes it.
     pub(crate) fn adopt_restored(
         &self,
         restored: &Path,
@@ -110,22 +124,54 @@ impl Pipelines {
     ) -> Result<Arc<Hosted>, Refusal> {
         let (name, one_at_a_time) = (definition.name.clone(), self.lock_changes());
         self.check_restore(&definition, is_local)?;
-        move_into_place(restored, &self.directory, &name)?;
-        let hosted = self.open_stored(&name).inspect_err(|_| {
-            // No client has used the pipeline yet, and the backup still has all its data.
-            let _ = remove_directory(&self.directory.join(&name));
-        })?;
-        drop(one_at_a_time);
-        if is_local || !definition.is_replicated() {
-            return Ok(hosted);
+        let cluster = self.cluster().filter(|_| definition.is_replicated() && !is_local);
+        if cluster.is_some() {
+            let path = restored.join(WANTED_DEFINITION);
+            // The definition contains secrets.
+            let write =
+                || files::replace_with_mode(&path, &files::seal(to_stored(&definition)?.as_bytes()), 0o600);
+            write().map_err(|error| {
+                Refusal::Failed(Problem::new(format!("cannot write {}: {error}", path.display())))
+            })?;
         }
+        let opened =
+            move_into_place(restored, &self.directory, &name).and_then(|()| self.open_restored(&name));
+        drop(one_at_a_time);
+        let Some(cluster) = cluster else { return opened };
         // The conversion reopens the stream, so no handle may remain.
-        drop(hosted);
-        self.change(definition, STOP_TIMEOUT).map_err(|refusal| {
-            let reasons: Vec<_> = refusal.problems().into_iter().map(|problem| problem.text).collect();
-            let text = format!("`{name}` was restored, but isn't replicated yet: {}", reasons.join("; "));
-            let help = format!("fix the cause, and run `disruptor cluster replicate {name}`");
-            Refusal::Failed(Problem::new(text).help(help))
-        })
+        let replicated = opened.map(drop).and_then(|()| {
+            self.change(definition.clone(), None, STOP_TIMEOUT).map_err(|refusal| {
+                let reasons: Vec<_> = refusal.problems().into_iter().map(|problem| problem.text).collect();
+                let text = format!("`{name}` was restored, but isn't replicated yet: {}", reasons.join("; "));
+                Refusal::Failed(Problem::new(text).help("fix the cause; the server keeps trying"))
+            })
+        });
+        match &replicated {
+            Ok(_) => self.end_restore(&name),
+            Err(_) => cluster.finish_restore(definition),
+        }
+        replicated
+    }
+
+    fn open_restored(&self, name: &str) -> Result<Arc<Hosted>, Refusal> {
+        let opened = self.open_stored(name).inspect_err(|problems| {
+            // No client has used the pipeline yet, and the backup still has all its data. A directory that stays
+            // must be known, because a repeated restore skips it.
+            if remove_directory(&self.directory.join(name)).is_err() {
+                self.fail(name, problems.clone());
+            }
+        });
+        Ok(opened?)
+    }
+
+    /// Whether this pipeline was restored, and still waits to be replicated. An unreadable directory may.
+    pub(crate) fn is_restoring(&self, name: &str) -> bool {
+        self.directory.join(name).join(WANTED_DEFINITION).try_exists().unwrap_or(true)
+    }
+
+    /// Stops trying to replicate a restored pipeline.
+    pub(crate) fn end_restore(&self, name: &str) {
+        // If the file stays, the next start finds that nothing is left to do.
+        let _ = fs::remove_file(self.directory.join(name).join(WANTED_DEFINITION));
     }
 }

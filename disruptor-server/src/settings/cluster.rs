@@ -5,7 +5,8 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use disruptor_api::{ByteSize, Secret, TimeSpan};
+use axum::http::Uri;
+use disruptor_api::{ByteSize, Problem, Secret, TimeSpan};
 use disruptor_cluster::{Access, RaftSettings, hide_login, membership};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -144,6 +145,11 @@ impl fmt::Debug for ClusterSettings {
     }
 }
 
+/// Completes a URL that begins with its host.
+pub(crate) fn with_scheme(url: &str, scheme: &str) -> String {
+    if url.contains("://") { url.to_owned() } else { format!("{scheme}://{url}") }
+}
+
 impl ClusterOptions {
     pub(crate) fn access(&self) -> Access {
         let mut access = Access::default();
@@ -178,6 +184,46 @@ impl ClusterSettings {
             replicas: self.replicas.or(other.replicas),
             keep: self.keep.or(other.keep),
         }
+    }
+
+    /// Returns what a start would refuse, and what can't work. Pointers are relative to `server.cluster`.
+    pub(crate) fn check(&self, options: &ClusterOptions) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        let mut add = |key: &str, text: String| problems.push(Problem::new(text).at(format!("/{key}")));
+        let url = with_scheme(self.url.as_deref().unwrap_or(super::ADDRESS), "http");
+        if !url.parse::<Uri>().is_ok_and(|url| matches!(url.scheme_str(), Some("http" | "https"))) {
+            add("url", format!("`{}` isn't a URL such as http://10.0.0.1:8080", url.escape_debug()));
+        }
+        let mut settings = self.clone();
+        if let Some(peers) = &options.peers {
+            // All servers can share a file, and get their names from `--node`.
+            settings.node = settings.node.or_else(|| peers.keys().next().cloned());
+            // This stands for the server's address in `peers`.
+            settings.advertise = settings.advertise.or(Some(([127, 0, 0, 1], 7946).into()));
+            if let Some(expected) = options.bootstrap_expect.filter(|it| !(1..=peers.len()).contains(it)) {
+                let named = peers.len();
+                let text =
+                    format!("`bootstrap_expect` is {expected}; choose 1 to {named}, the number of `peers`");
+                add("bootstrap_expect", text);
+            }
+        }
+        let checked = match &options.peers {
+            // The check of gossip reports an invalid secret.
+            Some(peers) => {
+                settings.for_raft(options, peers, &url, Path::new("")).map_or(Ok(()), |it| it.check())
+            }
+            None => settings.for_nats(&url).check(),
+        };
+        if let Err(error @ disruptor_cluster::Error::Setting { setting, .. }) = &checked {
+            add(if *setting == "cluster" { "name" } else { setting }, error.to_string());
+            return problems;
+        }
+        if let Err(error) = settings.for_gossip(&url).and_then(|gossip| gossip.check()) {
+            let key =
+                if let membership::Error::Setting { setting, .. } = error { setting } else { "secrets" };
+            add(key, error.to_string());
+        }
+        problems
     }
 
     /// Returns the settings as JSON without secrets.
@@ -236,15 +282,13 @@ impl ClusterSettings {
         Ok(raft)
     }
 
-    /// Makes gossip use the addresses that Raft uses.
-    pub(crate) fn gossip_with_peers(&mut self, raft: &RaftSettings) -> Result<(), disruptor_cluster::Error> {
-        let own = raft.address()?;
+    /// Makes gossip use the addresses that Raft uses. `own` is this server's address in the peers.
+    pub(crate) fn gossip_with_peers(&mut self, raft: &RaftSettings, own: SocketAddr) {
         (self.bind, self.advertise) = (raft.bind.or(Some(own)), self.advertise.or(Some(own)));
         let others = raft.peers.iter().filter(|(name, _)| **name != raft.node);
         self.seeds.extend(others.map(|(_, address)| address.clone()));
         self.seeds.sort();
         self.seeds.dedup();
-        Ok(())
     }
 
     /// Returns the settings for NATS, for a server that clients reach at `url`.

@@ -31,6 +31,9 @@ pub(super) struct Deliveries {
     targets: BTreeMap<String, Target>,
     /// The number of pending bytes.
     size: usize,
+    /// Whether the position was stored in this run. Until then, the events may be resent ones, whose ids a target
+    /// has only in its memory.
+    has_stored: bool,
 }
 
 #[derive(Default)]
@@ -96,7 +99,7 @@ pub(super) fn delivery_id(source: &str, event: &Event<'_>) -> String {
 
 impl Deliveries {
     pub(super) fn new(neighbours: Arc<Neighbours>, source: String) -> Self {
-        Self { neighbours, source, targets: BTreeMap::new(), size: 0 }
+        Self { neighbours, source, targets: BTreeMap::new(), size: 0, has_stored: false }
     }
 
     /// Returns the number of pending bytes.
@@ -141,6 +144,18 @@ impl Deliveries {
         self.targets.get(target).is_some_and(|target| target.delivered >= Some(sequence))
     }
 
+    /// Returns the last event that each target has got.
+    pub(super) fn delivered(&self) -> BTreeMap<String, Sequence> {
+        self.targets.iter().filter_map(|(name, target)| Some((name.clone(), target.delivered?))).collect()
+    }
+
+    /// Continues after what [`delivered`](Self::delivered) has returned in an earlier run.
+    pub(super) fn resume(&mut self, delivered: &BTreeMap<String, Sequence>) {
+        for (name, sequence) in delivered {
+            self.targets.entry(name.clone()).or_default().delivered = Some(*sequence);
+        }
+    }
+
     /// Resolves the pipelines that have pending events, or reports which one is missing.
     pub(super) fn find_targets(&mut self) -> Result<(), Failure> {
         for (name, target) in self.targets.iter_mut().filter(|(_, target)| !target.waiting.is_empty()) {
@@ -175,6 +190,10 @@ impl Deliveries {
         for (name, target) in &mut self.targets {
             let Some(inlet) = target.inlet.as_mut().filter(|_| !target.waiting.is_empty()) else { continue };
             let mut published = inlet.publish(target.waiting.iter().map(Delivery::message));
+            if published.is_err() {
+                // The target may have been opened again, after a change of its definition or of its leader.
+                target.inlet = None;
+            }
             if published == Err(InletError::Refused(PublishError::Standby))
                 && let Some(relay) = self.neighbours.relay.get()
             {
@@ -189,9 +208,8 @@ impl Deliveries {
                 }
                 Err(error) => {
                     if error == InletError::Refused(PublishError::Closed) {
-                        // The target was closed. Look it up again on the next attempt, because it may have
-                        // been recreated under the same name.
-                        (target.inlet, target.first_unstored) = (None, None);
+                        // The target may be recreated under the same name, and then has other sequences.
+                        target.first_unstored = None;
                     }
                     let reason = format!("cannot publish to the pipeline `{name}`: {error}");
                     return Err(if error.is_lasting() {
@@ -209,13 +227,16 @@ impl Deliveries {
     /// Whether the stage's position must be stored now.
     pub(super) fn must_store(&self) -> bool {
         let is_far = |target: &Target| {
-            target.first_unstored.is_some_and(|first| target.last - first > MAX_UNSTORED_EVENTS)
+            target
+                .first_unstored
+                .is_some_and(|first| !self.has_stored || target.last - first > MAX_UNSTORED_EVENTS)
         };
         self.targets.values().any(is_far)
     }
 
     /// Records that the stage's position was stored.
     pub(super) fn stored(&mut self) {
+        self.has_stored |= self.targets.values().any(|target| target.first_unstored.is_some());
         self.targets.values_mut().for_each(|target| target.first_unstored = None);
     }
 }

@@ -5,6 +5,7 @@
 //! | `filter`, `file`, `http`, `nats`, `route`, `exec`, `custom` | the kinds |
 //! | `check` | collects the errors in a stage's definition |
 //! | `handler` | what a running stage implements |
+//! | `lease` | whether this server may still run a stage |
 //! | `permissions`, `targets` | what the operator allows |
 //! | `neighbours`, `deliveries` | what pipelines publish to each other |
 //! | `crashes` | isolates the events and stages that end the process |
@@ -19,6 +20,7 @@ mod file;
 mod filter;
 pub(crate) mod handler;
 mod http;
+pub(crate) mod lease;
 mod nats;
 mod neighbours;
 mod permissions;

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Instant;
 
 use disruptor_api::{Definition, Problem};
 use disruptor_engine::Sequence;
@@ -22,10 +23,13 @@ pub(crate) struct Neighbours {
     pub(crate) relay: OnceLock<Box<dyn Relay>>,
 }
 
-/// Publishes to pipelines that other servers lead.
+/// What stages need from the cluster.
 pub(crate) trait Relay: std::fmt::Debug + Send + Sync {
-    /// Like [`Inlet::publish`], but the sequences may not be consecutive, and some events may be published
-    /// despite an error.
+    /// Returns until when this server may act as a pipeline's leader, or `None` if nothing limits that.
+    fn confirm_lead(&self, pipeline: &str) -> Result<Option<Instant>, String>;
+
+    /// Like [`Inlet::publish`], for a pipeline that another server leads. The sequences may not be consecutive,
+    /// and some events may be published despite an error.
     fn publish(&self, pipeline: &str, events: &[Delivery]) -> Result<Sequence, InletError>;
 }
 

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use disruptor_api::{RouteStage, Secret};
-use disruptor_engine::Event;
+use disruptor_engine::{Event, Sequence, Stream};
 
 use super::deliveries::Deliveries;
 use super::handler::{Failure, Handler, Recipe, Taken};
 use super::view::{Passage, PureStage, View};
 use super::{Check, Context, Kind, MAX_BATCH_BYTES, pointer};
+use crate::auth::digest;
 
 /// The maximum number of events in a batch.
 const MAX_BATCH_EVENTS: usize = 1_024;
@@ -53,9 +54,14 @@ impl<'a> Kind<'a> for &'a RouteStage {
         let views = [view(&self.when, false), view(&self.by, true)].map(Option::unwrap_or_default);
         let router = Router { views, cases: self.cases.clone(), otherwise: self.to.clone() };
         let (neighbours, source) = (Arc::clone(&context.environment.neighbours), context.source());
+        // The stage's name may be too long for a note.
+        let (stream, note) =
+            (context.stream.clone(), format!("route-{}", &digest(context.name.as_bytes())[..32]));
         Recipe::new(move || {
-            let deliveries = Deliveries::new(Arc::clone(&neighbours), source.clone());
-            Ok(Route { router: router.clone(), deliveries })
+            let ahead = Ahead::load(stream.clone(), note.clone())?;
+            let mut deliveries = Deliveries::new(Arc::clone(&neighbours), source.clone());
+            deliveries.resume(&ahead.delivered);
+            Ok(Route { router: router.clone(), deliveries, ahead, taken: -1, finished: -1 })
         })
     }
 
@@ -112,9 +118,42 @@ impl Router {
     }
 }
 
+/// What some targets have got of a batch that another target holds up. That can take so long that they forget
+/// the ids, so a note of the stage's stream has it until the stored position has passed these events.
+struct Ahead {
+    stream: Stream,
+    note: String,
+    /// The last event of each target, which is also the note's JSON.
+    delivered: BTreeMap<String, Sequence>,
+}
+
+impl Ahead {
+    fn load(stream: Stream, note: String) -> Result<Self, Failure> {
+        let failed =
+            |error: &dyn std::fmt::Display| Failure::Wait(format!("cannot read what was routed: {error}"));
+        let delivered = match stream.note(&note).map_err(|error| failed(&error))? {
+            Some(text) => serde_json::from_slice(&text).map_err(|error| failed(&error))?,
+            None => BTreeMap::new(),
+        };
+        Ok(Self { stream, note, delivered })
+    }
+
+    /// After a failure, the next call tries again.
+    fn save(&mut self, delivered: BTreeMap<String, Sequence>) {
+        let text = serde_json::to_vec(&delivered).expect("it has only texts as keys");
+        if delivered != self.delivered && self.stream.save_note(&self.note, &text).is_ok() {
+            self.delivered = delivered;
+        }
+    }
+}
+
 struct Route {
     router: Router,
     deliveries: Deliveries,
+    ahead: Ahead,
+    /// The last event of the open batch, and of the last one that has finished.
+    taken: Sequence,
+    finished: Sequence,
 }
 
 impl Handler for Route {
@@ -142,11 +181,23 @@ impl Handler for Route {
             Err(Unrouted::Interrupted) => return Ok(Taken::Deferred),
             Err(Unrouted::Failed(reason)) => return Err(Failure::Event(reason)),
         }
+        self.taken = event.sequence;
         Ok(Taken::Passed)
     }
 
     fn finish(&mut self) -> Result<(), Failure> {
-        self.deliveries.send()
+        let sent = self.deliveries.send();
+        match sent {
+            Ok(()) => self.finished = self.taken,
+            Err(_) => {
+                let mut delivered = self.deliveries.delivered();
+                delivered.retain(|_, sequence| *sequence > self.finished);
+                if !delivered.is_empty() {
+                    self.ahead.save(delivered);
+                }
+            }
+        }
+        sent
     }
 
     fn must_store(&self) -> bool {
@@ -155,5 +206,8 @@ impl Handler for Route {
 
     fn stored(&mut self) {
         self.deliveries.stored();
+        if self.ahead.delivered.values().max().is_some_and(|last| *last <= self.finished) {
+            self.ahead.save(BTreeMap::new());
+        }
     }
 }

@@ -1,8 +1,10 @@
 //! What HTTP asks of a server: negotiation, conditions, errors that arrive, and no part of a request ignored.
 
+use std::io::Write;
+
 use serde_json::json;
 
-use crate::client::{EVENTS, Json, call, curl, get, start, upload};
+use crate::client::{EVENTS, Json, call, connect, curl, get, read_head, start, upload};
 
 const ORDERS: &str = "/api/v1/disruptor/orders";
 
@@ -111,4 +113,17 @@ fn an_unused_part_gets_a_warning_and_an_unused_safeguard_an_error() {
     call(server.address(), &publish, &["Transfer-Encoding: gzip, chunked"], b"1\r\n1\r\n0\r\n\r\n")
         .expect(400);
     assert_eq!(get(server.address(), EVENTS).expect(200).lines().len(), 3);
+}
+
+#[test]
+fn a_request_with_two_hosts_is_refused_on_both_paths() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let server = start(scratch.path());
+    for request in [format!("POST {EVENTS}"), format!("GET {ORDERS}")] {
+        let mut stream = connect(server.address()).expect("connected");
+        let hosts = "Host: localhost\r\n".repeat(2);
+        write!(stream, "{request} HTTP/1.1\r\n{hosts}Content-Length: 1\r\n\r\n1").expect("sent");
+        read_head(stream).end().expect(400);
+    }
+    assert_eq!(get(server.address(), &format!("{EVENTS}?limit=1")).text(), "");
 }

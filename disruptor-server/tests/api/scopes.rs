@@ -71,6 +71,7 @@ fn is_server_wide(route: &str) -> bool {
         "/api/v1/backup",
         "/cluster/join",
         "/cluster/leave",
+        "/cluster/members/",
         "/cluster/migrate",
         "/cluster/recover",
     ]
@@ -146,7 +147,7 @@ fn every_route_needs_a_token_with_the_role_for_what_it_does() {
             assert_eq!(shared.scoped(&request, "").status == 403, is_denied, "{role}: {route}");
             assert_eq!(
                 call(shared.server.address(), &request, &[], b"").status == 401,
-                route != "GET /health"
+                !["GET /health", "GET /health/live"].contains(&&*route)
             );
         }
         if role == Role::Write {

@@ -2,6 +2,7 @@
 
 mod demo;
 mod migrate;
+mod recover;
 
 use clap::Subcommand;
 use disruptor_client::api::Replica;
@@ -12,7 +13,7 @@ use serde_json::json;
 use crate::arguments::Shared;
 use crate::client;
 use crate::failure::CommandError;
-use crate::output::{confirm, show};
+use crate::output::show;
 
 const MEMBERS: &[&str] = &["name", "state", "url", "leads", "copies", "lag", "version"];
 const LAG: &[&str] = &["pipeline", "node", "role", "lag", "state"];
@@ -65,6 +66,15 @@ Run this only when an alert tells you to. Events that the target server lacks ar
     },
     /// Make the target server hand over its pipelines and leave the cluster until it restarts
     Leave,
+    /// Remove a server that is lost for good, and that no new server will replace
+    #[command(after_help = "Example:
+  disruptor cluster remove n5
+
+A server that still runs uses `disruptor cluster leave` instead.")]
+    Remove {
+        /// The name of the lost server
+        node: String,
+    },
     /// Move a cluster from NATS to Raft, with all its data
     #[command(after_help = "Example:
   disruptor cluster migrate
@@ -72,16 +82,7 @@ Run this only when an alert tells you to. Events that the target server lacks ar
 All servers must be running this version. Replicated pipelines pause for a few seconds. If the command is \
 interrupted, run it again.")]
     Migrate,
-    /// Continue from the best surviving replicas, after a majority of the servers is lost for good
-    #[command(after_help = "Example:
-  disruptor --url http://10.0.0.3:8080 cluster recover
-
-Start every server that survived first, and make sure that the lost ones stay off.")]
-    Recover {
-        /// Don't ask for confirmation
-        #[arg(long, short)]
-        yes: bool,
-    },
+    Recover(recover::Recover),
     #[command(visible_alias = "trial")]
     Demo(demo::Demo),
 }
@@ -131,19 +132,14 @@ impl Cluster {
                 );
             }
             Self::Migrate => migrate::run(shared)?,
-            Self::Recover { yes } => {
-                let client = client()?;
-                client.cluster()?;
-                confirm("Drop the acknowledged events that only the lost servers have?", yes)?;
-                let recovery = client.recover_cluster()?;
-                if recovery.list.is_none() && recovery.pipelines.is_empty() {
-                    anstream::eprintln!("every pipeline has a leader, so nothing was changed");
-                }
-                show(shared.output, &json!(recovery.pipelines), &["name", "node", "next"])?;
-            }
+            Self::Recover(recover) => recover.run(shared)?,
             Self::Demo(demo) => demo.run()?,
             Self::Join { seed } => {
                 show(shared.output, &json!(client()?.join_cluster(&seed)?.members), MEMBERS)?
+            }
+            Self::Remove { node } => {
+                client()?.remove_cluster_member(&node)?;
+                anstream::eprintln!("`{node}` no longer counts as a server of the cluster");
             }
             Self::Leave => {
                 let node = client()?.leave_cluster()?.node;

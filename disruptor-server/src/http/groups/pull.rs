@@ -26,6 +26,7 @@ use crate::http::{Count, Path, Payload, Query, Shared};
 use crate::lines::{Frame, Writer};
 use crate::pipelines::Hosted;
 use crate::services::is_log;
+use crate::stages::lease::led_with;
 use crate::stages::view::{Passage, View};
 
 const DEFAULT_EVENTS: u64 = 10;
@@ -216,8 +217,16 @@ pub(in crate::http) async fn pull_events(
                 view.charge_to(&account);
                 view.stop_when(Arc::new(move || *stops.borrow() || deletion.has_begun()));
             }
-            let own = group.clone();
-            let run = move |hosted: &Hosted| Ok((pull(hosted, own, max, view, &mut page)?, page));
+            let (own, cluster) = (group.clone(), app.cluster.clone());
+            let run = move |hosted: &Hosted| {
+                let leased = pull(hosted, own, max, view, &mut page)?;
+                // A former leader doesn't know which events its successor's workers have acknowledged.
+                if let Some(cluster) = cluster {
+                    let led = cluster.confirm_lead(led_with(hosted.pipeline.spec()));
+                    led.map_err(|error| ApiError::later(error.to_string()))?;
+                }
+                Ok((leased, page))
+            };
             let mut leased;
             (leased, page) = change(&app, hosted, run).await?;
             if let Some(pulled) = leased.1.take().filter(|it| !it.is_empty()) {

@@ -80,20 +80,19 @@ impl Output {
         for part in ["HTTP/1.1 ", status.as_str(), " ", reason, "\r\n"] {
             into.extend_from_slice(part.as_bytes());
         }
-        let mut length = itoa::Buffer::new();
-        let own = [
-            ("content-length", length.format(text.len())),
-            ("date", self.date.at(now)),
-            ("connection", "close"),
-        ];
         let mut push_header = |name: &str, value: &[u8]| {
             for part in [name.as_bytes(), b": ", value, b"\r\n"] {
                 into.extend_from_slice(part);
             }
         };
         headers.into_iter().for_each(|(name, value)| push_header(name, value));
-        for (name, value) in own.into_iter().take(if self.is_last { 3 } else { 2 }) {
-            push_header(name, value.as_bytes());
+        // RFC 9110, section 8.6.
+        if status != StatusCode::NO_CONTENT {
+            push_header("content-length", itoa::Buffer::new().format(text.len()).as_bytes());
+        }
+        push_header("date", self.date.at(now).as_bytes());
+        if self.is_last {
+            push_header("connection", b"close");
         }
         into.extend_from_slice(b"\r\n");
         into.extend_from_slice(text);

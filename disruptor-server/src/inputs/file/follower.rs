@@ -53,6 +53,8 @@ pub(super) struct Follower {
     is_first: bool,
     /// The files that no scan of this run has found yet.
     unseen: Vec<u64>,
+    /// In a replicated pipeline, those of them that existed when this server took over.
+    inherited: Vec<u64>,
     stored: Instant,
     /// Whether any position has advanced since the positions were last stored.
     has_advanced: bool,
@@ -86,7 +88,9 @@ impl Follower {
         if known.since == 0 {
             known.since = time(SystemTime::now());
         }
+        let inherited = known.files.iter().filter(|file| is_replicated && !file.is_gone && !file.is_left_out);
         let follower = Self {
+            inherited: inherited.map(|file| file.number).collect(),
             id: format!("input/{name}"),
             selector: Selector::new(Path::new(&input.path), sources.clone()),
             is_local: sources.is_local,
@@ -178,6 +182,7 @@ impl Follower {
             is_first: self.is_first,
             waits: !self.is_local,
             input: &self.input,
+            inherited: &self.inherited,
         };
         let Some(mut scan) = self.scanner.scan(&self.known, &held, &rules).map_err(Stop::Error)? else {
             return Ok(false);
@@ -252,6 +257,11 @@ impl Follower {
         self.unseen.retain(|number| {
             self.known.get(*number).is_some_and(|it| it.missing_since.is_some() && !it.is_gone)
         });
+        if !self.inherited.is_empty() {
+            let found: HashSet<_> = scan.matches.numbers.iter().flatten().collect();
+            let is_open = |file: &mut Known| !file.is_replaced && !found.contains(&file.number);
+            self.inherited.retain(|number| self.known.get(*number).is_some_and(is_open));
+        }
         self.tails.retain(|number, _| self.known.get(*number).is_some());
         self.blocked.retain(|number, _| self.known.get(*number).is_some());
         Ok(())
@@ -393,10 +403,20 @@ impl Follower {
             let is_blocking = is_needed || single_file.as_ref() == Some(&file.path);
             problems.push((is_blocking, format!("cannot read {}: {}", file.path.display(), file.reason)));
         }
-        if let Some(path) =
-            single_file.filter(|path| self.is_local && scan.entries.is_empty() && !path.exists())
-        {
-            problems.push((true, format!("cannot read {}: there is no such file", path.display())));
+        problems.extend(scan.matches.short.iter().map(|reason| (single_file.is_some(), reason.clone())));
+        if let Some(path) = single_file {
+            if self.is_local && scan.entries.is_empty() && !path.exists() {
+                problems.push((true, format!("cannot read {}: there is no such file", path.display())));
+            }
+            let is_missing = |file: &Known| {
+                self.inherited.contains(&file.number)
+                    && path.ends_with(&file.name)
+                    && file.missing_since.is_some_and(|since| since.elapsed() >= SETTLE_TIME)
+            };
+            if scan.matches.short.is_empty() && self.known.files.iter().any(is_missing) {
+                let cause = "is missing or empty on this server, but the former leader has read it";
+                problems.push((true, format!("{} {cause}; provide the same file here", path.display())));
+            }
         }
         let blocking =
             problems.iter().find(|(is_blocking, _)| *is_blocking).map(|(_, reason)| reason.clone());

@@ -19,6 +19,7 @@ use super::index::{Missing, Names, Starts};
 use super::known::{AllKnown, Known};
 use super::listing::{Selector, naming, without_compression, without_suffix};
 use super::tail::{checksum_of, options};
+use crate::auth::digest;
 
 /// How long a missing file may take to reappear, while it is being compressed or rewritten in place.
 pub(super) const SETTLE_TIME: Duration = Duration::from_secs(2);
@@ -38,6 +39,8 @@ pub(super) struct Rules<'a> {
     /// Whether to wait for missing files.
     pub(super) waits: bool,
     pub(super) input: &'a FileInput,
+    /// The numbers of the files that another server may have read, and that this one hasn't found yet.
+    pub(super) inherited: &'a [u64],
 }
 
 /// The result for one scan.
@@ -54,6 +57,8 @@ pub(super) struct Matches {
     pub(super) evidence: Vec<(usize, Fingerprint)>,
     /// What is skipped or lost.
     pub(super) skipped: Vec<String>,
+    /// The files that are waited for, because they end before what another server has read.
+    pub(super) short: Vec<String>,
     /// Whether the known state has changed, and must be stored before any file is read.
     pub(super) has_changed: bool,
 }
@@ -281,8 +286,10 @@ impl Matcher<'_> {
     /// Whether a file has the same name and the same published events as known content, but different bytes.
     fn is_rewritten(&self, known: &Known, entry: &Entry) -> io::Result<bool> {
         // A user may decompress an archive to fix it, so match the name without the compression suffix.
+        // A corrected file may also have been rotated before the next scan.
         let has_name = without_compression(&known.name) == without_compression(&entry.name)
-            || known.origin == entry.name;
+            || known.origin == entry.name
+            || known.is_invalid && known.id.is_same(&entry.id);
         if known.is_left_out || known.is_replaced || !has_name {
             return Ok(false);
         }
@@ -422,6 +429,17 @@ impl Matcher<'_> {
         if let Some(at) = find(&missing, is_rewritten)? {
             return self.restart(at, index);
         }
+        if let Some(at) = find(&missing, |at| self.is_short_copy(&self.all.files[at], &entry))? {
+            self.result.short.push(format!(
+                "{} has {} bytes on this server, but the former leader had {}; the input goes on once the rest is \
+                 there. If it is another file, rename the input to read it from its start",
+                entry.path.display(),
+                fingerprint.length,
+                self.all.files[at].length()
+            ));
+            self.postponed.insert(index);
+            return Ok(());
+        }
         for known in missing.iter().map(|at| &self.all.files[*at]).filter(|known| !known.is_gone) {
             let is_shorter = fingerprint.length < known.length();
             let is_alike = known.fingerprint.is_some_and(|it| it.begins_like(&fingerprint));
@@ -448,6 +466,19 @@ impl Matcher<'_> {
         }
         let at = self.add(index);
         self.assign(at, index)
+    }
+
+    /// Whether a file may be this server's copy of one that another server has read further. Only its first bytes
+    /// can be compared, and a file that lacks even those gets the benefit of the doubt.
+    fn is_short_copy(&self, known: &Known, entry: &Entry) -> io::Result<bool> {
+        let is_counterpart = self.rules.inherited.contains(&known.number)
+            && known.name == entry.name
+            && !known.id.is_same(&entry.id);
+        if !is_counterpart || known.published == 0 || entry.fingerprint()?.length >= known.length() {
+            return Ok(false);
+        }
+        let (length, sha256) = &known.head;
+        Ok(entry.start()?.get(..*length).is_none_or(|head| digest(head) == *sha256))
     }
 
     /// Reassigns known content to another file. Reports the reassignment unless the new file name shows that
@@ -535,9 +566,14 @@ impl Matcher<'_> {
         for (known, entry) in self.all.files.iter_mut().zip(&self.entry_of) {
             if entry.is_none() && !known.is_gone {
                 let since = known.missing_since.get_or_insert_with(Instant::now);
-                known.is_gone =
-                    !self.rules.waits || since.elapsed() >= SETTLE_TIME && !postponed.contains(&known.name);
-                known.is_replaced |= known.is_gone && listed.contains(&known.name);
+                let has_settled = since.elapsed() >= SETTLE_TIME && !postponed.contains(&known.name);
+                let is_inherited = self.rules.inherited.contains(&known.number);
+                // This server's copy of the live file may be missing or empty only for now.
+                let is_live =
+                    self.rules.selector.single_file().is_some_and(|path| path.ends_with(&known.name));
+                let is_awaited = is_inherited && is_live && !known.is_replaced;
+                known.is_gone = !self.rules.waits || has_settled && !is_awaited;
+                known.is_replaced |= known.is_gone && !is_inherited && listed.contains(&known.name);
                 self.result.has_changed |= known.is_gone;
             }
         }

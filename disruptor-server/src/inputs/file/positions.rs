@@ -43,6 +43,17 @@ pub(crate) fn import_positions(directory: &Path, input: &str, text: &[u8]) -> io
     Positions::new(directory, input, None).write(text)
 }
 
+/// Copies the positions of a local pipeline into notes, before it becomes replicated. Its inputs have stopped.
+pub(crate) fn share_positions(directory: &Path, definition: &Definition, stream: &Stream) -> io::Result<()> {
+    for input in definition.inputs.keys() {
+        let positions = Positions::new(directory, input, Some(stream));
+        if let (Some(text), Some((_, note))) = (positions.read_file()?, &positions.note) {
+            stream.save_note(note, &text).map_err(io::Error::other)?;
+        }
+    }
+    Ok(())
+}
+
 /// Where an input's positions are stored. A local pipeline uses a file. A replicated pipeline uses a note of
 /// its stream, so that the next leader has the positions.
 pub(super) struct Positions {

@@ -204,7 +204,8 @@ pub(super) fn warning(pipeline: Option<&str>, text: &str) -> Finding {
 
 pub(super) fn moved_aside(path: &Path) -> Finding {
     let text = format!(
-        "A replica is damaged or doesn't belong to the pipeline's history, and was moved to {}",
+        "A replica is damaged, has another history, or has missed events that retention has removed. It was moved \
+         to {}",
         path.display()
     );
     let help = "The replica may have events that the pipeline lacks. Read them with `disruptor journal`. \

@@ -122,7 +122,7 @@ fn a_users_ticket_calls_and_queries_one_service_and_nothing_else() {
         {
             let path = path.replace("{pipeline}", name).replace(['{', '}'], "");
             let status = request(&server, &anna, &format!("{} {path}", method.to_uppercase()), "").status;
-            assert!(status == 401 || path == "/health", "{method} {path}: {status}");
+            assert!(status == 401 || path.starts_with("/health"), "{method} {path}: {status}");
         }
     }
 }

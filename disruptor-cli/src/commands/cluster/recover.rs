@@ -1,0 +1,78 @@
+//! `disruptor cluster recover`
+
+use clap::Args;
+use disruptor_client::api::RecoveryPlan;
+use serde_json::json;
+
+use crate::arguments::Shared;
+use crate::client;
+use crate::failure::CommandError;
+use crate::output::{confirm, plain, show};
+
+const QUESTION: &str = "Drop the acknowledged events that only the lost servers have?";
+
+/// Continue from the best surviving replicas, after a majority of the servers is lost for good
+///
+/// It shows what each survivor has, and asks before it changes anything.
+#[derive(Debug, Args)]
+#[command(after_help = "Example:
+  disruptor --url http://10.0.0.3:8080 cluster recover --lost n1,n2
+
+Start every server that survived first, and make sure that the lost ones stay off.")]
+pub(crate) struct Recover {
+    /// The servers that are lost; all others must respond [default: those that have been silent for 10 s]
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    lost: Vec<String>,
+    /// Don't ask for confirmation
+    #[arg(long, short)]
+    yes: bool,
+}
+
+impl Recover {
+    pub(super) fn run(self, shared: &Shared) -> Result<(), CommandError> {
+        let client = client::connect(shared)?;
+        let recovery = match client.recovery_plan(&self.lost) {
+            Ok(plan) if plan.list.is_none() && plan.replicas.is_empty() => Default::default(),
+            Ok(plan) => {
+                anstream::eprint!("{}", describe(&plan));
+                confirm(QUESTION, self.yes)?;
+                client.recover_cluster_without(&plan.lost)?
+            }
+            // A server of an earlier release has no plan, and would ignore `--lost`.
+            Err(error) if error.status() == Some(405) && self.lost.is_empty() => {
+                confirm(QUESTION, self.yes)?;
+                client.recover_cluster()?
+            }
+            Err(error) if error.status() == Some(405) => {
+                return Err(
+                    CommandError::usage("the server is too old for `--lost`").help("upgrade it first")
+                );
+            }
+            Err(error) => return Err(error.into()),
+        };
+        if recovery.list.is_none() && recovery.pipelines.is_empty() {
+            anstream::eprintln!("every pipeline has a leader, so nothing was changed");
+        }
+        show(shared.output, &json!(recovery.pipelines), &["name", "node", "next"])
+    }
+}
+
+fn describe(plan: &RecoveryPlan) -> String {
+    let mut lines = Vec::new();
+    if !plan.lost.is_empty() {
+        lines.push(format!("these servers count as lost: {}", plan.lost.join(", ")));
+    }
+    lines.extend(plan.list.iter().map(|node| format!("the pipeline list continues from `{node}`")));
+    for chosen in plan.replicas.iter().filter(|replica| replica.chosen) {
+        let all = plan.replicas.iter().filter(|replica| replica.pipeline == chosen.pipeline);
+        let ends: Vec<_> = all.map(|replica| format!("{} on `{}`", replica.next, replica.node)).collect();
+        lines.push(format!(
+            "`{}` ends at {}; it continues from `{}`, and drops any events from sequence {} on",
+            chosen.pipeline,
+            ends.join(", "),
+            chosen.node,
+            chosen.next
+        ));
+    }
+    lines.iter().map(|line| plain(line) + "\n").collect()
+}

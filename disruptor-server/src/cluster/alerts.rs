@@ -1,0 +1,77 @@
+//! Fetches the alerts of the pipelines that other servers lead. Only a leader runs stages and inputs, so a
+//! standby's own alerts say nothing about them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, SystemTime};
+
+use disruptor_api::{Alert, AlertKind, AlertLevel, AlertOverrides, HealthStatus, Overview, build};
+
+use super::Cluster;
+use crate::services::outputs_name;
+
+/// The first byte of a request and of its response. The caller's limits and the alerts follow, in JSON.
+pub(super) const FORMAT: u8 = 7;
+
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Returns this server's alerts under a caller's limits, unless the server has stopped.
+pub(crate) type OwnAlerts = Box<dyn Fn(&AlertOverrides) -> Option<Vec<Alert>> + Send + Sync>;
+
+impl Cluster {
+    pub(crate) fn share_alerts_of(&self, own_alerts: OwnAlerts) {
+        assert!(self.own_alerts.set(own_alerts).is_ok(), "a server starts once");
+    }
+
+    pub(super) fn share_alerts(&self, request: &[u8]) -> Vec<u8> {
+        let overrides = serde_json::from_slice(request).unwrap_or_default();
+        let Some(alerts) = self.own_alerts.get().and_then(|own| own(&overrides)) else { return Vec::new() };
+        [vec![FORMAT], serde_json::to_vec(&alerts).expect("it has only texts as keys")].concat()
+    }
+
+    /// Adds what the leaders report about their pipelines, unless this server has the same alert.
+    pub(crate) fn add_leaders_alerts(&self, overview: &mut Overview, overrides: &AlertOverrides) {
+        let mut led = BTreeMap::<String, BTreeSet<String>>::new();
+        for (name, status) in self.statuses() {
+            if let Some(leader) = status.leader.filter(|leader| leader != self.node()) {
+                let pipelines = led.entry(leader).or_default();
+                pipelines.extend(self.has_service(&name).then(|| outputs_name(&name)));
+                pipelines.insert(name);
+            }
+        }
+        let subject = |alert: &Alert| (alert.kind, alert.pipeline.clone(), alert.stage.clone());
+        let known: BTreeSet<_> = overview.alerts.iter().map(subject).collect();
+        let request = [vec![FORMAT], serde_json::to_vec(overrides).expect("it has only numbers")].concat();
+        for (leader, pipelines) in led {
+            let alerts: Vec<Alert> = match self.backend().request(&leader, request.clone(), TIMEOUT) {
+                Ok(Some(response)) if response.first() == Some(&FORMAT) => {
+                    serde_json::from_slice(&response[1..]).unwrap_or_default()
+                }
+                // The leader has just gone, or runs an earlier release.
+                Ok(_) => continue,
+                Err(error) => {
+                    overview.alerts.push(unanswered(&leader, &error));
+                    continue;
+                }
+            };
+            for mut alert in alerts {
+                let is_led = alert.pipeline.as_ref().is_some_and(|name| pipelines.contains(name));
+                if is_led && !known.contains(&subject(&alert)) {
+                    alert.text = format!("On the leader `{leader}`: {}", alert.text);
+                    overview.alerts.push(alert);
+                }
+            }
+        }
+        overview.alerts.sort_by(|a, b| (a.level, a.kind, &a.pipeline).cmp(&(b.level, b.kind, &b.pipeline)));
+        overview.status = HealthStatus::of(&overview.alerts);
+    }
+}
+
+fn unanswered(leader: &str, error: &disruptor_cluster::Error) -> Alert {
+    build!(Alert {
+        level: AlertLevel::Warning,
+        kind: AlertKind::Cluster,
+        text: format!("The alerts of the pipelines that `{leader}` leads are unknown: {error}"),
+        help: format!("Ask `{leader}` itself, and check its network and its disk."),
+        since: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
+    })
+}

@@ -1,0 +1,40 @@
+//! Makes the other servers act on a change of the list before the change is answered. Each server also watches
+//! the list, so one that doesn't respond now acts on the change when it returns.
+
+use std::thread;
+use std::time::Duration;
+
+use super::Cluster;
+
+/// The first byte of a request. The pipeline's name follows, and the response is empty.
+pub(super) const FORMAT: u8 = 6;
+
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Cluster {
+    /// The caller must not hold the change lock, because two servers may announce changes to each other.
+    pub(super) fn announce(&self, name: &str) {
+        // On NATS, nothing tells a server that is paused from one that is busy.
+        if !self.is_raft() {
+            return;
+        }
+        let (backend, request) = (self.backend(), [&[FORMAT], name.as_bytes()].concat());
+        thread::scope(|scope| {
+            for peer in backend.connected_nodes() {
+                let (backend, request) = (&backend, request.clone());
+                let tell = move || drop(backend.request(&peer, request, TIMEOUT));
+                // Without a thread, that server acts a moment later.
+                let _ = thread::Builder::new().name("announce".to_owned()).spawn_scoped(scope, tell);
+            }
+        });
+    }
+
+    pub(super) fn act_on_change(&self, name: &[u8]) -> Vec<u8> {
+        if let Ok(name) = str::from_utf8(name) {
+            let _one_at_a_time = self.pipelines.lock_changes();
+            // The next round tries again, and reports the cause.
+            let _ = self.settle(name);
+        }
+        Vec::new()
+    }
+}

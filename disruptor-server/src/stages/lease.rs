@@ -1,0 +1,46 @@
+//! Keeps the stages of a former leader from working off their backlog, for example after a pause.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use disruptor_api::Definition;
+
+use super::handler::Failure;
+use super::neighbours::Neighbours;
+
+/// How often a stage asks again whether its pipeline is replicated by Raft, as it is after a migration.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Returns the pipeline whose leader runs the stages and groups of this one.
+pub(crate) fn led_with(definition: &Definition) -> &str {
+    definition.service.as_ref().unwrap_or(&definition.name)
+}
+
+/// A stage's right to cause effects.
+#[derive(Clone, Debug)]
+pub(crate) struct Lease {
+    neighbours: Arc<Neighbours>,
+    /// `None` if the stages always run on this server.
+    pipeline: Option<String>,
+    until: Option<Instant>,
+}
+
+impl Lease {
+    pub(crate) fn new(neighbours: &Arc<Neighbours>, definition: &Definition) -> Self {
+        let may_move = definition.is_replicated() || definition.service.is_some();
+        let pipeline = may_move.then(|| led_with(definition).to_owned());
+        Self { neighbours: Arc::clone(neighbours), pipeline, until: None }
+    }
+
+    /// Fails unless this server leads. This may wait for the other servers.
+    pub(crate) fn check(&mut self) -> Result<(), Failure> {
+        let (Some(pipeline), Some(cluster)) = (&self.pipeline, self.neighbours.relay.get()) else {
+            return Ok(());
+        };
+        if self.until.is_none_or(|until| Instant::now() >= until) {
+            let until = cluster.confirm_lead(pipeline).map_err(Failure::Wait)?;
+            self.until = Some(until.unwrap_or_else(|| Instant::now() + RECHECK_INTERVAL));
+        }
+        Ok(())
+    }
+}
