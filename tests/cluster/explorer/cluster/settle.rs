@@ -25,7 +25,7 @@ const HEALING_TIME: Duration = Duration::from_secs(10);
 /// By this time after the faults, a request that was held up has been handled.
 const DRAIN_TIME: Duration = Duration::from_secs(12);
 
-/// How long an operator waits after `voters` has shown a new disk.
+/// The last release shows a new disk in `voters` too early, so its operator waits this long.
 const REJOIN_TIME: Duration = Duration::from_secs(3);
 
 const MAX_START_GAP: Duration = Duration::from_secs(3);
@@ -57,7 +57,7 @@ impl Cluster {
             sleep(DRAIN_TIME).await;
         }
         while self.become_whole().await.is_err() {}
-        if !self.setup.hasty && self.members().iter().any(|server| server.forgotten.borrow().is_some()) {
+        if self.has_release && self.members().iter().any(|server| server.forgotten.borrow().is_some()) {
             sleep(REJOIN_TIME).await;
         }
 

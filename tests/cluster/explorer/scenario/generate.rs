@@ -146,11 +146,11 @@ impl Draw {
         self.option(8, "nats {1|1|3}");
         if self.has("nats") {
             self.option(50, "keep-mib 2");
+            self.option(30, "hasty");
         }
         if self.servers > 1 {
             self.option(20, "names {hosts|hosts|hosts|hosts|hosts|hosts|hosts|own-loopback}");
             self.option(50, "no-balance");
-            self.option(10, "hasty");
         }
         if self.has("names") {
             self.option(30, "lookups {20ms|20ms|300ms|300ms|1s|3s}");

@@ -56,8 +56,7 @@ pub(crate) struct Setup {
     /// make anything durable
     #[arg(long)]
     pub(crate) writeback: bool,
-    /// Continue as soon as `voters` shows a new disk, or a converted server has started on NATS. Otherwise the
-    /// operator waits for some seconds more
+    /// On NATS, start the empty servers soon after the converted one, and not seconds later
     #[arg(long)]
     pub(crate) hasty: bool,
     /// Define the pipelines in the configuration, instead of through the API

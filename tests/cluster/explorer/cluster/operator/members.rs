@@ -220,7 +220,7 @@ impl Cluster {
                 self.insist("cluster resolve", async || self.run_resolve(chosen, pipeline).await).await;
             }
         } else {
-            self.insist("cluster recover", async || self.run_recover(chosen).await).await;
+            self.insist("cluster recover", async || self.run_recover(chosen, &survivors).await).await;
         }
         for (pipeline, log) in &mut self.model.borrow_mut().logs {
             log.rewind(ends.get(pipeline).copied().unwrap_or(0));
@@ -241,9 +241,17 @@ impl Cluster {
     }
 
     /// A recovery that has changed nothing counts as failed, whatever its exit code.
-    async fn run_recover(&self, server: &Server) -> Ran {
+    async fn run_recover(&self, server: &Server, survivors: &[&Server]) -> Ran {
         let disturbed_at = server.disturbed_at.get();
-        let ran = self.command(server, "cluster recover --yes").await;
+        let mut line = "cluster recover --yes".to_owned();
+        // By default, a survivor that a fault silences for long would count as lost.
+        if !self.has_release {
+            let servers = self.servers.borrow();
+            let lost = servers.iter().filter(|server| !survivors.contains(server));
+            line +=
+                &format!(" --lost {}", lost.map(|server| server.to_string()).collect::<Vec<_>>().join(","));
+        }
+        let ran = self.command(server, &line).await;
         if !ran.is_ok() {
             return ran;
         }
