@@ -81,11 +81,25 @@ class Kubernetes:
         self.starts += 1
         namespace, address = f"pod{self.starts}", f"{NETWORK}.{self.starts}"
         run("ip", "netns", "add", namespace)
-        run("ip", "link", "add", namespace, "up", "master", "hub", "type", "veth", "peer", "eth0", "netns", namespace)
+        run(
+            "ip",
+            "link",
+            "add",
+            namespace,
+            "up",
+            "master",
+            "hub",
+            "type",
+            "veth",
+            "peer",
+            "eth0",
+            "netns",
+            namespace,
+        )
         run("ip", "-n", namespace, "address", "add", f"{address}/24", "dev", "eth0")
         run("ip", "-n", namespace, "link", "set", "eth0", "up")
         run("ip", "-n", namespace, "link", "set", "lo", "up")
-        pod = Process(["ip", "netns", "exec", namespace, self.program, *self.arguments(name)])
+        pod = Process(["nsenter", f"--net=/run/netns/{namespace}", self.program, *self.arguments(name)])
         self.pods[name] = self.stack.enter_context(pod)
         pod.await_log("waiting .* for this server's name")
         self.addresses[name] = address
@@ -98,7 +112,9 @@ class Kubernetes:
         self.pods[name].stop(signal.SIGTERM)
         require(self.pods[name].child.returncode == 0, self.pods[name].describe())
 
-    def request(self, name: str, path: str, headers: dict[str, str], body: str | None = None) -> tuple[int, str]:
+    def request(
+        self, name: str, path: str, headers: dict[str, str], body: str | None = None
+    ) -> tuple[int, str]:
         """Return the status and the text of a pod's response. The status is 0 without one."""
         port = self.container["ports"][0]["containerPort"]
         try:
@@ -126,15 +142,20 @@ class Kubernetes:
 
         def publish(name: str, data: str) -> None:
             headers = {**token, "Idempotency-Key": data}
-            attempt = lambda: self.request(name, EVENTS, headers, json.dumps(data))[0] == HTTPStatus.OK  # noqa: E731
-            until(f"{name} takes an event", attempt)
+            responses: list[tuple[int, str]] = []
+
+            def is_accepted() -> bool:
+                responses.append(self.request(name, EVENTS, headers, json.dumps(data)))
+                return responses[-1][0] == HTTPStatus.OK
+
+            until(lambda: f"{name} takes an event: {responses[-1]}", is_accepted)
 
         def read(name: str) -> list[object]:
             _, text = self.request(name, EVENTS, token)
             return [json.loads(line).get("data") for line in text.splitlines()]
 
         for name in self.names:
-            published.append(f"event {len(published)}")
+            published.append(f"event-{len(published)}")
             publish(name, published[-1])
         until("all pods have all events", lambda: all(read(name) == [*published] for name in self.names))
 
@@ -151,6 +172,8 @@ def check(cluster: Kubernetes) -> None:
         cluster.start(name)
     cluster.await_ready(*cluster.names)
     cluster.publish_everywhere(published)
+    _, members = cluster.request(first, "/api/v1/cluster", {"Authorization": f"Bearer {CREDENTIAL}"})
+    require(f"http://{first}.{cluster.spec['serviceName']}:" in members, f"no usable URL in {members}")
 
     for name in reversed(cluster.names):
         cluster.stop(name)

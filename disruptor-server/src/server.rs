@@ -182,7 +182,8 @@ impl Server {
             Some(settings) => {
                 pipelines.find_replicas();
                 let scheme = if config.server.tls.is_some() { "https" } else { "http" };
-                let url = with_scheme(&settings.url.clone().unwrap_or_else(|| local.to_string()), scheme);
+                let default_url = || config.cluster_options.reachable_address(settings, local);
+                let url = with_scheme(&settings.url.clone().unwrap_or_else(default_url), scheme);
                 Some(Cluster::start(settings, &config.cluster_options, &url, Arc::clone(&pipelines))?)
             }
             None => None,

@@ -168,7 +168,21 @@ impl Site {
         }
     }
 
-    async fn recover(&self, survivors: &Survivors) -> io::Result<Option<Recovered>> {
+    /// Fails if a node that counts as lost is here after all, with its replica. It may be acknowledging events.
+    async fn check_lost(&self, lost: &[String]) -> io::Result<()> {
+        for name in lost {
+            let found = self.open_replicas(&Survivors::from([name.clone()])).await.unwrap_or_default();
+            if found.iter().any(|it| it.member.name == *name && it.history.is_some()) {
+                return Err(io::Error::other(format!(
+                    "`{name}` responds, and has a replica of {}; don't count it as lost, or stop it",
+                    self.key
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    async fn recover(&self, lost: &[String], survivors: &Survivors) -> io::Result<Option<Recovered>> {
         if is_led(&self.open_replicas(survivors).await?) {
             return Ok(None);
         }
@@ -176,6 +190,7 @@ impl Site {
         if is_led(&all) {
             return Ok(None);
         }
+        self.check_lost(lost).await?;
         let (this, best) = (self.node.replica(&self.key)?, best_survivor(&all).expect("this replica is one"));
         if best.replica == this.id {
             this.resolve().await?;
@@ -270,6 +285,7 @@ impl Node {
         for site in self.all_sites() {
             let all = site.open_replicas(&survivors).await?;
             let Some(best) = best_survivor(&all).filter(|_| !is_led(&all)) else { continue };
+            site.check_lost(&plan.lost).await?;
             plan.survivors.extend(all.iter().map(|it| Survivor {
                 name: site.key.name.clone(),
                 node: it.member.name.clone(),
@@ -281,9 +297,9 @@ impl Node {
     }
 
     pub(super) async fn recover(&self, lost: Option<&[String]>) -> io::Result<Vec<Recovered>> {
-        let (_, survivors) = self.divide(lost).await;
+        let (lost, survivors) = self.divide(lost).await;
         let sites = self.all_sites();
-        let results = join_all(sites.iter().map(|site| site.recover(&survivors))).await;
+        let results = join_all(sites.iter().map(|site| site.recover(&lost, &survivors))).await;
         results.into_iter().filter_map(Result::transpose).collect()
     }
 

@@ -23,6 +23,7 @@ pub(super) fn apply(stream: &Stream, old: &Definition, new: &Definition, flow: &
         }
         let backlog = format!("its backlog of {lag} events from sequence {position} on");
         if flow.graph.stage_named(name).is_none() {
+            crate::stages::forget_routed(stream, name)?;
             // Remove the stage's consumer. Otherwise retention would keep its unhandled events forever.
             stream.remove_consumer(name)?;
             if lag > 0 {

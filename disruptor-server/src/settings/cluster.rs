@@ -151,6 +151,15 @@ pub(crate) fn with_scheme(url: &str, scheme: &str) -> String {
 }
 
 impl ClusterOptions {
+    /// Returns where others reach a server that listens at `local`. An address such as 0.0.0.0 doesn't tell.
+    pub(crate) fn reachable_address(&self, settings: &ClusterSettings, local: SocketAddr) -> String {
+        let own = settings.node.as_ref().and_then(|node| self.peers.as_ref()?.get(node));
+        match own.and_then(|address| address.rsplit_once(':')) {
+            Some((host, _)) if local.ip().is_unspecified() => format!("{host}:{}", local.port()),
+            _ => local.to_string(),
+        }
+    }
+
     pub(crate) fn access(&self) -> Access {
         let mut access = Access::default();
         access.token_file.clone_from(&self.nats_token_file);

@@ -40,6 +40,8 @@ pub(super) struct Deliveries {
 struct Target {
     inlet: Option<Inlet>,
     waiting: Vec<Delivery>,
+    /// The ids of the events that have arrived since all targets last had theirs.
+    ahead: Vec<String>,
     /// The sequence of the first event since the stage's position was stored.
     first_unstored: Option<Sequence>,
     last: Sequence,
@@ -118,7 +120,7 @@ impl Deliveries {
         let (data, is_json) = data.unwrap_or((event.payload(), event.is_json()));
         let owned = |text: Option<&str>| text.map(str::to_owned);
         let delivery = Delivery {
-            id: format!("{ID_PREFIX}{}", delivery_id(&self.source, event)),
+            id: self.id_of(event),
             data: data.to_vec(),
             is_json,
             time: event.time(),
@@ -144,16 +146,14 @@ impl Deliveries {
         self.targets.get(target).is_some_and(|target| target.delivered >= Some(sequence))
     }
 
-    /// Returns the last event that each target has got.
-    pub(super) fn delivered(&self) -> BTreeMap<String, Sequence> {
-        self.targets.iter().filter_map(|(name, target)| Some((name.clone(), target.delivered?))).collect()
+    /// Returns the id that an event gets.
+    pub(super) fn id_of(&self, event: &Event<'_>) -> String {
+        format!("{ID_PREFIX}{}", delivery_id(&self.source, event))
     }
 
-    /// Continues after what [`delivered`](Self::delivered) has returned in an earlier run.
-    pub(super) fn resume(&mut self, delivered: &BTreeMap<String, Sequence>) {
-        for (name, sequence) in delivered {
-            self.targets.entry(name.clone()).or_default().delivered = Some(*sequence);
-        }
+    /// Returns the targets and ids of the events that have arrived although [`send`](Self::send) has failed.
+    pub(super) fn ahead(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.targets.iter().flat_map(|(name, target)| target.ahead.iter().map(move |id| (&**name, &**id)))
     }
 
     /// Resolves the pipelines that have pending events, or reports which one is missing.
@@ -204,7 +204,7 @@ impl Deliveries {
                     let first = last + 1 - target.waiting.len() as Sequence;
                     target.first_unstored.get_or_insert(first);
                     (target.last, target.delivered) = (last, target.newest);
-                    target.waiting.clear();
+                    target.ahead.extend(target.waiting.drain(..).map(|delivery| delivery.id));
                 }
                 Err(error) => {
                     if error == InletError::Refused(PublishError::Closed) {
@@ -220,6 +220,7 @@ impl Deliveries {
                 }
             }
         }
+        self.targets.values_mut().for_each(|target| target.ahead.clear());
         self.size = 0;
         Ok(())
     }

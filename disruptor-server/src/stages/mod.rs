@@ -11,6 +11,7 @@
 //! | `crashes` | isolates the events and stages that end the process |
 //! | `view`, `reader` | events as they look downstream of filters and maps |
 
+mod ahead;
 mod check;
 pub(crate) mod crashes;
 mod custom;
@@ -33,6 +34,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
+pub(crate) use ahead::forget_routed;
 use check::Check;
 pub(crate) use custom::Registry;
 pub use custom::{Stage, Verdict, replayed};

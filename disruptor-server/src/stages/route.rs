@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use disruptor_api::{RouteStage, Secret};
-use disruptor_engine::{Event, Sequence, Stream};
+use disruptor_engine::{Event, Sequence};
 
+use super::ahead::Ahead;
 use super::deliveries::Deliveries;
 use super::handler::{Failure, Handler, Recipe, Taken};
 use super::view::{Passage, PureStage, View};
 use super::{Check, Context, Kind, MAX_BATCH_BYTES, pointer};
-use crate::auth::digest;
 
 /// The maximum number of events in a batch.
 const MAX_BATCH_EVENTS: usize = 1_024;
@@ -54,13 +54,10 @@ impl<'a> Kind<'a> for &'a RouteStage {
         let views = [view(&self.when, false), view(&self.by, true)].map(Option::unwrap_or_default);
         let router = Router { views, cases: self.cases.clone(), otherwise: self.to.clone() };
         let (neighbours, source) = (Arc::clone(&context.environment.neighbours), context.source());
-        // The stage's name may be too long for a note.
-        let (stream, note) =
-            (context.stream.clone(), format!("route-{}", &digest(context.name.as_bytes())[..32]));
+        let (stream, name) = (context.stream.clone(), context.name.to_owned());
         Recipe::new(move || {
-            let ahead = Ahead::load(stream.clone(), note.clone())?;
-            let mut deliveries = Deliveries::new(Arc::clone(&neighbours), source.clone());
-            deliveries.resume(&ahead.delivered);
+            let ahead = Ahead::load(stream.clone(), &name)?;
+            let deliveries = Deliveries::new(Arc::clone(&neighbours), source.clone());
             Ok(Route { router: router.clone(), deliveries, ahead, taken: -1, finished: -1 })
         })
     }
@@ -118,35 +115,6 @@ impl Router {
     }
 }
 
-/// What some targets have got of a batch that another target holds up. That can take so long that they forget
-/// the ids, so a note of the stage's stream has it until the stored position has passed these events.
-struct Ahead {
-    stream: Stream,
-    note: String,
-    /// The last event of each target, which is also the note's JSON.
-    delivered: BTreeMap<String, Sequence>,
-}
-
-impl Ahead {
-    fn load(stream: Stream, note: String) -> Result<Self, Failure> {
-        let failed =
-            |error: &dyn std::fmt::Display| Failure::Wait(format!("cannot read what was routed: {error}"));
-        let delivered = match stream.note(&note).map_err(|error| failed(&error))? {
-            Some(text) => serde_json::from_slice(&text).map_err(|error| failed(&error))?,
-            None => BTreeMap::new(),
-        };
-        Ok(Self { stream, note, delivered })
-    }
-
-    /// After a failure, the next call tries again.
-    fn save(&mut self, delivered: BTreeMap<String, Sequence>) {
-        let text = serde_json::to_vec(&delivered).expect("it has only texts as keys");
-        if delivered != self.delivered && self.stream.save_note(&self.note, &text).is_ok() {
-            self.delivered = delivered;
-        }
-    }
-}
-
 struct Route {
     router: Router,
     deliveries: Deliveries,
@@ -176,6 +144,7 @@ impl Handler for Route {
     fn take(&mut self, event: &Event<'_>) -> Result<Taken, Failure> {
         match self.router.choose(event) {
             Ok(target) if self.deliveries.has_delivered(target, event.sequence) => {}
+            Ok(target) if self.ahead.has(target, || self.deliveries.id_of(event)) => {}
             Ok(target) => self.deliveries.add(target, event, None),
             Err(Unrouted::Unmatched) => {}
             Err(Unrouted::Interrupted) => return Ok(Taken::Deferred),
@@ -189,13 +158,7 @@ impl Handler for Route {
         let sent = self.deliveries.send();
         match sent {
             Ok(()) => self.finished = self.taken,
-            Err(_) => {
-                let mut delivered = self.deliveries.delivered();
-                delivered.retain(|_, sequence| *sequence > self.finished);
-                if !delivered.is_empty() {
-                    self.ahead.save(delivered);
-                }
-            }
+            Err(_) => self.ahead.add(self.deliveries.ahead(), self.taken),
         }
         sent
     }
@@ -206,8 +169,6 @@ impl Handler for Route {
 
     fn stored(&mut self) {
         self.deliveries.stored();
-        if self.ahead.delivered.values().max().is_some_and(|last| *last <= self.finished) {
-            self.ahead.save(BTreeMap::new());
-        }
+        self.ahead.pass(self.finished);
     }
 }

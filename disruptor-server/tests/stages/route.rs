@@ -155,3 +155,34 @@ fn mistakes_in_a_route_have_their_place() {
     assert_eq!(mistake("{cases: {x: b}}"), "/stages/copy/route/cases");
     assert_eq!(mistake("{to: b, when: selct(.a)}"), "/stages/copy/route/when");
 }
+
+#[test]
+fn a_batch_that_a_missing_target_holds_up_follows_an_edit_of_the_route() {
+    within("a batch follows an edit", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let kinds = StageKinds::default();
+        let place = |name: &str| scratch.path().join(name);
+        let [eu, us] = ["eu", "us"].map(|name| create(&place(name), &format!("name: {name}"), &kinds));
+        let text = |us: &str| {
+            format!("name: orders\nstages: {{spread: {{route: {{by: .r, cases: {{eu: eu, us: {us}}}}}}}}}")
+        };
+        let event = |(region, n): (&str, u32)| format!("{{\"r\":\"{region}\",\"n\":{n}}}");
+        let orders = create(&place("orders"), &text("us"), &kinds);
+        // A target that has never existed would keep the whole batch from being sent.
+        publish(&orders, [("us", 0)].map(event));
+        settle(&orders);
+        assert_eq!(us.stop(LONG), Vec::<String>::new());
+        us.stream().clone().close();
+        let batch = [("eu", 1), ("us", 2), ("eu", 3)].map(event);
+        let messages = batch.iter().map(|data| Message::new(data).json());
+        orders.stream().publisher().publish_batch(messages).expect("published").wait().expect("committed");
+        testkit::until("the batch to be held up", || orders.status().stages[0].last_error.is_some());
+        assert_eq!(events(&eu), [("eu", 1), ("eu", 3)].map(event));
+        drop(orders.stop(LONG));
+        drop(orders);
+
+        let orders = create(&place("orders"), &text("eu"), &kinds);
+        settle(&orders);
+        assert_eq!(events(&eu), [("eu", 1), ("eu", 3), ("us", 2)].map(event));
+    });
+}

@@ -62,7 +62,9 @@ fn describe(plan: &RecoveryPlan) -> String {
     if !plan.lost.is_empty() {
         lines.push(format!("these servers count as lost: {}", plan.lost.join(", ")));
     }
-    lines.extend(plan.list.iter().map(|node| format!("the pipeline list continues from `{node}`")));
+    if let Some(node) = &plan.list {
+        lines.push(format!("the pipeline list continues from `{node}`; all pipelines in it are recovered"));
+    }
     for chosen in plan.replicas.iter().filter(|replica| replica.chosen) {
         let all = plan.replicas.iter().filter(|replica| replica.pipeline == chosen.pipeline);
         let ends: Vec<_> = all.map(|replica| format!("{} on `{}`", replica.next, replica.node)).collect();

@@ -70,7 +70,7 @@ pub(super) fn match_files(
     rules: &Rules<'_>,
 ) -> io::Result<Matches> {
     let (known_of, entry_of) = (vec![None; entries.len()], vec![None; all.files.len()]);
-    let (postponed, dropped, failed, names, starts, result) = Default::default();
+    let (postponed, awaited, dropped, failed, names, starts, result) = Default::default();
     let mut matcher = Matcher {
         all,
         entries,
@@ -78,6 +78,7 @@ pub(super) fn match_files(
         known_of,
         entry_of,
         postponed,
+        awaited,
         dropped,
         failed,
         names,
@@ -109,6 +110,8 @@ struct Matcher<'a> {
     entry_of: Vec<Option<usize>>,
     /// Entries whose decision is postponed to a later scan.
     postponed: HashSet<usize>,
+    /// The numbers of the known files for which a postponed file may stand.
+    awaited: HashSet<u64>,
     /// The numbers of files that are no longer copies.
     dropped: HashSet<u64>,
     /// The entries that have an error in `result`.
@@ -429,7 +432,7 @@ impl Matcher<'_> {
         if let Some(at) = find(&missing, is_rewritten)? {
             return self.restart(at, index);
         }
-        if let Some(at) = find(&missing, |at| self.is_short_copy(&self.all.files[at], &entry))? {
+        if let Some(at) = self.find_longer_original(&entry, &missing)? {
             self.result.short.push(format!(
                 "{} has {} bytes on this server, but the former leader had {}; the input goes on once the rest is \
                  there. If it is another file, rename the input to read it from its start",
@@ -438,6 +441,7 @@ impl Matcher<'_> {
                 self.all.files[at].length()
             ));
             self.postponed.insert(index);
+            self.awaited.insert(self.all.files[at].number);
             return Ok(());
         }
         for known in missing.iter().map(|at| &self.all.files[*at]).filter(|known| !known.is_gone) {
@@ -466,6 +470,30 @@ impl Matcher<'_> {
         }
         let at = self.add(index);
         self.assign(at, index)
+    }
+
+    /// Returns the file that another server has read, and of which this one may be a copy that is still behind.
+    fn find_longer_original(&self, entry: &Entry, missing: &[usize]) -> io::Result<Option<usize>> {
+        if self.rules.inherited.is_empty() {
+            return Ok(None);
+        }
+        if let Some(at) = find(missing, |at| self.is_short_copy(&self.all.files[at], entry))? {
+            return Ok(Some(at));
+        }
+        // Only one of the two servers has rotated it yet.
+        let (length, start) = (entry.fingerprint()?.length, entry.start()?);
+        let is_it = |(known, found): (&Known, &Option<usize>)| {
+            let (head_bytes, sha256) = &known.head;
+            found.is_none()
+                && self.rules.inherited.contains(&known.number)
+                && !known.is_left_out
+                && known.published > 0
+                && known.name != entry.name
+                && length <= known.length()
+                && is_related(entry, known)
+                && start.get(..*head_bytes).is_some_and(|head| digest(head) == *sha256)
+        };
+        Ok(self.all.files.iter().zip(&self.entry_of).position(is_it))
     }
 
     /// Whether a file may be this server's copy of one that another server has read further. Only its first bytes
@@ -571,7 +599,8 @@ impl Matcher<'_> {
                 // This server's copy of the live file may be missing or empty only for now.
                 let is_live =
                     self.rules.selector.single_file().is_some_and(|path| path.ends_with(&known.name));
-                let is_awaited = is_inherited && is_live && !known.is_replaced;
+                let is_awaited =
+                    is_inherited && is_live && !known.is_replaced || self.awaited.contains(&known.number);
                 known.is_gone = !self.rules.waits || has_settled && !is_awaited;
                 known.is_replaced |= known.is_gone && !is_inherited && listed.contains(&known.name);
                 self.result.has_changed |= known.is_gone;

@@ -1,0 +1,85 @@
+//! What some targets of a route have got of a batch that another target holds up.
+//!
+//! That can take so long that they forget the ids. So a note of the stage's stream has them until the stored
+//! position has passed the batch. It names each event and its target, because the route may be edited meanwhile.
+
+use std::collections::BTreeSet;
+
+use disruptor_engine::{Error, Sequence, Stream};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+use super::handler::Failure;
+use crate::auth::digest;
+
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Note {
+    /// The last event of the batch.
+    last: Sequence,
+    delivered: BTreeSet<u64>,
+}
+
+pub(super) struct Ahead {
+    stream: Stream,
+    name: String,
+    note: Note,
+}
+
+/// The stage's name may be too long for a note.
+fn note_name(stage: &str) -> String {
+    format!("route-{}", &digest(stage.as_bytes())[..32])
+}
+
+fn fingerprint(target: &str, id: &str) -> u64 {
+    u64::from_be_bytes(*Sha256::digest(format!("{target} {id}")).first_chunk().expect("it has 32 bytes"))
+}
+
+/// Forgets what a removed stage has routed. Another stage with its name begins anew.
+pub(crate) fn forget_routed(stream: &Stream, stage: &str) -> Result<(), Error> {
+    let name = note_name(stage);
+    if stream.note(&name).is_ok_and(|note| note.is_none()) { Ok(()) } else { stream.save_note(&name, b"") }
+}
+
+impl Ahead {
+    pub(super) fn load(stream: Stream, stage: &str) -> Result<Self, Failure> {
+        let failed =
+            |error: &dyn std::fmt::Display| Failure::Wait(format!("cannot read what was routed: {error}"));
+        let name = note_name(stage);
+        let note = match stream.note(&name).map_err(|error| failed(&error))? {
+            Some(text) if !text.is_empty() => {
+                serde_json::from_slice(&text).map_err(|error| failed(&error))?
+            }
+            _ => Note::default(),
+        };
+        Ok(Self { stream, name, note })
+    }
+
+    pub(super) fn has(&self, target: &str, id: impl FnOnce() -> String) -> bool {
+        !self.note.delivered.is_empty() && self.note.delivered.contains(&fingerprint(target, &id()))
+    }
+
+    /// Adds the targets and ids of delivered events, up to the sequence `last`.
+    pub(super) fn add<'a>(&mut self, delivered: impl Iterator<Item = (&'a str, &'a str)>, last: Sequence) {
+        let mut note = self.note.clone();
+        note.delivered.extend(delivered.map(|(target, id)| fingerprint(target, id)));
+        if note.delivered != self.note.delivered {
+            note.last = note.last.max(last);
+            self.save(note);
+        }
+    }
+
+    /// Takes note that the stored position has passed this event.
+    pub(super) fn pass(&mut self, finished: Sequence) {
+        if !self.note.delivered.is_empty() && self.note.last <= finished {
+            self.save(Note::default());
+        }
+    }
+
+    /// After a failure, the next call tries again.
+    fn save(&mut self, note: Note) {
+        let text = serde_json::to_vec(&note).expect("it has only numbers");
+        if self.stream.save_note(&self.name, &text).is_ok() {
+            self.note = note;
+        }
+    }
+}
