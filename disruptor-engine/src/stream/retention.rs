@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use disruptor_journal::Retention;
+use disruptor_journal::{Follow, Retention};
 use disruptor_runtime::Sequence;
 
 use super::StreamCore;
@@ -54,13 +54,17 @@ struct State {
     round: u64,
 }
 
-/// Holds back the leader's decisions while a group moves to an earlier event, which retention sees only once
+/// Holds retention back while a group moves to an earlier event, which retention sees only once
 /// the position is stored.
-pub(crate) struct RetentionPause<'a>(&'a StreamCore);
+pub(crate) struct RetentionPause<'a> {
+    core: &'a StreamCore,
+    /// A journal that decides by itself removes no segment that is being read, and so no later one.
+    _oldest: Option<Follow>,
+}
 
 impl Drop for RetentionPause<'_> {
     fn drop(&mut self) {
-        let mut state = lock(&self.0.retention.state);
+        let mut state = lock(&self.core.retention.state);
         state.pauses -= 1;
         state.round += 1;
     }
@@ -69,7 +73,20 @@ impl Drop for RetentionPause<'_> {
 impl StreamCore {
     pub(crate) fn pause_retention(&self) -> RetentionPause<'_> {
         lock(&self.retention.state).pauses += 1;
-        RetentionPause(self)
+        let decides = self.retention_period().is_some() && !self.options.shares_retention;
+        RetentionPause { core: self, _oldest: decides.then(|| self.follow_oldest()).flatten() }
+    }
+
+    /// Returns `None` if the journal can't be read, which the caller's next step reports.
+    fn follow_oldest(&self) -> Option<Follow> {
+        let tail = self.tail();
+        loop {
+            let first = tail.first_sequence().ok()?;
+            let follow = tail.follow(first).ok();
+            if tail.first_sequence().ok()? == first {
+                return follow;
+            }
+        }
     }
 
     /// Keeps the events that aren't committed yet for at least this long.

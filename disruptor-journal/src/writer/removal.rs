@@ -90,8 +90,8 @@ impl Removal<'_> {
         }
         for _ in 0..count {
             let segment = full[0];
-            // A replay may have begun since the segments were counted.
-            if !self.shared.is_free(segment.id) {
+            // A replay or a reader may have begun since the segments were counted.
+            if self.count_unneeded(full, 1) == 0 {
                 return;
             }
             let path = Name::Segment(segment.id).within(directory);

@@ -116,6 +116,10 @@ impl Cluster {
     pub(super) async fn delete(&self, server: &Server, pipeline: &str) -> Result<(), Skipped> {
         self.check_changeable(pipeline)?;
         self.give_up(pipeline);
+        for member in self.members() {
+            // Another pipeline may get the name.
+            member.forgotten.borrow_mut().as_mut().map(|ends| ends.remove(pipeline));
+        }
         let is_deleted = self.send_change(server, format!("DELETE {API}/{pipeline}"), "").await.is_ok();
         if is_deleted && !self.unsettled.get().request {
             self.model.borrow_mut().log(pipeline).existence = Existence::Deleted;
