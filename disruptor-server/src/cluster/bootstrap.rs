@@ -149,10 +149,13 @@ impl Cluster {
         let Some(name) = str::from_utf8(name).ok().filter(|name| !name.contains(['/', '.'])) else {
             return vec![0];
         };
-        // A conversion marks the directory before it registers the replica, and both before the list knows.
-        let is_local = self.has_local(name);
-        let is_converting =
-            || Record::stored(&self.pipelines.directory().join(name)).is_some_and(|it| it.is_converting);
-        vec![(is_local || is_converting()).into()]
+        // A conversion registers the replica, and then marks the directory. One that fails undoes both, and may do
+        // that between two of these looks, so the first is repeated.
+        let is_converting = |record: Option<Record>| record.is_some_and(|it| it.is_converting);
+        let has_data = self.has_local(name)
+            || is_converting(self.record(name))
+            || is_converting(Record::stored(&self.pipelines.directory().join(name)))
+            || self.has_local(name);
+        vec![has_data.into()]
     }
 }
