@@ -9,7 +9,7 @@ use crate::error::Error;
 use crate::format::names::Name;
 use crate::format::reader::{SegmentReader, Stand};
 use crate::format::segment::{HEAD, SegmentHead};
-use crate::storage::{Directory, Entry};
+use crate::storage::{self, Directory, Entry};
 
 /// How many times to retry a directory listing if retention has removed a listed file.
 const MAX_ATTEMPTS: usize = 100;
@@ -81,7 +81,11 @@ fn begin(path: &Entry, id: u64) -> Result<Option<Surveyed>, Error> {
     let mut reader = SegmentReader::open(path, id)?;
     // Only the first frame is needed, so switch to small reads.
     reader.release_memory();
-    let Stand::Frame(frame) = reader.look(HEAD)? else { return Ok(None) };
+    let Stand::Frame(frame) = reader.look(HEAD)? else {
+        // Retention may have recycled the file since it was opened. Its name is then missing.
+        storage::open_to_read(path)?;
+        return Ok(None);
+    };
     Ok(Some(Surveyed {
         path: path.clone(),
         head: *reader.head(),

@@ -5,7 +5,7 @@ use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use disruptor_engine::{ConsumeError, Consumer, Error, Event, Sequence};
+use disruptor_engine::{ConsumeError, Consumer, Error, Event, Sequence, Start};
 use disruptor_filter::StopCheck;
 
 use super::view::{Passage, View};
@@ -136,6 +136,11 @@ impl Reader {
             Some(false) => Polled::Empty,
             None => Polled::Busy,
         })
+    }
+
+    pub(crate) fn skip_to(&mut self, sequence: Sequence) -> Result<(), Error> {
+        self.is_undecided = false;
+        self.consumer.seek(Start::At(sequence))
     }
 
     pub(crate) fn is_busy(&self) -> bool {

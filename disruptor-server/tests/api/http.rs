@@ -483,18 +483,43 @@ fn an_event_that_retention_has_removed_is_gone_and_the_answer_has_the_first_that
     });
     let gone = gone.expect("200 MB are more than it keeps").expect(410).json();
     let mut first = gone["first"].as_u64().expect("a sequence");
-    // Retention runs in the background, and may remove more segments after the first response.
+    // Retention runs in the background, and may remove more segments, even after a status was sent. The
+    // problem is then the response's only line.
     let next = loop {
-        match get(address, &format!("{events}?from={first}&limit=1")) {
-            gone if gone.status == 410 => {
-                let later = gone.json()["first"].as_u64().expect("a sequence");
-                assert!(std::mem::replace(&mut first, later) < later);
-            }
-            answer => break answer.expect(200).lines(),
+        let line = get(address, &format!("{events}?from={first}&limit=1")).json();
+        if line["status"] != 410 {
+            break line;
         }
+        let later = line["first"].as_u64().expect("a sequence");
+        assert!(first < later, "{line}");
+        first = later;
     };
-    assert_eq!(next[0]["sequence"], first);
-    get(address, &format!("{events}?limit=1")).expect(200);
+    assert_eq!(next["sequence"], first);
+}
+
+#[test]
+fn a_reader_of_whatever_is_retained_gets_no_error_while_retention_removes_events() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let server = start(scratch.path());
+    let address = server.address();
+    curl(address, "/api/v1/disruptor", r#"{"name": "short", "retention": "1 MiB"}"#).expect(201);
+    let events = "/api/v1/disruptor/short/events";
+    let lines = format!("\"{}\"\n", "x".repeat(100_000)).repeat(10);
+    let publisher = thread::spawn(move || {
+        for _ in 0..100 {
+            call(address, &format!("POST {events}"), &[LINES], lines.as_bytes()).expect(200);
+        }
+    });
+    while !publisher.is_finished() {
+        for query in ["limit=1", "limit=1&from=-100000", "limit=1&since=2020-01-01T00:00:00Z"] {
+            for line in get(address, &format!("{events}?{query}")).expect(200).lines() {
+                assert!(line["sequence"].is_u64(), "{query}: {line}");
+            }
+        }
+    }
+    publisher.join().expect("all events are published");
+    let oldest = get(address, &format!("{events}?limit=1")).expect(200).json();
+    assert!(oldest["sequence"].as_u64() > Some(0), "retention has removed nothing");
 }
 
 #[test]

@@ -177,11 +177,16 @@ pub(super) async fn read(
         start = Start::At(last.sequence.saturating_add(1));
     }
     let first = stream.first_sequence()?;
-    let wanted = if let Start::At(wanted) = start { wanted } else { first };
+    let names_first = last.is_some() || query.from.as_ref().is_some_and(|from| !from.starts_with('-'));
+    let wanted = match start {
+        Start::At(wanted) if names_first => wanted,
+        Start::At(wanted) => wanted.max(first),
+        Start::First | Start::Live => first,
+    };
     if wanted < first {
         return Err(super::service::gone(&app, &hosted, wanted, first));
     }
-    let consumer = hosted.pipeline.reader(query.after.as_deref(), start)?;
+    let consumer = hosted.pipeline.reader(query.after.as_deref(), Start::At(wanted))?;
     let consumer = query.key.iter().fold(consumer, |consumer, key| consumer.with_key(key));
     // Browsers reconnect when an SSE stream ends, so SSE requests follow new events by default.
     let follows = query.follow.unwrap_or(matches!(frame, Frame::ServerSent | Frame::Nothing));
@@ -191,7 +196,11 @@ pub(super) async fn read(
     let default_limit = if frame == Frame::Array { page::DEFAULT_EVENTS } else { u64::MAX };
     let limit = query.limit.map_or(default_limit, |limit| limit.0);
     let outlet = Outlet::new(connection.clone(), stream.memory().clone().with_client(caller.0));
-    let reading = Reading::new(&app, &hosted, consumer, writer, ((!follows).then_some(end), limit), outlet);
+    let until = (!follows).then_some(end);
+    let mut reading = Reading::new(&app, &hosted, consumer, writer, (until, limit), outlet);
+    if !names_first {
+        reading.allow_later_start(wanted);
+    }
     if let (Ok(_), Some(Extension(upgrade))) = (upgrade, on_upgrade) {
         return Ok(socket::accept(&headers, upgrade, reading));
     }
@@ -223,7 +232,6 @@ pub(super) async fn read(
     ];
     // The tag changes only with a new event. A stage's progress changes the response too, and so does
     // retention, unless the request names its first event.
-    let names_first = last.is_some() || query.from.as_ref().is_some_and(|from| !from.starts_with('-'));
     let volatile = (query.after.is_some() || first > 0 && !names_first).then_some(Extension(Volatile));
     let instance = hosted.instance.map(|instance| [(INSTANCE, instance.to_string())]);
     let tag = (!follows).then(|| match query.strict_etag {

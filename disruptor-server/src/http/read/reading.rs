@@ -73,6 +73,8 @@ pub(super) struct Reading {
     /// The capacity for the next chunk, which is probably as large as the last one.
     capacity: usize,
     filtering: Arc<Semaphore>,
+    /// Where reading begins, if the client wants whatever is retained instead of a certain event.
+    movable_start: Option<Sequence>,
     /// Where reading ends, unless it follows new events.
     until: Option<Sequence>,
     /// The number of events that may still be sent.
@@ -107,6 +109,7 @@ impl Reading {
             partial: None,
             capacity: 0,
             filtering: Arc::clone(&app.filtering),
+            movable_start: None,
             until,
             left: limit,
             end: None,
@@ -116,6 +119,11 @@ impl Reading {
             ticks,
             has_sent_since_tick: true,
         }
+    }
+
+    /// Lets reading begin later, if retention removes this first event before it is read.
+    pub(super) fn allow_later_start(&mut self, start: Sequence) {
+        self.movable_start = Some(start);
     }
 
     pub(super) fn stops(&self) -> watch::Receiver<bool> {
@@ -315,11 +323,20 @@ impl Reading {
                     self.end = self.until.map(|_| End::Complete);
                     break;
                 }
+                Err(ConsumeError::Gone { wanted, first }) if self.movable_start == Some(wanted) => {
+                    self.movable_start = Some(first);
+                    if let Err(error) = self.consumer.skip_to(first) {
+                        self.end = Some(End::Failed(error.into()));
+                        break;
+                    }
+                    continue;
+                }
                 Err(error) => {
                     self.end = Some(self.explain(Some(error)));
                     break;
                 }
             };
+            self.movable_start = None;
             last = Some((event.sequence, buffer.len()));
             time = is_server_sent.then(|| event.time());
             self.writer.write(&event, buffer);
