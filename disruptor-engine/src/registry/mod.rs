@@ -333,11 +333,13 @@ impl Named {
     /// [`Options::release_before`](crate::Options::release_before).
     fn needed(&self, released: Sequence) -> Option<Sequence> {
         // Acquire: pairs with the Release in `store`.
-        let stored = Some(self.stored_position.load(Ordering::Acquire)).filter(|position| *position >= 0)?;
+        let stored = Some(self.stored_position.load(Ordering::Acquire)).filter(|position| *position >= 0);
+        // A replica stores a new or rewound position only with its next checkpoint, and may lead before that.
+        let position = stored.into_iter().chain(self.position()).min()?;
         let snapshot = self.snapshot.load(Ordering::Relaxed);
         // Any other state, like the state behind a hold, can be brought up to date only from the events.
         let can_skip = self.is_group() || snapshot == Sequence::MAX && !self.name.starts_with(HOLD_PREFIX);
-        Some(stored.min(snapshot).max(if can_skip { released } else { 0 }))
+        Some(position.min(snapshot).max(if can_skip { released } else { 0 }))
     }
 
     /// Returns the upstream consumer, direct or indirect, that withholds this event.

@@ -49,8 +49,9 @@ struct State {
     decided: Sequence,
     /// Readers get no earlier event.
     first: Sequence,
-    /// The number of [`RetentionPause`]s that exist, and that have ended.
+    /// The number of [`RetentionPause`]s that exist.
     pauses: u32,
+    /// Rises when a pause ends, or the role changes. A proposal counts only in the round in which it was begun.
     round: u64,
 }
 
@@ -176,6 +177,8 @@ impl StreamCore {
         }
         let mut state = lock(&self.retention.state);
         state.leads = leads;
+        // What a standby has found expirable may be needed by a consumer that has arrived since.
+        state.round += 1;
         if leads {
             // A new leader replicates all its notes again.
             state.first = state.proposed;

@@ -294,6 +294,29 @@ fn replicate(source: &mut Source, replica: &mut Replica) -> usize {
 }
 
 #[test]
+fn a_new_leader_keeps_the_events_of_a_group_whose_position_it_has_not_stored_yet() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let (leader, _group) = open(&scratch.path().join("leader"), "---", &patient());
+    let options = Options::new().segment_size(64 << 10).max_event(8 << 10).keep(Retention::Size(1));
+    let stream = options.standby().open(scratch.path().join("standby")).expect("opened");
+    let mut source = Source::new(&leader, "replicate").expect("a source");
+    let mut replica = Replica::new(&stream).expect("a replica");
+    replicate(&mut source, &mut replica);
+    for progress in source.progress(3, usize::MAX) {
+        replica.apply(&progress).expect("applied");
+    }
+    drop(replica);
+
+    stream.lead();
+    let mut publisher = stream.publisher();
+    for _ in 0..100 {
+        publisher.publish(&[0; 4_000][..]).expect("published").wait().expect("committed");
+    }
+    assert_eq!(stream.first_sequence().expect("readable"), 0);
+    assert_eq!(pull(&stream.group("work").expect("replicated"), 3), [0, 1, 2]);
+}
+
+#[test]
 fn a_truncation_rolls_back_groups_positions_outcomes_and_snapshots_but_keeps_notes() {
     let scratch = tempfile::tempdir().expect("a directory");
     let (stream, group) = open(scratch.path(), "--", &patient());
