@@ -36,6 +36,11 @@ impl Checkpoint {
         self.history.or(self.past.history())
     }
 
+    /// Whether it relies on nothing in the stream's files.
+    pub(super) fn is_blank(&self) -> bool {
+        self.applied.last.is_none() && self.past == Past::Nothing
+    }
+
     /// Returns the checkpoint of a replica with a new id and an empty log, which keeps its events.
     pub(super) fn renewed(&self) -> Self {
         let Self { disk, births, past, .. } = *self;

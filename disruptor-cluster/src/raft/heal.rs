@@ -26,7 +26,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::checkpoint::Checkpoint;
 use super::link::{decode_reply, unexpected};
-use super::message::{Past, Reply, Request, Standing, Wanted};
+use super::message::{Reply, Request, Standing, Wanted};
 use super::peers::Peer;
 use super::replica::{Order, Replica};
 use super::store::{Repair, Site};
@@ -193,7 +193,7 @@ impl Site {
             return Ok(cure);
         }
         let no_cure = || io::Error::other("no other server has an intact copy now");
-        let is_new = checkpoint.applied.last.is_none() && checkpoint.past == Past::Nothing;
+        let is_new = checkpoint.is_blank();
         if case.damage.may_be_torn || has_cure && !is_new && case.since.elapsed() < PATIENCE {
             return Err(no_cure());
         }
@@ -323,14 +323,17 @@ impl Site {
     fn give_up(&self, diagnosis: &Diagnosis, is_recovery: bool) -> io::Result<String> {
         let path = match &diagnosis.part {
             Part::Events => return self.cut(is_recovery),
-            // Only an empty replica gets the leader's timers.
-            Part::Timers if !is_recovery => return self.begin_anew(),
+            // Only an empty replica gets the leader's timers, unless its own log still has them all.
+            Part::Timers if !is_recovery && !diagnosis.checkpoint.is_blank() => return self.begin_anew(),
             Part::Timers => self.directory.join("timers"),
             Part::DeadLetters => self.directory.join("dead"),
             Part::Consumer(name) => self.directory.join("consumers").join(name),
         };
-        // The vote goes first, because nothing else shows afterwards that the part is missing.
-        self.write_checkpoint(&diagnosis.checkpoint.renewed())?;
+        // The vote goes first, because nothing else shows afterwards that the part is missing. Before the first
+        // checkpoint, the log brings the part back, and may have entries that a majority needs.
+        if !diagnosis.checkpoint.is_blank() {
+            self.write_checkpoint(&diagnosis.checkpoint.renewed())?;
+        }
         files::remove_witness(&path)?;
         if !path.exists() {
             return Ok("does without it until it has caught up".to_owned());

@@ -101,13 +101,12 @@ impl Site {
         self.raft().join(PARTIAL).exists()
     }
 
-    /// Replaces a damaged `replica.json`. Once there is a checkpoint, it only names the stream's id.
+    /// Replaces a damaged `replica.json`. Once there is a log, it only names the stream's id.
     fn repair_place(&self, say: &mut dyn FnMut(String)) -> io::Result<()> {
         if let Some(path) = NatsCheckpoint::find_damaged(&self.directory)
-            && self.checkpoint().is_ok()
+            && (self.checkpoint().is_ok() || !self.logs().is_empty())
         {
-            fs::remove_file(&path)?;
-            NatsCheckpoint::read(&self.directory, self.key.id).map_err(io::Error::other)?;
+            NatsCheckpoint::create(&self.directory, self.key.id).map_err(io::Error::other)?;
             say(format!("{} was damaged, and is rewritten", path.display()));
         }
         Ok(())
@@ -253,13 +252,17 @@ impl Site {
 
     /// Removes the logs of the ids that the replica had before.
     pub(super) fn remove_old_logs(&self, replica: ReplicaId) {
-        for entry in fs::read_dir(self.raft()).into_iter().flatten().flatten() {
-            let name = entry.file_name().to_string_lossy().into_owned();
-            if name.starts_with("log-") && name != log_name(replica) {
-                // A log that stays only wastes space.
-                let _ = fs::remove_dir_all(entry.path());
-            }
+        for log in self.logs().iter().filter(|log| !log.ends_with(log_name(replica))) {
+            // A log that stays only wastes space.
+            let _ = fs::remove_dir_all(log);
         }
+    }
+
+    /// Returns the directories of the logs that can be listed.
+    fn logs(&self) -> Vec<PathBuf> {
+        let entries = fs::read_dir(self.raft()).into_iter().flatten().flatten();
+        let logs = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("log-"));
+        logs.map(|entry| entry.path()).collect()
     }
 }
 

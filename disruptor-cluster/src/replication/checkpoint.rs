@@ -254,9 +254,14 @@ impl NatsCheckpoint {
 
     /// Reads the file in this directory, or starts a new replica of this log.
     pub(crate) fn read(directory: &Path, id: u64) -> Result<Self, Error> {
-        if let Some(stored) = Self::stored(directory)? {
-            return Ok(stored);
+        match Self::stored(directory)? {
+            Some(stored) => Ok(stored),
+            None => Self::create(directory, id),
         }
+    }
+
+    /// Starts a new replica of this log, in place of whatever the file has.
+    pub(crate) fn create(directory: &Path, id: u64) -> Result<Self, Error> {
         let new = Self { instance: fastrand::u64(1..), id, ..Self::default() };
         new.write(directory)?;
         Ok(new)
