@@ -9,7 +9,10 @@ use std::time::Duration;
 #[non_exhaustive]
 pub enum Error {
     /// NATS rejected a request, or didn't respond.
-    #[error("cannot {action}: {reason}; check that nats-server is reachable and has JetStream enabled")]
+    #[error(
+        "cannot {action}: {reason}; check that nats-server is reachable and has JetStream enabled. If JetStream \
+         doesn't recover from lost writes, empty the stores of all NATS servers"
+    )]
     Nats {
         /// What the node tried to do.
         action: &'static str,

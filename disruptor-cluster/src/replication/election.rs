@@ -130,6 +130,8 @@ impl Candidate {
         }
         let needed = match (self.has_quorum(), own.is_attached) {
             (true, _) => majority(self.voters.len()),
+            // A candidate that becomes the third voter needs one of the others to establish its term.
+            (false, true) if self.is_quorum && self.next_voters(responses).len() >= MIN_QUORUM_VOTERS => 1,
             (false, true) => 0,
             (false, false) => self.voters.len(),
         };
@@ -288,6 +290,15 @@ mod tests {
         let b = candidate(Standing { is_attached: false, ..b.own }, &["a", "b"]);
         assert_eq!(b.judge(&[]), Verdict::Missing(vec!["a".into()]));
         assert_eq!(b.judge(&[standing("a", 2, 9)]), Verdict::Stand);
+    }
+
+    #[test]
+    fn a_candidate_that_would_be_the_third_voter_needs_one_of_the_others() {
+        let c = candidate(standing("c", 0, 10), &["a", "b"]);
+        assert_eq!(c.judge(&[standing("a", 2, 10), standing("b", 2, 10)]), Verdict::Defer);
+        assert_eq!(c.judge(&[standing("a", 2, 10)]), Verdict::Stand, "two voters admit any term");
+        let c = candidate(standing("c", 2, 10), &["a", "b"]);
+        assert_eq!(c.judge(&[standing("a", 2, 11), standing("b", 2, 10)]), Verdict::Stand);
     }
 
     #[test]

@@ -511,9 +511,9 @@ impl Replication {
     /// Like [`stop`](Self::stop), but permanent: this node is removed from the [voters](Details::voters).
     #[must_use]
     pub fn leave(self, limit: Duration) -> bool {
-        // A replica on Raft stops before its deadline only if it has been removed.
-        let (is_raft, start) = (self.renewed.is_none(), Instant::now());
-        self.end(Command::Leave(limit), limit) && !(is_raft && start.elapsed() >= limit)
+        // A replica stops before its deadline only if it has been removed.
+        let start = Instant::now();
+        self.end(Command::Leave(limit), limit) && start.elapsed() < limit
     }
 
     fn end(self, command: Command, limit: Duration) -> bool {

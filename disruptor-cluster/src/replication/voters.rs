@@ -188,10 +188,15 @@ impl Voters {
         let is_running = |voter: &str| {
             voter == self.own || self.holder(voters, voter).is_some_and(|peer| peer.heard > appeared)
         };
+        let was_replaced_by = |voter: &str| {
+            self.peers.get(voter).is_some_and(|successor| successor.appeared.0 >= self.peers[node].heard)
+        };
         // A replica with another voter's name inherits that vote, so that only one vote changes.
         let others = match voters.former_name(node, ack.instance).filter(|_| !voters.has_name(node)) {
             _ if voters.has(node, ack.instance) => voters.clone(),
             _ if ack.is_incomplete => return None,
+            // This is the voter itself, as it was last heard under its former name.
+            Some(voter) if was_replaced_by(voter) => return None,
             // If the voter runs beside this replica, this is a clone, and gets a vote of its own.
             Some(voter) if !is_running(voter) => may_inherit.then(|| voters.clone().without(voter))?,
             _ if voters.has_name(node) && !may_inherit => return None,
@@ -280,6 +285,16 @@ mod tests {
     }
 
     #[test]
+    fn the_last_ack_under_a_former_name_gets_no_vote() {
+        let start = Instant::now();
+        let (mut voters, renamed) = (leader(start), Ack { node: "new".into(), ..ack("c", 7, Some(10)) });
+        voters.handle_ack(ack("c", 7, Some(10)), END, start);
+        voters.handle_ack(renamed.clone(), END, start + LEASE / 10);
+        let roster = names("ab").with("new", renamed.instance);
+        assert_eq!(voters.change(&roster, 10, LEASE, start + LEASE), None);
+    }
+
+    #[test]
     fn a_renamed_replica_keeps_its_vote_and_a_clone_gets_its_own() {
         let (start, all) = (Instant::now(), names("abc"));
         let (mut voters, later) = (leader(start), start + LEASE);
@@ -287,6 +302,8 @@ mod tests {
         voters.handle_ack(copy.clone(), END, start);
         assert_eq!(voters.change(&all, 10, LEASE, later), Some(names("ab").with("new", copy.instance)));
         voters.handle_ack(ack("c", 7, Some(10)), END, later);
+        let later = later + LEASE / 10;
+        voters.handle_ack(copy.clone(), END, later);
         assert_eq!(voters.change(&all, 10, LEASE, later), Some(names("abc").with("new", copy.instance)));
     }
 }

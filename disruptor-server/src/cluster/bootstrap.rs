@@ -84,7 +84,9 @@ impl Cluster {
             if definition.service.is_some() { majority.unwrap_or(self.settings.seeds.len() + 1) } else { 1 };
         let expected = self.options.bootstrap_expect.unwrap_or(default);
         if heard.max(1) >= expected {
-            return if definition.service.is_some() { self.ask_members(definition) } else { Ok(()) };
+            // Released versions let an operator create an ordinary pipeline beside a local one.
+            let must_ask = definition.service.is_some() || creator == Creator::Configuration;
+            return if must_ask { self.ask_members(definition) } else { Ok(()) };
         }
         let text = format!(
             "this server creates the pipeline only after {expected} servers have joined the cluster, because \

@@ -375,6 +375,7 @@ impl Standby<'_> {
             Ok(Step::Joined) => {
                 (self.is_detached, self.must_check_log, self.problem) = (false, true, None);
                 self.must_store = true;
+                self.takeover.note_snapshot();
             }
             Ok(Step::After(next)) => return Ok(Some(next)),
             Ok(Step::Diverged(term, divergence)) => {

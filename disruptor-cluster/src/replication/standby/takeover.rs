@@ -80,6 +80,11 @@ impl Takeover {
         *self = Self { is_due: self.is_due, has_won: self.has_won, ..Self::waiting(self.bid) };
     }
 
+    /// Forgets a handover from before the records that a snapshot has replaced.
+    pub(super) fn note_snapshot(&mut self) {
+        self.is_due = false;
+    }
+
     /// Updates the election state from a record that was applied.
     pub(super) fn note(&mut self, record: &Record, checkpoint: &mut NatsCheckpoint, own_name: &str) {
         match record {
