@@ -293,6 +293,15 @@ impl Cluster {
         if let Backend::Raft(raft) = &self.0 { raft.check_leave() } else { Ok(()) }
     }
 
+    /// Like [`check_leave`](Self::check_leave), and safe while other nodes leave, too. Once it has succeeded, their
+    /// checks no longer count on this node.
+    ///
+    /// # Errors
+    /// As [`check_leave`](Self::check_leave). The node then stays.
+    pub fn begin_leave(&self) -> Result<(), Error> {
+        if let Backend::Raft(raft) = &self.0 { raft.begin_leave() } else { Ok(()) }
+    }
+
     /// Gives up this node's vote on the list of pipelines, for good. Call this after each stream has been
     /// [left](Replication::leave). Returns false on timeout.
     #[must_use]

@@ -22,10 +22,12 @@ fn start_cluster<const N: usize>() -> [Server; N] {
     servers
 }
 
+fn status(server: &Server) -> Value {
+    serde_json::from_slice(&testkit::http::get(server.address(), "/api/v1/cluster").body).expect("JSON")
+}
+
 fn voters(server: &Server) -> Value {
-    let status: Value =
-        serde_json::from_slice(&testkit::http::get(server.address(), "/api/v1/cluster").body).expect("JSON");
-    status["pipelines"][0]["voters"].clone()
+    status(server)["pipelines"][0]["voters"].clone()
 }
 
 /// Runs a command again while the cluster has no leader.
@@ -47,6 +49,11 @@ fn a_lost_server_keeps_its_vote_until_it_is_removed() {
         assert_eq!(voters(&a), json!(["n0", "n1", "n2", "n3", "n4"]));
         retry(&a, &["cluster", "remove", "n4"]);
         until("the pipeline to follow", || voters(&c) == json!(["n0", "n1", "n2", "n3"]));
+        until("the others to list it as left", || {
+            let status = status(&c);
+            let members = status["members"].as_array().expect("a list");
+            members.iter().any(|member| member["name"] == "n4" && member["state"] == "left")
+        });
     });
 }
 

@@ -160,6 +160,12 @@ impl Membership {
         self.shared.lock().traffic
     }
 
+    /// Tells all nodes that another node is gone for good, so that they list it as left instead of down. It can
+    /// still join again.
+    pub fn dismiss(&self, name: &str) {
+        self.shared.act(|inner, _| inner.node.dismiss(name));
+    }
+
     /// Tells the other nodes that this one is leaving. Its member list is then frozen until it
     /// [joins](Self::join) again.
     pub fn leave(&self) {

@@ -148,6 +148,10 @@ impl Embedded {
         self.block_on(self.node().check_leave()).map_err(unavailable("leave the cluster"))
     }
 
+    pub(crate) fn begin_leave(&self) -> Result<(), Error> {
+        self.block_on(self.node().begin_leave()).map_err(unavailable("leave the cluster"))
+    }
+
     pub(crate) fn remove_voter(&self, node: &str) -> Result<bool, Error> {
         self.block_on(self.node().remove_voter(node)).map_err(unavailable("remove the server"))
     }

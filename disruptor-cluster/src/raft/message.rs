@@ -24,6 +24,10 @@ pub(super) enum Request {
     GiveUp(Key),
     /// The caller has led this term, and stands again once it has reopened its replica.
     Returning(Key, u64),
+    /// Asks whether the node has begun to leave the cluster. If not, it refuses.
+    IsLeaving,
+    /// Asks for the groups of which the node has a replica.
+    Groups,
 }
 
 /// What a damaged replica needs.
@@ -132,6 +136,7 @@ pub(super) enum Reply {
     Relayed(Bytes),
     /// The name and the contents of each file.
     Files(Vec<(String, Bytes)>),
+    Groups(Vec<Key>),
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -32,6 +32,7 @@ mod heal;
 mod identity;
 mod leader;
 mod lease;
+mod leaving;
 mod link;
 mod log;
 mod machine;

@@ -52,6 +52,8 @@ pub(super) struct Node {
     pub(super) peers: Peers,
     pub(super) learned: Mutex<Learned>,
     pub(super) returning: Mutex<BTreeMap<Key, Returning>>,
+    /// The number of leaves that have begun, and weren't refused.
+    pub(super) leaves: Mutex<usize>,
     pub(super) replicas: Mutex<BTreeMap<Key, Arc<Replica>>>,
     /// Also those of replicas that aren't open.
     pub(super) sites: Mutex<BTreeMap<Key, Weak<Site>>>,
@@ -110,6 +112,7 @@ impl Node {
             peers: Peers::default(),
             learned: Mutex::new(learned.clone()),
             returning: Mutex::default(),
+            leaves: Mutex::default(),
             replicas: Mutex::default(),
             sites: Mutex::default(),
             registry: Arc::default(),

@@ -126,25 +126,6 @@ impl Site {
         *lock(&self.gives_up_until) = Some(Instant::now() + 2 * HEALING_TIME);
     }
 
-    /// Returns the open replicas of this cluster, including this one.
-    async fn open_replicas(&self, survivors: &Survivors) -> io::Result<Vec<Standing>> {
-        let request = Request::Group(self.key.clone(), None, Call::Survey { is_first: false });
-        let mut all = Vec::new();
-        for (_, reply) in self.node.ask_all(survivors, &request).await? {
-            if let Reply::Standing(standing) = reply {
-                all.push(*standing);
-            }
-        }
-        if let Ok(replica) = self.node.replica(&self.key) {
-            let own = replica.standing();
-            all.retain(|it| {
-                it.history.zip(own.history).is_none_or(|(theirs, own)| theirs.cluster == own.cluster)
-            });
-            all.push(own);
-        }
-        Ok(all)
-    }
-
     /// Has the survivors open their replicas even if these are damaged, because they may still have the most.
     async fn open_all_replicas(&self, survivors: &Survivors) -> io::Result<Vec<Standing>> {
         self.let_give_up();
@@ -154,7 +135,7 @@ impl Site {
         let deadline = Instant::now() + HEALING_TIME;
         sleep(ELECTION_TIME).await;
         loop {
-            let all = self.open_replicas(survivors).await?;
+            let all = self.node.open_replicas(&self.key, survivors).await?;
             let closed = holders.iter().find(|name| all.iter().all(|it| it.member.name != **name));
             let Some(closed) = closed.filter(|_| !is_led(&all)) else { return Ok(all) };
             if Instant::now() >= deadline {
@@ -168,29 +149,15 @@ impl Site {
         }
     }
 
-    /// Fails if a node that counts as lost is here after all, with its replica. It may be acknowledging events.
-    async fn check_lost(&self, lost: &[String]) -> io::Result<()> {
-        for name in lost {
-            let found = self.open_replicas(&Survivors::from([name.clone()])).await.unwrap_or_default();
-            if found.iter().any(|it| it.member.name == *name && it.history.is_some()) {
-                return Err(io::Error::other(format!(
-                    "`{name}` responds, and has a replica of {}; don't count it as lost, or stop it",
-                    self.key
-                )));
-            }
-        }
-        Ok(())
-    }
-
     async fn recover(&self, lost: &[String], survivors: &Survivors) -> io::Result<Option<Recovered>> {
-        if is_led(&self.open_replicas(survivors).await?) {
+        if is_led(&self.node.open_replicas(&self.key, survivors).await?) {
             return Ok(None);
         }
         let all = self.open_all_replicas(survivors).await?;
         if is_led(&all) {
             return Ok(None);
         }
-        self.check_lost(lost).await?;
+        self.node.check_lost(&self.key, lost).await?;
         let (this, best) = (self.node.replica(&self.key)?, best_survivor(&all).expect("this replica is one"));
         if best.replica == this.id {
             this.resolve().await?;
@@ -201,7 +168,12 @@ impl Site {
         let generation = |it: &Standing| it.lineage().map(|history| history.generation);
         let (name, replaced) = (&best.member.name, all.iter().map(generation).max().flatten());
         let deadline = Instant::now() + LEADING_TIMEOUT;
-        while !self.open_replicas(survivors).await?.iter().any(|it| it.is_leader && generation(it) > replaced)
+        while !self
+            .node
+            .open_replicas(&self.key, survivors)
+            .await?
+            .iter()
+            .any(|it| it.is_leader && generation(it) > replaced)
         {
             if Instant::now() >= deadline {
                 return Err(io::Error::other(format!(
@@ -232,6 +204,38 @@ impl Node {
             Ok(decode_reply(&reply).ok().map(|reply| (name.clone(), reply)))
         };
         Ok(try_join_all(survivors.iter().map(ask)).await?.into_iter().flatten().collect())
+    }
+
+    /// Returns the open replicas of this cluster, including this one.
+    async fn open_replicas(&self, key: &Key, survivors: &Survivors) -> io::Result<Vec<Standing>> {
+        let request = Request::Group(key.clone(), None, Call::Survey { is_first: false });
+        let mut all = Vec::new();
+        for (_, reply) in self.ask_all(survivors, &request).await? {
+            if let Reply::Standing(standing) = reply {
+                all.push(*standing);
+            }
+        }
+        if let Ok(replica) = self.replica(key) {
+            let own = replica.standing();
+            all.retain(|it| {
+                it.history.zip(own.history).is_none_or(|(theirs, own)| theirs.cluster == own.cluster)
+            });
+            all.push(own);
+        }
+        Ok(all)
+    }
+
+    /// Fails if a node that counts as lost is here after all, with its replica. It may be acknowledging events.
+    async fn check_lost(&self, key: &Key, lost: &[String]) -> io::Result<()> {
+        for name in lost {
+            let found = self.open_replicas(key, &Survivors::from([name.clone()])).await.unwrap_or_default();
+            if found.iter().any(|it| it.member.name == *name && it.history.is_some()) {
+                return Err(io::Error::other(format!(
+                    "`{name}` responds, and has a replica of {key}; don't count it as lost, or stop it"
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// Returns the names of the other nodes that may have data.
@@ -275,19 +279,24 @@ impl Node {
         (lost, survivors)
     }
 
-    fn all_sites(&self) -> Vec<Arc<Site>> {
-        lock(&self.sites).values().filter_map(Weak::upgrade).collect()
-    }
-
     pub(super) async fn plan_recovery(&self, lost: Option<&[String]>) -> io::Result<RecoveryPlan> {
         let (lost, survivors) = self.divide(lost).await;
         let mut plan = RecoveryPlan { lost, survivors: Vec::new() };
-        for site in self.all_sites() {
-            let all = site.open_replicas(&survivors).await?;
+        let mut groups: BTreeSet<_> = lock(&self.sites).keys().cloned().collect();
+        // Without a leader of the list, this node may have missed new pipelines.
+        if !is_led(&self.open_replicas(&Key::REGISTRY, &survivors).await?) {
+            for (_, reply) in self.ask_all(&survivors, &Request::Groups).await? {
+                if let Reply::Groups(theirs) = reply {
+                    groups.extend(theirs);
+                }
+            }
+        }
+        for key in groups {
+            let all = self.open_replicas(&key, &survivors).await?;
             let Some(best) = best_survivor(&all).filter(|_| !is_led(&all)) else { continue };
-            site.check_lost(&plan.lost).await?;
+            self.check_lost(&key, &plan.lost).await?;
             plan.survivors.extend(all.iter().map(|it| Survivor {
-                name: site.key.name.clone(),
+                name: key.name.clone(),
                 node: it.member.name.clone(),
                 next: it.end,
                 is_chosen: it.replica == best.replica,
@@ -298,7 +307,7 @@ impl Node {
 
     pub(super) async fn recover(&self, lost: Option<&[String]>) -> io::Result<Vec<Recovered>> {
         let (lost, survivors) = self.divide(lost).await;
-        let sites = self.all_sites();
+        let sites: Vec<_> = lock(&self.sites).values().filter_map(Weak::upgrade).collect();
         let results = join_all(sites.iter().map(|site| site.recover(&lost, &survivors))).await;
         results.into_iter().filter_map(Result::transpose).collect()
     }

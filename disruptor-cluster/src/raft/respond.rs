@@ -70,6 +70,9 @@ pub(super) async fn respond(
             node.expect_return(key, caller.disk, term);
             Reply::Done
         }
+        Ok(Request::IsLeaving) if *lock(&node.leaves) > 0 => Reply::Done,
+        Ok(Request::IsLeaving) => refusal("it stays"),
+        Ok(Request::Groups) => Reply::Groups(lock(&node.sites).keys().cloned().collect()),
         Ok(Request::Group(key, history, call)) => match (node.replica(&key), call) {
             (Err(error), _) => refusal(error),
             (Ok(replica), call) => match (replica.admit(history, &call), call) {

@@ -9,7 +9,6 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::{StreamExt, TryStreamExt};
 use openraft::ChangeMembers;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -18,7 +17,6 @@ use super::message::{Call, Reply};
 use super::node::Node;
 use super::replica::Replica;
 use super::types::{Key, Member, Members, ReplicaId};
-use crate::lock::lock;
 
 /// Fewer voters don't survive the loss of a server.
 pub(super) const MIN_VOTERS: usize = 3;
@@ -29,9 +27,6 @@ pub(super) const MAX_ABSENCE: Duration = Duration::from_secs(5);
 /// How often the leader looks at a learner that is catching up, and at a member that is absent.
 const LEARNER_INTERVAL: Duration = Duration::from_millis(20);
 const ABSENCE_INTERVAL: Duration = Duration::from_secs(1);
-
-/// How many groups are surveyed at a time, so that no reply waits behind thousands of others.
-const MAX_SURVEYS: usize = 32;
 
 /// A replica that follows the leader now, or is the leader.
 struct Present {
@@ -263,35 +258,9 @@ impl Replica {
         removing.await.map_err(io::Error::other)?;
         Ok(Reply::Sequence(self.machine.stream.committed()))
     }
-
-    /// Fails if the group would have no majority without this replica. A server whose replica is closed, new or
-    /// in doubt has no vote, even though it is connected.
-    async fn check_leave(&self) -> io::Result<()> {
-        let (members, standings) = (self.members(), self.survey(false).await);
-        let votes = |id| standings.iter().any(|it| it.replica == id && !it.is_in_doubt);
-        let others = members.voting().filter(|(id, _)| *id != self.id);
-        let (present, absent): (Vec<_>, Vec<_>) = others.partition(|(id, _)| votes(*id));
-        if !members.is_voter(self.id) || present.len() > absent.len() {
-            return Ok(());
-        }
-        let absent: Vec<_> = absent.iter().map(|(_, voter)| &*voter.name).collect();
-        let fix = if absent.is_empty() {
-            "add a server first".to_owned()
-        } else {
-            format!("first start {}, and wait until `voters` shows them", absent.join(", "))
-        };
-        Err(io::Error::other(format!("the other voters of {} have no majority; {fix}", self.key)))
-    }
 }
 
 impl Node {
-    /// Fails if a group would have no majority without this node.
-    pub(super) async fn check_leave(&self) -> io::Result<()> {
-        let replicas: Vec<_> = lock(&self.replicas).values().cloned().collect();
-        let check = |replica: Arc<Replica>| async move { replica.check_leave().await };
-        futures_util::stream::iter(replicas).map(Ok).try_for_each_concurrent(MAX_SURVEYS, check).await
-    }
-
     /// Returns false if the cluster has no voter with this name.
     pub(super) async fn remove_voter(&self, name: &str) -> io::Result<bool> {
         self.refresh_list().await?;

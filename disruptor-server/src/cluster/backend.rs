@@ -145,8 +145,14 @@ impl Cluster {
             .try_for_each(|(name, it)| self.follow(name, it))
     }
 
-    pub(crate) fn remove_voter(&self, node: &str) -> Result<bool, Refusal> {
-        Ok(self.backend().remove_voter(node)?)
+    /// Returns false if the cluster knows no such server. One that was replaced has no vote, but is still down.
+    pub(crate) fn remove_server(&self, node: &str) -> Result<bool, Refusal> {
+        let is_down = self.membership.members().named(node).is_some_and(|member| !member.is_active());
+        let is_known = self.backend().remove_voter(node)? || is_down;
+        if is_known {
+            self.membership.dismiss(node);
+        }
+        Ok(is_known)
     }
 
     pub(crate) fn plan_recovery(&self, lost: Option<&[String]>) -> Result<RecoveryPlan, Refusal> {

@@ -252,7 +252,7 @@ pub(super) async fn leave(State(app): State<Shared>, access: Access) -> Result<R
 
 /// Remove a server that is lost for good
 ///
-/// The cluster then has one voter less. A server that a new one replaces needs no removal.
+/// The cluster then has one voter less. For a server that a new one has replaced, this only ends the alert.
 #[utoipa::path(
     delete,
     path = "/api/v1/cluster/members/{node}",
@@ -270,7 +270,7 @@ pub(super) async fn remove_member(
 ) -> Result<Response, ApiError> {
     let cluster = raft_cluster(&app, "on NATS, an absent server loses its votes by itself")?;
     let (it, name) = (Arc::clone(&cluster), node.clone());
-    if !blocking(move || it.remove_voter(&name)).await?? {
+    if !blocking(move || it.remove_server(&name)).await?? {
         let detail = format!("the cluster has no voter `{}`", node.escape_debug());
         return Err(ApiError::new(StatusCode::NOT_FOUND, detail).help("GET /api/v1/cluster lists the voters"));
     }
@@ -315,7 +315,7 @@ pub(super) struct PlanQuery {
 
 /// Show what a recovery would do
 ///
-/// This changes nothing. It covers the pipelines of which this server has a replica.
+/// This changes nothing.
 #[utoipa::path(
     get,
     path = "/api/v1/cluster/recover",

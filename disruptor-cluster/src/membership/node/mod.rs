@@ -159,6 +159,15 @@ impl Node {
         self.settle();
     }
 
+    /// Tells the cluster that another node has left, as that node would have.
+    pub(super) fn dismiss(&mut self, name: &str) {
+        let known = self.known().map(foca::Member::id).find(|node| *node.name == *name && !node.left);
+        let Some(left) = known.map(|node| node.after(0, true)) else { return };
+        // As in `leave`, this can't fail.
+        let _ = self.swim.apply_many(std::iter::once(foca::Member::down(left)), true, &mut self.effects);
+        self.settle();
+    }
+
     /// Returns when [`run_timers`](Self::run_timers) has something to do.
     pub(super) fn next_deadline(&self) -> Duration {
         self.timers.first_key_value().map_or(self.round, |((at, _), _)| self.round.min(*at))
