@@ -14,6 +14,7 @@ use disruptor_service::{first_output, first_output_for};
 use serde::{Deserialize, Serialize};
 
 use super::Cluster;
+use super::acceptance::is_outdated;
 use super::relay::encode;
 use crate::services::{OutputsState, outputs_name};
 
@@ -188,6 +189,9 @@ impl Cluster {
         }
         let hosted = self.pipelines.get(&outputs_name(request.service))?;
         let outputs = hosted.pipeline.stream();
+        if is_outdated(&self.pipelines.stream_directory(request.service), outputs.directory()).ok()? {
+            return Some(Response::Nothing);
+        }
         let (first, next) = (outputs.first_sequence().ok()?, outputs.committed());
         let mut offer = Offer { first, next, part: Vec::new(), is_last_part: true };
         if let Some((from, offset)) = request.wanted {

@@ -18,6 +18,7 @@
 //! | `alerts` | fetches the alerts of the pipelines that other servers lead |
 //! | `balance` | spreads the leaders |
 
+mod acceptance;
 mod alerts;
 mod announce;
 mod backend;
@@ -495,7 +496,7 @@ impl Cluster {
 
     /// Like [`stop`](Self::stop), but the other servers also stop relying on this server's replicas.
     pub(crate) fn leave(&self, limit: Duration) -> Result<Vec<String>, Refusal> {
-        self.backend().check_leave()?;
+        self.backend().begin_leave()?;
         let mut busy = self.end(limit, Replication::leave);
         if !self.backend().leave(limit) {
             busy.push("the pipeline list".to_owned());

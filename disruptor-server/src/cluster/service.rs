@@ -11,14 +11,14 @@ use disruptor_api::{Definition, Problem, Retention};
 use disruptor_cluster::replication::{copy_id, move_aside, moved_aside};
 use disruptor_engine::replica::Mirror;
 use disruptor_engine::{BoxError, Sequence, Stream, files};
-use disruptor_service::{Error, FailureKind, Phase, first_output};
+use disruptor_service::{FailureKind, Phase, first_output};
 
 use super::backfill::{Backfill, Filled};
 use super::outputs::{self, StageProgress};
-use super::{Cluster, POLL_INTERVAL, describe};
+use super::{Cluster, POLL_INTERVAL, acceptance, describe};
 use crate::pipeline::{DAMAGE_HELP, read_definition};
 use crate::pipelines::Hosted;
-use crate::services::{Action, LogState, OutputsState, ServiceHost, outputs_name};
+use crate::services::{LogState, OutputsState, ServiceHost, outputs_name};
 use crate::util::{lock, log};
 
 const TURN_INTERVAL: Duration = Duration::from_millis(50);
@@ -30,14 +30,11 @@ const COPY_INTERVAL: Duration = Duration::from_millis(250);
 /// How often a replica whose outputs begin late asks whether another server has earlier ones.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How often a replica with damaged outputs asks for intact ones.
+/// How often a replica with damaged or outdated outputs asks for better ones.
 const DONOR_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long stages and readers have to release outputs that are being replaced.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// How long a diverged replica tries to become the leader.
-const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A marker file in the outputs stream's directory. It exists if the replica diverged after it had written
 /// outputs.
@@ -80,6 +77,7 @@ struct Open {
     /// Whether another server has earlier outputs that this one should have, and when that was checked.
     lacks_outputs: bool,
     compared: Option<Instant>,
+    checked_acceptance: Option<Instant>,
     backfill: Option<Backfill>,
     /// How many notes of the outputs the log has.
     exported_notes: u64,
@@ -166,7 +164,7 @@ impl Keeper {
             return self.repair(cluster, Some(outputs), &damage.path, cure);
         }
         // This reads the outputs, so damage is dealt with first.
-        if is_replicated && let Some(reason) = self.misfit(journal, stream, state, leads)? {
+        if is_replicated && let Some(reason) = self.misfit(cluster, journal, stream, state, leads)? {
             self.host.set_first_output(first_output(journal)?);
             drop(hosted);
             return self.replace(cluster, outputs, reason);
@@ -296,6 +294,7 @@ impl Keeper {
     /// Returns why the outputs stream must be replaced.
     fn misfit(
         &mut self,
+        cluster: &Cluster,
         journal: &Stream,
         outputs: &Stream,
         state: LogState,
@@ -323,6 +322,13 @@ impl Keeper {
             }
             _ if open.has_wrong_outputs => return Ok(Some("it was written by a replica that diverged")),
             _ => {}
+        }
+        if !leads && open.checked_acceptance.is_none_or(|it| it.elapsed() >= DONOR_INTERVAL) {
+            open.checked_acceptance = Some(Instant::now());
+            let is_outdated = acceptance::is_outdated(journal.directory(), outputs.directory())?;
+            if is_outdated && cluster.has_other_outputs(&self.host.name) {
+                return Ok(Some("another replica's divergence was accepted"));
+            }
         }
         Ok((open.lacks_outputs && !leads).then_some("another server has earlier outputs"))
     }
@@ -387,24 +393,6 @@ impl Keeper {
     }
 }
 
-impl Cluster {
-    /// Accepts a divergence. Only a leader can record that decision. If the service has no leader, the
-    /// diverged replica therefore becomes the leader first.
-    pub(crate) fn accept_divergence(&self, host: &ServiceHost, sequence: Sequence) -> Result<(), Error> {
-        let accept = || host.backend.operate(Action::AcceptDivergence(sequence));
-        let failure = host.backend.status().failure;
-        let applies =
-            failure.is_some_and(|it| (it.kind, it.sequence) == (FailureKind::Diverged, Some(sequence)));
-        if !applies || self.is_available(&host.name) {
-            return accept();
-        }
-        host.replica.overrule(|| match self.promote(&host.name, ELECTION_TIMEOUT) {
-            Some(Err(error)) => Err(Error::Rejected { reason: error.to_string() }),
-            _ => accept(),
-        })
-    }
-}
-
 /// Returns what the file [`ORIGIN`] must say about outputs that are computed from this log.
 fn origin_of(log: &Path) -> Result<String, BoxError> {
     let id = copy_id(log).ok_or("the id of the replicated log can't be read")?;
@@ -417,6 +405,7 @@ fn origin_of(log: &Path) -> Result<String, BoxError> {
 fn has_origin(journal: &Stream, outputs: &Stream) -> Result<bool, BoxError> {
     let (expected, path) = (origin_of(journal.directory())?, outputs.directory().join(ORIGIN));
     if !path.exists() {
+        acceptance::mark_current(journal, outputs.directory())?;
         files::replace(&path, expected.as_bytes())?;
     }
     Ok(is_same_origin(&fs::read(path)?, &expected))
@@ -433,7 +422,8 @@ fn is_same_origin(recorded: &[u8], expected: &str) -> bool {
 /// Whether the files of these outputs belong to the log with this id, and aren't known to be wrong.
 pub(super) fn may_be_copied(log: &Path, outputs: &Path, id: u64) -> bool {
     let (Ok(recorded), Ok(expected)) = (fs::read(outputs.join(ORIGIN)), origin_of(log)) else { return false };
-    copy_id(log) == Some(id) && is_same_origin(&recorded, &expected) && !outputs.join(DIVERGED).exists()
+    let is_wrong = outputs.join(DIVERGED).exists() || acceptance::is_outdated(log, outputs).unwrap_or(true);
+    copy_id(log) == Some(id) && is_same_origin(&recorded, &expected) && !is_wrong
 }
 
 fn is_empty(stream: &Stream) -> Result<bool, BoxError> {
