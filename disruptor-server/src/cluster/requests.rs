@@ -8,6 +8,7 @@ use disruptor_api::{Definition, Problem};
 use disruptor_cluster::membership::State;
 use disruptor_cluster::replication::{Details, REPLICATE, Role, Status};
 use disruptor_cluster::{Content, Error, Listing, Slot};
+use disruptor_engine::Reader;
 
 use super::bootstrap::Creator;
 use super::disk::{Record, unmark};
@@ -185,6 +186,7 @@ impl Cluster {
         // The next leader may be another server, and only notes are replicated.
         let shared = share_positions(&directory, &old, local.pipeline.stream());
         local.pipeline.stream().clone().close();
+        let local_end = local.pipeline.stream().committed();
         drop(local);
         let led =
             shared.map_err(|error| failed(&directory, &error)).and_then(|()| self.lead_alone(name, &listing));
@@ -195,7 +197,16 @@ impl Cluster {
             Ok(()) => taken(),
             Err(refusal) => refusal,
         };
+        let reported_end = self.status(name).map_or(0, |status| status.next);
+        let replica = self.pipelines.get(name).map(|hosted| hosted.pipeline.stream().clone());
         self.halt(name, Duration::ZERO)?;
+        let end = replica.map_or(0, |stream| stream.committed()).max(reported_end);
+        // While it led alone, it may have acknowledged events that only Raft's log has, because the disk is full.
+        if end > local_end && Reader::open(self.pipelines.stream_directory(name), end).is_err() {
+            let problem =
+                Problem::new("the conversion has failed, and can't be undone while the journal lacks events");
+            return Err(Refusal::Later(problem.help("free some disk space; the server then tries again")));
+        }
         // The definition comes first. Without the record, a replicated definition would be nobody's to open.
         if let Err(error) = write_definition(&directory, &old).and_then(|()| unmark(&directory))
             && self.has(name)
