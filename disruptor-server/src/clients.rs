@@ -61,12 +61,7 @@ impl Client {
         self.second.load(Ordering::Relaxed) == self.second_of(now)
     }
 
-    /// Counts a request. Returns false if the client has exceeded its limit for the current second.
-    pub(crate) fn may_call(&self, now: Instant, most: u32) -> bool {
-        self.allow(now, most, 1) == 1
-    }
-
-    /// Counts several requests, and returns how many of them the limit for the current second allows.
+    /// Counts requests, and returns how many of them the limit for the current second allows.
     pub(crate) fn allow(&self, now: Instant, most: u32, requests: u32) -> u32 {
         let second = self.second_of(now);
         // Relaxed: a request that is counted for the wrong second does no harm.
@@ -90,8 +85,8 @@ mod tests {
     fn the_count_of_an_address_outlives_its_connections_and_other_addresses() {
         let clients = Clients::default();
         let (address, now) = ([127, 0, 0, 1].into(), Instant::now());
-        assert!(clients.get(address).may_call(now, 1));
-        assert!(!clients.get(address).may_call(now, 1));
+        assert_eq!(clients.get(address).allow(now, 1, 1), 1);
+        assert_eq!(clients.get(address).allow(now, 1, 1), 0);
         let connected = clients.get(address);
         (2..100).for_each(|host| drop(clients.get([127, 0, 0, host].into())));
         assert!(Arc::ptr_eq(&connected, &clients.get(address)));
@@ -101,8 +96,8 @@ mod tests {
     fn a_client_may_call_so_often_in_each_second() {
         let client = Client::new([127, 0, 0, 1].into());
         let now = client.since;
-        assert_eq!([0; 4].map(|_| client.may_call(now, 3)), [true, true, true, false]);
-        assert!(client.may_call(now + Duration::from_secs(1), 3));
+        assert_eq!([0; 4].map(|_| client.allow(now, 3, 1)), [1, 1, 1, 0]);
+        assert_eq!(client.allow(now + Duration::from_secs(1), 3, 1), 1);
         assert_eq!([0; 3].map(|_| client.allow(client.next_second(now), 8, 5)), [5, 2, 0]);
     }
 }

@@ -13,7 +13,7 @@ use super::conditions::Conditions;
 use super::forward::{self, Caller, Detour};
 use super::headers::WARNING;
 use super::problem::ApiError;
-use super::{Access, Shared, body, encoding, guard, suggest_pipelines, tickets, unused};
+use super::{Access, Shared, body, encoding, guard, suggest_pipelines, tickets};
 use crate::clients::Client;
 use crate::traces;
 use crate::util::log;
@@ -39,8 +39,7 @@ where
     let counted = forwarded_for.is_none().then_some(client);
     let (conditions, mut warnings) = (Conditions::of(&request), Vec::new());
     let has_unknown_coding = encoding::is_unsupported(request.headers());
-    let checked = guard::check(app, counted, &request, started, &mut access)
-        .and_then(|()| unused::check(&request).map(|found| warnings = found));
+    let checked = guard::check(app, counted, &request, started, &mut access).map(|found| warnings = found);
     let mut response = match checked {
         Err(failure) if failure.has_code(Code::MethodNotAllowed) => {
             (guard::allowed_methods(request.uri().path()).map(|methods| [(ALLOW, methods)]), failure)

@@ -1,4 +1,8 @@
 //! Decides whether a request may proceed.
+//!
+//! A check belongs in one of two functions. [`check`] has those that depend only on a request's head and the
+//! settings. Repeated calls and a WebSocket's frames rely on its result for their first head. [`admit`] has
+//! those that can change between two requests with one head, and every way in calls it for each request.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -6,28 +10,37 @@ use std::time::{Duration, Instant, SystemTime};
 
 use axum::http::header::{AUTHORIZATION, AsHeaderName, HOST, IF_MATCH, IF_NONE_MATCH, ORIGIN};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode};
+use disruptor_service::Caller;
 
 use super::access::{Access, Reach};
+use super::connection::Connection;
 use super::problem::ApiError;
-use super::{RULES, Shared, page, publish, tickets, unknown_route, wrong_method};
+use super::{RULES, Shared, page, publish, tickets, unknown_route, unused, wrong_method};
 use crate::app::{App, Policy};
 use crate::auth::{Grant, Role, digest};
 use crate::clients::Client;
 use crate::settings::Settings;
 use crate::tickets::{Rejection, names_user};
 
-/// Checks a request's token, origin and rate. `client` is `None` if another server forwarded the request and
-/// has already counted it against the real client's limit. The token is stored in `access` even if the
-/// request is rejected, so that the log can name the token's holder.
+/// Counts a client's requests, and returns how many of them may proceed now.
+#[inline]
+pub(super) fn admit(policy: &Policy, client: &Client, now: Instant, requests: u32) -> u32 {
+    client.allow(now, policy.limits.requests, requests)
+}
+
+/// Admits a request, and checks its head. Returns a warning for each part that will have no effect.
+///
+/// `client` is `None` if another server forwarded the request and has already admitted it. The token is stored
+/// in `access` even if the request is rejected, so that the log can name the token's holder.
 pub(super) fn check<B>(
-    app: &App,
+    app: &Shared,
     client: Option<&Client>,
     request: &Request<B>,
     now: Instant,
     access: &mut Access,
-) -> Result<(), ApiError> {
+) -> Result<Vec<HeaderValue>, ApiError> {
     let settings = app.settings();
-    if let Some(client) = client.filter(|client| !client.may_call(now, settings.limits.requests)) {
+    if let Some(client) = client.filter(|client| admit(&settings, client, now, 1) == 0) {
         let detail =
             format!("more than {} requests a second came from {}", settings.limits.requests, client.address);
         let help = "batch several events into one request";
@@ -61,7 +74,13 @@ pub(super) fn check<B>(
         let detail = format!("this route doesn't support the header `{name}`");
         return Err(ApiError::new(StatusCode::PRECONDITION_FAILED, detail).help("send it without the header"));
     }
-    Ok(())
+    // Requests that follow, stream or wait can outlast a reload, also while they are forwarded.
+    if let Some(connection) = request.extensions().get::<Connection>()
+        && let Some(revocation) = revocation(app, access, method, path)
+    {
+        connection.close_after(revocation);
+    }
+    unused::check(request)
 }
 
 fn credential(headers: &HeaderMap) -> &str {
@@ -74,14 +93,32 @@ fn needs_check(policy: &Policy, credential: &str) -> bool {
         || credential.split_once(' ').is_some_and(|(_, ticket)| names_user(ticket.trim()))
 }
 
-/// Returns the access of a call with this `Authorization`, or `None` if the credential is refused.
-pub(super) fn access_of_call(policy: &Policy, credential: &str, service: &str) -> Option<Access> {
-    let tickets = Tickets { plain: None, of_users: Some(service) };
-    needs_check(policy, credential)
-        .then(|| identify(policy, credential, tickets))
-        .transpose()
-        .ok()
-        .map(Access)
+/// What [`check`] has found for the head of a call, for further calls with that head.
+pub(super) struct Pass {
+    /// The settings with which the head was checked.
+    pub(super) policy: Arc<Policy>,
+    pub(super) caller: Option<Caller>,
+    ticket_expiry: Option<SystemTime>,
+}
+
+impl Pass {
+    /// Returns `None` if this `Authorization` is refused by now.
+    pub(super) fn new(policy: Arc<Policy>, credential: &str, service: &str) -> Option<Self> {
+        let mut access = Access(None);
+        if needs_check(&policy, credential) {
+            let tickets = Tickets { plain: None, of_users: Some(service) };
+            access.0 = Some(identify(&policy, credential, tickets).ok()?);
+        }
+        let user = access.0.as_ref().and_then(|grant| grant.user.as_ref());
+        Some(Self { ticket_expiry: user.map(|(_, expiry)| *expiry), caller: access.caller(), policy })
+    }
+
+    /// Whether checking the head again would give the same result.
+    #[inline]
+    pub(super) fn is_valid(&self, app: &App) -> bool {
+        Arc::ptr_eq(&self.policy, &app.settings())
+            && self.ticket_expiry.is_none_or(|expiry| SystemTime::now() < expiry)
+    }
 }
 
 /// What the tickets that a route accepts are signed for.
@@ -178,15 +215,15 @@ fn identify(policy: &Policy, credential: &str, tickets: Tickets<'_>) -> Result<A
     found.map_err(|(detail, help)| ApiError::new(StatusCode::UNAUTHORIZED, detail).help(help))
 }
 
-/// Returns a future that completes when a reload takes away a request's permission for its pipeline. Requests
-/// that follow, stream or wait for events can outlast a reload.
-pub(super) fn revocation<B>(
+/// Returns a future that completes when a reload takes away a request's permission for its pipeline.
+fn revocation(
     app: &Shared,
     access: &Access,
-    request: &Request<B>,
-) -> Option<impl Future<Output = ()> + use<B>> {
+    method: &Method,
+    path: &str,
+) -> Option<impl Future<Output = ()> + use<>> {
     let grant = access.0.clone()?;
-    let (rule, pipeline) = RULES.find(request.method(), request.uri().path()).ok()?;
+    let (rule, pipeline) = RULES.find(method, path).ok()?;
     Some(loss_of_role(app, grant, rule.role, pipeline?.into_owned()))
 }
 

@@ -235,9 +235,6 @@ where
     let (input, connection) = (&input, &connection);
     let stalled = &Mutex::new(None::<Pin<Box<dyn Future<Output = ()> + Send>>>);
     let route = |mut request: Request<Body>, caller: Caller, access: Access| {
-        if let Some(revocation) = guard::revocation(app, &access, &request) {
-            connection.close_after(revocation);
-        }
         request.extensions_mut().insert(access);
         request.extensions_mut().insert(caller);
         service.call(request).map(|Ok::<_, Infallible>(response)| response)

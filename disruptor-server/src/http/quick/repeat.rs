@@ -4,10 +4,9 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::{Instant, SystemTime};
+use std::time::Instant;
 
 use axum::response::IntoResponse;
-use disruptor_service::Caller;
 use futures_util::future::BoxFuture;
 
 use super::MAX_HEADERS;
@@ -15,7 +14,7 @@ use super::output::{Answer, collect};
 use crate::app::{App, Policy};
 use crate::clients::Client;
 use crate::http::body::{COPIES, FREE_BYTES};
-use crate::http::guard;
+use crate::http::guard::{self, Pass};
 use crate::http::publish::check_key;
 use crate::http::service::{self, Route};
 use crate::traces;
@@ -41,9 +40,7 @@ const MAX_HEAD_BYTES: usize = 1 << 10;
 pub(super) struct Repeats {
     /// The head of the newest request, which hasn't passed the checks yet.
     proposed: Option<(Head, Arc<Policy>)>,
-    checked: Option<(Head, Arc<Policy>)>,
-    /// The caller of the checked head, and when its ticket expires.
-    identity: (Option<Caller>, Option<SystemTime>),
+    checked: Option<(Head, Pass)>,
 }
 
 impl Repeats {
@@ -62,9 +59,9 @@ impl Repeats {
     pub(super) fn confirm(&mut self) {
         if let Some((head, policy)) = self.proposed.take() {
             let credential = str::from_utf8(&head.text[head.credential.clone()]).unwrap_or_default();
-            let Some(access) = guard::access_of_call(&policy, credential, &head.service) else { return };
-            let expiry = access.0.as_ref().and_then(|grant| Some(grant.user.as_ref()?.1));
-            (self.checked, self.identity) = (Some((head, policy)), (access.caller(), expiry));
+            if let Some(pass) = Pass::new(policy, credential, &head.service) {
+                self.checked = Some((head, pass));
+            }
         }
     }
 
@@ -76,19 +73,16 @@ impl Repeats {
         read: &[u8],
         arrived: Instant,
     ) -> Option<(BoxFuture<'a, Answer>, usize)> {
-        let (head, policy) = self.checked.as_ref()?;
+        let (head, pass) = self.checked.as_ref()?;
         let Call { key, body, bytes } = head.find_call(read)?;
         let id = key.map(check_key).transpose().ok()?;
-        let is_small = COPIES * body.len() <= FREE_BYTES && body.len() as u64 <= policy.limits.request.0;
-        if !is_small || !needs_no_conversion(body) || !Arc::ptr_eq(policy, &app.settings()) {
+        let is_small = COPIES * body.len() <= FREE_BYTES && body.len() as u64 <= pass.policy.limits.request.0;
+        if !is_small || !needs_no_conversion(body) || !pass.is_valid(app) {
             return None;
         }
-        let (caller, expiry) = &self.identity;
-        if expiry.is_some_and(|expiry| SystemTime::now() >= expiry) {
-            return None;
-        }
-        let may_call = || client.may_call(arrived, policy.limits.requests);
-        let replied = service::try_call(app, &head.service, (body, id), caller.as_ref(), arrived, &may_call)?;
+        let may_call = || guard::admit(&pass.policy, client, arrived, 1) == 1;
+        let replied =
+            service::try_call(app, &head.service, (body, id), pass.caller.as_ref(), arrived, &may_call)?;
         self.proposed = None;
         let answer = async move {
             let answer = match replied.await {

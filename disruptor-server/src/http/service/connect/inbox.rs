@@ -14,6 +14,7 @@ use tokio::time::{Sleep, sleep_until};
 use super::Peer;
 use super::socket::{End, Socket};
 use crate::clients::Client;
+use crate::http::guard;
 use crate::http::problem::ApiError;
 
 pub(super) struct Inbox {
@@ -91,7 +92,7 @@ impl Inbox {
                 ready!(next_second.as_mut().poll(context));
             }
             self.arrived = Instant::now();
-            self.allowed = self.client.allow(self.arrived, peer.app.settings().limits.requests, self.waiting);
+            self.allowed = guard::admit(&peer.app.settings(), &self.client, self.arrived, self.waiting);
             self.waiting -= self.allowed;
             self.next_second = (self.waiting > 0)
                 .then(|| Box::pin(sleep_until(self.client.next_second(self.arrived).into())));
