@@ -370,6 +370,30 @@ fn a_standby_forwards_with_the_rights_of_the_caller() {
 }
 
 #[test]
+fn a_standby_ends_a_forwarded_request_whose_token_it_has_revoked() {
+    within("a standby ends a forwarded request", || {
+        let (secret, token) = Token::generate("writer", Role::Write).expect("a token");
+        let pair = Pair::started(|_, config| {
+            config["server"]["tokens"].as_array_mut().expect("a list").push(json!(token));
+        });
+        pair.create(A, json!({"name": "orders"}));
+        let mut stream = TcpStream::connect(pair.server(B).address()).expect("connected");
+        let head = format!("Authorization: Bearer {secret}\r\nTransfer-Encoding: chunked");
+        let lines = "Accept: application/x-ndjson\r\n\r\n2\r\n1\n\r\n";
+        write!(stream, "{PUBLISH} HTTP/1.1\r\nHost: b\r\n{head}\r\n{lines}").expect("sent");
+        let mut acknowledgements = read_head(stream.try_clone().expect("cloned"));
+        assert_eq!(acknowledgements.lines(), [r#"{"sequence":0,"events":1}"#]);
+
+        pair.configure(B, |_| {});
+        pair.server(B).reload().expect("reloaded");
+        let mut rest = Vec::new();
+        // A reset ends it, too.
+        let _ = stream.read_to_end(&mut rest);
+        assert_eq!(String::from_utf8_lossy(&rest).trim(), "", "the request has run into a timeout instead");
+    });
+}
+
+#[test]
 fn a_standby_tells_whether_a_failed_request_may_have_reached_the_leader() {
     within("a standby tells whether a failed request may have reached the leader", || {
         let leader = TcpListener::bind("127.0.0.1:0").expect("a free port");
@@ -566,6 +590,47 @@ fn the_next_leader_resumes_a_file_input() {
         pair.wait(A, ORDERS, |it| it["status"]["inputs"][0]["events"].as_u64() >= Some(1));
         assert_eq!(pair.get(A, ORDERS).json()["status"]["inputs"][0]["events"], 1, "nothing is read twice");
     });
+}
+
+#[test]
+fn a_new_leader_waits_for_a_short_copy_of_a_file_but_reads_another_file() {
+    let lines = |numbers: std::ops::Range<usize>| numbers.map(|n| format!("{n:>40}\n")).collect::<String>();
+    for copy in ["replaced", "cloned", "rotated", "another"] {
+        within("a new leader has another copy of a file", move || {
+            let mut pair = Pair::started(|_, _| {});
+            let log = pair.scratch.path().join("orders.log");
+            let write = |text: String| std::fs::write(&log, text).expect("written");
+            write(lines(0..100));
+            pair.create(A, json!({"name": "orders", "inputs": {"log": {"file": {"path": log}}}}));
+            pair.data(B, "orders", 100);
+            if copy == "rotated" {
+                std::fs::rename(&log, log.with_extension("log.1")).expect("rotated");
+                write(lines(100..105));
+                pair.data(B, "orders", 105);
+            }
+            [A, B].into_iter().for_each(|node| pair.stop(node));
+
+            // The files become those of another machine. A cloned disk has even the same inodes.
+            if copy != "cloned" {
+                std::fs::rename(&log, pair.scratch.path().join("unrelated")).expect("moved");
+                let _ = std::fs::remove_file(log.with_extension("log.1"));
+            }
+            write(lines(if copy == "another" { 100..110 } else { 0..50 }));
+            [A, B].into_iter().for_each(|node| pair.start(node, |_| {}));
+            if copy != "another" {
+                pair.wait(A, "/api/v1/alerts", |it| it.to_string().contains("the former leader had"));
+                let mut file = std::fs::File::options().append(true).open(&log).expect("opened");
+                file.write_all(lines(50..100).as_bytes()).expect("written");
+                if copy == "rotated" {
+                    std::fs::rename(&log, log.with_extension("log.1")).expect("rotated");
+                    write(lines(100..110));
+                } else {
+                    file.write_all(lines(100..110).as_bytes()).expect("written");
+                }
+            }
+            assert_eq!(pair.data(A, "orders", 110), Vec::from_iter(0..110), "{copy}");
+        });
+    }
 }
 
 #[test]

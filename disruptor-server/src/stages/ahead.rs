@@ -34,7 +34,7 @@ fn fingerprint(target: &str, id: &str) -> u64 {
     u64::from_be_bytes(*Sha256::digest(format!("{target} {id}")).first_chunk().expect("it has 32 bytes"))
 }
 
-/// Forgets what a removed stage has routed. Another stage with its name begins anew.
+/// Forgets what a removed stage has routed. Another stage with its name starts from scratch.
 pub(crate) fn forget_routed(stream: &Stream, stage: &str) -> Result<(), Error> {
     let name = note_name(stage);
     if stream.note(&name).is_ok_and(|note| note.is_none()) { Ok(()) } else { stream.save_note(&name, b"") }

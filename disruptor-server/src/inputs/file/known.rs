@@ -32,6 +32,9 @@ pub(super) struct Known {
     pub(super) version: Version,
     /// The length and SHA-256 of the file's first bytes.
     pub(super) head: (usize, String),
+    /// Identifies a copy that is shorter than `head`. Earlier releases don't store it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    first_line: Option<FirstLine>,
     /// The fingerprint is stored before the bytes are read, so it covers every byte that may have been
     /// published. Positions stored by the first release have no fingerprint.
     #[serde(default)]
@@ -77,7 +80,31 @@ pub(super) struct Known {
     pub(super) missing_since: Option<Instant>,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct FirstLine {
+    bytes: usize,
+    checksum: u32,
+}
+
+impl FirstLine {
+    /// Returns `None` if no line ends in these bytes.
+    fn of(start: &[u8]) -> Option<Self> {
+        let bytes = start.iter().position(|byte| *byte == b'\n')? + 1;
+        Some(Self { bytes, checksum: crc32c::crc32c(&start[..bytes]) })
+    }
+}
+
 impl Known {
+    /// Whether a file that begins with these bytes has the same head. Returns `None` if they are too few to tell.
+    pub(super) fn has_head(&self, start: &[u8]) -> Option<bool> {
+        let (head_bytes, sha256) = &self.head;
+        if let Some(head) = start.get(..*head_bytes) {
+            return Some(digest(head) == *sha256);
+        }
+        let is_same_line = self.first_line? == FirstLine::of(start)?;
+        if is_same_line { None } else { Some(false) }
+    }
+
     /// Returns the number of bytes that don't have to be read again.
     pub(super) fn consumed(&self) -> u64 {
         self.offset.max(self.replay)
@@ -94,8 +121,7 @@ impl Known {
 
     /// Whether `entry` starts with all the known bytes of this content.
     pub(super) fn is_continued_by(&self, entry: &Entry) -> io::Result<bool> {
-        let (length, sha256) = &self.head;
-        if *length == 0 || entry.start()?.get(..*length).is_none_or(|head| digest(head) != *sha256) {
+        if self.head.0 == 0 || self.has_head(entry.start()?) != Some(true) {
             return Ok(false);
         }
         match &self.fingerprint {
@@ -109,6 +135,7 @@ impl Known {
         let start = entry.start()?;
         let head = &start[..start.len().min(fingerprint.length as usize)];
         self.head = (head.len(), digest(head));
+        self.first_line = FirstLine::of(head);
         if self.fingerprint.is_none() && entry.version.size == self.size && !self.is_invalid {
             // The position comes from the first release, which stored no fingerprint. The file's size hasn't
             // changed since, so that release read all of it. For an archive, the size is the only evidence of

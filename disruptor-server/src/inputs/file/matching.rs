@@ -19,7 +19,6 @@ use super::index::{Missing, Names, Starts};
 use super::known::{AllKnown, Known};
 use super::listing::{Selector, naming, without_compression, without_suffix};
 use super::tail::{checksum_of, options};
-use crate::auth::digest;
 
 /// How long a missing file may take to reappear, while it is being compressed or rewritten in place.
 pub(super) const SETTLE_TIME: Duration = Duration::from_secs(2);
@@ -434,7 +433,7 @@ impl Matcher<'_> {
         }
         if let Some(at) = self.find_longer_original(&entry, &missing)? {
             self.result.short.push(format!(
-                "{} has {} bytes on this server, but the former leader had {}; the input goes on once the rest is \
+                "{} has {} bytes on this server, but the former leader had {}; the input resumes once the rest is \
                  there. If it is another file, rename the input to read it from its start",
                 entry.path.display(),
                 fingerprint.length,
@@ -483,7 +482,6 @@ impl Matcher<'_> {
         // Only one of the two servers has rotated it yet.
         let (length, start) = (entry.fingerprint()?.length, entry.start()?);
         let is_it = |(known, found): (&Known, &Option<usize>)| {
-            let (head_bytes, sha256) = &known.head;
             found.is_none()
                 && self.rules.inherited.contains(&known.number)
                 && !known.is_left_out
@@ -491,22 +489,20 @@ impl Matcher<'_> {
                 && known.name != entry.name
                 && length <= known.length()
                 && is_related(entry, known)
-                && start.get(..*head_bytes).is_some_and(|head| digest(head) == *sha256)
+                && known.has_head(start) == Some(true)
         };
         Ok(self.all.files.iter().zip(&self.entry_of).position(is_it))
     }
 
     /// Whether a file may be this server's copy of one that another server has read further. Only its first bytes
-    /// can be compared, and a file that lacks even those gets the benefit of the doubt.
+    /// can be compared.
     fn is_short_copy(&self, known: &Known, entry: &Entry) -> io::Result<bool> {
-        let is_counterpart = self.rules.inherited.contains(&known.number)
-            && known.name == entry.name
-            && !known.id.is_same(&entry.id);
+        let is_counterpart = self.rules.inherited.contains(&known.number) && known.name == entry.name;
         if !is_counterpart || known.published == 0 || entry.fingerprint()?.length >= known.length() {
             return Ok(false);
         }
-        let (length, sha256) = &known.head;
-        Ok(entry.start()?.get(..*length).is_none_or(|head| digest(head) == *sha256))
+        // In doubt, the same inode means that the file was truncated. It proves no more, because disks get cloned.
+        Ok(known.has_head(entry.start()?).unwrap_or(!known.id.is_same(&entry.id)))
     }
 
     /// Reassigns known content to another file. Reports the reassignment unless the new file name shows that
