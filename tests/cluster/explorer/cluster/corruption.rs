@@ -58,9 +58,12 @@ impl Place {
     }
 }
 
-/// Whether a path has the parts of a pattern, between which `*` stands for anything.
-fn matches(path: &str, pattern: &str) -> bool {
-    pattern.split('*').try_fold(path, |rest, part| Some(rest.split_once(part)?.1)).is_some()
+/// Whether a path has the parts of one of these patterns, between which `*` stands for anything.
+fn matches(path: &str, patterns: &str) -> bool {
+    let has_parts = |pattern: &str| {
+        pattern.split('*').try_fold(path, |rest, part| Some(rest.split_once(part)?.1)).is_some()
+    };
+    patterns.split(',').any(has_parts)
 }
 
 fn is_segment(path: &str) -> bool {

@@ -113,7 +113,25 @@ impl Cluster {
             }
             self.corrupt(server, target, Harm::Bit);
         }
+        if targets.iter().any(|target| target.path == "cluster.raft/identity") {
+            self.update_unsettled(|it| it.identity = true);
+        }
         Ok(())
+    }
+
+    /// Runs `cluster recover`, if damage may have cost a majority its votes, and an alert names the command. No
+    /// server is lost, so no event may be. Returns whether it has run.
+    pub(super) async fn mend_votes(&self) -> bool {
+        if !self.unsettled.get().identity {
+            return false;
+        }
+        for server in self.members() {
+            if self.get(server, "/api/v1/alerts").await.text().contains("disruptor cluster recover") {
+                self.update_unsettled(|it| it.identity = false);
+                return self.command(server, "cluster recover --yes").await.is_ok();
+            }
+        }
+        false
     }
 
     /// The journal has all events once the server has stopped, so that a recovery may lose none.

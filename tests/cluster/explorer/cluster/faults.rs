@@ -24,7 +24,12 @@ impl Cluster {
         match fault {
             Fault::Kill(span) => self.during(&span, Part::Process, Server::kill),
             Fault::Stop(span) => self.during(&span, Part::Process, Server::terminate),
-            Fault::Power(span) => self.during(&span, Part::Process, cut_power),
+            Fault::Power(span) => {
+                if self.choose(&span.servers).iter().any(|server| self.nats_servers().contains(server)) {
+                    self.update_unsettled(|it| it.nats_data = true);
+                }
+                self.during(&span, Part::Process, cut_power);
+            }
             Fault::Pause(span) => self.during(&span, Part::Threads, |server| server.set_paused(true)),
             Fault::Reload { servers } => self.choose(&servers).into_iter().for_each(Server::reload),
             Fault::Disk { state, span } => self.during(&span, Part::Disk, |server| server.set_disk(state)),

@@ -118,6 +118,10 @@ struct Unsettled {
     /// A change has got no clear response, and may still take effect.
     request: bool,
     stopped_stages: bool,
+    /// A nats-server has lost writes, from which JetStream may not recover by itself.
+    nats_data: bool,
+    /// A server has lost all its votes with its identity, while the others have damage, too.
+    identity: bool,
 }
 
 /// The process must have been [isolated](crate::tracer::isolate).

@@ -73,12 +73,29 @@ impl Cluster {
             return Err("these are no nats-servers");
         }
         self.update_unsettled(|it| it.members = true);
+        let is_partial = servers.len() < all.len();
+        self.update_unsettled(|it| it.nats_data = is_partial);
         for nats in servers {
             nats.kill();
             Image::empty_directory().put(nats.host, DATA).expect("the disk has room");
             self.start(nats);
         }
         Ok(())
+    }
+
+    /// Empties all stores, if JetStream has lost writes and an alert says to do that. Returns whether it has.
+    pub(super) async fn mend_jetstream(&self) -> bool {
+        if !self.unsettled.get().nats_data || self.nats_servers().len() < 2 {
+            return false;
+        }
+        for server in self.members() {
+            let alerts = self.get(server, "/api/v1/alerts").await.text();
+            if alerts.contains("empty the stores of all NATS servers") {
+                self.tell(&format!("  {server} says to empty the stores of NATS, so the operator does"));
+                return self.wipe_nats(&self.nats_servers()).is_ok();
+            }
+        }
+        false
     }
 
     pub(super) async fn migrate(&'static self, server: &Server) -> Result<(), Skipped> {

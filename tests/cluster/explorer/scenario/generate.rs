@@ -89,7 +89,7 @@ const ACTIONS: &[Kind] = &[
         ],
     ),
     kind(6, Needs::Single, &["convert"]),
-    kind(4, Needs::Cluster, &["add {one}", "leave {one}"]),
+    kind(4, Needs::Cluster, &["add {one}", "leave {one}", "leave {one},{one}", "remove {one}"]),
     kind(3, Needs::Cluster, &["replace {one} {|--dead}"]),
     kind(2, Needs::Cluster, &["rename {one}", "move {one}"]),
     kind(3, Needs::Cluster, &["recover {one},{one} {||--damaged|--resolve}"]),

@@ -140,7 +140,7 @@ pub(crate) enum Action {
     /// Flip a bit on every server at once, each in another place: in other events of a journal, or in the files
     /// of another pipeline
     DamageAll {
-        /// A part of the files' paths, in which `*` stands for anything
+        /// A part of the files' paths, in which `*` stands for anything. Commas separate alternatives
         file: String,
         #[arg(long)]
         live: bool,
@@ -267,8 +267,12 @@ pub(crate) enum Action {
     Add {
         peer: Who,
     },
-    /// Run `cluster leave`, and stop the server for good
+    /// Run `cluster leave` against these servers at once, and stop those that have left for good
     Leave {
+        servers: Who,
+    },
+    /// Lose a server for good, and run `cluster remove`
+    Remove {
         server: Who,
     },
     /// Add a server, and remove this one

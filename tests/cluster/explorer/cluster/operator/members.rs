@@ -4,15 +4,20 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
+use futures_util::future::join_all;
+
 use crate::cluster::finding::check;
 use crate::cluster::http::API;
 use crate::cluster::model::Kind;
-use crate::cluster::server::{Build, Ran, Server};
+use crate::cluster::server::{Build, Ran, Server, excerpt};
 use crate::cluster::{Cluster, Skipped};
 use crate::tracer::tasks::sleep;
 use crate::tracer::{DiskState, Exit, Image};
 
 const MAX_MEMBERS: usize = 6;
+
+/// An exit code of the CLI.
+const NOT_FOUND: i32 = 5;
 
 /// How long an operator lets a server start before the next command.
 pub(super) const START_TIME: Duration = Duration::from_secs(1);
@@ -93,25 +98,60 @@ impl Cluster {
     }
 
     /// The command must refuse if the others can't continue, so it may be run at any time.
-    pub(super) async fn leave(&self, server: &'static Server) -> Result<(), Skipped> {
-        if self.members().len() < 3 {
-            return Err("too few servers would remain");
+    pub(super) async fn leave(&self, servers: &[&'static Server]) -> Result<(), Skipped> {
+        let members = self.members();
+        if members.len() < 3 || !servers.iter().all(|server| members.contains(server)) {
+            return Err("too few servers would remain, or these are no members");
+        }
+        if servers.len() > 1 && (self.has_release || self.is_on_nats()) {
+            return Err("only this build's Raft knows of other leaves");
         }
         let did_work = self.is_calm() && self.probe(None).await.is_ok();
         let faults = self.disturbances();
-        let has_left = self.routine_command(server, "cluster leave").await.is_ok();
-        if has_left {
-            self.hold_and_stop(&[server]).await;
-            self.retire(server);
+        let results = match servers {
+            [server] => vec![self.routine_command(server, "cluster leave").await.is_ok()],
+            _ => join_all(servers.iter().map(|server| self.request_leave(server))).await,
+        };
+        let mut refused = Vec::new();
+        for (server, has_left) in servers.iter().zip(results) {
+            if has_left {
+                self.hold_and_stop(&[server]).await;
+                self.retire(server);
+            } else {
+                refused.push(server);
+            }
         }
         if did_work && self.disturbances() == faults {
             self.check_majority_works("after `cluster leave`").await;
         }
-        if !has_left {
+        for server in refused {
             // It may have left all the same, which lasts until it restarts.
             self.update_unsettled(|it| it.members = true);
             self.restart(server, || ()).await;
         }
+        Ok(())
+    }
+
+    /// The operator's machine runs only one command at a time.
+    async fn request_leave(&self, server: &Server) -> bool {
+        let response = self.ask(server, "POST /api/v1/cluster/leave".to_owned(), "").await;
+        self.tell(&format!("  {server} responds with {}", excerpt(&response.to_string())));
+        response.is_ok()
+    }
+
+    pub(super) async fn remove(&self, server: &'static Server) -> Result<(), Skipped> {
+        if !self.may_impair(server) || self.has_release || self.is_on_nats() {
+            return Err("the others wouldn't be a good majority, or lack the command");
+        }
+        self.is_whole.set(false);
+        self.retire(server);
+        let line = format!("cluster remove {server}");
+        self.insist(&line, async || match self.command(self.any_member(), &line).await {
+            // It has lost its vote already, and the others have forgotten it in a restart.
+            ran @ Ran { exit: Exit::Code(NOT_FOUND), .. } => Ran { exit: Exit::Code(0), ..ran },
+            ran => ran,
+        })
+        .await;
         Ok(())
     }
 
@@ -128,7 +168,7 @@ impl Cluster {
         }
         self.add(self.any_member())?;
         self.settle().await;
-        if is_dead { Ok(()) } else { self.leave(server).await }
+        if is_dead { Ok(()) } else { self.leave(&[server]).await }
     }
 
     pub(super) async fn rename(&self, server: &Server) -> Result<(), Skipped> {

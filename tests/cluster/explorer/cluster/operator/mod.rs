@@ -57,6 +57,7 @@ impl Cluster {
             | Action::RestoreServer { .. }
             | Action::Convert
             | Action::Add { .. }
+            | Action::Remove { .. }
             | Action::Replace { .. }
             | Action::WipeNats { .. }
             | Action::Migrate { .. }
@@ -129,7 +130,8 @@ impl Cluster {
 
             Action::Convert => self.convert().await?,
             Action::Add { peer } => self.add(self.one(&peer)?)?,
-            Action::Leave { server } => self.leave(self.one(&server)?).await?,
+            Action::Leave { servers } => self.leave(&self.choose(&servers)).await?,
+            Action::Remove { server } => self.remove(self.one(&server)?).await?,
             Action::Replace { server, dead } => self.replace(self.one(&server)?, dead).await?,
             Action::Rename { server } => self.rename(self.one(&server)?).await?,
             Action::Move { server } => self.move_to_new_address(self.one(&server)?).await?,
@@ -207,7 +209,9 @@ impl Cluster {
         connection.send(&line, "Content-Length: 2\r\n", "{").await.map_err(|_| "the server is down")?;
         let limit = READ_TIMEOUT * 3 / 2;
         let has_ended = timeout(limit, connection.receive_more()).await.is_some();
-        let has_cause = !server.is_up() || server.disturbed_at.get() != started_at;
+        let is_disturbed = !server.is_up() || server.disturbed_at.get() != started_at;
+        // The last release has this fault.
+        let has_cause = is_disturbed || server.build.get() == Build::Release;
         self.note(check!(
             has_ended || has_cause,
             Connection,
