@@ -612,8 +612,10 @@ fn a_new_leader_waits_for_a_short_copy_of_a_file_but_reads_another_file() {
 
             // The files become those of another machine. A cloned disk has even the same inodes.
             if copy != "cloned" {
-                std::fs::rename(&log, pair.scratch.path().join("unrelated")).expect("moved");
-                let _ = std::fs::remove_file(log.with_extension("log.1"));
+                std::fs::remove_file(&log).expect("removed");
+            }
+            if copy == "rotated" {
+                std::fs::remove_file(log.with_extension("log.1")).expect("removed");
             }
             write(lines(if copy == "another" { 100..110 } else { 0..50 }));
             [A, B].into_iter().for_each(|node| pair.start(node, |_| {}));
