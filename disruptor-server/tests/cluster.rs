@@ -146,8 +146,15 @@ fn pipelines_have_copies_that_take_over() {
         assert_eq!(resume("Last-Event-ID: 2").status, 410, "the leader has no such event");
         let follower = resume(&last);
         call(b, "DELETE /api/v1/disruptor/orders", &[], "").expect(204);
-        assert_eq!(follower.end().expect(200).json()["code"], "pipeline_replaced");
+        let end = follower.end().expect(200);
         wait(first.address(), |cluster| cluster["pipelines"].as_array().is_some_and(Vec::is_empty));
+        if end.body.is_empty() {
+            // The replica has closed with its log, before its server heard why. The reader learns it on resuming.
+            let status = resume(&last).status;
+            assert!(matches!(status, 404 | 410), "{status}");
+        } else {
+            assert_eq!(end.json()["code"], "pipeline_replaced");
+        }
         let mut patience = Patience::default();
         while scratch.path().join("a/orders").exists() {
             patience.check("the copy is still there");
