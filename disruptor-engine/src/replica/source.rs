@@ -195,8 +195,11 @@ impl Source {
     /// Returns [`Error::Io`] if the position can't be stored. The position is stored once a second.
     pub fn confirm(&mut self, next: Sequence) -> Result<(), Error> {
         let named = self.consumer.named.as_ref().expect("a source has a name");
-        if named.position() != Some(next) {
-            if self.consumer.core.is_confirmer(named) {
+        let is_confirmer = self.consumer.core.is_confirmer(named);
+        // A new source begins at the oldest event, and hasn't committed those that retention has removed.
+        let commits = is_confirmer && self.consumer.core.signal.committed() < next;
+        if commits || named.position() != Some(next) {
+            if is_confirmer {
                 // Write the position before any event is acknowledged. After a crash, it shows which events
                 // were acknowledged, and which later events may be truncated.
                 named.write_unsynced(next)?;
