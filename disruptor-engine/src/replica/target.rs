@@ -108,11 +108,13 @@ impl Replica {
     /// Returns [`CommitError::Lost`] if the journal has failed, and [`CommitError::Closed`] if the stream was
     /// closed. In either case, create a new replica.
     pub fn wait(&self, next: Sequence) -> Result<(), CommitError> {
+        // A journal that is too damaged to open never tells what it has lost.
+        let may_be_lost =
+            |queue: &Queue| self.core.signal.is_lost(queue.epoch, next - 1) || self.core.signal.is_in_doubt();
         let check = || {
             if self.core.synced() >= next {
                 Some(Ok(()))
-            } else if self.queue.as_ref().is_some_and(|queue| self.core.signal.is_lost(queue.epoch, next - 1))
-            {
+            } else if self.queue.as_ref().is_some_and(|queue| may_be_lost(queue)) {
                 Some(Err(CommitError::Lost))
             } else {
                 self.core.signal.has_ended().then_some(Err(CommitError::Closed))
