@@ -7,7 +7,7 @@ use std::io;
 use std::time::Duration;
 
 use disruptor_engine::replica::Batch;
-use disruptor_engine::{Damage, Sequence, Stream};
+use disruptor_engine::{ConsumeError, Damage, Sequence, Stream};
 use tokio::time::Instant;
 
 use super::Readiness;
@@ -30,11 +30,14 @@ pub(super) struct Healing {
     damage: Option<Damage>,
     opens: bool,
     attempted: Option<Instant>,
+    /// Why the last attempt has failed, as it was logged.
+    failure: Option<String>,
 }
 
 impl Healing {
+    /// Notes what has kept the stream from being truncated or opened.
     pub(super) fn fail(&mut self, error: &Error) {
-        if let Error::Stream(error) = error {
+        if let Error::Stream(error) | Error::Read(ConsumeError::Stream(error)) = error {
             (self.damage, self.opens) = (error.damage(), false);
         }
     }
@@ -82,7 +85,10 @@ impl Node {
             // The leader may be damaged in the same place, or have lost its term.
             Some(damage) => match self.patch(&damage, term).await {
                 Ok(is_patched) => is_patched,
-                Err(_) => return Ok(false),
+                Err(error) => {
+                    self.log_failed_repair(format!("{} can't be repaired yet: {error}", path.display()));
+                    return Ok(false);
+                }
             },
             None => self.set_aside("its checkpoint is damaged").map(|()| false)?,
         };
@@ -91,7 +97,15 @@ impl Node {
         self.host.log(&repair);
         self.status_publisher.details.send_modify(|details| details.add_repair(&repair));
         self.healing.damage = None;
+        self.healing.failure = None;
         Ok(!is_patched && checkpoint.is_none())
+    }
+
+    fn log_failed_repair(&mut self, failure: String) {
+        if self.healing.failure.as_ref() != Some(&failure) {
+            self.host.log(&failure);
+            self.healing.failure = Some(failure);
+        }
     }
 
     /// Returns false if the leader's events can't repair the damage.
@@ -128,7 +142,10 @@ impl Node {
         let response = download(&self.rpc, &Ask::Stored { term, from, to }).await;
         let Some(Ok(Record::Events { first, lengths, bytes })) = response.map(|it| Record::decode(&it))
         else {
-            return Err(io::ErrorKind::TimedOut.into());
+            return Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                format!("the leader hasn't sent event {from}"),
+            ));
         };
         let mut batch = Batch::default();
         fill(&mut batch, first, &lengths, &bytes, first);

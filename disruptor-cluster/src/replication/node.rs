@@ -290,16 +290,18 @@ impl Node {
         if NatsCheckpoint::read(&self.directory, self.id)?.id != self.id {
             self.set_aside("it belongs to another pipeline with the same name")?;
         }
-        match *first {
-            Next::Cut(to) => self.cut(to)?,
-            Next::Reset(from) => self.reset(from)?,
-            Next::Open | Next::Lead | Next::Stop => {}
-        }
+        let prepared = match *first {
+            Next::Cut(to) => self.cut(to),
+            Next::Reset(from) => self.reset(from),
+            Next::Open | Next::Lead | Next::Stop => Ok(()),
+        };
+        prepared.inspect_err(|error| self.healing.fail(error))?;
         // Mark the truncation or reset as done, so that a retry after a later error doesn't repeat it.
         *first = Next::Open;
         let mut checkpoint = NatsCheckpoint::read(&self.directory, self.id)?;
         let stream = self.open().inspect_err(|error| self.healing.fail(error))?;
-        let mut source = Source::new(&stream, REPLICATE)?;
+        let source = Source::new(&stream, REPLICATE).map_err(Error::from);
+        let mut source = source.inspect_err(|error| self.healing.fail(error))?;
         self.healing.watch(&stream);
         // From now on, saving a note waits until the note is replicated.
         let notes = source.watch_notes();
