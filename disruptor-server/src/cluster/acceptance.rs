@@ -31,13 +31,14 @@ impl Cluster {
     pub(crate) fn accept_divergence(&self, host: &ServiceHost, sequence: Sequence) -> Result<(), Error> {
         let accept = || {
             host.backend.operate(Action::AcceptDivergence(sequence))?;
-            if let Err(error) = self.note_acceptance(&host.name) {
-                log(format_args!(
-                    "service `{}`: the other replicas may keep their outputs: {error}",
-                    host.name
-                ));
-            }
-            Ok(())
+            self.note_acceptance(&host.name).map_err(|error| {
+                let reason = format!(
+                    "the divergence is accepted, but the other replicas can't be told: {error}; they may keep \
+                     outputs of the former build, so stop each, and move its `{}` aside",
+                    outputs_name(&host.name)
+                );
+                Error::Rejected { reason }
+            })
         };
         let failure = host.backend.status().failure;
         let applies =
@@ -61,7 +62,10 @@ impl Cluster {
         // The file comes first, or these outputs would be outdated themselves.
         files::replace(&self.pipelines.stream_directory(&outputs_name(service)).join(FILE), end.as_bytes())?;
         journal.save_note(NOTE, end.as_bytes())?;
-        if journal.wait_for_notes(NOTE_TIMEOUT) { Ok(()) } else { Err("they don't respond".into()) }
+        if !journal.wait_for_notes(NOTE_TIMEOUT) {
+            log(format_args!("service `{service}`: the other replicas haven't heard of the acceptance yet"));
+        }
+        Ok(())
     }
 }
 

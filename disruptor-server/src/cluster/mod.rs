@@ -9,6 +9,7 @@
 //! | `disk` | what the server keeps of that list |
 //! | `host` | a replicated stream as a pipeline |
 //! | `service`, `outputs` | a replica of a service, and the stages that read its outputs |
+//! | `acceptance` | makes the other replicas follow an accepted divergence |
 //! | `backfill` | copies a service's older outputs to a new replica |
 //! | `outputs_gap` | repairs a service's damaged outputs |
 //! | `compare` | whether the replicas have the same events |
