@@ -156,7 +156,7 @@ impl DeadLetters {
             let id = format!("{consumer}/{sequence}/{:08x}", crc32c::crc32c(&payload));
             receipts.push(publisher.publish(Message::new(&payload).id(&id)).map_err(|it| self.failed(&it))?);
         }
-        receipts.iter().try_for_each(|receipt| receipt.wait().map(drop).map_err(|error| self.failed(&error)))
+        receipts.iter().try_for_each(|receipt| self.wait(receipt).map(drop))
     }
 
     /// Adds a dead letter in another replica's stored format, unless it is already present. Returns its local
@@ -194,7 +194,15 @@ impl DeadLetters {
 
     fn publish(&self, message: Message<'_>) -> Result<Sequence, Error> {
         let receipt = self.stream.publisher().publish(message).map_err(|error| self.failed(&error))?;
-        receipt.wait().map_err(|error| self.failed(&error))
+        self.wait(&receipt)
+    }
+
+    /// A damaged journal is repaired only after the stream has closed, which a waiting consumer would prevent.
+    fn wait(&self, receipt: &Receipt) -> Result<Sequence, Error> {
+        receipt.wait_unless_broken().map_err(|error| match self.stream.unavailable() {
+            Some(reason) => self.failed(&std::io::Error::other(reason)),
+            None => self.failed(&error),
+        })
     }
 
     fn failed(&self, error: &dyn std::error::Error) -> Error {

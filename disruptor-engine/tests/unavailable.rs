@@ -3,6 +3,7 @@
 use std::thread;
 use std::time::Duration;
 
+use disruptor_engine::replica::{Batch, Replica, Source};
 use disruptor_engine::{
     AgentOptions, CommitError, Condition, Context, Engine, Message, Options, PublishError, Start, Stream,
 };
@@ -14,6 +15,9 @@ const PATIENCE: Duration = Duration::from_millis(50);
 
 /// "No space left on device".
 const ENOSPC: i32 = 28;
+
+/// "Input/output error".
+const EIO: i32 = 5;
 
 #[test]
 fn publishers_get_errors_while_the_disk_is_full_and_then_continue() {
@@ -139,13 +143,48 @@ fn a_consumer_that_reads_the_files_continues_across_a_failure() {
 
 #[test]
 fn a_publisher_need_not_wait_for_a_disk_that_cannot_tell_what_it_has_stored() {
-    const EIO: i32 = 5;
     let scratch = tempfile::tempdir().expect("a directory");
     let stream = Stream::open(scratch.path()).expect("opened");
     fail(scratch.path(), "frame.sync.before", 0, EIO);
     let receipt = stream.publisher().publish("in doubt").expect("published");
     let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
     assert_eq!(runtime.block_on(receipt.committed_unless_broken()), Err(CommitError::Timeout));
+    assert_eq!(receipt.wait_unless_broken(), Err(CommitError::Timeout));
     mend(scratch.path());
     assert_eq!(runtime.block_on(receipt.committed()), Ok(0));
+}
+
+#[test]
+fn a_replica_does_not_wait_for_a_disk_that_cannot_tell_what_it_has_stored() {
+    within("a replica does not wait for a broken disk", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let leader = Stream::open(scratch.path().join("leader")).expect("opened");
+        leader.publisher().publish("in doubt").expect("published").wait().expect("committed");
+        let mut batch = Batch::default();
+        Source::new(&leader, "copy").expect("a source").read(&mut batch, 1_000).expect("read");
+        let directory = scratch.path().join("standby");
+        let standby = Options::new().standby().open(&directory).expect("opened");
+        let mut replica = Replica::new(&standby).expect("a replica");
+        fail(&directory, "frame.sync.before", 0, EIO);
+        replica.append(&batch).expect("appended");
+        assert_eq!(replica.wait(batch.end()), Err(CommitError::Lost));
+        mend(&directory);
+    });
+}
+
+#[test]
+fn a_consumer_does_not_wait_for_a_broken_journal_of_dead_letters() {
+    within("a consumer does not wait for broken dead letters", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let stream = Stream::open(scratch.path()).expect("opened");
+        stream.publisher().publish("bad").expect("published").wait().expect("committed");
+        let mut consumer = stream.named("stage", Start::First).expect("a consumer");
+        consumer.next_within(LONG).expect("readable").expect("it comes");
+        assert!(stream.dead_letters().expect("opened").is_empty());
+        let directory = scratch.path().join("dead");
+        fail(&directory, "frame.sync.before", 0, EIO);
+        let error = consumer.give_up("it is bad").expect_err("the letter is in doubt");
+        assert!(error.to_string().contains("Input/output error"), "{error}");
+        mend(&directory);
+    });
 }

@@ -124,6 +124,16 @@ impl Receipt {
         core.signal.wait(None, || self.result(core)).expect("without a deadline there is an answer")
     }
 
+    /// Like [`wait`](Self::wait), but doesn't wait for a broken disk to be repaired.
+    ///
+    /// # Errors
+    /// Fails like [`committed_unless_broken`](Self::committed_unless_broken).
+    pub fn wait_unless_broken(&self) -> Result<Sequence, CommitError> {
+        let Some(core) = &self.core else { return Ok(self.sequence) };
+        let result = core.signal.wait(None, || self.result_unless_broken(core));
+        result.expect("without a deadline there is an answer")
+    }
+
     /// Waits until the event is committed, for at most `limit`.
     ///
     /// # Errors
@@ -162,8 +172,7 @@ impl Receipt {
     /// whether the event is stored.
     pub async fn committed_unless_broken(&self) -> Result<Sequence, CommitError> {
         let Some(core) = &self.core else { return Ok(self.sequence) };
-        let doubt = || core.signal.is_in_doubt().then_some(Err(CommitError::Timeout));
-        core.signal.committed_async(self.sequence, || self.result(core).or_else(doubt)).await
+        core.signal.committed_async(self.sequence, || self.result_unless_broken(core)).await
     }
 
     /// Waits in an async task until a named consumer has handled the event, and returns the outcome. Apply
@@ -180,6 +189,11 @@ impl Receipt {
             outcome.or_else(|| core.signal.has_ended().then_some(Err(CommitError::Closed)))
         };
         core.signal.wait_async(handled).await
+    }
+
+    fn result_unless_broken(&self, core: &StreamCore) -> Option<Result<Sequence, CommitError>> {
+        let doubt = || core.signal.is_in_doubt().then_some(Err(CommitError::Timeout));
+        self.result(core).or_else(doubt)
     }
 
     fn result(&self, core: &StreamCore) -> Option<Result<Sequence, CommitError>> {

@@ -108,7 +108,7 @@ impl<D: Declaration> SnapshotWriter<D> {
             }
             // Wait for the earlier outputs, because a recovery from this snapshot won't produce them again.
             if let Some(receipt) = receipt {
-                self.outputs_hold.advance(receipt.wait().map_err(outputs::unavailable)?);
+                self.outputs_hold.advance(receipt.wait_unless_broken().map_err(outputs::unavailable)?);
                 self.outputs_hold.store().map_err(outputs::unavailable)?;
             }
             let states = ports.workers.iter().zip(states).map(|(port, bytes)| {
