@@ -25,7 +25,7 @@ use super::salvage::SalvagedEnd;
 use super::types::{Applied, Ballot, DiskId, History, Id, Key, Members, ReplicaId};
 use crate::lock::lock;
 use crate::replication::checkpoint::{NatsCheckpoint, RAFT_DIRECTORY};
-use crate::replication::{REPLICATE, move_aside};
+use crate::replication::{REPLICATE, is_blank, move_aside};
 
 /// What happens to a replica's files before it runs again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -231,7 +231,7 @@ impl Site {
     /// need its vote. If a crash interrupts this, it only loses those.
     fn restart(&self, first: Sequence, say: &mut dyn FnMut(Line)) -> io::Result<()> {
         let (stored, old) = (self.checkpoint()?, self.open_stream()?);
-        let is_empty = old.first_sequence().is_ok_and(|first| first == old.committed());
+        let is_empty = is_blank(&old);
         drop(old);
         let reason = "the leader's events don't follow on from this replica's events";
         let aside = if is_empty { move_aside(&self.directory)? } else { self.set_aside(reason, say)? };

@@ -6,6 +6,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use disruptor_engine::replica::Source;
+use disruptor_engine::{ConsumeError, Stream};
+
+use super::REPLICATE;
+
 /// The separator between a directory's name and the time at which it was moved aside.
 const INFIX: &str = ".aside-";
 
@@ -34,8 +39,52 @@ pub fn moved_aside(directory: &Path) -> Vec<PathBuf> {
     paths
 }
 
+/// Whether a stream has nothing that is worth moving aside. Timers, dead letters and consumers outlive its events.
+pub(crate) fn is_blank(stream: &Stream) -> bool {
+    let has_nothing = || -> Result<bool, ConsumeError> {
+        if stream.first_sequence()? < stream.synced() {
+            return Ok(false);
+        }
+        let source = Source::new(stream, REPLICATE)?;
+        let has_timers = !source.old_timers()?.is_empty();
+        let has_dead_letters = !source.dead_letters(0, 1)?.is_empty();
+        let has_consumers = source.consumers().iter().any(|name| name != REPLICATE);
+        Ok(!has_timers && !has_dead_letters && !has_consumers)
+    };
+    stream.synced() == 0 || has_nothing().unwrap_or(false)
+}
+
 fn split(directory: &Path) -> io::Result<(PathBuf, String)> {
     let directory = std::path::absolute(directory)?;
     let (parent, name) = directory.parent().zip(directory.file_name()).ok_or(io::ErrorKind::InvalidInput)?;
     Ok((parent.to_owned(), format!("{}{INFIX}", name.to_string_lossy())))
+}
+
+#[cfg(test)]
+mod tests {
+    use disruptor_engine::{Options, Start};
+
+    use super::*;
+
+    #[test]
+    fn a_stream_without_events_is_blank_only_if_nothing_has_outlived_them() {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let stream = Options::new().first_sequence(7).open(scratch.path()).expect("opened");
+        assert!(is_blank(&stream));
+        stream.save_note("kept", b"state").expect("saved");
+        assert!(!is_blank(&stream));
+    }
+
+    #[test]
+    fn a_stream_with_uncommitted_events_is_not_blank() {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let local = Stream::open(scratch.path()).expect("opened");
+        drop(local.named("stage", Start::First).expect("a consumer"));
+        assert!(is_blank(&local));
+        local.publisher().publish("local").expect("published").wait().expect("committed");
+        local.close();
+        let converted =
+            Options::new().standby().commit_after(REPLICATE).open(scratch.path()).expect("opened");
+        assert!(!is_blank(&converted));
+    }
 }

@@ -51,6 +51,7 @@ use crate::Error;
 use crate::blocking::{outside_runtime, unblock};
 use crate::lock::lock;
 use crate::nats::Nats;
+pub(crate) use aside::is_blank;
 pub use aside::{move_aside, moved_aside};
 use node::Node;
 pub use stage::Replicate;

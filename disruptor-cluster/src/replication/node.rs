@@ -18,7 +18,8 @@ use super::room::Room;
 use super::rpc::Rpc;
 use super::term::History;
 use super::{
-    Command, Consistency, Host, REPLICATE, Readiness, Role, Status, StatusPublisher, Task, move_aside,
+    Command, Consistency, Host, REPLICATE, Readiness, Role, Status, StatusPublisher, Task, is_blank,
+    move_aside,
 };
 use crate::Error;
 use crate::lock::lock;
@@ -370,10 +371,9 @@ impl Node {
     fn reset(&mut self, first: Sequence) -> Result<(), Error> {
         let old = NatsCheckpoint::read(&self.directory, self.id)?;
         let journal = self.directory.join("journal");
-        let is_empty = |stream: Stream| stream.first_sequence().is_ok_and(|it| it == stream.next_sequence());
         let is_cut = |entry: std::fs::DirEntry| entry.path().extension().is_some_and(|it| it == "cut");
         let has_cut_events = std::fs::read_dir(&journal).into_iter().flatten().flatten().any(is_cut);
-        if !has_cut_events && self.open().is_ok_and(is_empty) {
+        if !has_cut_events && self.open().is_ok_and(|stream| is_blank(&stream)) {
             // The replica is empty, so there is nothing to move aside. Delete its journal, because an
             // existing journal's first sequence can't be changed. Half of one would count as damaged, so it
             // is renamed first.
