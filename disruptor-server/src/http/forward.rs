@@ -60,6 +60,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a former leader has to respond to the requests that it accepted.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How long a request waits for a leader that this server doesn't follow any more.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// How long a request waits for a new leader, or for a pipeline that another server has just created. Both
 /// normally take less than one second, which is how long a client would wait before retrying.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
@@ -312,6 +315,7 @@ impl Leader {
     /// wouldn't work, because NDJSON streams may last forever. Waiting for the connection to close wouldn't
     /// work either, because a machine that loses power doesn't close its connections.
     async fn abandoned(self: Arc<Self>, app: Shared) -> &'static str {
+        let mut followed_at = Instant::now();
         let reason = loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             if app.is_stopping() {
@@ -320,6 +324,12 @@ impl Leader {
             let leader = self.cluster.status(&self.pipeline).and_then(|status| status.leader);
             if leader.as_ref() != Some(&self.node) {
                 break "it no longer leads the pipeline";
+            }
+            // On NATS, a standby names a silent leader until another one is elected, which may be never.
+            if self.cluster.is_raft() || self.cluster.is_available(&self.pipeline) {
+                followed_at = Instant::now();
+            } else if followed_at.elapsed() >= SILENCE_TIMEOUT {
+                break "this server can't tell whether it still leads";
             }
         };
         let deadline = Instant::now() + DRAIN_TIMEOUT;
