@@ -13,7 +13,6 @@ use disruptor_service::{Error, FailureKind};
 
 use super::Cluster;
 use crate::services::{Action, ServiceHost, outputs_name};
-use crate::util::log;
 
 /// Both have, as text, where the log ended at the acceptance.
 const NOTE: &str = "outputs-accepted";
@@ -62,10 +61,7 @@ impl Cluster {
         // The file comes first, or these outputs would be outdated themselves.
         files::replace(&self.pipelines.stream_directory(&outputs_name(service)).join(FILE), end.as_bytes())?;
         journal.save_note(NOTE, end.as_bytes())?;
-        if !journal.wait_for_notes(NOTE_TIMEOUT) {
-            log(format_args!("service `{service}`: the other replicas haven't heard of the acceptance yet"));
-        }
-        Ok(())
+        if journal.wait_for_notes(NOTE_TIMEOUT) { Ok(()) } else { Err("they don't respond".into()) }
     }
 }
 
