@@ -318,7 +318,10 @@ fn find(app: &App, name: &str) -> Result<Arc<Hosted>, ApiError> {
         return Err(ApiError::later(format!("the service `{name}` hasn't started yet: {reason}")));
     }
     if is_in_doubt {
-        return Err(ApiError::later("this server doesn't know yet which pipelines the cluster has"));
+        let problem = app.cluster.as_ref().and_then(|cluster| cluster.problem());
+        let cause = problem.map(|problem| format!(": {problem}")).unwrap_or_default();
+        let text = format!("this server doesn't know yet which pipelines the cluster has{cause}");
+        return Err(ApiError::later(text));
     }
     Err(ApiError::new(StatusCode::NOT_FOUND, format!("there is no pipeline `{}`", name.escape_debug()))
         .code(Code::PipelineNotFound)
