@@ -116,11 +116,12 @@ impl Cluster {
 
     /// Whether all members run, and no fault is under way. Their data may still be damaged.
     pub(super) fn is_calm(&self) -> bool {
-        let works = |it: &&Server| {
-            it.is_up() && it.host.disk.state() == DiskState::Healthy && self.resolves_names(it)
-        };
         let has_nats = self.nats_servers().iter().all(|nats| nats.is_up());
-        self.has_good_links() && has_nats && self.members().iter().all(works)
+        self.has_good_links() && has_nats && self.members().iter().all(|server| self.works(server))
+    }
+
+    pub(super) fn works(&self, server: &Server) -> bool {
+        server.is_up() && server.host.disk.state() == DiskState::Healthy && self.resolves_names(server)
     }
 
     pub(super) fn has_good_links(&self) -> bool {

@@ -250,10 +250,8 @@ impl Cluster {
             // They have forgotten nothing of the new cluster.
             member.forgotten.take();
             member.is_held.set(false);
-            self.start(member);
         }
-        self.replicate_streams(server).await;
-        self.settle().await;
+        self.start_around(server).await;
         Ok(())
     }
 

@@ -44,7 +44,22 @@ impl Cluster {
         self.start(server);
     }
 
-    pub(super) async fn replicate_streams(&self, server: &Server) {
+    /// Starts a new cluster around the only server that has data, and replicates its pipelines.
+    pub(super) async fn start_around(&'static self, first: &Server) {
+        if self.is_on_nats() {
+            self.start(first);
+            sleep(if self.setup.hasty { START_TIME / 2 } else { 5 * START_TIME }).await;
+            // The others must cope with a hasty operator as long as they can ask the first server.
+            if !self.works(first) || !self.has_good_links() || self.awaited_interruptions.get() > 0 {
+                self.replicate_streams(first).await;
+            }
+        }
+        self.members().into_iter().for_each(|server| self.start(server));
+        self.replicate_streams(first).await;
+        self.settle().await;
+    }
+
+    async fn replicate_streams(&self, server: &Server) {
         if !self.is_replicated.get() {
             return;
         }
@@ -67,13 +82,7 @@ impl Cluster {
             self.add_member();
         })
         .await;
-        if self.is_on_nats() {
-            // Only there, the manual says to start this one before the others.
-            sleep(if self.setup.hasty { START_TIME / 2 } else { 5 * START_TIME }).await;
-        }
-        self.members().into_iter().for_each(|server| self.start(server));
-        self.replicate_streams(first).await;
-        self.settle().await;
+        self.start_around(first).await;
         Ok(())
     }
 
