@@ -31,6 +31,9 @@ pub(super) struct Recovery {
     pub(super) is_damaged: bool,
 }
 
+/// In this time, a healthy disk syncs all that a server has queued.
+const SYNC_TIME: Duration = Duration::from_millis(200);
+
 impl Cluster {
     fn check_replicated(&self) -> Result<(), Skipped> {
         if self.is_replicated.get() { Ok(()) } else { Err("it is a single server") }
@@ -245,16 +248,18 @@ impl Cluster {
             server.forgotten.take();
             server.is_held.set(true);
         }
-        // The manual says to start every survivor. A fault that interrupts this step may still hold one up.
-        self.machines.network.conditions.take();
-        for server in &survivors {
-            server.set_disk(DiskState::Healthy);
-            server.set_paused(false);
-            self.start_after_stop(server).await;
-        }
         let chosen = survivors[0];
         let resolves = resolves || self.is_on_nats();
-        let ends = self.ends_on(if resolves { &survivors[..1] } else { &survivors }).await;
+        let ends = loop {
+            let faults = self.disturbances();
+            self.start_survivors(&survivors).await;
+            let ends = self.ends_on(if resolves { &survivors[..1] } else { &survivors }).await;
+            // A leader shows an event that two standbys have, even if its own disk doesn't have it yet.
+            sleep(SYNC_TIME).await;
+            if self.disturbances() == faults {
+                break ends;
+            }
+        };
         self.tell(&format!("  the survivors have {ends:?}"));
         if is_damaged {
             self.damage_survivor(chosen).await;
@@ -279,6 +284,16 @@ impl Cluster {
         lost.iter().for_each(|server| server.is_held.set(false));
         self.settle().await;
         Ok(())
+    }
+
+    /// The manual says to start every survivor. A fault that interrupts the recovery may still hold one up.
+    async fn start_survivors(&'static self, survivors: &[&'static Server]) {
+        self.machines.network.conditions.take();
+        for server in survivors {
+            server.set_disk(DiskState::Healthy);
+            server.set_paused(false);
+            self.start_after_stop(server).await;
+        }
     }
 
     /// Runs no command for a pipeline that has a leader.
