@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use disruptor_engine::replica::{self, Source};
-use disruptor_engine::{ConsumeError, Options, Sequence, Stream};
+use disruptor_engine::{ConsumeError, Options, Sequence, Stream, files};
 use futures_util::FutureExt;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
@@ -366,6 +366,18 @@ impl Node {
         Error::Place { path: self.directory.clone(), reason: error.to_string() }
     }
 
+    /// Removes what would keep a blank replica from beginning at another sequence.
+    fn clear(&self) -> std::io::Result<()> {
+        // An earlier attempt to join may have brought timers that have fired since.
+        let timers = self.directory.join("timers");
+        files::remove_witness(&timers)?;
+        if timers.exists() {
+            std::fs::remove_file(timers)?;
+        }
+        // Half of a journal would count as damaged, so it is renamed first.
+        std::fs::remove_dir_all(move_aside(&self.directory.join("journal"))?)
+    }
+
     /// Creates an empty replica that starts at `first`, because the leader can't bring the existing replica
     /// up to date.
     fn reset(&mut self, first: Sequence) -> Result<(), Error> {
@@ -374,12 +386,7 @@ impl Node {
         let is_cut = |entry: std::fs::DirEntry| entry.path().extension().is_some_and(|it| it == "cut");
         let has_cut_events = std::fs::read_dir(&journal).into_iter().flatten().flatten().any(is_cut);
         if !has_cut_events && self.open().is_ok_and(|stream| is_blank(&stream)) {
-            // The replica is empty, so there is nothing to move aside. Delete its journal, because an
-            // existing journal's first sequence can't be changed. Half of one would count as damaged, so it
-            // is renamed first.
-            super::move_aside(&journal)
-                .and_then(std::fs::remove_dir_all)
-                .map_err(|error| self.failed(&error))?;
+            self.clear().map_err(|error| self.failed(&error))?;
         } else {
             self.set_aside("the leader's events don't follow on from this replica's events")?;
         }
