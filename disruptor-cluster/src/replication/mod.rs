@@ -213,6 +213,8 @@ pub struct Details {
     pub failovers: u64,
     /// Whether this replica is healthy, and knows a leader that accepts events.
     pub is_available: bool,
+    /// On NATS, when this standby last heard from a leader that accepts events, whatever the state of its own replica.
+    pub leader_heard_at: Option<std::time::Instant>,
     /// A problem that needs an operator's attention, although events are accepted.
     pub warning: Option<String>,
     /// A damaged file that isn't repaired yet, with the cause and the fix.

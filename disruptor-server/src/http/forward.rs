@@ -60,7 +60,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a former leader has to respond to the requests that it accepted.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a request waits for a leader that this server doesn't follow any more.
+/// How long a request waits for a leader whose heartbeats have stopped.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a request waits for a new leader, or for a pipeline that another server has just created. Both
@@ -311,11 +311,17 @@ impl Leader {
         if wait_briefly(has_successor).await { failure.retry(Duration::ZERO) } else { failure }
     }
 
+    /// On NATS, a standby names a silent leader until another one is elected, which may be never.
+    fn is_silent(&self) -> bool {
+        let heard_at = self.cluster.details(&self.pipeline).and_then(|details| details.leader_heard_at);
+        !self.cluster.is_raft() && heard_at.is_none_or(|time| time.elapsed() >= SILENCE_TIMEOUT)
+    }
+
     /// Completes, with the reason, when the leader's response is no longer worth waiting for. A timeout
     /// wouldn't work, because NDJSON streams may last forever. Waiting for the connection to close wouldn't
     /// work either, because a machine that loses power doesn't close its connections.
     async fn abandoned(self: Arc<Self>, app: Shared) -> &'static str {
-        let mut followed_at = Instant::now();
+        let sent_at = Instant::now();
         let reason = loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             if app.is_stopping() {
@@ -325,11 +331,8 @@ impl Leader {
             if leader.as_ref() != Some(&self.node) {
                 break "it no longer leads the pipeline";
             }
-            // On NATS, a standby names a silent leader until another one is elected, which may be never.
-            if self.cluster.is_raft() || self.cluster.is_available(&self.pipeline) {
-                followed_at = Instant::now();
-            } else if followed_at.elapsed() >= SILENCE_TIMEOUT {
-                break "this server can't tell whether it still leads";
+            if sent_at.elapsed() >= SILENCE_TIMEOUT && self.is_silent() {
+                break "this server no longer hears from it";
             }
         };
         let deadline = Instant::now() + DRAIN_TIMEOUT;

@@ -515,6 +515,9 @@ impl Standby<'_> {
             time.elapsed() <= self.node.lease()
                 && term.is_none_or(|it| it.is_serving && it.term == checkpoint.term_id())
         });
+        if let Some((time, _)) = self.beat.filter(|_| is_served) {
+            self.node.status_publisher.details.send_modify(|it| it.leader_heard_at = Some(time.into_std()));
+        }
         // After a former leader restarts, the log still names it as the leader. Don't report that while this
         // node is a standby.
         let leader = checkpoint.leader.as_ref().filter(|leader| leader.node != self.node.own_name());
