@@ -13,6 +13,7 @@ use disruptor_service::{Error, FailureKind};
 
 use super::Cluster;
 use crate::services::{Action, ServiceHost, outputs_name};
+use crate::util::log;
 
 /// Both have, as text, where the log ended at the acceptance.
 const NOTE: &str = "outputs-accepted";
@@ -32,10 +33,11 @@ impl Cluster {
             host.backend.operate(Action::AcceptDivergence(sequence))?;
             self.note_acceptance(&host.name).map_err(|error| {
                 let reason = format!(
-                    "the divergence is accepted, but the other replicas can't be told: {error}; they may keep \
-                     outputs of the former build, so stop each, and move its `{}` aside",
+                    "the divergence is accepted, but the other replicas can't be told: {error}; unless they move \
+                     their `{}` aside when they restart, stop each, and do that yourself",
                     outputs_name(&host.name)
                 );
+                log(format_args!("service `{}`: {reason}", host.name));
                 Error::Rejected { reason }
             })
         };
