@@ -73,7 +73,7 @@ impl Node {
             && self.healing.damage().is_some()
     }
 
-    /// Repairs the closed stream. Returns true if it must be fetched anew instead.
+    /// Repairs the closed stream. Returns true if it has emptied the stream instead, to fetch it anew.
     pub(super) async fn heal(&mut self) -> Result<bool, Error> {
         let (damage, checkpoint) = (self.healing.damage(), NatsCheckpoint::find_damaged(self.directory()));
         let Some(path) = checkpoint.clone().or(damage.as_ref().map(|it| it.path.clone())) else {
@@ -92,13 +92,18 @@ impl Node {
             },
             None => self.set_aside("its checkpoint is damaged").map(|()| false)?,
         };
+        let is_emptied = !is_patched && checkpoint.is_none();
+        if is_emptied {
+            // This costs the vote. If it fails, the next attempt checks again that a leader serves.
+            self.reset(0)?;
+        }
         let cure = if is_patched { "has got the lost events from the leader" } else { "is fetched anew" };
         let repair = format!("{} was damaged, so this replica {cure}", path.display());
         self.host.log(&repair);
         self.status_publisher.details.send_modify(|details| details.add_repair(&repair));
         self.healing.damage = None;
         self.healing.failure = None;
-        Ok(!is_patched && checkpoint.is_none())
+        Ok(is_emptied)
     }
 
     fn log_failed_repair(&mut self, failure: String) {

@@ -286,7 +286,7 @@ impl Node {
         }
         let log = Log::open(&self.cluster, &self.name, self.id).await?;
         if self.heal().await? {
-            *first = Next::Reset(0);
+            *first = Next::Open;
         }
         if NatsCheckpoint::read(&self.directory, self.id)?.id != self.id {
             self.set_aside("it belongs to another pipeline with the same name")?;
@@ -380,7 +380,7 @@ impl Node {
 
     /// Creates an empty replica that starts at `first`, because the leader can't bring the existing replica
     /// up to date.
-    fn reset(&mut self, first: Sequence) -> Result<(), Error> {
+    pub(super) fn reset(&mut self, first: Sequence) -> Result<(), Error> {
         let old = NatsCheckpoint::read(&self.directory, self.id)?;
         let journal = self.directory.join("journal");
         let is_cut = |entry: std::fs::DirEntry| entry.path().extension().is_some_and(|it| it == "cut");
