@@ -1,7 +1,7 @@
 //! Repairs a damaged replica on NATS while another server leads.
 //!
 //! A gap in the journal is filled with the leader's events. For any other damage, the replica is moved aside
-//! and fetched anew.
+//! and fetched again.
 
 use std::io;
 use std::time::Duration;
@@ -73,7 +73,7 @@ impl Node {
             && self.healing.damage().is_some()
     }
 
-    /// Repairs the closed stream. Returns true if it has emptied the stream instead, to fetch it anew.
+    /// Repairs the closed stream. Returns true if it has emptied the stream instead, to fetch it again.
     pub(super) async fn heal(&mut self) -> Result<bool, Error> {
         let (damage, checkpoint) = (self.healing.damage(), NatsCheckpoint::find_damaged(self.directory()));
         let Some(path) = checkpoint.clone().or(damage.as_ref().map(|it| it.path.clone())) else {
@@ -97,7 +97,7 @@ impl Node {
             // This costs the vote. If it fails, the next attempt checks again that a leader serves.
             self.reset(0)?;
         }
-        let cure = if is_patched { "has got the lost events from the leader" } else { "is fetched anew" };
+        let cure = if is_patched { "has got the lost events from the leader" } else { "is fetched again" };
         let repair = format!("{} was damaged, so this replica {cure}", path.display());
         self.host.log(&repair);
         self.status_publisher.details.send_modify(|details| details.add_repair(&repair));

@@ -94,6 +94,15 @@ pub(crate) enum Entry {
     Removed,
 }
 
+/// The end of the log, as seen from a replica's checkpoint.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LogEnd {
+    /// The number of the last record.
+    pub(crate) last: u64,
+    /// Whether the log still contains the records that the replica has read.
+    pub(crate) is_intact: bool,
+}
+
 impl Log {
     /// Opens the log of a pipeline, or creates it.
     pub(crate) async fn open(cluster: &Arc<Nats>, pipeline: &str, id: u64) -> Result<Self, Error> {
@@ -141,7 +150,7 @@ impl Log {
 
     /// Returns the record with this number from the log's leader. The previous record must be known to exist.
     pub(crate) async fn get_surely(&self, number: u64) -> Result<Entry, Error> {
-        let state = self.state().await?;
+        let state = self.state().await?.ok_or_else(leaderless)?;
         if state.last_sequence + 1 < number {
             return Err(Error::Log);
         }
@@ -159,20 +168,19 @@ impl Log {
         }
     }
 
-    /// Returns the number of the last record, and whether the log still contains the records that a replica
-    /// has read.
-    pub(crate) async fn check(&self, checkpoint: &NatsCheckpoint) -> Result<(u64, bool), Error> {
-        let last = self.last().await?;
+    /// Compares the log with a replica's checkpoint. Returns `None` if the log's [state](Self::state) is
+    /// unknown.
+    pub(crate) async fn check(&self, checkpoint: &NatsCheckpoint) -> Result<Option<LogEnd>, Error> {
+        let Some(state) = self.state().await? else { return Ok(None) };
+        let last = state.last_sequence;
         // The checksums can be compared only if the replica has read exactly up to the log's last record. In
         // all other cases, a mismatch is detected when the replica reads the next valid record.
         if last == checkpoint.log && checkpoint.checksum.is_some() && !checkpoint.is_interrupted {
             let entry = self.get_surely(last).await?;
-            return Ok((
-                last,
-                matches!(entry, Entry::Record(it) if it.stamp.checksum() == checkpoint.checksum),
-            ));
+            let is_intact = matches!(entry, Entry::Record(it) if it.stamp.checksum() == checkpoint.checksum);
+            return Ok(Some(LogEnd { last, is_intact }));
         }
-        Ok((last, last >= checkpoint.log))
+        Ok(Some(LogEnd { last, is_intact: last >= checkpoint.log }))
     }
 
     /// Moves the log's leadership off this NATS server. Losing the log's leader stops all writes for 4 to 9
@@ -201,7 +209,7 @@ impl Log {
 
     /// Returns the number of the last record.
     pub(crate) async fn last(&self) -> Result<u64, Error> {
-        Ok(self.state().await?.last_sequence)
+        Ok(self.state().await?.ok_or_else(leaderless)?.last_sequence)
     }
 
     /// Like [`last`](Self::last), but fails if the log isn't writable. A read alone can't tell, because the
@@ -219,8 +227,13 @@ impl Log {
         Ok(info.state.last_sequence)
     }
 
-    async fn state(&self) -> Result<stream::State, Error> {
-        Ok(self.info().await?.state)
+    /// Returns the log's state, or `None` if the response came from a NATS server that knows no leader of the
+    /// log. Such a server reports its own replica, which may be far behind. It does so even while the other
+    /// servers have a leader, and JetStream passes on only the first response.
+    async fn state(&self) -> Result<Option<stream::State>, Error> {
+        let info = self.info().await?;
+        let is_led = info.cluster.is_none_or(|cluster| cluster.leader.is_some());
+        Ok(is_led.then_some(info.state))
     }
 
     async fn info(&self) -> Result<stream::Info, Error> {
@@ -257,6 +270,11 @@ impl Log {
             () = disconnect => Err(Error::nats(what, "the connection was lost")),
         }
     }
+}
+
+/// The error for a log whose [state](Log::state) is unknown.
+pub(crate) fn leaderless() -> Error {
+    Error::nats("inspect the log", "a NATS server knows no leader of it")
 }
 
 fn read(message: StreamMessage) -> Entry {

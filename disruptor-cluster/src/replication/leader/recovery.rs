@@ -5,7 +5,7 @@ use tokio::time::Instant;
 
 use super::{Content, Leading};
 use crate::Error;
-use crate::replication::log::Entry;
+use crate::replication::log::{Entry, leaderless};
 use crate::replication::node::RETRY_DELAY;
 use crate::replication::record::{Leader, Record};
 use crate::replication::term::Term;
@@ -37,7 +37,8 @@ impl Leading<'_> {
     /// Reads back which in-flight records reached the log, and prepares to resend the others. Returns whether
     /// this node still leads.
     async fn read_back(&mut self) -> Result<bool, Error> {
-        if !self.log.check(self.checkpoint).await?.1 {
+        let end = self.log.check(self.checkpoint).await?.ok_or_else(leaderless)?;
+        if !end.is_intact {
             return Err(Error::Log);
         }
         loop {
