@@ -299,9 +299,9 @@ impl Site {
     fn cut(&self, may_begin_later: bool) -> io::Result<String> {
         let journal = self.directory.join("journal");
         let truncation = match Truncation::plan(&journal, None) {
-            Err(JournalError::Damaged(_) | JournalError::NoJournal { .. }) => return self.begin_anew(),
+            Err(JournalError::Damaged(_) | JournalError::NoJournal { .. }) => return self.begin_again(),
             Err(JournalError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
-                return self.begin_anew();
+                return self.begin_again();
             }
             planned => planned.map_err(io::Error::other)?,
         };
@@ -309,22 +309,22 @@ impl Site {
             .damage()
             .is_some_and(|damage| *damage.path < *truncation.place().0 && !damage.path.exists());
         if lacks_start && !may_begin_later {
-            return self.begin_anew();
+            return self.begin_again();
         }
         let end = truncation.end();
         truncation.apply().map_err(io::Error::other)?;
         Ok(format!("gets the events from {end} on again; it keeps the old ones as *.cut"))
     }
 
-    fn begin_anew(&self) -> io::Result<String> {
-        Ok(format!("is fetched anew; the old one is in {}", move_aside(&self.directory)?.display()))
+    fn begin_again(&self) -> io::Result<String> {
+        Ok(format!("is fetched again; the old one is in {}", move_aside(&self.directory)?.display()))
     }
 
     fn give_up(&self, diagnosis: &Diagnosis, is_recovery: bool) -> io::Result<String> {
         let path = match &diagnosis.part {
             Part::Events => return self.cut(is_recovery),
             // Only an empty replica gets the leader's timers, unless its own log still has them all.
-            Part::Timers if !is_recovery && !diagnosis.checkpoint.is_blank() => return self.begin_anew(),
+            Part::Timers if !is_recovery && !diagnosis.checkpoint.is_blank() => return self.begin_again(),
             Part::Timers => self.directory.join("timers"),
             Part::DeadLetters => self.directory.join("dead"),
             Part::Consumer(name) => self.directory.join("consumers").join(name),

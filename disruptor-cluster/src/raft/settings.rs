@@ -11,7 +11,7 @@ use crate::{Error, Settings};
 
 const LOOKUP_INTERVAL: Duration = Duration::from_millis(250);
 
-fn refuse_setting(setting: &'static str, value: &str, remedy: &'static str) -> Error {
+fn invalid_setting(setting: &'static str, value: &str, remedy: &'static str) -> Error {
     Error::Setting { setting, value: value.to_owned(), remedy }
 }
 
@@ -71,7 +71,7 @@ impl RaftSettings {
         for (name, address) in &self.peers {
             let peer = format!("{name}={address}");
             Settings { node: name.clone(), ..self.common() }.check().map_err(|_| {
-                refuse_setting(
+                invalid_setting(
                     "peers",
                     &peer,
                     "name each node with 1 to 100 ASCII letters, digits, `-` and `_`",
@@ -80,17 +80,17 @@ impl RaftSettings {
             let (host, port) = address.rsplit_once(':').unwrap_or_default();
             if host.is_empty() || host.contains(['/', ' ']) || !port.parse::<u16>().is_ok_and(|port| port > 0)
             {
-                return Err(refuse_setting(
+                return Err(invalid_setting(
                     "peers",
                     &peer,
                     "write each node as `NAME=HOST:PORT`, such as `n1=10.0.0.1:7946`",
                 ));
             }
             if self.peers.values().filter(|other| *other == address).count() > 1 {
-                return Err(refuse_setting("peers", &peer, "give each node its own address"));
+                return Err(invalid_setting("peers", &peer, "give each node its own address"));
             }
             if address.parse::<SocketAddr>().is_ok_and(|it| it.ip().is_unspecified()) {
-                return Err(refuse_setting(
+                return Err(invalid_setting(
                     "peers",
                     &peer,
                     "give the address at which the other nodes reach this one",
@@ -98,7 +98,7 @@ impl RaftSettings {
             }
         }
         if !self.peers.contains_key(&self.node) {
-            return Err(refuse_setting("node", &self.node, "use one of the names in `peers`"));
+            return Err(invalid_setting("node", &self.node, "use one of the names in `peers`"));
         }
         let literal = self.peers.values().filter_map(|address| address.parse::<SocketAddr>().ok());
         literal.chain(self.bind).try_for_each(|address| self.check_protected(address))
@@ -108,7 +108,7 @@ impl RaftSettings {
         if address.ip().is_loopback() || !self.secrets.is_empty() {
             return Ok(());
         }
-        Err(refuse_setting(
+        Err(invalid_setting(
             "peers",
             &address.to_string(),
             "beyond loopback, give all nodes the same `secrets`",
@@ -153,7 +153,7 @@ impl RaftSettings {
         let mut found: Vec<_> = own.to_socket_addrs().into_iter().flatten().collect();
         // Gossip uses one address family, so all nodes must choose alike.
         found.sort_by_key(SocketAddr::is_ipv6);
-        found.first().copied().ok_or_else(|| refuse_setting("peers", own, "use a host name that resolves"))
+        found.first().copied().ok_or_else(|| invalid_setting("peers", own, "use a host name that resolves"))
     }
 
     /// Fails if the node would listen on the address of its name, and this machine doesn't have that.
@@ -163,7 +163,7 @@ impl RaftSettings {
             return Ok(());
         }
         match UdpSocket::bind(address) {
-            Err(error) if error.kind() == ErrorKind::AddrNotAvailable => Err(refuse_setting(
+            Err(error) if error.kind() == ErrorKind::AddrNotAvailable => Err(invalid_setting(
                 "peers",
                 own,
                 "use a host name that resolves to an address of this machine",

@@ -266,7 +266,7 @@ impl Keeper {
             Cure::FillGap => cluster.fill_outputs(&self.host.name, damaged)?,
             Cure::Replace => {
                 let aside = move_aside(&cluster.pipelines.stream_directory(&name))?;
-                format!("its stream was damaged, and is fetched anew; the old one is in {}", aside.display())
+                format!("its stream was damaged, and is fetched again; the old one is in {}", aside.display())
             }
         };
         drop(one_at_a_time);
