@@ -1,27 +1,40 @@
-//! Repairs a damaged replica on NATS while another server leads.
+//! Repairs a damaged replica on NATS.
 //!
-//! A gap in the journal is filled with the leader's events. For any other damage, the replica is moved aside
-//! and fetched again.
+//! | damage | cure | it needs |
+//! |---|---|---|
+//! | a gap in the journal | it is filled | any replica with the same history |
+//! | a consumer, or the dead letters | they are moved aside, and fetched again | a leader |
+//! | anything else | the whole replica is moved aside, and fetched again | a leader that can send all its events |
 
 use std::io;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use disruptor_engine::replica::Batch;
-use disruptor_engine::{ConsumeError, Damage, Sequence, Stream};
+use disruptor_engine::{ConsumeError, Damage, Sequence, Stream, files};
 use tokio::time::Instant;
 
-use super::Readiness;
 use super::checkpoint::NatsCheckpoint;
 use super::node::Node;
 use super::record::{Record, fill};
 use super::room::serving_term;
-use super::rpc::Ask;
+use super::rpc::{Ask, Rpc, TermBeat};
 use super::snapshot::download;
+use super::{REPLICATE, Readiness, move_aside};
 use crate::Error;
 use crate::repair::{self, Part};
 
 /// A replica that opens despite its damage keeps working for this long between two attempts.
 const ATTEMPT_INTERVAL: Duration = Duration::from_secs(3);
+
+enum Cure {
+    /// The journal's gap is filled.
+    Patched,
+    /// This directory of the stream is to be fetched again.
+    Replace(PathBuf),
+    Refetch,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Healing {
@@ -32,6 +45,13 @@ pub(super) struct Healing {
     attempted: Option<Instant>,
     /// Why the last attempt has failed, as it was logged.
     failure: Option<String>,
+}
+
+pub(super) fn damage_of(error: &Error) -> Option<Damage> {
+    match error {
+        Error::Stream(error) | Error::Read(ConsumeError::Stream(error)) => error.damage(),
+        _ => None,
+    }
 }
 
 impl Healing {
@@ -75,35 +95,82 @@ impl Node {
 
     /// Repairs the closed stream. Returns true if it has emptied the stream instead, to fetch it again.
     pub(super) async fn heal(&mut self) -> Result<bool, Error> {
-        let (damage, checkpoint) = (self.healing.damage(), NatsCheckpoint::find_damaged(self.directory()));
-        let Some(path) = checkpoint.clone().or(damage.as_ref().map(|it| it.path.clone())) else {
+        let damaged_checkpoint = NatsCheckpoint::find_damaged(self.directory());
+        let damage = self.healing.damage().filter(|_| damaged_checkpoint.is_none());
+        let Some(path) = damaged_checkpoint.or(damage.as_ref().map(|it| it.path.clone())) else {
             return Ok(false);
         };
         self.healing.attempted = Some(Instant::now());
-        let Ok(Some(term)) = serving_term(&self.rpc, 2 * self.lease()).await else { return Ok(false) };
-        let is_patched = match damage.filter(|_| checkpoint.is_none()) {
-            // The leader may be damaged in the same place, or have lost its term.
-            Some(damage) => match self.patch(&damage, term).await {
-                Ok(is_patched) => is_patched,
-                Err(error) => {
-                    self.log_failed_repair(format!("{} can't be repaired yet: {error}", path.display()));
-                    return Ok(false);
-                }
-            },
-            None => self.set_aside("its checkpoint is damaged").map(|()| false)?,
+        let cure = match self.find_cure(damage.as_ref()).await {
+            Ok(cure) => cure,
+            Err(error) => {
+                self.log_failed_repair(format!("{} can't be repaired yet: {error}", path.display()));
+                return Ok(false);
+            }
         };
-        let is_emptied = !is_patched && checkpoint.is_none();
-        if is_emptied {
-            // This costs the vote. If it fails, the next attempt checks again that a leader serves.
-            self.reset(0)?;
-        }
-        let cure = if is_patched { "has got the lost events from the leader" } else { "is fetched again" };
-        let repair = format!("{} was damaged, so this replica {cure}", path.display());
+        // If one of these fails, the next attempt checks again that a leader serves.
+        let done = match &cure {
+            Cure::Patched => "has got the lost events again",
+            Cure::Replace(part) => {
+                self.give_up_part(part)?;
+                "keeps its events, and fetches the rest again"
+            }
+            Cure::Refetch if damage.is_some() => self.reset(0).map(|()| "is fetched again")?,
+            Cure::Refetch => self.set_aside("its checkpoint is damaged").map(|()| "is fetched again")?,
+        };
+        let repair = format!("{} was damaged, so this replica {done}", path.display());
         self.host.log(&repair);
         self.status_publisher.details.send_modify(|details| details.add_repair(&repair));
         self.healing.damage = None;
         self.healing.failure = None;
-        Ok(is_emptied)
+        Ok(matches!(cure, Cure::Refetch) && damage.is_some())
+    }
+
+    /// Fills a gap if it can, and otherwise returns what the replica may give up. Without `damage`, the
+    /// checkpoint is damaged.
+    async fn find_cure(&self, damage: Option<&Damage>) -> io::Result<Cure> {
+        let part = damage.map(|damage| Part::of(self.directory(), damage));
+        let leader = serving_term(&self.rpc, 2 * self.lease()).await.ok().flatten();
+        if let Some(damage) = damage.filter(|_| part == Some(Part::Events))
+            && self.patch(damage, leader).await?
+        {
+            return Ok(Cure::Patched);
+        }
+        let leader = leader.ok_or_else(|| io::Error::other("no leader serves"))?;
+        match part {
+            // The position of the replication says which events are acknowledged.
+            Some(Part::Consumer(name)) if name != REPLICATE => {
+                Ok(Cure::Replace(self.directory().join("consumers").join(name)))
+            }
+            Some(Part::DeadLetters) => Ok(Cure::Replace(self.directory().join("dead"))),
+            _ => self.read_all(leader).await.map(|()| Cure::Refetch),
+        }
+    }
+
+    /// Fails unless the leader can send all its events. It may have damage that it hasn't found yet, and this
+    /// replica may have the only other copy.
+    async fn read_all(&self, leader: TermBeat) -> io::Result<()> {
+        let mut next = 0;
+        while next < leader.committed {
+            let batch = fetch_events(&self.rpc, leader.term, next..leader.committed).await;
+            next = batch.map(|it| it.end()).filter(|end| *end > next).ok_or_else(|| unsent(next))?;
+        }
+        Ok(())
+    }
+
+    /// Moves a directory of the stream aside. The next join brings it back.
+    fn give_up_part(&mut self, part: &Path) -> Result<(), Error> {
+        // The vote goes first, because nothing else shows afterwards that the part is missing.
+        let Some(mut checkpoint) = NatsCheckpoint::stored(self.directory())? else { return Ok(()) };
+        checkpoint.forget_rank();
+        checkpoint.needs_snapshot = true;
+        checkpoint.dead_letters = 0;
+        checkpoint.write(self.directory())?;
+        files::remove_witness(part).map_err(|error| self.failed(&error))?;
+        if part.exists() {
+            move_aside(part).map_err(|error| self.failed(&error))?;
+        }
+        Ok(())
     }
 
     fn log_failed_repair(&mut self, failure: String) {
@@ -113,47 +180,68 @@ impl Node {
         }
     }
 
-    /// Returns false if the leader's events can't repair the damage.
-    async fn patch(&mut self, damage: &Damage, term: u64) -> io::Result<bool> {
+    /// Returns false if no other replica's events can repair the damage.
+    async fn patch(&self, damage: &Damage, leader: Option<TermBeat>) -> io::Result<bool> {
         let journal = self.directory().join("journal");
-        if Part::of(self.directory(), damage) != Part::Events {
-            return Ok(false);
-        }
         let gap = match repair::find_gap(&journal, damage) {
             Ok(Some(gap)) => gap,
             // The disk has failed only for a while.
             Ok(None) => return Ok(self.healing.opens),
             Err(_) => return Ok(false),
         };
-        // Each event includes its time, so the event after the gap shows whether the history is the same.
-        let lost = gap.events();
-        let own = repair::salvage_events(&journal, lost.end)?;
-        let theirs = self.fetch_events(term, lost.end, lost.end + 1).await?;
-        if own.get(lost.end).is_none() || own.get(lost.end) != theirs.get(lost.end) {
-            return Ok(false);
+        let (lost, term) = (gap.events(), leader.map_or(0, |it| it.term));
+        let after = repair::salvage_events(&journal, lost.end)?;
+        let Some(own) = after.get(lost.end) else { return Ok(false) };
+        let mut donors = Vec::new();
+        for other in self.other_replicas(leader.is_some()) {
+            // Each event includes its time, so the event after the gap shows whether the history is the same.
+            let theirs = fetch_events(&other, term, lost.end..lost.end + 1).await;
+            if theirs.is_some_and(|theirs| theirs.get(lost.end) == Some(own)) {
+                donors.push(other);
+            }
         }
         let mut patch = repair::begin_patch(&journal, gap)?;
         while patch.next_sequence() < lost.end {
-            let batch = self.fetch_events(term, patch.next_sequence(), lost.end).await?;
-            if batch.first() > patch.next_sequence() {
+            let Some(batch) = fetch_from_any(&donors, term, patch.next_sequence()..lost.end).await else {
                 return Ok(false);
-            }
+            };
             repair::add_events(&mut patch, &batch, lost.end)?;
         }
         patch.finish().map(|()| true).map_err(io::Error::other)
     }
 
-    async fn fetch_events(&mut self, term: u64, from: Sequence, to: Sequence) -> io::Result<Batch> {
-        let response = download(&self.rpc, &Ask::Stored { term, from, to }).await;
-        let Some(Ok(Record::Events { first, lengths, bytes })) = response.map(|it| Record::decode(&it))
-        else {
-            return Err(io::Error::new(
-                io::ErrorKind::TimedOut,
-                format!("the leader hasn't sent event {from}"),
-            ));
-        };
-        let mut batch = Batch::default();
-        fill(&mut batch, first, &lengths, &bytes, first);
-        Ok(batch)
+    /// Returns the subjects of the other voters. A leader of an earlier version responds only on its own.
+    fn other_replicas(&self, has_leader: bool) -> Vec<Rpc> {
+        let checkpoint = NatsCheckpoint::stored(self.directory()).ok().flatten();
+        let voters = checkpoint.map(|it| it.voters().names).unwrap_or_default();
+        let others = voters.iter().filter(|name| *name != self.own_name());
+        let mut all: Vec<_> = others.map(|name| self.rpc.to_node(name)).collect();
+        if has_leader {
+            all.push(self.rpc.clone());
+        }
+        all
     }
+}
+
+fn unsent(sequence: Sequence) -> io::Error {
+    io::Error::other(format!("the leader hasn't sent event {sequence}"))
+}
+
+/// Returns the first page that begins with the first of these events.
+async fn fetch_from_any(donors: &[Rpc], term: u64, events: Range<Sequence>) -> Option<Batch> {
+    for donor in donors {
+        let batch = fetch_events(donor, term, events.clone()).await;
+        if let Some(batch) = batch.filter(|it| it.get(events.start).is_some()) {
+            return Some(batch);
+        }
+    }
+    None
+}
+
+async fn fetch_events(rpc: &Rpc, term: u64, events: Range<Sequence>) -> Option<Batch> {
+    let response = download(rpc, &Ask::Stored { term, from: events.start, to: events.end }).await?;
+    let Ok(Record::Events { first, lengths, bytes }) = Record::decode(&response) else { return None };
+    let mut batch = Batch::default();
+    fill(&mut batch, first, &lengths, &bytes, first);
+    Some(batch)
 }

@@ -12,7 +12,7 @@
 //! | `backlog` | what consumers have done and saved, until the leader sends it |
 //! | `join`, `snapshot` | how a replica begins in the middle of the log |
 //! | `checkpoint` | what a node still knows after a restart |
-//! | `aside`, `heal` | keeps replicas that are in the way, and repairs damaged ones |
+//! | `aside`, `heal`, `salvage` | keeps replicas that are in the way, and repairs damaged ones |
 //! | `stage` | a stream as a stage of a declared pipeline |
 //! | `rpc` | what nodes tell each other beside the log |
 
@@ -31,6 +31,7 @@ pub(crate) mod record;
 mod room;
 mod roster;
 mod rpc;
+mod salvage;
 mod snapshot;
 mod stage;
 mod stamp;

@@ -262,6 +262,9 @@ impl Node {
     pub(super) async fn run(mut self) {
         let responses = election::respond(self.rpc.clone(), self.standing.subscribe());
         let _responder = Task(tokio::spawn(responses.map(drop)));
+        let journal = self.directory.join("journal");
+        let salvaging = super::salvage::respond(Arc::clone(&self.cluster), self.rpc.clone(), journal);
+        let _salvager = Task(tokio::spawn(salvaging.map(drop)));
         let mut next = Next::Open;
         while next != Next::Stop {
             match self.serve(&mut next).await {
@@ -362,7 +365,7 @@ impl Node {
         Ok(())
     }
 
-    fn failed(&self, error: &std::io::Error) -> Error {
+    pub(super) fn failed(&self, error: &std::io::Error) -> Error {
         Error::Place { path: self.directory.clone(), reason: error.to_string() }
     }
 

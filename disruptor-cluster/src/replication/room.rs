@@ -20,7 +20,7 @@ use tokio::time::error::Elapsed;
 
 use super::node::{Node, RETRY_DELAY};
 use super::record::Record;
-use super::rpc::{Ask, Rpc};
+use super::rpc::{Ask, Rpc, TermBeat};
 use super::snapshot::download;
 
 /// The part of the reserve that events never take, because checkpoints and groups need it.
@@ -52,14 +52,14 @@ impl Room {
     }
 }
 
-/// Waits for the heartbeat of a leader that serves, and returns its term. Returns `None` if NATS fails.
-pub(super) async fn serving_term(rpc: &Rpc, lease: Duration) -> Result<Option<u64>, Elapsed> {
+/// Waits for the heartbeat of a leader that serves. Returns `None` if NATS fails.
+pub(super) async fn serving_term(rpc: &Rpc, lease: Duration) -> Result<Option<TermBeat>, Elapsed> {
     let serving = async {
         let mut beats = rpc.subscribe_beats().await.ok()?;
         loop {
             let term = rpc.read_beat(&beats.next().await?).and_then(|(_, term, _)| term);
             if let Some(term) = term.filter(|it| it.is_serving) {
-                return Some(term.term);
+                return Some(term);
             }
         }
     };
@@ -73,7 +73,7 @@ impl Node {
         let (serving, ()) =
             tokio::join!(serving_term(&self.rpc, self.lease()), tokio::time::sleep(RETRY_DELAY));
         match serving {
-            Ok(Some(term)) => {
+            Ok(Some(TermBeat { term, .. })) => {
                 // A response begins with the leader's oldest event, even if it has no events.
                 let response = download(&self.rpc, &Ask::Stored { term, from: 0, to: 0 }).await;
                 if let Some(Ok(Record::Events { first, .. })) = response.map(|it| Record::decode(&it)) {

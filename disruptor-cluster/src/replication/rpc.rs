@@ -106,12 +106,27 @@ pub(super) struct Rpc {
     client: async_nats::Client,
     prefix: String,
     id: String,
+    /// The node that gets the requests in place of the leader.
+    node: Option<String>,
 }
 
 impl Rpc {
     pub(super) fn new(cluster: &Nats, pipeline: &str, id: u64) -> Self {
         let prefix = format!("disruptor.{}.{pipeline}", cluster.settings().cluster);
-        Self { client: cluster.client().clone(), prefix, id: id.to_string() }
+        Self { client: cluster.client().clone(), prefix, id: id.to_string(), node: None }
+    }
+
+    /// Returns the subjects on which requests go to this node, whatever its role. Earlier versions don't listen
+    /// there.
+    pub(super) fn to_node(&self, node: &str) -> Self {
+        Self { node: Some(node.to_owned()), ..self.clone() }
+    }
+
+    fn requests(&self) -> String {
+        match &self.node {
+            Some(node) => format!("{}.{node}", self.own("salvage")),
+            None => self.shared("ask"),
+        }
     }
 
     /// Returns a subject that earlier versions use, too. It doesn't name the log.
@@ -144,7 +159,7 @@ impl Rpc {
     }
 
     pub(super) async fn subscribe_asks(&self) -> Result<Subscriber, Error> {
-        self.subscribe(self.shared("ask")).await
+        self.subscribe(self.requests()).await
     }
 
     pub(super) async fn subscribe_acks(&self) -> Result<Subscriber, Error> {
@@ -195,10 +210,9 @@ impl Rpc {
         Some(responses)
     }
 
-    /// Sends a request to the leader, and returns its response, if any.
+    /// Sends a request, and returns its response, if any.
     pub(super) async fn ask(&self, ask: &(impl Serialize + Sync)) -> Option<Bytes> {
-        let response =
-            self.client.request_with_headers(self.shared("ask"), self.headers(), encode(ask).into());
+        let response = self.client.request_with_headers(self.requests(), self.headers(), encode(ask).into());
         Some(response.await.ok()?.payload)
     }
 

@@ -5,11 +5,24 @@ use disruptor_engine::replica::Batch;
 
 use super::{Leading, Next};
 use crate::Error;
+use crate::replication::heal::damage_of;
 use crate::replication::rpc::{self, Ask};
 use crate::replication::snapshot::{Letters, Snapshot};
 
 impl Leading<'_> {
+    /// Damage in an old file doesn't end the term. The leader goes on until another replica is ready.
     pub(super) async fn respond(&mut self, request: async_nats::Message) -> Result<(), Error> {
+        let result = self.read_and_respond(request).await;
+        match result.as_ref().err().and_then(damage_of) {
+            Some(damage) => {
+                self.stream.report_damage(damage);
+                Ok(())
+            }
+            None => result,
+        }
+    }
+
+    async fn read_and_respond(&mut self, request: async_nats::Message) -> Result<(), Error> {
         let Some((ask, wants_pages)) =
             rpc::decode_both(&request.payload).filter(|_| self.node.rpc.is_own(&request))
         else {

@@ -94,8 +94,8 @@ impl Cluster {
 
     pub(super) fn damage_all(&self, file: &str, is_live: bool) -> Result<(), Skipped> {
         let members = self.members();
-        if !self.heals_itself() || self.is_on_nats() || members.iter().any(|server| server.is_impaired()) {
-            return Err("it is no intact cluster of this build on Raft");
+        if !self.heals_itself() || members.iter().any(|server| server.is_impaired()) {
+            return Err("it is no intact cluster of this build");
         }
         let mut targets: Vec<Target> = Vec::new();
         for server in &members {
