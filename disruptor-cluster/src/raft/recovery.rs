@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::link::{decode_reply, lost};
 use super::message::{Call, Past, Reply, Request, Standing};
 use super::node::Node;
-use super::replica::{Order, Replica};
+use super::replica::{Following, Order, Replica};
 use super::store::{Repair, Site};
 use super::types::{History, Key};
 use crate::lock::lock;
@@ -90,6 +90,12 @@ fn best_survivor(all: &[Standing]) -> Option<&Standing> {
 }
 
 impl Replica {
+    fn knows_serving_leader(&self) -> bool {
+        let follows_one =
+            matches!(&*self.following.borrow(), Following::Leader { view, .. } if view.is_serving);
+        follows_one || *self.is_serving.borrow() == Some(true)
+    }
+
     /// Makes this replica the only voter of a history that replaces all others.
     pub(super) async fn resolve(&self) -> io::Result<()> {
         *lock(&self.node.identity.has_lost_peers) = true;
@@ -136,21 +142,32 @@ impl Site {
         sleep(ELECTION_TIME).await;
         loop {
             let all = self.node.open_replicas(&self.key, survivors).await?;
+            if self.node.is_served(&self.key, &all) {
+                return Ok(all);
+            }
+            let elected = all.iter().find(|it| it.is_leader).filter(|_| is_led(&all));
             let closed = holders.iter().find(|name| all.iter().all(|it| it.member.name != **name));
-            let Some(closed) = closed.filter(|_| !is_led(&all)) else { return Ok(all) };
+            let obstacle = match (elected, closed) {
+                (Some(leader), _) => {
+                    format!("`{}` is elected for {}, but can't serve", leader.member.name, self.key)
+                }
+                (None, Some(closed)) => {
+                    format!(
+                        "`{closed}` can't open its replica of {}, or belongs to another cluster",
+                        self.key
+                    )
+                }
+                (None, None) => return Ok(all),
+            };
             if Instant::now() >= deadline {
-                return Err(io::Error::other(format!(
-                    "`{closed}` can't open its replica of {}, or belongs to another cluster; follow its alerts, or \
-                     count it as lost",
-                    self.key
-                )));
+                return Err(io::Error::other(format!("{obstacle}; follow its alerts, or count it as lost")));
             }
             sleep(POLL_INTERVAL).await;
         }
     }
 
     async fn recover(&self, lost: &[String], survivors: &Survivors) -> io::Result<Option<Recovered>> {
-        if is_led(&self.node.open_replicas(&self.key, survivors).await?) {
+        if self.node.is_served(&self.key, &self.node.open_replicas(&self.key, survivors).await?) {
             return Ok(None);
         }
         let all = self.open_all_replicas(survivors).await?;
@@ -188,6 +205,13 @@ impl Site {
 }
 
 impl Node {
+    /// Whether a group has a leader that serves, or is about to. Raft may elect a replica that can't, such as one
+    /// with a damaged consumer of which no other survivor has a current copy.
+    fn is_served(&self, key: &Key, all: &[Standing]) -> bool {
+        let is_ready = all.iter().any(|it| it.is_leader && it.is_ready);
+        is_led(all) && (is_ready || self.replica(key).is_ok_and(|it| it.knows_serving_leader()))
+    }
+
     /// Sends a request to each survivor, and returns the replies that aren't refusals.
     async fn ask_all(&self, survivors: &Survivors, request: &Request) -> io::Result<Vec<(String, Reply)>> {
         let ask = async |name: &String| {
@@ -279,21 +303,39 @@ impl Node {
         (lost, survivors)
     }
 
+    /// Returns the groups that exist once the list is recovered.
+    async fn surviving_groups(&self, survivors: &Survivors) -> io::Result<BTreeSet<Key>> {
+        let mut groups: BTreeSet<_> = lock(&self.sites).keys().cloned().collect();
+        let lists = self.open_replicas(&Key::REGISTRY, survivors).await?;
+        let Some(best) = best_survivor(&lists).filter(|_| !is_led(&lists)) else { return Ok(groups) };
+        // A node whose list is behind has missed new pipelines, and still has deleted ones.
+        let is_behind = |name: &str| lists.iter().any(|it| it.member.name == name && it.end < best.end);
+        if is_behind(&self.settings.node) {
+            groups = BTreeSet::from([Key::REGISTRY]);
+        }
+        for (name, reply) in self.ask_all(survivors, &Request::Groups).await? {
+            if let Reply::Groups(theirs) = reply
+                && !is_behind(&name)
+            {
+                groups.extend(theirs);
+            }
+        }
+        Ok(groups)
+    }
+
     pub(super) async fn plan_recovery(&self, lost: Option<&[String]>) -> io::Result<RecoveryPlan> {
         let (lost, survivors) = self.divide(lost).await;
         let mut plan = RecoveryPlan { lost, survivors: Vec::new() };
-        let mut groups: BTreeSet<_> = lock(&self.sites).keys().cloned().collect();
-        // Without a leader of the list, this node may have missed new pipelines.
-        if !is_led(&self.open_replicas(&Key::REGISTRY, &survivors).await?) {
-            for (_, reply) in self.ask_all(&survivors, &Request::Groups).await? {
-                if let Reply::Groups(theirs) = reply {
-                    groups.extend(theirs);
-                }
+        for key in self.surviving_groups(&survivors).await? {
+            let mut all = self.open_replicas(&key, &survivors).await?;
+            if self.is_served(&key, &all) {
+                continue;
             }
-        }
-        for key in groups {
-            let all = self.open_replicas(&key, &survivors).await?;
-            let Some(best) = best_survivor(&all).filter(|_| !is_led(&all)) else { continue };
+            // A leader that can't serve is replaced only once it has given up its log.
+            if is_led(&all) {
+                all.iter_mut().filter(|it| it.is_leader).for_each(|it| it.last = None);
+            }
+            let Some(best) = best_survivor(&all) else { continue };
             self.check_lost(&key, &plan.lost).await?;
             plan.survivors.extend(all.iter().map(|it| Survivor {
                 name: key.name.clone(),
@@ -307,7 +349,9 @@ impl Node {
 
     pub(super) async fn recover(&self, lost: Option<&[String]>) -> io::Result<Vec<Recovered>> {
         let (lost, survivors) = self.divide(lost).await;
-        let sites: Vec<_> = lock(&self.sites).values().filter_map(Weak::upgrade).collect();
+        let groups = self.surviving_groups(&survivors).await?;
+        let mut sites: Vec<_> = lock(&self.sites).values().filter_map(Weak::upgrade).collect();
+        sites.retain(|site| groups.contains(&site.key));
         let results = join_all(sites.iter().map(|site| site.recover(&lost, &survivors))).await;
         results.into_iter().filter_map(Result::transpose).collect()
     }

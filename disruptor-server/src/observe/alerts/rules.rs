@@ -104,7 +104,8 @@ pub(super) fn outage(name: &str, Outage { cause, reason }: &Outage) -> Option<Fi
 pub(super) fn files(name: &str, record: &Record) -> impl Iterator<Item = Finding> {
     let damaged = record.damage.clone().map(|text| {
         let help = "A replica repairs itself once another server has an intact copy, so start those that are \
-                    down. On a single server, restore the file from a backup. Check the disk.";
+                    down. If they are lost, and the pipeline has stopped, run `disruptor cluster recover`. On a \
+                    single server, restore the file from a backup. Check the disk.";
         Finding::new(Critical, AlertKind::Damaged, text, help)
     });
     let differs = record.difference.clone().map(|text| {
