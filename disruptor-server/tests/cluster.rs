@@ -602,15 +602,18 @@ fn the_next_leader_resumes_a_file_input() {
 #[test]
 fn a_new_leader_waits_for_a_short_copy_of_a_file_but_reads_another_file() {
     let lines = |numbers: std::ops::Range<usize>| numbers.map(|n| format!("{n:>40}\n")).collect::<String>();
-    for copy in ["replaced", "cloned", "rotated", "another"] {
+    for copy in ["replaced", "cloned", "rotated", "rotated and tiny", "another"] {
         within("a new leader has another copy of a file", move || {
             let mut pair = Pair::started(|_, _| {});
             let log = pair.scratch.path().join("orders.log");
             let write = |text: String| std::fs::write(&log, text).expect("written");
+            let is_rotated = copy.starts_with("rotated");
+            // Five lines are less than the head by which a file is known.
+            let copied = if copy.ends_with("tiny") { 5 } else { 50 };
             write(lines(0..100));
             pair.create(A, json!({"name": "orders", "inputs": {"log": {"file": {"path": log}}}}));
             pair.data(B, "orders", 100);
-            if copy == "rotated" {
+            if is_rotated {
                 std::fs::rename(&log, log.with_extension("log.1")).expect("rotated");
                 write(lines(100..105));
                 pair.data(B, "orders", 105);
@@ -621,16 +624,16 @@ fn a_new_leader_waits_for_a_short_copy_of_a_file_but_reads_another_file() {
             if copy != "cloned" {
                 std::fs::remove_file(&log).expect("removed");
             }
-            if copy == "rotated" {
+            if is_rotated {
                 std::fs::remove_file(log.with_extension("log.1")).expect("removed");
             }
-            write(lines(if copy == "another" { 100..110 } else { 0..50 }));
+            write(lines(if copy == "another" { 100..110 } else { 0..copied }));
             [A, B].into_iter().for_each(|node| pair.start(node, |_| {}));
             if copy != "another" {
                 pair.wait(A, "/api/v1/alerts", |it| it.to_string().contains("the former leader had"));
                 let mut file = std::fs::File::options().append(true).open(&log).expect("opened");
-                file.write_all(lines(50..100).as_bytes()).expect("written");
-                if copy == "rotated" {
+                file.write_all(lines(copied..100).as_bytes()).expect("written");
+                if is_rotated {
                     std::fs::rename(&log, log.with_extension("log.1")).expect("rotated");
                     write(lines(100..110));
                 } else {
@@ -640,6 +643,33 @@ fn a_new_leader_waits_for_a_short_copy_of_a_file_but_reads_another_file() {
             assert_eq!(pair.data(A, "orders", 110), Vec::from_iter(0..110), "{copy}");
         });
     }
+}
+
+#[test]
+fn a_leader_that_lacks_a_file_of_a_pattern_says_so_and_the_next_one_waits_for_its_short_copy() {
+    within("two new leaders lack a file", || {
+        let lines =
+            |numbers: std::ops::Range<usize>| numbers.map(|n| format!("{n:>40}\n")).collect::<String>();
+        let mut pair = Pair::started(|_, _| {});
+        let log = pair.scratch.path().join("orders-1.log");
+        std::fs::write(&log, lines(0..100)).expect("written");
+        let pattern = pair.scratch.path().join("orders-*.log");
+        pair.create(A, json!({"name": "orders", "inputs": {"log": {"file": {"path": pattern}}}}));
+        pair.data(B, "orders", 100);
+
+        for (text, alert) in
+            [(None, "is missing on this server"), (Some(lines(0..50)), "the former leader had")]
+        {
+            [A, B].into_iter().for_each(|node| pair.stop(node));
+            text.map_or_else(|| std::fs::remove_file(&log), |text| std::fs::write(&log, text))
+                .expect("changed");
+            [A, B].into_iter().for_each(|node| pair.start(node, |_| {}));
+            pair.wait(A, "/api/v1/alerts", |it| it.to_string().contains(alert));
+        }
+        let mut file = std::fs::File::options().append(true).open(&log).expect("opened");
+        file.write_all(lines(50..110).as_bytes()).expect("written");
+        assert_eq!(pair.data(A, "orders", 110), Vec::from_iter(0..110));
+    });
 }
 
 #[test]

@@ -88,7 +88,7 @@ impl Follower {
         if known.since == 0 {
             known.since = time(SystemTime::now());
         }
-        let inherited = known.files.iter().filter(|file| is_replicated && !file.is_gone && !file.is_left_out);
+        let inherited = known.files.iter().filter(|file| is_replicated && file.is_inheritable());
         let follower = Self {
             inherited: inherited.map(|file| file.number).collect(),
             id: format!("input/{name}"),
@@ -388,6 +388,17 @@ impl Follower {
         result.map_err(ReadError::Content)
     }
 
+    /// Describes the newest file of a pattern, if the former leader had it and this server lacks it. Older files may
+    /// have been removed on purpose, so the alert ends once the input has found a newer one.
+    fn missing_file(&self) -> Option<String> {
+        let is_missing = |file: &&Known| file.is_elsewhere && self.inherited.contains(&file.number);
+        let newest = self.known.files.last().filter(is_missing)?;
+        Some(format!(
+            "{} is missing on this server, but the former leader has read it; provide the same files here",
+            newest.name
+        ))
+    }
+
     /// Reports the files that can't be read. Under `disruptor run`, an unreadable file stops the input.
     fn report(&self, scan: &Scan) -> Result<(), Stop> {
         let (progress, single_file) = (&self.feed.progress, self.selector.single_file());
@@ -404,7 +415,7 @@ impl Follower {
             problems.push((is_blocking, format!("cannot read {}: {}", file.path.display(), file.reason)));
         }
         problems.extend(scan.matches.short.iter().map(|reason| (single_file.is_some(), reason.clone())));
-        if let Some(path) = single_file {
+        if let Some(path) = &single_file {
             if self.is_local && scan.entries.is_empty() && !path.exists() {
                 problems.push((true, format!("cannot read {}: there is no such file", path.display())));
             }
@@ -417,6 +428,9 @@ impl Follower {
                 let cause = "is missing or empty on this server, but the former leader has read it";
                 problems.push((true, format!("{} {cause}; provide the same file here", path.display())));
             }
+        }
+        if single_file.is_none() {
+            problems.extend(self.missing_file().map(|reason| (false, reason)));
         }
         let blocking =
             problems.iter().find(|(is_blocking, _)| *is_blocking).map(|(_, reason)| reason.clone());

@@ -75,6 +75,9 @@ pub(super) struct Known {
     /// Whether another file has taken this file's name.
     #[serde(default)]
     pub(super) is_replaced: bool,
+    /// Whether the file is gone only for a new leader that has never had it. Other servers may have a copy.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_elsewhere: bool,
     /// When the file went missing. Set only while the file may still reappear.
     #[serde(skip)]
     pub(super) missing_since: Option<Instant>,
@@ -103,6 +106,17 @@ impl Known {
         }
         let is_same_line = self.first_line? == FirstLine::of(start)?;
         if is_same_line { None } else { Some(false) }
+    }
+
+    /// Whether `entry`, which begins with `start`, may be a short copy. In doubt, the same inode means that the
+    /// file was truncated. It proves no more, because disks get cloned.
+    pub(super) fn may_begin_with(&self, start: &[u8], entry: &Entry) -> bool {
+        self.has_head(start).unwrap_or(!self.id.is_same(&entry.id))
+    }
+
+    /// Whether another server may have read the file, and may still have it.
+    pub(super) fn is_inheritable(&self) -> bool {
+        !self.is_left_out && (!self.is_gone || self.is_elsewhere && !self.is_replaced)
     }
 
     /// Returns the number of bytes that don't have to be read again.
@@ -152,6 +166,7 @@ impl Known {
         self.is_replaced &= self.name == entry.name && entry.is_held();
         self.name.clone_from(&entry.name);
         (self.id, self.is_gone, self.missing_since) = (entry.id, false, None);
+        self.is_elsewhere = false;
     }
 
     /// Rereads the file from its start, skipping the events that are already published.

@@ -481,15 +481,21 @@ impl Matcher<'_> {
         }
         // Only one of the two servers has rotated it yet.
         let (length, start) = (entry.fingerprint()?.length, entry.start()?);
+        let is_inherited = |known: &Known| self.rules.inherited.contains(&known.number);
+        // If the other server's file of this name is nowhere here, this one may be older than all that it still had.
+        let lacks_namesake = self.named(&entry.name).iter().any(|at| {
+            let known = &self.all.files[*at];
+            known.name == entry.name && self.entry_of[*at].is_none() && is_inherited(known)
+        });
         let is_it = |(known, found): (&Known, &Option<usize>)| {
             found.is_none()
-                && self.rules.inherited.contains(&known.number)
+                && (is_inherited(known) || known.is_gone && lacks_namesake)
                 && !known.is_left_out
                 && known.published > 0
                 && known.name != entry.name
                 && length <= known.length()
                 && is_related(entry, known)
-                && known.has_head(start) == Some(true)
+                && known.may_begin_with(start, entry)
         };
         Ok(self.all.files.iter().zip(&self.entry_of).position(is_it))
     }
@@ -501,8 +507,7 @@ impl Matcher<'_> {
         if !is_counterpart || known.published == 0 || entry.fingerprint()?.length >= known.length() {
             return Ok(false);
         }
-        // In doubt, the same inode means that the file was truncated. It proves no more, because disks get cloned.
-        Ok(known.has_head(entry.start()?).unwrap_or(!known.id.is_same(&entry.id)))
+        Ok(known.may_begin_with(entry.start()?, entry))
     }
 
     /// Reassigns known content to another file. Reports the reassignment unless the new file name shows that
@@ -599,6 +604,7 @@ impl Matcher<'_> {
                     is_inherited && is_live && !known.is_replaced || self.awaited.contains(&known.number);
                 known.is_gone = !self.rules.waits || has_settled && !is_awaited;
                 known.is_replaced |= known.is_gone && !is_inherited && listed.contains(&known.name);
+                known.is_elsewhere = known.is_gone && is_inherited;
                 self.result.has_changed |= known.is_gone;
             }
         }
