@@ -1,6 +1,7 @@
 //! The file that configures a server.
 
 mod badbatch;
+mod unworkable;
 
 use std::collections::BTreeMap;
 use std::path::Path;

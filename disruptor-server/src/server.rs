@@ -91,6 +91,7 @@ impl Builder {
         let mut problems = Vec::new();
         let address = self.address.as_ref().or(config.server.bind.as_ref());
         problems.extend(address.and_then(|it| check_address(it, &config)).map(|it| it.at("/server/bind")));
+        problems.extend(config.find_unworkable(address.map_or(ADDRESS, String::as_str)));
         if let Err(error) = tls::acceptor(config.server.tls.as_ref()) {
             problems.push(Problem::new(error.to_string()).at("/server/tls"));
         }

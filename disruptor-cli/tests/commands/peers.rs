@@ -3,9 +3,12 @@
 use std::fs;
 
 use serde_json::{Value, json};
+use testkit::http::{Response, call};
 use testkit::{free_port, until, within};
 
 use crate::common::{Server, errors, serve};
+
+const JSON: &str = "Content-Type: application/json";
 
 /// Starts servers that are named `n0`, `n1` and so on, and waits until all of them vote.
 fn start_cluster<const N: usize>() -> [Server; N] {
@@ -13,7 +16,9 @@ fn start_cluster<const N: usize>() -> [Server; N] {
     let peers = names.each_ref().map(|name| format!("{name}=127.0.0.1:{}", free_port())).join(",");
     let servers = names.each_ref().map(|name| {
         let directory = tempfile::tempdir().expect("a directory");
-        let (process, url) = serve(directory.path(), "127.0.0.1:0", &["--node", name, "--peers", &peers]);
+        let arguments = ["--node", name, "--peers", &peers];
+        fs::write(directory.path().join("arguments"), arguments.join(" ")).expect("written");
+        let (process, url) = serve(directory.path(), "127.0.0.1:0", &arguments);
         Server { process, url, directory }
     });
     for server in &servers {
@@ -22,8 +27,23 @@ fn start_cluster<const N: usize>() -> [Server; N] {
     servers
 }
 
+fn stop(server: &mut Server) {
+    server.process.signal("TERM");
+    server.process.wait().expect("it was running");
+}
+
+fn start_again(server: &mut Server) {
+    let arguments = fs::read_to_string(server.directory.path().join("arguments")).expect("the file exists");
+    let arguments: Vec<_> = arguments.split(' ').collect();
+    (server.process, server.url) = serve(server.directory.path(), "127.0.0.1:0", &arguments);
+}
+
+fn body(response: &Response) -> Value {
+    serde_json::from_slice(&response.body).expect("JSON")
+}
+
 fn status(server: &Server) -> Value {
-    serde_json::from_slice(&testkit::http::get(server.address(), "/api/v1/cluster").body).expect("JSON")
+    body(&testkit::http::get(server.address(), "/api/v1/cluster"))
 }
 
 fn voters(server: &Server) -> Value {
@@ -83,6 +103,84 @@ fn a_recovery_shows_its_plan_and_needs_every_survivor() {
 }
 
 #[test]
+fn a_recovery_leaves_out_what_a_survivor_still_has_of_a_deleted_pipeline() {
+    within("a recovery past a deletion", || {
+        let [mut a, mut b, mut c, d, mut e] = start_cluster();
+        let definition = json!({"name": "gone", "consistency": "quorum"}).to_string();
+        let create = || call(d.address(), "POST /api/v1/disruptor", &[JSON], definition.as_bytes());
+        until("the pipeline to exist", || create().status < 300);
+        retry(&d, &["event", "publish", "gone", "1", "--id", "first"]);
+        let has_event = || body(&testkit::http::get(e.address(), "/api/v1/disruptor/gone"))["next"] == 1;
+        until("the event to be replicated", has_event);
+        stop(&mut e);
+        retry(&d, &["pipeline", "delete", "gone", "--yes"]);
+        for lost in [&mut a, &mut b, &mut c] {
+            lost.process.kill();
+        }
+        start_again(&mut e);
+
+        let recover = || e.command(&["cluster", "recover", "--lost", "n0,n1,n2"]).output().expect("it runs");
+        until("a plan without the deleted pipeline", || {
+            let plan = errors(&recover());
+            plan.contains("list continues from `n3`") && plan.contains("`orders`") && !plan.contains("`gone`")
+        });
+        let recovered = e.run(&["cluster", "recover", "--lost", "n0,n1,n2", "--yes"]);
+        assert!(recovered.contains("orders") && !recovered.contains("gone"), "{recovered}");
+    });
+}
+
+#[test]
+fn a_recovery_replaces_a_leader_whose_group_has_no_current_copy() {
+    within("a recovery of a damaged leader", || {
+        let [mut a, mut b, mut c] = start_cluster();
+        let request = |line: &str, text: &str| {
+            let line = line.replace(' ', " /api/v1/disruptor/orders/groups/billing");
+            call(a.address(), &line, &[JSON], text.as_bytes())
+        };
+        retry(&a, &["cluster", "promote", "orders"]);
+        until("the group to exist", || request("PUT ", "{}").status < 300);
+        retry(&a, &["event", "publish", "orders", "1", "--id", "first"]);
+        let lease = body(&request("POST /pull?wait=10", ""))["lease"].take();
+        request("POST /reject", &json!({"sequences": [0], "lease": lease}).to_string()).expect(200);
+        let group =
+            |server: &Server| server.directory.path().join("data/orders/stream/consumers/_group-billing");
+        until("the standbys to have the group", || {
+            [&b, &c].iter().all(|it| group(it).join("snapshot.0").exists())
+        });
+        stop(&mut c);
+        retry(&a, &["event", "publish", "orders", "2", "--id", "second"]);
+        until("the event to be replicated", || b.data("orders") == ["1", "2"]);
+        stop(&mut b);
+        a.process.kill();
+        for name in ["snapshot.0", "snapshot.1"] {
+            if let Ok(bytes) = fs::read(group(&b).join(name)) {
+                fs::write(group(&b).join(name), vec![0; bytes.len()]).expect("written");
+            }
+        }
+        start_again(&mut b);
+        start_again(&mut c);
+
+        until("the damaged replica to be elected", || status(&c)["pipelines"][0]["leader"] == "n1");
+        retry(&c, &["cluster", "recover", "--lost", "n0", "--yes"]);
+        retry(&c, &["event", "publish", "orders", "3", "--id", "third"]);
+        until("the events to be readable", || c.data("orders") == ["1", "2", "3"]);
+    });
+}
+
+#[test]
+fn a_server_that_has_left_says_so_at_once_and_joins_only_by_a_restart() {
+    within("a server leaves", || {
+        let [a, _b, _c] = start_cluster();
+        retry(&a, &["cluster", "leave"]);
+        let health = testkit::http::get(a.address(), "/health");
+        assert!(health.status == 503 && health.text().contains("has left"), "{}", health.text());
+        let seed = json!({"seed": format!("127.0.0.1:{}", free_port())}).to_string();
+        let joined = call(a.address(), "POST /api/v1/cluster/join", &[JSON], seed.as_bytes());
+        assert!(joined.status == 503 && joined.text().contains("restart"), "{}", joined.text());
+    });
+}
+
+#[test]
 fn validate_refuses_settings_that_cannot_work() {
     let server = Server::start();
     let path = server.directory.path().join("server.json");
@@ -94,6 +192,15 @@ fn validate_refuses_settings_that_cannot_work() {
         (json!({"cluster": {"node": "a", "peers": peers, "bootstrap_expect": 3}}), "choose 1 to 2"),
         (json!({"cluster": {"node": "a", "peers": peers, "url": "ftp://a"}}), "isn't a URL"),
         (json!({"cluster": {"node": "a", "peers": peers, "secrets": ["short"]}}), "16"),
+        (
+            json!({"bind": "127.0.0.1:1", "cluster": {"node": "a", "peers": peers}}),
+            "both listen on 127.0.0.1:1",
+        ),
+        (
+            json!({"cluster": {"node": "a", "peers": {"a": "127.0.0.1:1", "b": "[::1]:2"}}}),
+            "mixes IPv4 and IPv6",
+        ),
+        (json!({"limits": {"max_request": "0 B"}}), "a limit of 0"),
     ] {
         fs::write(&path, json!({"server": settings}).to_string()).expect("written");
         let error = server.fail(&["config", "validate", path.to_str().expect("UTF-8")], 2);

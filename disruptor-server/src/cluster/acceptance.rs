@@ -33,8 +33,9 @@ impl Cluster {
             host.backend.operate(Action::AcceptDivergence(sequence))?;
             self.note_acceptance(&host.name).map_err(|error| {
                 let reason = format!(
-                    "the divergence is accepted, but the other replicas can't be told: {error}; unless they move \
-                     their `{}` aside when they restart, stop each, and do that yourself",
+                    "the other replicas can't be told of the acceptance: {error}; repeat this once a majority \
+                     responds. If it is then refused, and they keep their `{}` when they restart, stop each, and \
+                     move that aside",
                     outputs_name(&host.name)
                 );
                 log(format_args!("service `{}`: {reason}", host.name));

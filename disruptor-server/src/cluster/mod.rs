@@ -66,6 +66,9 @@ use service::Keeper;
 /// How often this server gossips its roles, and reconciles its replicas with the list.
 const INTERVAL: Duration = Duration::from_millis(500);
 
+const LEFT: &str = "this server has left the cluster";
+const LEFT_HELP: &str = "ask another one, or restart this one to join again";
+
 /// If all replicas match the list, the rounds are this far apart for each replica.
 const SETTLED_REST: Duration = Duration::from_millis(5);
 
@@ -128,6 +131,7 @@ struct State {
     /// Why this server can't be reconciled with the list right now.
     problem: Option<String>,
     is_stopping: bool,
+    has_left: bool,
 }
 
 /// A replicated pipeline on this server.
@@ -319,9 +323,13 @@ impl Cluster {
         strangers.extend(voters.into_iter().map(|name| (name, Instant::now())));
     }
 
-    fn ensure_running(&self) -> Result<(), Refusal> {
+    pub(crate) fn has_left(&self) -> bool {
+        lock(&self.state).has_left
+    }
+
+    pub(crate) fn ensure_running(&self) -> Result<(), Refusal> {
         if lock(&self.state).is_stopping {
-            let problem = Problem::new("this server has left the cluster").help("ask another one");
+            let problem = Problem::new(LEFT).help(LEFT_HELP);
             return Err(Refusal::Later(problem));
         }
         Ok(())
@@ -503,7 +511,18 @@ impl Cluster {
             busy.push("the pipeline list".to_owned());
         }
         self.membership.leave();
+        self.show_as_left();
         Ok(busy)
+    }
+
+    fn show_as_left(&self) {
+        let names: Vec<_> = lock(&self.replicas).keys().cloned().collect();
+        for name in names.iter().filter(|name| self.pipelines.get(name).is_none()) {
+            self.pipelines.fail(name, vec![Problem::new(LEFT).help(LEFT_HELP)]);
+        }
+        let mut state = lock(&self.state);
+        state.has_left = true;
+        state.problem = Some(format!("{LEFT}; {LEFT_HELP}"));
     }
 
     fn end(&self, limit: Duration, end: fn(Replication, Duration) -> bool) -> Vec<String> {

@@ -221,6 +221,7 @@ pub(super) async fn join(
 ) -> Result<Response, ApiError> {
     let cluster = cluster(&app)?;
     let seed: Seed = super::object::parse(&body, r#"{"seed": "10.0.0.2:7946"}"#)?;
+    cluster.ensure_running()?;
     let it = Arc::clone(&cluster);
     blocking(move || it.membership.join(&seed.seed, JOIN_TIMEOUT))
         .await?

@@ -87,6 +87,10 @@ impl Detector {
             (name, problems.iter().map(|problem| problem.text.as_str()).collect::<Vec<_>>().join("; "))
         });
         let mut outages = self.judge(replicated, unopened.collect(), Instant::now());
+        // This is no handover, so it gets no grace period.
+        if let Some(reason) = cluster.filter(|it| it.has_left()).and_then(Cluster::problem) {
+            outages.0.insert(CLUSTER.to_owned(), Outage { cause: Cause::Replication, reason });
+        }
         let hung = cluster.and_then(Cluster::disk_problem);
         for hosted in pipelines.list() {
             if let Some(reason) = hung.clone().or_else(|| hosted.pipeline.stream().unavailable()) {

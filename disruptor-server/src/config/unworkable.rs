@@ -1,0 +1,78 @@
+//! Finds settings that are valid one by one, but can't work. Only `config validate` refuses them, because
+//! earlier releases start with most of them.
+
+use std::net::SocketAddr;
+
+use disruptor_api::{InputDefinition, Problem};
+
+use super::Config;
+
+/// An address on which the server listens for TCP.
+struct Listener {
+    address: SocketAddr,
+    /// Where the configuration has it.
+    pointer: String,
+    user: String,
+}
+
+impl Listener {
+    /// Returns `None` for a host name, or for a port that the OS chooses.
+    fn parse(address: &str, pointer: String, user: String) -> Option<Self> {
+        let address = address.parse::<SocketAddr>().ok().filter(|it| it.port() != 0)?;
+        Some(Self { address, pointer, user })
+    }
+
+    fn overlaps(&self, other: &Self) -> bool {
+        let (own, other) = (self.address, other.address);
+        let covers_all =
+            own.is_ipv4() == other.is_ipv4() && (own.ip().is_unspecified() || other.ip().is_unspecified());
+        own.port() == other.port() && (own.ip() == other.ip() || covers_all)
+    }
+}
+
+impl Config {
+    /// `http` is the address of the API.
+    pub(crate) fn find_unworkable(&self, http: &str) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        let listeners = self.listeners(http);
+        for (index, listener) in listeners.iter().enumerate() {
+            if let Some(earlier) = listeners[..index].iter().find(|it| it.overlaps(listener)) {
+                let text =
+                    format!("{} and {} both listen on {}", earlier.user, listener.user, listener.address);
+                problems.push(Problem::new(text).help("give each its own port").at(&listener.pointer));
+            }
+        }
+        let peers = self.cluster_options.peers.iter().flat_map(|peers| peers.values());
+        let peers: Vec<SocketAddr> = peers.filter_map(|address| address.parse().ok()).collect();
+        if peers.iter().any(SocketAddr::is_ipv4) && peers.iter().any(SocketAddr::is_ipv6) {
+            let problem = Problem::new("`peers` mixes IPv4 and IPv6, but gossip uses only one of them");
+            problems.push(problem.help("give all servers addresses of one kind").at("/server/cluster/peers"));
+        }
+        if self.server.limits.request.0 == 0 {
+            let problem = Problem::new("a limit of 0 refuses every request with a body");
+            problems.push(problem.help("choose a size such as `64 MiB`").at("/server/limits"));
+        }
+        problems
+    }
+
+    fn listeners(&self, http: &str) -> Vec<Listener> {
+        let mut all = Vec::new();
+        all.extend(Listener::parse(http, "/server/bind".to_owned(), "the API".to_owned()));
+        // Without `peers`, the cluster's port is only for UDP.
+        if let (Some(cluster), Some(peers)) = (&self.server.cluster, &self.cluster_options.peers) {
+            let named = cluster.node.as_ref().and_then(|node| peers.get(node)).cloned();
+            if let Some(address) = cluster.bind.map(|it| it.to_string()).or(named) {
+                all.extend(Listener::parse(&address, "/server/cluster".to_owned(), "the cluster".to_owned()));
+            }
+        }
+        for (index, pipeline) in self.pipelines.iter().enumerate() {
+            for (name, input) in &pipeline.inputs {
+                if let InputDefinition::Tcp(tcp) = input {
+                    let user = format!("the input `{name}` of `{}`", pipeline.name);
+                    all.extend(Listener::parse(&tcp.bind, format!("/pipelines/{index}/inputs/{name}"), user));
+                }
+            }
+        }
+        all
+    }
+}
