@@ -21,12 +21,15 @@ use super::record::{Record, fill};
 use super::room::serving_term;
 use super::rpc::{Ask, Rpc, TermBeat};
 use super::snapshot::download;
-use super::{REPLICATE, Readiness, move_aside};
+use super::{REPLICATE, Readiness, move_aside, salvage};
 use crate::Error;
 use crate::repair::{self, Part};
 
 /// A replica that opens despite its damage keeps working for this long between two attempts.
 const ATTEMPT_INTERVAL: Duration = Duration::from_secs(3);
+
+/// A leader without a successor interrupts its clients for an attempt, so it waits longer between two.
+const LEADER_ATTEMPT_INTERVAL: Duration = Duration::from_secs(60);
 
 enum Cure {
     /// The journal's gap is filled.
@@ -65,6 +68,10 @@ impl Healing {
     pub(super) fn watch(&mut self, stream: &Stream) {
         self.damage.take().filter(|_| self.opens).into_iter().for_each(|it| stream.report_damage(it));
         (self.stream, self.opens) = (Some(stream.clone()), true);
+    }
+
+    pub(super) fn is_due_on_leader(&self) -> bool {
+        self.attempted.is_none_or(|at| at.elapsed() >= LEADER_ATTEMPT_INTERVAL)
     }
 
     pub(super) fn release(&mut self) {
@@ -152,6 +159,9 @@ impl Node {
     async fn read_all(&self, leader: TermBeat) -> io::Result<()> {
         let mut next = 0;
         while next < leader.committed {
+            if !self.commands.is_empty() || self.commands.is_closed() {
+                return Err(io::Error::other("a command has interrupted the attempt"));
+            }
             let batch = fetch_events(&self.rpc, leader.term, next..leader.committed).await;
             next = batch.map(|it| it.end()).filter(|end| *end > next).ok_or_else(|| unsent(next))?;
         }
@@ -192,39 +202,39 @@ impl Node {
         let (lost, term) = (gap.events(), leader.map_or(0, |it| it.term));
         let after = repair::salvage_events(&journal, lost.end)?;
         let Some(own) = after.get(lost.end) else { return Ok(false) };
+        // Each event includes its time, so the event after the gap shows whether the history is the same.
+        let is_same_history = async |other: &Rpc| {
+            let theirs = fetch_events(other, term, lost.end..lost.end + 1).await?;
+            Some(theirs.get(lost.end) == Some(own))
+        };
         let mut donors = Vec::new();
-        for other in self.other_replicas(leader.is_some()) {
-            // Each event includes its time, so the event after the gap shows whether the history is the same.
-            let theirs = fetch_events(&other, term, lost.end..lost.end + 1).await;
-            if theirs.is_some_and(|theirs| theirs.get(lost.end) == Some(own)) {
+        for other in salvage::find_others(&self.rpc, self.own_name()).await {
+            if is_same_history(&other).await == Some(true) {
                 donors.push(other);
             }
         }
+        // A leader of an earlier version responds only as the leader.
+        let leader_fits = if leader.is_some() { is_same_history(&self.rpc).await } else { None };
+        if leader_fits == Some(true) {
+            donors.push(self.rpc.clone());
+        }
         let mut patch = repair::begin_patch(&journal, gap)?;
         while patch.next_sequence() < lost.end {
-            let Some(batch) = fetch_from_any(&donors, term, patch.next_sequence()..lost.end).await else {
-                return Ok(false);
+            let next = patch.next_sequence();
+            let Some(batch) = fetch_from_any(&donors, term, next..lost.end).await else {
+                // Only the leader's word shows that the events won't come. Silence doesn't.
+                let has_expired =
+                    fetch_events(&self.rpc, term, next..next).await.is_some_and(|it| it.first() > next);
+                return if has_expired || leader_fits == Some(false) { Ok(false) } else { Err(unsent(next)) };
             };
             repair::add_events(&mut patch, &batch, lost.end)?;
         }
         patch.finish().map(|()| true).map_err(io::Error::other)
     }
-
-    /// Returns the subjects of the other voters. A leader of an earlier version responds only on its own.
-    fn other_replicas(&self, has_leader: bool) -> Vec<Rpc> {
-        let checkpoint = NatsCheckpoint::stored(self.directory()).ok().flatten();
-        let voters = checkpoint.map(|it| it.voters().names).unwrap_or_default();
-        let others = voters.iter().filter(|name| *name != self.own_name());
-        let mut all: Vec<_> = others.map(|name| self.rpc.to_node(name)).collect();
-        if has_leader {
-            all.push(self.rpc.clone());
-        }
-        all
-    }
 }
 
 fn unsent(sequence: Sequence) -> io::Error {
-    io::Error::other(format!("the leader hasn't sent event {sequence}"))
+    io::Error::other(format!("no other server has sent event {sequence}"))
 }
 
 /// Returns the first page that begins with the first of these events.

@@ -204,9 +204,22 @@ impl Rpc {
 
     /// Polls all replicas for their histories. Returns the inbox for their responses.
     pub(super) async fn poll(&self) -> Option<Subscriber> {
+        self.ask_all("poll").await
+    }
+
+    /// Asks all nodes that have a replica, open or not, for their names.
+    pub(super) async fn call_roll(&self) -> Option<Subscriber> {
+        self.ask_all("salvage").await
+    }
+
+    pub(super) async fn subscribe_roll_calls(&self) -> Result<Subscriber, Error> {
+        self.subscribe(self.own("salvage")).await
+    }
+
+    async fn ask_all(&self, kind: &str) -> Option<Subscriber> {
         let inbox = self.client.new_inbox();
         let responses = self.client.subscribe(inbox.clone()).await.ok()?;
-        self.client.publish_with_reply(self.own("poll"), inbox, Bytes::new()).await.ok()?;
+        self.client.publish_with_reply(self.own(kind), inbox, Bytes::new()).await.ok()?;
         Some(responses)
     }
 

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use disruptor_engine::replica::Batch;
+use tokio::time::Instant;
 
 use super::{Leading, Next};
 use crate::Error;
@@ -10,16 +11,14 @@ use crate::replication::rpc::{self, Ask};
 use crate::replication::snapshot::{Letters, Snapshot};
 
 impl Leading<'_> {
-    /// Damage in an old file doesn't end the term. The leader goes on until another replica is ready.
+    /// If a request meets damage, the leader goes on until it has handed over. Without a successor, it closes its
+    /// stream now and then, because the replica that asks may be able to fill the gap.
     pub(super) async fn respond(&mut self, request: async_nats::Message) -> Result<(), Error> {
         let result = self.read_and_respond(request).await;
-        match result.as_ref().err().and_then(damage_of) {
-            Some(damage) => {
-                self.stream.report_damage(damage);
-                Ok(())
-            }
-            None => result,
-        }
+        let Some(damage) = result.as_ref().err().and_then(damage_of) else { return result };
+        self.stream.report_damage(damage);
+        let has_successor = self.voters.successor(self.node.lease(), Instant::now()).is_some();
+        if !has_successor && self.node.healing.is_due_on_leader() { result } else { Ok(()) }
     }
 
     async fn read_and_respond(&mut self, request: async_nats::Message) -> Result<(), Error> {
