@@ -646,6 +646,32 @@ fn a_new_leader_waits_for_a_short_copy_of_a_file_but_reads_another_file() {
 }
 
 #[test]
+fn a_new_leader_reads_a_small_csv_file_that_shares_only_its_header_with_a_removed_one() {
+    within("a rotation during a change of leader", || {
+        let mut pair = Pair::started(|_, _| {});
+        let log = pair.scratch.path().join("orders.csv");
+        let write = |numbers: std::ops::Range<usize>| {
+            let rows: String = numbers.map(|n| format!("{n},{}\n", "x".repeat(40))).collect();
+            std::fs::write(&log, format!("n,padding\n{rows}")).expect("written");
+        };
+        let rotate = || std::fs::rename(&log, log.with_extension("csv.1")).expect("rotated");
+        write(0..100);
+        pair.create(A, json!({"name": "orders", "inputs": {"log": {"file": {"path": log}}}}));
+        pair.data(B, "orders", 100);
+        rotate();
+        write(100..200);
+        pair.data(B, "orders", 200);
+        [A, B].into_iter().for_each(|node| pair.stop(node));
+
+        rotate();
+        write(200..203);
+        [A, B].into_iter().for_each(|node| pair.start(node, |_| {}));
+        let numbers: Vec<_> = pair.data(A, "orders", 203).iter().map(|row| row["n"].clone()).collect();
+        assert_eq!(numbers, Vec::from_iter(0..203));
+    });
+}
+
+#[test]
 fn a_leader_that_lacks_a_file_of_a_pattern_says_so_and_the_next_one_waits_for_its_short_copy() {
     within("two new leaders lack a file", || {
         let lines =

@@ -34,7 +34,10 @@ pub(super) struct Known {
     pub(super) head: (usize, String),
     /// Identifies a copy that is shorter than `head`. Earlier releases don't store it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    first_line: Option<FirstLine>,
+    first_line: Option<FirstLines>,
+    /// The first line alone may be a header, which all files have.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    first_two_lines: Option<FirstLines>,
     /// The fingerprint is stored before the bytes are read, so it covers every byte that may have been
     /// published. Positions stored by the first release have no fingerprint.
     #[serde(default)]
@@ -75,7 +78,7 @@ pub(super) struct Known {
     /// Whether another file has taken this file's name.
     #[serde(default)]
     pub(super) is_replaced: bool,
-    /// Whether the file is gone only for a new leader that has never had it. Other servers may have a copy.
+    /// Whether a file of a pattern is gone only for a new leader that has never had it. Other servers may have a copy.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_elsewhere: bool,
     /// When the file went missing. Set only while the file may still reappear.
@@ -84,15 +87,16 @@ pub(super) struct Known {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct FirstLine {
+struct FirstLines {
     bytes: usize,
     checksum: u32,
 }
 
-impl FirstLine {
-    /// Returns `None` if no line ends in these bytes.
-    fn of(start: &[u8]) -> Option<Self> {
-        let bytes = start.iter().position(|byte| *byte == b'\n')? + 1;
+impl FirstLines {
+    /// Returns `None` if fewer than `count` lines end in these bytes.
+    fn of(start: &[u8], count: usize) -> Option<Self> {
+        let mut ends = (0..start.len()).filter(|at| start[*at] == b'\n');
+        let bytes = ends.nth(count - 1)? + 1;
         Some(Self { bytes, checksum: crc32c::crc32c(&start[..bytes]) })
     }
 }
@@ -104,8 +108,10 @@ impl Known {
         if let Some(head) = start.get(..*head_bytes) {
             return Some(digest(head) == *sha256);
         }
-        let is_same_line = self.first_line? == FirstLine::of(start)?;
-        if is_same_line { None } else { Some(false) }
+        let differs = |known: Option<FirstLines>, count| {
+            known.zip(FirstLines::of(start, count)).is_some_and(|(known, found)| known != found)
+        };
+        if differs(self.first_line, 1) || differs(self.first_two_lines, 2) { Some(false) } else { None }
     }
 
     /// Whether `entry`, which begins with `start`, may be a short copy. In doubt, the same inode means that the
@@ -149,7 +155,8 @@ impl Known {
         let start = entry.start()?;
         let head = &start[..start.len().min(fingerprint.length as usize)];
         self.head = (head.len(), digest(head));
-        self.first_line = FirstLine::of(head);
+        self.first_line = FirstLines::of(head, 1);
+        self.first_two_lines = FirstLines::of(head, 2);
         if self.fingerprint.is_none() && entry.version.size == self.size && !self.is_invalid {
             // The position comes from the first release, which stored no fingerprint. The file's size hasn't
             // changed since, so that release read all of it. For an archive, the size is the only evidence of

@@ -487,6 +487,14 @@ impl Matcher<'_> {
             let known = &self.all.files[*at];
             known.name == entry.name && self.entry_of[*at].is_none() && is_inherited(known)
         });
+        // Otherwise this server has rotated it too, and a doubt isn't enough.
+        let begins_alike = |known: &Known| {
+            if lacks_namesake {
+                known.may_begin_with(start, entry)
+            } else {
+                known.has_head(start) == Some(true)
+            }
+        };
         let is_it = |(known, found): (&Known, &Option<usize>)| {
             found.is_none()
                 && (is_inherited(known) || known.is_gone && lacks_namesake)
@@ -495,7 +503,7 @@ impl Matcher<'_> {
                 && known.name != entry.name
                 && length <= known.length()
                 && is_related(entry, known)
-                && known.may_begin_with(start, entry)
+                && begins_alike(known)
         };
         Ok(self.all.files.iter().zip(&self.entry_of).position(is_it))
     }
@@ -604,7 +612,8 @@ impl Matcher<'_> {
                     is_inherited && is_live && !known.is_replaced || self.awaited.contains(&known.number);
                 known.is_gone = !self.rules.waits || has_settled && !is_awaited;
                 known.is_replaced |= known.is_gone && !is_inherited && listed.contains(&known.name);
-                known.is_elsewhere = known.is_gone && is_inherited;
+                known.is_elsewhere =
+                    known.is_gone && is_inherited && self.rules.selector.single_file().is_none();
                 self.result.has_changed |= known.is_gone;
             }
         }
