@@ -77,6 +77,8 @@ struct Open {
     /// Whether another server has earlier outputs that this one should have, and when that was checked.
     lacks_outputs: bool,
     compared: Option<Instant>,
+    /// Whether another server has the outputs of a divergence that was accepted since, and when that was checked.
+    is_outdated: bool,
     checked_acceptance: Option<Instant>,
     backfill: Option<Backfill>,
     /// How many notes of the outputs the log has.
@@ -89,7 +91,7 @@ struct Open {
 impl Open {
     /// Returns why these outputs aren't fit for a leader.
     fn problem(&self) -> Option<String> {
-        if self.backfill.is_some() || self.lacks_outputs {
+        if self.backfill.is_some() || self.lacks_outputs || self.is_outdated {
             return Some("it lacks outputs that another server has".to_owned());
         }
         let missing = self.missing.map(|first| format!("it lacks the output {first}, which a stage needs"));
@@ -323,12 +325,14 @@ impl Keeper {
             _ if open.has_wrong_outputs => return Ok(Some("it was written by a replica that diverged")),
             _ => {}
         }
-        if !leads && open.checked_acceptance.is_none_or(|it| it.elapsed() >= DONOR_INTERVAL) {
+        if open.checked_acceptance.is_none_or(|it| it.elapsed() >= DONOR_INTERVAL) {
             open.checked_acceptance = Some(Instant::now());
-            let is_outdated = acceptance::is_outdated(journal.directory(), outputs.directory())?;
-            if is_outdated && cluster.has_other_outputs(&self.host.name) {
-                return Ok(Some("another replica's divergence was accepted"));
-            }
+            open.is_outdated = acceptance::is_outdated(journal.directory(), outputs.directory())?
+                && cluster.has_other_outputs(&self.host.name);
+        }
+        // A leader hands over first.
+        if open.is_outdated && !leads {
+            return Ok(Some("another replica's divergence was accepted"));
         }
         Ok((open.lacks_outputs && !leads).then_some("another server has earlier outputs"))
     }

@@ -131,7 +131,16 @@ impl Cluster {
             entries.filter(|it| it.file_name().to_string_lossy().contains(".aside-")).collect();
         for entry in aside {
             let name = entry.file_name().to_string_lossy().into_owned();
-            let has_alert = async || self.get(server, "/api/v1/alerts").await.text().contains(&name);
+            // The leader may have a directory of the same name.
+            let is_own = |text: &str| text.contains(&name) && !text.starts_with("On the leader");
+            let has_alert = async || {
+                let alerts = self.get(server, "/api/v1/alerts").await.json();
+                alerts
+                    .as_array()
+                    .into_iter()
+                    .flatten()
+                    .any(|alert| alert["text"].as_str().is_some_and(is_own))
+            };
             self.await_that(async || check!(has_alert().await, Stuck, "no alert of {server} names {name}"))
                 .await;
             self.tell(&format!("  the operator removes {name} from {server}"));
