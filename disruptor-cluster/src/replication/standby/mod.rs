@@ -408,6 +408,8 @@ impl Standby<'_> {
         // After a former leader restarts, the log still names it as the leader. Don't report that while this
         // node is a standby.
         let leader = checkpoint.leader.as_ref().filter(|leader| leader.node != self.node.own_name());
+        // It also goes on naming a leader that is gone, until another one is elected.
+        let leader = leader.filter(|_| !self.is_leader_gone());
         let has_leader = leader.is_some() && self.exited_leader().is_none();
         self.node.publish_status(is_served && has_leader && problem.is_none(), |status| {
             (status.leader, status.url) = leader.map(|it| (it.node.clone(), it.url.clone())).unzip();

@@ -116,6 +116,11 @@ impl Standby<'_> {
         not_before.max(if is_at_once { heard } else { heard + self.node.lease() })
     }
 
+    /// Whether an election has failed since the last heartbeat, or that was long ago.
+    pub(super) fn is_leader_gone(&self) -> bool {
+        self.takeover.is_blocked || self.takeover.heard.elapsed() >= self.node.lease() * PATIENT_LEASES
+    }
+
     /// Stands for election, if this node is eligible. Returns whether it won.
     pub(super) async fn take_over(&mut self) -> Result<bool, Error> {
         let is_forced = self.node.resolves();

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use crate::cluster::finding::check;
+use crate::cluster::finding::{Checked, check};
 use crate::cluster::http::API;
 use crate::cluster::model::Kind;
 use crate::cluster::server::{Build, Ran, Server, excerpt};
@@ -266,6 +266,7 @@ impl Cluster {
         }
         sleep(ALERT_TIME).await;
         for pipeline in ends.keys().filter(|_| resolves) {
+            self.note(self.check_names_no_leader(chosen, pipeline).await);
             // It refuses for a pipeline that has a leader, which then loses nothing.
             self.command(chosen, &format!("cluster resolve {pipeline}")).await;
         }
@@ -296,9 +297,23 @@ impl Cluster {
         }
     }
 
+    async fn check_names_no_leader(&self, server: &Server, pipeline: &str) -> Checked {
+        let replica = self.replica(server, pipeline).await;
+        let lacks_majority =
+            replica["problem"].as_str().is_some_and(|it| it.contains("too few replicas respond"));
+        let names_another = replica["role"] == "standby" && replica["leader"].is_string();
+        check!(
+            !lacks_majority || !names_another,
+            FalseHealth,
+            "{server} names a leader that is lost: {replica}"
+        )
+    }
+
     /// Runs no command for a pipeline that has a leader.
     async fn run_resolve(&self, server: &Server, pipeline: &str) -> Ran {
-        if self.replica(server, pipeline).await["leader"].is_string() {
+        // A standby that has just found NATS again still names its last leader, so only its health tells.
+        let leads = self.replica(server, pipeline).await["role"] == "leader";
+        if leads || self.get(server, &format!("{API}/{pipeline}/health")).await.is_ok() {
             return Ran { exit: Exit::Code(0), output: String::new() };
         }
         self.command(server, &format!("cluster resolve {pipeline}")).await
