@@ -71,7 +71,8 @@ impl Node {
 
     /// Returns the peers that leave, or may. An earlier release refuses the request, as a node that stays does.
     async fn find_leaving(&self) -> BTreeSet<DiskId> {
-        let ask = async |peer: Arc<Peer>| {
+        // An async closure here crashes rustc 1.95 in incremental builds.
+        let ask = |peer: Arc<Peer>| async move {
             let reply = timeout(LEADER_TIMEOUT, peer.link.call(&Request::IsLeaving).raw()).await;
             let stays = matches!(reply, Ok(Ok(reply)) if decode_reply(&reply).is_err());
             (!stays).then_some(peer.member.disk)
