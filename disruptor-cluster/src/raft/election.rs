@@ -26,8 +26,8 @@ const COMMIT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long an election gets before the next one interrupts it.
 const ELECTION_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(3));
 
-/// An election also gets the time for this many writes on the slowest disk: one that is running, the candidate's
-/// vote, a voter's, and the victory.
+/// An election also gets the time for this many writes on the slowest disk, each with a round trip: one that is
+/// running, the candidate's vote, a voter's, and the victory.
 const WRITES_PER_ELECTION: u32 = 4;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -111,10 +111,12 @@ impl Replica {
     async fn search(self: &Arc<Self>) {
         let mut backoff = Backoff::new(SEARCH_DELAY, MAX_SEARCH_DELAY.max(self.node.idle_interval()));
         let (mut elections, mut since, mut is_first) = (ELECTION_BACKOFF, Instant::now(), true);
+        let mut stood_at = None::<Instant>;
+        let mut round_trip = Duration::ZERO;
         let mut peers = self.node.peers.connected.subscribe();
         loop {
             peers.mark_unchanged();
-            let vote = self.vote();
+            let (vote, asked_at) = (self.vote(), Instant::now());
             let others = self.survey(std::mem::take(&mut is_first)).await;
             let (own, members) = (self.standing(), self.members());
             if own.is_leader {
@@ -123,13 +125,20 @@ impl Replica {
             if own.vote != vote {
                 continue;
             }
+            // Unless a node was silent, the survey shows how long messages queue on busy nodes.
+            let survey_time = asked_at.elapsed();
+            if survey_time < self.node.settings.lease {
+                round_trip = survey_time.max(round_trip / 2);
+            }
             let slowest = others.iter().map(|it| it.write_time).fold(own.write_time, Duration::max);
-            let writes = WRITES_PER_ELECTION * slowest;
+            let writes = WRITES_PER_ELECTION * (slowest + round_trip);
             let returning = self.returning().filter(|leader| leader.term >= vote.term);
             let returns = returning.is_some_and(|leader| leader.disk == own.member.disk);
             let is_overdue = returns || since.elapsed() >= self.node.settings.lease + writes;
             let mut step = decide(&self.key, (&own, &members), &others, self.node.cluster_id(), is_overdue);
-            if step == Step::Stand && returning.is_some() && !returns {
+            // The nodes may have turned out slower than they seemed when this replica stood.
+            let is_electing = stood_at.is_some_and(|at| at.elapsed() < writes);
+            if step == Step::Stand && (is_electing || returning.is_some() && !returns) {
                 step = Step::Wait;
             }
             tracing::debug!(node = own.member.name, group = self.key.name, ?step, "no leader is known");
@@ -167,6 +176,7 @@ impl Replica {
                     term = vote.term + 1,
                     "standing"
                 );
+                stood_at = Some(Instant::now());
                 let _ = timeout(elections.next_delay() + writes, self.wait_until(has_leader)).await;
                 continue;
             }

@@ -61,7 +61,7 @@ pub(super) struct State {
     /// When the running write began.
     pub(super) writing_since: Option<Instant>,
     /// How long the last write took, with its wait for a thread.
-    pub(super) write_time: Duration,
+    write_time: Option<Duration>,
     /// For each write with entries that no checkpoint covers: its first record, and its highest index.
     writes: VecDeque<(Sequence, u64)>,
     /// The end of the [`Wal`].
@@ -73,6 +73,12 @@ pub(super) struct State {
 impl State {
     pub(super) fn last(&self) -> Option<Id> {
         self.entries.back().map(|(entry, _)| entry.log_id.into()).or(self.purged)
+    }
+
+    /// Returns how long a write takes. The first one counts while it still runs, because after a start all groups
+    /// write at once.
+    pub(super) fn write_time(&self) -> Duration {
+        self.write_time.or_else(|| Some(self.writing_since?.elapsed())).unwrap_or_default()
     }
 
     /// Returns the place of the first entry that has at least this index.
@@ -238,7 +244,7 @@ impl Log {
             let written = may_write.and_then(|()| self.wal().write(&records, events_end.is_some()));
             state = self.state();
             let now = Instant::now();
-            state.write_time = state.writing_since.replace(now).map_or(Duration::ZERO, |since| now - since);
+            state.write_time = state.writing_since.replace(now).map(|since| now - since);
             match written {
                 Ok(end) => state.end = end,
                 Err(_) => state.is_closed = true,

@@ -164,7 +164,7 @@ impl Replica {
             let log = self.machine.log.state();
             let salvaged = self.salvaged.filter(|_| log.history.is_none());
             let last = log.last().or(salvaged.map(|it| it.last));
-            (last, log.events_end().or(salvaged.map(|it| it.next)), log.write_time.min(MAX_WRITE_TIME))
+            (last, log.events_end().or(salvaged.map(|it| it.next)), log.write_time().min(MAX_WRITE_TIME))
         };
         let (committed, has_applied) =
             (self.machine.stream.committed(), self.machine.state().applied.last.is_some());
