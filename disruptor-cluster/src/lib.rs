@@ -64,6 +64,7 @@ mod api;
 mod blocking;
 mod cluster;
 mod declarations;
+mod echo;
 mod error;
 mod list;
 mod listing;

@@ -13,6 +13,7 @@ use tokio::runtime::{Handle, Runtime};
 use tokio::sync::watch;
 
 use crate::blocking::outside_runtime;
+use crate::echo::Echo;
 use crate::listing::List;
 use crate::lock::lock;
 use crate::presence::Presence;
@@ -39,6 +40,7 @@ pub(crate) struct Nats {
     disconnects: Disconnects,
     link: Arc<Mutex<Link>>,
     pub(crate) presence: Presence,
+    pub(crate) echo: Echo,
     /// The list of pipelines as it was last read.
     pub(crate) last_list: Mutex<Option<List>>,
     /// Dropped last, because the connection uses it.
@@ -107,8 +109,19 @@ impl Nats {
         }
         runtime.spawn(diagnose(client.clone(), login, servers, Arc::clone(&link)));
         let (disconnects, last_list) = (Disconnects(watched), Mutex::default());
+        let echo = Echo::start(&client, runtime.handle());
         let (presence, runtime) = (Presence::start(&client, runtime.handle(), &settings), Some(runtime));
-        Ok(Arc::new(Self { settings, client, context, disconnects, link, presence, last_list, runtime }))
+        Ok(Arc::new(Self {
+            settings,
+            client,
+            context,
+            disconnects,
+            link,
+            presence,
+            echo,
+            last_list,
+            runtime,
+        }))
     }
 
     pub(crate) fn wait_for_connection(&self, action: &'static str) -> Result<(), Error> {

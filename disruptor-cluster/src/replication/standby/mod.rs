@@ -26,6 +26,9 @@ use takeover::Takeover;
 /// How often the checkpoint is stored.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 
+/// A standby whose messages are later than this, and than the lease, doesn't know its lag.
+const MAX_MESSAGE_DELAY: Duration = Duration::from_secs(1);
+
 /// A standby's state.
 struct Standby<'a> {
     node: &'a mut Node,
@@ -402,6 +405,10 @@ impl Standby<'_> {
             time.elapsed() <= self.node.lease()
                 && term.is_none_or(|it| it.is_serving && it.term == checkpoint.term_id())
         });
+        let is_late = is_served && self.node.cluster.echo.delay() > MAX_MESSAGE_DELAY.max(self.node.lease());
+        let late = "messages from NATS arrive late, so this replica may be further behind than its lag says; check \
+                    this server's link to NATS";
+        let problem = problem.or_else(|| is_late.then(|| late.to_owned()));
         if let Some((time, _)) = self.beat.filter(|_| is_served) {
             self.node.status_publisher.details.send_modify(|it| it.leader_heard_at = Some(time.into_std()));
         }

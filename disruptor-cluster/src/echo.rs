@@ -1,0 +1,60 @@
+//! Measures how late the messages from NATS reach this node.
+//!
+//! On a slow link, heartbeats wait in the same queue as the records. They still arrive steadily, and a standby has all
+//! that they announce, so it can't tell from them that it falls behind. A message to itself waits in that queue, too.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use async_nats::Client;
+use async_nats::connection::State;
+use bytes::{Buf, Bytes};
+use futures_util::StreamExt;
+use tokio::runtime::Handle;
+use tokio::time::{Instant, MissedTickBehavior};
+
+use crate::lock::lock;
+
+const ECHO_INTERVAL: Duration = Duration::from_millis(200);
+
+#[derive(Debug)]
+pub(crate) struct Echo {
+    /// When the last message that has returned was sent.
+    sent_at: Arc<Mutex<Instant>>,
+}
+
+impl Echo {
+    pub(crate) fn start(client: &Client, runtime: &Handle) -> Self {
+        let sent_at = Arc::new(Mutex::new(Instant::now()));
+        runtime.spawn(exchange(client.clone(), Arc::clone(&sent_at)));
+        Self { sent_at }
+    }
+
+    /// Returns an upper bound for the age of the messages that haven't arrived yet.
+    pub(crate) fn delay(&self) -> Duration {
+        lock(&self.sent_at).elapsed()
+    }
+}
+
+async fn exchange(client: Client, sent_at: Arc<Mutex<Instant>>) -> Option<()> {
+    let start = Instant::now();
+    let inbox = client.new_inbox();
+    let mut echoes = client.subscribe(inbox.clone()).await.ok()?;
+    let mut ticks = tokio::time::interval(ECHO_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        tokio::select! {
+            biased;
+            echo = echoes.next() => {
+                if let Ok(micros) = echo?.payload.try_get_u64() {
+                    *lock(&sent_at) = start + Duration::from_micros(micros);
+                }
+            }
+            // While disconnected, the client would queue the messages.
+            _ = ticks.tick() => if client.connection_state() == State::Connected {
+                let micros = start.elapsed().as_micros() as u64;
+                client.publish(inbox.clone(), Bytes::copy_from_slice(&micros.to_be_bytes())).await.ok()?;
+            },
+        }
+    }
+}
