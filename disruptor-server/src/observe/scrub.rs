@@ -263,6 +263,9 @@ impl Observer {
         if retried.is_none_or(|at| at.elapsed() >= POLL_INTERVAL) {
             *retried = Some(Instant::now());
             self.pipelines.retry_after_disk_errors();
+            for hosted in self.pipelines.list() {
+                hosted.pipeline.retry_failed_starts();
+            }
         }
     }
 

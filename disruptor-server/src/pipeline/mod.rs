@@ -450,8 +450,28 @@ impl Pipeline {
         let _switch = lock(&self.switch);
         self.link.iter().for_each(Link::lead);
         self.inputs.start(&self.stream);
-        if self.runs_stages() && !self.is_stop_saved() {
-            self.stages.start(&self.stream);
+        if !self.runs_stages() {
+            return;
+        }
+        match self.read_stop_note() {
+            Ok(true) => {}
+            Ok(false) => self.stages.start(&self.stream),
+            Err(error) => self.stages.fail_start(&self.stream, &system::explain(&error)),
+        }
+    }
+
+    /// Starts the stages whose start has failed, as on a full disk. A stage that runs retries by itself.
+    pub(crate) fn retry_failed_starts(&self) {
+        if !self.stages.await_retry() {
+            return;
+        }
+        // An operator's command may hold the lock for long, and the next round comes soon.
+        let Ok(_switch) = self.switch.try_lock() else { return };
+        match self.read_stop_note() {
+            Ok(true) => drop(self.stages.stop(Duration::ZERO)),
+            Ok(false) => self.stages.retry_starts(&self.stream),
+            // The stages' status names this error already.
+            Err(_) => {}
         }
     }
 
@@ -481,10 +501,18 @@ impl Pipeline {
         saved.map(|()| busy)
     }
 
-    /// If the note is unreadable, the stages are treated as stopped. This raises an alert, and starting the
-    /// stages overwrites the note.
     fn is_stop_saved(&self) -> bool {
-        self.stream.note(STAGES_NOTE).map_or(true, |note| note.as_deref() == Some(STOPPED))
+        self.read_stop_note().unwrap_or(true)
+    }
+
+    /// Returns whether an operator has stopped the stages. A damaged note counts as a stop. This raises an alert,
+    /// and starting the stages overwrites the note.
+    fn read_stop_note(&self) -> Result<bool, Error> {
+        match self.stream.note(STAGES_NOTE) {
+            Ok(note) => Ok(note.as_deref() == Some(STOPPED)),
+            Err(Error::Damaged { .. }) => Ok(true),
+            Err(error) => Err(error),
+        }
     }
 
     /// Stops the inputs permanently, before the stream is closed or another server takes it over. A service

@@ -54,13 +54,25 @@ struct Running {
     progress: Arc<Progress>,
     /// Whether the stage's supervisor exists. It has no thread while the pipeline is idle.
     is_alive: bool,
+    has_failed_to_start: bool,
 }
 
 impl Running {
     fn stopped(name: &str, stopper: Option<Stopper>) -> Self {
         let progress = Arc::new(Progress::new(name));
         progress.set_state(AgentState::Stopped);
-        Self { stopper, progress, is_alive: false }
+        Self { stopper, progress, is_alive: false, has_failed_to_start: false }
+    }
+
+    fn failed(name: &str, stream: &Stream, reason: String) -> Self {
+        let stopped = Self::stopped(name, Some(stream.consumer(Start::Live).stopper()));
+        stopped.progress.set_error(reason);
+        Self { has_failed_to_start: true, ..stopped }
+    }
+
+    /// Whether the last start has failed, and the stage wasn't told to stop since.
+    fn awaits_retry(&self) -> bool {
+        self.has_failed_to_start && self.stopper.as_ref().is_some_and(|stopper| !stopper.is_stopped())
     }
 }
 
@@ -72,12 +84,20 @@ impl Stage {
             running.stopper.iter().for_each(Stopper::resume);
             return;
         }
-        *running = self.spawn(stream).unwrap_or_else(|error| {
-            // The stage's status reports the failure, and the other stages keep running.
-            let failed = Running::stopped(&self.name, Some(stream.consumer(Start::Live).stopper()));
-            failed.progress.set_error(system::explain(&error));
-            failed
-        });
+        *running = self.spawn_or_report(stream);
+    }
+
+    fn retry_start(&self, stream: &Stream) {
+        let mut running = lock(&self.running);
+        if running.awaits_retry() {
+            *running = self.spawn_or_report(stream);
+        }
+    }
+
+    fn spawn_or_report(&self, stream: &Stream) -> Running {
+        // The stage's status reports the failure, and the other stages keep running.
+        self.spawn(stream)
+            .unwrap_or_else(|error| Running::failed(&self.name, stream, system::explain(&error)))
     }
 
     fn spawn(&self, stream: &Stream) -> Result<Running, BoxError> {
@@ -105,7 +125,7 @@ impl Stage {
             Poll::Ready(())
         };
         Runner::start(&self.name, Arc::clone(&progress), stream.idle_policy().cloned(), Box::new(job))?;
-        Ok(Running { stopper: Some(stopper), progress, is_alive: true })
+        Ok(Running { stopper: Some(stopper), progress, is_alive: true, has_failed_to_start: false })
     }
 }
 
@@ -141,6 +161,24 @@ impl Stages {
 
     pub(super) fn start(&self, stream: &Stream) {
         self.stages.iter().for_each(|stage| stage.start(stream));
+    }
+
+    /// Records why the stages that aren't running can't start yet.
+    pub(super) fn fail_start(&self, stream: &Stream, reason: &str) {
+        for stage in &self.stages {
+            let mut running = lock(&stage.running);
+            if !running.is_alive {
+                *running = Running::failed(&stage.name, stream, reason.to_owned());
+            }
+        }
+    }
+
+    pub(super) fn await_retry(&self) -> bool {
+        self.stages.iter().any(|stage| lock(&stage.running).awaits_retry())
+    }
+
+    pub(super) fn retry_starts(&self, stream: &Stream) {
+        self.stages.iter().for_each(|stage| stage.retry_start(stream));
     }
 
     /// Stops all stages, and returns the names of the stages that are still busy after `limit`.
