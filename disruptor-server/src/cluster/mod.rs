@@ -113,6 +113,8 @@ struct State {
     wanted: Vec<Definition>,
     /// Restored pipelines that aren't replicated yet.
     restored: Vec<Definition>,
+    /// False while a read error may hide some of them.
+    knows_restored: bool,
     bootstrap: Bootstrap,
     /// The names and ids of logs that are to be removed.
     unused_logs: BTreeSet<(String, u64)>,
@@ -184,7 +186,12 @@ impl Cluster {
         let backend = backend.map_err(|error| failed(&error))?;
         // On Raft, the list itself waits for the other servers.
         let is_alone = settings.seeds.is_empty() || backend.is_raft();
-        let restored = unfinished_restores(pipelines.directory());
+        let restores = unfinished_restores(pipelines.directory());
+        let state = State {
+            restored: restores.definitions,
+            knows_restored: restores.is_complete,
+            ..State::default()
+        };
         let cluster = Arc::new(Self {
             node: backend.settings().node.clone(),
             url: url.to_owned(),
@@ -201,7 +208,7 @@ impl Cluster {
             own_alerts: OnceLock::new(),
             replicas: Mutex::default(),
             tombstones: Mutex::new(tombstones),
-            state: Mutex::new(State { restored, ..State::default() }),
+            state: Mutex::new(state),
         });
         cluster.pipelines.join(Arc::<Self>::downgrade(&cluster));
         cluster.pipelines.kinds().relay_through(Box::new(Arc::downgrade(&cluster)));

@@ -17,7 +17,7 @@ use super::host::Program;
 use super::requests::stored;
 use super::step::{Facts, Step};
 use super::{Cluster, INTERVAL, POLL_INTERVAL, Replica, describe};
-use crate::pipelines::Refusal;
+use crate::pipelines::{Refusal, unfinished_restores};
 use crate::util::{lock, log};
 
 /// The timeout for a pipeline's handover when its definition changes. It also limits the wait for the
@@ -428,6 +428,9 @@ impl Cluster {
                 replicated.consistency = definition.consistency;
                 drop(local);
                 self.change(&replicated, None, HANDOVER_TIMEOUT).map(drop)
+            } else if definition.service.is_some() {
+                // The service refuses calls until its log is converted, so this must be tried again.
+                Err(self.not_open(name))
             } else {
                 log(format_args!(
                     "pipeline `{name}` stays local: to replicate it, run `disruptor cluster replicate {name}`"
@@ -442,8 +445,24 @@ impl Cluster {
         result
     }
 
+    /// Repeats the search for unfinished restores, if a read error has disturbed it.
+    fn find_hidden_restores(&self) {
+        if lock(&self.state).knows_restored {
+            return;
+        }
+        let found = unfinished_restores(self.pipelines.directory());
+        let mut state = lock(&self.state);
+        state.knows_restored = found.is_complete;
+        for definition in found.definitions {
+            if state.restored.iter().all(|known| known.name != definition.name) {
+                state.restored.push(definition);
+            }
+        }
+    }
+
     /// Replicates the pipelines whose restore has failed or was interrupted.
     pub(super) fn finish_restores(&self) -> Result<(), Refusal> {
+        self.find_hidden_restores();
         let (restored, mut result) = (lock(&self.state).restored.clone(), Ok(()));
         for definition in restored {
             let name = &definition.name;

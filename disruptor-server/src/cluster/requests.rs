@@ -168,12 +168,7 @@ impl Cluster {
             return Err(taken());
         }
         self.ensure_unused(name, &slot)?;
-        let Some(local) = self.pipelines.get(name) else {
-            let Some(problems) = self.pipelines.failure(name) else {
-                return Err(Refusal::deleted_meanwhile());
-            };
-            return Err(Refusal::Later(Problem::new(format!("it isn't open: {}", describe(&problems)))));
-        };
+        let local = self.pipelines.get(name).ok_or_else(|| self.not_open(name))?;
         let (old, mut listing) = (local.pipeline.spec().clone(), self.new_listing(text));
         listing.has_events = local.pipeline.stream().committed() > 0;
         let give_up = |refusal| {
@@ -222,6 +217,14 @@ impl Cluster {
             let _ = local.pipeline.stream().remove_consumer(REPLICATE);
         }
         Err(give_up(refusal))
+    }
+
+    /// Returns why a local pipeline that isn't open can't be converted.
+    pub(super) fn not_open(&self, name: &str) -> Refusal {
+        match self.pipelines.failure(name) {
+            Some(problems) => Refusal::Later(Problem::new(format!("it isn't open: {}", describe(&problems)))),
+            None => Refusal::deleted_meanwhile(),
+        }
     }
 
     /// Turns the events of a closed local pipeline into the history of a replicated pipeline that isn't

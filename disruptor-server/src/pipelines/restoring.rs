@@ -1,6 +1,7 @@
 //! Adds pipelines that were restored from a backup.
 
 use std::fs;
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,12 +59,36 @@ impl Hosted {
 }
 
 /// Returns the definitions of the restored pipelines that were to be replicated, and may still be local.
-pub(crate) fn unfinished_restores(data: &Path) -> Vec<Definition> {
-    let read = |entry: fs::DirEntry| {
-        let text = files::read_sealed(&entry.path().join(WANTED_DEFINITION)).ok()?;
-        serde_json::from_slice::<Definition>(&text).ok().filter(|it| entry.file_name() == *it.name)
+pub(crate) fn unfinished_restores(data: &Path) -> UnfinishedRestores {
+    let mut found = UnfinishedRestores::default();
+    let Ok(entries) = fs::read_dir(data) else { return found };
+    found.is_complete = true;
+    for entry in entries {
+        match entry.and_then(|entry| read_wanted_definition(&entry)) {
+            Ok(definition) => found.definitions.extend(definition),
+            Err(_) => found.is_complete = false,
+        }
+    }
+    found
+}
+
+#[derive(Default)]
+pub(crate) struct UnfinishedRestores {
+    pub(crate) definitions: Vec<Definition>,
+    /// False if a read error may have hidden one.
+    pub(crate) is_complete: bool,
+}
+
+/// Returns an error only if another attempt may succeed.
+fn read_wanted_definition(entry: &fs::DirEntry) -> io::Result<Option<Definition>> {
+    use io::ErrorKind::{InvalidData, NotADirectory, NotFound, PermissionDenied};
+    let text = match files::read_sealed(&entry.path().join(WANTED_DEFINITION)) {
+        Err(error) if matches!(error.kind(), NotFound | NotADirectory | InvalidData | PermissionDenied) => {
+            return Ok(None);
+        }
+        read => read?,
     };
-    fs::read_dir(data).into_iter().flatten().flatten().filter_map(read).collect()
+    Ok(serde_json::from_slice::<Definition>(&text).ok().filter(|it| entry.file_name() == *it.name))
 }
 
 fn exists(name: &str) -> Refusal {
