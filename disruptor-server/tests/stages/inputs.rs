@@ -243,3 +243,27 @@ fn inputs_need_the_operators_permission() {
     assert_eq!(mistakes("{tcp: {bind: '127.0.0.1'}}"), ["/inputs/it/tcp/bind"]);
     assert_eq!(mistakes("{stdin: {}}"), ["/inputs/it/stdin"]);
 }
+
+#[test]
+fn file_input_continues_once_its_positions_can_be_read() {
+    within("a file input continues once its positions can be read", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let (logs, place) = (scratch.path().join("logs"), scratch.path().join("orders"));
+        fs::create_dir(&logs).expect("created");
+        let kinds = reading(&logs);
+        let log = logs.canonicalize().expect("there").join("orders.log");
+        append(&log, "1\n");
+        let text = format!("name: orders\ninputs: {{log: {{file: {{path: '{}'}}}}}}", log.display());
+        events(&create(&place, &text, &kinds), 1);
+
+        let (stored, aside) = (place.join("inputs/log.json"), scratch.path().join("aside"));
+        fs::rename(&stored, &aside).expect("moved");
+        append(&log, "2\n");
+        let pipeline = Pipeline::open(&place, &kinds).expect("opened");
+        let input = wait(&pipeline, "the input waits", |input| input.state == InputState::Waiting);
+        assert!(input.last_error.is_some_and(|error| error.contains("log.json")));
+
+        fs::rename(&aside, &stored).expect("moved");
+        assert_eq!(events(&pipeline, 2), ["1", "2"]);
+    });
+}

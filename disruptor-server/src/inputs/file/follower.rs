@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use disruptor_api::FileInput;
 use disruptor_decode::Decoder;
-use disruptor_engine::{ConsumeError, Consumer, Sequence, Start};
+use disruptor_engine::{ConsumeError, Start, Stream};
 
 use super::entry::{Entry, Role, Version, time};
 use super::known::{AllKnown, Known};
@@ -45,6 +45,7 @@ pub(super) struct Follower {
     selector: Selector,
     /// Under `disruptor run`, the input ends when it has read everything.
     is_local: bool,
+    is_replicated: bool,
     positions: Positions,
     feed: Feed,
     scanner: Scanner,
@@ -76,45 +77,70 @@ impl Follower {
     /// Returns the function that runs on the input's thread.
     pub(super) fn build(input: FileInput, context: &Context<'_>, feed: Feed) -> Box<dyn FnOnce() + Send> {
         let Context { name, directory, stream, is_replicated, sources } = *context;
-        let positions = Positions::new(directory, name, is_replicated.then_some(stream));
-        let stored = match positions.load() {
-            Ok(stored) => stored,
-            Err(error) => return Box::new(move || feed.progress.fail(error)),
-        };
-        let recovery =
-            stored.as_ref().map(|it| (stream.consumer(Start::At(it.sequence)), stream.committed()));
-        let mut known = stored.unwrap_or_else(AllKnown::new);
-        known.migrate();
-        if known.since == 0 {
-            known.since = time(SystemTime::now());
-        }
-        let inherited = known.files.iter().filter(|file| is_replicated && file.is_inheritable());
-        let follower = Self {
-            inherited: inherited.map(|file| file.number).collect(),
+        let mut follower = Self {
             id: format!("input/{name}"),
             selector: Selector::new(Path::new(&input.path), sources.clone()),
             is_local: sources.is_local,
-            is_first: recovery.is_none(),
-            unseen: known.files.iter().map(|known| known.number).collect(),
+            is_replicated,
+            positions: Positions::new(directory, name, is_replicated.then_some(stream)),
             scanner: Scanner::default(),
+            known: AllKnown::new(),
+            is_first: true,
+            unseen: Vec::new(),
+            inherited: Vec::new(),
             stored: Instant::now(),
             has_advanced: false,
             is_store_due: false,
             tails: BTreeMap::new(),
             blocked: BTreeMap::new(),
             input,
-            positions,
             feed,
-            known,
         };
-        Box::new(move || follower.run(recovery))
+        // A new input begins now, and not when its thread first runs.
+        let loaded = follower.load();
+        let stream = stream.clone();
+        Box::new(move || {
+            if follower.start(loaded, stream) {
+                follower.run();
+            }
+        })
     }
 
-    fn run(mut self, recovery: Option<(Consumer, Sequence)>) {
-        let progress = Arc::clone(&self.feed.progress);
-        if let Some(Err(error)) = recovery.map(|(consumer, end)| self.recover(consumer, end)) {
-            return progress.fail(format!("cannot recover the read positions of the files: {error}"));
+    fn load(&mut self) -> Result<(), String> {
+        let stored = self.positions.load()?;
+        self.is_first = stored.is_none();
+        self.known = stored.unwrap_or_else(AllKnown::new);
+        self.known.migrate();
+        if self.known.since == 0 {
+            self.known.since = time(SystemTime::now());
         }
+        let inherited = self.known.files.iter().filter(|file| self.is_replicated && file.is_inheritable());
+        self.inherited = inherited.map(|file| file.number).collect();
+        self.unseen = self.known.files.iter().map(|file| file.number).collect();
+        Ok(())
+    }
+
+    /// Recovers the positions, and tries again until the disk works or an operator has restored them. Returns
+    /// false if the input must end.
+    fn start(&mut self, mut loaded: Result<(), String>, stream: Stream) -> bool {
+        let unrecovered = |error| format!("cannot recover the read positions of the files: {error}");
+        while let Err(reason) = loaded.and_then(|()| self.recover(&stream).map_err(unrecovered)) {
+            if self.is_local {
+                self.feed.progress.fail(reason);
+                return false;
+            }
+            self.feed.progress.wait(reason);
+            if self.feed.progress.sleep(RETRY_INTERVAL) {
+                return false;
+            }
+            loaded = self.load();
+        }
+        self.feed.progress.resume();
+        true
+    }
+
+    fn run(mut self) {
+        let progress = Arc::clone(&self.feed.progress);
         loop {
             let interval = match self.step() {
                 Ok(true) if self.is_local => break,
@@ -138,7 +164,12 @@ impl Follower {
     }
 
     /// Finds the events that were published after the positions were stored.
-    fn recover(&mut self, mut consumer: Consumer, end: Sequence) -> Result<(), ConsumeError> {
+    fn recover(&mut self, stream: &Stream) -> Result<(), ConsumeError> {
+        if self.is_first {
+            return Ok(());
+        }
+        let mut consumer = stream.consumer(Start::At(self.known.sequence));
+        let end = stream.committed();
         while consumer.next_sequence() < end {
             let event = match consumer.try_next() {
                 Ok(Some(event)) => event,
