@@ -305,11 +305,15 @@ impl Node {
 
     /// Returns the groups that exist once the list is recovered.
     async fn surviving_groups(&self, survivors: &Survivors) -> io::Result<BTreeSet<Key>> {
-        let mut groups: BTreeSet<_> = lock(&self.sites).keys().cloned().collect();
         let lists = self.open_replicas(&Key::REGISTRY, survivors).await?;
-        let Some(best) = best_survivor(&lists).filter(|_| !is_led(&lists)) else { return Ok(groups) };
+        let mut groups = BTreeSet::from_iter(self.undeleted_groups().await);
+        if lists.is_empty() || is_led(&lists) {
+            return Ok(groups);
+        }
+        let committed = lists.iter().map(|it| it.committed).max().unwrap_or(0);
         // A node whose list is behind has missed new pipelines, and still has deleted ones.
-        let is_behind = |name: &str| lists.iter().any(|it| it.member.name == name && it.end < best.end);
+        let is_behind =
+            |name: &str| lists.iter().any(|it| it.member.name == name && it.committed < committed);
         if is_behind(&self.settings.node) {
             groups = BTreeSet::from([Key::REGISTRY]);
         }

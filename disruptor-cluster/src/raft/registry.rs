@@ -174,6 +174,18 @@ impl Node {
         self.reach(|| Call::Publish(edit.clone()), read).await
     }
 
+    /// Returns the groups of this node, without those whose deletion it has committed. Without a leader of the list,
+    /// the node's program doesn't hear of such a deletion, so the replica stays open.
+    pub(super) async fn undeleted_groups(&self) -> Vec<Key> {
+        let registry = Arc::clone(&self.registry);
+        // A list that is closed or unreadable shows no further deletion.
+        drop(self.world.unblock(move || registry.fold(0)).await);
+        let mut groups: Vec<_> = lock(&self.sites).keys().cloned().collect();
+        let folded = lock(&self.registry.folded);
+        groups.retain(|key| !folded.list.tombstones.contains(&(key.name.clone(), key.id)));
+        groups
+    }
+
     /// Brings this node's list up to date.
     pub(super) async fn refresh_list(&self) -> io::Result<()> {
         self.reach(|| Call::ReadIndex, |_| ()).await

@@ -72,7 +72,7 @@ pub(super) async fn respond(
         }
         Ok(Request::IsLeaving) if *lock(&node.leaves) > 0 => Reply::Done,
         Ok(Request::IsLeaving) => refusal("it stays"),
-        Ok(Request::Groups) => Reply::Groups(lock(&node.sites).keys().cloned().collect()),
+        Ok(Request::Groups) => Reply::Groups(node.undeleted_groups().await),
         Ok(Request::Group(key, history, call)) => match (node.replica(&key), call) {
             (Err(error), _) => refusal(error),
             (Ok(replica), call) => match (replica.admit(history, &call), call) {
