@@ -14,7 +14,7 @@ use std::fs;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use disruptor_runtime::Sequence;
 
@@ -433,7 +433,10 @@ pub(crate) struct Consumers {
     pub(crate) fence: Arc<Fence>,
     memory: Account,
     pub(crate) findings: Arc<Findings>,
+    /// Never held while waiting for the disk, because the thread of a server's Raft groups reads it.
     by_name: RwLock<ByName>,
+    /// Held while a consumer is added, joined or removed.
+    changing: Mutex<()>,
     /// See [`Stream::rolled_back`](crate::Stream::rolled_back).
     pub(crate) rolled_back: Mutex<Vec<String>>,
 }
@@ -456,6 +459,7 @@ impl Consumers {
                 memory,
                 findings,
                 by_name: RwLock::default(),
+                changing: Mutex::default(),
                 rolled_back: Mutex::default(),
             },
             ByName::new(),
@@ -481,8 +485,8 @@ impl Consumers {
 
     /// Returns the consumer with this name, creating it if needed, and marks it as reading.
     pub(crate) fn join(&self, name: &str) -> Result<Arc<Named>, Error> {
-        let mut by_name = self.by_name.write().unwrap_or_else(PoisonError::into_inner);
-        let consumer = self.find_or_add(&mut by_name, name)?;
+        let changing = self.lock_changes();
+        let consumer = self.find_or_add(&changing, name)?;
         // Acquire: pairs with the Release when a consumer is dropped, so this thread sees its last position.
         if consumer.is_reading.swap(true, Ordering::Acquire) {
             return Err(Error::Taken { name: name.to_owned() });
@@ -492,15 +496,20 @@ impl Consumers {
 
     /// Returns the consumer with this name, creating it if needed.
     pub(crate) fn get_or_add(&self, name: &str) -> Result<Arc<Named>, Error> {
-        self.find_or_add(&mut self.by_name.write().unwrap_or_else(PoisonError::into_inner), name)
+        self.find_or_add(&self.lock_changes(), name)
     }
 
-    fn find_or_add(&self, by_name: &mut ByName, name: &str) -> Result<Arc<Named>, Error> {
+    fn lock_changes(&self) -> MutexGuard<'_, ()> {
+        self.changing.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn find_or_add(&self, _changing: &MutexGuard<'_, ()>, name: &str) -> Result<Arc<Named>, Error> {
         check_name(name)?;
-        if let Some(consumer) = by_name.get(name) {
-            return Ok(Arc::clone(consumer));
+        if let Some(consumer) = self.get(name) {
+            return Ok(consumer);
         }
         let consumer = Arc::new(self.fence.guard(|| Named::open(self, name, Vec::new()))?);
+        let mut by_name = self.by_name.write().unwrap_or_else(PoisonError::into_inner);
         by_name.insert(name.to_owned(), Arc::clone(&consumer));
         Ok(consumer)
     }
@@ -550,17 +559,17 @@ impl Consumers {
     }
 
     pub(crate) fn remove(&self, name: &str) -> Result<(), Error> {
-        let mut by_name = self.by_name.write().unwrap_or_else(PoisonError::into_inner);
-        let Some(consumer) = by_name.get(name) else { return Ok(()) };
+        let _changing = self.lock_changes();
+        let Some(consumer) = self.get(name) else { return Ok(()) };
         if consumer.is_read() {
             return Err(Error::Taken { name: name.to_owned() });
         }
         // A group's changes go last, because the group would lose acknowledgements without them.
         let changes = consumer.is_group().then(|| consumer.changes_name());
         for name in [name].into_iter().chain(changes.as_deref()) {
-            let Some(directory) = by_name.get(name).map(|it| &it.directory) else { continue };
-            self.fence.guard(|| remove_directory(directory))?;
-            by_name.remove(name);
+            let Some(removed) = self.get(name) else { continue };
+            self.fence.guard(|| remove_directory(&removed.directory))?;
+            self.by_name.write().unwrap_or_else(PoisonError::into_inner).remove(name);
         }
         Ok(())
     }

@@ -137,7 +137,7 @@ fn check_lag(view: &View, ends: &BTreeMap<String, u64>) -> Checked {
         ensure!(
             is_true,
             FalseLag,
-            "{} is {behind} events behind in {pipeline}, with the lag {lag}",
+            "{} is {behind} events behind in {pipeline}, and shows {replica}",
             view.server
         );
     }
