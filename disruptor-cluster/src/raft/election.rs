@@ -207,13 +207,16 @@ impl Replica {
         }
     }
 
-    /// Returns once the log has had entries for a while, and has heard of no commit. A leader announces each
-    /// commit only once, so a broken connection or a restart can lose the last one.
+    /// Returns once the log has had entries or has lacked events for a while, and has heard of no commit. A leader
+    /// announces each commit only once, so a broken connection or a restart can lose the last one.
     async fn miss_commit(&self) {
         let log = &self.machine.log;
         loop {
             let committed = log.state().committed;
-            if committed >= log.state().last() {
+            let own_end = self.machine.stream.committed();
+            let lacks_events =
+                matches!(*self.following.borrow(), Following::Leader { end, .. } if end > own_end);
+            if committed >= log.state().last() && !lacks_events {
                 log.activity()[3].notified().await;
                 continue;
             }

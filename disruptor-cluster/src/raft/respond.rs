@@ -237,6 +237,12 @@ impl Replica {
         Err(not_leader())
     }
 
+    /// Sends a heartbeat, because the follower may have missed or lost entries, or have a higher vote.
+    async fn greet(&self, follower: ReplicaId) -> io::Result<()> {
+        self.raft.trigger().reset_backoff([follower]).await.map_err(io::Error::other)?;
+        self.raft.trigger().heartbeat().await.map_err(io::Error::other)
+    }
+
     /// Counts the caller as a follower, until the view differs from the one that it knows.
     async fn hold_watch(&self, caller: &Member, report: Report, known: Option<View>) -> io::Result<Reply> {
         /// Also runs when the connection fails.
@@ -266,9 +272,7 @@ impl Replica {
         });
         let _leaving = Leaving(self, id, call);
         if known.is_none() {
-            // The follower may have missed entries, or have a higher vote.
-            self.raft.trigger().reset_backoff([id]).await.map_err(io::Error::other)?;
-            self.raft.trigger().heartbeat().await.map_err(io::Error::other)?;
+            self.greet(id).await?;
         }
         let (mut metrics, mut serving, mut watchers) =
             (self.raft.server_metrics(), self.is_serving.subscribe(), self.watchers.subscribe());
@@ -279,6 +283,10 @@ impl Replica {
             let is_serving = *serving.borrow_and_update() == Some(true);
             let is_reached = self.node.peers.get(caller.disk).is_ok();
             let view = View { is_serving, is_member: self.members().all.contains_key(&id), is_reached };
+            if is_reached && known.is_some_and(|known| !known.is_reached) {
+                // The first greeting found no connection.
+                self.greet(id).await?;
+            }
             if Some(view) != known {
                 return Ok(Reply::View(view, self.machine.stream.committed()));
             }
