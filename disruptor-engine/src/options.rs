@@ -73,6 +73,10 @@ impl Default for Options {
 }
 
 impl Options {
+    pub(crate) fn retention_age(&self) -> Option<Duration> {
+        if let Retention::Age(age) = self.retention { Some(age) } else { None }
+    }
+
     /// The default of [`leave_free`](Self::leave_free).
     pub const LEAVE_FREE_BYTES: u64 = 16 << 20;
 

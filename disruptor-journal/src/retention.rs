@@ -8,7 +8,8 @@ use disruptor_runtime::Sequence;
 use crate::storage::BLOCK;
 
 /// How much of a journal is kept. Retention removes whole segments, oldest first, but never the current
-/// segment. The file of a removed segment is recycled, unless it has another name or a reader.
+/// segment. The file of a removed segment is recycled, unless it has expired by age, or has another name or
+/// a reader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Retention {
     /// Everything.

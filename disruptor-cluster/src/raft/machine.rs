@@ -231,8 +231,9 @@ impl Shared {
         write_file(&self.file.0, &new)?;
         self.state().checkpointed = new.applied.last;
         *stored = new;
-        self.log.wal().release(range.0);
-        Ok(())
+        let mut wal = self.log.wal();
+        wal.release(range.0);
+        self.stream.retention_age().map_or(Ok(()), |age| wal.erase(range.0, age))
     }
 }
 

@@ -3,8 +3,9 @@
 //! Each event of the journal is one byte of flags, and a chunk of a [`Record`] in `postcard`.
 
 use std::io::{self, ErrorKind};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use disruptor_journal::tools::{Patch, Salvage};
 use disruptor_journal::{Check, Encoder, Error, Journal, Options, Reader, Retention, Sequence, Suspended};
@@ -26,6 +27,8 @@ const KEPT_BYTES: u64 = 32 << 20;
 /// thousands of idle pipelines fails, the others would otherwise run out of files.
 const MAX_OPEN_LOGS: usize = 64;
 
+const ERASURES_PER_RETENTION_AGE: u32 = 4;
+
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Record {
     /// Replaces the entry with the same index, and all later ones.
@@ -44,6 +47,9 @@ pub(super) struct Wal {
     /// Each open log of the node has a clone.
     open_logs: std::sync::Weak<()>,
     buffer: Vec<u8>,
+    directory: PathBuf,
+    options: Options,
+    erased_at: Option<Instant>,
 }
 
 enum Files {
@@ -113,7 +119,7 @@ impl Wal {
         if let Err(error) = &opened
             && error.damaged_file().is_some_and(|path| bridge_gap(directory, path, from).unwrap_or(false))
         {
-            opened = options.open_suspended(directory);
+            opened = options.clone().open_suspended(directory);
         }
         let mut journal = opened.map_err(failure)?;
         let next = journal.next_sequence();
@@ -140,7 +146,8 @@ impl Wal {
         }
         journal.unlock();
         let files = Some(Files::Suspended(Box::new(journal)));
-        Ok((Self { files, open_logs: Arc::downgrade(open_logs), buffer: Vec::new() }, next))
+        let (open_logs, directory) = (Arc::downgrade(open_logs), directory.to_owned());
+        Ok((Self { files, open_logs, buffer: Vec::new(), directory, options, erased_at: None }, next))
     }
 
     /// Appends records with one sync, and returns the log's new end.
@@ -183,6 +190,24 @@ impl Wal {
             Some(Files::Suspended(journal)) => journal.tail().keep_from(from),
             None => {}
         }
+    }
+
+    /// Removes the records before this one from the disk, and the spare files, unless that was done recently. A
+    /// quiet log would otherwise keep events long after their stream's retention by age has removed them.
+    pub(super) fn erase(&mut self, from: Sequence, retention_age: Duration) -> io::Result<()> {
+        if self.erased_at.is_some_and(|at| at.elapsed() < retention_age / ERASURES_PER_RETENTION_AGE) {
+            return Ok(());
+        }
+        self.suspend()?;
+        drop(self.files.take().ok_or_else(closed)?);
+        let options = self.options.clone().keep_from(from);
+        let erased = options.clone().retention(Retention::Age(Duration::ZERO)).open(&self.directory);
+        let erased = erased.and_then(|mut journal| journal.apply_retention().and_then(|()| journal.close()));
+        let mut journal = options.open_suspended(&self.directory).map_err(failure)?;
+        journal.unlock();
+        self.files = Some(Files::Suspended(Box::new(journal)));
+        self.erased_at = Some(Instant::now());
+        erased.map_err(failure)
     }
 
     /// Frees the log's thread, buffers and open files, until the next write.

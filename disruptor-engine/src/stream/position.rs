@@ -39,6 +39,12 @@ impl Stream {
         self.core().options.id_window
     }
 
+    /// Returns the age at which retention removes events, if it goes by age.
+    #[must_use]
+    pub fn retention_age(&self) -> Option<std::time::Duration> {
+        self.core().options.retention_age()
+    }
+
     /// Returns the maximum size of an event with its envelope, as set by
     /// [`Options::max_event`](crate::Options::max_event).
     #[must_use]

@@ -272,6 +272,12 @@ impl WriteAhead {
         log
     }
 
+    /// See [`Stream::retention_age`].
+    #[must_use]
+    pub fn retention_age(&self) -> Option<std::time::Duration> {
+        self.0.options.retention_age()
+    }
+
     fn unwritten(&self) -> &Unwritten {
         self.0.unwritten.as_ref().expect("open the stream with `Options::write_ahead`")
     }

@@ -69,6 +69,8 @@ impl Removal<'_> {
     /// Removes old snapshots and segments. Without `recycles`, it also removes all spare files. A failed
     /// removal only wastes space, and is retried by the next call.
     pub(crate) fn apply(&self, full: &mut Vec<SealedSegment>, factory: &SegmentFactory, recycles: bool) {
+        // A recycled file keeps its old events for an unknown time, but a retention by age promises their end.
+        let recycles = recycles && !matches!(self.options.retention, Retention::Age(_));
         let directory = &factory.directory;
         let Ok(listing) = Listing::of(directory) else { return };
         let kept = listing.snapshots.len().saturating_sub(self.options.snapshots_kept);
