@@ -180,6 +180,7 @@ fn texts_are_encoded_in_headers_and_ids_differ_between_recreated_pipelines() {
             assert_eq!(request.header("disruptor-kind"), Some("order.paid"));
             assert_eq!(request.header("disruptor-id"), Some("a/1"));
             assert_eq!(request.header("webhook-signature"), None);
+            assert_eq!(request.header("idempotency-key"), request.header("webhook-id"));
             ids.push(request.header("webhook-id").expect("an id").to_owned());
 
             publish(&pipeline, ["ü".repeat(1_500).as_str()]);

@@ -13,6 +13,8 @@ use crate::stages::deliveries::delivery_id;
 const FIRST: HeaderName = HeaderName::from_static("disruptor-sequence");
 const LAST: HeaderName = HeaderName::from_static("disruptor-last-sequence");
 
+const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+
 /// Lists the headers that didn't fit into [`MAX_TEXT_BYTES`].
 const OMITTED: HeaderName = HeaderName::from_static("disruptor-omitted");
 
@@ -72,10 +74,12 @@ impl EventHeaders {
 
     fn common((first, last): (Sequence, Sequence), identity: Sha256, media: Option<HeaderValue>) -> Self {
         let id = u128::from_be_bytes(*identity.finalize().first_chunk().expect("it has 32 bytes"));
+        let id: HeaderValue = format!("msg_{id:032x}").parse().expect("it is ASCII");
         let always = [
             (FIRST, first.into()),
             (LAST, last.into()),
-            (HeaderName::from_static(ID), format!("msg_{id:032x}").parse().expect("it is ASCII")),
+            (HeaderName::from_static(ID), id.clone()),
+            (IDEMPOTENCY_KEY, id),
         ];
         Self(media.map(|media| (CONTENT_TYPE, media)).into_iter().chain(always).collect())
     }
