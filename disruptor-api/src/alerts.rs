@@ -72,11 +72,11 @@ pub enum AlertKind {
     Disk,
     /// The server is close to the OS's limit of open files, threads or memory mappings.
     SystemLimit,
-    /// A stage has stopped at an event or a snapshot that it can't decode.
+    /// A stage has stopped at an event or a snapshot that it can't decode, or a service's channel has halted.
     Halted,
     /// A stage has been handling one event for a long time.
     Stuck,
-    /// A stage makes no progress, although events are waiting for it.
+    /// A stage or a service's channel makes no progress, although events are waiting for it.
     NoProgress,
     /// A stage's backlog is more than it handles in ten seconds.
     Backlog,

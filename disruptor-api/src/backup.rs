@@ -36,6 +36,9 @@ pub struct BackupSource {
     pub name: String,
     /// The pipelines to which this pipeline's stages or service publish.
     pub targets: Vec<String>,
+    /// Whether the pipeline is the log of a service that sends or receives messages.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_channels: bool,
 }
 
 /// The range of a pipeline's events, and the history to which these events belong.
@@ -65,6 +68,9 @@ pub struct Bounds {
     /// In the same bounds: when the definition was stored, in microseconds since 1970.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub defined_micros: Option<u64>,
+    /// In the same bounds: whether the service has logged something for a channel since `held_from`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub channels_moved: bool,
 }
 
 /// What a record contains.

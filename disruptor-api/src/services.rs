@@ -71,6 +71,9 @@ pub struct ServiceStatus {
     /// The progress of each stage with an effect.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub effects: Vec<ServiceEffect>,
+    /// The channels on which the service sends messages to other services.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub channels: Vec<ServiceChannel>,
     /// What has gone wrong without stopping the service.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<ServiceWarning>,
@@ -87,6 +90,30 @@ pub struct ServiceEffect {
     /// The sequence of the first log entry that the effect hasn't finished.
     pub next: i64,
     /// How long the effect has had work without making progress, in seconds. It is 0 on a standby.
+    pub stalled: f64,
+}
+
+/// A channel from a service to another one. Only the sender's leader knows of a problem.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ServiceChannel {
+    /// The receiver's name in the sender's declaration.
+    pub target: String,
+    /// `running`; `waiting` while the receiver takes no messages; or `halted`, until an operator resumes it.
+    #[cfg_attr(feature = "utoipa", schema(example = "running"))]
+    pub state: String,
+    /// The number of messages since the start of the sender's log.
+    pub sent: u64,
+    /// The number of messages that the receiver hasn't confirmed.
+    pub backlog: u64,
+    /// Whether the backlog keeps clients from calling the sender.
+    pub full: bool,
+    /// Why the messages don't flow.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub problem: Option<String>,
+    /// How long they haven't, in seconds.
     pub stalled: f64,
 }
 
@@ -196,6 +223,17 @@ pub struct AtSequence {
     /// The sequence that the service's failure names.
     #[cfg_attr(feature = "utoipa", schema(example = 41, minimum = 0))]
     pub sequence: i64,
+}
+
+/// Asks a service to resume a halted channel.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct ResumeChannel {
+    /// The channel's target.
+    #[cfg_attr(feature = "utoipa", schema(example = "wallet"))]
+    pub target: String,
 }
 
 /// Asks a service to switch to another version of its behaviour.

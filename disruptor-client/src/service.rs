@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use disruptor_api::{AtSequence, Reply, ServiceStatus, Ticket, Upgrade, build};
+use disruptor_api::{AtSequence, Reply, ResumeChannel, ServiceStatus, Ticket, Upgrade, build};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -180,6 +180,12 @@ impl Service {
     /// Switches all replicas of the service to a version of its behaviour, at the same sequence.
     pub fn upgrade(&self, version: u32) -> Result<ServiceStatus, Error> {
         self.operate("POST /api/v1/disruptor/{pipeline}/service/upgrade", &build!(Upgrade { version }))
+    }
+
+    /// Lets a halted channel of the service go on with the messages that its receiver hasn't applied.
+    pub fn resume_channel(&self, target: impl Into<String>) -> Result<ServiceStatus, Error> {
+        let body = build!(ResumeChannel { target: target.into() });
+        self.operate("POST /api/v1/disruptor/{pipeline}/service/resume-channel", &body)
     }
 
     fn operate(&self, route: &'static str, body: &impl Serialize) -> Result<ServiceStatus, Error> {

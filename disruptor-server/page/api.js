@@ -60,6 +60,7 @@
  * @property {{sequence: number, bytes: number, time: string, pause: number}} [snapshot]
  * @property {number[]} skips
  * @property {string[]} [queries]
+ * @property {{target: string, state: string, sent: number, backlog: number, problem?: string}[]} [channels]
  *
  * What a pipeline reads by itself.
  * @typedef {object} InputStatus

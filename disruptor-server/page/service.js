@@ -11,6 +11,7 @@ import { count, duration, moment } from "./figures.js";
 const summary = find("service-summary", HTMLElement);
 const progress = find("service-progress", HTMLProgressElement);
 const latest = find("service-latest", HTMLElement);
+const channels = find("service-channels", HTMLElement);
 const outputs = find("service-outputs", HTMLAnchorElement);
 const snapshot = find("service-snapshot", HTMLButtonElement);
 const form = find("call", HTMLFormElement);
@@ -64,6 +65,15 @@ export function updateService({ name: pipeline, service, outputs_of: owner }) {
   const pause = taken?.pause ? ` The stages paused for ${duration(taken.pause)}.` : "";
   const text = taken && `${count(taken.bytes)} bytes at sequence ${taken.sequence} (${moment(taken.time)}).`;
   setText(latest, `Latest snapshot: ${text ?? "none."}${pause}`);
+  const lines = (service.channels ?? []).map(({ target, state, sent, backlog, problem }) => {
+    const reason = problem ? `, because ${problem}` : "";
+    return `Channel to ${target}: ${state}${reason}. Sent: ${count(sent)}. Backlog: ${count(backlog)}.`;
+  });
+  channels.hidden = lines.length === 0;
+  if (channels.children.length !== lines.length) {
+    channels.replaceChildren(...lines.map(() => document.createElement("li")));
+  }
+  lines.forEach((line, index) => setText(/** @type {HTMLElement} */ (channels.children[index]), line));
 }
 
 /**

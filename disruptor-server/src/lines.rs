@@ -4,6 +4,7 @@ use std::time::SystemTime;
 
 use bytes::BytesMut;
 use disruptor_engine::{Attributes, Event, Sequence};
+use disruptor_service::__private::WriteJson;
 use serde_json::value::RawValue;
 
 use crate::content::{Data, content_type, has_attributes};
@@ -32,6 +33,9 @@ pub(crate) struct Writer {
     time_text: String,
     /// In an array, the sequence of the first event. A reader may serialize that event more than once.
     first: Option<Sequence>,
+    /// Present for the outputs of a service whose contract describes them, unless they are stored as JSON.
+    convert: Option<WriteJson>,
+    converted: Vec<u8>,
 }
 
 impl Writer {
@@ -42,7 +46,13 @@ impl Writer {
             time: SystemTime::UNIX_EPOCH,
             time_text: time_text(SystemTime::UNIX_EPOCH),
             first: None,
+            convert: None,
+            converted: Vec::new(),
         }
+    }
+
+    pub(crate) fn converting(self, convert: Option<WriteJson>) -> Self {
+        Self { convert, ..self }
     }
 
     pub(crate) fn frame(&self) -> Frame {
@@ -58,7 +68,15 @@ impl Writer {
             into.extend_from_slice(b",");
         }
         let begin = into.len();
-        let data = if event.is_json() { Data::Json(event.payload()) } else { Data::of_unmarked(event) };
+        self.converted.clear();
+        let data = match self.convert {
+            _ if event.is_json() => Data::Json(event.payload()),
+            None => Data::of_unmarked(event),
+            Some(convert) => match convert(event.payload(), &mut self.converted) {
+                Ok(()) => Data::Json(&self.converted),
+                Err(_) => Data::Binary(event.payload()),
+            },
+        };
         if self.is_bare {
             write_data(data, into);
         } else {

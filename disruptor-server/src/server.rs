@@ -176,6 +176,7 @@ impl Server {
         }
         let acceptor = tls::acceptor(config.server.tls.as_ref())?;
         let traces = builder.traces.as_deref().map(Traces::start).transpose()?.flatten();
+        kinds.services.all().for_each(|host| host.backend.expect_start());
         let pipelines = Pipelines::open(&builder.data, kinds)
             .map_err(|error| Error::Data { path: builder.data.clone(), error })?;
         let pipelines = Arc::new(pipelines);

@@ -56,6 +56,13 @@ impl<D: Declaration> Builder<D> {
         self
     }
 
+    /// Sets how many messages may wait in a [channel](crate::To) before the service takes no more calls of clients.
+    /// The default is 100,000. A channel that holds 64 MiB is full, too.
+    pub fn max_backlog(mut self, messages: usize) -> Self {
+        self.config.max_backlog = messages.max(1);
+        self
+    }
+
     /// Pins the service's threads. The first core is for the feeder, which decodes the log. If there is a
     /// further core for each declared thread, these threads get them. Otherwise the feeder runs all stages
     /// except effects itself. Cores in the declaration take precedence.

@@ -17,8 +17,8 @@ use crate::entry::Entry;
 use crate::error::CallError;
 use crate::failure::{Failure, FailureKind};
 use crate::gate::Gate;
-use crate::hashes::{self, Hashes, MAX_RECORD_ENTRIES};
-use crate::outputs::{Output, OutputWriter};
+use crate::hashes::{self, Hashes, MAX_RECORD_ENTRIES, Record};
+use crate::outputs::{Output, OutputWriter, Recipient};
 use crate::pending::{Answer, Outcome};
 use crate::ports::{Part, Ports};
 use crate::replies::Replies;
@@ -41,6 +41,9 @@ pub(crate) struct Setup<R> {
     pub(crate) accepted_below: Sequence,
     /// The maximum size of an entry of the log.
     pub(crate) max_entry_bytes: usize,
+    /// See [`Manifest::replays_from`](crate::manifest::Manifest::replays_from).
+    pub(crate) replays_from: Sequence,
+    pub(crate) max_backlog: usize,
 }
 
 /// Answers callers, writes outputs, and compares hashes.
@@ -59,8 +62,12 @@ pub struct Collector<D: Declaration> {
     /// The lowest sequence among the outputs in `inboxes`.
     next_output: Sequence,
     is_in_batch: bool,
+    /// True in a [side run](crate::side_run), which answers no calls and writes no outputs.
+    is_aside: bool,
     /// True if this batch has sent a message or changed a session.
     has_touched_sessions: bool,
+    /// True if this batch has sent a message to a service.
+    has_sent: bool,
     work: i64,
     buffer: EncodeBuffer,
 }
@@ -72,11 +79,13 @@ impl<D: Declaration> Collector<D> {
             answers: Vec::new(),
             answered: Vec::new(),
             first_wanted: Sequence::MAX,
-            hashes: Hashes::new(setup.first),
+            hashes: Hashes::new(setup.first, setup.replays_from),
             inboxes: vec![(Vec::new(), 0); ports.workers.len()],
             next_output: Sequence::MAX,
             is_in_batch: false,
+            is_aside: false,
             has_touched_sessions: false,
+            has_sent: false,
             work: 0,
             buffer: EncodeBuffer::new(),
             setup,
@@ -107,7 +116,12 @@ impl<D: Declaration> Collector<D> {
     fn begin_batch(&mut self) {
         self.is_in_batch = true;
         self.ports.receive();
-        self.setup.gate.take_callers(&mut self.callers, self.ports.due().call);
+        self.is_aside = !self.ports.is_live.get() && self.ports.side_run.begin_batch();
+        if self.is_aside {
+            self.setup.writer.retire();
+        } else {
+            self.setup.gate.take_callers(&mut self.callers, self.ports.due().call);
+        }
         self.callers.fail_lost();
         self.first_wanted = self.callers.next();
         self.next_output = Sequence::MAX;
@@ -199,13 +213,22 @@ impl<D: Declaration> Collector<D> {
                     self.next_output = self.next_output.min(output.sequence);
                     break;
                 }
-                hash = hashes::add(hash, &bytes[*offset..*offset + length]);
-                match output.session {
-                    None => self.setup.writer.add(output, time),
-                    Some(session) => {
+                if output.recipient != Recipient::Schedule {
+                    hash = hashes::add(hash, &bytes[*offset..*offset + length]);
+                }
+                match output.recipient {
+                    Recipient::Stream(key) => self.setup.writer.add(output, key, time),
+                    Recipient::Session(session) => {
                         lock(&self.ports.sessions).push(session, (sequence, time), output.payload);
                         self.has_touched_sessions = true;
                     }
+                    Recipient::Service(target) => {
+                        if self.ports.channels.send(target, time, output.payload, self.setup.max_backlog) {
+                            self.ports.signals.supervisor.wake();
+                        }
+                        self.has_sent = true;
+                    }
+                    Recipient::Schedule => self.hashes.push_schedule(sequence, output.payload),
                 }
                 *offset += length;
             }
@@ -223,12 +246,17 @@ impl<D: Declaration> Collector<D> {
             self.finish_entry(header, 0);
             self.work += i64::from(header.has(Header::TICK));
         }
+        if header.has(Header::DELIVERY) {
+            self.ports.channels.apply_delivery();
+            // A full channel may now have room.
+            self.ports.signals.supervisor.wake();
+        }
         if header.has(Header::FROM_CONNECTION) {
             self.store_for_client(header, None);
         }
         if header.has(Header::HASHES) {
-            let record = lock(&self.ports.hash_records).pop_front().unwrap_or_default();
-            let verified = self.hashes.verify(&record);
+            let (bytes, scheduled) = lock(&self.ports.hash_records).pop_front().unwrap_or_default();
+            let verified = self.hashes.verify(header.sequence, Record { bytes: &bytes, scheduled });
             // These entries have now been checked against the leader's hashes. Those hashes are
             // authoritative, so ignore any mismatch with this replica's own stored outputs.
             let mismatches = self.setup.writer.forget_mismatches_before(self.hashes.first());
@@ -246,13 +274,26 @@ impl<D: Declaration> Collector<D> {
         }
         if header.has(Header::SNAPSHOT) {
             self.flush_outputs()?;
+            if header.has(Header::ENTRY) && self.ports.is_live.get() {
+                // A replica that starts from the snapshot can fully check only the records that begin after it.
+                self.ports.wants_hashes.set(true);
+                self.record_hashes();
+            }
+            let outboxes = lock(&self.ports.channels.outboxes).clone();
             let Setup { replies, clients, writer, .. } = &mut self.setup;
             clients.forget(header.time);
             let clients = clients.clone();
             let clients = Box::new(move || Ok(clients.encode()));
             let (replies, produced, receipt) = (replies.clone(), writer.produced, writer.receipt.clone());
             let sessions = Box::new(lock(&self.ports.sessions).clone());
-            self.ports.contribute(Part::Collector { replies, clients, sessions, produced, receipt });
+            self.ports.contribute(Part::Collector {
+                replies,
+                clients,
+                sessions,
+                outboxes,
+                produced,
+                receipt,
+            });
         }
         Ok(())
     }
@@ -279,7 +320,15 @@ impl<D: Declaration> Collector<D> {
         ports.work.set(self.work);
         ports.outputs.set(self.setup.writer.produced.count as i64);
         ports.version.set(last.version.into());
-        self.setup.gate.set_processed(next);
+        if !self.is_aside {
+            self.setup.gate.set_processed(next);
+        }
+        if !ports.is_live.get() {
+            ports.side_run.end_batch(next);
+        }
+        if self.is_aside {
+            self.setup.gate.changed.notify(usize::MAX);
+        }
         if next >= ports.wake_at_sequence.get() || self.work >= ports.wake_at_work.get() {
             ports.signals.supervisor.wake();
         }
@@ -287,6 +336,9 @@ impl<D: Declaration> Collector<D> {
         self.answer();
         if std::mem::take(&mut self.has_touched_sessions) {
             self.release_messages(next);
+        }
+        if std::mem::take(&mut self.has_sent) {
+            self.ports.channels.changed.notify(usize::MAX);
         }
         Ok(())
     }

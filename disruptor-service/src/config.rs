@@ -49,6 +49,7 @@ pub(crate) struct Config {
     pub(crate) snapshot_calls: u64,
     pub(crate) snapshot_interval: Duration,
     pub(crate) timeout: Duration,
+    pub(crate) max_backlog: usize,
     pub(crate) placement: Placement,
     /// `None` if clients get no sessions.
     pub(crate) grace: Option<Duration>,
@@ -90,6 +91,7 @@ impl Default for Config {
             snapshot_calls: 10_000_000,
             snapshot_interval: Duration::from_secs(300),
             timeout: Duration::from_secs(30),
+            max_backlog: 100_000,
             placement: Placement::default(),
             grace: None,
             session_handlers: Vec::new(),

@@ -15,11 +15,11 @@ use crate::follow_up::within_limit;
 use crate::identity::{Caller, Identities, Identity};
 use crate::limits::Limits;
 use crate::manifest::Stage;
-use crate::outputs::Output;
+use crate::outputs::{Output, Recipient};
 use crate::session::Session;
 use crate::slot::Header;
 use crate::sync::{duration_nanos, nanos, time};
-use crate::timers::Timers;
+use crate::timers::{NEVER, Timers};
 
 /// The maximum length of an output's key. The stream's envelope sets this limit.
 const MAX_KEY_BYTES: usize = u16::MAX as usize;
@@ -129,7 +129,7 @@ impl Context {
     }
 
     /// Returns true if a client has made the call, with or without an identity. Use this to refuse clients the
-    /// inputs that only your scheduled calls and follow-up calls may have.
+    /// inputs that only your scheduled calls, follow-up calls and other services may have.
     #[must_use]
     pub fn is_from_client(&self) -> bool {
         self.header.has(Header::FROM_CLIENT) && self.firing.is_none()
@@ -156,14 +156,30 @@ impl Context {
         self.message.clear();
         let error = match serde_json::to_writer(&mut self.message, message) {
             Ok(()) if self.message.len() <= MAX_MESSAGE_BYTES => {
-                let (sequence, session) = (self.header.sequence, Some(session));
-                return Output { sequence, key: None, session, payload: &self.message }
-                    .encode(&mut self.outputs);
+                let (sequence, recipient) = (self.header.sequence, Recipient::Session(session));
+                return Output { sequence, recipient, payload: &self.message }.encode(&mut self.outputs);
             }
             Ok(()) => format!("it has {} bytes", self.message.len()),
             Err(error) => error.to_string(),
         };
         self.fail(Fault::Unstorable(format!("a message can't be sent as JSON: {error}")));
+    }
+
+    /// Adds a message for a channel, or the reason why it can't be encoded.
+    pub(crate) fn send_to_service(&mut self, target: &str, encoded: Result<&[u8], String>) {
+        self.has_changes = true;
+        let max_bytes = self.limits.max_message_bytes();
+        let error = match encoded {
+            Ok(payload) if payload.len() <= max_bytes => {
+                let (sequence, recipient) = (self.header.sequence, Recipient::Service(target));
+                return Output { sequence, recipient, payload }.encode(&mut self.outputs);
+            }
+            Ok(payload) => {
+                format!("it has {} bytes, and the log's `max_event` allows {max_bytes}", payload.len())
+            }
+            Err(error) => error,
+        };
+        self.fail(Fault::Unstorable(format!("a message to `{target}` can't be sent: {error}")));
     }
 
     /// Returns the sequence of the current entry in the log.
@@ -264,8 +280,16 @@ impl Context {
             }
             _ => due,
         };
+        self.cancel_timer(id);
         self.timers.set(id, due, None);
-        self.has_changes = true;
+    }
+
+    /// Lets other builds and replicas check that they expect the same scheduled calls in the log.
+    fn note_schedule(&mut self, id: u64, due: u64) {
+        let payload = (u128::from(id) << 64 | u128::from(due)).to_le_bytes();
+        let output =
+            Output { sequence: self.header.sequence, recipient: Recipient::Schedule, payload: &payload };
+        output.encode(&mut self.outputs);
     }
 
     /// Sets a timer that calls the service with this input, or replaces the timer with this id. At `due`, the
@@ -285,7 +309,10 @@ impl Context {
         self.timers.clock = self.header.time;
         let due = if is_cycle { self.header.time.saturating_add(1) } else { nanos(due) };
         match encoded.and_then(|bytes| within_limit(bytes, self.limits.max_input_bytes)) {
-            Ok(bytes) => self.timers.set(id, due, Some(bytes)),
+            Ok(bytes) => {
+                self.timers.set(id, due, Some(bytes));
+                self.note_schedule(id, due);
+            }
             Err(error) => self.fail(Fault::Unstorable(format!("a scheduled call can't be logged: {error}"))),
         }
         self.has_changes = true;
@@ -294,6 +321,9 @@ impl Context {
     /// Cancels a timer or a scheduled call. Returns false if no timer with this id is pending.
     pub fn cancel_timer(&mut self, id: u64) -> bool {
         self.has_changes = true;
+        if self.timers.is_call(id) {
+            self.note_schedule(id, NEVER);
+        }
         self.timers.cancel(id)
     }
 
@@ -347,8 +377,8 @@ impl Context {
                 max_bytes
             ),
             Ok(payload) => {
-                return Output { sequence: self.header.sequence, key, session: None, payload }
-                    .encode(&mut self.outputs);
+                let (sequence, recipient) = (self.header.sequence, Recipient::Stream(key));
+                return Output { sequence, recipient, payload }.encode(&mut self.outputs);
             }
         };
         self.fail(Fault::Unstorable(error));

@@ -3,6 +3,8 @@
 use disruptor_journal::{BoxError, Decode, Encode};
 use disruptor_pipeline::Topology;
 
+use crate::channels::Target;
+
 /// The types and stages of a declared service. `disruptor!` implements this trait.
 pub trait Declaration: 'static {
     /// The event in the ring's slots.
@@ -18,6 +20,8 @@ pub trait Declaration: 'static {
     const STAGES: &'static [StageInfo];
     /// The graph as declared.
     const TOPOLOGY: &'static Topology;
+    /// The services to which the stages send.
+    const TARGETS: &'static [Target] = &[];
 
     /// Creates the event of a slot.
     fn event() -> Self::Event;
@@ -74,13 +78,21 @@ pub struct StageInfo {
     pub workers: usize,
     /// For a stateful shard: the name of its key field, or the text of its key function without whitespace.
     pub shard_key: Option<&'static str>,
+    /// Whether the stage has a [channel](crate::To).
+    pub sends: bool,
 }
 
 impl StageInfo {
     /// Describes a stage.
     #[must_use]
     pub const fn new(name: &'static str, kind: StageKind, workers: usize) -> Self {
-        Self { name, kind, workers, shard_key: None }
+        Self { name, kind, workers, shard_key: None, sends: false }
+    }
+
+    /// Marks a stage that has a channel.
+    #[must_use]
+    pub const fn sending(self) -> Self {
+        Self { sends: true, ..self }
     }
 
     /// Sets the [key](Self::shard_key) of a stateful shard.

@@ -6,6 +6,8 @@ use disruptor_engine::Event;
 use disruptor_engine::fields::Fields;
 use disruptor_journal::Sequence;
 
+use crate::channels::Position;
+use crate::hashes::Record;
 use crate::identity::Caller;
 use crate::session::{CloseReason, Session};
 
@@ -18,6 +20,10 @@ const VERSION: &str = "service.version";
 const OPEN: &str = "service.session-open";
 const CLOSE: &str = "service.session-close";
 const RECEIVED: &str = "service.session-received";
+/// A message is a call. It has a kind so that a build without channels stops at it.
+const MESSAGE: &str = "service.message";
+const DELIVERED: &str = "service.channel-delivered";
+const RESUME: &str = "service.channel-resume";
 
 /// The `version` of a call without other fields that continues the calls of the previous entry's client.
 pub(crate) const SAME_CLIENT: u32 = 0xD15A_17C0;
@@ -25,10 +31,13 @@ pub(crate) const SAME_CLIENT: u32 = 0xD15A_17C0;
 /// An upper bound for the size of the envelope of a call without an id and a caller.
 pub(crate) const ENVELOPE_BYTES: usize = 128;
 
+/// The same for a message, which names its sender and its position.
+pub(crate) const MESSAGE_ENVELOPE_BYTES: usize = 256;
+
 /// Returns true if an event of a service's log is one of the service's own entries, rather than a call.
 #[must_use]
 pub fn is_internal(event: &Event<'_>) -> bool {
-    event.has_fields() && event.kind().is_some_and(|kind| kind.starts_with(PREFIX))
+    event.has_fields() && event.kind().is_some_and(|kind| kind.starts_with(PREFIX) && kind != MESSAGE)
 }
 
 /// An entry of the log.
@@ -44,7 +53,7 @@ pub(crate) enum Entry<'a> {
     /// Advances the time, so that timers fire while no calls arrive.
     Tick,
     /// The hashes that the leader computed for the replies and outputs of earlier entries.
-    Hashes(&'a [u8]),
+    Hashes(Record<'a>),
     /// Makes every replica take a snapshot at the same sequence.
     Snapshot,
     SnapshotHash(SnapshotHash),
@@ -54,6 +63,22 @@ pub(crate) enum Entry<'a> {
     Session(SessionEntry, Option<&'a str>),
     /// Lets the standbys drop the messages that clients have received.
     Received(&'a [u8]),
+    Channel(ChannelEntry<'a>),
+}
+
+/// An entry of a channel that isn't a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ChannelEntry<'a> {
+    /// In the sender's log: the receiver has committed this many messages. The stages had handled the entries below
+    /// `handled` by then.
+    Delivered { target: &'a str, count: u64, handled: Sequence },
+    /// In the receiver's log: moves an inbox, if it is at `from`.
+    Resume { sender: &'a str, from: Position, to: Position },
+}
+
+impl ChannelEntry<'_> {
+    /// Changes nothing. Its commit proves that its writer leads.
+    pub(crate) const NOTHING: Self = Self::Delivered { target: "", count: 0, handled: 0 };
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,6 +103,8 @@ pub(crate) enum Origin {
     },
     /// A follow-up: the hash of the effect's id, the call for which it ran, and the follow-up's index.
     Effect(u64, (Sequence, u32)),
+    /// A message from the service that is the call's caller, and the position after it.
+    Message(Position),
 }
 
 /// The first of the calls that a client has sent together over a connection.
@@ -130,6 +157,7 @@ impl Origin {
                 format!("timer:{timer:x}{}", if is_tentative { "?" } else { "" })
             }
             Self::Effect(effect, (sequence, index)) => format!("effect:{effect:x}/{sequence}/{index}"),
+            Self::Message(end) => end.to_causation(),
         }
     }
 }
@@ -165,7 +193,7 @@ impl<'a> Entry<'a> {
 
     #[inline(never)]
     fn decode_fields(event: &Event<'a>) -> Option<Self> {
-        let (input, caller) = (event.payload(), event.key().filter(|key| Caller::is_valid(key)));
+        let (input, caller) = (event.payload(), event.key().filter(|key| Caller::is_of_client(key)));
         Some(match event.kind().filter(|kind| kind.starts_with(PREFIX)) {
             None if event.id().is_some() => {
                 Self::Call { input, has_id: true, origin: Origin::Client, caller }
@@ -174,8 +202,19 @@ impl<'a> Entry<'a> {
                 let origin = event.causation().and_then(Origin::decode).unwrap_or(Origin::Client);
                 Self::Call { input, has_id: false, origin, caller }
             }
+            Some(MESSAGE) => Self::decode_message(input, event.causation()?, event.key()?)?,
+            Some(HASHES) => Self::Hashes(Record { bytes: input, scheduled: event.version() }),
             Some(kind) => Self::decode_internal(kind, input, caller)?,
         })
+    }
+
+    fn decode_message(input: &'a [u8], causation: &str, sender: &'a str) -> Option<Self> {
+        let origin = Origin::Message(Position::from_causation(causation)?);
+        Some(Self::Call { input, has_id: false, origin, caller: Some(sender) })
+    }
+
+    pub(crate) fn concerns_channel(&self) -> bool {
+        matches!(self, Self::Channel(_) | Self::Call { origin: Origin::Message(_), .. })
     }
 
     #[inline]
@@ -197,7 +236,6 @@ impl<'a> Entry<'a> {
         let mut fields = Fields(payload);
         Some(match kind {
             TICK => Self::Tick,
-            HASHES => Self::Hashes(payload),
             SNAPSHOT => Self::Snapshot,
             SNAPSHOT_HASH => Self::SnapshotHash(SnapshotHash {
                 next: fields.i64()?,
@@ -214,6 +252,18 @@ impl<'a> Entry<'a> {
                 )
             }
             RECEIVED => Self::Received(payload),
+            DELIVERED => {
+                let (count, handled) = (fields.u64()?, fields.i64()?);
+                Self::Channel(ChannelEntry::Delivered {
+                    target: str::from_utf8(fields.0).ok()?,
+                    count,
+                    handled,
+                })
+            }
+            RESUME => {
+                let (from, to) = (Position::decode(&mut fields)?, Position::decode(&mut fields)?);
+                Self::Channel(ChannelEntry::Resume { sender: str::from_utf8(fields.0).ok()?, from, to })
+            }
             _ => return None,
         })
     }
@@ -228,9 +278,10 @@ impl<'a> Entry<'a> {
     /// Returns the kind and the payload of the entry's event.
     pub(crate) fn encode(&self) -> (Option<&'static str>, Vec<u8>) {
         match *self {
+            Self::Call { input, origin: Origin::Message(_), .. } => (Some(MESSAGE), input.to_vec()),
             Self::Call { input, .. } => (None, input.to_vec()),
             Self::Tick => (Some(TICK), Vec::new()),
-            Self::Hashes(hashes) => (Some(HASHES), hashes.to_vec()),
+            Self::Hashes(record) => (Some(HASHES), record.bytes.to_vec()),
             Self::Snapshot => (Some(SNAPSHOT), Vec::new()),
             Self::SnapshotHash(SnapshotHash { next, build, hash }) => (
                 Some(SNAPSHOT_HASH),
@@ -244,6 +295,16 @@ impl<'a> Entry<'a> {
                     .concat(),
             ),
             Self::Received(pairs) => (Some(RECEIVED), pairs.to_vec()),
+            Self::Channel(ChannelEntry::Delivered { target, count, handled }) => {
+                (Some(DELIVERED), [&count.to_le_bytes(), &handled.to_le_bytes(), target.as_bytes()].concat())
+            }
+            Self::Channel(ChannelEntry::Resume { sender, from, to }) => {
+                let mut payload = Vec::new();
+                from.encode(&mut payload);
+                to.encode(&mut payload);
+                payload.extend_from_slice(sender.as_bytes());
+                (Some(RESUME), payload)
+            }
         }
     }
 }

@@ -81,6 +81,14 @@ pub enum CallError {
         /// The word "panicked", and the panic message.
         reason: String,
     },
+    /// A channel has its [maximum backlog](crate::Builder::max_backlog), and its messages don't flow.
+    #[error("too many messages wait for the service `{target}`, so retry later: {reason}")]
+    ChannelFull {
+        /// The channel's target.
+        target: String,
+        /// Why the messages wait.
+        reason: String,
+    },
 }
 
 impl CallError {

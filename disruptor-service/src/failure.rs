@@ -20,6 +20,8 @@ pub struct Failure {
     /// True if a client's call has emitted an output that can't be stored. The leader skips such a call by
     /// itself, unless the stored data shows that an earlier run has handled it.
     pub(crate) is_refusal: bool,
+    /// True if the stored data shows that an earlier run has handled the input.
+    pub(crate) is_answered: bool,
 }
 
 /// The kinds of [`Failure`].
@@ -60,7 +62,14 @@ pub enum FailureKind {
 
 impl Failure {
     pub(crate) fn new(kind: FailureKind, reason: impl fmt::Display) -> Self {
-        Self { kind, stage: None, sequence: None, reason: reason.to_string(), is_refusal: false }
+        Self {
+            kind,
+            stage: None,
+            sequence: None,
+            reason: reason.to_string(),
+            is_refusal: false,
+            is_answered: false,
+        }
     }
 
     pub(crate) fn storage(reason: impl fmt::Display) -> Self {
@@ -85,12 +94,16 @@ impl Failure {
     pub fn can_be_skipped(&self) -> bool {
         matches!(self.kind, FailureKind::Input | FailureKind::Timer(_) | FailureKind::Effect)
             && self.sequence.is_some()
+            && !self.is_answered
     }
 
     /// Returns a hint that tells the operator how to fix the failure.
     #[must_use]
     pub fn hint(&self) -> &'static str {
         match self.kind {
+            FailureKind::Input if self.is_answered => {
+                "deploy a build that handles this call, which was answered"
+            }
             FailureKind::Input | FailureKind::Timer(_) => "deploy a fix, or skip that sequence",
             FailureKind::Effect => "fix the cause and restart the service, or skip that sequence",
             FailureKind::Diverged => {

@@ -19,6 +19,7 @@ use crate::callers::{Callers, Connect, Target, Waiting};
 use crate::clients::Mailbox;
 use crate::entry::{Entry, Origin, SAME_CLIENT, SessionEntry};
 use crate::error::CallError;
+use crate::hashes::Record;
 use crate::identity::Caller;
 use crate::pending::{Deadline, Pending, Promise, promise};
 use crate::retry::Reader;
@@ -64,6 +65,10 @@ struct Inner<R> {
     /// The due time and the receipt of the last scheduled call that was published.
     scheduled: Option<(u64, Receipt)>,
     max_in_flight: usize,
+    /// What clients get while a channel is full.
+    refusal: Option<CallError>,
+    /// Until then, a backup lets no entry of a channel into the log.
+    channels_held_until: Option<Instant>,
     callers: Callers<R>,
     /// The callers that a collector has left behind.
     abandoned: Callers<R>,
@@ -75,6 +80,15 @@ struct Inner<R> {
 #[inline]
 fn message<'a>(payload: &'a [u8], caller: Option<&'a str>) -> Message<'a> {
     caller.into_iter().fold(Message::new(payload), Message::key)
+}
+
+/// Returns the sequence of the call with this id, if the log knows the id.
+fn sequence_of(log: &mut Publisher, id: &str) -> Option<Sequence> {
+    // No call consists of zero events, so the log reports every id that it knows as reused.
+    match log.check_key(IdempotencyKey::new(id), []) {
+        Err(PublishError::KeyReused { sequence }) => Some(sequence),
+        _ => None,
+    }
 }
 
 impl<R> Inner<R> {
@@ -107,6 +121,9 @@ impl<R> Inner<R> {
     ) -> Result<(), CallError> {
         if !self.accepts_calls || self.log.is_none() {
             return Err(CallError::Closed);
+        }
+        if let Some(refusal) = &self.refusal {
+            return Err(refusal.clone());
         }
         let Some(room) = self.max_in_flight.checked_sub(calls) else {
             let reason =
@@ -169,6 +186,8 @@ impl<R> Gate<R> {
             call_due: NEVER,
             scheduled: None,
             max_in_flight: 0,
+            refusal: None,
+            channels_held_until: None,
             callers: Callers::new(),
             abandoned: Callers::new(),
             connections: HashMap::new(),
@@ -202,6 +221,20 @@ impl<R> Gate<R> {
 
     pub(crate) fn accept_calls(&self, accepts: bool) {
         lock(&self.inner).accepts_calls = accepts;
+    }
+
+    pub(crate) fn refuse_clients(&self, refusal: Option<CallError>) {
+        let mut inner = lock(&self.inner);
+        if inner.refusal != refusal {
+            inner.refusal = refusal;
+            drop(inner);
+            self.changed.notify(usize::MAX);
+        }
+    }
+
+    pub(crate) fn hold_channels(&self, until: Option<Instant>) {
+        lock(&self.inner).channels_held_until = until;
+        self.changed.notify(usize::MAX);
     }
 
     /// Rejects all further entries.
@@ -251,8 +284,12 @@ impl<R> Gate<R> {
         deadline: Option<Instant>,
     ) -> Result<(Pending<R>, Admission), CallError> {
         let (inner, call) = (&mut *lock(&self.inner), std::iter::once(message(input, caller)));
-        inner.check(1, arrived, self.processed())?;
+        let checked = inner.check(1, arrived, self.processed());
         let log = inner.log.as_mut().ok_or(CallError::Closed)?;
+        // A full channel refuses only what it can promise wasn't applied.
+        if !matches!(checked, Err(CallError::ChannelFull { .. })) || sequence_of(log, id).is_none() {
+            checked?;
+        }
         let published = match body_hash {
             Some(hash) => publish_with_hash(log, (id, hash), &mut inner.hashed_at, call),
             None => log.try_publish_once(IdempotencyKey::new(id), call),
@@ -383,10 +420,7 @@ impl<R> Gate<R> {
         let Inner { log: Some(log), accepts_calls: true, last, callers, .. } = &mut *inner else {
             return Err(CallError::Closed);
         };
-        // No call consists of zero events, so the log reports every id that it knows as reused.
-        let Err(PublishError::KeyReused { sequence }) = log.check_key(IdempotencyKey::new(id), []) else {
-            return Ok(None);
-        };
+        let Some(sequence) = sequence_of(log, id) else { return Ok(None) };
         // The receipt only has to show a loss of that call. If it is lost, then so is the last call.
         let receipt = match last {
             Some(last) if last.sequence() >= sequence && !last.is_lost() => last.clone(),
@@ -399,7 +433,10 @@ impl<R> Gate<R> {
     /// Writes one of the service's own entries without blocking.
     pub(crate) fn append(&self, entry: Entry<'_>, time: SystemTime) -> Result<Receipt, CallError> {
         let (kind, payload) = entry.encode();
-        let message = Message::new(&payload).time(time);
+        let mut message = Message::new(&payload).time(time);
+        if let Entry::Hashes(Record { scheduled: Some(hash), .. }) = entry {
+            message = message.version(hash);
+        }
         let mut inner = lock(&self.inner);
         let log = inner.log.as_mut().ok_or(CallError::Closed)?;
         let receipt = log.try_publish(kind.map_or(message, |kind| message.kind(kind)))?;
@@ -442,6 +479,43 @@ impl<R> Gate<R> {
             return Err(CallError::Busy);
         }
         inner.publish_own(calls)
+    }
+
+    /// Writes messages, or other entries of channels. They pass a full channel, or a cycle could deadlock.
+    pub(crate) fn append_for_channel(
+        &self,
+        entries: &[Entry<'_>],
+        arrived: Instant,
+    ) -> Result<Receipt, CallError> {
+        let encoded: Vec<_> = entries.iter().map(Entry::encode).collect();
+        let mut causations = Vec::new();
+        for entry in entries {
+            if let Entry::Call { origin, .. } = entry {
+                causations.push(origin.encode());
+            }
+        }
+        let are_messages = !causations.is_empty();
+        assert!(
+            !are_messages || causations.len() == entries.len(),
+            "messages are written apart from other entries"
+        );
+        let events = encoded.iter().enumerate().map(|(index, (kind, payload))| {
+            let event = message(payload, entries[index].caller()).kind(kind.unwrap_or_default());
+            if are_messages { event.causation(&causations[index]) } else { event }
+        });
+        let inner = &mut *lock(&self.inner);
+        if are_messages && !inner.accepts_calls {
+            return Err(CallError::Closed);
+        }
+        let is_held = inner.channels_held_until.is_some_and(|until| Instant::now() < until);
+        if is_held || are_messages && inner.is_overtaking(Some(arrived), self.processed()) {
+            return Err(CallError::Busy);
+        }
+        let receipt = inner.log.as_mut().ok_or(CallError::Closed)?.try_publish_batch(events)?;
+        if are_messages {
+            inner.last_change = Some(receipt.clone());
+        }
+        Ok(receipt)
     }
 
     /// Starts the timeouts of the latest calls, in case the collector is stuck. Returns true if some caller may

@@ -2,6 +2,7 @@
 //! replay compares them with its own hashes.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
 use disruptor_engine::fields::Fields;
 use disruptor_journal::Sequence;
@@ -19,6 +20,16 @@ pub(crate) fn add(hash: u64, bytes: &[u8]) -> u64 {
     XxHash64::oneshot(hash, bytes)
 }
 
+/// The leader's hashes for a range of entries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Record<'a> {
+    pub(crate) bytes: &'a [u8],
+    /// Covers which calls the entries have scheduled or cancelled, and for when. A worker's time waits for its
+    /// scheduled calls, so a build that expected other calls would give the logged ones other times. Earlier releases
+    /// neither write nor read it.
+    pub(crate) scheduled: Option<u32>,
+}
+
 /// The hashes that this replica has computed for entries that no record in the log covers yet.
 ///
 /// A record contains a 64-bit hash over a range of entries, which is used to detect a difference. It also
@@ -30,11 +41,32 @@ pub(crate) struct Hashes {
     values: VecDeque<u64>,
     /// This replica has written records for the entries below this sequence.
     recorded: Sequence,
+    /// The sequence and the hash of each change of the scheduled calls.
+    schedule: VecDeque<(Sequence, u64)>,
+    /// Other stages have scheduled the calls of earlier entries.
+    compares_schedule_from: Sequence,
 }
 
 impl Hashes {
-    pub(crate) fn new(first: Sequence) -> Self {
-        Self { first, values: VecDeque::new(), recorded: first }
+    pub(crate) fn new(first: Sequence, compares_schedule_from: Sequence) -> Self {
+        Self {
+            first,
+            values: VecDeque::new(),
+            recorded: first,
+            schedule: VecDeque::new(),
+            compares_schedule_from,
+        }
+    }
+
+    pub(crate) fn push_schedule(&mut self, sequence: Sequence, change: &[u8]) {
+        self.schedule.push_back((sequence, add(sequence.cast_unsigned(), change)));
+    }
+
+    /// A sum, because the order of the workers changes in a reshard.
+    fn schedule_hash(&self, entries: Range<Sequence>) -> u32 {
+        let first = self.schedule.partition_point(|(sequence, _)| *sequence < entries.start);
+        let changes = self.schedule.range(first..).take_while(|(sequence, _)| *sequence < entries.end);
+        changes.fold(0, |sum: u32, (_, hash)| sum.wrapping_add(*hash as u32))
     }
 
     /// Returns the first sequence that no record has covered.
@@ -62,22 +94,23 @@ impl Hashes {
     }
 
     /// Creates the next record, and passes it to `write`. Returns false if `write` returns false.
-    pub(crate) fn record(&mut self, entries: usize, write: impl FnOnce(&[u8]) -> bool) -> bool {
+    pub(crate) fn record(&mut self, entries: usize, write: impl FnOnce(Record<'_>) -> bool) -> bool {
         let from = self.recorded.max(self.first);
         let values = self.values.range((from - self.first) as usize..).take(entries).copied();
         let (count, mut record) = (values.len(), from.to_le_bytes().to_vec());
         record.extend(combine(values.clone()).to_le_bytes());
         record.extend(values.flat_map(|value| (value as u16).to_le_bytes()));
-        let is_written = write(&record);
+        let scheduled = Some(self.schedule_hash(from..from + count as Sequence));
+        let is_written = write(Record { bytes: &record, scheduled });
         if is_written {
             self.recorded = from + count as Sequence;
         }
         is_written
     }
 
-    /// Compares a record with this replica's hashes, and forgets the hashes that the record covers.
-    pub(crate) fn verify(&mut self, record: &[u8]) -> Result<(), Failure> {
-        let mut fields = Fields(record);
+    /// Compares the record at this sequence with this replica's hashes, and forgets the hashes that it covers.
+    pub(crate) fn verify(&mut self, sequence: Sequence, record: Record<'_>) -> Result<(), Failure> {
+        let mut fields = Fields(record.bytes);
         let (Some(from), Some(combined)) = (fields.i64(), fields.u64()) else { return Ok(()) };
         let (expected, _) = fields.0.as_chunks::<2>();
         let to = from.saturating_add(expected.len() as Sequence);
@@ -86,16 +119,30 @@ impl Hashes {
         let (start, end) = (from.max(self.first), to.min(self.end()));
         let own = |sequence: Sequence| self.values[(sequence - self.first) as usize];
         let differs = |at: &Sequence| (own(*at) as u16).to_le_bytes() != expected[(at - from) as usize];
+        let is_whole = (start, end) == (from, to);
+        let has_other_schedule = is_whole
+            && from >= self.compares_schedule_from
+            && record.scheduled.is_some_and(|hash| hash != self.schedule_hash(from..to));
         let failure = match (start..end).find(differs) {
             Some(sequence) => Some(diverged(sequence, "the reply or the outputs differ")),
-            None if (start, end) == (from, to) && combine((start..end).map(own)) != combined => {
+            None if is_whole && combine((start..end).map(own)) != combined => {
                 Some(diverged(from, &format!("a reply or an output before sequence {to} differs")))
+            }
+            None if has_other_schedule => {
+                let reason = format!(
+                    "from sequence {from} to {}, this build schedules or cancels other calls than the leader did, or \
+                     for other times, which would change the time of later calls; let such a change depend on \
+                     `context.version()`",
+                    to - 1
+                );
+                Some(Failure::new(FailureKind::Diverged, reason).at(sequence))
             }
             None => None,
         };
         let covered = (end - self.first).max(0);
         self.values.drain(..covered as usize);
         self.first += covered;
+        self.schedule.drain(..self.schedule.partition_point(|(sequence, _)| *sequence < self.first));
         failure.map_or(Ok(()), Err)
     }
 }
@@ -141,7 +188,7 @@ mod tests {
     use super::*;
 
     fn hashes(first: Sequence, values: &[u64]) -> Hashes {
-        let mut hashes = Hashes::new(first);
+        let mut hashes = Hashes::new(first, 0);
         (first..).zip(values).for_each(|(sequence, value)| hashes.push(sequence, *value));
         hashes
     }
@@ -149,17 +196,21 @@ mod tests {
     fn record(first: Sequence, values: &[u64]) -> Vec<u8> {
         let mut written = Vec::new();
         hashes(first, values).record(usize::MAX, |record| {
-            written.extend(record);
+            written.extend(record.bytes);
             true
         });
         written
+    }
+
+    fn verify(hashes: &mut Hashes, bytes: &[u8]) -> Result<(), Failure> {
+        hashes.verify(99, Record { bytes, scheduled: None })
     }
 
     #[test]
     fn a_record_locates_the_first_difference_even_after_a_snapshot() {
         let record = record(10, &[1, 2, 3, 4]);
         let differs_at =
-            |first, values| hashes(first, values).verify(&record).err().and_then(|it| it.sequence);
+            |first, values| verify(&mut hashes(first, values), &record).err().and_then(|it| it.sequence);
         assert_eq!(differs_at(10, &[1, 2, 3, 4, 99]), None);
         assert_eq!(differs_at(8, &[7, 7, 1, 2, 9, 9]), Some(12));
         assert_eq!(differs_at(12, &[3, 4]), None);
@@ -171,7 +222,7 @@ mod tests {
     #[test]
     fn verified_hashes_are_forgotten() {
         let mut own = hashes(10, &[1, 2, 3]);
-        own.verify(&record(10, &[1, 2])).expect("equal");
+        verify(&mut own, &record(10, &[1, 2])).expect("equal");
         assert_eq!((own.first, own.unrecorded()), (12, 1));
     }
 }

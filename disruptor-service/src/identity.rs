@@ -13,9 +13,14 @@ use crate::sync::lock;
 
 const TOKEN: &str = "token:";
 const USER: &str = "user:";
+const SERVICE: &str = "service:";
 
-/// The verified identity of a client. It is displayed and serialized as `token:NAME` or `user:NAME`, so a user
-/// can't pass for a token by choosing its name. Cloning it doesn't allocate.
+/// The pattern of a caller's schema, and that in contracts from before there were channels.
+pub(crate) const PATTERN: &str = "^(token|user|service):";
+pub(crate) const PATTERN_WITHOUT_SERVICES: &str = "^(token|user):";
+
+/// The verified identity of a caller. It is displayed and serialized as `token:NAME`, `user:NAME` or `service:NAME`,
+/// so a user can't pass for a token by choosing its name. Cloning it doesn't allocate.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Caller(Arc<str>);
 
@@ -32,13 +37,26 @@ impl Caller {
         Self([USER, name].concat().into())
     }
 
-    /// Returns the name without its prefix. A token and a user can have the same name.
+    /// The service with this name, which has sent a [message](crate::To). Only a message has such a caller: a call
+    /// that names one has none.
     #[must_use]
-    pub fn name(&self) -> &str {
-        &self.0[if self.is_user() { USER.len() } else { TOKEN.len() }..]
+    pub fn service(name: &str) -> Self {
+        Self([SERVICE, name].concat().into())
     }
 
-    /// Returns true for an end user, and false for a token.
+    /// Returns the name without its prefix. A token, a user and a service can have the same name.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        self.0.split_once(':').expect("a caller has a prefix").1
+    }
+
+    /// Returns true for another service.
+    #[must_use]
+    pub fn is_service(&self) -> bool {
+        self.0.starts_with(SERVICE)
+    }
+
+    /// Returns true for an end user.
     #[must_use]
     pub fn is_user(&self) -> bool {
         self.0.starts_with(USER)
@@ -50,12 +68,12 @@ impl Caller {
         &self.0
     }
 
-    pub(crate) fn is_valid(text: &str) -> bool {
+    pub(crate) fn is_of_client(text: &str) -> bool {
         text.starts_with(TOKEN) || text.starts_with(USER)
     }
 
     pub(crate) fn parse(text: &str) -> Option<Self> {
-        Self::is_valid(text).then(|| Self(text.into()))
+        (Self::is_of_client(text) || text.starts_with(SERVICE)).then(|| Self(text.into()))
     }
 }
 
@@ -80,7 +98,7 @@ impl Serialize for Caller {
 impl<'de> Deserialize<'de> for Caller {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         Self::parse(&String::deserialize(deserializer)?)
-            .ok_or_else(|| serde::de::Error::custom("a caller begins with `token:` or `user:`"))
+            .ok_or_else(|| serde::de::Error::custom("a caller begins with `token:`, `user:` or `service:`"))
     }
 }
 
@@ -94,7 +112,7 @@ impl JsonSchema for Caller {
     }
 
     fn json_schema(_: &mut SchemaGenerator) -> Schema {
-        json_schema!({"type": "string", "pattern": "^(token|user):"})
+        json_schema!({"type": "string", "pattern": PATTERN})
     }
 }
 

@@ -16,10 +16,11 @@
 //! | `gate`, `callers` | admit calls to the log, and remember who waits for each reply |
 //! | `clients` | numbered calls over a connection, and the replies that their clients haven't acknowledged |
 //! | `identity`, `session`, `sessions`, `local_session` | who calls, and the sessions with their private messages |
+//! | `channels` | messages between services |
 //! | `contract`, `schemas` | the schemas of the types, and whether a build can read the stored ones |
 //! | `retry` | recognises a retry whose bytes differ from those of the first call |
 //! | `collector`, `replies`, `hashes`, `outputs` | the last stage, which delivers replies and outputs |
-//! | `run`, `shared`, `threads` | the threads that recover, feed and supervise the ring |
+//! | `run`, `shared`, `side_run`, `threads` | the threads that recover, feed and supervise the ring |
 //! | `isolation`, `abort` | handlers that crash the process |
 //! | [`simulation`], `replay`, `machine` | the same stages on one thread, for tests and for checking a stored log |
 //! | `places`, `link`, `processes` | stages in other processes, with the feature `processes` |
@@ -27,6 +28,7 @@
 mod abort;
 mod builder;
 mod callers;
+mod channels;
 mod clients;
 mod codec;
 mod collector;
@@ -75,6 +77,7 @@ mod service;
 mod session;
 mod sessions;
 mod shared;
+mod side_run;
 pub mod simulation;
 mod slot;
 mod snapshot;
@@ -90,6 +93,7 @@ mod watch;
 mod wiring;
 
 pub use builder::Builder;
+pub use channels::{Channels, Receiver, Target, To};
 pub use context::Context;
 pub use contract::StoredSchema;
 pub use decisions::Skip;
@@ -116,7 +120,7 @@ pub use sessions::Ending;
 pub use simulation::Simulation;
 pub use snapshot::{first_output, first_output_for};
 pub use state::State;
-pub use status::{EffectStatus, Phase, SnapshotStatus, Status, Warning};
+pub use status::{ChannelState, ChannelStatus, EffectStatus, Phase, SnapshotStatus, Status, Warning};
 
 // The expansion of a named pipeline finds this in the crate whose macro was called.
 #[doc(hidden)]
@@ -135,8 +139,9 @@ macro_rules! disruptor {
 pub mod __private {
     pub use disruptor_pipeline::__private::*;
 
+    pub use crate::channels::Relay;
     pub use crate::connection::{Connection, Hello};
-    pub use crate::contract::{Contract, SchemaFn};
+    pub use crate::contract::{Contract, SchemaFn, WriteJson};
     pub use crate::retry::Body;
     pub use crate::sessions::{Message, Resume};
 
@@ -176,4 +181,6 @@ mod pages {
     struct Sessions;
     #[doc = include_str!("../../docs/library/contract.md")]
     struct Contract;
+    #[doc = include_str!("../../docs/library/channels.md")]
+    struct Channels;
 }

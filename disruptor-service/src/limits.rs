@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::entry::{ENVELOPE_BYTES, MESSAGE_ENVELOPE_BYTES};
+
 /// The sizes that the service's own inputs and its outputs may have.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Limits {
@@ -15,8 +17,13 @@ impl Limits {
     /// Takes the maximum sizes of an event of the log, and of the output stream.
     pub(crate) fn new(log_bytes: usize, outputs_bytes: usize) -> Self {
         Self {
-            max_input_bytes: log_bytes.saturating_sub(crate::entry::ENVELOPE_BYTES),
+            max_input_bytes: log_bytes.saturating_sub(ENVELOPE_BYTES),
             max_output_bytes: outputs_bytes.saturating_sub(crate::outputs::ENVELOPE_BYTES),
         }
+    }
+
+    /// Returns the size of the largest message that a receiver with the same limits takes.
+    pub(crate) fn max_message_bytes(&self) -> usize {
+        self.max_input_bytes.saturating_sub(MESSAGE_ENVELOPE_BYTES - ENVELOPE_BYTES)
     }
 }

@@ -1,11 +1,13 @@
 //! Runs a service's stages on the calling thread, without a ring, a disk or a clock. The simulator and the
 //! replay tool use the same stage wrappers and snapshots as a running service.
 
+use std::any::Any;
 use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, Mutex};
 
 use disruptor_journal::{EncodeBuffer, Sequence};
 
+use crate::channels::ChannelPorts;
 use crate::codec::encode_reply;
 use crate::config::Config;
 use crate::cursor::Cursor;
@@ -18,7 +20,7 @@ use crate::hashes;
 use crate::identity::Identity;
 use crate::limits::Limits;
 use crate::manifest::Manifest;
-use crate::outputs::{Output, Produced};
+use crate::outputs::{Output, Produced, Recipient};
 use crate::plan::{Basis, Plan};
 use crate::ports::{EffectPort, Part, Ports};
 use crate::replies::Replies;
@@ -30,6 +32,8 @@ use crate::state::State;
 use crate::sync::{catch, lock};
 use crate::timers::Due;
 use crate::wiring::{Inline, Recipe, Wiring};
+
+pub(crate) type ReadState = Arc<dyn Fn(&dyn Any) + Send + Sync>;
 
 /// What an entry has produced.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -51,12 +55,16 @@ impl Results {
 
     /// Returns the payloads of the outputs, without the messages.
     pub(crate) fn payloads(&self) -> Vec<Vec<u8>> {
-        self.outputs().filter(|(it, _)| it.session.is_none()).map(|(it, _)| it.payload.to_vec()).collect()
+        self.outputs().filter(|(it, _)| it.is_event()).map(|(it, _)| it.payload.to_vec()).collect()
     }
 
     /// Shows the outputs and the messages.
     pub(crate) fn show_outputs(&self) -> String {
-        let to = |output: &Output<'_>| output.session.map_or(String::new(), |it| format!(" to session {it}"));
+        let to = |output: &Output<'_>| match output.recipient {
+            Recipient::Session(session) => format!(" to session {session}"),
+            Recipient::Service(target) => format!(" to `{target}`"),
+            Recipient::Stream(_) | Recipient::Schedule => String::new(),
+        };
         format!(
             "[{}]",
             self.outputs().map(|(it, _)| show(it.payload) + &to(&it)).collect::<Vec<_>>().join(", ")
@@ -78,6 +86,8 @@ pub(crate) struct Machine<D: Declaration> {
     sequencer: Sequencer<D>,
     buffer: EncodeBuffer,
     pub(crate) manifest: Manifest,
+    /// How the last entry has changed the scheduled calls.
+    pub(crate) schedule_changes: Vec<Vec<u8>>,
 }
 
 impl<D: Declaration> Machine<D> {
@@ -110,7 +120,7 @@ impl<D: Declaration> Machine<D> {
 
     fn wire(
         (recipe, config): (&Recipe<D>, &Config),
-        snapshot: Option<Snapshot>,
+        mut snapshot: Option<Snapshot>,
         basis: Basis,
         left_out: Vec<usize>,
     ) -> Result<Self, Failure> {
@@ -118,17 +128,21 @@ impl<D: Declaration> Machine<D> {
         let effects = effects.map(|(stage, _)| EffectPort::new(stage, None)).collect();
         let (sender, parts) = channel();
         let sessions = snapshot.as_ref().map(Snapshot::sessions).transpose()?.unwrap_or_default();
+        let channels = snapshot.as_mut().map(|it| std::mem::take(&mut it.channels)).unwrap_or_default();
         let (start, states) = snapshot.map_or(((Cursor::START, Identity::default()), Vec::new()), |it| {
             ((it.cursor, it.continued), it.states)
         });
         let ports = Arc::new(Ports::new::<D>(effects, sessions, Arc::default(), sender));
+        ports.channels.restore(channels, D::TARGETS);
         let (skipped, manifest) = (basis.decisions.skipped_inputs(), basis.manifest.clone());
         let mut sequencer = Sequencer::new(start, config.version, skipped, &ports);
+        sequencer.has_later_input = manifest.schemas.has_later_input(&config.contract);
         sequencer.strict_from = manifest.strict_from;
         let mut wiring = Wiring::new(Arc::clone(&ports), basis, states, config);
         wiring.elsewhere = left_out;
         let (inline, slot) = (recipe.inline(&mut wiring)?, Slot::new(D::event()));
-        Ok(Self { ports, parts, inline, slot, sequencer, buffer: EncodeBuffer::new(), manifest })
+        let buffer = EncodeBuffer::new();
+        Ok(Self { ports, parts, inline, slot, sequencer, buffer, manifest, schedule_changes: Vec::new() })
     }
 
     /// Returns the name and the worker of each shard that this input reaches, unless a stage fails.
@@ -156,6 +170,10 @@ impl<D: Declaration> Machine<D> {
 
     pub(crate) fn sessions(&self) -> &Arc<Mutex<Sessions>> {
         &self.ports.sessions
+    }
+
+    pub(crate) fn channels(&self) -> &ChannelPorts {
+        &self.ports.channels
     }
 
     /// Returns whom the last entry concerns.
@@ -207,13 +225,31 @@ impl<D: Declaration> Machine<D> {
         if let Some(reply) = D::written_reply(&mut self.slot.event).filter(|_| self.slot.header.is_call()) {
             results.reply = encode_reply(&mut self.buffer, reply, false).ok().map(<[u8]>::to_vec);
         }
-        self.ports.workers.iter().for_each(|port| results.outputs.append(&mut lock(&port.outputs)));
+        let mut all = Results::default();
+        self.ports.workers.iter().for_each(|port| all.outputs.append(&mut lock(&port.outputs)));
         let (header, mut sessions) = (&self.slot.header, lock(&self.ports.sessions));
         if header.has(Header::CHANGES_SESSIONS) {
             sessions.apply((header.sequence, header.time));
         }
-        for (output, _) in results.outputs() {
-            output.session.inspect(|to| sessions.push(*to, (header.sequence, header.time), output.payload));
+        if header.has(Header::DELIVERY) {
+            self.ports.channels.apply_delivery();
+        }
+        self.schedule_changes.clear();
+        for (Output { recipient, payload, .. }, encoded) in all.outputs() {
+            match recipient {
+                Recipient::Stream(_) => {}
+                Recipient::Session(session) => {
+                    sessions.push(session, (header.sequence, header.time), payload)
+                }
+                Recipient::Service(target) => {
+                    _ = self.ports.channels.send(target, header.time, payload, usize::MAX)
+                }
+                Recipient::Schedule => {
+                    self.schedule_changes.push(payload.to_vec());
+                    continue;
+                }
+            }
+            results.outputs.extend_from_slice(encoded);
         }
         sessions.release(header.sequence + 1);
         Ok(results)
@@ -253,6 +289,7 @@ impl<D: Declaration> Machine<D> {
         Ok(Snapshot {
             continued: self.sequencer.continued(),
             sessions: lock(self.sessions()).encode(),
+            channels: self.ports.channels.save(),
             ..snapshot
         })
     }
@@ -269,6 +306,15 @@ impl<D: Declaration> Machine<D> {
             port.desk.serve();
         }
         states.try_iter().collect()
+    }
+
+    /// Shows `read` the state of each worker of all stages.
+    pub(crate) fn read_states(&self, read: &ReadState) {
+        for port in &self.ports.workers {
+            let read = Arc::clone(read);
+            port.desk.push(Box::new(move |state, _| read(state)));
+            port.desk.serve();
+        }
     }
 
     /// Drops the stages, and returns the ports, in which queries find the states.

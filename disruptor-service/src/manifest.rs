@@ -38,8 +38,30 @@ pub(crate) struct Manifest {
     pub(crate) replays_from: Sequence,
     /// The hashes of earlier snapshots cover other stages or other workers.
     pub(crate) hashes_from: Sequence,
+    /// A stage that is now removed may have sent messages for earlier calls, which a replay would lose.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(crate) messages_from: Sequence,
+    /// The version of the build that has led last.
+    #[serde(default = "first_build", skip_serializing_if = "is_first_build")]
+    pub(crate) build: u32,
+    /// Where a leader has last gone live with states that other replicas may not share, or 0. A new build may keep
+    /// more in its states than the old one, and each replica began with that when it was upgraded.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(crate) build_from: Sequence,
     #[serde(default, skip_serializing_if = "History::is_empty")]
     pub(crate) schemas: History,
+}
+
+fn first_build() -> u32 {
+    1
+}
+
+fn is_first_build(build: &u32) -> bool {
+    *build == first_build()
+}
+
+fn is_zero(sequence: &Sequence) -> bool {
+    *sequence == 0
 }
 
 /// A stateful stage or an effect.
@@ -60,6 +82,9 @@ pub(crate) struct Stage {
     pub(crate) resharded_at: Sequence,
     /// How often the stage was resharded.
     pub(crate) reshards: u32,
+    /// Whether any build of the stage has had a channel.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) sends: bool,
 }
 
 impl Stage {
@@ -75,6 +100,7 @@ impl Stage {
             first,
             resharded_at: 0,
             reshards: 0,
+            sends: false,
         }
     }
 
@@ -96,6 +122,9 @@ impl Manifest {
             rebuilt_in: 0,
             replays_from: 0,
             hashes_from: 0,
+            messages_from: 0,
+            build: first_build(),
+            build_from: 0,
             schemas: History::default(),
         }
     }
@@ -144,12 +173,29 @@ impl Manifest {
         self.stages.iter().map(|stage| stage.resharded_at).max().unwrap_or(0).min(self.replays_from)
     }
 
+    /// Returns true if a run that began with this entry has the same states as the leader.
+    pub(crate) fn shares_states(&self, first: Sequence) -> bool {
+        self.build_from == 0 || first > self.build_from
+    }
+
+    /// Returns the sequence after which such a run must arrive at the leader's hashes of snapshots.
+    pub(crate) fn compares_snapshots_from(&self, first: Sequence) -> Sequence {
+        if self.shares_states(first) { self.hashes_from } else { UNRECORDED }
+    }
+
     /// Places the unrecorded changes at the end of the log. A recorded change lies beyond that end only if
     /// the history has become shorter, and then it moves there too.
     pub(crate) fn recorded_at(mut self, end: Sequence) -> Self {
-        let Self { stages, strict_from, rebuilt_at, replays_from, hashes_from, .. } = &mut self;
-        let of_stages = stages.iter_mut().flat_map(|stage| [&mut stage.first, &mut stage.resharded_at]);
-        for sequence in of_stages.chain([strict_from, rebuilt_at, replays_from, hashes_from]) {
+        let of_stages = self.stages.iter_mut().flat_map(|stage| [&mut stage.first, &mut stage.resharded_at]);
+        let own = [
+            &mut self.strict_from,
+            &mut self.rebuilt_at,
+            &mut self.replays_from,
+            &mut self.hashes_from,
+            &mut self.messages_from,
+            &mut self.build_from,
+        ];
+        for sequence in of_stages.chain(own) {
             *sequence = end.min(*sequence);
         }
         self
@@ -162,6 +208,7 @@ impl Manifest {
             false => one == other,
         };
         (self.rebuilt_at, self.rebuilt_in) == (other.rebuilt_at, other.rebuilt_in)
+            && self.messages_from == other.messages_from
             && self.schemas == other.schemas
             && self.stages.len() == other.stages.len()
             && self.stages.iter().zip(&other.stages).all(same)

@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::thread;
 use std::time::Duration;
 
-use disruptor_engine::fields::Fields;
+use disruptor_engine::fields::{Fields, put_bytes};
 use disruptor_engine::{Event, Message, Publisher, Receipt, Start, Stream};
 use disruptor_journal::Sequence;
 
@@ -33,14 +33,26 @@ const COMPARED_OUTPUTS: Sequence = 16_384;
 const NO_KEY: u32 = u32::MAX;
 /// The same for a private message. Its session takes the place of the key.
 const PRIVATE: u32 = u32::MAX - 1;
+/// The same for a message to a service. The target's name, with its length, takes the place of the key.
+const TO_SERVICE: u32 = u32::MAX - 2;
+/// The same for a change of the scheduled calls.
+const SCHEDULE: u32 = u32::MAX - 3;
 
-/// An output or a private message that a stage sends to the collector.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Recipient<'a> {
+    /// The output stream, with the event's key.
+    Stream(Option<&'a str>),
+    Session(Session),
+    Service(&'a str),
+    /// The payload describes a call that was scheduled or cancelled. It is only [hashed](hashes::Record::scheduled).
+    Schedule,
+}
+
+/// What a stage passes to the collector, apart from the reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Output<'a> {
     pub(crate) sequence: Sequence,
-    pub(crate) key: Option<&'a str>,
-    /// The recipient, if this is a private message.
-    pub(crate) session: Option<Session>,
+    pub(crate) recipient: Recipient<'a>,
     pub(crate) payload: &'a [u8],
 }
 
@@ -48,13 +60,21 @@ impl<'a> Output<'a> {
     #[inline]
     pub(crate) fn encode(&self, into: &mut Vec<u8>) {
         into.extend(self.sequence.to_le_bytes());
-        let without_key = if self.session.is_some() { PRIVATE } else { NO_KEY };
-        into.extend(self.key.map_or(without_key, |key| key.len() as u32).to_le_bytes());
+        let key_length = match self.recipient {
+            Recipient::Stream(Some(key)) => key.len() as u32,
+            Recipient::Stream(None) => NO_KEY,
+            Recipient::Session(_) => PRIVATE,
+            Recipient::Service(_) => TO_SERVICE,
+            Recipient::Schedule => SCHEDULE,
+        };
+        into.extend(key_length.to_le_bytes());
         into.extend((self.payload.len() as u32).to_le_bytes());
-        if let Some(session) = self.session {
-            into.extend(session.0.to_le_bytes());
+        match self.recipient {
+            Recipient::Stream(Some(key)) => into.extend_from_slice(key.as_bytes()),
+            Recipient::Session(session) => into.extend(session.0.to_le_bytes()),
+            Recipient::Service(target) => put_bytes(into, target.as_bytes()),
+            Recipient::Stream(None) | Recipient::Schedule => {}
         }
-        into.extend_from_slice(self.key.unwrap_or_default().as_bytes());
         into.extend_from_slice(self.payload);
     }
 
@@ -63,13 +83,25 @@ impl<'a> Output<'a> {
     pub(crate) fn decode(bytes: &'a [u8]) -> Option<(Self, usize)> {
         let mut fields = Fields(bytes);
         let (sequence, key, payload) = (fields.i64()?, fields.u32()?, fields.u32()?);
-        let (key, session) = match key {
-            NO_KEY => (None, None),
-            PRIVATE => (None, Some(Session(fields.u64()?))),
-            length => (Some(str::from_utf8(fields.take(length as usize)?).ok()?), None),
+        let recipient = match key {
+            NO_KEY => Recipient::Stream(None),
+            PRIVATE => Recipient::Session(Session(fields.u64()?)),
+            TO_SERVICE => Recipient::Service(str::from_utf8(fields.bytes()?).ok()?),
+            SCHEDULE => Recipient::Schedule,
+            length => Recipient::Stream(Some(str::from_utf8(fields.take(length as usize)?).ok()?)),
         };
         let payload = fields.take(payload as usize)?;
-        Some((Self { sequence, key, session, payload }, bytes.len() - fields.0.len()))
+        Some((Self { sequence, recipient, payload }, bytes.len() - fields.0.len()))
+    }
+
+    /// Returns true for an event of the output stream.
+    pub(crate) fn is_event(&self) -> bool {
+        matches!(self.recipient, Recipient::Stream(_))
+    }
+
+    /// Returns the recipient of a private message.
+    pub(crate) fn session(&self) -> Option<Session> {
+        if let Recipient::Session(session) = self.recipient { Some(session) } else { None }
     }
 }
 
@@ -206,7 +238,7 @@ impl OutputWriter {
     /// Counts an output, and stages it unless the stream already has it. `time` is the time of the output's
     /// entry, so that the output is the same on every replica.
     #[inline]
-    pub(crate) fn add(&mut self, output: Output<'_>, time: u64) {
+    pub(crate) fn add(&mut self, output: Output<'_>, key: Option<&str>, time: u64) {
         let Produced { count, last: (sequence, index) } = self.produced;
         let index = if sequence == output.sequence { index + 1 } else { 0 };
         self.produced = Produced { count: count + 1, last: (output.sequence, index) };
@@ -214,7 +246,7 @@ impl OutputWriter {
             return self.compare(output.payload);
         }
         let (texts, mut digits) = (&mut self.texts, itoa::Buffer::new());
-        let key = output.key.map(|key| {
+        let key = key.map(|key| {
             texts.push_str(key);
             texts.len() - key.len()..texts.len()
         });
@@ -259,6 +291,14 @@ impl OutputWriter {
         self.note_missing_before((sequence, 0));
         let later = self.mismatches.split_off(&sequence);
         std::mem::replace(&mut self.mismatches, later)
+    }
+
+    /// Ignores all further outputs, because another run writes them.
+    pub(crate) fn retire(&mut self) {
+        self.written = Written::UpTo(Sequence::MAX, u32::MAX);
+        self.tail.clear();
+        self.mismatches.clear();
+        self.compares = false;
     }
 
     /// Publishes the staged outputs. Returns true if there were any.

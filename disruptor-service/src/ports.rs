@@ -12,6 +12,7 @@ use disruptor_engine::{Position, Receipt};
 use disruptor_journal::Sequence;
 use disruptor_pipeline::HandlerResult;
 
+use crate::channels::{ChannelPorts, Inboxes, Outboxes};
 use crate::cursor::Cursor;
 use crate::declaration::{Declaration, StageKind};
 use crate::entry::{ClientCall, Entry, Origin};
@@ -23,6 +24,7 @@ use crate::outputs::Produced;
 use crate::queries::Desk;
 use crate::replies::Replies;
 use crate::sessions::Sessions;
+use crate::side_run::SideRun;
 use crate::status::Warning;
 use crate::sync::{Waker, lock};
 use crate::timers::{self, Due, NEVER, Offer};
@@ -33,7 +35,7 @@ pub(crate) type Frozen = Box<dyn FnOnce() -> Result<Vec<u8>, String> + Send>;
 /// A message to the thread that writes snapshots. Only one snapshot is in progress at a time.
 pub(crate) enum Part {
     /// A snapshot starts. If `is_logged`, the other replicas take a snapshot at the same sequence.
-    Begin { cursor: Cursor, continued: Identity, is_logged: bool },
+    Begin { cursor: Cursor, continued: Identity, inboxes: Inboxes, is_logged: bool },
     /// The state of the worker with this index in [`Ports::workers`].
     State { worker: usize, frozen: Frozen, pause: Duration },
     /// The effect with this index in [`Ports::effects`] has seen every call before the snapshot.
@@ -43,6 +45,7 @@ pub(crate) enum Part {
         replies: Replies,
         clients: Frozen,
         sessions: Box<Sessions>,
+        outboxes: Outboxes,
         produced: Produced,
         receipt: Option<Receipt>,
     },
@@ -176,6 +179,8 @@ pub(crate) struct Signals {
     pub(crate) leads: Flag,
     /// True once the server accepts no more connections, so that no session may expire.
     pub(crate) is_unreachable: Flag,
+    /// True while a server is about to start the service for the first time.
+    pub(crate) is_expected: Flag,
     pub(crate) isolation: Mutex<Option<Arc<dyn Isolation>>>,
 }
 
@@ -231,21 +236,27 @@ impl Number {
 pub(crate) struct Ports {
     pub(crate) signals: Arc<Signals>,
     pub(crate) workers: Vec<Port>,
-    pub(crate) effects: Vec<EffectPort>,
+    pub(crate) effects: Arc<[EffectPort]>,
+    pub(crate) side_run: SideRun,
+    /// True if a [side run](crate::side_run) runs the effects instead of this run.
+    pub(crate) has_side_run: Flag,
     /// Set if the run has several processes.
     pub(crate) peers: OnceLock<Arc<dyn Peers>>,
     pub(crate) parts: Sender<Part>,
-    /// The hash records whose slots haven't reached the collector yet.
-    pub(crate) hash_records: Mutex<VecDeque<Vec<u8>>>,
+    /// The fields of the hash records whose slots haven't reached the collector yet.
+    pub(crate) hash_records: Mutex<VecDeque<(Vec<u8>, Option<u32>)>>,
     /// The same for the calls that name their client.
     pub(crate) client_calls: Mutex<VecDeque<ClientCall>>,
     pub(crate) identities: Arc<Identities>,
     pub(crate) sessions: Arc<Mutex<Sessions>>,
+    pub(crate) channels: ChannelPorts,
     /// The receipt of the last published output.
     pub(crate) last_output: Mutex<Option<Receipt>>,
     /// True once this replica is the leader and has replayed its log.
     pub(crate) is_live: Flag,
     pub(crate) is_stopping: Flag,
+    /// True once the run no longer waits for its stages, so that another run may have begun.
+    pub(crate) has_ended: Flag,
     pub(crate) is_snapshotting: Flag,
     /// Asks the collector to write its hashes to the log.
     pub(crate) wants_hashes: Flag,
@@ -276,7 +287,7 @@ pub(crate) struct Ports {
 
 impl Ports {
     pub(crate) fn new<D: Declaration>(
-        effects: Vec<EffectPort>,
+        effects: Arc<[EffectPort]>,
         sessions: Sessions,
         signals: Arc<Signals>,
         parts: Sender<Part>,
@@ -299,15 +310,19 @@ impl Ports {
             signals,
             workers: workers.collect(),
             effects,
+            side_run: SideRun::default(),
+            has_side_run: Flag::default(),
             peers: OnceLock::new(),
             parts,
             hash_records: Mutex::default(),
             client_calls: Mutex::default(),
             identities: Arc::new(Identities::new(D::TOPOLOGY.ring)),
             sessions: Arc::new(Mutex::new(sessions)),
+            channels: ChannelPorts::default(),
             last_output: Mutex::default(),
             is_live: Flag::default(),
             is_stopping: Flag::default(),
+            has_ended: Flag::default(),
             is_snapshotting: Flag::default(),
             wants_hashes: Flag::default(),
             work: Number::default(),

@@ -400,6 +400,14 @@ impl<'a, D: Declaration> Request<'a, D> {
         mut attempt: impl FnMut(Option<Instant>) -> Result<T, CallError>,
     ) -> Result<T, CallError> {
         let deadline = Instant::now().checked_add(self.timeout);
+        let mut attempt = |deadline| {
+            // Read this first, because the start may come between the attempt and its verdict.
+            let is_expected = self.shared.signals.is_expected.get();
+            match attempt(deadline) {
+                Err(CallError::Closed | CallError::NotLeader) if is_expected => Err(CallError::Recovering),
+                result => result,
+            }
+        };
         let mut result = attempt(deadline);
         while must_wait(&result, deadline) {
             if matches!(result, Err(CallError::Busy)) {

@@ -7,7 +7,9 @@ use std::{env, fs};
 use schemars::{JsonSchema, SchemaGenerator};
 
 use crate::builder::Builder;
-use crate::contract::{Direction, History, RAW_INPUT, STATE_PREFIX, StoredSchema, StoredType};
+use crate::contract::{
+    Direction, History, INPUT, RAW_INPUT, Rollback, STATE_PREFIX, StoredSchema, StoredType,
+};
 use crate::declaration::{Declaration, Keeps};
 use crate::state::State;
 
@@ -27,7 +29,7 @@ impl<D: Declaration> Builder<D> {
         let contract = &mut self.config.contract;
         contract.input = Some(SchemaGenerator::subschema_for::<D::Input>);
         contract.reply = Some(SchemaGenerator::subschema_for::<D::Reply>);
-        contract.add("input", D::Input::stored_type);
+        contract.add(INPUT, D::Input::stored_type);
         contract.add("reply", D::Reply::stored_type);
         self
     }
@@ -46,6 +48,8 @@ impl<D: Declaration> Builder<D> {
     /// Adds the type of the [outputs](crate::Context::emit) to the contract. For several types, use an enum.
     pub fn output_schema<T: StoredSchema>(mut self) -> Self {
         self.config.contract.output = Some(SchemaGenerator::subschema_for::<T>);
+        let is_json = matches!(T::stored_type(Direction::Written), StoredType::Json(_));
+        self.config.contract.output_as_json = (!is_json).then_some(T::write_json);
         self.config.contract.add("output", T::stored_type);
         self
     }
@@ -105,7 +109,7 @@ impl<D: Declaration> Builder<D> {
             Err(error) => return Err(format!("the file can't be read: {error}")),
         };
         let mut history = stored.clone();
-        history.admit(&self.config.contract, str::to_owned)?;
+        history.admit(&self.config.contract, str::to_owned, Rollback::JudgedByTypes)?;
         if history == stored {
             return Ok(());
         } else if !may_write {

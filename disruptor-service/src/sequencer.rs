@@ -4,11 +4,12 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use disruptor_journal::Sequence;
+use disruptor_journal::{BoxError, Sequence};
 
+use crate::codec::ignored_field;
 use crate::cursor::{Cursor, check_version};
 use crate::declaration::Declaration;
-use crate::entry::{Entry, Origin, SessionEntry};
+use crate::entry::{ChannelEntry, Entry, Origin, SessionEntry};
 use crate::failure::{Failure, FailureKind};
 use crate::identity::{Caller, Identity};
 use crate::isolation::Guard;
@@ -26,6 +27,8 @@ pub(crate) struct Sequencer<D: Declaration> {
     /// The entries that get [`Header::CHECKED`]: those that the leader names, and those whose outputs are stored.
     pub(crate) checked: Range<Sequence>,
     pub(crate) handled_below: Sequence,
+    /// See [`History::has_later_input`](crate::contract::History::has_later_input).
+    pub(crate) has_later_input: bool,
     /// The highest version that this build implements.
     build: u32,
     /// The skipped inputs, in ascending order.
@@ -56,6 +59,7 @@ impl<D: Declaration> Sequencer<D> {
             strict_from: UNRECORDED,
             checked: 0..0,
             handled_below: 0,
+            has_later_input: false,
             build,
             skipped,
             initial: D::event(),
@@ -122,6 +126,22 @@ impl<D: Declaration> Sequencer<D> {
         self.identify(caller, Some(session), Some(event)) | told | Header::CHANGES_SESSIONS | Header::TICK
     }
 
+    /// Returns the flags of the entry's slot.
+    #[inline(never)]
+    fn change_channel(&self, entry: ChannelEntry<'_>) -> u32 {
+        let channels = &self.ports.channels;
+        match entry {
+            ChannelEntry::Delivered { target, count, .. } => {
+                channels.queue_delivery(target, count);
+                Header::DELIVERY
+            }
+            ChannelEntry::Resume { sender, from, to } => {
+                channels.move_inbox(sender, to, |at| at == from);
+                0
+            }
+        }
+    }
+
     /// Returns the header of a slot that isn't in the log.
     pub(crate) fn marker(&self) -> Header {
         let Cursor { next, time, version } = self.cursor;
@@ -136,12 +156,24 @@ impl<D: Declaration> Sequencer<D> {
         (sequence, time): (Sequence, u64),
         entry: Entry<'_>,
     ) -> Result<(), Failure> {
+        let entry = match entry {
+            Entry::Call { input, origin: Origin::Message(end), caller: Some(sender), .. }
+                // A message is logged again if a disk failure has hidden its first copy from the courier.
+                if !self.ports.channels.accept(sender, end, input) =>
+            {
+                Entry::Tick
+            }
+            entry => entry,
+        };
         let flags = match entry {
             Entry::Call { input, has_id, .. } if self.skipped.binary_search(&sequence).is_err() => {
                 let decoded = self.guard.run(sequence, FailureKind::Input, || {
                     // In a replay, the call may land in a different slot, so no data from the slot's previous
                     // call may remain.
                     D::reset(&mut slot.event, &self.initial);
+                    if self.has_later_input && !self.ports.is_live.get() {
+                        check_fields::<D>(input)?;
+                    }
                     D::decode_input(&mut slot.event, input)
                 });
                 match decoded {
@@ -163,6 +195,7 @@ impl<D: Declaration> Sequencer<D> {
                 lock(&self.ports.sessions).queue(Change::Received(pairs.to_vec()));
                 Header::CHANGES_SESSIONS
             }
+            Entry::Channel(entry) => self.change_channel(entry),
             Entry::Hashes(_) | Entry::Snapshot | Entry::SnapshotHash(_) => 0,
         };
         self.cursor.next = sequence + 1;
@@ -190,6 +223,16 @@ impl<D: Declaration> Sequencer<D> {
             (flags | origin | rules | checked | Header::ENTRY, timer.unwrap_or(self.latest.1));
         slot.header = Header { flags, timer, ..self.marker() };
         Ok(())
+    }
+}
+
+#[cold]
+fn check_fields<D: Declaration>(input: &[u8]) -> Result<(), BoxError> {
+    match ignored_field::<D>(input) {
+        Some(field) => {
+            Err(format!("this build would ignore `{field}`, which a later build has added").into())
+        }
+        None => Ok(()),
     }
 }
 

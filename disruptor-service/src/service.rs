@@ -1,6 +1,7 @@
 //! The handle of a running service.
 
 use std::fmt;
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
@@ -11,6 +12,7 @@ use disruptor_journal::Sequence;
 use disruptor_pipeline::__private::background;
 use disruptor_pipeline::Monitor;
 
+use crate::channels::{self, Receiver};
 use crate::connection::{Connection, Hello};
 use crate::contract::Contract;
 use crate::declaration::{Declaration, Keeps};
@@ -73,6 +75,14 @@ impl<D: Declaration> Drop for Owner<D> {
 impl<D: Declaration> Service<D> {
     pub(crate) fn new(shared: Shared<D>) -> Self {
         Self(Arc::new(Owner { shared: Arc::new(shared), supervisor: Mutex::new(None) }))
+    }
+
+    pub(crate) fn shared(&self) -> &Arc<Shared<D>> {
+        &self.0.shared
+    }
+
+    fn streams(&self) -> Option<Streams> {
+        lock(&self.0.shared.current).streams.clone()
     }
 
     /// Starts a call or a query with an id, a timeout or other options.
@@ -209,16 +219,15 @@ impl<D: Declaration> Service<D> {
     /// skip is stored, so every later replay and every replica skips the same thing.
     ///
     /// # Errors
-    /// Returns [`Error::Rejected`] unless the service has stopped at this sequence, and for an input on which
-    /// an effect has acted. On a standby, it returns [`Error::Unavailable`].
+    /// Returns [`Error::Rejected`] unless the service has stopped at this sequence, and for an input that an
+    /// earlier run has handled. On a standby, it returns [`Error::Unavailable`].
     pub fn skip(&self, sequence: Sequence) -> Result<(), Error> {
         let is_input = |it: Failure| (it.kind, it.sequence) == (FailureKind::Input, Some(sequence));
-        if let Some(log) = self.log().filter(|_| self.status().failure.is_some_and(is_input))
-            && let Some(effect) = run::checks::effect_beyond(&log, sequence)?
+        if let Some(streams) = self.streams().filter(|_| self.status().failure.is_some_and(is_input))
+            && let Some(obstacle) = run::checks::skip_obstacle(&streams, sequence)?
         {
-            let reason =
-                format!("the effect `{effect}` has acted on call {sequence}, so it can't be skipped");
-            return Err(Error::Rejected { reason: reason + ": deploy a build that handles the call" });
+            let reason = format!("{obstacle}, so it can't be skipped: deploy a build that handles the call");
+            return Err(Error::Rejected { reason });
         }
         self.decide(sequence, "skip", Failure::can_be_skipped, |commands| commands.skips.push(sequence))
     }
@@ -317,6 +326,15 @@ impl<D: Declaration> Service<D> {
         })
     }
 
+    /// Lets a [halted](crate::ChannelState::Halted) channel go on with the messages that its receiver hasn't applied.
+    /// What either end has lost stays lost.
+    ///
+    /// # Errors
+    /// Returns an [`Error`] unless the channel has halted, and both ends are live.
+    pub fn resume_channel(&self, target: &str) -> Result<(), Error> {
+        channels::courier::resume(&self.0.shared, target)
+    }
+
     fn live_status(&self) -> Result<Status, Error> {
         self.wait_until_recovered(self.0.shared.config.timeout)?;
         let status = self.status();
@@ -365,6 +383,7 @@ impl<D: Declaration> Service<D> {
         // The first call starts the measuring.
         drop(streams.log.latencies());
         shared.update(|it| (it.streams, it.status.phase) = (Some(streams.clone()), Phase::Recovering));
+        shared.signals.is_expected.set(false);
         let thread = thread::Builder::new().name(format!("{}/supervisor", D::NAME));
         let spawned =
             background::spawn(thread, move || run::supervise(&shared, &streams)).inspect_err(|_| {
@@ -404,6 +423,44 @@ impl<D: Declaration> Service<D> {
     #[doc(hidden)]
     pub fn hold_sessions(&self) {
         self.0.shared.signals.is_unreachable.set(true);
+    }
+
+    /// Makes blocking requests wait for the first [`attach`](Self::attach), instead of failing, so that an effect
+    /// can call a service that starts later.
+    #[doc(hidden)]
+    pub fn expect_start(&self) {
+        self.0.shared.signals.is_expected.set(true);
+    }
+
+    /// Answers the request of a courier in another process.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn receive(&self, request: &[u8]) -> Vec<u8> {
+        channels::receive(&self.0.shared, request)
+    }
+
+    /// Returns the names of the connected services to which this one sends.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn receivers(&self) -> Vec<String> {
+        let mut targets: Vec<_> = D::TARGETS.iter().map(|target| target.name.to_owned()).collect();
+        targets.extend(self.status().channels.into_iter().map(|channel| channel.target));
+        targets.sort();
+        targets.dedup();
+        lock(&self.0.shared.route).as_ref().map_or_else(Vec::new, |route| route.names_of(&targets))
+    }
+
+    /// For a backup: pauses the channels for a moment.
+    #[doc(hidden)]
+    pub fn hold_channels(&self, log: &Stream) {
+        channels::hold(&self.0.shared, log);
+    }
+
+    /// Ends that pause, and returns true if it has lasted for these entries.
+    #[doc(hidden)]
+    pub fn release_channels(&self, log: &Stream, held: Range<Sequence>) -> Result<bool, Failure> {
+        self.0.shared.gate.hold_channels(None);
+        channels::is_quiet(log, held)
     }
 
     /// Returns the types that the service publishes.
@@ -455,6 +512,10 @@ impl<D: Declaration> Service<D> {
     pub fn detach(&self) {
         self.0.stop(Stop::Detach);
     }
+}
+
+impl<D: Declaration> Receiver for Service<D> {
+    type Declaration = D;
 }
 
 impl<D: Declaration> Clone for Service<D> {

@@ -8,6 +8,7 @@ use disruptor_journal::Sequence;
 use disruptor_pipeline::Monitor;
 use event_listener::Listener;
 
+use crate::channels::Route;
 use crate::config::Config;
 use crate::declaration::Declaration;
 use crate::error::CallError;
@@ -28,6 +29,8 @@ pub(crate) struct Shared<D: Declaration> {
     pub(crate) placement: Mutex<Placement>,
     pub(crate) commands: Mutex<Commands>,
     pub(crate) current: Mutex<Current>,
+    /// Present once the service is connected to others.
+    pub(crate) route: Mutex<Option<Route>>,
 }
 
 /// The log and the output stream.
@@ -46,6 +49,8 @@ pub(crate) struct Current {
     pub(crate) manifest: Option<Manifest>,
     /// The end of the log when this replica went live as its leader. No other replica has answered a later call.
     pub(crate) live_from: Option<Sequence>,
+    /// The end of the last snapshot from which this standby has started again, to get the states of its leader.
+    pub(crate) adopted_snapshot: Sequence,
 }
 
 /// What the handles have asked the supervisor to do.
@@ -114,6 +119,7 @@ impl<D: Declaration> Shared<D> {
             recipe: Mutex::new(recipe),
             gate: Arc::new(Gate::new()),
             signals: Arc::default(),
+            route: Mutex::default(),
             commands: Mutex::new(Commands { skips, accepted_divergences, ..Commands::default() }),
             current: Mutex::new(Current { status, ..Current::default() }),
         }
@@ -149,6 +155,7 @@ impl<D: Declaration> Shared<D> {
                 EffectStatus { stage: D::STAGES[port.stage].name, next: port.next(), stalled }
             });
             status.effects = effects.collect();
+            status.channels = run.ports.channels.status(D::TARGETS, self.config.max_backlog);
         }
         status
     }

@@ -70,6 +70,8 @@ impl Header {
     pub(crate) const CHANGES_SESSIONS: u32 = 1 << 16;
     /// The stages are told that the entry opens or closes a session.
     pub(crate) const SESSION_EVENT: u32 = 1 << 17;
+    /// The entry says that messages were delivered. That is queued in the ports until the collector has sent them.
+    pub(crate) const DELIVERY: u32 = 1 << 18;
 
     #[inline(always)]
     pub(crate) fn has(&self, flags: u32) -> bool {
@@ -81,6 +83,18 @@ impl Header {
     #[must_use]
     pub fn sequence(&self) -> Sequence {
         self.sequence
+    }
+
+    /// Returns the value of an effect's argument `effect_key`. A restored log uses its sequences again, but at
+    /// other times. Only scheduled calls can have the same time again.
+    #[must_use]
+    pub fn effect_key(&self) -> String {
+        let Self { sequence, time, timer, .. } = self;
+        if self.has(Self::SCHEDULED) {
+            format!("{sequence}-{time:x}-{timer:x}")
+        } else {
+            format!("{sequence}-{time:x}")
+        }
     }
 
     /// Returns true if the slot holds an input for the user's stages.

@@ -65,6 +65,8 @@ pub struct Status {
     pub skips: Vec<Skip>,
     /// The progress of each effect.
     pub effects: Vec<EffectStatus>,
+    /// The channels on which the service sends.
+    pub channels: Vec<ChannelStatus>,
     /// Faults since the latest recovery that haven't stopped the service.
     pub warnings: Vec<Warning>,
     /// The stages that are [`Elsewhere`](crate::Elsewhere) and have no process. The recovery waits for them.
@@ -85,6 +87,39 @@ pub struct EffectStatus {
     pub next: Sequence,
     /// How long the effect has had work without making progress. It is zero on a standby.
     pub stalled: Duration,
+}
+
+/// A channel to another service. Only the leader knows of a problem.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ChannelStatus {
+    /// The receiver's name in the declaration.
+    pub target: String,
+    /// Whether the messages flow.
+    pub state: ChannelState,
+    /// The number of messages since the start of the log.
+    pub sent: u64,
+    /// The number of messages that the receiver hasn't confirmed.
+    pub backlog: u64,
+    /// True while the backlog keeps clients from calling.
+    pub is_full: bool,
+    /// Why the messages don't flow.
+    pub problem: Option<String>,
+    /// How long they haven't.
+    pub stalled: Duration,
+}
+
+/// Whether the messages of a channel flow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ChannelState {
+    /// They do.
+    Running,
+    /// The receiver takes no messages now. The sender keeps trying.
+    Waiting,
+    /// One end has lost a part of its history, so the channel waits for
+    /// [`resume_channel`](crate::Service::resume_channel).
+    Halted,
 }
 
 /// A fault that hasn't stopped the service: a timer that nothing handled, or a reply that wasn't stored.

@@ -97,6 +97,10 @@ impl Timers {
         self.due_by_id.get(&id).copied()
     }
 
+    pub(crate) fn is_call(&self, id: u64) -> bool {
+        !self.calls.is_empty() && self.due(id).is_some_and(|due| self.calls.contains_key(&(due, id)))
+    }
+
     /// Sets a timer, which replaces any timer with this id.
     pub(crate) fn set(&mut self, id: u64, mut due: u64, input: Option<Vec<u8>>) {
         self.cancel(id);

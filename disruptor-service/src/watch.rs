@@ -20,6 +20,8 @@ pub(crate) struct Watch {
     pub(crate) planned_at: Option<Sequence>,
     /// The skips with which the run has started, and the last version of their note that had the same.
     pub(crate) skips: (Vec<Skip>, Option<u64>),
+    /// The first entry that the run has read.
+    pub(crate) first: Sequence,
 }
 
 impl Watch {
@@ -52,12 +54,29 @@ impl Watch {
         let mut stateful = self.planned.stages.iter().filter(|stage| !stage.is_effect);
         let is_placed = stateful.all(|stage| stage.first.max(stage.resharded_at) <= end);
         let has_moved = self.planned_at.is_some_and(|at| at != end && self.planned != self.stored);
-        !is_placed || has_moved || self.planned.rebuilt_at == UNRECORDED
+        !is_placed
+            || has_moved
+            || self.planned.messages_from == UNRECORDED
+            || self.planned.rebuilt_at == UNRECORDED
+    }
+
+    pub(crate) fn compares_snapshots_from(&self) -> Sequence {
+        self.planned.compares_snapshots_from(self.first)
+    }
+
+    /// Returns the sequence after which the leader's next snapshot must replace this standby's states, if it must.
+    pub(crate) fn adopts_snapshot_after(&self, build: u32) -> Option<Sequence> {
+        let must_adopt = self.stored.build == build && !self.stored.shares_states(self.first);
+        must_adopt.then_some(self.stored.build_from)
     }
 
     /// Stores the manifest, with its changes at the end of the log.
-    pub(crate) fn record(&mut self, log: &Stream, ports: &Ports) -> Result<(), Failure> {
+    pub(crate) fn record(&mut self, log: &Stream, ports: &Ports, build: u32) -> Result<(), Failure> {
         let mut recorded = self.planned.clone().recorded_at(log.next_sequence());
+        if recorded.build != build || !recorded.shares_states(self.first) {
+            recorded.build = build;
+            recorded.build_from = log.next_sequence();
+        }
         if recorded != self.stored {
             recorded.generation = self.stored.generation + 1;
         }

@@ -4,6 +4,7 @@ use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use disruptor_journal::Sequence;
 use disruptor_pipeline::__private::HostWork;
 use disruptor_pipeline::producers::{Producer, ProducerTypes};
 use disruptor_pipeline::{Batch, HandlerResult, JoinError, Monitor, Running, SpawnError};
@@ -165,7 +166,7 @@ impl<D: Declaration> Wiring<D> {
             guard: self.ports.signals.guard(name),
             ports: Arc::clone(&self.ports),
             port: port.expect("the declaration lists this effect"),
-            next: *first,
+            next: if self.ports.has_side_run.get() { Sequence::MAX } else { *first },
             released: *first,
             works_in_batches: takes_end_of_batch,
             is_in_batch: false,

@@ -181,6 +181,9 @@ pub mod arguments {
     /// In an effect of a service: a `&mut FollowUp<Input>`, which hands the effect's result back to the
     /// service as a call. The call is logged once, and the effect doesn't wait for it.
     pub const follow_up: super::Word = super::Word;
+    /// In an effect of a service: a `&str` that is the same whenever the effect runs for this call, and that no other
+    /// call has, even after a restore.
+    pub const effect_key: &str = "";
 }
 
 /// The words of the setting `producers`.

@@ -97,6 +97,17 @@ pub(crate) enum Service {
         #[arg(value_name = "VERSION")]
         to: u32,
     },
+    /// Let a halted channel go on with the messages that its receiver hasn't applied
+    #[command(after_help = "Example:\n  disruptor service resume-channel orders wallet --yes")]
+    ResumeChannel {
+        /// The service that sends
+        name: String,
+        /// The service that receives
+        target: String,
+        /// Don't ask for confirmation
+        #[arg(long, short)]
+        yes: bool,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -180,6 +191,13 @@ impl Service {
             Self::Restart { name } => (client.service(&name).restart()?, name),
             Self::Snapshot { name } => (client.service(&name).snapshot()?, name),
             Self::Upgrade { name, to } => (client.service(&name).upgrade(to)?, name),
+            Self::ResumeChannel { name, target, yes } => {
+                confirm(
+                    &format!("let `{name}` send to `{target}` again, although one has lost messages?"),
+                    yes,
+                )?;
+                (client.service(&name).resume_channel(target)?, name)
+            }
         };
         show(shared.output, &row(shared, &name, &status), FIELDS)?;
         if let Some(it) = status.snapshot.as_ref().filter(|_| !shared.output.is_data()) {
@@ -195,6 +213,10 @@ impl Service {
                 json!({"effect": it.stage, "next": it.next, "stalled": stalled})
             });
             show(shared.output, &rows.collect(), &["effect", "next", "stalled"])?;
+        }
+        if !status.channels.is_empty() && !shared.output.is_data() {
+            println!();
+            show(shared.output, &json!(status.channels), &["target", "state", "sent", "backlog", "problem"])?;
         }
         for it in &status.warnings {
             let stage = it.stage.as_ref().map(|stage| format!("stage `{stage}`: ")).unwrap_or_default();

@@ -6,7 +6,8 @@
 //! 1. Copy the events. This step may take hours, and retention may remove events meanwhile.
 //! 2. Read the snapshots and positions. Retention has kept every event that they need.
 //! 3. Read where the events end. A target then has all events that its source's positions cover, and the
-//!    source has every event that caused an event in the target.
+//!    source has every event that caused an event in the target. Services may send to each other in a cycle, so their
+//!    channels pause during this step.
 //! 4. Copy the dead letters, and the events that arrived since step 1.
 //!
 //! If a pipeline's history changes in between, for example in a failover, the steps are repeated. Events that
@@ -172,6 +173,7 @@ impl BackupRequest {
         let known: BTreeMap<_, _> = previous.pipelines.iter().map(|it| (it.name.as_str(), it)).collect();
         let mut run = Run {
             previous: &known,
+            with_channels: sources.iter().filter(|it| it.has_channels).map(|it| it.name.as_str()).collect(),
             http: &self.client.http,
             writer: Writer { directory, last_file: (number, 0), written_bytes: 0 },
             retries: Retries::default(),
@@ -226,6 +228,8 @@ impl BackupRequest {
 struct Run<'a> {
     /// The pipelines of the previous backup, by name.
     previous: &'a BTreeMap<&'a str, &'a BackedUpPipeline>,
+    /// The logs of the services that send or receive messages.
+    with_channels: HashSet<&'a str>,
     http: &'a Http,
     writer: Writer<'a>,
     /// Shared by all pipelines, so that an outage delays the backup only once.
@@ -314,17 +318,22 @@ impl Run<'_> {
             check_history(&copy.bounds, &bounds)?;
             (copy.bounds, copy.service) = (bounds, setting(&states[index], "service"));
         }
+        let mut held_from = vec![None; set.len()];
+        for (index, copy) in set.iter().enumerate().filter(|(_, it)| self.with_channels.contains(&*it.name)) {
+            *current = index;
+            let hold = self.read_end(copy, ("hold", Some("true".to_owned())), &mut Vec::new())?;
+            held_from[index] = Some(hold.next.to_string());
+        }
         let mut overlapping = Vec::new();
         // A service recognizes its stored outputs without a deduplication window.
         let sources = set.iter().filter(|it| it.service.as_ref() != Some(&it.name));
         let targets: HashSet<_> = sources.flat_map(|it| it.targets.clone()).collect();
         for (index, copy) in set.iter_mut().enumerate() {
             *current = index;
-            let call = Call::new("GET /api/v1/backup/{pipeline}/end", &[&copy.name]);
-            let mut response = Response::to(self.http, &call)?;
-            let end = response.read_to_bounds(&mut states[index])?;
-            response.finish();
-            check_history(&copy.bounds, &end)?;
+            let end = self.read_end(copy, ("held_from", held_from[index].take()), &mut states[index])?;
+            if end.channels_moved {
+                return Err(Stop::Changed("the channels of the service didn't stay paused"));
+            }
             if targets.contains(&copy.name) && end.next - copy.bounds.next > MAX_OVERLAP_EVENTS {
                 overlapping.push(copy.name.clone());
             }
@@ -360,6 +369,21 @@ impl Run<'_> {
             format!("`{name}` is so busy that, after a restore, a route may publish some events to it twice")
         }));
         Ok(())
+    }
+
+    /// Appends the positions of a pipeline's inputs, and returns where its events end.
+    fn read_end(
+        &self,
+        copy: &BackedUpPipeline,
+        parameter: (&'static str, Option<String>),
+        records: &mut Vec<u8>,
+    ) -> Result<Bounds, Stop> {
+        let call = Call::new("GET /api/v1/backup/{pipeline}/end", &[&copy.name]).query(&[parameter]);
+        let mut response = Response::to(self.http, &call)?;
+        let end = response.read_to_bounds(records)?;
+        response.finish();
+        check_history(&copy.bounds, &end)?;
+        Ok(end)
     }
 
     /// Returns what the previous copy of a pipeline has and the new copy lacks, unless retention explains it.

@@ -180,6 +180,7 @@ fn refused(
     for clause in &body.stages {
         exprs.extend(&clause.handler);
         types.extend(&service.stage(&clause.name).state);
+        types.extend(service.stage(&clause.name).channels.iter().map(|channel| &channel.kind));
     }
     let types = types.into_iter().map(|kind| &kind.tokens).filter(|kind| kind.to_string() != "_");
     let (errors, exprs) = (errors(report), exprs.into_iter().map(options::unused_value));

@@ -48,15 +48,48 @@ pub struct ServiceStage {
     pub context: Option<(usize, Span)>,
     /// The position of `follow_up` in the list as it is written, and its location.
     pub follow_up: Option<(usize, Span)>,
+    /// The position of `effect_key` in the list as it is written, and its location.
+    pub effect_key: Option<(usize, Span)>,
+    /// The entries `name: To<Service>` of the list.
+    pub channels: Vec<Channel>,
     /// Where the arrow of `-> field` is written. The stage writes that field, so it is the last entry of the
     /// clause's argument list, although it is no parameter of the handler.
     pub returns: Option<Span>,
 }
 
+/// A channel on which a stage sends.
+#[derive(Clone)]
+#[doc(hidden)]
+pub struct Channel {
+    /// The position in the list as it is written.
+    pub position: usize,
+    /// The name of the receiver.
+    pub target: Ident,
+    /// The type `To<Service>`.
+    pub kind: Expr,
+}
+
+impl Channel {
+    /// Returns the receiver's name as a program writes it in a string.
+    #[must_use]
+    pub fn target_name(&self) -> String {
+        self.target.to_string().trim_start_matches("r#").to_owned()
+    }
+
+    /// Returns the type, if this entry of an argument list is `name: To<Service>`.
+    #[must_use]
+    pub fn type_in(entry: &[TokenTree]) -> Option<&[TokenTree]> {
+        let [TokenTree::Ident(_), colon, kind @ ..] = entry else { return None };
+        let path = kind.split(|token| is_punct(token, '<')).next()?;
+        let is_channel = matches!(path.last(), Some(TokenTree::Ident(name)) if name == "To");
+        (is_punct(colon, ':') && is_channel).then_some(kind)
+    }
+}
+
 /// A parameter of a handler.
 ///
-/// The argument list of a [`StageClause`] has an entry for each parameter. For the state, `context` and
-/// `follow_up`, that entry is the placeholder [`Arg::Sequence`]. Like a sequence, they access no part of the
+/// The argument list of a [`StageClause`] has an entry for each parameter. For the state, a channel and the other
+/// words of a service, that entry is the placeholder [`Arg::Sequence`]. Like a sequence, they access no part of the
 /// event.
 #[derive(Clone, Copy)]
 #[doc(hidden)]
@@ -69,6 +102,10 @@ pub enum Parameter<'a> {
     FollowUp(Span),
     /// Any other entry of the list.
     Listed(&'a Arg),
+    /// `effect_key`.
+    EffectKey,
+    /// `name: To<Service>`.
+    Channel(&'a Channel),
 }
 
 /// The stages that run on a service's ring. `journal` and `replicate` aren't among them, because an entry is
@@ -115,8 +152,15 @@ impl Service {
     /// Returns what the clause of this stage declares.
     #[must_use]
     pub fn stage(&self, name: &Ident) -> &ServiceStage {
-        const PLAIN: &ServiceStage =
-            &ServiceStage { state: None, effect: None, context: None, follow_up: None, returns: None };
+        const PLAIN: &ServiceStage = &ServiceStage {
+            state: None,
+            effect: None,
+            context: None,
+            follow_up: None,
+            effect_key: None,
+            channels: Vec::new(),
+            returns: None,
+        };
         self.stages.iter().find(|(known, _)| known == name).map_or(PLAIN, |(_, stage)| stage)
     }
 
@@ -145,6 +189,14 @@ impl Service {
         let (stage, mut parameters) = (self.stage(&clause.name), vec![]);
         let first_listed = usize::from(stage.state.is_some());
         for (at, arg) in clause.args().iter().enumerate().take(self.arity(clause)) {
+            if let Some(channel) = stage.channels.iter().find(|it| at == first_listed + it.position) {
+                parameters.push(Parameter::Channel(channel));
+                continue;
+            }
+            if stage.effect_key.is_some_and(|(listed, _)| at == first_listed + listed) {
+                parameters.push(Parameter::EffectKey);
+                continue;
+            }
             parameters.push(match (&stage.state, stage.context, stage.follow_up) {
                 (Some(state), ..) if at == 0 => Parameter::State(state),
                 (_, Some((listed, span)), _) if at == first_listed + listed => Parameter::Context(span),
@@ -164,7 +216,10 @@ impl ServiceStage {
         let effect = self.effect.map(|effect| ("effect", effect.into()));
         let context = self.context.map(|(_, context)| ("context", context.into()));
         let follow_up = self.follow_up.map(|(_, follow_up)| ("follow_up", follow_up.into()));
-        state.or(effect).or(context).or(follow_up).or(self.returns.map(|arrow| ("->", arrow.into())))
+        let effect_key = self.effect_key.map(|(_, effect_key)| ("effect_key", effect_key.into()));
+        let channel = self.channels.first().map(|channel| ("To", channel.kind.place()));
+        let arrow = self.returns.map(|arrow| ("->", arrow.into()));
+        state.or(effect).or(context).or(follow_up).or(effect_key).or(channel).or(arrow)
     }
 }
 

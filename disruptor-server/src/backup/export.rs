@@ -78,9 +78,21 @@ pub(crate) fn state(hosted: &Hosted, history: Bounds) -> Result<Records, Error> 
     Ok(Box::new(iter::once(Ok(head)).chain(parts).chain([Ok(encode_bounds(&bounds))])))
 }
 
+/// What a request does to the pause of a service's channels.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Hold {
+    None,
+    Begin,
+    /// With the end of the log at its beginning.
+    End(Sequence),
+}
+
 /// Returns the positions of the inputs, and then the bounds at which the copy ends.
-pub(crate) fn end(hosted: &Hosted, history: Bounds) -> Result<Records, Error> {
+pub(crate) fn end(hosted: &Hosted, history: Bounds, hold: Hold) -> Result<Records, Error> {
     let (pipeline, stream) = (&hosted.pipeline, hosted.pipeline.stream());
+    if let (Some(service), Hold::Begin) = (pipeline.service(), hold) {
+        service.backend.hold_channels(stream);
+    }
     let read_inputs = || {
         let stored = inputs::export_positions(pipeline.directory(), pipeline.spec(), stream);
         stored.map_err(|error| unreadable(hosted, error))
@@ -99,7 +111,12 @@ pub(crate) fn end(hosted: &Hosted, history: Bounds) -> Result<Records, Error> {
     }
     let inputs = inputs.into_iter().map(|(name, text)| encode(Kind::Input, &name, 0, &text));
     let (expired, defined_micros) = (Some(stream.expired_sequence()?), defined_micros(pipeline.directory()));
-    let bounds = build!(Bounds { next, dead_letters, expired, defined_micros, ..history });
+    let mut bounds = build!(Bounds { next, dead_letters, expired, defined_micros, ..history });
+    if let (Some(service), Hold::End(from)) = (pipeline.service(), hold) {
+        let has_lasted = service.backend.release_channels(stream, from..next);
+        bounds.channels_moved =
+            !has_lasted.map_err(|failure| unreadable(hosted, std::io::Error::other(failure)))?;
+    }
     Ok(Box::new(inputs.chain([encode_bounds(&bounds)]).map(Ok)))
 }
 

@@ -26,6 +26,7 @@ mod backend;
 mod backfill;
 mod balance;
 mod bootstrap;
+mod channels;
 mod compare;
 mod disk;
 mod host;
@@ -211,6 +212,8 @@ impl Cluster {
             state: Mutex::new(state),
         });
         cluster.pipelines.join(Arc::<Self>::downgrade(&cluster));
+        let connected = cluster.pipelines.kinds().services.connect(Some(channels::relay(&cluster)));
+        connected.expect("the server has checked its services");
         cluster.pipelines.kinds().relay_through(Box::new(Arc::downgrade(&cluster)));
         relay::serve(&cluster).map_err(|error| failed(&error))?;
         for name in cluster.pipelines.failures().into_keys() {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use disruptor_engine::Sequence;
 
-use super::{Cluster, alerts, announce, backfill, bootstrap, compare, outputs_gap};
+use super::{Cluster, alerts, announce, backfill, bootstrap, channels, compare, outputs_gap};
 use crate::inlet::InletError;
 use crate::pipeline::{Delivery, Relay};
 
@@ -32,6 +32,7 @@ pub(super) fn serve(cluster: &Arc<Cluster>) -> Result<(), disruptor_cluster::Err
         (Some(cluster), [bootstrap::FORMAT, name @ ..]) => cluster.tell_peer(name),
         (Some(cluster), [announce::FORMAT, name @ ..]) => cluster.act_on_change(name),
         (Some(cluster), [alerts::FORMAT, rest @ ..]) => cluster.share_alerts(rest),
+        (Some(cluster), [channels::FORMAT, rest @ ..]) => cluster.receive_messages(rest),
         (Some(cluster), _) => encode(&cluster.publish_relayed(request), Vec::new()),
         (None, [FORMAT, ..]) => encode(&Response::Err(("it stops".to_owned(), false)), Vec::new()),
         (None, [backfill::FORMAT, ..]) => vec![backfill::FORMAT],

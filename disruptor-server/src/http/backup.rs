@@ -22,7 +22,7 @@ use super::forward::{Caller, Leader};
 use super::manage::{blocking, details};
 use super::problem::{ApiError, OtherResponses, json};
 use super::{Count, Path, Query, Shared, find, find_led};
-use crate::backup::export::{self, RECORD_BYTES, Records, Wanted};
+use crate::backup::export::{self, Hold, RECORD_BYTES, Records, Wanted};
 use crate::backup::{Options, Unpacker};
 use crate::pipeline::read_definition;
 use crate::pipelines::Hosted;
@@ -75,7 +75,11 @@ pub(super) async fn list_backup_sources(State(app): State<Shared>) -> Result<Res
                 definition.map(|it| export::targets(&it)).unwrap_or_default()
             });
         }
-        let pipelines = all.into_iter().map(|(name, targets)| build!(BackupSource { name, targets }));
+        let services = app.pipelines.kinds().services.clone();
+        let pipelines = all.into_iter().map(|(name, mut targets)| {
+            targets.extend(services.get(&name).into_iter().flat_map(|host| host.backend.receivers()));
+            build!(BackupSource { has_channels: services.has_channels(&name), name, targets })
+        });
         build!(BackupSources { pipelines: pipelines.collect(), warnings })
     });
     Ok(json(StatusCode::OK, &sources.await?))
@@ -102,12 +106,25 @@ pub(super) async fn export_state(
     respond(app, &pipeline, request, Export::State).await
 }
 
+/// What to do with the channels of a service, so that the copies of several services fit together.
+#[derive(Clone, Copy, Debug, Default, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields, default)]
+#[into_params(parameter_in = Query)]
+pub(super) struct EndQuery {
+    /// Pause the channels for up to 2 seconds.
+    #[param(required = false)]
+    hold: bool,
+    /// End that pause, and report whether it has lasted since the log ended at this sequence.
+    #[param(required = false, value_type = i64, minimum = 0)]
+    held_from: Option<Count>,
+}
+
 /// Export the end of a pipeline's events, and the positions of its inputs
 #[utoipa::path(
     get,
     path = "/api/v1/backup/{pipeline}/end",
     tag = "backups",
-    params(("pipeline" = String, Path, description = "The name of the pipeline")),
+    params(("pipeline" = String, Path, description = "The name of the pipeline"), EndQuery),
     responses(
         (status = 200, description = "The records", content((BackupRecords = "application/octet-stream"))),
         OtherResponses,
@@ -116,9 +133,15 @@ pub(super) async fn export_state(
 pub(super) async fn export_end(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
+    Query(query): Query<EndQuery>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    respond(app, &pipeline, request, Export::End).await
+    let hold = match query.held_from {
+        Some(from) => Hold::End(from.0 as Sequence),
+        None if query.hold => Hold::Begin,
+        None => Hold::None,
+    };
+    respond(app, &pipeline, request, Export::End(hold)).await
 }
 
 /// Which events to export.
@@ -166,7 +189,7 @@ pub(super) async fn export_events(
 #[derive(Clone, Copy)]
 enum Export {
     State,
-    End,
+    End(Hold),
     Events(Wanted),
 }
 
@@ -200,7 +223,7 @@ async fn respond(app: Shared, name: &str, request: Request, export: Export) -> R
     let (records, piece) = blocking(move || {
         let mut records = match export {
             Export::State => export::state(&hosted, history)?,
-            Export::End => export::end(&hosted, history)?,
+            Export::End(hold) => export::end(&hosted, history, hold)?,
             Export::Events(wanted) => export::events(hosted.pipeline.stream(), history, wanted)?,
         };
         let (piece, has_more) = next_piece(&mut records);

@@ -230,6 +230,7 @@ routes! {
     post "/api/v1/disruptor/{pipeline}/service/restart" => service::restart_service [Admin, Pipeline, Any],
     post "/api/v1/disruptor/{pipeline}/service/snapshot" => service::take_snapshot [Admin, Pipeline, Leader],
     post "/api/v1/disruptor/{pipeline}/service/upgrade" => service::upgrade_service [Admin, Pipeline, Leader],
+    post "/api/v1/disruptor/{pipeline}/service/resume-channel" => service::resume_channel [Admin, Pipeline, Leader],
     post "/api/v1/disruptor" => manage::create [Admin, Filtered, Any],
     get "/api/v1/disruptor" => manage::list [Read, Filtered, Any],
     get "/api/v1/disruptor/{pipeline}" => manage::get [Read, Pipeline, Any],

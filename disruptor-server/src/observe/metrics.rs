@@ -267,6 +267,13 @@ impl Scrape {
         for (name, help, read) in services::METRICS {
             family(out, name, help, all().filter_map(|(name, it)| Some((labels(name, []), read(it)?))))?;
         }
+        let channels = || all().flat_map(|(name, it)| it.channels.iter().map(move |channel| (name, channel)));
+        for (name, help, read) in
+            services::CHANNEL_METRICS.into_iter().filter(|_| channels().next().is_some())
+        {
+            let values = channels().map(|(sender, it)| (labels(sender, [("target", &it.target)]), read(it)));
+            family(out, name, help, values)?;
+        }
         let phases = all().flat_map(|(name, it)| {
             services::PHASES
                 .map(|phase| (labels(name, [("phase", &phase.to_string())]), u64::from(it.phase == phase)))

@@ -1,6 +1,6 @@
 //! The metrics of services.
 
-use disruptor_api::{ServicePhase, ServiceStatus};
+use disruptor_api::{ServiceChannel, ServicePhase, ServiceStatus};
 
 /// A metric's name after `disruptor_`, its help text, and its value if it has one.
 type Metric = (&'static str, &'static str, fn(&ServiceStatus) -> Option<f64>);
@@ -38,6 +38,16 @@ pub(super) const METRICS: [Metric; 13] = [
         Some(it.skips.len() as f64)
     }),
     ("service_version", "The version of the service's behaviour", |it| Some(it.version.into())),
+];
+
+/// The same for a metric with the label `target`.
+type ChannelMetric = (&'static str, &'static str, fn(&ServiceChannel) -> f64);
+
+pub(super) const CHANNEL_METRICS: [ChannelMetric; 4] = [
+    ("channel_sent_total", "Messages that the service has sent to the target", |it| it.sent as f64),
+    ("channel_backlog", "Messages that the target hasn't confirmed", |it| it.backlog as f64),
+    ("channel_stalled_seconds", "How long the target has taken no messages", |it| it.stalled),
+    ("channel_halted", "1 while the channel needs an operator", |it| u8::from(it.state == "halted").into()),
 ];
 
 /// The values of the label `phase`.

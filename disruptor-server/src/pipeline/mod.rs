@@ -323,6 +323,11 @@ impl Pipeline {
         self.link.as_ref()?.service()
     }
 
+    /// Returns how readers get the events as their contract says, if these are the outputs of a service.
+    pub(crate) fn output_as_json(&self) -> Option<disruptor_service::__private::WriteJson> {
+        self.link.as_ref()?.output_as_json()
+    }
+
     /// Returns the names of all stages, with the journal.
     #[must_use]
     pub fn stage_names(&self) -> Vec<String> {

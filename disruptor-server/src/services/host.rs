@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use disruptor_api::Definition;
 use disruptor_engine::{Options, Sequence, Stream};
+use disruptor_service::__private::WriteJson;
 use disruptor_service::Isolation;
 
 use super::log_stages::LogStages;
@@ -163,6 +164,10 @@ impl Link {
     /// Returns the service if the pipeline is its log.
     pub(crate) fn service(&self) -> Option<&Arc<ServiceHost>> {
         self.is_log.then_some(&self.host)
+    }
+
+    pub(crate) fn output_as_json(&self) -> Option<WriteJson> {
+        self.host.backend.output_as_json().filter(|_| !self.is_log)
     }
 
     /// Whether the pipeline's stages may run on this server. The stages of the outputs run only on the

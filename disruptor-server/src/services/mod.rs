@@ -32,7 +32,8 @@ use std::time::{Duration, Instant};
 
 use disruptor_api::{Consistency, Definition, Problem};
 use disruptor_engine::{ConsumeError, Sequence, Start, Stream};
-use disruptor_service::{Phase, is_internal};
+use disruptor_service::__private::Relay;
+use disruptor_service::{Channels, Phase, is_internal};
 
 pub(crate) use calls::{Calls, SessionState};
 pub(crate) use host::{Link, LogState, ServiceHost};
@@ -139,7 +140,29 @@ impl Services {
                 hosts.insert(name.clone(), Arc::new(ServiceHost::new(name, Arc::clone(backend))));
             }
         }
-        if problems.is_empty() { Ok(Self(Arc::new(hosts))) } else { Err(problems) }
+        if !problems.is_empty() {
+            return Err(problems);
+        }
+        let services = Self(Arc::new(hosts));
+        services.connect(None).map_err(|error| vec![Problem::new(error.to_string())])?;
+        Ok(services)
+    }
+
+    /// Lets the services send messages to each other. Without a relay, this server must lead them all.
+    pub(crate) fn connect(&self, relay: Option<Relay>) -> Result<(), disruptor_service::Error> {
+        let mut channels = Channels::new().relay(relay);
+        for host in self.all() {
+            channels = host.backend.add_to(channels, &host.name);
+        }
+        channels.connect()
+    }
+
+    /// Whether this pipeline is the log of a service that sends or receives messages.
+    pub(crate) fn has_channels(&self, pipeline: &str) -> bool {
+        self.all().any(|host| {
+            let receivers = host.backend.receivers();
+            host.name == pipeline && !receivers.is_empty() || receivers.iter().any(|name| name == pipeline)
+        })
     }
 
     pub(crate) fn get(&self, name: &str) -> Option<&Arc<ServiceHost>> {
@@ -213,7 +236,25 @@ impl Services {
             }
             owned.push(definition);
         }
+        self.check_channels(&owned)?;
         pipelines.splice(..0, owned);
+        Ok(())
+    }
+
+    /// Each server has a local service of its own, so a replicated one would have several peers under one name.
+    fn check_channels(&self, definitions: &[Definition]) -> Result<(), Problem> {
+        let is_replicated = |name: &str| definitions.iter().any(|it| it.name == name && it.is_replicated());
+        for host in self.all() {
+            let sender = &host.name;
+            let receivers = host.backend.receivers();
+            if let Some(receiver) = receivers.iter().find(|name| is_replicated(name) != is_replicated(sender))
+            {
+                let text = format!(
+                    "the service `{sender}` sends to `{receiver}`, but only one of them is replicated"
+                );
+                return Err(Problem::new(text).help("give both the same `consistency`"));
+            }
+        }
         Ok(())
     }
 

@@ -1,12 +1,15 @@
 //! A service's status, stages and topology, as the API shows them.
 
 use disruptor_api::{
-    PipelineState, PipelineStatus, Recovery, ServiceEffect, ServiceFailure, ServicePhase, ServiceSnapshot,
-    ServiceStatus, ServiceWarning, StageStatus, Topology, TopologyStage, build,
+    PipelineState, PipelineStatus, Recovery, ServiceChannel, ServiceEffect, ServiceFailure, ServicePhase,
+    ServiceSnapshot, ServiceStatus, ServiceWarning, StageStatus, Topology, TopologyStage, build,
 };
 use disruptor_engine::Stream;
 use disruptor_runtime::Sequence;
-use disruptor_service::{EffectStatus, Failure, FailureKind, Phase, StageInfo, StageKind, Status, Warning};
+use disruptor_service::{
+    ChannelState, ChannelStatus, EffectStatus, Failure, FailureKind, Phase, StageInfo, StageKind, Status,
+    Warning,
+};
 use disruptor_topology::Drawing;
 
 use super::{ServiceHost, outputs_name};
@@ -152,6 +155,7 @@ impl ServiceHost {
             failure: status.failure.as_ref().map(|failure| self.describe_failure(failure)),
             queries: self.backend.query_names(),
             effects: status.effects.iter().map(describe_effect).collect::<Vec<_>>(),
+            channels: status.channels.iter().map(describe_channel).collect::<Vec<_>>(),
             warnings: status.warnings.iter().map(describe_warning).collect::<Vec<_>>(),
         })
     }
@@ -161,6 +165,7 @@ impl ServiceHost {
         let (name, text, hint) = (&self.name, failure.to_string(), failure.hint());
         let skip = |sequence| format!("skip that sequence with `disruptor service skip {name} {sequence}`");
         let (kind, help) = match (failure.kind, failure.sequence) {
+            (FailureKind::Input, _) if !failure.can_be_skipped() => ("input", hint.to_owned()),
             (FailureKind::Input, Some(at)) => ("input", format!("deploy a fix, or {}", skip(at))),
             (FailureKind::Timer(_), Some(at)) => ("timer", format!("deploy a fix, or {}", skip(at))),
             (FailureKind::Effect, at) => {
@@ -223,6 +228,23 @@ impl ServiceHost {
 
 fn describe_effect(EffectStatus { stage, next, stalled, .. }: &EffectStatus) -> ServiceEffect {
     build!(ServiceEffect { stage: (*stage).to_owned(), next: *next, stalled: stalled.as_secs_f64() })
+}
+
+fn describe_channel(channel: &ChannelStatus) -> ServiceChannel {
+    let state = match channel.state {
+        ChannelState::Running => "running",
+        ChannelState::Halted => "halted",
+        _ => "waiting",
+    };
+    build!(ServiceChannel {
+        target: channel.target.clone(),
+        state: state.to_owned(),
+        sent: channel.sent,
+        backlog: channel.backlog,
+        full: channel.is_full,
+        problem: channel.problem.clone(),
+        stalled: channel.stalled.as_secs_f64(),
+    })
 }
 
 fn describe_warning(Warning { stage, reason, count, .. }: &Warning) -> ServiceWarning {

@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 
 use disruptor_engine::{Stream, WaitStrategy};
 use disruptor_runtime::{Monitor, Sequence};
-use disruptor_service::__private::{Body, Hello, SchemaFn};
+use disruptor_service::__private::{Body, Hello, SchemaFn, WriteJson};
 use disruptor_service::{
-    BoxError, CallError, Caller, Declaration, Error, FailureKind, Isolation, Keeps, Phase, Service,
-    StageInfo, State, Status,
+    BoxError, CallError, Caller, Channels, Declaration, Error, Failure, FailureKind, Isolation, Keeps, Phase,
+    Service, StageInfo, State, Status,
 };
 use disruptor_topology::Topology;
 use futures_util::future::BoxFuture;
@@ -404,13 +404,14 @@ impl From<CallError> for RequestError {
 }
 
 /// What an operator can tell a service to do.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) enum Action {
     Skip(Sequence),
     AcceptDivergence(Sequence),
     Restart,
     Snapshot,
     Upgrade(u32),
+    ResumeChannel(String),
 }
 
 /// Describes the completed action, for the server's log.
@@ -422,6 +423,7 @@ impl fmt::Display for Action {
             Self::Restart => f.write_str("restarted the service"),
             Self::Snapshot => f.write_str("took a snapshot"),
             Self::Upgrade(version) => write!(f, "upgraded the service to version {version}"),
+            Self::ResumeChannel(target) => write!(f, "resumed the channel to `{}`", target.escape_debug()),
         }
     }
 }
@@ -456,6 +458,14 @@ pub(crate) trait Backend: fmt::Debug + Send + Sync {
     fn connect(&self, hello: Hello) -> Connecting<'_>;
     fn hold_sessions(&self);
     fn published(&self) -> Published;
+    fn output_as_json(&self) -> Option<WriteJson>;
+    fn expect_start(&self);
+    fn add_to(&self, channels: Channels, name: &str) -> Channels;
+    /// Answers the request of a courier on another server. It blocks for a few seconds at most.
+    fn receive(&self, request: &[u8]) -> Vec<u8>;
+    fn receivers(&self) -> Vec<String>;
+    fn hold_channels(&self, log: &Stream);
+    fn release_channels(&self, log: &Stream, held: Range<Sequence>) -> Result<bool, Failure>;
     /// Call this before the attempt that may have to be repeated.
     fn changed(&self) -> Changed;
     fn query_names(&self) -> Vec<String>;
@@ -526,6 +536,7 @@ impl<D: Declaration> Backend for Served<D> {
             Action::Restart => self.service.restart(),
             Action::Snapshot => self.service.snapshot().map(drop),
             Action::Upgrade(version) => self.service.upgrade(version).map(drop),
+            Action::ResumeChannel(target) => self.service.resume_channel(&target),
         }
     }
 
@@ -568,6 +579,34 @@ impl<D: Declaration> Backend for Served<D> {
 
     fn hold_sessions(&self) {
         self.service.hold_sessions();
+    }
+
+    fn output_as_json(&self) -> Option<WriteJson> {
+        self.service.contract().output_as_json
+    }
+
+    fn expect_start(&self) {
+        self.service.expect_start();
+    }
+
+    fn add_to(&self, channels: Channels, name: &str) -> Channels {
+        channels.service(name, &self.service)
+    }
+
+    fn receive(&self, request: &[u8]) -> Vec<u8> {
+        self.service.receive(request)
+    }
+
+    fn receivers(&self) -> Vec<String> {
+        self.service.receivers()
+    }
+
+    fn hold_channels(&self, log: &Stream) {
+        self.service.hold_channels(log);
+    }
+
+    fn release_channels(&self, log: &Stream, held: Range<Sequence>) -> Result<bool, Failure> {
+        self.service.release_channels(log, held)
     }
 
     fn published(&self) -> Published {

@@ -536,3 +536,33 @@ fn a_token_for_a_service_covers_its_outputs_but_not_the_other_way_round() {
         }
     }
 }
+
+#[derive(Serialize, Deserialize, schemars::JsonSchema)]
+struct Cents(u64);
+
+disruptor_service::stored_as_binary!(Cents);
+
+disruptor! {
+    struct Binary;
+    input: cents: u64;
+    reply: sum: u64;
+    book(&cents, context) -> sum { state: Sum } = |_, cents, context| {
+        context.emit(&Cents(*cents));
+        *cents
+    };
+    < journal -> book >
+}
+
+#[test]
+fn binary_outputs_are_read_as_their_contract_says() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let binary = Binary { book: Sum(0, Arc::default()) }.service().output_schema::<Cents>();
+    let server = plain(scratch.path()).service("till", Served::new(binary)).start().expect("started");
+    wait_for(server.address(), "live");
+    // As bytes, these are the JSON `5`, the text `A`, and no text.
+    let amounts = [53, 65, 200];
+    amounts.iter().for_each(|cents| drop(post(server.address(), "call", cents).expect(200)));
+    let read = || get(server.address(), &format!("{TILL}-outputs/events?bare=true")).expect(200).lines();
+    until("the outputs are readable", || read().len() == 3);
+    assert_eq!(read(), amounts);
+}

@@ -242,6 +242,28 @@ fn a_single_server_becomes_a_cluster_although_retention_has_removed_the_start_of
 }
 
 #[test]
+fn retention_by_age_erases_a_call_from_the_files_of_all_servers() {
+    within("retention by age erases a call from the files of all servers", || {
+        let mut trio = Trio::new();
+        trio.retention = Some("2 s");
+        (0..3).for_each(|node| trio.start(node));
+        trio.promote(0);
+        let input = "+000000000000007";
+        let call =
+            trio.retry(0, &format!("{SERVICE}/call"), &["Idempotency-Key: a"], &json!(input).to_string());
+        assert!(testkit::has_text(&trio.data(0), input) || !trio.is_raft());
+        until("no file has the input", || {
+            std::thread::sleep(std::time::Duration::from_millis(200));
+            (0..3).all(|node| !testkit::has_text(&trio.data(node), input))
+        });
+        trio.stop(0);
+        trio.start(0);
+        trio.promote(1);
+        assert_eq!((trio.total(0, &call), trio.add(2, 1)["reply"].take()), (json!(7), json!(8)));
+    });
+}
+
+#[test]
 fn a_diverged_replica_raises_an_alert_and_does_not_lead_until_it_is_repaired() {
     within("a diverged replica raises an alert, and does not lead until it is repaired", || {
         let mut trio = Trio::started();

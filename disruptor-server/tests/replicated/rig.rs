@@ -84,6 +84,8 @@ pub(super) struct Trio {
     errors: [Arc<AtomicI64>; 3],
     effects: Seen,
     delivered: Seen,
+    /// The retention of the service's log.
+    pub(super) retention: Option<&'static str>,
     nats: Option<Nats>,
     scratch: tempfile::TempDir,
 }
@@ -103,7 +105,7 @@ impl Trio {
         let scratch = tempfile::tempdir().expect("a directory");
         let (servers, errors, effects, delivered) = Default::default();
         let (nats, gossip) = (crate::nats_if_provided(scratch.path()), [(); 3].map(|()| free_port()));
-        Self { servers, gossip, errors, effects, delivered, nats, scratch }
+        Self { servers, gossip, errors, effects, delivered, retention: None, nats, scratch }
     }
 
     /// Starts all servers, and makes the first server the leader.
@@ -150,7 +152,9 @@ impl Trio {
 
     /// Starts a server with these `server` settings. A stage on the service's outputs records what it gets.
     pub(super) fn start_with(&mut self, node: usize, server: Value) {
-        let config = json!({"server": server, "pipelines": [{"name": "sum-outputs", "flow": "< deliver >"}]});
+        let mut pipelines = vec![json!({"name": "sum-outputs", "flow": "< deliver >"})];
+        pipelines.extend(self.retention.map(|retention| json!({"name": "sum", "retention": retention})));
+        let config = json!({"server": server, "pipelines": pipelines});
         let path = self.data(node).with_extension("json");
         std::fs::write(&path, config.to_string()).expect("written");
         let (error, effects) = (Arc::clone(&self.errors[node]), Arc::clone(&self.effects));

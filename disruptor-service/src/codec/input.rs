@@ -2,9 +2,11 @@
 //! all callers, and again at every start.
 
 use std::any::{TypeId, type_name};
+use std::collections::BTreeSet;
 use std::fmt::Display;
 
 use disruptor_journal::{BoxError, EncodeBuffer};
+use serde_json::Value;
 
 use super::{LAST_CHECKED, Mode, checked, in_mode};
 use crate::declaration::Declaration;
@@ -26,6 +28,30 @@ pub(crate) fn is_same_input<D: Declaration>(one: &[u8], other: &[u8]) -> bool {
         in_mode(Mode::Fingerprint, || buffer.encode(input).map(<[u8]>::to_vec)).ok()
     };
     one == other || catch(|| fingerprint(one).is_some_and(|one| Some(one) == fingerprint(other))) == Ok(true)
+}
+
+/// Returns a field of a JSON input that has a value, and that this build ignores.
+pub(crate) fn ignored_field<D: Declaration>(logged: &[u8]) -> Option<String> {
+    let (mut checker, mut buffer) = (InputChecker::<D>::new(), EncodeBuffer::new());
+    let kept = buffer.encode(checker.decode(logged).ok()?).ok()?;
+    let fields = |json| {
+        let mut paths = BTreeSet::new();
+        collect_fields(&serde_json::from_slice(json).ok()?, "input", &mut paths);
+        Some(paths)
+    };
+    fields(logged)?.difference(&fields(kept)?).next().cloned()
+}
+
+/// Leaves out the values that a field usually has by default, and the indices of arrays, because a set has no order.
+fn collect_fields(value: &Value, path: &str, paths: &mut BTreeSet<String>) {
+    match value {
+        Value::Object(fields) => {
+            fields.iter().for_each(|(name, value)| collect_fields(value, &format!("{path}.{name}"), paths));
+        }
+        Value::Array(items) => items.iter().for_each(|item| collect_fields(item, path, paths)),
+        _ if value.is_null() || *value == false || value.as_f64() == Some(0.0) || *value == "" => {}
+        _ => _ = paths.insert(path.to_owned()),
+    }
 }
 
 /// Checks any number of inputs with at most one scratch event.

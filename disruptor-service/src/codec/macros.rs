@@ -99,6 +99,16 @@ macro_rules! __stored_as {
                     direction,
                 )
             }
+
+            #[inline]
+            fn write_json(
+                stored: &[u8],
+                into: &mut ::std::vec::Vec<u8>,
+            ) -> ::std::result::Result<(), $crate::BoxError> {
+                use $crate::__private::codec as __codec;
+                let value: Self = <__codec::$format as __codec::Format>::read(stored)?;
+                <__codec::Json as __codec::Format>::write(&value, into)
+            }
         }
 
         impl $crate::FromBytes for $type {

@@ -24,7 +24,7 @@ use serde::de::DeserializeOwned;
 
 pub use binary::Binary;
 use fingerprint::Walk;
-pub(crate) use input::{InputChecker, encode_input, is_same_input};
+pub(crate) use input::{InputChecker, encode_input, ignored_field, is_same_input};
 pub use json::Json;
 pub use trace::Trace;
 

@@ -10,6 +10,7 @@ use super::{Contract, Direction, StoredType};
 /// The part of a stage's state is this, followed by the stage.
 pub(crate) const STATE_PREFIX: &str = "state.";
 
+pub(crate) const INPUT: &str = "input";
 pub(crate) const RAW_INPUT: &str = "raw_input";
 
 /// The maximum number of changes that a refusal lists.
@@ -29,9 +30,25 @@ pub(crate) struct Written {
     accepted: Breaks,
 }
 
+/// What becomes of a build that goes back to an earlier type.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Rollback {
+    /// Its recovery stops if it meets a value that it can't read.
+    JudgedByData,
+    /// It is refused if such a value could be stored.
+    JudgedByTypes,
+}
+
 impl History {
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    /// Returns true if a later build has had another input, whose new fields this build would ignore.
+    pub(crate) fn has_later_input(&self, contract: &Contract) -> bool {
+        let own = contract.parts.iter().find(|(name, _)| *name == INPUT);
+        let last = self.0.get(INPUT).and_then(|types| types.last());
+        own.zip(last).is_some_and(|((_, describe), last)| describe(Direction::Written) != last.stored)
     }
 
     /// Adds a build's types, or says why it can't read the earlier ones. `key_of` returns where a part is stored.
@@ -39,12 +56,17 @@ impl History {
         &mut self,
         contract: &Contract,
         key_of: impl Fn(&str) -> String,
+        rollback: Rollback,
     ) -> Result<(), String> {
         let mut refused = BTreeMap::new();
         for (name, describe) in &contract.parts {
             let (written, read) = (describe(Direction::Written), describe(Direction::Read));
             let types = self.0.entry(key_of(name)).or_default();
             let is_known = types.iter().any(|it| it.stored == written);
+            // Without a confirmed change, later types only have more values. The sequencer stops at those, instead of
+            // misreading them, except in bytes that a stage parses.
+            let own = types.iter().position(|it| it.stored == written && it.accepted.is_empty());
+            let returns_to = own.filter(|_| rollback == Rollback::JudgedByData && name != RAW_INPUT);
             let (count, confirmed) =
                 (types.len(), types.iter().flat_map(|it| it.accepted.clone()).collect::<BTreeSet<_>>());
             for (index, Written { stored, accepted }) in types.iter_mut().enumerate() {
@@ -54,7 +76,7 @@ impl History {
                 if *stored == written {
                     // This build writes such data again.
                     accepted.clear();
-                } else {
+                } else if returns_to.is_none_or(|own| index < own) {
                     compare((stored, &read), name, data, &mut breaks);
                 }
                 for (path, reason) in breaks {

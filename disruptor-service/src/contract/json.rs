@@ -13,6 +13,8 @@ pub(super) type Breaks = BTreeMap<String, String>;
 /// Ends a cycle of references that has no object or array in it.
 const MAX_UNION_DEPTH: usize = 32;
 
+use crate::identity::{PATTERN, PATTERN_WITHOUT_SERVICES};
+
 /// The keywords that the comparison understands.
 const UNDERSTOOD: [&str; 9] = [
     "type",
@@ -268,7 +270,8 @@ impl Comparison<'_> {
             new.keywords.iter().filter(|(keyword, _)| !UNDERSTOOD.contains(&keyword.as_str()))
         {
             let is_range = is_number && ["format", "minimum", "maximum"].contains(&keyword.as_str());
-            if !is_range && old.get(keyword) != value {
+            let is_caller = old.get(keyword) == PATTERN_WITHOUT_SERVICES && value == PATTERN;
+            if !is_range && !is_caller && old.get(keyword) != value {
                 self.refuse(path, format!("now has `{keyword}: {value}`, which stored data may not meet"));
             }
         }

@@ -12,17 +12,21 @@ mod json;
 mod layout;
 mod trace;
 
+use disruptor_journal::{BoxError, Decode};
 use schemars::generate::SchemaSettings;
 use schemars::transform::RecursiveTransform;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-pub(crate) use history::{History, RAW_INPUT, STATE_PREFIX};
+pub(crate) use history::{History, INPUT, RAW_INPUT, Rollback, STATE_PREFIX};
 pub use layout::Layout;
 
 /// Adds a type to a generator's definitions, and returns the schema that refers to it.
 pub type SchemaFn = fn(&mut SchemaGenerator) -> Schema;
+
+/// Appends a stored value as JSON.
+pub type WriteJson = fn(&[u8], &mut Vec<u8>) -> Result<(), BoxError>;
 
 type Describe = fn(Direction) -> StoredType;
 
@@ -38,6 +42,8 @@ pub struct Contract {
     pub reply: Option<SchemaFn>,
     /// The outputs.
     pub output: Option<SchemaFn>,
+    /// Present if the outputs aren't stored as JSON.
+    pub output_as_json: Option<WriteJson>,
     /// The private messages.
     pub message: Option<SchemaFn>,
     /// The stored types, each with the name that begins its paths.
@@ -103,11 +109,30 @@ pub trait StoredSchema: JsonSchema + Sized {
     fn stored_type(direction: Direction) -> StoredType {
         StoredType::of::<Self>(None, direction)
     }
+
+    /// Appends a stored value as the JSON that the schema describes.
+    #[doc(hidden)]
+    fn write_json(stored: &[u8], into: &mut Vec<u8>) -> Result<(), BoxError> {
+        into.extend_from_slice(stored);
+        Ok(())
+    }
 }
 
 impl<T: StoredSchema, E: StoredSchema> StoredSchema for Result<T, E> {
     fn stored_type(direction: Direction) -> StoredType {
         StoredType::Result(Box::new([T::stored_type(direction), E::stored_type(direction)]))
+    }
+
+    fn write_json(stored: &[u8], into: &mut Vec<u8>) -> Result<(), BoxError> {
+        let (head, write, value): (&[u8], WriteJson, _) = match stored {
+            [b'+', value @ ..] => (br#"{"Ok":"#, T::write_json, value),
+            [b'-', value @ ..] => (br#"{"Err":"#, E::write_json, value),
+            _ => return Err("the bytes aren't a `Result`".into()),
+        };
+        into.extend_from_slice(head);
+        write(value, into)?;
+        into.push(b'}');
+        Ok(())
     }
 }
 
@@ -116,6 +141,12 @@ macro_rules! plain {
         impl StoredSchema for $type {
             fn stored_type(_: Direction) -> StoredType {
                 StoredType::Plain(stringify!($type).to_owned())
+            }
+
+            fn write_json(stored: &[u8], into: &mut Vec<u8>) -> Result<(), BoxError> {
+                let mut value = Self::default();
+                value.decode(stored)?;
+                Ok(serde_json::to_writer(into, &value)?)
             }
         }
     )*};

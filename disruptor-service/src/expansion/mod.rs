@@ -13,6 +13,7 @@ pub use std::result::Result::Ok;
 
 pub use disruptor_pipeline::HandlerResult;
 
+pub use crate::channels::{sender, target};
 pub use crate::collector::Collector;
 pub use crate::places::Places;
 #[cfg(all(feature = "processes", target_os = "linux"))]
@@ -21,7 +22,7 @@ pub use crate::slot::{Header, Slot};
 pub use crate::stages::{Effect, Plain, Returns, Stateful};
 pub use crate::threads::{Layout, default_wait, launch};
 pub use crate::wiring::{Inline, Launched, Recipe, Wiring};
-pub use crate::{Builder, Context, Declaration, Failure, FollowUp, Keeps, StageInfo, StageKind};
+pub use crate::{Builder, Context, Declaration, Failure, FollowUp, Keeps, StageInfo, StageKind, Target};
 pub use checks::{
     Checked, CopiedToCaller, DeclaredState, HasInitialValue, MovesToStage, Stored, may_handle_timers,
 };

@@ -20,7 +20,7 @@ use crate::status::Warning;
 use crate::timers::{Due, Offer};
 
 /// Changes whenever a message or the header of a slot changes.
-const PROTOCOL: u32 = 3;
+const PROTOCOL: u32 = 4;
 
 const LENGTHS_BYTES: usize = 16;
 
@@ -154,6 +154,7 @@ struct FailureFields {
     sequence: Option<Sequence>,
     reason: String,
     is_refusal: bool,
+    is_answered: bool,
 }
 
 /// Appends a frame.

@@ -105,7 +105,7 @@ impl<D: Declaration> Replay<D> {
                     Some(at) if failure.is_refusal && !self.is_handled(&stored, at)? => {
                         stored.decisions.allow(&failure, Some(&manifest), end);
                     }
-                    Some(at) if is_allowed(&mut skips, at) && effect_beyond(&stored.log, at)?.is_none() => {
+                    Some(at) if is_allowed(&mut skips, at) && self.may_skip(&stored, &failure, at)? => {
                         stored.decisions.allow(&failure, Some(&manifest), end);
                     }
                     _ => return Err(failure),
@@ -174,8 +174,21 @@ impl<D: Declaration> Replay<D> {
 
     fn is_handled(&self, stored: &Stored, sequence: Sequence) -> Result<bool, Failure> {
         let outputs = recorded_outputs(&self.outputs, sequence..Sequence::MAX);
+        Ok(outputs.is_none_or(|it| !it.is_empty()) || self.is_handled_without_outputs(stored, sequence)?)
+    }
+
+    fn may_skip(&self, stored: &Stored, failure: &Failure, sequence: Sequence) -> Result<bool, Failure> {
+        if failure.kind != FailureKind::Input {
+            return Ok(effect_beyond(&stored.log, sequence)?.is_none());
+        }
+        let has_output =
+            recorded_outputs(&self.outputs, sequence..Sequence::MAX).is_some_and(|it| !it.is_empty());
+        Ok(!has_output && !self.is_handled_without_outputs(stored, sequence)?)
+    }
+
+    fn is_handled_without_outputs(&self, stored: &Stored, sequence: Sequence) -> Result<bool, Failure> {
         let is_saved = stored.survey.snapshots.iter().any(|it| it.snapshot.cursor.next > sequence);
-        Ok(outputs.is_none_or(|it| !it.is_empty()) || is_saved || is_handled_in_log(&stored.log, sequence)?)
+        Ok(is_saved || is_handled_in_log(&stored.log, sequence)?)
     }
 
     fn plan(&self, survey: Survey) -> Result<Plan, Failure> {
@@ -200,13 +213,15 @@ impl<D: Declaration> Replay<D> {
     }
 
     fn check(&self, stored: &Stored, survey: &Survey, manifest: &Manifest) -> Result<Verification, Failure> {
+        let pass = self.start(stored, survey.clone())?;
         let compared = Compared {
             accepted_below: stored.decisions.accepted_below,
-            hashes_from: manifest.hashes_from,
+            hashes_from: manifest.compares_snapshots_from(pass.machine.next()),
+            replays_from: manifest.replays_from,
             build: self.shared.config.version,
             outputs: &self.outputs,
         };
-        let (report, divergence) = self.start(stored, survey.clone())?.verify(compared)?;
+        let (report, divergence) = pass.verify(compared)?;
         let explain = |failure| self.start(stored, survey.clone())?.explain(failure, &self.outputs);
         Ok(Verification { difference: divergence.map(explain).transpose()?, ..report })
     }

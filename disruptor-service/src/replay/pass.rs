@@ -25,6 +25,7 @@ pub(super) struct Pass<D: Declaration> {
 pub(super) struct Compared<'a> {
     pub(super) accepted_below: Sequence,
     pub(super) hashes_from: Sequence,
+    pub(super) replays_from: Sequence,
     pub(super) build: u32,
     pub(super) outputs: &'a Path,
 }
@@ -51,7 +52,8 @@ impl<D: Declaration> Pass<D> {
         compared: Compared<'_>,
     ) -> Result<(Verification, Option<Failure>), Failure> {
         let first = self.machine.next();
-        let (mut hashes, mut snapshot_hashes) = (Hashes::new(first), SnapshotHashes::default());
+        let (mut hashes, mut snapshot_hashes) =
+            (Hashes::new(first, compared.replays_from), SnapshotHashes::default());
         let mut report =
             Verification { first, next: first, calls: 0, unverified: 0, difference: None, starts: true };
         // The entries without a recorded hash so far: whether each is a call, and its outputs.
@@ -60,12 +62,13 @@ impl<D: Declaration> Pass<D> {
             && let Some((sequence, entry, results, machine)) = self.step()?
         {
             hashes.push(sequence, results.hash());
+            machine.schedule_changes.iter().for_each(|change| hashes.push_schedule(sequence, change));
             let is_call = matches!(entry, Entry::Call { .. });
             unverified.insert(sequence, (is_call, results));
             (report.next, report.calls) = (sequence + 1, report.calls + u64::from(is_call));
             let verified = match entry {
                 Entry::Hashes(record) => {
-                    let verified = hashes.verify(record);
+                    let verified = hashes.verify(sequence, record);
                     unverified = unverified.split_off(&hashes.first());
                     verified
                 }
@@ -110,7 +113,9 @@ impl<D: Declaration> Pass<D> {
             (results.payloads(), recorded.map(|mut it| it.remove(&sequence).unwrap_or_default()));
         match &recorded_outputs {
             Some(recorded) if *recorded != outputs => "the outputs differ".clone_into(&mut reason),
-            Some(_) if input.is_some() => "the reply or an output's key differs".clone_into(&mut reason),
+            Some(_) if input.is_some() => {
+                "the reply, a message or an output's key differs".clone_into(&mut reason)
+            }
             _ => {}
         }
         Ok(Difference { sequence, reason, input, reply: results.reply, outputs, recorded_outputs })

@@ -4,7 +4,7 @@ use disruptor_journal::Sequence;
 
 use crate::decisions::Decisions;
 use crate::effect_names::position_name;
-use crate::entry::Entry;
+use crate::entry::{ChannelEntry, Entry};
 use crate::failure::{Failure, FailureKind};
 use crate::hashes;
 use crate::manifest::Manifest;
@@ -25,16 +25,28 @@ pub(crate) fn effect_beyond(log: &impl Source, sequence: Sequence) -> Result<Opt
     Ok(manifest.effects().find(|it| it.first <= sequence && is_beyond(&it.id)).map(|it| it.name.clone()))
 }
 
-/// Returns true if a hash in the log or an effect shows that the stages have handled this entry.
+/// Returns true if a hash or a delivery in the log, or an effect, shows that the stages have handled this entry.
 pub(crate) fn is_handled_in_log(log: &impl Source, sequence: Sequence) -> Result<bool, Failure> {
-    let has_hash = |_, entry: Entry<'_>| matches!(entry, Entry::Hashes(it) if hashes::end_of(it) > sequence);
-    Ok(log.find(sequence, has_hash)?.is_some() || effect_beyond(log, sequence)?.is_some())
+    let is_proof = |_, entry: Entry<'_>| match entry {
+        Entry::Hashes(record) => hashes::end_of(record.bytes) > sequence,
+        Entry::Channel(ChannelEntry::Delivered { handled, .. }) => handled > sequence,
+        _ => false,
+    };
+    Ok(log.find(sequence, is_proof)?.is_some() || effect_beyond(log, sequence)?.is_some())
 }
 
 /// Returns true if any stored data shows that the stages have handled this entry.
 pub(super) fn is_handled(Streams { log, outputs }: &Streams, sequence: Sequence) -> Result<bool, Failure> {
     let has_output = matches!(Written::find(outputs)?, Written::UpTo(last, _) if last >= sequence);
     Ok(has_output || sequence < newest_snapshot(log)? || is_handled_in_log(log, sequence)?)
+}
+
+/// Returns why a skip of the input with this sequence would change the past, if it would.
+pub(crate) fn skip_obstacle(streams: &Streams, sequence: Sequence) -> Result<Option<String>, Failure> {
+    if let Some(effect) = effect_beyond(&streams.log, sequence)? {
+        return Ok(Some(format!("the effect `{effect}` has acted on call {sequence}")));
+    }
+    Ok(is_handled(streams, sequence)?.then(|| format!("an earlier run has answered call {sequence}")))
 }
 
 /// Records skips of inputs that the service hasn't tried. A skip is permanent, so it is refused if the stored

@@ -3,14 +3,46 @@
 //! An effect on a standby waits until the same effect on the leader has advanced. During a rolling upgrade
 //! that adds an effect, the leader doesn't have that effect yet, so the standby must not wait.
 
+use std::cell::Cell;
+use std::time::{Duration, Instant};
+
 use disruptor_engine::Stream;
+use disruptor_journal::Sequence;
 
 use crate::declaration::{Declaration, StageKind};
 use crate::effect_names::{NOTE, position_name};
 use crate::failure::Failure;
+use crate::gate::Gate;
 use crate::manifest::Manifest;
 use crate::ports::{EffectPort, Ports};
 use crate::source::Source;
+
+/// How long a stop waits for effects that make no progress. What they call may be stopping, too.
+const MAX_STALL_AT_STOP: Duration = Duration::from_secs(5);
+
+/// Tells a service that is stopping when to give up its effects.
+pub(super) struct EffectWatchdog<'a, R> {
+    ports: &'a Ports,
+    gate: &'a Gate<R>,
+    /// The sum of the effects' positions, and since when it has been the same while an effect had work.
+    progress: Cell<(Sequence, Instant)>,
+}
+
+impl<'a, R> EffectWatchdog<'a, R> {
+    pub(super) fn new(ports: &'a Ports, gate: &'a Gate<R>) -> Self {
+        Self { ports, gate, progress: Cell::new((-1, Instant::now())) }
+    }
+
+    pub(super) fn is_stuck(&self) -> bool {
+        let positions = || self.ports.effects.iter().map(EffectPort::next);
+        let has_work = positions().any(|next| next < self.gate.processed());
+        let sum = positions().sum();
+        if !has_work || sum != self.progress.get().0 {
+            self.progress.set((sum, Instant::now()));
+        }
+        self.progress.get().1.elapsed() >= MAX_STALL_AT_STOP
+    }
+}
 
 /// Records this build's effects, and removes the positions of others, which would block retention forever.
 /// Called when this replica is the leader.

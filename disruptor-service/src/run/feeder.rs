@@ -185,9 +185,16 @@ impl<D: Declaration> Feeder<D> {
     }
 
     /// Publishes a batch that begins with the consumer's current entry. Returns false if the run is ending.
-    fn publish(&mut self, feed: &mut dyn Feed<D::Event>, count: usize) -> Result<bool, Failure> {
+    fn publish(&mut self, feed: &mut dyn Feed<D::Event>, mut count: usize) -> Result<bool, Failure> {
         let (ports, next) = (&self.handle.ports, self.sequencer.cursor.next);
-        if !ports.is_live.get() {
+        if !ports.is_live.get() && ports.side_run.is_aside() {
+            // The other run judges each entry first, so that no effect acts on a call at which it fails.
+            let first = self.consumer.next_sequence() - 1;
+            if !self.wait_until(|| self.shared.gate.processed() > first) {
+                return Ok(false);
+            }
+            count = count.min((self.shared.gate.processed() - first).max(1) as usize);
+        } else if !ports.is_live.get() {
             let log = lock(&self.shared.current).streams.as_ref().map(|streams| streams.log.clone());
             let Some(log) = log else { return Ok(false) };
             lock(&self.handle.watch).follow(&log, ports, next)?;
@@ -197,19 +204,32 @@ impl<D: Declaration> Feeder<D> {
         let entry = Entry::decode(&self.consumer.current().map_err(unreadable)?);
         let is_scheduled = matches!(entry, Some(Entry::Call { origin: Origin::Timer { .. }, .. }));
         // Whether a tentative call counts depends on the timers that all earlier entries leave.
-        while entry.is_some_and(|entry| entry.tentative_timer().is_some())
-            && self.shared.gate.processed() < next
-        {
-            if ports.is_stopping.get() {
-                return Ok(false);
-            }
-            let is_processed = || (self.shared.gate.processed() >= next).then_some(());
-            self.shared.wait(Some(Instant::now() + STOP_POLL_INTERVAL), is_processed);
+        let is_tentative = entry.is_some_and(|entry| entry.tentative_timer().is_some());
+        if is_tentative && !self.wait_until(|| self.processed() >= next) {
+            return Ok(false);
         }
         let mut filled = Ok(());
         let is_open =
             feed.publish(if is_scheduled { 1 } else { count }, &mut |slots| filled = self.fill(slots));
         filled.map(|()| is_open)
+    }
+
+    /// Returns the sequence below which every entry has passed this run's collector.
+    fn processed(&self) -> Sequence {
+        // Read this first: it is ours only until the run is set aside.
+        let at_gate = self.shared.gate.processed();
+        self.handle.ports.side_run.processed().unwrap_or(at_gate)
+    }
+
+    /// Waits for a collector. Returns false if the run is ending.
+    fn wait_until(&self, holds: impl Fn() -> bool) -> bool {
+        while !holds() {
+            if self.handle.ports.is_stopping.get() {
+                return false;
+            }
+            self.shared.wait(Some(Instant::now() + STOP_POLL_INTERVAL), || holds().then_some(()));
+        }
+        true
     }
 
     /// Fills the slots, starting with the consumer's current entry. Unused slots become markers.
@@ -305,11 +325,13 @@ impl<D: Declaration> Feeder<D> {
             }
             Entry::Call { origin: Origin::Effect(effect, cause), .. } => {
                 if let Some(index) = self.effect_origins.iter().position(|known| *known == effect) {
-                    lock(&ports.effects[index].outbox).logged = Some(cause);
+                    // A side run reads the entry later, and shares the port.
+                    let logged = &mut lock(&ports.effects[index].outbox).logged;
+                    *logged = Some(cause).max(*logged);
                 }
             }
             Entry::Hashes(record) => {
-                lock(&ports.hash_records).push_back(record.to_vec());
+                lock(&ports.hash_records).push_back((record.bytes.to_vec(), record.scheduled));
                 slot.header.flags |= Header::HASHES;
             }
             // Standbys and the live leader take the snapshot. A leader that is still replaying ignores the
@@ -319,7 +341,7 @@ impl<D: Declaration> Feeder<D> {
             }
             Entry::SnapshotHash(hash)
                 if event.sequence >= self.accepted_below
-                    && hash.next > lock(&self.handle.watch).planned.hashes_from =>
+                    && hash.next > lock(&self.handle.watch).compares_snapshots_from() =>
             {
                 lock(&self.snapshot_hashes).verify(hash)?;
             }
@@ -337,6 +359,7 @@ impl<D: Declaration> Feeder<D> {
         ports.contribute(Part::Begin {
             cursor: self.sequencer.cursor,
             continued: self.sequencer.continued(),
+            inboxes: lock(&ports.channels.inboxes).clone(),
             is_logged,
         });
         Header::SNAPSHOT

@@ -1,22 +1,26 @@
 //! Supervises a run: switches it to live, writes the leader's internal entries, and ends the run.
 
+mod stuck_effects;
+
 use std::sync::Arc;
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
 
 use disruptor_engine::supervise::Backoff;
 use disruptor_engine::{Receipt, Stream};
 use disruptor_journal::Sequence;
 
+use super::deliveries::DeliveryWriter;
+use super::effects::{self, EffectWatchdog};
 use super::own_calls::OwnCalls;
 use super::sessions::SessionWriter;
-use super::{effects, stand_in};
+use super::threads::Threads;
+use crate::channels::courier;
 use crate::declaration::Declaration;
 use crate::entry::Entry;
 use crate::failure::{Failure, FailureKind};
 use crate::outputs;
-use crate::ports::Part;
 use crate::shared::{RunHandle, Shared, Stop};
+use crate::snapshot::{NOTES, newest_snapshot};
 use crate::source::Source;
 use crate::startup::pending_effect;
 use crate::status::Phase;
@@ -30,6 +34,9 @@ const STOP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// How often the leader writes its hashes to the log, and syncs the positions of the effects.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How many snapshots are taken, at least, in the time for which retention keeps an event.
+const SNAPSHOTS_PER_RETENTION_AGE: u32 = 4;
 
 /// How long the stages get to finish their slots when a run ends. In a graceful stop, this timeout starts
 /// after the wait for the calls in flight.
@@ -55,13 +62,21 @@ pub(super) struct Run<D: Declaration> {
     shared: Arc<Shared<D>>,
     log: Stream,
     handle: Arc<RunHandle>,
-    threads: Vec<JoinHandle<()>>,
-    join: Box<dyn FnOnce(Duration)>,
+    threads: Threads,
+    /// The run that has the effects, if this one [doesn't](crate::side_run).
+    side_run: Option<Box<Self>>,
+    side_run_target: Option<Sequence>,
     own_calls: OwnCalls,
     sessions: SessionWriter,
+    deliveries: DeliveryWriter,
+    /// The versions of the snapshots' notes when they were last read, and the end of the newest snapshot.
+    stored_snapshot: Option<([u64; 2], Sequence)>,
     has_stand_in: bool,
     /// The last snapshot request. `None` once that request has passed through the ring.
     snapshot_request: Option<Receipt>,
+    has_requested_snapshot: bool,
+    /// The shorter one of the log's and the outputs' retention by age.
+    retention_age: Option<Duration>,
     /// When the last snapshot was requested, and how much work had been done by then.
     snapshot: (Instant, i64),
     /// When the last checkpoint was made, and how much work had been done by then.
@@ -75,21 +90,26 @@ impl<D: Declaration> Run<D> {
         shared: Arc<Shared<D>>,
         log: Stream,
         handle: Arc<RunHandle>,
-        threads: Vec<JoinHandle<()>>,
-        join: Box<dyn FnOnce(Duration)>,
+        threads: Threads,
         preconditions: Preconditions,
     ) -> Self {
         let (snapshot, checkpoint) = ((Instant::now(), 0), (Instant::now(), 0));
         let (own_calls, snapshot_request) = (OwnCalls::default(), None);
+        let outputs = lock(&shared.current).streams.as_ref().and_then(|it| it.outputs.retention_age());
         Self {
+            has_requested_snapshot: false,
+            retention_age: log.retention_age().into_iter().chain(outputs).min(),
             preconditions,
             shared,
             log,
             handle,
             threads,
-            join,
+            side_run: None,
+            side_run_target: None,
             own_calls,
             sessions: SessionWriter::default(),
+            deliveries: DeliveryWriter::default(),
+            stored_snapshot: None,
             has_stand_in: false,
             snapshot_request,
             snapshot,
@@ -109,6 +129,13 @@ impl<D: Declaration> Run<D> {
                 break None;
             }
             self.observe_effects();
+            if let Some(mut successor) = self.get_past_stuck_effect() {
+                successor.side_run = Some(Box::new(self));
+                return successor.supervise(backoff);
+            }
+            if self.has_side_run_caught_up() {
+                return self.end_for_ordinary_run();
+            }
             let sleep = if self.handle.ports.is_live.get() {
                 self.lead(backoff).unwrap_or_else(|failure| {
                     self.handle.ports.fail(failure);
@@ -126,29 +153,11 @@ impl<D: Declaration> Run<D> {
         self.end()
     }
 
-    /// Notes since when each effect has had work without making progress.
-    fn observe_effects(&mut self) {
-        let (ports, processed) = (&self.handle.ports, self.shared.gate.processed());
-        for (port, stall) in ports.effects.iter().zip(&mut *lock(&self.handle.stalls)) {
-            let (next, known) = (port.next(), *stall);
-            let since = || known.filter(|(at, _)| *at == next).unwrap_or_else(|| (next, Instant::now()));
-            *stall = (ports.signals.leads.get() && next < processed).then(since);
-        }
-        let is_stuck = |(_, since): &(Sequence, Instant)| since.elapsed() >= stand_in::STAND_IN_DELAY;
-        if !ports.is_live.get()
-            && !self.has_stand_in
-            && lock(&self.handle.stalls).iter().flatten().any(is_stuck)
-        {
-            let (shared, handle, log) =
-                (Arc::clone(&self.shared), Arc::clone(&self.handle), self.log.clone());
-            let thread = std::thread::Builder::new().name(format!("{}/stand-in", D::NAME));
-            let spawned = thread.spawn(move || stand_in::run(&shared, &handle, log));
-            self.has_stand_in = spawned.is_ok();
-        }
-    }
-
     fn has_failed(&self) -> bool {
         let ports = &self.handle.ports;
+        if let Some(side_run) = self.side_run.as_ref().filter(|run| run.has_failed()) {
+            ports.fail(side_run.handle.ports.failure().expect("it has failed"));
+        }
         if lock(&ports.last_output).as_ref().is_some_and(Receipt::is_lost) {
             ports.fail(outputs::unavailable("its disk failed"));
         }
@@ -203,10 +212,34 @@ impl<D: Declaration> Run<D> {
             self.go_live().unwrap_or_else(|failure| self.handle.ports.fail(failure));
             return Duration::ZERO;
         }
+        if let Err(failure) = self.adopt_snapshot() {
+            self.handle.ports.fail(failure);
+            return Duration::ZERO;
+        }
         if lock(&self.shared.current).status.phase != Phase::Standby {
             self.shared.update(|current| current.status.phase = Phase::Standby);
         }
         POLL_INTERVAL
+    }
+
+    /// Ends a standby's run once it can start from the first snapshot of a new build's leader.
+    fn adopt_snapshot(&mut self) -> Result<(), Failure> {
+        let config = &self.shared.config;
+        let after = lock(&self.handle.watch).adopts_snapshot_after(config.version);
+        let Some(after) = after.filter(|_| !config.ignores_snapshots) else { return Ok(()) };
+        let versions = NOTES.map(|name| self.log.note_version(name));
+        let end = match self.stored_snapshot {
+            Some((known, end)) if known == versions => end,
+            _ => newest_snapshot(&self.log)?,
+        };
+        self.stored_snapshot = Some((versions, end));
+        let adopted = &mut lock(&self.shared.current).adopted_snapshot;
+        // The outputs must reach the snapshot. If the next run can't use it anyway, that run waits for another.
+        if end <= after || end > self.shared.gate.processed() || end == *adopted {
+            return Ok(());
+        }
+        *adopted = end;
+        Err(Failure::replan())
     }
 
     fn go_live(&mut self) -> Result<(), Failure> {
@@ -226,9 +259,13 @@ impl<D: Declaration> Run<D> {
         gate.connect(&self.log, ports.due().call);
         ports.is_live.set(true);
         lock(&self.shared.current).live_from.get_or_insert(end);
+        let is_new_build = lock(&self.handle.watch).adopts_snapshot_after(version).is_some();
         if self.preconditions.has_resharded {
             self.write_snapshot(Instant::now().checked_add(self.shared.config.timeout));
         } else if self.preconditions.needs_snapshot {
+            lock(&self.shared.commands).snapshot = true;
+        }
+        if is_new_build {
             lock(&self.shared.commands).snapshot = true;
         }
         // The marker moves the effects past the entries that aren't calls.
@@ -239,9 +276,16 @@ impl<D: Declaration> Run<D> {
         if version > 1 && self.log.next_sequence() == 0 {
             drop(gate.append(Entry::Version(version), SystemTime::now()));
         }
+        // A halted channel tells a restored sender's new messages by their times, so these can't be the due times.
+        if !D::TARGETS.is_empty() && self.handle.ports.due().call <= nanos(SystemTime::now()) {
+            drop(gate.append(Entry::Tick, SystemTime::now()));
+        }
         // Overdue timers of all workers fire before the first call.
         self.own_calls.write::<D>((gate, &self.handle, &self.log), POLL_INTERVAL)?;
         lock(&self.handle.ports.sessions).lead(nanos(SystemTime::now()), self.shared.config.grace_nanos());
+        self.deliveries.write(gate, &self.handle.ports, self.shared.config.max_backlog);
+        courier::start(&self.shared, &self.handle.ports)
+            .map_err(|error| Failure::storage(format!("cannot start a thread: {error}")))?;
         gate.accept_calls(true);
         self.shared.update(|current| current.status.phase = Phase::Live);
         Ok(())
@@ -257,7 +301,7 @@ impl<D: Declaration> Run<D> {
             pending_effect(&watch.stored, &watch.planned, &self.log.pending_effects()?, &self.shared.config)?;
         }
         let generation = watch.stored.generation;
-        watch.record(&self.log, &self.handle.ports)?;
+        watch.record(&self.log, &self.handle.ports, self.shared.config.version)?;
         effects::announce(&self.log, &watch.planned)?;
         let has_changed = watch.stored.generation != generation;
         drop(watch);
@@ -278,6 +322,7 @@ impl<D: Declaration> Run<D> {
             self.make_checkpoint()?;
             backoff.reset();
         }
+        self.deliveries.write(&self.shared.gate, &self.handle.ports, self.shared.config.max_backlog);
         let parts = (&*self.shared.gate, &*self.handle, &self.log);
         let sleep = self.own_calls.write::<D>(parts, POLL_INTERVAL)?;
         self.sessions.write(parts, sleep)
@@ -292,14 +337,27 @@ impl<D: Declaration> Run<D> {
         }
         let (work, (requested, work_before)) = (ports.work.get(), self.snapshot);
         let due_at = work_before.saturating_add_unsigned(shared.config.snapshot_calls);
-        let is_due =
-            work >= due_at || work > work_before && requested.elapsed() >= shared.config.snapshot_interval;
+        let is_late = work > work_before && requested.elapsed() >= shared.config.snapshot_interval;
+        let is_due = work >= due_at || is_late || self.holds_back_retention();
         if !is_due && !lock(&shared.commands).snapshot {
             ports.wake_at_work.set(due_at);
         } else if let Ok(receipt) = shared.gate.append(Entry::Snapshot, SystemTime::now()) {
             lock(&shared.commands).snapshot = false;
             (self.snapshot_request, self.snapshot) = (Some(receipt), (Instant::now(), work));
+            self.has_requested_snapshot = true;
         }
+    }
+
+    /// Returns true if the snapshots are so old that they keep data beyond its retention by age. That happens even
+    /// without calls, because the older snapshot holds the log, and both hold replies.
+    fn holds_back_retention(&self) -> bool {
+        let Some(age) = self.retention_age else { return false };
+        let interval = (age / SNAPSHOTS_PER_RETENTION_AGE).max(CHECKPOINT_INTERVAL);
+        let since_request = self.snapshot.0.elapsed();
+        // A service that often restarts has made no request for long, so the stored snapshot's time counts, too.
+        let snapshot = lock(&self.shared.current).status.snapshot;
+        let is_old = snapshot.is_none_or(|it| it.time.elapsed().is_ok_and(|elapsed| elapsed >= interval));
+        since_request >= interval || is_old && !self.has_requested_snapshot
     }
 
     fn make_checkpoint(&mut self) -> Result<(), Failure> {
@@ -339,14 +397,22 @@ impl<D: Declaration> Run<D> {
         }
         let is_idle_at =
             |end| shared.gate.processed() >= end && ports.effects.iter().all(|it| it.next() >= end);
-        self.wait(deadline, true, &|| shared.gate.processed() >= end);
+        let watchdog = EffectWatchdog::new(&ports, &shared.gate);
+        self.wait(deadline, true, &|| shared.gate.processed() >= end || watchdog.is_stuck());
         // The marker moves the effects past the entries that aren't calls.
         self.handle.send_marker();
-        self.wait(deadline, true, &|| is_idle_at(end));
+        self.wait(deadline, true, &|| is_idle_at(end) || watchdog.is_stuck());
+        if !is_idle_at(end) && watchdog.is_stuck() {
+            // A snapshot would wait for the effect, too. The next start runs the effect again.
+            return;
+        }
         // The snapshot should include the follow-up calls too, but a chain of them may never end.
         self.wait(deadline.into_iter().chain([Instant::now() + DRAIN_TIMEOUT]).min(), true, &|| {
             is_idle_at(shared.gate.changes_end())
         });
+        // The next build may lack the target, or have another name, and must not find these messages waiting.
+        let delivered = self.deliveries.write_now(&shared.gate, &ports);
+        self.wait(deadline, true, &|| delivered.is_none_or(|end| shared.gate.processed() >= end));
         ports.wants_hashes.set(ports.work.get() > self.checkpoint.1 || ports.wants_hashes.get());
         self.wait(deadline, true, &|| !ports.is_snapshotting.get());
         if ports.work.get() > 0 {
@@ -384,16 +450,12 @@ impl<D: Declaration> Run<D> {
 
     /// Stops the run's threads, and returns the run's failure.
     fn end(self) -> Result<(), Failure> {
-        let Self { shared, handle, threads, join, log, mut own_calls, .. } = self;
+        let Self { shared, handle, threads, side_run, log, mut own_calls, .. } = self;
         let ports = &handle.ports;
-        ports.is_stopping.set(true);
-        handle.ask(|requests| requests.stop = true);
-        join(DRAIN_TIMEOUT);
-        ports.contribute(Part::End);
-        ports.queries.wake();
-        ports.workers.iter().for_each(|port| port.desk.close());
-        // A thread that panicked has already printed its message.
-        threads.into_iter().for_each(|thread| drop(thread.join()));
+        if let Some(side_run) = side_run {
+            side_run.threads.stop(&side_run.handle, DRAIN_TIMEOUT);
+        }
+        threads.stop(&handle, DRAIN_TIMEOUT);
         // Effects have acted until now. Without their follow-up calls in the log, the next run would repeat
         // them.
         let deadline = Instant::now() + FOLLOW_UP_TIMEOUT;

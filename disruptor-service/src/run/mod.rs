@@ -9,8 +9,10 @@
 //! | feeder | reads entries from the log into the ring; with few cores, it also runs the stages |
 //! | snapshots | saves the frozen states |
 //! | queries | runs queries while their stage is idle |
+//! | to-NAME | on the leader, brings the messages of one channel to their receiver |
 
 pub(crate) mod checks;
+mod deliveries;
 mod effects;
 mod feeder;
 #[cfg(all(feature = "processes", target_os = "linux"))]
@@ -21,6 +23,7 @@ mod recover;
 mod sessions;
 mod snapshots;
 mod stand_in;
+mod threads;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -70,7 +73,7 @@ fn run_until_stopped<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Streams)
         let forced =
             loaded.clone().and_then(|it| checks::force_skips(streams, it, &shared.config.forced_skips));
         let decisions = if forced.is_ok() { forced.clone() } else { loaded };
-        let started = forced.and_then(|decisions| recover::start(shared, streams, decisions));
+        let started = forced.and_then(|decisions| recover::start(shared, streams, decisions, None));
         let ended = started.and_then(|run| run.supervise(&mut backoff));
         shared.signals.with_isolation(|it| it.end_recovery());
         let Err(mut failure) = ended else {
@@ -96,6 +99,9 @@ fn run_until_stopped<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Streams)
         let awaits_snapshot = failure.kind == FailureKind::Snapshot && failure.stage.is_none();
         let retries = failure.kind == FailureKind::Storage || awaits_snapshot && !shared.signals.leads.get();
         let refused = refusal(shared, streams, &mut failure);
+        if let (FailureKind::Input, Some(sequence)) = (failure.kind, failure.sequence) {
+            failure.is_answered = checks::is_handled(streams, sequence) == Ok(true);
+        }
         let retry_at = retries.then(|| Instant::now() + backoff.next_delay());
         loop {
             let (stops, restarts) = {
@@ -164,17 +170,17 @@ fn decide<D: Declaration>(
         commands if failure.kind == FailureKind::Diverged => {
             commands.accepted_divergences.contains(&sequence)
         }
-        commands => failure.can_be_skipped() && commands.skips.contains(&sequence),
+        // An answered call gets its own refusal below.
+        commands => (failure.can_be_skipped() || failure.is_answered) && commands.skips.contains(&sequence),
     };
     if !is_allowed && !is_refused {
         return Ok(());
     }
     let mut decisions = Decisions::load(&streams.log)?;
     if failure.kind == FailureKind::Input
-        && let Some(effect) = checks::effect_beyond(&streams.log, sequence)?
+        && let Some(obstacle) = checks::skip_obstacle(streams, sequence)?
     {
-        let reason =
-            format!("{}, and it can't be skipped, because `{effect}` has acted on it", failure.reason);
+        let reason = format!("{}, and it can't be skipped, because {obstacle}", failure.reason);
         return Err(Failure { kind: FailureKind::Settings, reason, ..failure.clone() });
     }
     let planned = lock(&shared.current).manifest.clone();

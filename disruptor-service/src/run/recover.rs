@@ -1,8 +1,9 @@
 //! Starts a run: loads a snapshot, creates the stages, and starts the threads.
 
+use std::io;
 use std::sync::mpsc::channel;
 use std::sync::{Arc, Mutex};
-use std::thread;
+use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use disruptor_engine::{HOLD_PREFIX, Start};
@@ -11,6 +12,7 @@ use super::effects;
 use super::feeder::{Feeder, Replicate};
 use super::live::{Preconditions, Run};
 use super::snapshots::SnapshotWriter;
+use super::threads::Threads;
 use crate::clients::Clients;
 use crate::collector::Setup;
 use crate::cursor::Cursor;
@@ -23,7 +25,7 @@ use crate::manifest;
 use crate::outputs::{self, OutputWriter, Produced, Written};
 use crate::placement::pin;
 use crate::plan::{Basis, Plan};
-use crate::ports::Ports;
+use crate::ports::{EffectPort, Ports};
 use crate::replies::Replies;
 use crate::sequencer::Sequencer;
 use crate::shared::{RunHandle, Shared, Streams};
@@ -34,10 +36,12 @@ use crate::sync::{catch, lock, time};
 use crate::watch::Watch;
 use crate::wiring::{Launched, Wiring};
 
+/// `side_effects` are the ports of a [side run](crate::side_run), which then runs the effects.
 pub(super) fn start<D: Declaration>(
     shared: &Arc<Shared<D>>,
     streams: &Streams,
     decisions: Decisions,
+    side_effects: Option<Arc<[EffectPort]>>,
 ) -> Result<Run<D>, Failure> {
     let (Streams { log, outputs }, config) = (streams, &shared.config);
     if let Some(Err(reason)) = shared.signals.with_isolation(|it| it.begin_recovery()) {
@@ -55,7 +59,7 @@ pub(super) fn start<D: Declaration>(
     let newest_snapshot = found.snapshots.first().map_or(0, |it| it.snapshot.cursor.next);
     let Plan { manifest, snapshot: loaded, resharded, needs_snapshot } =
         judge(D::STAGES, config, found, leads)?;
-    let loaded = loaded.map(|(snapshot, bytes)| (Arc::unwrap_or_clone(snapshot), bytes));
+    let mut loaded = loaded.map(|(snapshot, bytes)| (Arc::unwrap_or_clone(snapshot), bytes));
     let snapshot = loaded.as_ref().map(|(Snapshot { cursor, .. }, bytes)| SnapshotStatus {
         next: cursor.next,
         time: time(cursor.time),
@@ -64,6 +68,7 @@ pub(super) fn start<D: Declaration>(
     });
     let sessions = loaded.as_ref().map(|(it, _)| it.sessions()).transpose()?.unwrap_or_default();
     let continued = loaded.as_ref().map(|(it, _)| it.continued.clone()).unwrap_or_default();
+    let channels = loaded.as_mut().map(|(it, _)| std::mem::take(&mut it.channels)).unwrap_or_default();
     let (cursor, produced, replies, states, clients) = match loaded {
         Some((it, _)) => (it.cursor, it.produced, it.replies, it.states, it.clients),
         None => (Cursor::START, Produced::NONE, Replies::default(), Vec::new(), Vec::new()),
@@ -87,12 +92,14 @@ pub(super) fn start<D: Declaration>(
     });
 
     let (sender, parts) = channel();
-    let ports = Arc::new(Ports::new::<D>(
-        effects::open::<D>(log, &manifest)?,
-        sessions,
-        Arc::clone(&shared.signals),
-        sender,
-    ));
+    let has_side_run = side_effects.is_some();
+    let effects = match side_effects {
+        Some(effects) => effects,
+        None => effects::open::<D>(log, &manifest)?.into(),
+    };
+    let ports = Arc::new(Ports::new::<D>(effects, sessions, Arc::clone(&shared.signals), sender));
+    ports.has_side_run.set(has_side_run);
+    ports.channels.restore(channels, D::TARGETS);
     ports.strict_from.set(manifest.strict_from);
     ports.version.set(cursor.version.into());
     ports.outputs.set(produced.count as i64);
@@ -109,14 +116,18 @@ pub(super) fn start<D: Declaration>(
         skipped: skipped.clone(),
         accepted_below,
         max_entry_bytes: log.max_event_bytes(),
+        replays_from: manifest.replays_from,
+        max_backlog: config.max_backlog,
     };
     let checked_from = decisions.skips.iter().map(|skip| skip.sequence + 1).fold(cursor.next, i64::max);
     let skipped_effects = decisions.skips.iter().filter(|skip| skip.kind == FailureKind::Effect);
     let skipped_effects = skipped_effects.map(|skip| skip.sequence).collect();
     let effect_origins = manifest.effects().map(|effect| origin_of(&effect.id)).collect();
     let (planned_at, skips) = (leads.then_some(end), (decisions.skips.clone(), None));
-    let watch = Watch { planned: manifest.clone(), stored, note_version, planned_at, skips };
+    let watch =
+        Watch { planned: manifest.clone(), stored, note_version, planned_at, skips, first: cursor.next };
     let limits = Limits::new(log.max_event_bytes(), outputs.max_event_bytes());
+    let has_later_input = manifest.schemas.has_later_input(&config.contract);
     let basis = Basis { first: cursor.next, manifest, resharded, decisions, limits };
     let mut wiring = Wiring::new(Arc::clone(&ports), basis, states, config);
     wiring.collector = Some(collector);
@@ -142,6 +153,7 @@ pub(super) fn start<D: Declaration>(
     let snapshot_hashes = Arc::default();
     let mut sequencer = Sequencer::new((cursor, continued), config.version, skipped.clone(), &handle.ports);
     sequencer.handled_below = handled_below;
+    sequencer.has_later_input = has_later_input;
     let feeder = Feeder::<D> {
         shared: Arc::clone(shared),
         holds_entry: false,
@@ -160,6 +172,7 @@ pub(super) fn start<D: Declaration>(
         shared: Arc::clone(shared),
         handle: Arc::clone(&handle),
         log: log.clone(),
+        outputs: outputs.clone(),
         skipped,
         samples,
         store,
@@ -167,32 +180,31 @@ pub(super) fn start<D: Declaration>(
         snapshot_hashes,
     };
     let named = |job: &str| thread::Builder::new().name(format!("{}/{job}", D::NAME));
-    let mut spawned = vec![named("snapshots").spawn(move || writer.run(&parts))];
-    match (host, wiring.placement.cores.first().copied()) {
-        // If that thread has ended, the ring has failed, which the supervisor notices.
-        (Some(host), _) => drop(host.send(Box::new(move |guests| feeder.run(feed, Some(guests))))),
-        (None, core) => spawned.push(named("feeder").spawn(move || {
+    let started = |spawned: io::Result<JoinHandle<()>>| {
+        let fail = |error| handle.ports.fail(Failure::storage(format!("cannot start a thread: {error}")));
+        spawned.map_err(fail).ok()
+    };
+    let snapshots = started(named("snapshots").spawn(move || writer.run(&parts)));
+    let feeder = match (host, wiring.placement.cores.first().copied()) {
+        (Some(host), _) => {
+            // If that thread has ended, the ring has failed, which the supervisor notices.
+            drop(host.send(Box::new(move |guests| feeder.run(feed, Some(guests)))));
+            None
+        }
+        (None, core) => started(named("feeder").spawn(move || {
             let _pinned = core
                 .map(pin)
                 .transpose()
                 .inspect_err(|error| feeder.handle.ports.fail(Failure::storage(error)));
             feeder.run(feed, None);
         })),
-    }
-    let mut threads = Vec::new();
-    for thread in spawned {
-        match thread {
-            Ok(thread) => threads.push(thread),
-            Err(error) => handle.ports.fail(Failure::storage(format!("cannot start a thread: {error}"))),
-        }
-    }
+    };
     // Nobody joins this thread, because a query may never return.
     let ports = Arc::clone(&handle.ports);
-    if !ports.workers.is_empty()
-        && let Err(error) = named("queries").spawn(move || ports.serve_queries())
-    {
-        handle.ports.fail(Failure::storage(format!("cannot start a thread: {error}")));
+    if !ports.workers.is_empty() {
+        started(named("queries").spawn(move || ports.serve_queries()));
     }
+    let threads = Threads { stages: join, feeder, snapshots };
     shared.update(|current| current.run = Some(Arc::clone(&handle)));
-    Ok(Run::new(Arc::clone(shared), log.clone(), handle, threads, join, preconditions))
+    Ok(Run::new(Arc::clone(shared), log.clone(), handle, threads, preconditions))
 }

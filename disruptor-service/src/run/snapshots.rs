@@ -7,6 +7,7 @@ use std::time::{Duration, Instant, SystemTime};
 use disruptor_engine::{Position, Stream};
 use disruptor_journal::Sequence;
 
+use crate::channels::{Inboxes, Outboxes, SavedChannels};
 use crate::cursor::Cursor;
 use crate::declaration::Declaration;
 use crate::entry::{Entry, SnapshotHash};
@@ -28,6 +29,7 @@ pub(super) struct SnapshotWriter<D: Declaration> {
     pub(super) shared: Arc<Shared<D>>,
     pub(super) handle: Arc<RunHandle>,
     pub(super) log: Stream,
+    pub(super) outputs: Stream,
     /// The skipped inputs.
     pub(super) skipped: Vec<Sequence>,
     /// The samples of the previous snapshot.
@@ -41,9 +43,9 @@ pub(super) struct SnapshotWriter<D: Declaration> {
 
 impl<D: Declaration> SnapshotWriter<D> {
     pub(super) fn run(mut self, parts: &Receiver<Part>) {
-        while let Ok(Part::Begin { cursor, continued, is_logged }) = parts.recv() {
+        while let Ok(Part::Begin { cursor, continued, inboxes, is_logged }) = parts.recv() {
             let is_live = self.handle.ports.is_live.get();
-            let Some(collected) = self.collect(parts, cursor) else { return };
+            let Some(collected) = self.collect(parts, cursor, inboxes) else { return };
             let saved = collected.and_then(|(snapshot, pause)| {
                 self.save(Snapshot { continued, ..snapshot }, pause, is_logged, is_live)
             });
@@ -66,18 +68,21 @@ impl<D: Declaration> SnapshotWriter<D> {
         &self,
         parts: &Receiver<Part>,
         cursor: Cursor,
+        inboxes: Inboxes,
     ) -> Option<Result<(Snapshot, Duration), Failure>> {
         let ports = &self.handle.ports;
         let mut unfinished = None;
         let mut states = vec![Ok(Vec::new()); ports.workers.len()];
         let (mut collected, mut longest) = ((Replies::default(), Produced::NONE, None), Duration::ZERO);
         let (mut encoded_clients, mut encoded_sessions) = (Ok(Vec::new()), Vec::new());
+        let mut saved_outboxes = Outboxes::new();
         for _ in 0..ports.workers.len() + ports.effects.len() + 1 {
             match parts.recv().ok()? {
                 Part::State { worker, frozen, pause } => {
                     (states[worker], longest) = (frozen(), longest.max(pause))
                 }
-                Part::Collector { replies, clients, sessions, produced, receipt } => {
+                Part::Collector { replies, clients, sessions, outboxes, produced, receipt } => {
+                    saved_outboxes = outboxes;
                     encoded_sessions = sessions.encode();
                     (collected, encoded_clients) = ((replies, produced, receipt), clients())
                 }
@@ -90,10 +95,12 @@ impl<D: Declaration> SnapshotWriter<D> {
         let (replies, produced, receipt) = collected;
         // A recovery from this snapshot won't run the effects for earlier calls, so their work must be
         // complete.
-        let is_pending =
-            |port: &EffectPort| lock(&port.outbox).calls.front().is_some_and(|it| it.cause.0 < cursor.next);
+        let is_pending = |port: &EffectPort| {
+            let is_behind = ports.has_side_run.get() && port.next() < cursor.next;
+            is_behind || lock(&port.outbox).calls.front().is_some_and(|it| it.cause.0 < cursor.next)
+        };
         while ports.effects.iter().any(is_pending) {
-            if ports.is_stopping.get() {
+            if ports.is_stopping.get() || ports.side_run.is_aside() {
                 return None;
             }
             self.shared.wait(Some(Instant::now() + FOLLOW_UP_POLL_INTERVAL), || None::<()>);
@@ -111,6 +118,7 @@ impl<D: Declaration> SnapshotWriter<D> {
                 self.outputs_hold.advance(receipt.wait_unless_broken().map_err(outputs::unavailable)?);
                 self.outputs_hold.store().map_err(outputs::unavailable)?;
             }
+            self.release_last_output(produced)?;
             let states = ports.workers.iter().zip(states).map(|(port, bytes)| {
                 Ok(Saved {
                     stage: manifest.stage(D::STAGES[port.stage].name).id.clone(),
@@ -120,9 +128,22 @@ impl<D: Declaration> SnapshotWriter<D> {
             let snapshot =
                 Snapshot::new(cursor, (produced, replies), states.collect::<Result<_, _>>()?, &manifest);
             let clients = encoded_clients.map_err(Failure::storage)?;
-            Ok((Snapshot { clients, sessions: encoded_sessions, ..snapshot }, longest))
+            let channels = SavedChannels::new(inboxes, saved_outboxes);
+            Ok((Snapshot { clients, sessions: encoded_sessions, channels, ..snapshot }, longest))
         };
         Some(finish())
+    }
+
+    /// Lets a retention by age remove the last output, too. A recovery then takes the stream's first sequence for the
+    /// number of outputs, which is right as long as the stream has had no other events.
+    fn release_last_output(&self, produced: Produced) -> Result<(), Failure> {
+        let count = produced.count as Sequence;
+        let is_exact = self.outputs.committed() == count && self.outputs.next_sequence() == count;
+        if is_exact && self.outputs.retention_age().is_some() && self.outputs_hold.get() < count {
+            self.outputs_hold.advance(count);
+            self.outputs_hold.store().map_err(outputs::unavailable)?;
+        }
+        Ok(())
     }
 
     /// The leader saves the snapshot, and writes its hash to the log. A standby only compares the hash,
@@ -146,6 +167,11 @@ impl<D: Declaration> SnapshotWriter<D> {
         // back to an older snapshot.
         for position in self.handle.ports.effects.iter().filter_map(|effect| effect.position.as_ref()) {
             position.store().map_err(Failure::storage)?;
+        }
+        if self.log.retention_age().is_some() {
+            // Nothing of a call may outlive it in the log.
+            snapshot.replies.forget_before(self.log.first_sequence().map_err(Failure::storage)?);
+            self.samples.clear();
         }
         let manifest = snapshot.manifest.as_ref().expect("a new snapshot has a manifest");
         let inputs = recent_inputs::<D>(&self.log, (next, &self.skipped), &self.samples)?;

@@ -1,4 +1,5 @@
-//! Answers queries while a stuck effect keeps the leader's recovery from ending.
+//! Answers queries while a stuck effect keeps the leader's recovery from ending. That happens only with stages in
+//! other processes, which allow no [side run](crate::side_run).
 //!
 //! The effect fills the ring, so the stages may lack calls that were answered before the restart. A thread
 //! then replays the whole rest of the log without effects, and queries read its states until the run is live.
@@ -20,9 +21,6 @@ use crate::shared::{RunHandle, Shared};
 use crate::source::Source;
 use crate::startup::{judge, survey};
 use crate::sync::lock;
-
-/// How long an effect holds up a recovery before the stand-in starts.
-pub(super) const STAND_IN_DELAY: Duration = Duration::from_millis(500);
 
 /// How often the stand-in checks whether it is still needed.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -26,6 +26,11 @@ use crate::machine::{parse_shown, show};
 /// | `follow` | the standby catches up |
 /// | `failover N` | the standby takes over. Its clock is `N` milliseconds behind, and a new standby joins |
 /// | `upgrade` | the log switches to the next version, if the build has one |
+/// | `service NAME` | the following steps concern this one of [several services](super::Simulation::with) |
+/// | `deliver TARGET` | the service brings a batch of messages to its target, and gets the answer |
+/// | `lose TARGET` | the target gets the batch, but its answer is lost |
+/// | `delay TARGET` | the batch stays in the network |
+/// | `arrive N` | the `N`th newest batch that was sent arrives, late or again |
 /// | `pause` | one second of real time passes, and then a new replica replays the whole log |
 /// | `clock` | the log is replayed at several dates, to find a comparison with the real clock |
 /// | `process` | a new process recovers from the middle of the log, to find state in a `static` |
@@ -47,9 +52,20 @@ pub(super) enum Step {
     Follow,
     Failover(u64),
     Upgrade,
+    Service(String),
+    Send(String, Fate),
+    Arrive(u64),
     Pause,
     Clock,
     Process,
+}
+
+/// What becomes of a batch of messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Fate {
+    Delivered,
+    AnswerLost,
+    Delayed,
 }
 
 impl Step {
@@ -136,6 +152,11 @@ impl fmt::Display for Case {
             Step::Follow => writeln!(f, "follow"),
             Step::Failover(millis) => writeln!(f, "failover {millis}"),
             Step::Upgrade => writeln!(f, "upgrade"),
+            Step::Service(name) => writeln!(f, "service {name}"),
+            Step::Send(target, Fate::Delivered) => writeln!(f, "deliver {target}"),
+            Step::Send(target, Fate::AnswerLost) => writeln!(f, "lose {target}"),
+            Step::Send(target, Fate::Delayed) => writeln!(f, "delay {target}"),
+            Step::Arrive(batch) => writeln!(f, "arrive {batch}"),
             Step::Pause => writeln!(f, "pause"),
             Step::Clock => writeln!(f, "clock"),
             Step::Process => writeln!(f, "process"),
@@ -166,6 +187,11 @@ impl FromStr for Case {
                 ("outage", millis) => Step::Outage(millis?),
                 ("crash", entries) => Step::Crash(entries?),
                 ("failover", millis) => Step::Failover(millis?),
+                ("service", _) => Step::Service(rest.to_owned()),
+                ("deliver", _) => Step::Send(rest.to_owned(), Fate::Delivered),
+                ("lose", _) => Step::Send(rest.to_owned(), Fate::AnswerLost),
+                ("delay", _) => Step::Send(rest.to_owned(), Fate::Delayed),
+                ("arrive", batch) => Step::Arrive(batch?),
                 _ if !rest.is_empty() => return None,
                 ("snapshot", _) => Step::Snapshot,
                 ("follow", _) => Step::Follow,

@@ -47,7 +47,7 @@ impl Clients {
             None => false,
         };
         for (output, _) in results.outputs() {
-            let messages = output.session.and_then(|session| self.open.get_mut(&session));
+            let messages = output.session().and_then(|session| self.open.get_mut(&session));
             messages.into_iter().for_each(|messages| messages.push(output.payload.to_vec()));
         }
         if is_repeated { fault(format!("The stages got {event:?} twice.")) } else { Ok(()) }

@@ -3,6 +3,7 @@
 mod case;
 mod clients;
 mod clock;
+mod network;
 mod process;
 mod random;
 mod replica;
@@ -16,13 +17,16 @@ use std::ops::Range;
 
 pub use case::Case;
 use case::Step;
+pub use network::Services;
+use network::{Member, Network, Settled};
 use process::SecondProcess;
 pub use random::Random;
-use replica::Checks;
+use replica::{Checks, Found};
 pub use view::View;
-use world::World;
+use world::{Simulated, World};
 
 use crate::builder::Builder;
+use crate::channels::{InputType, Target};
 use crate::declaration::{Declaration, Keeps};
 use crate::identity::Caller;
 use crate::state::State;
@@ -51,6 +55,9 @@ pub struct Simulation<D: Declaration> {
     checks_clock: bool,
     /// `None` means that a second process runs if this is a test.
     has_second_process: Option<bool>,
+    name: String,
+    others: Vec<Box<dyn Member>>,
+    settled: Vec<Settled>,
 }
 
 /// What a simulation has done.
@@ -77,6 +84,8 @@ pub struct Report {
     pub sessions: u64,
     /// The number of private messages that clients have read.
     pub messages: u64,
+    /// The number of messages that services have received from each other.
+    pub delivered: u64,
 }
 
 /// The kinds of fault that a simulation finds.
@@ -93,7 +102,7 @@ pub enum Fault {
     Failure,
     /// The service would refuse an input, or an input or a reply changes when it is encoded and decoded.
     Encoding,
-    /// A session didn't close exactly once, or a client didn't get exactly its own messages.
+    /// A session didn't close exactly once, or a client or a service didn't get exactly its own messages.
     Delivery,
 }
 
@@ -132,6 +141,9 @@ impl<D: Declaration> Simulation<D> {
             callers: Vec::new(),
             checks_clock: true,
             has_second_process: None,
+            name: D::NAME.to_lowercase(),
+            others: Vec::new(),
+            settled: Vec::new(),
         }
     }
 
@@ -203,6 +215,28 @@ impl<D: Declaration> Simulation<D> {
         self
     }
 
+    /// Sets the name by which [other services](Self::with) know this one. The default is the declaration's name in
+    /// lower case.
+    pub fn named(self, name: impl Into<String>) -> Self {
+        Self { name: name.into(), ..self }
+    }
+
+    /// Runs another service beside this one, with its own calls, failures and invariants. Their batches of
+    /// [messages](crate::To) get lost, come late and are repeated. The seeds and steps of this simulation apply.
+    pub fn with<Other: Declaration>(mut self, mut other: Simulation<Other>) -> Self {
+        self.settled.append(&mut other.settled);
+        self.others.append(&mut other.others);
+        self.others.push(Box::new(other));
+        self
+    }
+
+    /// Adds a condition on the states of all services. It must hold whenever no message is waiting, which is at least
+    /// at the end of each case.
+    pub fn settled(mut self, name: &str, holds: impl Fn(&Services<'_>) -> bool + 'static) -> Self {
+        self.settled.push(Settled { name: name.to_owned(), holds: Box::new(holds) });
+        self
+    }
+
     /// Runs all cases.
     ///
     /// # Panics
@@ -222,24 +256,11 @@ impl<D: Declaration> Simulation<D> {
     pub fn run(mut self) -> Result<Report, Counterexample> {
         let (mut report, mut last) = (Report::default(), None);
         self.prepare_second_process();
-        if self.callers.is_empty() && (self.checks.service)().config.grace.is_some() {
-            self.callers.extend(["anna", "ben", "cleo"].map(Caller::user));
-        }
-        let run = |seed, case: Result<&Case, Counterexample>, report: &mut Report| {
-            let found = case.and_then(|case| World::run(&self.checks, case, report));
-            found.map_err(|found| Counterexample { seed: Some(seed), ..shrink::shrink(&self.checks, found) })
-        };
         for seed in self.seeds.clone() {
             let case =
-                Case::generate::<D>(&mut Random::new(seed), (self.steps, &self.callers), &mut self.generate);
-            // A new log begins at the build's version. Every other case begins at 1 instead, as an old log
-            // does.
-            let upgrades =
-                if seed % 2 == 0 { (self.checks.service)().config.version as usize - 1 } else { 0 };
-            let case = case
-                .map(|Case(steps)| Case([vec![Step::Upgrade; upgrades.min(MAX_UPGRADES)], steps].concat()));
-            run(seed, case.as_ref().map_err(Clone::clone), &mut report)?;
-            last = case.ok().map(|case| (seed, case));
+                self.generate_case(seed).map_err(|found| Counterexample { seed: Some(seed), ..found })?;
+            self.run_and_shrink(seed, &case, &mut report)?;
+            last = Some((seed, case));
         }
         // Only the last case gets the slow checks. Other faults are found before, and are faster to shrink.
         let Some((seed, Case(mut steps))) = last else { return Ok(report) };
@@ -247,10 +268,39 @@ impl<D: Declaration> Simulation<D> {
         steps.extend(self.checks.process.get().map(|_| Step::Process));
         let (case, mut again) = (Case(steps), Report::default());
         if case.pauses() {
-            run(seed, Ok(&case), &mut again)?;
+            self.run_and_shrink(seed, &case, &mut again)?;
         }
         report.processes = again.processes;
         Ok(report)
+    }
+
+    fn generate_case(&mut self, seed: u64) -> Result<Case, Counterexample> {
+        let (mut random, steps) = (Random::new(seed), self.steps);
+        let own = Member::generate(self, &mut random, seed, steps)?;
+        if self.others.is_empty() {
+            return Ok(own);
+        }
+        let mut cases = vec![own];
+        for other in &mut self.others {
+            cases.push(other.generate(&mut random, seed, steps)?);
+        }
+        Ok(network::interleave(&mut random, &self.members(), cases))
+    }
+
+    fn members(&self) -> Vec<&dyn Member> {
+        let mut members: Vec<&dyn Member> = vec![self];
+        members.extend(self.others.iter().map(|other| &**other));
+        members
+    }
+
+    fn run_case(&self, case: &Case, report: &mut Report) -> Result<(), Counterexample> {
+        Network::run(&self.members(), &self.settled, case, report)
+    }
+
+    fn run_and_shrink(&self, seed: u64, case: &Case, report: &mut Report) -> Result<(), Counterexample> {
+        let Err(found) = self.run_case(case, report) else { return Ok(()) };
+        let shrunk = shrink::shrink(&|case, report| self.run_case(case, report), found);
+        Err(Counterexample { seed: Some(seed), ..shrunk })
     }
 
     /// Runs one case, such as the text of a counterexample.
@@ -268,11 +318,40 @@ impl<D: Declaration> Simulation<D> {
         };
         self.prepare_second_process();
         let runs = if case.pauses() { 1 } else { REPLAY_RUNS };
-        (0..runs).try_for_each(|_| World::run(&self.checks, &case, &mut Report::default()))
+        (0..runs).try_for_each(|_| self.run_case(&case, &mut Report::default()))
     }
 
     fn prepare_second_process(&self) {
         self.checks.process.set(SecondProcess::for_next_simulation(&self.checks, self.has_second_process));
+    }
+}
+
+impl<D: Declaration> Member for Simulation<D> {
+    fn name(&self) -> &str {
+        &self.name
+    }
+
+    fn input(&self) -> InputType {
+        InputType::of::<D>()
+    }
+
+    fn targets(&self) -> &'static [Target] {
+        D::TARGETS
+    }
+
+    fn generate(&mut self, random: &mut Random, seed: u64, steps: usize) -> Result<Case, Counterexample> {
+        let config = (self.checks.service)().config;
+        if self.callers.is_empty() && config.grace.is_some() {
+            self.callers.extend(["anna", "ben", "cleo"].map(Caller::user));
+        }
+        let Case(steps) = Case::generate::<D>(random, (steps, &self.callers), &mut self.generate)?;
+        // A new log begins at the build's version. Every other case begins at 1 instead, as an old log does.
+        let upgrades = if seed.is_multiple_of(2) { config.version as usize - 1 } else { 0 };
+        Ok(Case([vec![Step::Upgrade; upgrades.min(MAX_UPGRADES)], steps].concat()))
+    }
+
+    fn start(&self) -> Result<Box<dyn Simulated + '_>, Found> {
+        Ok(Box::new(World::new(&self.checks)?))
     }
 }
 

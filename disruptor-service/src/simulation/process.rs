@@ -14,6 +14,7 @@ use disruptor_journal::Sequence;
 
 use super::Fault;
 use super::replica::{Checks, Disk, Found, Logged, Written};
+use crate::channels::Position;
 use crate::declaration::Declaration;
 use crate::entry::{Entry, Origin};
 use crate::identity::Caller;
@@ -165,8 +166,9 @@ fn decode(bytes: &[u8]) -> Option<(Disk, &[u8])> {
         let (time, kind) = (fields.u64()?, str::from_utf8(fields.bytes()?).ok()?);
         let causation = str::from_utf8(fields.bytes()?).ok()?;
         let (caller, payload) = (Caller::parse(str::from_utf8(fields.bytes()?).ok()?), fields.bytes()?);
-        let written = match kind {
-            "" => {
+        let written = match (kind, Position::from_causation(causation)) {
+            (_, Some(end)) => Written::Call(Origin::Message(end), caller, payload.to_vec()),
+            ("", None) => {
                 Written::Call(Origin::decode(causation).unwrap_or(Origin::Client), caller, payload.to_vec())
             }
             _ => match Entry::decode_internal(kind, payload, None)? {

@@ -10,7 +10,7 @@ use super::{Fault, View};
 use crate::builder::Builder;
 use crate::decisions::Decisions;
 use crate::declaration::Declaration;
-use crate::entry::{Entry, Origin, SessionEntry};
+use crate::entry::{ChannelEntry, Entry, Origin, SessionEntry};
 use crate::failure::Failure;
 use crate::identity::Caller;
 use crate::limits::Limits;
@@ -52,6 +52,8 @@ pub(super) enum Written {
     Call(Origin, Option<Caller>, Vec<u8>),
     Session(SessionEntry, Option<Caller>),
     Received(Vec<u8>),
+    /// The target and the count of a delivery.
+    Delivered(String, u64),
     Other(Entry<'static>),
 }
 
@@ -64,6 +66,9 @@ impl Written {
             }
             Self::Session(entry, caller) => Entry::Session(*entry, caller.as_ref().map(Caller::as_str)),
             Self::Received(pairs) => Entry::Received(pairs),
+            Self::Delivered(target, count) => {
+                Entry::Channel(ChannelEntry::Delivered { target, count: *count, handled: 0 })
+            }
             Self::Other(entry) => *entry,
         }
     }
@@ -189,7 +194,7 @@ impl<D: Declaration> Replica<D> {
             if results != *expected {
                 let [one, other] = [expected, &results].map(Results::show_outputs);
                 return Err(self.differs(
-                    if results.outputs().chain(expected.outputs()).any(|(it, _)| it.session.is_some()) {
+                    if results.outputs().chain(expected.outputs()).any(|(it, _)| !it.is_event()) {
                         "the outputs or the messages"
                     } else {
                         "the outputs or their keys"

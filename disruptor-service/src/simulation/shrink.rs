@@ -1,9 +1,7 @@
 //! Removes the steps that aren't needed to reproduce a fault.
 
-use super::replica::Checks;
-use super::world::World;
+use super::network::Run;
 use super::{Case, Counterexample, Report};
-use crate::declaration::Declaration;
 
 /// How many times a shortened case runs before it counts as passing. A nondeterministic fault may not appear
 /// in every run.
@@ -17,7 +15,7 @@ const PAUSE_COST: usize = MAX_RUNS / 12;
 
 /// Tries to remove ranges of steps, from large to small. A removal is kept if the same kind of fault still
 /// occurs.
-pub(super) fn shrink<D: Declaration>(checks: &Checks<D>, mut found: Counterexample) -> Counterexample {
+pub(super) fn shrink(run: &Run<'_>, mut found: Counterexample) -> Counterexample {
     // The slow checks before the last one have passed, and would slow down every run.
     let last = found.case.0.pop();
     found.case.0.retain(|step| !step.is_slow());
@@ -32,8 +30,7 @@ pub(super) fn shrink<D: Declaration>(checks: &Checks<D>, mut found: Counterexamp
             let shorter = Case([&found.case.0[..start], &found.case.0[end..]].concat());
             let runs = if shorter.pauses() { 1 } else { RUNS };
             cost += if shorter.pauses() { PAUSE_COST } else { RUNS };
-            let mut faults =
-                (0..runs).filter_map(|_| World::run(checks, &shorter, &mut Report::default()).err());
+            let mut faults = (0..runs).filter_map(|_| run(&shorter, &mut Report::default()).err());
             if let Some(smaller) = faults.find(|smaller| smaller.fault == found.fault) {
                 found = smaller;
             }

@@ -57,11 +57,7 @@ impl<D: Declaration> View<'_, D> {
                 .map(|()| value)
                 .unwrap_or_else(|error| panic!("cannot decode an output: {error}"))
         };
-        self.results
-            .outputs()
-            .filter(|(it, _)| it.session.is_none())
-            .map(|(it, _)| decode(it.payload))
-            .collect()
+        self.results.outputs().filter(|(it, _)| it.is_event()).map(|(it, _)| decode(it.payload)).collect()
     }
 
     /// Decodes the entry's private messages, and returns each with its recipient.
@@ -73,7 +69,7 @@ impl<D: Declaration> View<'_, D> {
         let decode = |json| {
             serde_json::from_slice(json).unwrap_or_else(|error| panic!("cannot decode a message: {error}"))
         };
-        self.results.outputs().filter_map(|(it, _)| Some((it.session?, decode(it.payload)))).collect()
+        self.results.outputs().filter_map(|(it, _)| Some((it.session()?, decode(it.payload)))).collect()
     }
 
     /// Returns the entry's [caller](crate::Context::caller).

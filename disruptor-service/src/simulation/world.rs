@@ -1,4 +1,4 @@
-//! Runs one case on simulated replicas.
+//! Runs the steps of one service on its simulated replicas.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,11 +8,13 @@ use disruptor_journal::{BoxError, EncodeBuffer, Sequence};
 use super::case::Step;
 use super::clients::Clients;
 use super::replica::{Checks, Disk, Found, Logged, Replica, Written};
-use super::{Case, Counterexample, Fault, Report, View, clock};
+use super::{Fault, Report, View, clock};
+use crate::channels::{Batch, ChannelPorts, Position};
 use crate::declaration::Declaration;
-use crate::entry::{Entry, Origin, SessionEntry};
+use crate::entry::{Entry, MESSAGE_ENVELOPE_BYTES, Origin, SessionEntry};
 use crate::identity::Caller;
-use crate::machine::{Machine, Results, show};
+use crate::machine::{Machine, ReadState, Results, show};
+use crate::outputs::Recipient;
 use crate::sync::{catch, lock};
 use crate::timers::{Firing, NEVER};
 
@@ -66,26 +68,7 @@ pub(super) struct World<'a, D: Declaration> {
 }
 
 impl<'a, D: Declaration> World<'a, D> {
-    /// Runs a case. A counterexample ends with the step that showed the fault.
-    pub(super) fn run(checks: &'a Checks<D>, case: &Case, report: &mut Report) -> Result<(), Counterexample> {
-        let mut steps = 0;
-        let result = Self::new(checks).and_then(|mut world| {
-            for step in &case.0 {
-                steps += 1;
-                world.step(step, report)?;
-            }
-            world.compare_states()?;
-            world.end_sessions(report)
-        });
-        result.map_err(|Found(fault, description)| Counterexample {
-            fault,
-            description,
-            seed: None,
-            case: Case(case.0[..steps].to_vec()),
-        })
-    }
-
-    fn new(checks: &'a Checks<D>) -> Result<Self, Found> {
+    pub(super) fn new(checks: &'a Checks<D>) -> Result<Self, Found> {
         let (mut disk, service) = (Disk::default(), (checks.service)());
         let leader = checks.start(&disk, None)?;
         leader.machine.lead();
@@ -191,7 +174,7 @@ impl<'a, D: Declaration> World<'a, D> {
                 self.version += 1;
                 self.append(Written::Other(Entry::Version(self.version)), self.clock)?;
             }
-            Step::Upgrade => {}
+            Step::Upgrade | Step::Service(_) | Step::Send(..) | Step::Arrive(_) => {}
             Step::Pause => {
                 std::thread::sleep(PAUSE);
                 self.twin = self.checks.start(&self.disk, None)?;
@@ -369,4 +352,86 @@ fn check_stored_reply<D: Declaration>(stored: &[u8]) -> Result<(), Found> {
         show(again)
     );
     Err(Found(Fault::Encoding, text))
+}
+
+/// A simulated service with its types erased.
+pub(super) trait Simulated {
+    fn step(&mut self, step: &Step, report: &mut Report) -> Result<(), Found>;
+    /// Makes the checks that end a case.
+    fn finish(&mut self, report: &mut Report) -> Result<(), Found>;
+    /// Returns the leader's channels.
+    fn channels(&self) -> &ChannelPorts;
+    /// Logs what a batch adds to the inbox, and returns the inbox afterwards.
+    fn receive(&mut self, sender: &Caller, batch: &Batch<'_>, report: &mut Report)
+    -> Result<Position, Found>;
+    fn log_delivery(&mut self, target: &str, count: u64) -> Result<(), Found>;
+    /// Returns the messages that the stages of the reference have sent to a target.
+    fn sent(&self, target: &str) -> Vec<&[u8]>;
+    /// Returns the messages of a sender that the stages of the reference have handled.
+    fn handled(&self, sender: &Caller) -> Vec<&[u8]>;
+    /// Shows `read` the state of each worker of the reference.
+    fn read_states(&self, read: &ReadState);
+}
+
+impl<D: Declaration> Simulated for World<'_, D> {
+    fn step(&mut self, step: &Step, report: &mut Report) -> Result<(), Found> {
+        World::step(self, step, report)
+    }
+
+    fn finish(&mut self, report: &mut Report) -> Result<(), Found> {
+        self.compare_states()?;
+        self.end_sessions(report)
+    }
+
+    fn channels(&self) -> &ChannelPorts {
+        self.leader.machine.channels()
+    }
+
+    fn receive(
+        &mut self,
+        sender: &Caller,
+        batch: &Batch<'_>,
+        report: &mut Report,
+    ) -> Result<Position, Found> {
+        let max_bytes = self.max_input_bytes.saturating_sub(MESSAGE_ENVELOPE_BYTES);
+        let entries = batch.entries::<D>(sender.as_str(), self.channels().inbox(sender.as_str()), max_bytes);
+        let refused =
+            |reason| Found(Fault::Encoding, format!("A channel from `{}` is stuck: {reason}", sender.name()));
+        for entry in entries.map_err(refused)? {
+            let Entry::Call { input, origin, .. } = entry else { unreachable!("a batch has only messages") };
+            report.delivered += 1;
+            self.clock = self.clock.saturating_add(CALL_NANOS);
+            self.fire_due_calls(report)?;
+            self.append(Written::Call(origin, Some(sender.clone()), input.to_vec()), self.clock)?;
+        }
+        self.log_follow_ups(report)?;
+        Ok(self.channels().inbox(sender.as_str()))
+    }
+
+    fn log_delivery(&mut self, target: &str, count: u64) -> Result<(), Found> {
+        self.append(Written::Delivered(target.to_owned(), count), self.clock)
+    }
+
+    fn sent(&self, target: &str) -> Vec<&[u8]> {
+        let outputs = self.disk.log.iter().flat_map(|logged| logged.results.outputs());
+        let messages = outputs.filter(|(output, _)| output.recipient == Recipient::Service(target));
+        messages.map(|(output, _)| output.payload).collect()
+    }
+
+    fn handled(&self, sender: &Caller) -> Vec<&[u8]> {
+        let mut messages = Vec::new();
+        for Logged { written, results, .. } in &self.disk.log {
+            if let Written::Call(Origin::Message(_), Some(caller), input) = written
+                && caller == sender
+                && results.reply.is_some()
+            {
+                messages.push(&input[..]);
+            }
+        }
+        messages
+    }
+
+    fn read_states(&self, read: &ReadState) {
+        self.reference.read_states(read);
+    }
 }

@@ -3,6 +3,7 @@
 use disruptor_engine::fields::{Fields, put_bytes};
 use disruptor_journal::Sequence;
 
+use crate::channels::SavedChannels;
 use crate::cursor::Cursor;
 use crate::failure::{Failure, FailureKind};
 use crate::hashes;
@@ -13,6 +14,8 @@ use crate::replies::Replies;
 use crate::sessions::Sessions;
 
 const FORMAT: u32 = 1;
+/// A build without channels would ignore a further part, and lose its messages.
+const FORMAT_WITH_CHANNELS: u32 = 2;
 const NO_SESSION: u64 = u64::MAX;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,6 +34,7 @@ pub(crate) struct Snapshot {
     pub(crate) continued: Identity,
     /// The encoded [sessions](crate::sessions::Sessions).
     pub(crate) sessions: Vec<u8>,
+    pub(crate) channels: SavedChannels,
 }
 
 /// The ids, timers and state of one worker. A stage's workers are stored in order.
@@ -67,6 +71,7 @@ impl Snapshot {
             clients: Vec::new(),
             continued: Identity::default(),
             sessions: Vec::new(),
+            channels: SavedChannels::default(),
         }
     }
 
@@ -77,7 +82,9 @@ impl Snapshot {
 
     pub(crate) fn encode(&self) -> Vec<u8> {
         let (Cursor { next, time, version }, Produced { count, last }) = (self.cursor, self.produced);
-        let mut bytes = FORMAT.to_le_bytes().to_vec();
+        let has_channels = !self.channels.is_empty();
+        let format = if has_channels { FORMAT_WITH_CHANNELS } else { FORMAT };
+        let mut bytes = format.to_le_bytes().to_vec();
         bytes.extend(next.to_le_bytes());
         bytes.extend(time.to_le_bytes());
         bytes.extend(version.to_le_bytes());
@@ -101,7 +108,7 @@ impl Snapshot {
                 bytes.extend(worker.to_le_bytes());
             }
         }
-        let has_callers = self.continued != Identity::default() || !self.sessions.is_empty();
+        let has_callers = self.continued != Identity::default() || !self.sessions.is_empty() || has_channels;
         if !self.clients.is_empty() || has_callers {
             put_bytes(&mut bytes, &self.clients);
         }
@@ -110,6 +117,9 @@ impl Snapshot {
             bytes.extend(self.continued.session.map_or(NO_SESSION, u64::from).to_le_bytes());
             put_bytes(&mut bytes, &self.sessions);
         }
+        if has_channels {
+            self.channels.encode(&mut bytes);
+        }
         bytes
     }
 
@@ -117,7 +127,7 @@ impl Snapshot {
     pub(crate) fn head(bytes: &[u8]) -> Result<(Cursor, Produced, Fields<'_>), Failure> {
         let mut fields = Fields(bytes);
         let mut read = || {
-            fields.u32().filter(|format| *format == FORMAT)?;
+            fields.u32().filter(|format| [FORMAT, FORMAT_WITH_CHANNELS].contains(format))?;
             let cursor = Cursor { next: fields.i64()?, time: fields.u64()?, version: fields.u32()? };
             Some((cursor, Produced { count: fields.u64()?, last: (fields.i64()?, fields.u32()?) }))
         };
@@ -143,6 +153,7 @@ impl Snapshot {
                 clients: Vec::new(),
                 continued: Identity::default(),
                 sessions: Vec::new(),
+                channels: SavedChannels::default(),
             };
             if fields.0.is_empty() {
                 return Some(snapshot);
@@ -161,6 +172,9 @@ impl Snapshot {
                 snapshot.continued.session =
                     Some(fields.u64()?).filter(|id| *id != NO_SESSION).map(Into::into);
                 snapshot.sessions = fields.bytes()?.to_vec();
+            }
+            if !fields.0.is_empty() {
+                snapshot.channels = SavedChannels::decode(&mut fields)?;
             }
             Some(snapshot)
         };

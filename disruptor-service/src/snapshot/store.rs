@@ -116,8 +116,10 @@ impl Store {
         self.newest = Some((note, next));
         if let Some((_, previous)) = previous {
             // Keep the calls in the id window too, because after a restart the log rebuilds its ids by
-            // reading those calls.
-            self.hold.advance(previous.min(next - self.log.id_window()));
+            // reading those calls. But a retention by age says how long a call may be stored.
+            let ids_from =
+                if self.log.retention_age().is_some() { next } else { next - self.log.id_window() };
+            self.hold.advance(previous.min(ids_from));
             self.hold.store().map_err(Failure::storage)?;
         }
         Ok(())

@@ -83,6 +83,9 @@ impl<D: Declaration> Effect<D> {
         if header.sequence < self.next {
             return Ok(());
         }
+        if self.ports.has_ended.get() {
+            return Err(Fatal::new("the run has ended while the effect was stuck").into());
+        }
         // A skipped call doesn't end a batch, because the handler never hears of it.
         if self.skips.contains(&(header.sequence, FailureKind::Effect)) {
             return self.advance(header.sequence + 1, true);
@@ -148,7 +151,7 @@ impl<D: Declaration> Effect<D> {
 
     #[inline(never)]
     fn handle_other(&mut self, header: &Header) -> HandlerResult {
-        if self.ports.is_live.get() && header.sequence >= self.next {
+        if header.sequence >= self.next && (self.ports.is_live.get() || self.ports.side_run.is_aside()) {
             self.advance(header.sequence + 1, false)?;
         }
         if header.has(Header::SNAPSHOT) {

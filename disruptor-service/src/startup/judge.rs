@@ -5,7 +5,7 @@ use disruptor_journal::Sequence;
 use super::Survey;
 use super::survey::Candidate;
 use crate::config::Config;
-use crate::contract::STATE_PREFIX;
+use crate::contract::{Rollback, STATE_PREFIX};
 use crate::cursor::check_version;
 use crate::declaration::{StageInfo, StageKind};
 use crate::effect_names::{EFFECT_PREFIX, position_name};
@@ -33,7 +33,11 @@ pub(crate) fn judge(
     for stage in vanished.iter().filter(|stage| !stage.is_effect) {
         new.retired.push(stage.id.clone());
         new.replays_from = UNRECORDED;
+        if stage.sends && !is_empty {
+            new.messages_from = UNRECORDED;
+        }
     }
+    check_messages(&new, chosen.as_ref())?;
     for (info, found) in declared.iter().zip(matched) {
         let mut stage = match found {
             Some(found) => found.clone(),
@@ -68,6 +72,7 @@ pub(crate) fn judge(
             new.replays_from = new.replays_from.max(stage.resharded_at);
         }
         stage.workers = Some(info.workers);
+        stage.sends |= info.sends;
         stage.shard_key = info.shard_key.map(str::to_owned);
         new.stages.push(stage);
     }
@@ -99,6 +104,17 @@ pub(crate) fn judge(
     Ok(Plan { manifest: new, snapshot: chosen.map(|it| (it.snapshot, it.bytes)), resharded, needs_snapshot })
 }
 
+/// Fails if the recovery would replay a call without a removed stage that may have sent messages for it.
+fn check_messages(manifest: &Manifest, chosen: Option<&Candidate>) -> Result<(), Failure> {
+    let first_replayed = chosen.map_or(Some(0), |it| it.next_change);
+    let Some(sequence) = first_replayed.filter(|sequence| *sequence < manifest.messages_from) else {
+        return Ok(());
+    };
+    let reason = "a removed stage may have sent messages from here on, which this build would lose; start from a \
+                  later snapshot, which the old build writes when it is stopped gracefully";
+    Err(Failure::new(FailureKind::Settings, reason).at(sequence))
+}
+
 /// Adds the build's schemas to the manifest, unless its types can't read the stored data.
 fn judge_types(
     Manifest { stages, schemas, .. }: &mut Manifest,
@@ -113,7 +129,8 @@ fn judge_types(
         let stage = stages.iter().find(|stage| part.strip_prefix(STATE_PREFIX) == Some(&stage.name));
         stage.map_or_else(|| part.to_owned(), |stage| format!("{STATE_PREFIX}{}", stage.id))
     };
-    schemas.admit(&config.contract, key_of).map_err(|reason| Failure::new(FailureKind::Settings, reason))
+    let admitted = schemas.admit(&config.contract, key_of, Rollback::JudgedByData);
+    admitted.map_err(|reason| Failure::new(FailureKind::Settings, reason))
 }
 
 /// Returns the index of the newest snapshot from which the log and the outputs can continue.

@@ -15,11 +15,13 @@ declare_for_editor! {
     ring: 1 << 4;
     parse(&raw, &mut key, &mut amount) = |raw, key, amount| (*key, *amount) = (raw.count_ones().into(), *raw);
     add(&amount, &mut result) { state: Total, shard: &key };
-    check(&amount, context) { state: Total, batch: 4 } = |total, amount, context| {
+    check(&amount, context, own: disruptor_service::To<EditedService>) { state: Total, batch: 4 } = |total, amount, context, own| {
+        own.send(amount);
         total.0 += context.next_id().pow(2) + amount.pow(2);
     };
     notify(&result: u64, sequence) { effect, on_error: skip };
-    confirm(follow_up, &raw) { effect } = |follow_up, raw| {
+    confirm(follow_up, &raw, effect_key) { effect } = |follow_up, raw, effect_key| {
+        let _: &str = effect_key;
         let _: &mut disruptor_service::FollowUp<u64> = follow_up;
     };
     < journal -> (replicate, parse) -> [add; 2] -> check -> notify -> confirm >

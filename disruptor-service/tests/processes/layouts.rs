@@ -181,6 +181,28 @@ fn a_remote_effect_waits_until_its_replica_leads() {
     until("the effect runs", || notified(directory) == [9]);
 }
 
+#[test]
+fn a_stuck_effect_blocks_no_query_during_a_recovery() {
+    let directory = tempfile::tempdir().unwrap();
+    let (directory, data) = (directory.path(), directory.path().join("bank"));
+    let first = bank(directory).start(&data).unwrap();
+    first.call_batch(&[deposit(1, 9); 200]).unwrap();
+    first.detach();
+    std::fs::write(data.join("log/consumers/effect-notify/position"), "lost").unwrap();
+
+    let gate = std::sync::Arc::new(std::sync::Mutex::new(()));
+    let (closed, waits) = (gate.lock().unwrap(), gate.clone());
+    let notify =
+        move |_: &u64, _: &mut disruptor_service::FollowUp<disruptor_ipc::Text<32>>| drop(waits.lock());
+    let stuck = Bank { book: super::bank::Ledger::default(), count: Count(0), notify };
+    let _stages = start_stages(directory, "parse");
+    let second = stuck.service().stages(["book", "count", "notify"]).timeout(LONG).spawn(&data).unwrap();
+    assert_eq!(second.query(|count: &Count| count.0).unwrap().value, 200);
+    assert_eq!(second.status().phase, Phase::Recovering);
+    drop(closed);
+    until_phase(&second, Phase::Live);
+}
+
 #[derive(Default, Shareable)]
 struct Number {
     raw: u64,

@@ -5,14 +5,14 @@ use std::path::Path;
 use std::time::Duration;
 
 use disruptor_service::{
-    Builder, Context, Declaration, Error, Keeps, Service, Workers, disruptor, state_as_binary,
+    Builder, Context, Declaration, Error, Keeps, Service, To, Workers, disruptor, state_as_binary,
 };
 use serde::{Deserialize, Serialize};
 use testkit::LONG;
 
 use crate::bank::options;
 
-/// The id and the random number of each order, by customer.
+/// The id of each order, and its random number plus its time, by customer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Orders(BTreeMap<u64, Vec<(u64, u64)>>);
 
@@ -23,11 +23,16 @@ state_as_binary!(Orders, Audit);
 
 impl Orders {
     /// Replies with the number of the customer's orders, so no reply shows an id or a random number.
-    fn take(&mut self, customer: &u64, bonus: &u64, count: &mut u64, context: &mut Context) {
+    fn take(&mut self, customer: &u64, terms: &Terms, count: &mut u64, context: &mut Context) {
         let orders = self.0.entry(*customer).or_default();
-        orders.push((context.next_id(), context.random()));
-        context.set_timer_after(*customer, Duration::from_secs(86_400));
-        *count = orders.len() as u64 + bonus;
+        orders.push((context.next_id(), context.random().wrapping_add(context.time_nanos())));
+        let timeout = Duration::from_secs(86_400 * terms.days);
+        if customer.is_multiple_of(2) {
+            context.set_timer_after(*customer, timeout);
+        } else {
+            context.schedule(*customer, context.time() + timeout, customer);
+        }
+        *count = orders.len() as u64 + terms.bonus;
         context.emit(&*count);
     }
 }
@@ -36,8 +41,14 @@ impl Orders {
 struct Request {
     customer: u64,
     key: u64,
-    bonus: u64,
+    terms: Terms,
     count: u64,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Terms {
+    bonus: u64,
+    days: u64,
 }
 
 macro_rules! shop {
@@ -48,10 +59,13 @@ macro_rules! shop {
             ring: 64;
             input: customer: u64;
             reply: count: u64;
-            route(&customer: u64, &mut key: u64, &mut bonus: u64);
-            $order(&customer, &bonus, &mut count, context) { state: Orders, shard: &$key } = Orders::take;
+            route(&customer: u64, &mut key: u64, &mut terms: Terms);
+            $order(&customer, &terms, &mut count, context) { state: Orders, shard: &$key } = Orders::take;
             $(
-                $audit(&customer) { state: Audit } = |audit: &mut Audit, _| audit.0 += 1;
+                $audit(&customer, archive: To<SlimService>) { state: Audit } = |audit: &mut Audit, customer, archive| {
+                    audit.0 += 1;
+                    archive.send(customer);
+                };
                 $mail(&count) { effect } = |_| {};
             )?
             < journal -> route -> [$order; $workers] $(-> $audit -> $mail)? >
@@ -79,6 +93,8 @@ struct Build {
     group: u64,
     /// Changes every reply and every output.
     bonus: u64,
+    /// When timers and scheduled calls are due.
+    days: u64,
     version: u32,
 }
 
@@ -93,7 +109,8 @@ struct Settings {
 /// A running service, whatever its declaration.
 trait Shop {
     fn order(&self, customer: u64) -> u64;
-    fn orders(&self) -> (Orders, usize);
+    /// Also returns the number of timers, and of the messages that wait.
+    fn orders(&self) -> (Orders, [u64; 2]);
     fn snapshot(&self);
     fn end(self: Box<Self>, is_graceful: bool);
 }
@@ -106,9 +123,11 @@ impl<D: Declared> Shop for Service<D> {
         self.call(&customer).expect("a reply").value
     }
 
-    fn orders(&self) -> (Orders, usize) {
+    fn orders(&self) -> (Orders, [u64; 2]) {
         let workers = self.query_workers(|orders: &Orders| orders.0.clone()).expect("answers").value;
-        (Orders(workers.into_iter().flatten().collect()), self.status().timers)
+        let status = self.status();
+        let messages = status.channels.iter().map(|channel| channel.backlog).sum();
+        (Orders(workers.into_iter().flatten().collect()), [status.timers as u64, messages])
     }
 
     fn snapshot(&self) {
@@ -126,12 +145,12 @@ impl<D: Declared> Shop for Service<D> {
 }
 
 impl Build {
-    const FIRST: Self = Self { shape: Shape::Base, group: 1, bonus: 0, version: 1 };
+    const FIRST: Self = Self { shape: Shape::Base, group: 1, bonus: 0, days: 1, version: 1 };
 
     /// Returns whether a replay expects the build to start, and the result of the start.
     fn deploy(self, settings: Settings, directory: &Path) -> (bool, Result<Box<dyn Shop>, Error>) {
-        let route = move |customer: &u64, key: &mut u64, bonus: &mut u64| {
-            (*key, *bonus) = (customer / self.group, self.bonus);
+        let route = move |customer: &u64, key: &mut u64, terms: &mut Terms| {
+            (*key, *terms) = (customer / self.group, Terms { bonus: self.bonus, days: self.days });
         };
         let (order, audit) = (Orders::default, Audit::default);
         match self.shape {
@@ -215,7 +234,7 @@ fn deploy_randomly(seed: u64) {
     let (directory, shapes) = (scratch.path(), [Shape::Base, Shape::Slim, Shape::Renamed, Shape::Wide]);
     let mut old = Build { shape: shapes[random.usize(..4)], version: random.u32(1..3), ..Build::FIRST };
     let (log_version, mut shop) = (old.version, old.start(Settings::default(), directory));
-    for _ in 0..3 {
+    for is_first_build in [true, false, false] {
         order_all(&*shop, old.bonus);
         shop.snapshot();
         let (has_tail, is_graceful) = (random.bool(), random.bool());
@@ -225,10 +244,11 @@ fn deploy_randomly(seed: u64) {
         let expected = shop.orders();
         shop.end(is_graceful);
 
-        let new = match random.u8(..8) {
+        let new = match random.u8(..9) {
             0 => Build { group: 4 - old.group, ..old },
             1 => Build { bonus: old.bonus + 1, ..old },
             2 => Build { version: 3 - old.version, ..old },
+            3 => Build { days: 3 - old.days, ..old },
             _ => Build { shape: shapes[random.usize(..4)], ..old },
         };
         let settings =
@@ -237,11 +257,14 @@ fn deploy_randomly(seed: u64) {
             format!("seed {seed}: {old:?} to {new:?}, {settings:?}, tail {has_tail}, graceful {is_graceful}");
         let (predicted, started) = new.deploy(settings, directory);
         assert_eq!(predicted, started.is_ok(), "{case}: {:?}", started.err());
+        let replays_hashed_calls = settings.ignores_snapshots && is_first_build;
+        assert!(!(replays_hashed_calls && new.days != old.days && started.is_ok()), "{case}");
         let is_snapshot_last = is_graceful || !has_tail;
         if settings.since.is_some() && !settings.ignores_snapshots && is_snapshot_last {
             assert_eq!(started.is_ok(), new.version >= log_version, "{case}: {:?}", started.err());
         }
         if let Ok(started) = started {
+            assert_eq!(started.orders().1, expected.1, "{case}");
             assert_eq!(started.orders(), expected, "{case}");
             started.end(random.bool());
             old = new;
@@ -259,8 +282,12 @@ fn a_new_build_continues_with_the_same_results_or_is_refused_as_its_replay_predi
 }
 
 fn stored() -> tempfile::TempDir {
+    stored_by(Build::FIRST)
+}
+
+fn stored_by(build: Build) -> tempfile::TempDir {
     let scratch = tempfile::tempdir().expect("a directory");
-    let shop = Build::FIRST.start(Settings::default(), scratch.path());
+    let shop = build.start(Settings::default(), scratch.path());
     order_all(&*shop, 0);
     shop.end(true);
     scratch
@@ -270,16 +297,19 @@ fn stored() -> tempfile::TempDir {
 fn each_refusal_names_its_way_out() {
     let (scratch, none) = (stored(), Settings::default());
     let with = |shape| Build { shape, ..Build::FIRST };
-    let only_audit = Settings { since: Some(with(Shape::Base)), ignores_snapshots: true };
+    let rebuild = |shape| Settings { since: Some(with(shape)), ignores_snapshots: true };
     for (build, settings, way_out) in [
         (with(Shape::Slim), none, "`removed_stage(\"audit\")`"),
         (with(Shape::Renamed), none, "`renamed_stage(\"order\", \"basket\")`"),
         (Build { group: 3, ..Build::FIRST }, none, "other shard keys for recent calls"),
-        (with(Shape::Wide), only_audit, "`next_id` would give other results now"),
+        (with(Shape::Slim), rebuild(Shape::Base), "may have sent messages"),
     ] {
         let refusal = build.refusal(settings, scratch.path());
         assert!(refusal.contains(way_out), "{refusal}");
     }
+    let scratch = stored_by(with(Shape::Slim));
+    let refusal = with(Shape::Wide).refusal(rebuild(Shape::Slim), scratch.path());
+    assert!(refusal.contains("`next_id` would give other results now"), "{refusal}");
 }
 
 #[test]
@@ -294,7 +324,7 @@ fn a_rename_is_rolled_back_without_a_setting_and_a_stage_that_returns_starts_emp
         order_all(&*shop, 0);
         shop.end(true);
     }
-    let route = |customer: &u64, key: &mut u64, _: &mut u64| *key = *customer;
+    let route = |customer: &u64, key: &mut u64, _: &mut Terms| *key = *customer;
     let shop =
         Base { route, order: Orders::default(), audit: Audit(0) }.service().start(&scratch).expect("started");
     assert_eq!(shop.query(|audit: &Audit| audit.0).expect("an answer").value, CUSTOMERS);
@@ -315,7 +345,7 @@ fn a_resharded_service_survives_the_loss_of_its_outputs_and_a_damaged_manifest()
 #[test]
 fn a_reshard_must_move_every_timer() {
     let scratch = stored();
-    let route = |_: &u64, _: &mut u64, _: &mut u64| {};
+    let route = |_: &u64, _: &mut u64, _: &mut Terms| {};
     let wide = Wide { route, order: Orders::default() }.service().removed_stage("audit");
     let error = wide.reshard(|_: Orders, _: &mut Workers<Orders>| {}).start(&scratch).expect_err("refused");
     assert!(error.to_string().contains("has left the timer"), "{error}");

@@ -210,6 +210,30 @@ fn a_build_must_read_the_data_of_all_earlier_ones_unless_the_change_is_accepted(
 }
 
 #[test]
+fn the_previous_build_returns_without_a_setting_after_a_new_variant() {
+    #[derive(Serialize, Deserialize, JsonSchema)]
+    enum Old {
+        Paid,
+    }
+
+    #[derive(Serialize, Deserialize, JsonSchema)]
+    #[schemars(rename = "Old")]
+    enum New {
+        Paid,
+        Refunded,
+    }
+
+    disruptor_service::stored_as_json!(Old, New);
+    let [scratch, other] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+    assert_eq!(run(jar().output_schema::<Old>(), scratch.path()), Ok(1));
+    assert_eq!(run(jar().output_schema::<New>(), scratch.path()), Ok(2));
+    assert_eq!(run(jar().output_schema::<Old>(), scratch.path()), Ok(3));
+
+    assert_eq!(run(jar().output_schema::<New>(), other.path()), Ok(1));
+    assert!(run(jar().output_schema::<Old>(), other.path()).is_err(), "that isn't a rollback");
+}
+
+#[test]
 fn the_test_against_a_file_names_the_field_however_the_file_was_saved() {
     let scratch = tempfile::tempdir().expect("a directory");
     let file = scratch.path().join("contract.json");

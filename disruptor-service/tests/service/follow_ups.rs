@@ -171,20 +171,103 @@ fn a_stuck_effect_blocks_no_query_and_shows_in_the_status() {
 }
 
 #[test]
-fn a_stuck_effect_blocks_no_query_during_a_recovery() {
+fn a_recovery_gets_past_a_stuck_effect_which_then_catches_up() {
     let (scratch, gate) = (tempfile::tempdir().expect("a directory"), Arc::new(Mutex::new(())));
     let first = till(|_, _| Ok(())).start(&scratch).expect("started");
     first.call_batch(&[1; 100]).expect("replies");
     first.detach();
     std::fs::write(scratch.path().join("log/consumers/effect-charge/position"), "lost").expect("written");
     let (closed, waits) = (gate.lock().expect("not poisoned"), Arc::clone(&gate));
-    let second =
-        till(move |_, _| waits.lock().map(drop).map_err(|_| "poisoned")).spawn(&scratch).expect("opened");
+    let charge = move |number: &u64, follow_up: &mut FollowUp<u64>| {
+        drop(waits.lock());
+        pay(number, follow_up)
+    };
+    let second = till(charge).spawn(&scratch).expect("opened");
     assert_eq!(second.query(|calls: &Calls| calls.0.len()).expect("an answer").value, 100);
-    assert_eq!(second.status().phase, Phase::Recovering);
+    second.call_batch(&[2; 100]).expect("more calls than the ring holds");
+    assert_eq!((second.status().phase, second.status().recoveries), (Phase::Live, 1));
+    let snapshot = std::thread::spawn({
+        let second = second.clone();
+        move || second.snapshot()
+    });
+    until("the status shows the effect", || second.status().effects[0].stalled > Duration::ZERO);
+    second.call_batch(&[2; 100]).expect("replies");
+    assert_eq!(second.status().snapshots, 0, "a snapshot would lose the effects");
     drop(closed);
-    assert_eq!(second.call(&1).expect("a reply").value, 101);
-    assert_eq!(second.query(|calls: &Calls| calls.0.len()).expect("an answer").value, 101);
+    snapshot.join().expect("no panic").expect("a snapshot");
+    until("one run has the effects again", || second.status().recoveries == 2);
+    second.call(&3).expect("a reply");
+    until("all are paid", || payments(&second).len() >= 301);
+    assert_eq!(payments(&second), [vec![1; 100], vec![2; 200], vec![3]].concat());
+}
+
+disruptor! {
+    struct NumberingTill;
+    ring: 16;
+    input: number: u64;
+    reply: count: u64;
+    book(&number) -> count { state: Calls } = |calls, number| {
+        calls.0.push(*number);
+        calls.0.len() as u64
+    };
+    bill(&number) -> invoice: u64 { state: Calls } = |calls, number| {
+        calls.0.push(*number);
+        calls.0.len() as u64
+    };
+    charge(&invoice) { effect };
+    < journal -> book -> bill -> charge >
+}
+
+#[test]
+fn an_effect_that_is_stuck_at_a_takeover_sees_the_results_of_a_new_stage() {
+    let (scratch, gate) = (tempfile::tempdir().expect("a directory"), Arc::new(Mutex::new(0)));
+    let first = till(|_, _| Ok(())).start(&scratch).expect("started");
+    first.call_batch(&[1; 100]).expect("replies");
+    first.detach();
+    std::fs::write(scratch.path().join("log/consumers/effect-charge/position"), "lost").expect("written");
+    let (closed, last_invoice) = (gate.lock().expect("not poisoned"), Arc::clone(&gate));
+    let charge = move |invoice: &u64| *last_invoice.lock().expect("not poisoned") = *invoice;
+    let second = NumberingTill { book: Calls::default(), bill: Calls::default(), charge };
+    let second = second.service().new_stage("bill").timeout(LONG).detached();
+    let open = |name| options().open(scratch.path().join(name)).expect("opened");
+    second.attach(open("log"), open("outputs")).expect("attached");
+    until("the standby has begun", || second.status().processed > 0);
+    second.lead();
+    second.call_batch(&[2; 2]).expect("replies");
+    let last = second.call(&2).expect("a reply").sequence;
+    drop(closed);
+    until("the effect has caught up", || second.status().effects.first().is_some_and(|it| it.next > last));
+    assert_eq!(*gate.lock().expect("not poisoned"), 3);
+}
+
+#[test]
+fn services_whose_effects_call_each_other_work_off_their_backlogs_after_a_restart() {
+    let scratch = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+    for directory in &scratch {
+        let first = till(|_, _| Ok(())).start(directory).expect("started");
+        first.call_batch(&[1; 100]).expect("replies");
+        first.detach();
+        std::fs::write(directory.path().join("log/consumers/effect-charge/position"), "lost")
+            .expect("written");
+    }
+    let tills = Arc::new(OnceLock::<[TillService; 2]>::new());
+    let spawn = |side: usize| {
+        let (tills, mut sent) = (Arc::clone(&tills), 0);
+        let tell = move |number: &u64, _: &mut FollowUp<u64>| {
+            if *number < PAID {
+                sent += 1;
+                let other = &tills.wait()[1 - side];
+                other.request().id(&format!("notice-{sent}")).call(&PAID).map_err(|_| "no reply")?;
+            }
+            Ok(())
+        };
+        till(tell).spawn(&scratch[side]).expect("opened")
+    };
+    for till in tills.get_or_init(|| [spawn(0), spawn(1)]) {
+        until("the notices have arrived", || payments(till).len() >= 100);
+        assert_eq!(payments(till).len(), 100);
+    }
+    tills.wait().iter().for_each(TillService::detach);
 }
 
 #[test]

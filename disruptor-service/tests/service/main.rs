@@ -3,6 +3,7 @@
 mod bank;
 mod calls;
 mod changes;
+mod channels;
 mod clients;
 mod codec;
 mod connection;
@@ -20,3 +21,4 @@ mod sessions;
 mod simulation;
 mod standby;
 mod timers;
+mod upgrades;

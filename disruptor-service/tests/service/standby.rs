@@ -109,6 +109,41 @@ fn a_standby_with_a_different_state_is_found_by_the_hash_of_a_snapshot() {
 }
 
 #[test]
+fn a_standby_takes_the_state_of_the_first_leader_with_its_new_build() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let (a, b) = (scratch.path().join("a"), scratch.path().join("b"));
+    let new = || bank_of(Build { notes_nothing: true, ..Build::default() }).version(2);
+    let old = bank().start(&a).expect("started");
+    old.call_batch(&[Nothing, Nothing]).expect("replies");
+    drop(old);
+    // The leader loads the old build's snapshot, while the standby has applied those calls with the new build.
+    let leader = new().start(&a).expect("started");
+    leader.call(&Nothing).expect("a reply");
+    until("the leader has taken a snapshot", || leader.status().snapshots > 0);
+    let mut standby = Standby::of(&leader, new(), &b);
+    copy_note(&leader, &standby.log, "manifest");
+    standby.copy_entries();
+    until("the standby has its own state", || {
+        standby.bank.query(|ledger: &Ledger| ledger.fired.len()).is_ok_and(|it| it.value == 3)
+    });
+    standby.copy_positions();
+    for note in ["snapshot-0", "snapshot-1"] {
+        copy_note(&leader, &standby.log, note);
+    }
+    until("the states agree", || {
+        standby.bank.query(|ledger: &Ledger| ledger.fired.len()).is_ok_and(|it| it.value == 1)
+            && standby.bank.status().snapshot.is_some()
+    });
+    leader.snapshot().expect("a snapshot");
+    let last = leader.call(&Add(1, 1)).expect("a reply").sequence;
+    standby.copy_entries();
+    standby.copy_positions();
+    until("the standby has checked the next snapshot", || standby.bank.status().processed > last);
+    assert_eq!(standby.bank.status().failure, None);
+    assert_eq!(new().replay(&a).verify().expect("replayed").difference, None);
+}
+
+#[test]
 fn a_rebuilt_state_reaches_a_running_standby_and_the_next_start() {
     let scratch = tempfile::tempdir().expect("a directory");
     let (here, there) = (scratch.path().join("a"), scratch.path().join("b"));

@@ -26,3 +26,13 @@ pub fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
 }
+
+/// Returns true if this file, or one below this directory, contains the text.
+#[must_use]
+pub fn has_text(path: &std::path::Path, text: &str) -> bool {
+    let contains = |bytes: Vec<u8>| bytes.windows(text.len()).any(|window| window == text.as_bytes());
+    match std::fs::read_dir(path) {
+        Ok(entries) => entries.flatten().any(|entry| has_text(&entry.path(), text)),
+        Err(_) => std::fs::read(path).is_ok_and(contains),
+    }
+}

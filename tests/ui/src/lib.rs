@@ -20,6 +20,7 @@ mod built {}
 #[doc = concat!("```compile_fail\n", include_str!("../processes/layouts.rs"), "```")]
 #[doc = concat!("```compile_fail\n", include_str!("../processes/pointers.rs"), "```")]
 #[doc = concat!("```compile_fail\n", include_str!("../services/captured_state.rs"), "```")]
+#[doc = concat!("```compile_fail\n", include_str!("../services/channels.rs"), "```")]
 #[doc = concat!("```compile_fail\n", include_str!("../services/effects.rs"), "```")]
 #[doc = concat!("```compile_fail\n", include_str!("../services/fields.rs"), "```")]
 #[doc = concat!("```compile_fail\n", include_str!("../services/kept_reference.rs"), "```")]

@@ -111,7 +111,16 @@ fn argument(written: &[TokenTree]) -> TokenStream {
             "follow_up" => Some(code("__disruptor::service::FollowUp<DisruptorInput>", &[])),
             _ => None,
         };
-        let shown = visible_if(*word == "sequence" || *word == "end_of_batch" || kind.is_some());
+        let shown = visible_if(
+            *word == "sequence" || *word == "end_of_batch" || *word == "effect_key" || kind.is_some(),
+        );
+        // The type of a channel, however much of it is typed.
+        let kind = kind.or_else(|| match written {
+            [_, colon, kind @ ..] if is_punct(colon, ':') && !kind.is_empty() => {
+                Some(kind.iter().cloned().collect())
+            }
+            _ => None,
+        });
         let value = kind.map(|kind| code("let __parts = (__parts.0, __words::slot::<$0>());", &[&kind]));
         let template = "let __parts = (__parts, { use __words::arguments::*; $0 $1 }); $2";
         return code(template, &[&shown, word, &value]);

@@ -20,7 +20,7 @@ pub(super) fn items(
     let input_type = checked(service.input_type.as_ref()?, &["Stored"]);
     let reply_type = checked(&service.reply.as_ref()?.1, &["Stored", "CopiedToCaller"]);
     let event = types::event(body);
-    let (mut infos, mut states) = (vec![], vec![]);
+    let (mut infos, mut states, mut targets) = (vec![], vec![], vec![]);
     for (id, stage) in ring.plan.stages[..ring.collector].iter().enumerate() {
         let name = stage.name.to_string();
         let options = service.stage(&stage.name);
@@ -33,13 +33,21 @@ pub(super) fn items(
             (None, Some(_)) => quote!(Effect),
             (None, None) => quote!(Plain),
         };
+        for channel in &options.channels {
+            let (kind, target) = (&channel.kind.tokens, channel.target_name());
+            targets
+                .push(quote_spanned!(call_site_at(channel.kind.span)=> __service::target::<#kind>(#target)));
+        }
         let name = name.trim_start_matches("r#");
         let workers = progress_words::workers(&ring.plan, id).unwrap_or_else(|| quote!(1));
         let clause = clauses(body).get(&stage.name.to_string())?;
         states.extend(super::timers::check(service, clause));
         let key = clause.options.shard.as_ref().filter(|_| options.state.is_some()).map(key_text);
         let key = key.map(|key| quote!(.with_shard_key(#key)));
-        infos.push(quote!(__service::StageInfo::new(#name, __service::StageKind::#kind, #workers) #key));
+        let sends = (!options.channels.is_empty()).then(|| quote!(.sending()));
+        infos.push(
+            quote!(__service::StageInfo::new(#name, __service::StageKind::#kind, #workers) #key #sends),
+        );
     }
     let name = settings.name.as_ref().map_or_else(
         || {
@@ -48,6 +56,8 @@ pub(super) fn items(
         },
         |name| name.tokens.clone(),
     );
+    let targets = (!targets.is_empty())
+        .then(|| quote!(const TARGETS: &'static [__service::Target] = &[#(#targets),*];));
     let (constants, rows) = (progress_words::constants(declared), stages::topology(body, declared));
     let (size, EventCode { items, methods }) = (types::size(body), event::code(body, service)?);
     Some(quote_mixed! {
@@ -72,6 +82,7 @@ pub(super) fn items(
             const NAME: &'static str = #name;
             const STAGES: &'static [__service::StageInfo] = &[#(#infos),*];
             const TOPOLOGY: &'static __disruptor::Topology = <#marker>::TOPOLOGY;
+            #targets
             #methods
         }
         #(#states)*

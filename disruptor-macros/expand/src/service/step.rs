@@ -1,6 +1,6 @@
 //! Steps: a stage's handler together with the closure that calls the handler for a slot of the ring.
 
-use disruptor_syntax::service::{Parameter, Service, ServiceStage};
+use disruptor_syntax::service::{Channel, Parameter, Service, ServiceStage};
 use disruptor_syntax::{Arg, Body, Expr, PlannedStage, ShardKey, StageClause, field_name};
 use disruptor_topology::Mode;
 use proc_macro2::{Ident, Span, TokenStream};
@@ -78,6 +78,8 @@ fn parameter_type(body: &Body, service: &Service, parameter: Parameter<'_>) -> T
             let input = service.input_type.as_ref().map(|kind| &kind.tokens);
             quote!(&mut __service::FollowUp<#input>)
         }
+        Parameter::EffectKey => quote!(&str),
+        Parameter::Channel(Channel { kind: Expr { tokens, .. }, .. }) => quote!(&mut #tokens),
         Parameter::Listed(arg) => types::argument(arg, &types::event(body)),
     }
 }
@@ -128,6 +130,11 @@ pub(super) fn binding(body: &Body, service: &Service, field: &Field<'_>) -> Toke
     }
 }
 
+/// Returns the variable that holds a stage's end of a channel.
+fn sender(channel: &Channel) -> Ident {
+    hygienic_at(&format!("to{}", channel.position), channel.target.span())
+}
+
 impl Step<'_> {
     fn stage(&self) -> &ServiceStage {
         self.service.stage(&self.clause.name)
@@ -142,7 +149,18 @@ impl Step<'_> {
     /// be in scope where the expression is used.
     pub(super) fn value(&self) -> TokenStream {
         let (id, event, options) = (self.id, types::event(self.body), self.stage());
-        let (handler, call) = self.handler();
+        let (handler, mut call) = self.handler();
+        let mut senders = TokenStream::new();
+        for channel in &options.channels {
+            let (sender, kind, target) = (sender(channel), &channel.kind.tokens, channel.target_name());
+            let new = quote_spanned!(call_site_at(channel.kind.span)=> __service::sender::<#kind>(#target));
+            senders.extend(quote!(let mut #sender = #new;));
+            call = quote_mixed! {
+                let __result = { #call };
+                #sender.pass_on(__context);
+                __result
+            };
+        }
         let (wrapper, parameters) = match (&options.state, self.field) {
             (Some(state), Some(field)) => {
                 let (given, place, state) = (given(field), call_site_at(state.span), &state.tokens);
@@ -172,6 +190,7 @@ impl Step<'_> {
         let step = quote_mixed! {
             #checks
             #key
+            #senders
             let mut __stage = #wrapper?;
             __service::step::<#event, _, _>(#handler, move |__handler, __slot, __end_of_batch| {
                 let __service::Some(__stage) = &mut __stage else { return __service::Ok(()) };
@@ -212,6 +231,11 @@ impl Step<'_> {
                 Parameter::Context(span) => quote_spanned!(Span::mixed_site().located_at(span)=> __context),
                 Parameter::FollowUp(span) => {
                     quote_spanned!(Span::mixed_site().located_at(span)=> __follow_up)
+                }
+                Parameter::EffectKey => quote_mixed!(&*__header.effect_key()),
+                Parameter::Channel(channel) => {
+                    let sender = sender(channel);
+                    quote_spanned!(sender.span()=> &mut #sender)
                 }
                 Parameter::Listed(Arg::Sequence) => quote_mixed!(__header.sequence()),
                 Parameter::Listed(Arg::EndOfBatch) => quote_mixed!(__header.ends_batch()),

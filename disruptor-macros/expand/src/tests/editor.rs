@@ -30,7 +30,10 @@ const DECLARATIONS: &[&str] = &[
     "pub struct House; a(&raw, &mut x: u8) -> y: Vec<u8> = |raw, x| raw.run(); \
      b(&y) -> result { state: Lots }; input: raw: Command; reply: result: Result<A, B>; \
      c(&result, follow_up) { effect }; < journal -> a -> b >",
+    "pub struct Shop; input: raw: u8; reply: result: u8; a(&raw, bank: To<BankService>) -> result { state: S }; \
+     b(effect_key) { effect }; < journal -> a -> b >",
     // Half-typed declarations.
+    "pub struct Shop; input: raw: u8; reply: result: u8; a(bank: To<, other: To) { state: S }; < journal -> a >",
     "pub struct House; input: raw: u8; reply: result: u8; a(&raw) -> ; b(fol) -> res { state: S }; < a >",
     "pub struct Bank; event: Request; input: raw: ; reply: ; a(&raw, con) { state: }; b() { eff }; < jour >",
     "event: Trade; ri ring: 8; a = f; < a >",

@@ -102,6 +102,10 @@ fn a_mistake_has_one_error_that_names_the_fix() {
         ("more(follow_up, follow_up) { effect };", "leave one of them out"),
         ("more(followup) { effect };", "did you mean `follow_up`?"),
         ("more(&raw) { effect } = |raw, follow_up| ();", "`more(&raw, follow_up)`"),
+        ("more(&raw, effect_key) { state: More };", "add `{ effect }` to `more`, or take `sequence`"),
+        ("more(&raw: u8, bank: To<BankService>) { effect };", "move the channel to a stateful stage"),
+        ("more(bank: To) { state: More };", "write `bank: To<WalletService>`"),
+        ("more(bank: To<A>, bank: To<B>) { state: More };", "leave one of them out"),
         ("more(&raw) { effect };", "write `&raw: Type`"),
     ] {
         let errors = errors(&format!("{head} {stage} < journal -> parse -> book -> more >"));
@@ -144,6 +148,8 @@ fn follow_up_is_a_word_only_in_a_service_and_without_an_ampersand() {
     let found = errors("event: Job; send(&raw, follow_up) = f; < send >");
     assert!(found[0].starts_with("`follow_up` belongs in a service"), "{found:?}");
     assert_eq!(errors("event: Job; send(&follow_up) = f; < send >"), [""; 0]);
+    let found = errors("event: Job; send(&raw, bank: To<BankService>) = f; < send >");
+    assert!(found[0].starts_with("`To` belongs in a service"), "{found:?}");
 }
 
 #[test]

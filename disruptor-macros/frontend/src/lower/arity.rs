@@ -69,6 +69,8 @@ pub(super) fn written(parameter: Parameter<'_>) -> String {
         Parameter::Listed(Arg::EndOfBatch) => "end_of_batch".to_owned(),
         Parameter::Context(_) => "context".to_owned(),
         Parameter::FollowUp(_) => "follow_up".to_owned(),
+        Parameter::EffectKey => "effect_key".to_owned(),
+        Parameter::Channel(channel) => channel.target.to_string(),
         Parameter::State(_) => STATE.to_owned(),
     }
 }

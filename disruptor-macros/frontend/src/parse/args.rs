@@ -1,7 +1,9 @@
 //! Parses argument lists, which declare what a stage accesses and how its handler is called.
 
-use disruptor_syntax::service::ServiceStage;
-use disruptor_syntax::{Arg, Location, Report, field_name, integer, is_punct, normalize_spacing, suggest};
+use disruptor_syntax::service::{Channel, ServiceStage};
+use disruptor_syntax::{
+    Arg, Expr, Location, Report, field_name, integer, is_punct, normalize_spacing, suggest,
+};
 use disruptor_topology::{Access, Mode, Target};
 use proc_macro2::{Delimiter, Group, Ident, Span, TokenStream, TokenTree};
 
@@ -26,6 +28,11 @@ pub(super) fn parse(list: &Group, stage: &mut ServiceStage, report: &mut Report)
             whole = false;
             continue;
         };
+        if let ([TokenTree::Ident(target), ..], Some(kind)) = (written, Channel::type_in(written)) {
+            whole &= channel(target, kind, args.len(), stage, report);
+            args.push(Arg::Sequence);
+            continue;
+        }
         if let [TokenTree::Ident(word)] = written
             && let Some(position) = service_word(word, stage)
             && position.replace((args.len(), word.span())).is_some()
@@ -39,6 +46,28 @@ pub(super) fn parse(list: &Group, stage: &mut ServiceStage, report: &mut Report)
         }
     }
     (whole && alone(&args, report) && once(&args, report)).then_some(args)
+}
+
+/// Adds `target: To<Service>` to the stage's channels. Returns false if it has an error.
+fn channel(
+    target: &Ident,
+    kind: &[TokenTree],
+    position: usize,
+    stage: &mut ServiceStage,
+    report: &mut Report,
+) -> bool {
+    let is_complete = is_whole(kind) && kind.last().is_some_and(|last| is_punct(last, '>'));
+    let Some(kind) = Expr::of(kind).filter(|_| is_complete) else {
+        let help = format!("write `{target}: To<WalletService>` for the declaration `struct Wallet;`");
+        report.error(target.span(), format!("`{target}` needs the type of its service"), help);
+        return false;
+    };
+    if stage.channels.iter().any(|known| known.target == *target) {
+        report.error(target.span(), format!("`{target}` is in this list twice"), "leave one of them out");
+        return false;
+    }
+    stage.channels.push(Channel { position, target: target.clone(), kind });
+    true
 }
 
 /// Reads the `field` or `field: Type` after `->`.
@@ -58,11 +87,12 @@ pub(super) fn returned(written: &[TokenTree], arrow: Span, report: &mut Report) 
     access(written, Mode::Write, place, report)
 }
 
-/// Returns where the stage records the position of `context` or `follow_up`.
+/// Returns where the stage records the position of this word, if only a service has it.
 fn service_word<'a>(word: &Ident, stage: &'a mut ServiceStage) -> Option<&'a mut Option<(usize, Span)>> {
     match word.to_string().as_str() {
         "context" => Some(&mut stage.context),
         "follow_up" => Some(&mut stage.follow_up),
+        "effect_key" => Some(&mut stage.effect_key),
         _ => None,
     }
 }
@@ -110,9 +140,9 @@ fn arg(written: &[TokenTree], place: Location, report: &mut Report) -> Option<Ar
         }
         [ampersand, taken @ ..] if is_punct(ampersand, '&') => access(taken, Mode::Read, place, report),
         [TokenTree::Ident(word), rest @ ..] => match (word.to_string().as_str(), rest) {
-            ("sequence" | "context" | "follow_up", []) => Some(Arg::Sequence),
+            ("sequence" | "context" | "follow_up" | "effect_key", []) => Some(Arg::Sequence),
             ("end_of_batch", []) => Some(Arg::EndOfBatch),
-            ("sequence" | "end_of_batch" | "context" | "follow_up", [next, ..]) => {
+            ("sequence" | "end_of_batch" | "context" | "follow_up" | "effect_key", [next, ..]) => {
                 next_argument(next, report)
             }
             (other, _) => {
@@ -122,7 +152,7 @@ fn arg(written: &[TokenTree], place: Location, report: &mut Report) -> Option<Ar
                     report.error(place, "`mut` needs an `&` before it", help);
                     return None;
                 }
-                let words = ["sequence", "end_of_batch", "context", "follow_up"];
+                let words = ["sequence", "end_of_batch", "context", "follow_up", "effect_key"];
                 let meant = match suggest::closest(other, &words) {
                     Some(guess) => format!("did you mean `{guess}`?"),
                     None => format!("write `&{other}` to read the field, or `&mut {other}` to write it;"),

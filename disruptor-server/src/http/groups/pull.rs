@@ -96,9 +96,9 @@ enum Obstacle {
 }
 
 impl Page {
-    fn new(memory: Reservation) -> Self {
-        let (bytes, writer) = (BytesMut::from("{\"events\":["), Writer::new(Frame::Nothing, false));
-        Self { bytes, memory, writer, events: 0, obstacle: None }
+    fn new(memory: Reservation, hosted: &Hosted) -> Self {
+        let writer = Writer::new(Frame::Nothing, false).converting(hosted.pipeline.output_as_json());
+        Self { bytes: BytesMut::from("{\"events\":["), memory, writer, events: 0, obstacle: None }
     }
 
     fn add(&mut self, event: &Event<'_>, attempt: u32) -> PullChoice {
@@ -209,7 +209,7 @@ pub(in crate::http) async fn pull_events(
         let group = find_group(hosted.pipeline.stream(), &names.group)?;
         hosted.flush().await;
         let account = hosted.pipeline.stream().memory().clone().with_client(caller.0);
-        let mut page = Page::new(account.empty(Use::Requests));
+        let mut page = Page::new(account.empty(Use::Requests), &hosted);
         if group.is_ready() {
             let mut view = hosted.pipeline.view_after(group.info().options.after.as_deref());
             if !view.is_empty() {

@@ -192,7 +192,7 @@ pub(super) async fn read(
     let follows = query.follow.unwrap_or(matches!(frame, Frame::ServerSent | Frame::Nothing));
     let end = stream.committed();
     let before = wanted - 1;
-    let writer = Writer::new(frame, query.bare.unwrap_or(false));
+    let writer = Writer::new(frame, query.bare.unwrap_or(false)).converting(hosted.pipeline.output_as_json());
     let default_limit = if frame == Frame::Array { page::DEFAULT_EVENTS } else { u64::MAX };
     let limit = query.limit.map_or(default_limit, |limit| limit.0);
     let outlet = Outlet::new(connection.clone(), stream.memory().clone().with_client(caller.0));

@@ -540,6 +540,7 @@ fn failure(service: &ServiceHost, route: Route<'_>, error: RequestError) -> ApiE
             ApiError::later(service.outage().unwrap_or_else(|| "the service is restarting".into()))
         }
         CallError::Busy => ApiError::later("the service has too many calls in flight").code(Code::RingFull),
+        error @ CallError::ChannelFull { .. } => ApiError::later(error.to_string()),
         CallError::NotLeader => PublishError::Standby.into(),
         CallError::Failed(failure) => {
             let described = service.describe_failure(&failure);

@@ -6,7 +6,7 @@ use std::time::Instant;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
-use disruptor_api::{AtSequence, ServicePhase, ServiceStatus, Upgrade};
+use disruptor_api::{AtSequence, ResumeChannel, ServicePhase, ServiceStatus, Upgrade};
 use disruptor_service::{CallError, Error};
 
 use super::{RECOVERY_TIMEOUT, Route, failure, service_of, wait_for_change};
@@ -148,19 +148,43 @@ pub(in crate::http) async fn upgrade_service(
         .await
 }
 
+/// Resume a halted channel of a service
+///
+/// The channel goes on with the messages that its receiver hasn't applied. What either end has lost stays lost.
+#[utoipa::path(
+    post,
+    path = "/api/v1/disruptor/{pipeline}/service/resume-channel",
+    tag = "services",
+    params(("pipeline" = String, Path, description = "The name of the service that sends")),
+    request_body = ResumeChannel,
+    responses(
+        (status = 200, description = "The service's state afterwards", body = ServiceStatus),
+        OtherResponses,
+    ),
+)]
+pub(in crate::http) async fn resume_channel(
+    State(app): State<Shared>,
+    Path(pipeline): Path<String>,
+    Payload(body): Payload,
+) -> Result<Response, ApiError> {
+    let target = parse::<ResumeChannel>(&body, r#"{"target": NAME}"#)?.target;
+    operate(&app, &pipeline, Action::ResumeChannel(target)).await
+}
+
 async fn operate(app: &App, pipeline: &str, action: Action) -> Result<Response, ApiError> {
     let service = service_of(&*find(app, pipeline)?)?;
     let (host, cluster) = (Arc::clone(&service), app.cluster.clone());
+    let done = action.to_string();
     let run = move || match (action, cluster) {
         (Action::AcceptDivergence(sequence), Some(cluster)) => cluster.accept_divergence(&host, sequence),
-        _ => host.backend.operate(action),
+        (action, _) => host.backend.operate(action),
     };
     blocking(run).await?.map_err(|error| match error {
         Error::Unavailable(error) => failure(&service, Route::Query(None), error.into()),
         Error::Failed(error) => failure(&service, Route::Query(None), CallError::Failed(error).into()),
         error => ApiError::new(StatusCode::CONFLICT, error.to_string()),
     })?;
-    log(format_args!("service `{}`: an operator {action}", service.name));
+    log(format_args!("service `{}`: an operator {done}", service.name));
     // Wait briefly for the recovery, so that the response can show whether the action has worked.
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
     let mut changed = service.backend.changed();

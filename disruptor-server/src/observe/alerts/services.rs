@@ -1,8 +1,10 @@
-//! The alerts about a service that keeps running: stuck effects, and its warnings.
+//! The alerts about a service that keeps running: stuck effects and channels, and its warnings.
 
 use std::time::{Duration, SystemTime};
 
-use disruptor_api::{AlertKind, AlertLevel, AlertOverrides, ServiceEffect, ServiceStatus, ServiceWarning};
+use disruptor_api::{
+    AlertKind, AlertLevel, AlertOverrides, ServiceChannel, ServiceEffect, ServiceStatus, ServiceWarning,
+};
 
 use super::rules::{Finding, capitalize};
 
@@ -24,7 +26,32 @@ pub(super) fn judge(
     let effects = service.effects.iter().filter(|_| service.failure.is_none());
     let stuck = effects.filter(|effect| effect.stalled >= MAX_STALL_SECONDS);
     let stuck = stuck.map(|effect| stuck_effect(name, effect, effect.stalled >= critical_seconds, now));
-    stuck.chain(service.warnings.iter().map(warning)).collect()
+    let channels = service.channels.iter().filter_map(|it| channel(name, it, critical_seconds, now));
+    stuck.chain(channels).chain(service.warnings.iter().map(warning)).collect()
+}
+
+fn channel(name: &str, channel: &ServiceChannel, critical_seconds: f64, now: SystemTime) -> Option<Finding> {
+    let ServiceChannel { target, backlog, stalled, .. } = channel;
+    let problem = channel.problem.as_ref()?;
+    let mut finding = if channel.state == "halted" {
+        let text = format!("The channel to {target} has halted: {problem}");
+        let help = format!(
+            "Restore both services from the same backup. Or make their states agree yourself, and run `disruptor \
+             service resume-channel {name} {target}`."
+        );
+        Finding::new(AlertLevel::Critical, AlertKind::Halted, text, help)
+    } else if channel.full || *backlog > 0 && *stalled >= MAX_STALL_SECONDS {
+        let is_critical = channel.full || *stalled >= critical_seconds;
+        let level = if is_critical { AlertLevel::Critical } else { AlertLevel::Warning };
+        let effect = if channel.full { ", so the service refuses calls" } else { "" };
+        let text = format!("Messages wait for {target}{effect}: {problem}");
+        let help = format!("Check the service {target}. No message is lost.");
+        Finding::new(level, AlertKind::NoProgress, text, help)
+    } else {
+        return None;
+    };
+    finding.since = Duration::try_from_secs_f64(*stalled).ok().and_then(|stalled| now.checked_sub(stalled));
+    Some(finding.with_events(*backlog).with_key(target))
 }
 
 fn stuck_effect(name: &str, effect: &ServiceEffect, is_critical: bool, now: SystemTime) -> Finding {
@@ -78,6 +105,21 @@ mod tests {
         assert!(alert.help.contains("read shop --from 41"), "{}", alert.help);
         let failure = Some(ServiceFailure::default());
         assert!(alerts(&build!(ServiceStatus { failure, ..service(ServicePhase::Failed, 99.0) })).is_empty());
+    }
+
+    #[test]
+    fn a_channel_raises_an_alert_when_it_halts_fills_or_stays_stuck() {
+        let level = |state: &str, backlog, full, stalled| {
+            let (target, state, problem) = ("wallet".to_owned(), state.to_owned(), Some("why".to_owned()));
+            let channel = build!(ServiceChannel { target, state, backlog, full, stalled, problem });
+            let alert = alerts(&build!(ServiceStatus { channels: vec![channel] })).pop()?;
+            assert!(alert.text.contains("wallet") && alert.text.ends_with("why"), "{}", alert.text);
+            Some(alert.level)
+        };
+        assert_eq!(level("halted", 0, false, 0.0), Some(AlertLevel::Critical));
+        assert_eq!(level("waiting", 9, true, 0.0), Some(AlertLevel::Critical));
+        assert_eq!(level("waiting", 9, false, 30.0), Some(AlertLevel::Warning));
+        assert_eq!([level("waiting", 9, false, 29.0), level("waiting", 0, false, 99.0)], [None, None]);
     }
 
     #[test]

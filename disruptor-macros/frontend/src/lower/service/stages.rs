@@ -43,6 +43,16 @@ fn arguments(clause: &StageClause, service: &Service, report: &mut Report) {
         );
         report.error(context, text, help);
     }
+    if let Some(channel) = stage.channels.first().filter(|_| stage.state.is_none()) {
+        let text = format!("`{name}` sends to `{}`, but only a stateful stage can send", channel.target);
+        let help =
+            format!("add `{{ state: YourType }}` to `{name}`, or move the channel to a stateful stage");
+        report.error(channel.target.span(), text, help);
+    }
+    if let Some((_, effect_key)) = stage.effect_key.filter(|_| stage.effect.is_none()) {
+        let text = format!("`{name}` takes `effect_key`, but only an effect has one");
+        report.error(effect_key, text, format!("add `{{ effect }}` to `{name}`, or take `sequence`"));
+    }
     if let Some((_, follow_up)) = stage.follow_up {
         if stage.effect.is_none() {
             let text = format!("`{name}` takes `follow_up`, but only an effect can make follow-up calls");

@@ -1,0 +1,185 @@
+//! The sender's end of a channel. It does no I/O.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use disruptor_engine::fields::{Fields, put_bytes};
+
+use super::position::Position;
+
+/// A batch ends at one of these limits, which keep it below the default size of a message in NATS.
+const MAX_BATCH_MESSAGES: usize = 4_096;
+const MAX_BATCH_BYTES: usize = 256 << 10;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Message {
+    /// The position after this message.
+    pub(crate) end: Position,
+    pub(crate) input: Arc<[u8]>,
+}
+
+/// The messages of which the log doesn't say that they were delivered.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Outbox {
+    /// The position before the first message.
+    start: Position,
+    messages: VecDeque<Message>,
+    bytes: usize,
+}
+
+/// Why a receiver's position isn't a place in the outbox.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Mismatch {
+    #[error("the receiver has lost {0} messages that it had confirmed")]
+    ReceiverLost(u64),
+    #[error("the receiver has applied messages that the sender has lost or changed")]
+    SenderLost,
+}
+
+impl Outbox {
+    pub(crate) fn start(&self) -> Position {
+        self.start
+    }
+
+    pub(crate) fn end(&self) -> Position {
+        self.messages.back().map_or(self.start, |last| last.end)
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.messages.len()
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(crate) fn push(&mut self, time: u64, input: &[u8]) {
+        let end = self.end().after(time, input);
+        self.messages.push_back(Message { end, input: input.into() });
+        self.bytes += input.len();
+    }
+
+    pub(crate) fn forget_delivered(&mut self, delivered: u64) {
+        while self.start.next < delivered
+            && let Some(first) = self.messages.pop_front()
+        {
+            self.start = first.end;
+            self.bytes -= first.input.len();
+        }
+    }
+
+    /// Returns how many of the outbox's messages a receiver at this position has.
+    pub(crate) fn find(&self, receiver: Position) -> Result<usize, Mismatch> {
+        if receiver == self.start {
+            return Ok(0);
+        }
+        if receiver.next < self.start.next {
+            return Err(Mismatch::ReceiverLost(self.start.next - receiver.next));
+        }
+        let count = usize::try_from(receiver.next - self.start.next).unwrap_or(usize::MAX);
+        let last = count.checked_sub(1).and_then(|index| self.messages.get(index));
+        match last {
+            Some(last) if last.end == receiver => Ok(count),
+            _ => Err(Mismatch::SenderLost),
+        }
+    }
+
+    /// Returns the next messages for a receiver at this position.
+    pub(crate) fn batch(&self, receiver: Position) -> Vec<Message> {
+        let Ok(first) = self.find(receiver) else { return Vec::new() };
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+        for message in self.messages.range(first..).take(MAX_BATCH_MESSAGES) {
+            bytes += message.input.len();
+            if bytes > MAX_BATCH_BYTES && !batch.is_empty() {
+                break;
+            }
+            batch.push(message.clone());
+        }
+        batch
+    }
+
+    /// Returns where a halted channel goes on. A restored sender may still have messages that the receiver has
+    /// applied. They are no newer than the receiver's last one, unlike those that were sent after the restore. Their
+    /// numbers only break ties, because an accepted divergence may have shifted them.
+    pub(crate) fn resume_at(&self, receiver: Position) -> Position {
+        let is_applied = |end: &Position| (end.time, end.next) <= (receiver.time, receiver.next);
+        let ends = self.messages.iter().map(|message| message.end);
+        ends.take_while(is_applied).last().unwrap_or(self.start)
+    }
+
+    pub(crate) fn encode(&self, into: &mut Vec<u8>) {
+        self.start.encode(into);
+        into.extend((self.messages.len() as u64).to_le_bytes());
+        for message in &self.messages {
+            into.extend(message.end.time.to_le_bytes());
+            put_bytes(into, &message.input);
+        }
+    }
+
+    pub(crate) fn decode(fields: &mut Fields<'_>) -> Option<Self> {
+        let mut outbox = Self { start: Position::decode(fields)?, ..Self::default() };
+        for _ in 0..fields.u64()? {
+            outbox.push(fields.u64()?, fields.bytes()?);
+        }
+        Some(outbox)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn sent_at(times: &[u64]) -> Outbox {
+        let mut outbox = Outbox::default();
+        times.iter().for_each(|time| outbox.push(*time, b"pay"));
+        outbox
+    }
+
+    #[test]
+    fn a_receiver_gets_what_follows_its_position() {
+        let outbox = sent_at(&[10, 20, 30]);
+        let numbers = |receiver| Vec::from_iter(outbox.batch(receiver).iter().map(|it| it.end.next));
+        assert_eq!(numbers(Position::default()), [1, 2, 3]);
+        assert_eq!(numbers(sent_at(&[10, 20]).end()), [3]);
+        assert_eq!(outbox.find(outbox.end()), Ok(3));
+    }
+
+    #[test]
+    fn a_restored_sender_is_noticed_even_if_it_has_sent_the_same_bytes_again() {
+        let receiver = sent_at(&[10, 20, 30]).end();
+        for times in [&[10][..], &[10, 40, 50], &[10, 40, 50, 60]] {
+            let restored = sent_at(times);
+            assert_eq!(restored.find(receiver), Err(Mismatch::SenderLost));
+            assert_eq!(restored.batch(receiver), []);
+            assert_eq!(restored.resume_at(receiver), sent_at(&[10]).end());
+        }
+    }
+
+    #[test]
+    fn a_restored_receiver_is_noticed_once_its_messages_are_forgotten() {
+        let receiver = sent_at(&[10]).end();
+        let mut outbox = sent_at(&[10, 20, 30, 40]);
+        assert_eq!(outbox.find(receiver), Ok(1));
+        outbox.forget_delivered(3);
+        assert_eq!(outbox.find(receiver), Err(Mismatch::ReceiverLost(2)));
+        assert_eq!(outbox.resume_at(receiver), sent_at(&[10, 20, 30]).end());
+    }
+
+    #[test]
+    fn a_delivery_covers_no_later_message_if_a_replay_has_sent_fewer() {
+        let mut outbox = sent_at(&[10]);
+        outbox.forget_delivered(2);
+        outbox.push(30, b"pay");
+        assert_eq!((outbox.start(), outbox.len(), outbox.bytes()), (sent_at(&[10]).end(), 1, 3));
+        assert_eq!(outbox.resume_at(sent_at(&[10, 20]).end()), outbox.start());
+    }
+
+    #[test]
+    fn a_message_above_the_size_of_a_batch_travels_alone() {
+        let mut outbox = Outbox::default();
+        outbox.push(1, &vec![0; MAX_BATCH_BYTES + 1]);
+        outbox.push(2, b"pay");
+        assert_eq!(outbox.batch(Position::default()).len(), 1);
+    }
+}

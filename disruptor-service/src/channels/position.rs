@@ -1,0 +1,49 @@
+//! A place between two messages of a channel.
+
+use disruptor_engine::fields::Fields;
+use serde::{Deserialize, Serialize};
+
+use crate::hashes;
+
+/// A number alone doesn't name a place, because a restored sender uses its numbers again.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Position {
+    /// The number of earlier messages.
+    pub(crate) next: u64,
+    /// When the sender logged the call that sent the last message, in nanoseconds since 1970.
+    pub(crate) time: u64,
+    /// Covers the times and the bytes of all earlier messages.
+    pub(crate) hash: u64,
+}
+
+impl Position {
+    /// Returns the position after one more message.
+    pub(crate) fn after(self, time: u64, input: &[u8]) -> Self {
+        Self { next: self.next + 1, time, hash: hashes::add(self.hash ^ time, input) }
+    }
+
+    pub(crate) fn encode(self, into: &mut Vec<u8>) {
+        for field in [self.next, self.time, self.hash] {
+            into.extend(field.to_le_bytes());
+        }
+    }
+
+    pub(crate) fn decode(fields: &mut Fields<'_>) -> Option<Self> {
+        Some(Self { next: fields.u64()?, time: fields.u64()?, hash: fields.u64()? })
+    }
+
+    /// Returns the `causation` of the message before this position.
+    pub(crate) fn to_causation(self) -> String {
+        format!("message:{}/{:x}/{:x}", self.next - 1, self.time, self.hash)
+    }
+
+    pub(crate) fn from_causation(causation: &str) -> Option<Self> {
+        let (number, rest) = causation.strip_prefix("message:")?.split_once('/')?;
+        let (time, hash) = rest.split_once('/')?;
+        Some(Self {
+            next: number.parse::<u64>().ok()?.checked_add(1)?,
+            time: u64::from_str_radix(time, 16).ok()?,
+            hash: u64::from_str_radix(hash, 16).ok()?,
+        })
+    }
+}

@@ -1,0 +1,210 @@
+//! The ends of all channels of a service, in a run and in a snapshot.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use disruptor_engine::Receipt;
+use disruptor_engine::fields::{Fields, put_bytes};
+use event_listener::Event;
+
+use super::outbox::Outbox;
+use super::position::Position;
+use super::to::Target;
+use crate::error::CallError;
+use crate::status::{ChannelState, ChannelStatus};
+use crate::sync::lock;
+
+/// A channel that holds this much is full, however few its messages are.
+const MAX_BACKLOG_BYTES: usize = 64 << 20;
+
+/// By the sender's [caller](crate::Caller::as_str).
+pub(crate) type Inboxes = BTreeMap<String, Position>;
+
+/// By the name that the declaration gives the target.
+pub(crate) type Outboxes = BTreeMap<String, Outbox>;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct SavedChannels {
+    inboxes: Inboxes,
+    outboxes: Outboxes,
+}
+
+impl SavedChannels {
+    /// Leaves out the channels that were never used, so that a build without channels can load the snapshot.
+    pub(crate) fn new(inboxes: Inboxes, mut outboxes: Outboxes) -> Self {
+        outboxes.retain(|_, outbox| outbox.end().next > 0);
+        Self { inboxes, outboxes }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.inboxes.is_empty() && self.outboxes.is_empty()
+    }
+
+    pub(crate) fn encode(&self, into: &mut Vec<u8>) {
+        into.extend((self.inboxes.len() as u64).to_le_bytes());
+        for (sender, position) in &self.inboxes {
+            put_bytes(into, sender.as_bytes());
+            position.encode(into);
+        }
+        into.extend((self.outboxes.len() as u64).to_le_bytes());
+        for (target, outbox) in &self.outboxes {
+            put_bytes(into, target.as_bytes());
+            outbox.encode(into);
+        }
+    }
+
+    pub(crate) fn decode(fields: &mut Fields<'_>) -> Option<Self> {
+        let name = |fields: &mut Fields<'_>| Some(str::from_utf8(fields.bytes()?).ok()?.to_owned());
+        let mut saved = Self::default();
+        for _ in 0..fields.u64()? {
+            saved.inboxes.insert(name(fields)?, Position::decode(fields)?);
+        }
+        for _ in 0..fields.u64()? {
+            saved.outboxes.insert(name(fields)?, Outbox::decode(fields)?);
+        }
+        Some(saved)
+    }
+}
+
+/// What the leader's courier knows about its receiver.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Progress {
+    /// The number of messages that the receiver has confirmed.
+    pub(super) confirmed: u64,
+    pub(super) problem: Option<Problem>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Problem {
+    pub(super) state: ChannelState,
+    pub(super) reason: String,
+    pub(super) since: Instant,
+}
+
+/// The channels of one run. Whoever needs `outboxes` and `progress` locks them in that order.
+#[derive(Default)]
+pub(crate) struct ChannelPorts {
+    /// The sequencer changes them. It reads a message only when that is committed.
+    pub(crate) inboxes: Mutex<Inboxes>,
+    /// The collector fills them, so they have only the messages of committed calls.
+    pub(crate) outboxes: Mutex<Outboxes>,
+    /// The target and the count of each logged delivery that hasn't reached the collector yet.
+    deliveries: Mutex<VecDeque<(String, u64)>>,
+    pub(super) progress: Mutex<BTreeMap<String, Progress>>,
+    /// The receipt of the last entry that was logged for each sender.
+    pub(super) received: Mutex<BTreeMap<String, Receipt>>,
+    /// Wakes the couriers.
+    pub(crate) changed: Event,
+}
+
+impl ChannelPorts {
+    pub(crate) fn restore(&self, saved: SavedChannels, targets: &[Target]) {
+        let SavedChannels { inboxes, mut outboxes } = saved;
+        for target in targets {
+            outboxes.entry(target.name.to_owned()).or_default();
+        }
+        *lock(&self.inboxes) = inboxes;
+        *lock(&self.outboxes) = outboxes;
+    }
+
+    pub(crate) fn save(&self) -> SavedChannels {
+        SavedChannels::new(lock(&self.inboxes).clone(), lock(&self.outboxes).clone())
+    }
+
+    pub(crate) fn inbox(&self, sender: &str) -> Position {
+        lock(&self.inboxes).get(sender).copied().unwrap_or_default()
+    }
+
+    /// Moves an inbox past a message. Returns false, and changes nothing, unless the message is the next one.
+    pub(crate) fn accept(&self, sender: &str, end: Position, input: &[u8]) -> bool {
+        self.move_inbox(sender, end, |inbox| inbox.after(end.time, input) == end)
+    }
+
+    pub(crate) fn move_inbox(&self, sender: &str, to: Position, may_move: impl Fn(Position) -> bool) -> bool {
+        let mut inboxes = lock(&self.inboxes);
+        match inboxes.get_mut(sender) {
+            Some(inbox) if may_move(*inbox) => *inbox = to,
+            None if may_move(Position::default()) => _ = inboxes.insert(sender.to_owned(), to),
+            _ => return false,
+        }
+        true
+    }
+
+    /// Adds a message to an outbox, and returns true if the outbox is then full.
+    pub(crate) fn send(&self, target: &str, time: u64, input: &[u8], max_backlog: usize) -> bool {
+        let mut outboxes = lock(&self.outboxes);
+        let outbox = outboxes.get_mut(target).expect("each declared target has an outbox");
+        outbox.push(time, input);
+        is_full(outbox, max_backlog)
+    }
+
+    pub(crate) fn queue_delivery(&self, target: &str, delivered: u64) {
+        lock(&self.deliveries).push_back((target.to_owned(), delivered));
+    }
+
+    pub(crate) fn apply_delivery(&self) {
+        let (target, delivered) = lock(&self.deliveries).pop_front().expect("the sequencer has queued it");
+        if let Some(outbox) = lock(&self.outboxes).get_mut(&target) {
+            outbox.forget_delivered(delivered);
+        }
+    }
+
+    /// Returns each target that has confirmed messages which are still in its outbox, and its number of messages.
+    pub(crate) fn confirmations(&self) -> Vec<(String, u64)> {
+        let outboxes = lock(&self.outboxes);
+        let mut confirmations = Vec::new();
+        for (target, progress) in lock(&self.progress).iter() {
+            if progress.confirmed > outboxes[target].start().next {
+                confirmations.push((target.clone(), progress.confirmed));
+            }
+        }
+        confirmations
+    }
+
+    /// Returns what clients get because a channel is full. While its messages still flow, they only wait.
+    pub(crate) fn refusal(&self, max_backlog: usize) -> Option<CallError> {
+        let outboxes = lock(&self.outboxes);
+        let progress = lock(&self.progress);
+        let mut refusal = None;
+        for (target, _) in outboxes.iter().filter(|(_, outbox)| is_full(outbox, max_backlog)) {
+            if let Some(problem) = progress.get(target).and_then(|it| it.problem.as_ref()) {
+                return Some(CallError::ChannelFull {
+                    target: target.clone(),
+                    reason: problem.reason.clone(),
+                });
+            }
+            refusal = Some(CallError::Busy);
+        }
+        refusal
+    }
+
+    pub(crate) fn status(&self, targets: &[Target], max_backlog: usize) -> Vec<ChannelStatus> {
+        let outboxes = lock(&self.outboxes);
+        let progress = lock(&self.progress);
+        let mut channels = Vec::new();
+        for (target, outbox) in outboxes.iter().filter(|(name, outbox)| is_in_use(name, outbox, targets)) {
+            let Progress { confirmed, problem } = progress.get(target).cloned().unwrap_or_default();
+            let sent = outbox.end().next;
+            channels.push(ChannelStatus {
+                target: target.clone(),
+                state: problem.as_ref().map_or(ChannelState::Running, |it| it.state),
+                sent,
+                backlog: sent - confirmed.max(outbox.start().next),
+                is_full: is_full(outbox, max_backlog),
+                stalled: problem.as_ref().map_or(Duration::ZERO, |it| it.since.elapsed()),
+                problem: problem.map(|it| it.reason),
+            });
+        }
+        channels
+    }
+}
+
+/// A target that only an earlier build has declared still gets the messages that wait for it.
+pub(super) fn is_in_use(name: &str, outbox: &Outbox, targets: &[Target]) -> bool {
+    outbox.len() > 0 || targets.iter().any(|target| target.name == name)
+}
+
+pub(super) fn is_full(outbox: &Outbox, max_backlog: usize) -> bool {
+    outbox.len() >= max_backlog || outbox.bytes() >= MAX_BACKLOG_BYTES
+}

@@ -1,0 +1,125 @@
+//! Lets a stateful stage send messages to another service.
+
+use std::any::{TypeId, type_name};
+use std::fmt;
+use std::marker::PhantomData;
+
+use disruptor_journal::EncodeBuffer;
+
+use crate::codec::encode_input;
+use crate::context::Context;
+use crate::declaration::Declaration;
+
+/// A type to which a stage can send: the alias that [`disruptor!`](crate::disruptor) defines for a service.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` isn't a service, so a stage can't send to it",
+    note = "for the declaration `struct Wallet;`, write `To<WalletService>`"
+)]
+pub trait Receiver: 'static {
+    /// The service's declaration. Its input is the type of the messages.
+    type Declaration: Declaration;
+}
+
+type Input<S> = <<S as Receiver>::Declaration as Declaration>::Input;
+
+/// A service to which a declaration sends.
+#[derive(Clone, Copy, Debug)]
+pub struct Target {
+    pub(crate) name: &'static str,
+    pub(crate) input: fn() -> InputType,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct InputType {
+    id: TypeId,
+    pub(crate) name: &'static str,
+}
+
+impl InputType {
+    pub(crate) fn of<D: Declaration>() -> Self {
+        Self { id: TypeId::of::<D::Input>(), name: type_name::<D::Input>() }
+    }
+}
+
+impl Target {
+    /// Returns the name that the declaration gives the target.
+    #[must_use]
+    pub fn name(&self) -> &'static str {
+        self.name
+    }
+}
+
+/// A stateful stage's channel to the service `S`. The stage lists it as `wallet: To<WalletService>`, where `wallet`
+/// is the name under which the program runs that service.
+pub struct To<S> {
+    target: &'static str,
+    buffer: EncodeBuffer,
+    /// The messages of the current call, one after another, and where each one ends.
+    bytes: Vec<u8>,
+    ends: Vec<usize>,
+    /// Why one of them can't be sent.
+    error: Option<String>,
+    receiver: PhantomData<fn() -> S>,
+}
+
+impl<S: Receiver> To<S> {
+    /// Sends a message, which the receiver handles like a call: exactly once, after the earlier messages of this
+    /// service, and only if the current call is committed. It never waits, and the reply is dropped.
+    ///
+    /// A message that can't be stored fails like an [output](Context::emit).
+    pub fn send(&mut self, message: &Input<S>) {
+        match encode_input::<S::Declaration>(&mut self.buffer, message) {
+            Ok(bytes) => {
+                self.bytes.extend_from_slice(bytes);
+                self.ends.push(self.bytes.len());
+            }
+            Err(error) => _ = self.error.get_or_insert(error),
+        }
+    }
+}
+
+impl<S> To<S> {
+    /// Moves the messages to the results of the current call.
+    #[doc(hidden)]
+    #[inline]
+    pub fn pass_on(&mut self, context: &mut Context) {
+        let mut start = 0;
+        for end in self.ends.drain(..) {
+            context.send_to_service(self.target, Ok(&self.bytes[start..end]));
+            start = end;
+        }
+        self.bytes.clear();
+        if let Some(error) = self.error.take() {
+            context.send_to_service(self.target, Err(error));
+        }
+    }
+}
+
+/// Names the service of a `To`, which is all that a declaration writes.
+pub trait Sender {
+    /// The receiver.
+    type Service;
+}
+
+impl<S> Sender for To<S> {
+    type Service = S;
+}
+
+/// Describes the channel of the type `T`.
+#[must_use]
+pub const fn target<T: Sender<Service: Receiver>>(name: &'static str) -> Target {
+    Target { name, input: InputType::of::<<T::Service as Receiver>::Declaration> }
+}
+
+/// Creates one worker's end of a channel of the type `T`.
+#[must_use]
+pub fn sender<T: Sender>(target: &'static str) -> To<T::Service> {
+    let buffer = EncodeBuffer::new();
+    To { target, buffer, bytes: Vec::new(), ends: Vec::new(), error: None, receiver: PhantomData }
+}
+
+impl<S> fmt::Debug for To<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("To").field("target", &self.target).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,41 @@
+//! Ends the threads of a run.
+
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use crate::ports::{Part, Ports};
+use crate::shared::RunHandle;
+
+/// A thread that has panicked has already printed its message, so nothing reports that here.
+pub(super) struct Threads {
+    /// Lets the stages finish their slots for this long, and then halts them.
+    pub(super) stages: Box<dyn FnOnce(Duration)>,
+    /// `None` if it is one of the ring's threads.
+    pub(super) feeder: Option<JoinHandle<()>>,
+    pub(super) snapshots: Option<JoinHandle<()>>,
+}
+
+impl Threads {
+    /// Gives up a snapshot that lacks parts, and releases the store.
+    pub(super) fn stop_snapshots(&mut self, ports: &Ports) {
+        ports.contribute(Part::End);
+        self.snapshots.take().into_iter().for_each(join);
+    }
+
+    pub(super) fn stop(self, handle: &RunHandle, timeout: Duration) {
+        let ports = &handle.ports;
+        ports.is_stopping.set(true);
+        handle.ask(|requests| requests.stop = true);
+        (self.stages)(timeout);
+        ports.has_ended.set(true);
+        ports.contribute(Part::End);
+        ports.queries.wake();
+        ports.channels.changed.notify(usize::MAX);
+        ports.workers.iter().for_each(|port| port.desk.close());
+        self.snapshots.into_iter().chain(self.feeder).for_each(join);
+    }
+}
+
+fn join(thread: JoinHandle<()>) {
+    drop(thread.join());
+}

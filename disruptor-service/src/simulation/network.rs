@@ -1,0 +1,301 @@
+//! Runs one case on one or more services, and carries the batches of their channels.
+
+use std::any::{Any, type_name};
+use std::collections::VecDeque;
+use std::fmt;
+use std::sync::{Arc, Mutex};
+
+use super::case::{Fate, Step};
+use super::replica::Found;
+use super::world::Simulated;
+use super::{Case, Counterexample, Fault, Random, Report};
+use crate::channels::{Batch, InputType, Message, Position, Target, resolve};
+use crate::identity::Caller;
+use crate::machine::ReadState;
+use crate::state::State;
+use crate::sync::{catch, lock};
+
+/// How often the end of a case brings all waiting messages, which may cause further ones.
+const MAX_FINAL_ROUNDS: usize = 100;
+
+/// The number of recent batches that may arrive again.
+const MAX_LATE_BATCHES: u64 = 8;
+
+pub(super) type Run<'a> = dyn Fn(&Case, &mut Report) -> Result<(), Counterexample> + 'a;
+
+/// A [`Simulation`](super::Simulation) with its types erased.
+pub(super) trait Member {
+    fn name(&self) -> &str;
+    fn input(&self) -> InputType;
+    fn targets(&self) -> &'static [Target];
+    fn generate(&mut self, random: &mut Random, seed: u64, steps: usize) -> Result<Case, Counterexample>;
+    fn start(&self) -> Result<Box<dyn Simulated + '_>, Found>;
+}
+
+/// A condition on all services.
+pub(super) struct Settled {
+    pub(super) name: String,
+    pub(super) holds: Box<dyn Fn(&Services<'_>) -> bool>,
+}
+
+/// The simulated services, while no message is waiting.
+pub struct Services<'a>(Vec<Box<dyn Simulated + 'a>>);
+
+impl Services<'_> {
+    /// Returns a clone of the only state of this type: `let book: Book = services.state();`.
+    ///
+    /// # Panics
+    /// Panics if no stage or several workers keep an `S`. The simulation then reports the condition as broken.
+    #[must_use]
+    pub fn state<S: State>(&self) -> S {
+        let mut states = self.states();
+        assert!(states.len() == 1, "{} workers keep a `{}`: use `states`", states.len(), type_name::<S>());
+        states.remove(0)
+    }
+
+    /// Returns a clone of each state of this type, in the order of the services and their workers.
+    #[must_use]
+    pub fn states<S: State>(&self) -> Vec<S> {
+        let states = Arc::new(Mutex::new(Vec::new()));
+        let found = Arc::clone(&states);
+        let read: ReadState =
+            Arc::new(move |state: &dyn Any| lock(&found).extend(state.downcast_ref::<S>().cloned()));
+        self.0.iter().for_each(|service| service.read_states(&read));
+        std::mem::take(&mut lock(&states))
+    }
+}
+
+impl fmt::Debug for Services<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Services").finish_non_exhaustive()
+    }
+}
+
+/// Mixes the cases of several services, and adds the steps of their channels.
+pub(super) fn interleave(random: &mut Random, members: &[&dyn Member], cases: Vec<Case>) -> Case {
+    let mut cases: Vec<VecDeque<Step>> = cases.into_iter().map(|Case(steps)| steps.into()).collect();
+    let mut steps = Vec::new();
+    while cases.iter().any(|case| !case.is_empty()) {
+        let index = random.number(0..members.len() as u64) as usize;
+        let count = cases[index].len().min(random.number(1..6) as usize);
+        steps.push(Step::Service(members[index].name().to_owned()));
+        steps.extend(cases[index].drain(..count));
+        for target in members[index].targets() {
+            let target = target.name().to_owned();
+            match random.number(0..10) {
+                0..5 => steps.push(Step::Send(target, Fate::Delivered)),
+                5 => steps.push(Step::Send(target, Fate::AnswerLost)),
+                6 => steps.push(Step::Send(target, Fate::Delayed)),
+                7 => steps.push(Step::Arrive(random.number(0..MAX_LATE_BATCHES))),
+                _ => {}
+            }
+        }
+    }
+    Case(steps)
+}
+
+struct Channel {
+    /// The indices of the services.
+    sender: usize,
+    receiver: usize,
+    caller: Caller,
+    target: &'static str,
+    /// The receiver's last answer.
+    answer: Position,
+}
+
+/// A batch that was sent on the channel with this index.
+#[derive(Clone)]
+struct Sent {
+    channel: usize,
+    start: Position,
+    messages: Vec<Message>,
+}
+
+pub(super) struct Network<'a> {
+    names: Vec<&'a str>,
+    services: Services<'a>,
+    settled: &'a [Settled],
+    channels: Vec<Channel>,
+    sent: Vec<Sent>,
+    /// The service that the steps concern.
+    current: usize,
+}
+
+impl<'a> Network<'a> {
+    /// Runs a case. A counterexample ends with the step that showed the fault.
+    pub(super) fn run(
+        members: &[&'a dyn Member],
+        settled: &'a [Settled],
+        case: &Case,
+        report: &mut Report,
+    ) -> Result<(), Counterexample> {
+        let mut steps = 0;
+        let result = Self::new(members, settled).and_then(|mut network| {
+            for step in &case.0 {
+                steps += 1;
+                network.step(step, report)?;
+                network.check_if_settled()?;
+            }
+            network.finish(report)
+        });
+        result.map_err(|Found(fault, description)| Counterexample {
+            fault,
+            description,
+            seed: None,
+            case: Case(case.0[..steps].to_vec()),
+        })
+    }
+
+    fn new(members: &[&'a dyn Member], settled: &'a [Settled]) -> Result<Self, Found> {
+        let names: Vec<_> = members.iter().map(|member| member.name()).collect();
+        let mut channels = Vec::<Channel>::new();
+        // The messages of a service that is simulated alone just wait.
+        for (sender, member) in members.iter().enumerate().filter(|_| members.len() > 1) {
+            let name = member.name();
+            if names[..sender].contains(&name) {
+                return Err(Found(
+                    Fault::Failure,
+                    format!("Two services are `{name}`: call `named` on one."),
+                ));
+            }
+            for target in member.targets() {
+                let receiver =
+                    resolve(name, target, &names, |index| members[index].input()).map_err(|reason| {
+                        Found(Fault::Failure, format!("The service {reason}, or call `named`."))
+                    })?;
+                let (caller, target, answer) = (Caller::service(name), target.name(), Position::default());
+                if !channels.iter().any(|known| (known.sender, known.target) == (sender, target)) {
+                    channels.push(Channel { sender, receiver, caller, target, answer });
+                }
+            }
+        }
+        let services = Services(members.iter().map(|member| member.start()).collect::<Result<_, _>>()?);
+        Ok(Self { names, services, settled, channels, sent: Vec::new(), current: 0 })
+    }
+
+    fn step(&mut self, step: &Step, report: &mut Report) -> Result<(), Found> {
+        match step {
+            Step::Service(name) => {
+                let index = self.names.iter().position(|known| known == name);
+                self.current =
+                    index.ok_or_else(|| Found(Fault::Failure, format!("No service is `{name}`.")))?;
+            }
+            Step::Send(target, fate) => {
+                let is_meant = |it: &Channel| it.sender == self.current && it.target == target;
+                if let Some(channel) = self.channels.iter().position(is_meant) {
+                    self.send(channel, *fate, report)?;
+                }
+            }
+            Step::Arrive(age) => {
+                if let Some(sent) = self.sent.iter().rev().nth(*age as usize).cloned() {
+                    self.arrive(&sent, report)?;
+                }
+            }
+            Step::Wait(_) | Step::Clock | Step::Pause | Step::Process => {
+                (0..self.names.len()).try_for_each(|index| self.on(index, |it| it.step(step, report)))?;
+            }
+            Step::Outage(millis) => {
+                // The other services keep running meanwhile.
+                for index in 0..self.names.len() {
+                    let step = if index == self.current { step } else { &Step::Wait(*millis) };
+                    self.on(index, |service| service.step(step, report))?;
+                }
+            }
+            _ => self.on(self.current, |service| service.step(step, report))?,
+        }
+        Ok(())
+    }
+
+    /// Adds the service's name to a fault, if there are several.
+    fn on<T>(
+        &mut self,
+        index: usize,
+        act: impl FnOnce(&mut dyn Simulated) -> Result<T, Found>,
+    ) -> Result<T, Found> {
+        act(&mut *self.services.0[index]).map_err(|Found(fault, text)| match self.names.len() {
+            1 => Found(fault, text),
+            _ => Found(fault, format!("In the service `{}`: {text}", self.names[index])),
+        })
+    }
+
+    fn send(&mut self, channel: usize, fate: Fate, report: &mut Report) -> Result<(), Found> {
+        let Channel { sender, target, answer: start, .. } = self.channels[channel];
+        let messages = lock(&self.services.0[sender].channels().outboxes)[target].batch(start);
+        let sent = Sent { channel, start, messages };
+        self.sent.push(sent.clone());
+        if fate == Fate::Delayed {
+            return Ok(());
+        }
+        let answer = self.arrive(&sent, report)?;
+        if fate == Fate::AnswerLost || answer == start {
+            return Ok(());
+        }
+        self.channels[channel].answer = answer;
+        self.on(sender, |service| {
+            let found = lock(&service.channels().outboxes)[target].find(answer);
+            found.map_err(|mismatch| {
+                Found(Fault::Delivery, format!("The channel to `{target}` halts: {mismatch}"))
+            })?;
+            service.log_delivery(target, answer.next)
+        })
+    }
+
+    fn arrive(&mut self, sent: &Sent, report: &mut Report) -> Result<Position, Found> {
+        let Channel { receiver, ref caller, .. } = self.channels[sent.channel];
+        let (caller, batch) = (caller.clone(), Batch::new(sent.start, &sent.messages));
+        self.on(receiver, |service| service.receive(&caller, &batch, report))
+    }
+
+    fn is_settled(&self) -> bool {
+        self.channels.iter().all(|Channel { sender, receiver, caller, target, .. }| {
+            let end = lock(&self.services.0[*sender].channels().outboxes)[*target].end();
+            end == self.services.0[*receiver].channels().inbox(caller.as_str())
+        })
+    }
+
+    fn check_if_settled(&self) -> Result<(), Found> {
+        if self.settled.is_empty() || !self.is_settled() {
+            return Ok(());
+        }
+        for Settled { name, holds } in self.settled {
+            let detail = match catch(|| holds(&self.services)) {
+                Ok(true) => continue,
+                Ok(false) => String::new(),
+                Err(panic) => format!(" It {panic}"),
+            };
+            let text =
+                format!("The condition \"{name}\" doesn't hold, although no message is waiting.{detail}");
+            return Err(Found(Fault::Invariant, text));
+        }
+        Ok(())
+    }
+
+    fn finish(&mut self, report: &mut Report) -> Result<(), Found> {
+        (0..self.names.len()).try_for_each(|index| self.on(index, |service| service.finish(report)))?;
+        for _ in 0..MAX_FINAL_ROUNDS {
+            if self.is_settled() {
+                self.check_deliveries()?;
+                return self.check_if_settled();
+            }
+            (0..self.channels.len()).try_for_each(|channel| self.send(channel, Fate::Delivered, report))?;
+        }
+        let text = format!("The services still send messages to each other after {MAX_FINAL_ROUNDS} rounds.");
+        Err(Found(Fault::Delivery, text))
+    }
+
+    fn check_deliveries(&self) -> Result<(), Found> {
+        for Channel { sender, receiver, caller, target, .. } in &self.channels {
+            let (sent, handled) =
+                (self.services.0[*sender].sent(target), self.services.0[*receiver].handled(caller));
+            if sent != handled {
+                let (sent, handled, sender) = (sent.len(), handled.len(), caller.name());
+                let text = format!(
+                    "`{target}` got {handled} messages that aren't the {sent} that `{sender}` has sent."
+                );
+                return Err(Found(Fault::Delivery, text));
+            }
+        }
+        Ok(())
+    }
+}
