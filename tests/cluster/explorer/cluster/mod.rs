@@ -9,8 +9,10 @@
 //! | `corruption` | chooses the bytes that `damage` changes |
 //! | `model`, `service` | what clients were told, and what follows from it |
 //! | `status` | compares what servers say with what is so, at all times |
+//! | `channels` | checks and resumes the channels between two services |
 //! | `settle`, `verify` | ends all faults, waits for the recovery, and reads every replica |
 
+mod channels;
 mod corruption;
 mod damage;
 mod faults;
@@ -158,7 +160,7 @@ impl Cluster {
         if let Some(retention) = &setup.routes {
             logs.extend(TARGETS.map(|name| (name.into(), Log::new(Kind::Stream, existence, retention))));
         }
-        if let Some(service) = &programs.service {
+        for service in programs.service.iter().flat_map(Service::and_partner) {
             logs.insert(service.name.clone(), Log::new(Kind::Calls, Existence::Live, "all"));
             logs.insert(service.outputs(), Log::new(Kind::Outputs, Existence::Live, "all"));
         }

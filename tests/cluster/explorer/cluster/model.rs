@@ -34,6 +34,10 @@ pub(super) struct Log {
     pub(super) existence: Existence,
     /// False while a standby may still serve an earlier pipeline of this name.
     pub(super) trusts_reads: bool,
+    /// Whether an operator has made it drop events, so that a channel may halt.
+    pub(super) is_rewound: bool,
+    /// Whether a channel of this service was resumed, so that the services' states needn't agree.
+    pub(super) was_resumed: bool,
     pub(super) retention: String,
     /// Retention keeps events for at least this time, under every definition so far.
     pub(super) kept_for: Duration,
@@ -80,6 +84,8 @@ impl Log {
             kind,
             existence,
             trusts_reads: true,
+            is_rewound: false,
+            was_resumed: false,
             retention: String::new(),
             kept_for: Duration::MAX,
             events: BTreeMap::new(),
@@ -112,6 +118,7 @@ impl Log {
 
     /// Forgets the events from this sequence on, which may or may not have survived.
     pub(super) fn rewind(&mut self, end: u64) {
+        self.is_rewound = true;
         self.events.split_off(&end);
         self.replies.split_off(&end);
         self.sequences.retain(|_, sequence| *sequence < end);

@@ -13,13 +13,20 @@ use super::model::Log;
 /// What stands for a number in a call, which makes the call unique.
 const NUMBER: &str = "$n";
 
+const RECENT_REPLIES: usize = 4;
+
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Service {
-    /// The name of the service, and of its program.
-    #[serde(skip)]
+    /// The name of the service. Unless it is a partner, that is also the name of its file and of its program.
+    #[serde(default)]
     pub(super) name: String,
     calls: Vec<String>,
+    /// Inputs that refer to the number in an earlier reply `{"Ok": NUMBER}`.
+    #[serde(default)]
+    later_calls: Vec<String>,
+    /// Another service of the same program.
+    partner: Option<Box<Service>>,
     #[serde(default)]
     pub(super) queries: Vec<Query>,
     /// Whether no two outputs have the same data.
@@ -61,12 +68,36 @@ impl Service {
         let is_valid = |call: &String| {
             call.contains(NUMBER) && serde_json::from_str::<Value>(&call.replace(NUMBER, "1")).is_ok()
         };
-        if service.calls.is_empty() || !service.calls.iter().all(is_valid) {
+        let has_valid_calls =
+            |it: &Self| !it.calls.is_empty() && it.calls.iter().chain(&it.later_calls).all(is_valid);
+        if !service.and_partner().all(has_valid_calls) {
             return Err(failed(&format!(
                 "`calls` needs JSON with `{NUMBER}`, which stands for a unique number"
             )));
         }
         Ok(Self { name: name.to_owned(), ..service })
+    }
+
+    pub(super) fn and_partner(&self) -> impl Iterator<Item = &Self> {
+        std::iter::once(self).chain(self.partner.as_deref())
+    }
+
+    pub(super) fn has_partner(&self) -> bool {
+        self.partner.is_some()
+    }
+
+    /// Returns this service or its partner.
+    pub(super) fn draw(&self) -> &Self {
+        self.partner.as_deref().filter(|_| fastrand::u8(..3) == 0).unwrap_or(self)
+    }
+
+    /// Now and then, returns a call that refers to one of the latest replies.
+    pub(super) fn draw_later_call(&self, log: &Log) -> Option<String> {
+        if self.later_calls.is_empty() || fastrand::bool() {
+            return None;
+        }
+        let reply: Value = log.replies.values().nth_back(fastrand::usize(..RECENT_REPLIES))?.parse().ok()?;
+        Some(fastrand::choice(&self.later_calls)?.replace(NUMBER, &reply["Ok"].as_u64()?.to_string()))
     }
 
     pub(super) fn outputs(&self) -> String {
@@ -114,5 +145,27 @@ pub(super) fn check_ledger(inputs: &BTreeMap<u64, Value>, calls: &Log, outputs: 
         booked.len(),
         outputs.len()
     );
+    Ok(())
+}
+
+/// Compares the states of the shop's services while no message waits. `inputs` is the wallet's whole log.
+pub(super) fn check_shop(book: &Value, accounts: &Value, inputs: &BTreeMap<u64, Value>) -> Checked {
+    let entries = |map: &Value| map.as_object().cloned().unwrap_or_default();
+    let mut reserved = entries(&accounts["reserved"]);
+    reserved.values_mut().for_each(|owner_and_cents| *owner_and_cents = owner_and_cents[1].take());
+    let deposited: u64 = inputs.values().filter_map(|input| input["Deposit"]["cents"].as_u64()).sum();
+    let held: u64 =
+        entries(&accounts["cents"]).values().chain(reserved.values()).filter_map(Value::as_u64).sum();
+    ensure!(held == deposited, Lost, "the wallet holds {held} of {deposited} cents");
+    let (paid, sold) = (accounts["cents"]["shop"].as_u64().unwrap_or(0), &book["sold_cents"]);
+    ensure!(*sold == paid, Lost, "the shop has sold for {sold} cents, and has got {paid}");
+    ensure!(
+        entries(&book["placed"]).is_empty(),
+        Lost,
+        "the wallet never answers the orders {}",
+        book["placed"]
+    );
+    let (known, reserved) = (&book["reserved"], Value::Object(reserved));
+    ensure!(*known == reserved, Lost, "the shop counts on {known}, and the wallet has reserved {reserved}");
     Ok(())
 }

@@ -123,6 +123,9 @@ impl Cluster {
                 // A service manager would do this.
                 self.start(server);
             }
+            if waited > HEALING_TIME && self.resume_channels().await {
+                return Err(Mended);
+            }
             if waited > RECOVERY_TIME && (self.mend_jetstream().await || self.mend_votes().await) {
                 return Err(Mended);
             }

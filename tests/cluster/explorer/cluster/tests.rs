@@ -8,7 +8,7 @@ use serde_json::json;
 use super::Check;
 use super::finding::Checked;
 use super::model::{Existence, Kind, Log, Model, ORDERS, Replica, Sent};
-use super::service::check_ledger;
+use super::service::{check_ledger, check_shop};
 
 /// The events `a`, `b` and `c` were sent, and the first two are known to be at 0 and 1.
 fn model(retention: &str) -> Model {
@@ -73,4 +73,19 @@ fn the_ledgers_model_finds_wrong_replies_answers_and_outputs() {
     assert_eq!(failed(check(false, 0, &outputs)), Some(Check::WrongReply));
     assert_eq!(failed(check(false, 5, &[json!({})])), Some(Check::WrongReply));
     assert_eq!(failed(check(false, 5, &[])), Some(Check::Stuck));
+}
+
+#[test]
+fn the_books_of_the_shop_show_a_lost_or_repeated_message() {
+    let inputs = [(3, json!({"Deposit": {"owner": "anna", "cents": 100}}))].into();
+    let check = |placed, sold_cents: u64, anna: u64, order: &str| {
+        let book = json!({"placed": placed, "reserved": {"2": 30}, "sold_cents": sold_cents});
+        let accounts = json!({"cents": {"anna": anna, "shop": 20}, "reserved": {order: ["anna", 30]}});
+        failed(check_shop(&book, &accounts, &inputs))
+    };
+    assert_eq!(check(json!({}), 20, 50, "2"), None);
+    assert_eq!(check(json!({}), 20, 20, "2"), Some(Check::Lost));
+    assert_eq!(check(json!({}), 25, 50, "2"), Some(Check::Lost));
+    assert_eq!(check(json!({"3": 5}), 20, 50, "2"), Some(Check::Lost));
+    assert_eq!(check(json!({}), 20, 50, "1"), Some(Check::Lost));
 }

@@ -38,6 +38,9 @@ impl Cluster {
         if self.main_pipeline() == "ledger" {
             self.require(async || self.check_ledger().await).await?;
         }
+        if self.service.as_ref().is_some_and(Service::has_partner) {
+            self.require(async || self.check_channels().await).await?;
+        }
         Ok(())
     }
 

@@ -17,7 +17,8 @@ impl Cluster {
     ) -> Result<(), String> {
         let number = self.next_number();
         let key = format!("call-{number}");
-        let body = service.draw_call(number);
+        let later_call = service.draw_later_call(&self.model.borrow().logs[&service.name]);
+        let body = later_call.unwrap_or_else(|| service.draw_call(number));
         let request =
             Request { line: format!("POST {API}/{}/call", service.name), key: Some(&key), body: &body };
         self.note_sent(&key);

@@ -16,6 +16,7 @@ use super::Cluster;
 use super::http::{Request, Response};
 use super::model::Sent;
 use super::server::Server;
+use super::service::Service;
 use crate::tracer::tasks::{self, now, sleep, timeout, up_to};
 
 /// A longer text isn't an event's name. Its beginning and its checksum are.
@@ -90,7 +91,7 @@ impl Cluster {
             self.repeat(pace * 2, async || self.append_to_input());
         }
         if let Some(service) = &self.service {
-            self.repeat(pace * 2, async || self.query(service).await);
+            self.repeat(pace * 2, async || self.query(service.draw()).await);
             if self.setup.connect {
                 tasks::spawn(self.hold_session(service, pace * 2));
             }
@@ -137,14 +138,14 @@ impl Cluster {
     /// Publishes to `orders` or calls the service, through this server or any. Returns the last response.
     pub(super) async fn write(&self, server: Option<&'static Server>, padding: u32) -> Result<(), String> {
         match &self.service {
-            Some(service) if fastrand::u8(..3) > 0 => self.call(service, server).await,
+            Some(service) if fastrand::u8(..3) > 0 => self.call(service.draw(), server).await,
             _ => self.publish(server, padding).await,
         }
     }
 
     /// Writes once to each pipeline that clients use.
     pub(super) async fn probe(&self, server: Option<&'static Server>) -> Result<(), String> {
-        if let Some(service) = &self.service {
+        for service in self.service.iter().flat_map(Service::and_partner) {
             self.call(service, server).await?;
         }
         self.publish(server, 0).await
