@@ -1,9 +1,9 @@
 //! The traits that `disruptor!` implements for a service.
 
+use std::any::{TypeId, type_name};
+
 use disruptor_journal::{BoxError, Decode, Encode};
 use disruptor_pipeline::Topology;
-
-use crate::channels::Target;
 
 /// The types and stages of a declared service. `disruptor!` implements this trait.
 pub trait Declaration: 'static {
@@ -112,4 +112,31 @@ pub enum StageKind {
     State,
     /// The stage acts on the outside world. It runs only on the leader, and resumes at its stored position.
     Effect,
+}
+
+/// A service to which a declaration sends.
+#[derive(Clone, Copy, Debug)]
+pub struct Target {
+    pub(crate) name: &'static str,
+    pub(crate) input: fn() -> InputType,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct InputType {
+    id: TypeId,
+    pub(crate) name: &'static str,
+}
+
+impl InputType {
+    pub(crate) fn of<D: Declaration>() -> Self {
+        Self { id: TypeId::of::<D::Input>(), name: type_name::<D::Input>() }
+    }
+}
+
+impl Target {
+    /// Returns the name that the declaration gives the target.
+    #[must_use]
+    pub fn name(&self) -> &'static str {
+        self.name
+    }
 }

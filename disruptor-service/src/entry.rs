@@ -6,9 +6,8 @@ use disruptor_engine::Event;
 use disruptor_engine::fields::Fields;
 use disruptor_journal::Sequence;
 
-use crate::channels::Position;
-use crate::hashes::Record;
 use crate::identity::Caller;
+use crate::position::Position;
 use crate::session::{CloseReason, Session};
 
 const PREFIX: &str = "service.";
@@ -64,6 +63,16 @@ pub(crate) enum Entry<'a> {
     /// Lets the standbys drop the messages that clients have received.
     Received(&'a [u8]),
     Channel(ChannelEntry<'a>),
+}
+
+/// The leader's hashes for a range of entries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Record<'a> {
+    pub(crate) bytes: &'a [u8],
+    /// Covers which calls the entries have scheduled or cancelled, and for when. A worker's time waits for its
+    /// scheduled calls, so a build that expected other calls would give the logged ones other times. Earlier releases
+    /// neither write nor read it.
+    pub(crate) scheduled: Option<u32>,
 }
 
 /// An entry of a channel that isn't a message.

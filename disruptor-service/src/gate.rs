@@ -17,9 +17,8 @@ use futures_timer::Delay;
 
 use crate::callers::{Callers, Connect, Target, Waiting};
 use crate::clients::Mailbox;
-use crate::entry::{Entry, Origin, SAME_CLIENT, SessionEntry};
+use crate::entry::{Entry, Origin, Record, SAME_CLIENT, SessionEntry};
 use crate::error::CallError;
-use crate::hashes::Record;
 use crate::identity::Caller;
 use crate::pending::{Deadline, Pending, Promise, promise};
 use crate::retry::Reader;

@@ -8,7 +8,7 @@ use disruptor_engine::fields::Fields;
 use disruptor_journal::Sequence;
 use twox_hash::XxHash64;
 
-use crate::entry::SnapshotHash;
+use crate::entry::{Record, SnapshotHash};
 use crate::failure::{Failure, FailureKind};
 
 /// The maximum number of entries that one record of hashes covers.
@@ -18,16 +18,6 @@ pub(crate) const MAX_RECORD_ENTRIES: usize = 8_192;
 #[inline]
 pub(crate) fn add(hash: u64, bytes: &[u8]) -> u64 {
     XxHash64::oneshot(hash, bytes)
-}
-
-/// The leader's hashes for a range of entries.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Record<'a> {
-    pub(crate) bytes: &'a [u8],
-    /// Covers which calls the entries have scheduled or cancelled, and for when. A worker's time waits for its
-    /// scheduled calls, so a build that expected other calls would give the logged ones other times. Earlier releases
-    /// neither write nor read it.
-    pub(crate) scheduled: Option<u32>,
 }
 
 /// The hashes that this replica has computed for entries that no record in the log covers yet.

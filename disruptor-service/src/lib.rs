@@ -16,7 +16,7 @@
 //! | `gate`, `callers` | admit calls to the log, and remember who waits for each reply |
 //! | `clients` | numbered calls over a connection, and the replies that their clients haven't acknowledged |
 //! | `identity`, `session`, `sessions`, `local_session` | who calls, and the sessions with their private messages |
-//! | `channels` | messages between services |
+//! | `channels`, `position`, `couriers`, `connect` | messages between services |
 //! | `contract`, `schemas` | the schemas of the types, and whether a build can read the stored ones |
 //! | `retry` | recognises a retry whose bytes differ from those of the first call |
 //! | `collector`, `replies`, `hashes`, `outputs` | the last stage, which delivers replies and outputs |
@@ -33,9 +33,11 @@ mod clients;
 mod codec;
 mod collector;
 mod config;
+mod connect;
 mod connection;
 mod context;
 mod contract;
+mod couriers;
 mod cursor;
 mod decisions;
 mod declaration;
@@ -62,6 +64,7 @@ mod placement;
 mod places;
 mod plan;
 mod ports;
+mod position;
 #[cfg(all(feature = "processes", target_os = "linux"))]
 mod processes;
 mod queries;
@@ -93,11 +96,12 @@ mod watch;
 mod wiring;
 
 pub use builder::Builder;
-pub use channels::{Channels, Receiver, Target, To};
+pub use channels::{Receiver, To};
+pub use connect::Channels;
 pub use context::Context;
 pub use contract::StoredSchema;
 pub use decisions::Skip;
-pub use declaration::{Declaration, Keeps, StageInfo, StageKind};
+pub use declaration::{Declaration, Keeps, StageInfo, StageKind, Target};
 pub use disruptor_engine::{Options, Retention, Start, Stream, WaitStrategy};
 pub use disruptor_journal::{BoxError, Decode, Encode, Encoder, FromBytes, Sequence};
 pub use disruptor_pipeline::Elsewhere;

@@ -44,7 +44,7 @@ pub(crate) enum Recipient<'a> {
     Stream(Option<&'a str>),
     Session(Session),
     Service(&'a str),
-    /// The payload describes a call that was scheduled or cancelled. It is only [hashed](hashes::Record::scheduled).
+    /// The payload describes a call that was scheduled or cancelled. It is only [hashed](crate::entry::Record::scheduled).
     Schedule,
 }
 

@@ -12,9 +12,10 @@ use disruptor_journal::Sequence;
 use disruptor_pipeline::__private::background;
 use disruptor_pipeline::Monitor;
 
-use crate::channels::{self, Receiver};
+use crate::channels::Receiver;
 use crate::connection::{Connection, Hello};
 use crate::contract::Contract;
+use crate::couriers;
 use crate::declaration::{Declaration, Keeps};
 use crate::entry::Entry;
 use crate::error::{CallError, Error};
@@ -332,7 +333,7 @@ impl<D: Declaration> Service<D> {
     /// # Errors
     /// Returns an [`Error`] unless the channel has halted, and both ends are live.
     pub fn resume_channel(&self, target: &str) -> Result<(), Error> {
-        channels::courier::resume(&self.0.shared, target)
+        couriers::courier::resume(&self.0.shared, target)
     }
 
     fn live_status(&self) -> Result<Status, Error> {
@@ -436,7 +437,7 @@ impl<D: Declaration> Service<D> {
     #[doc(hidden)]
     #[must_use]
     pub fn receive(&self, request: &[u8]) -> Vec<u8> {
-        channels::receive(&self.0.shared, request)
+        couriers::receive(&self.0.shared, request)
     }
 
     /// Returns the names of the connected services to which this one sends.
@@ -453,14 +454,14 @@ impl<D: Declaration> Service<D> {
     /// For a backup: pauses the channels for a moment.
     #[doc(hidden)]
     pub fn hold_channels(&self, log: &Stream) {
-        channels::hold(&self.0.shared, log);
+        couriers::hold(&self.0.shared, log);
     }
 
     /// Ends that pause, and returns true if it has lasted for these entries.
     #[doc(hidden)]
     pub fn release_channels(&self, log: &Stream, held: Range<Sequence>) -> Result<bool, Failure> {
         self.0.shared.gate.hold_channels(None);
-        channels::is_quiet(log, held)
+        couriers::is_quiet(log, held)
     }
 
     /// Returns the types that the service publishes.

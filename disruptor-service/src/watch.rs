@@ -73,7 +73,9 @@ impl Watch {
     /// Stores the manifest, with its changes at the end of the log.
     pub(crate) fn record(&mut self, log: &Stream, ports: &Ports, build: u32) -> Result<(), Failure> {
         let mut recorded = self.planned.clone().recorded_at(log.next_sequence());
-        if recorded.build != build || !recorded.shares_states(self.first) {
+        // Earlier releases don't record the build, but it had at least the log's version.
+        let last_build = i64::from(recorded.build).max(ports.version.get());
+        if last_build != i64::from(build) || !recorded.shares_states(self.first) {
             recorded.build = build;
             recorded.build_from = log.next_sequence();
         }

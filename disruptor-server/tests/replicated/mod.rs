@@ -249,8 +249,7 @@ fn retention_by_age_erases_a_call_from_the_files_of_all_servers() {
         (0..3).for_each(|node| trio.start(node));
         trio.promote(0);
         let input = "+000000000000007";
-        let call =
-            trio.retry(0, &format!("{SERVICE}/call"), &["Idempotency-Key: a"], &json!(input).to_string());
+        let call = trio.retry(0, &format!("{SERVICE}/call"), &["Idempotency-Key: a"], input);
         assert!(testkit::has_text(&trio.data(0), input) || !trio.is_raft());
         until("no file has the input", || {
             std::thread::sleep(std::time::Duration::from_millis(200));

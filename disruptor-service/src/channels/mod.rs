@@ -9,26 +9,20 @@
 //! | module | contents |
 //! |---|---|
 //! | `to` | what a stateful stage sends with |
-//! | `position`, `outbox`, `table` | the two ends, and all decisions about them |
-//! | `request` | what a courier asks a receiver |
-//! | `courier`, `receiver` | the I/O of the two leaders |
-//! | `connect` | finds each target among a program's services |
+//! | `outbox`, `table` | the two ends, and all decisions about them |
+//! | `request`, `route` | what a courier asks a receiver, and how it finds that one |
+//!
+//! The module `couriers` has the I/O of the two leaders.
 
-mod connect;
-pub(crate) mod courier;
-mod outbox;
-mod position;
-mod receiver;
-mod request;
-mod table;
+pub(crate) mod outbox;
+pub(crate) mod request;
+pub(crate) mod route;
+pub(crate) mod table;
 mod to;
 
-pub use connect::{Channels, Relay};
-pub(crate) use connect::{Route, resolve};
 pub(crate) use outbox::Message;
-pub(crate) use position::Position;
-pub(crate) use receiver::{hold, is_quiet, receive};
 pub(crate) use request::Batch;
+pub use route::Relay;
+pub(crate) use route::{Route, resolve};
 pub(crate) use table::{ChannelPorts, Inboxes, Outboxes, SavedChannels};
-pub(crate) use to::InputType;
-pub use to::{Receiver, Target, To, sender, target};
+pub use to::{Receiver, To, sender, target};

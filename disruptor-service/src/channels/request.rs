@@ -4,12 +4,12 @@
 use serde::{Deserialize, Serialize};
 
 use super::outbox::Message;
-use super::position::Position;
 use crate::codec::InputChecker;
 use crate::declaration::Declaration;
 use crate::entry::{Entry, Origin};
+use crate::position::Position;
 
-pub(super) type Answer = Result<Position, String>;
+pub(crate) type Answer = Result<Position, String>;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Request<'a> {
@@ -76,6 +76,6 @@ impl<'a> Batch<'a> {
     }
 }
 
-pub(super) fn encode(value: &impl Serialize) -> Vec<u8> {
+pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
     postcard::to_extend(value, Vec::new()).expect("memory is the only limit")
 }

@@ -9,9 +9,9 @@ use disruptor_engine::fields::{Fields, put_bytes};
 use event_listener::Event;
 
 use super::outbox::Outbox;
-use super::position::Position;
-use super::to::Target;
+use crate::declaration::Target;
 use crate::error::CallError;
+use crate::position::Position;
 use crate::status::{ChannelState, ChannelStatus};
 use crate::sync::lock;
 
@@ -69,17 +69,17 @@ impl SavedChannels {
 
 /// What the leader's courier knows about its receiver.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Progress {
+pub(crate) struct Progress {
     /// The number of messages that the receiver has confirmed.
-    pub(super) confirmed: u64,
-    pub(super) problem: Option<Problem>,
+    pub(crate) confirmed: u64,
+    pub(crate) problem: Option<Problem>,
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Problem {
-    pub(super) state: ChannelState,
-    pub(super) reason: String,
-    pub(super) since: Instant,
+pub(crate) struct Problem {
+    pub(crate) state: ChannelState,
+    pub(crate) reason: String,
+    pub(crate) since: Instant,
 }
 
 /// The channels of one run. Whoever needs `outboxes` and `progress` locks them in that order.
@@ -91,9 +91,9 @@ pub(crate) struct ChannelPorts {
     pub(crate) outboxes: Mutex<Outboxes>,
     /// The target and the count of each logged delivery that hasn't reached the collector yet.
     deliveries: Mutex<VecDeque<(String, u64)>>,
-    pub(super) progress: Mutex<BTreeMap<String, Progress>>,
+    pub(crate) progress: Mutex<BTreeMap<String, Progress>>,
     /// The receipt of the last entry that was logged for each sender.
-    pub(super) received: Mutex<BTreeMap<String, Receipt>>,
+    pub(crate) received: Mutex<BTreeMap<String, Receipt>>,
     /// Wakes the couriers.
     pub(crate) changed: Event,
 }
@@ -201,10 +201,10 @@ impl ChannelPorts {
 }
 
 /// A target that only an earlier build has declared still gets the messages that wait for it.
-pub(super) fn is_in_use(name: &str, outbox: &Outbox, targets: &[Target]) -> bool {
+pub(crate) fn is_in_use(name: &str, outbox: &Outbox, targets: &[Target]) -> bool {
     outbox.len() > 0 || targets.iter().any(|target| target.name == name)
 }
 
-pub(super) fn is_full(outbox: &Outbox, max_backlog: usize) -> bool {
+pub(crate) fn is_full(outbox: &Outbox, max_backlog: usize) -> bool {
     outbox.len() >= max_backlog || outbox.bytes() >= MAX_BACKLOG_BYTES
 }

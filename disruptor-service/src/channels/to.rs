@@ -1,6 +1,5 @@
 //! Lets a stateful stage send messages to another service.
 
-use std::any::{TypeId, type_name};
 use std::fmt;
 use std::marker::PhantomData;
 
@@ -8,7 +7,7 @@ use disruptor_journal::EncodeBuffer;
 
 use crate::codec::encode_input;
 use crate::context::Context;
-use crate::declaration::Declaration;
+use crate::declaration::{Declaration, InputType, Target};
 
 /// A type to which a stage can send: the alias that [`disruptor!`](crate::disruptor) defines for a service.
 #[diagnostic::on_unimplemented(
@@ -21,33 +20,6 @@ pub trait Receiver: 'static {
 }
 
 type Input<S> = <<S as Receiver>::Declaration as Declaration>::Input;
-
-/// A service to which a declaration sends.
-#[derive(Clone, Copy, Debug)]
-pub struct Target {
-    pub(crate) name: &'static str,
-    pub(crate) input: fn() -> InputType,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct InputType {
-    id: TypeId,
-    pub(crate) name: &'static str,
-}
-
-impl InputType {
-    pub(crate) fn of<D: Declaration>() -> Self {
-        Self { id: TypeId::of::<D::Input>(), name: type_name::<D::Input>() }
-    }
-}
-
-impl Target {
-    /// Returns the name that the declaration gives the target.
-    #[must_use]
-    pub fn name(&self) -> &'static str {
-        self.name
-    }
-}
 
 /// A stateful stage's channel to the service `S`. The stage lists it as `wallet: To<WalletService>`, where `wallet`
 /// is the name under which the program runs that service.

@@ -14,7 +14,7 @@ use super::effects::{self, EffectWatchdog};
 use super::own_calls::OwnCalls;
 use super::sessions::SessionWriter;
 use super::threads::Threads;
-use crate::channels::courier;
+use crate::couriers::courier;
 use crate::declaration::Declaration;
 use crate::entry::Entry;
 use crate::failure::{Failure, FailureKind};

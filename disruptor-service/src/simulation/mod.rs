@@ -26,8 +26,7 @@ pub use view::View;
 use world::{Simulated, World};
 
 use crate::builder::Builder;
-use crate::channels::{InputType, Target};
-use crate::declaration::{Declaration, Keeps};
+use crate::declaration::{Declaration, InputType, Keeps, Target};
 use crate::identity::Caller;
 use crate::state::State;
 

@@ -9,9 +9,11 @@ use super::case::{Fate, Step};
 use super::replica::Found;
 use super::world::Simulated;
 use super::{Case, Counterexample, Fault, Random, Report};
-use crate::channels::{Batch, InputType, Message, Position, Target, resolve};
+use crate::channels::{Batch, Message, resolve};
+use crate::declaration::{InputType, Target};
 use crate::identity::Caller;
 use crate::machine::ReadState;
+use crate::position::Position;
 use crate::state::State;
 use crate::sync::{catch, lock};
 

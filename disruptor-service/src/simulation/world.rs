@@ -9,12 +9,13 @@ use super::case::Step;
 use super::clients::Clients;
 use super::replica::{Checks, Disk, Found, Logged, Replica, Written};
 use super::{Fault, Report, View, clock};
-use crate::channels::{Batch, ChannelPorts, Position};
+use crate::channels::{Batch, ChannelPorts};
 use crate::declaration::Declaration;
 use crate::entry::{Entry, MESSAGE_ENVELOPE_BYTES, Origin, SessionEntry};
 use crate::identity::Caller;
 use crate::machine::{Machine, ReadState, Results, show};
 use crate::outputs::Recipient;
+use crate::position::Position;
 use crate::sync::{catch, lock};
 use crate::timers::{Firing, NEVER};
 

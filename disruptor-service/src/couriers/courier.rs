@@ -8,14 +8,15 @@ use std::time::{Duration, Instant};
 use disruptor_engine::supervise::Backoff;
 use event_listener::Listener;
 
-use super::outbox::{Mismatch, Outbox};
-use super::position::Position;
 use super::receiver::Writer;
-use super::request::{Action, Answer, Batch, Request, encode};
-use super::table::{Problem, Progress, is_full, is_in_use};
+use crate::channels::outbox::{Mismatch, Outbox};
+use crate::channels::request::{Action, Answer, Batch, Request, encode};
+use crate::channels::route::is_same_name;
+use crate::channels::table::{Problem, Progress, is_full, is_in_use};
 use crate::declaration::Declaration;
 use crate::error::Error;
 use crate::ports::Ports;
+use crate::position::Position;
 use crate::shared::Shared;
 use crate::status::ChannelState;
 use crate::sync::lock;
@@ -41,7 +42,7 @@ pub(crate) fn resume<D: Declaration>(shared: &Shared<D>, target: &str) -> Result
     let rejected = |reason| Error::Rejected { reason };
     let ports = Writer::new(shared)?.ports;
     let names: Vec<_> = lock(&ports.channels.outboxes).keys().cloned().collect();
-    let Some(target) = names.iter().find(|name| super::connect::is_same_name(name, target)) else {
+    let Some(target) = names.iter().find(|name| is_same_name(name, target)) else {
         return Err(rejected(format!("the service has no channel to `{}`", target.escape_debug())));
     };
     let courier = Courier { shared, ports: &ports, target };

@@ -2,8 +2,7 @@
 
 use disruptor_engine::fields::Fields;
 use serde::{Deserialize, Serialize};
-
-use crate::hashes;
+use twox_hash::XxHash64;
 
 /// A number alone doesn't name a place, because a restored sender uses its numbers again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,7 +18,7 @@ pub(crate) struct Position {
 impl Position {
     /// Returns the position after one more message.
     pub(crate) fn after(self, time: u64, input: &[u8]) -> Self {
-        Self { next: self.next + 1, time, hash: hashes::add(self.hash ^ time, input) }
+        Self { next: self.next + 1, time, hash: XxHash64::oneshot(self.hash ^ time, input) }
     }
 
     pub(crate) fn encode(self, into: &mut Vec<u8>) {

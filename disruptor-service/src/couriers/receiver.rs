@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use disruptor_engine::{Receipt, Stream};
 use disruptor_journal::Sequence;
 
-use super::request::{Action, Answer, Request, encode};
+use crate::channels::request::{Action, Answer, Request, encode};
 use crate::declaration::Declaration;
 use crate::entry::{ChannelEntry, Entry, MESSAGE_ENVELOPE_BYTES};
 use crate::error::CallError;

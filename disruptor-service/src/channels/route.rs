@@ -1,0 +1,84 @@
+//! Finds each target among a program's services.
+
+use std::sync::{Arc, Weak};
+
+use crate::declaration::{InputType, Target};
+use crate::identity::Caller;
+
+/// Brings a request to the leader of the named service in another process, and returns the answer.
+#[doc(hidden)]
+pub type Relay = Arc<dyn Fn(&str, &[u8]) -> Result<Vec<u8>, String> + Send + Sync>;
+
+/// A service with its types erased.
+pub(crate) trait Endpoint: Send + Sync {
+    fn leads(&self) -> bool;
+    fn receive(&self, request: &[u8]) -> Vec<u8>;
+    fn set_route(&self, route: Route);
+}
+
+pub(crate) struct Member {
+    pub(crate) name: String,
+    pub(crate) input: InputType,
+    pub(crate) targets: &'static [Target],
+    /// Weak, because services may send to each other.
+    pub(crate) endpoint: Weak<dyn Endpoint>,
+}
+
+/// A declaration can't have a `-` in a name, so it writes `_`.
+pub(crate) fn is_same_name(target: &str, service: &str) -> bool {
+    target == service.replace('-', "_")
+}
+
+/// Returns the index of a target among these services, if that one has the right input.
+pub(crate) fn resolve(
+    sender: &str,
+    target: &Target,
+    services: &[&str],
+    input_of: impl Fn(usize) -> InputType,
+) -> Result<usize, String> {
+    let index = find_target(services, target.name).map_err(|reason| format!("`{sender}` {reason}"))?;
+    let (sent, taken) = ((target.input)(), input_of(index));
+    if sent == taken {
+        return Ok(index);
+    }
+    Err(format!(
+        "`{sender}` sends `{}` to `{}`, whose input is `{}`: correct the name or the type in its list",
+        sent.name, services[index], taken.name
+    ))
+}
+
+/// Returns the index of the service that a declaration means.
+fn find_target(services: &[&str], target: &str) -> Result<usize, String> {
+    let exact = services.iter().position(|name| *name == target);
+    let found = exact.or_else(|| services.iter().position(|name| is_same_name(target, name)));
+    found.ok_or_else(|| {
+        format!("sends to `{target}`, which isn't among `{}`: add that service", services.join("`, `"))
+    })
+}
+
+/// How the requests of one service's couriers reach their targets.
+#[derive(Clone)]
+pub(crate) struct Route {
+    pub(crate) sender: Caller,
+    pub(crate) members: Arc<[Member]>,
+    pub(crate) relay: Option<Relay>,
+}
+
+impl Route {
+    pub(crate) fn deliver(&self, target: &str, request: &[u8]) -> Result<Vec<u8>, String> {
+        let names: Vec<_> = self.members.iter().map(|member| member.name.as_str()).collect();
+        let index = find_target(&names, target).map_err(|reason| format!("an earlier build {reason}"))?;
+        let endpoint = self.members[index].endpoint.upgrade().ok_or("the receiver was dropped")?;
+        match &self.relay {
+            Some(relay) if !endpoint.leads() => relay(names[index], request),
+            _ => Ok(endpoint.receive(request)),
+        }
+    }
+
+    /// Returns the names of the services to which these targets refer.
+    pub(crate) fn names_of(&self, targets: &[String]) -> Vec<String> {
+        let names: Vec<_> = self.members.iter().map(|member| member.name.as_str()).collect();
+        let found = targets.iter().filter_map(|target| find_target(&names, target).ok());
+        found.map(|index| names[index].to_owned()).collect()
+    }
+}
