@@ -29,6 +29,11 @@ pub(crate) trait Cluster {
     /// Reads the payee's balance from the leader.
     fn balance(&self) -> Outcome<i128>;
 
+    /// Counts the answered calls whose message hasn't been applied yet.
+    fn backlog(&self) -> Outcome<i128> {
+        Ok(0)
+    }
+
     fn leader(&mut self) -> Outcome<&mut Process>;
 
     /// Returns the ids of all processes that serve calls.
@@ -95,6 +100,10 @@ fn run<T>(
         (calls.collect::<Outcome<Vec<_>>>(), result)
     });
     let (calls, booked) = (calls?.concat(), cluster.balance()? - before);
+    retry("delivery", || match cluster.backlog()? {
+        0 => Ok(()),
+        backlog => Err(format!("the backlog stays at {backlog} messages").into()),
+    })?;
     let answered: usize = calls.iter().map(|calls| calls.count).sum();
     if booked != answered as i128 {
         return Err(format!("{answered} calls were answered, but {booked} were booked").into());
@@ -113,16 +122,25 @@ pub(crate) struct Speed {
     pub(crate) processor_micros: f64,
 }
 
+/// The measured part of a run.
+struct Interval {
+    start: Usage,
+    end: Usage,
+    backlog_growth: i128,
+}
+
 /// Measures for `length`, after a warm-up.
 pub(crate) fn speed(cluster: &mut dyn Cluster, load: Load, length: Duration) -> Outcome<Speed> {
     let measure = |cluster: &mut dyn Cluster| {
         let processes = cluster.processes();
         thread::sleep(length / 4);
-        let warm = Usage::of(&processes)?;
+        let backlog = cluster.backlog()?;
+        let start = Usage::of(&processes)?;
         thread::sleep(length);
-        Ok((warm, Usage::of(&processes)?))
+        let end = Usage::of(&processes)?;
+        Ok(Interval { start, end, backlog_growth: cluster.backlog()? - backlog })
     };
-    let (calls, (start, end)) = run(cluster, load, |_| {}, measure)?;
+    let (calls, Interval { start, end, backlog_growth }) = run(cluster, load, |_| {}, measure)?;
     let measured = calls.iter().filter(|calls| (start.at..end.at).contains(&calls.answered));
     let mut latencies: Vec<_> =
         measured.flat_map(|it| std::iter::repeat_n(it.answered - it.began, it.count)).collect();
@@ -133,12 +151,14 @@ pub(crate) fn speed(cluster: &mut dyn Cluster, load: Load, length: Duration) -> 
     let count = latencies.len();
     let [p50_millis, p99_millis] =
         [50, 99].map(|percent| latencies[count * percent / 100].as_secs_f64() * 1e3);
+    // A call whose message only waits hasn't paid for it.
+    let finished = count as f64 - backlog_growth.max(0) as f64;
     Ok(Speed {
-        calls_per_second: count as f64 / (end.at - start.at).as_secs_f64(),
+        calls_per_second: finished / (end.at - start.at).as_secs_f64(),
         p50_millis,
         p99_millis,
         steal_percent: end.steal_percent(&start),
-        processor_micros: (end.servers - start.servers).as_secs_f64() * 1e6 / count as f64,
+        processor_micros: (end.servers - start.servers).as_secs_f64() * 1e6 / finished,
     })
 }
 

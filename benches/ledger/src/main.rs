@@ -20,6 +20,7 @@ mod usage;
 use std::error::Error;
 use std::fs::File;
 use std::path::Path;
+use std::process::ExitCode;
 
 use load::Cluster;
 use options::Options;
@@ -31,14 +32,19 @@ type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 /// The account that receives every transfer.
 const PAYEE: &str = "ben";
 
-fn main() -> Outcome<()> {
-    match std::env::args().skip(1).collect::<Vec<_>>().as_slice() {
-        [role, config, gateways @ ..] if role == peer::SERVE => peer::serve(config.as_ref(), gateways),
-        [role, log, address, followers @ ..] if role == floor::SERVE => {
-            floor::serve(log.as_ref(), address, followers)
-        }
-        _ => compare(&Options::parse()?),
+fn main() -> Outcome<ExitCode> {
+    // Our server reads all arguments itself, so its role can't be one of them.
+    if let Ok(side) = std::env::var(ours::mirrored::SERVE) {
+        return Ok(ours::mirrored::serve(side == Side::Sending.name()));
     }
+    match std::env::args().skip(1).collect::<Vec<_>>().as_slice() {
+        [role, config, gateways @ ..] if role == peer::SERVE => peer::serve(config.as_ref(), gateways)?,
+        [role, log, address, followers @ ..] if role == floor::SERVE => {
+            floor::serve(log.as_ref(), address, followers)?
+        }
+        _ => compare(&Options::parse()?)?,
+    }
+    Ok(ExitCode::SUCCESS)
 }
 
 fn compare(options: &Options) -> Outcome<()> {
@@ -66,11 +72,14 @@ fn compare(options: &Options) -> Outcome<()> {
 fn measure(Case { nodes, load, side }: Case, directory: &Path, options: &Options) -> Outcome<Figures> {
     let mut cluster: Box<dyn Cluster> = match side {
         Side::Floor => Box::new(floor::Floor::start(directory, nodes)?),
-        Side::Ours => Box::new(ours::Ours::start(&options.program, directory, nodes)?),
-        Side::User => Box::new(ours::Ours::start(&options.program, directory, nodes)?.with_user()?),
+        Side::Ours => Box::new(ours::Ours::start(side, &options.program, directory, nodes)?),
+        Side::User => Box::new(ours::Ours::start(side, &options.program, directory, nodes)?.with_user()?),
         Side::Other => {
             let program = options.other.as_ref().ok_or("the side `other` needs --other PROGRAM")?;
-            Box::new(ours::Ours::start(program, directory, nodes)?)
+            Box::new(ours::Ours::start(side, program, directory, nodes)?)
+        }
+        Side::Sending | Side::Silent => {
+            Box::new(ours::Ours::start(side, &std::env::current_exe()?, directory, nodes)?)
         }
         // The peer fails over fastest with its default election timeout.
         Side::Peer => Box::new(peer::Peer::start(directory, nodes, nodes > 1 && !load.kills_leader)?),

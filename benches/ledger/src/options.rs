@@ -15,9 +15,10 @@ usage: ledger-bench PROGRAM [DIRECTORY [ROUNDS [SECONDS]]] [OPTIONS]
   DIRECTORY        where the servers write [default: .]
   ROUNDS, SECONDS  how often and how long each row is measured [default: 5, 1.5]
   --nodes LIST     of 1,3
-  --sides LIST     of ours,user,other,peer,floor
+  --sides LIST     of ours,user,other,sending,silent,peer,floor
   --loads LIST     of 1,64,1024,http-1,http-64,failover,http-failover
-  --other PROGRAM  a second build of examples/ledger, for the side `other`. Three nodes need its --peers
+  --other PROGRAM  a second build of examples/ledger, for the side `other`. Three nodes need its --peers,
+                   and loads without HTTP need its client protocol
 
 By default, a list has all its values.";
 

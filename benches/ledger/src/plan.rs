@@ -8,20 +8,27 @@ pub(crate) enum Side {
     Ours,
     /// Our ledger, called with the ticket of a user.
     User,
-    /// A second build of our ledger. It is called only over HTTP, which every release speaks.
+    /// A second build of our ledger.
     Other,
+    /// A ledger whose calls each send a message to a second service.
+    Sending,
+    /// The same two services, with calls that send nothing.
+    Silent,
     Peer,
     Floor,
 }
 
 impl Side {
-    pub(crate) const ALL: [Self; 5] = [Self::Ours, Self::User, Self::Other, Self::Peer, Self::Floor];
+    pub(crate) const ALL: [Self; 7] =
+        [Self::Ours, Self::User, Self::Other, Self::Sending, Self::Silent, Self::Peer, Self::Floor];
 
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Ours => "ours",
             Self::User => "user",
             Self::Other => "other",
+            Self::Sending => "sending",
+            Self::Silent => "silent",
             Self::Peer => "peer",
             Self::Floor => "floor",
         }
@@ -29,10 +36,9 @@ impl Side {
 
     fn takes(self, load: Load) -> bool {
         match self {
-            Self::Ours => true,
-            Self::Other => load.is_http,
+            Self::Ours | Self::Other => true,
             Self::Peer => !load.is_http,
-            Self::User | Self::Floor => !load.kills_leader,
+            Self::User | Self::Sending | Self::Silent | Self::Floor => !load.kills_leader,
         }
     }
 }

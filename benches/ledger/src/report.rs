@@ -104,6 +104,9 @@ impl Report {
     }
 
     fn print_ratios(&self) {
+        for case in self.cases().filter(|case| case.side == Side::Sending) {
+            self.print_ratio(case, Side::Silent, "calls/s", RATE);
+        }
         for case in self.cases().filter(|case| case.side == Side::Ours) {
             let comparisons = [
                 (true, "calls/s", RATE, Side::Peer),
@@ -116,11 +119,17 @@ impl Report {
                 (true, "failover time", FAILOVER_MILLIS, Side::Other),
             ];
             for (is_wanted, name, figure, side) in comparisons {
-                let ratios = self.ratios(case, side, figure);
-                if is_wanted && !ratios.is_empty() {
-                    println!("{:66} {}", format!("{case} / {}, {name}", side.name()), range(ratios));
+                if is_wanted {
+                    self.print_ratio(case, side, name, figure);
                 }
             }
+        }
+    }
+
+    fn print_ratio(&self, case: Case, side: Side, name: &str, figure: Figure) {
+        let ratios = self.ratios(case, side, figure);
+        if !ratios.is_empty() {
+            println!("{:66} {}", format!("{case} / {}, {name}", side.name()), range(ratios));
         }
     }
 }

@@ -1,17 +1,18 @@
-//! The servers of `examples/ledger`.
+//! The servers of `examples/ledger`, or of a ledger with a channel.
 
 mod client;
 mod http;
+pub(crate) mod mirrored;
 
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
 
-use serde_json::json;
+use serde_json::{Value, json};
 use testkit::{Process, free_port};
 
 use crate::load::{Caller, Cluster};
-use crate::plan::Load;
+use crate::plan::{Load, Side};
 use crate::process::{retry, spawn};
 use crate::{Outcome, PAYEE};
 use http::Connection;
@@ -19,6 +20,7 @@ use http::Connection;
 pub(crate) const USER_CODE: &str = include_str!("../../../../examples/ledger/src/main.rs");
 
 pub(crate) struct Ours {
+    side: Side,
     servers: Vec<Process>,
     addresses: Vec<SocketAddr>,
     ticket: Option<String>,
@@ -26,7 +28,7 @@ pub(crate) struct Ours {
 
 impl Ours {
     /// Starts one server without replication, or several servers that replicate by Raft.
-    pub(crate) fn start(program: &Path, directory: &Path, nodes: usize) -> Outcome<Self> {
+    pub(crate) fn start(side: Side, program: &Path, directory: &Path, nodes: usize) -> Outcome<Self> {
         let addresses = || (0..nodes).map(|_| SocketAddr::from(([127, 0, 0, 1], free_port()))).collect();
         let [addresses, peers]: [Vec<_>; 2] = [addresses(), addresses()];
         let peers: Vec<_> =
@@ -38,6 +40,9 @@ impl Ours {
         for (index, address) in addresses.iter().enumerate() {
             let node = format!("node-{index}");
             let (data, mut command) = (directory.join(&node), Command::new(program));
+            if matches!(side, Side::Sending | Side::Silent) {
+                command.env(mirrored::SERVE, side.name());
+            }
             if nodes > 1 {
                 command.args(["--node", &node, "--peers", &peers.join(",")]);
             }
@@ -45,9 +50,10 @@ impl Ours {
             command.arg("--config").arg(&config);
             servers.push(spawn(&command, &data.with_extension("log"))?);
         }
-        let ours = Self { servers, addresses, ticket: None };
+        let ours = Self { side, servers, addresses, ticket: None };
         retry("leader", || {
-            ours.addresses.iter().try_for_each(|address| balance(*address).map(drop))?;
+            ours.addresses.iter().try_for_each(|address| balance(*address, "ledger").map(drop))?;
+            ours.backlog()?;
             ours.leader_index()
         })?;
         Ok(ours)
@@ -68,9 +74,11 @@ impl Ours {
         }
         let leads = |address: &SocketAddr| -> Outcome<bool> {
             let cluster = Connection::open(*address)?.request("GET /api/v1/cluster", "", "")?;
-            let replica = &cluster["pipelines"][0];
-            let voters = replica["voters"].as_array().map_or(0, Vec::len);
-            Ok(replica["role"] == "leader" && voters == self.addresses.len())
+            let replicas = cluster["pipelines"].as_array().ok_or("there are no pipelines")?;
+            let has_all_voters =
+                |it: &Value| it["voters"].as_array().map_or(0, Vec::len) == self.addresses.len();
+            let leads_ledger = replicas.iter().any(|it| it["name"] == "ledger" && it["role"] == "leader");
+            Ok(leads_ledger && replicas.iter().all(has_all_voters))
         };
         let leader = self.addresses.iter().position(|address| leads(address).unwrap_or(false));
         Ok(leader.ok_or("no server leads with all voters")?)
@@ -91,7 +99,15 @@ impl Cluster for Ours {
     }
 
     fn balance(&self) -> Outcome<i128> {
-        balance(self.addresses[retry("leader", || self.leader_index())?])
+        balance(self.addresses[retry("leader", || self.leader_index())?], "ledger")
+    }
+
+    fn backlog(&self) -> Outcome<i128> {
+        if self.side != Side::Sending {
+            return Ok(0);
+        }
+        let delivered = balance(self.addresses[0], "mirror")?;
+        Ok(balance(self.addresses[0], "ledger")? - delivered)
     }
 
     fn leader(&mut self) -> Outcome<&mut Process> {
@@ -104,8 +120,9 @@ impl Cluster for Ours {
     }
 }
 
-fn balance(address: SocketAddr) -> Outcome<i128> {
+fn balance(address: SocketAddr, service: &str) -> Outcome<i128> {
     let query = json!({"account": PAYEE}).to_string();
-    let response = Connection::open(address)?.request("POST /api/v1/disruptor/ledger/query", "", &query)?;
+    let target = format!("POST /api/v1/disruptor/{service}/query");
+    let response = Connection::open(address)?.request(&target, "", &query)?;
     Ok(response["reply"]["balance"].as_i64().ok_or("the reply has no balance")?.into())
 }
