@@ -289,23 +289,44 @@ impl<'a> Event<'a> {
         (self.stored[1] & flag != 0).then(|| self.message())
     }
 
+    /// Returns one text field. It only steps over the earlier ones, because checking UTF-8 is most of the cost.
+    #[inline]
+    fn text(&self, flag: u8) -> Option<&'a str> {
+        let flags = self.stored[1];
+        if flags & flag == 0 {
+            return None;
+        }
+        let mut fields = Fields(&self.stored[PLAIN_BYTES..]);
+        for earlier in [KEY, ID, KIND, EVENT_VERSION, CORRELATION] {
+            if earlier >= flag || flags & earlier == 0 {
+                continue;
+            }
+            if earlier == EVENT_VERSION {
+                fields.u32()?;
+            } else {
+                fields.text_bytes()?;
+            }
+        }
+        fields.text()
+    }
+
     /// Returns the [key](Message::key), such as an account.
     #[must_use]
     #[inline]
     pub fn key(&self) -> Option<&'a str> {
-        self.message_with(KEY)?.key
+        self.text(KEY)
     }
 
     /// Returns the [id](Message::id), which makes publishing idempotent.
     #[must_use]
     pub fn id(&self) -> Option<&'a str> {
-        self.message_with(ID)?.id
+        self.text(ID)
     }
 
     /// Returns the kind of the event.
     #[must_use]
     pub fn kind(&self) -> Option<&'a str> {
-        self.message_with(KIND)?.kind
+        self.text(KIND)
     }
 
     /// Whether the event has a kind. This is faster than [`kind`](Self::kind).
@@ -338,7 +359,7 @@ impl<'a> Event<'a> {
     /// Returns the event that caused this one.
     #[must_use]
     pub fn causation(&self) -> Option<&'a str> {
-        self.message_with(CAUSATION)?.causation
+        self.text(CAUSATION)
     }
 
     /// Returns the names and values of the [attributes](Message::attributes), in the order in which they were
@@ -498,8 +519,13 @@ impl<'a> Fields<'a> {
     }
 
     fn text(&mut self) -> Option<&'a str> {
+        str::from_utf8(self.text_bytes()?).ok()
+    }
+
+    #[inline]
+    fn text_bytes(&mut self) -> Option<&'a [u8]> {
         let length = u16::from_le_bytes(self.array()?);
-        str::from_utf8(self.take(length.into())?).ok()
+        self.take(length.into())
     }
 }
 
@@ -531,6 +557,7 @@ mod tests {
             message.encode(0, &mut stored).expect("short enough");
             let event = Event::decode(9, &stored).expect("whole");
             prop_assert_eq!((event.sequence, event.message()), (9, message));
+            prop_assert_eq!([event.key(), event.id(), event.kind(), event.causation()], [key, id, kind, causation]);
             let has_fields = message != Message { payload, time: at, is_json, ..Message::default() };
             prop_assert_eq!((event.is_json(), event.has_fields()), (is_json, has_fields));
         }

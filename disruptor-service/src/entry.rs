@@ -202,7 +202,8 @@ impl<'a> Entry<'a> {
 
     #[inline(never)]
     fn decode_fields(event: &Event<'a>) -> Option<Self> {
-        let (input, caller) = (event.payload(), event.key().filter(|key| Caller::is_of_client(key)));
+        let (input, key) = (event.payload(), event.key());
+        let caller = key.filter(|key| Caller::is_of_client(key));
         Some(match event.kind().filter(|kind| kind.starts_with(PREFIX)) {
             None if event.id().is_some() => {
                 Self::Call { input, has_id: true, origin: Origin::Client, caller }
@@ -211,7 +212,7 @@ impl<'a> Entry<'a> {
                 let origin = event.causation().and_then(Origin::decode).unwrap_or(Origin::Client);
                 Self::Call { input, has_id: false, origin, caller }
             }
-            Some(MESSAGE) => Self::decode_message(input, event.causation()?, event.key()?)?,
+            Some(MESSAGE) => Self::decode_message(input, event.causation()?, key?)?,
             Some(HASHES) => Self::Hashes(Record { bytes: input, scheduled: event.version() }),
             Some(kind) => Self::decode_internal(kind, input, caller)?,
         })
