@@ -317,11 +317,6 @@ impl<D: Declaration> Machine<D> {
         }
     }
 
-    /// Drops the stages, and returns the ports, in which queries find the states.
-    pub(crate) fn into_ports(self) -> Arc<Ports> {
-        self.ports
-    }
-
     /// Returns the name of the stage with this id.
     pub(crate) fn name_of<'a>(&'a self, id: &'a str) -> &'a str {
         self.manifest.stages.iter().find(|stage| stage.id == id).map_or(id, |stage| &stage.name)

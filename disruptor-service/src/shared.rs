@@ -80,8 +80,6 @@ pub(crate) struct RunHandle {
     pub(crate) stopper: Stopper,
     pub(crate) requests: Mutex<Requests>,
     pub(crate) watch: Mutex<Watch>,
-    /// The states that queries read while a stuck effect holds up the recovery.
-    pub(crate) stand_in: Mutex<Option<Arc<Ports>>>,
     /// For each effect that has work: its position, and since when it has been there.
     pub(crate) stalls: Mutex<Vec<Option<(Sequence, Instant)>>>,
 }
@@ -175,17 +173,8 @@ impl<D: Declaration> Shared<D> {
 
     /// Returns the ports in which a query finds states that include the entry with the sequence `after`.
     pub(crate) fn queried_ports(&self, after: Sequence) -> Result<Arc<Ports>, CallError> {
-        match self.readable_run() {
-            Ok(run) if self.gate.processed() > after => Ok(Arc::clone(&run.ports)),
-            Ok(_) => Err(CallError::Recovering),
-            Err(CallError::Recovering) => {
-                let current = lock(&self.current);
-                let run = current.run.as_ref().filter(|run| !run.ports.is_live.get());
-                let stand_in = run.and_then(|run| lock(&run.stand_in).clone());
-                stand_in.filter(|_| current.status.recovery_to > after).ok_or(CallError::Recovering)
-            }
-            Err(error) => Err(error),
-        }
+        let run = self.readable_run()?;
+        if self.gate.processed() > after { Ok(Arc::clone(&run.ports)) } else { Err(CallError::Recovering) }
     }
 
     /// Makes the collector run, so that it answers retries and new connections.

@@ -4,7 +4,7 @@
 //! aside*, and starts another one, whose effects do nothing. The new run answers calls, and writes outputs and
 //! snapshots. The *side run* follows it through the log with its own copy of the states, and runs the effects. Both
 //! share the effects' ports, so positions and follow-up calls work as usual. Once the effects have caught up, both
-//! runs end, and an ordinary one starts from a fresh snapshot.
+//! runs end, and an ordinary one starts from a fresh snapshot. A stage process serves both runs, each on its own ring.
 
 use std::sync::Mutex;
 

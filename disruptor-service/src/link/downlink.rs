@@ -94,6 +94,8 @@ pub(crate) fn status(ports: &Ports) -> Status {
         leads: ports.signals.leads.get(),
         is_live: ports.is_live.get(),
         is_stopping: ports.is_stopping.get(),
+        is_aside: ports.side_run.is_aside(),
+        has_side_run: ports.has_side_run.get(),
         effects: ports.effects.iter().map(|it| (it.next(), it.is_unknown_to_leader.get())).collect(),
     }
 }

@@ -79,6 +79,9 @@ pub(crate) struct Status {
     pub(crate) leads: bool,
     pub(crate) is_live: bool,
     pub(crate) is_stopping: bool,
+    /// True once this run is a [side run](crate::side_run). The process must then join the other run, too.
+    pub(crate) is_aside: bool,
+    pub(crate) has_side_run: bool,
     /// For each effect: its position, and whether the effect is missing from the leader's build.
     pub(crate) effects: Vec<(Sequence, bool)>,
 }

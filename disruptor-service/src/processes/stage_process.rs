@@ -1,6 +1,6 @@
 //! A stage process: joins each run of the main process, with fresh clones of its handlers.
 
-use std::io::{self, BufReader};
+use std::io::{self, BufReader, Read};
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use super::query::queue;
 use crate::builder::Builder;
+use crate::config::Config;
 use crate::declaration::{Declaration, StageKind};
 use crate::error::Error;
 use crate::failure::{Failure, FailureKind};
@@ -31,6 +32,12 @@ const HALT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The size of the pieces in which a state is sent. The stages can send their outputs between two pieces.
 const CHUNK_BYTES: usize = 64 << 10;
+
+/// What a stage process offers, and where.
+struct Offer<'a> {
+    directory: &'a Path,
+    hello: Hello,
+}
 
 /// Stages in other processes. These methods need the feature `processes`, and Linux.
 impl<D: Declaration> Builder<D> {
@@ -71,30 +78,36 @@ impl<D: Declaration> Builder<D> {
             ));
         }
         let hello = Hello { build: message::build::<D>(self.config.version), stages };
-        loop {
-            match connect(directory) {
-                Ok(stream) => self.join(&stream, &hello).map_err(rejected)?,
+        self.join_runs(&Offer { directory, hello }, &|| true).map_err(rejected)
+    }
+
+    /// Joins one run after the other, for as long as `goes_on` holds between them.
+    fn join_runs(&self, offer: &Offer<'_>, goes_on: &dyn Fn() -> bool) -> Result<(), String> {
+        while goes_on() {
+            match connect(offer.directory) {
+                Ok(stream) => self.join(&stream, offer)?,
                 Err(error) if is_temporary(&error) => {}
                 Err(error) => {
-                    return Err(rejected(format!("cannot connect to {}: {error}", directory.display())));
+                    return Err(format!("cannot connect to {}: {error}", offer.directory.display()));
                 }
             }
             thread::sleep(CONNECT_INTERVAL);
         }
+        Ok(())
     }
 
     /// Offers this process's stages to the main process. Runs the accepted stages until the connection
     /// closes.
-    fn join(&self, stream: &UnixStream, hello: &Hello) -> Result<(), String> {
+    fn join(&self, stream: &UnixStream, offer: &Offer<'_>) -> Result<(), String> {
         let (mut reader, mut states) = (BufReader::new(stream), Vec::new());
         // Ignore a write error, because the read below then fails too.
-        drop(message::write(stream, hello, &[]));
+        drop(message::write(stream, &offer.hello, &[]));
         loop {
             match message::read(&mut reader) {
                 Ok((Down::Saved { stage }, bytes)) => states.push(Saved { stage, bytes }),
-                Ok((Down::Start(start), _)) => return self.run(reader, *start, states),
+                Ok((Down::Start(start), _)) => return self.run(offer, reader, *start, states),
                 Ok((Down::Refused { build }, _)) => {
-                    let own = &hello.build;
+                    let own = &offer.hello.build;
                     return Err(format!(
                         "the service runs {build}, but this process has {own}: use the same build for both"
                     ));
@@ -106,6 +119,7 @@ impl<D: Declaration> Builder<D> {
 
     fn run(
         &self,
+        offer: &Offer<'_>,
         mut reader: BufReader<&UnixStream>,
         start: Start,
         states: Vec<Saved>,
@@ -139,14 +153,19 @@ impl<D: Declaration> Builder<D> {
                 Ok(_) => uplink.tell(ports, &Up::Ready, &[]),
                 Err(error) => uplink.tell(ports, &Up::Failed(Failure::storage(error)), &[]),
             }
-            while let Ok((message, payload)) = message::read(&mut reader) {
-                match message {
-                    Down::Status(status) => apply(&status, ports),
-                    Down::Identity(identity) => _ = ports.identities.push(identity),
-                    Down::Ask { id, worker, name } => {
-                        queue(&self.config, (uplink, ports), (id, worker), &name, payload)
-                    }
-                    Down::Refused { .. } | Down::Saved { .. } | Down::Start(_) => break,
+            let config = &self.config;
+            let mut is_open = true;
+            while is_open && !ports.side_run.is_aside() {
+                is_open = handle_next(config, &mut reader, uplink, ports);
+            }
+            let mut joined = Ok(());
+            if is_open {
+                // Handlers are cloned on this thread, so another one goes on with the side run's connection.
+                let thread = thread::Builder::new().name(format!("{}/side-run", D::NAME));
+                let follow = move || while handle_next(config, &mut reader, uplink, ports) {};
+                match thread.spawn_scoped(scope, follow) {
+                    Ok(side_run) => joined = self.join_runs(offer, &|| !side_run.is_finished()),
+                    Err(error) => uplink.tell(ports, &Up::Failed(Failure::storage(error)), &[]),
                 }
             }
             ports.is_stopping.set(true);
@@ -154,8 +173,8 @@ impl<D: Declaration> Builder<D> {
             ports.identities.close();
             (launched.join)(HALT_TIMEOUT);
             ports.contribute(Part::End);
-        });
-        Ok(())
+            joined
+        })
     }
 }
 
@@ -165,6 +184,23 @@ fn is_temporary(error: &io::Error) -> bool {
     matches!(error.kind(), NotFound | ConnectionRefused | ConnectionReset | Interrupted)
 }
 
+/// Waits for a message of the main process, and acts on it. Returns false if the run has ended.
+fn handle_next(config: &Config, reader: impl Read, uplink: &Arc<Uplink>, ports: &Arc<Ports>) -> bool {
+    match message::read(reader) {
+        Ok((Down::Status(status), _)) => apply(&status, ports),
+        Ok((Down::Identity(identity), _)) => _ = ports.identities.push(identity),
+        Ok((Down::Ask { id, worker, name }, query)) => {
+            queue(config, (uplink, ports), (id, worker), &name, query)
+        }
+        Ok((Down::Refused { .. } | Down::Saved { .. } | Down::Start(_), _)) | Err(_) => {
+            // A stuck effect must not go on with its batch, because the next run repeats that.
+            ports.has_ended.set(true);
+            return false;
+        }
+    }
+    true
+}
+
 fn apply(status: &Status, ports: &Ports) {
     for (port, (next, is_unknown_to_leader)) in ports.effects.iter().zip(&status.effects) {
         port.advance(*next);
@@ -172,6 +208,11 @@ fn apply(status: &Status, ports: &Ports) {
     }
     ports.signals.leads.set(status.leads);
     ports.is_live.set(status.is_live);
+    ports.has_side_run.set(status.has_side_run);
+    if status.is_aside {
+        // Only the main process, which has the collector, reads how far a side run has come.
+        ports.side_run.set_aside(|| 0);
+    }
     if status.is_stopping {
         ports.is_stopping.set(true);
     }

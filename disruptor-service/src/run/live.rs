@@ -71,7 +71,6 @@ pub(super) struct Run<D: Declaration> {
     deliveries: DeliveryWriter,
     /// The versions of the snapshots' notes when they were last read, and the end of the newest snapshot.
     stored_snapshot: Option<([u64; 2], Sequence)>,
-    has_stand_in: bool,
     /// The last snapshot request. `None` once that request has passed through the ring.
     snapshot_request: Option<Receipt>,
     has_requested_snapshot: bool,
@@ -110,7 +109,6 @@ impl<D: Declaration> Run<D> {
             sessions: SessionWriter::default(),
             deliveries: DeliveryWriter::default(),
             stored_snapshot: None,
-            has_stand_in: false,
             snapshot_request,
             snapshot,
             checkpoint,

@@ -22,7 +22,6 @@ mod own_calls;
 mod recover;
 mod sessions;
 mod snapshots;
-mod stand_in;
 mod threads;
 
 use std::sync::Arc;

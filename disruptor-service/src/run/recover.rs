@@ -141,15 +141,7 @@ pub(super) fn start<D: Declaration>(
 
     let consumer = log.consumer(Start::At(cursor.next));
     let (requests, watch, stalls) = (Mutex::default(), watch.into(), vec![None; ports.effects.len()].into());
-    let handle = Arc::new(RunHandle {
-        ports,
-        monitor,
-        stopper: consumer.stopper(),
-        requests,
-        watch,
-        stand_in: Mutex::default(),
-        stalls,
-    });
+    let handle = Arc::new(RunHandle { ports, monitor, stopper: consumer.stopper(), requests, watch, stalls });
     let snapshot_hashes = Arc::default();
     let mut sequencer = Sequencer::new((cursor, continued), config.version, skipped.clone(), &handle.ports);
     sequencer.handled_below = handled_below;

@@ -18,6 +18,9 @@ pub(crate) const POISON: u64 = 666_666;
 /// An amount that makes `notify` fail.
 pub(crate) const UNSENDABLE: u64 = 777_777;
 
+/// An amount at which `notify` waits while the directory has a file `stuck`.
+pub(crate) const STICKY: u64 = 555_555;
+
 /// An amount that makes `book` schedule the next two amounts. `notify` follows the second up with a third.
 pub(crate) const CHAINED: u64 = 888_888;
 
@@ -132,9 +135,13 @@ fn greet(_: &mut Count, _: SessionEvent, context: &mut Context) {
 /// Returns the service with all handlers. The effect appends each amount to the file `notified`.
 pub(crate) fn bank(directory: &Path) -> Builder<Bank<(), (), ()>> {
     let file = Arc::new(File::options().create(true).append(true).open(directory.join("notified")).unwrap());
+    let stuck = directory.join("stuck");
     let notify = move |amount: &u64, follow_up: &mut FollowUp<Text<32>>| -> Result<(), BoxError> {
         if *amount == CHAINED + 2 {
             follow_up.call(&deposit(3, CHAINED + 3));
+        }
+        while *amount == STICKY && stuck.exists() {
+            std::thread::sleep(Duration::from_millis(5));
         }
         if *amount == UNSENDABLE {
             return Err("no route".into());

@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 use testkit::{LONG, until};
 
 use super::bank::{
-    Balance, Bank, BankService, CHAINED, Calls, Count, POISON, UNSENDABLE, bank, deposit, notified, outputs,
+    Balance, Bank, BankService, CHAINED, Calls, Count, POISON, STICKY, UNSENDABLE, bank, deposit, notified,
+    outputs,
 };
 use super::process::start_stages;
 
@@ -181,26 +182,59 @@ fn a_remote_effect_waits_until_its_replica_leads() {
     until("the effect runs", || notified(directory) == [9]);
 }
 
-#[test]
-fn a_stuck_effect_blocks_no_query_during_a_recovery() {
-    let directory = tempfile::tempdir().unwrap();
-    let (directory, data) = (directory.path(), directory.path().join("bank"));
-    let first = bank(directory).start(&data).unwrap();
-    first.call_batch(&[deposit(1, 9); 200]).unwrap();
+/// Leaves a log of more calls than the ring holds. The effect must repeat them, and gets stuck at the first.
+fn leave_calls_for_a_stuck_effect(directory: &Path) {
+    let first = bank(directory).start(directory.join("bank")).unwrap();
+    first.call_batch(&[deposit(1, STICKY); 200]).unwrap();
     first.detach();
-    std::fs::write(data.join("log/consumers/effect-notify/position"), "lost").unwrap();
+    std::fs::write(directory.join("bank/log/consumers/effect-notify/position"), "lost").unwrap();
+    std::fs::write(directory.join("notified"), "").unwrap();
+    std::fs::write(directory.join("stuck"), "").unwrap();
+}
 
-    let gate = std::sync::Arc::new(std::sync::Mutex::new(()));
-    let (closed, waits) = (gate.lock().unwrap(), gate.clone());
-    let notify =
-        move |_: &u64, _: &mut disruptor_service::FollowUp<disruptor_ipc::Text<32>>| drop(waits.lock());
-    let stuck = Bank { book: super::bank::Ledger::default(), count: Count(0), notify };
-    let _stages = start_stages(directory, "parse");
-    let second = stuck.service().stages(["book", "count", "notify"]).timeout(LONG).spawn(&data).unwrap();
-    assert_eq!(second.query(|count: &Count| count.0).unwrap().value, 200);
-    assert_eq!(second.status().phase, Phase::Recovering);
-    drop(closed);
-    until_phase(&second, Phase::Live);
+#[test]
+fn a_recovery_gets_past_a_stuck_effect_in_any_process() {
+    for (here, elsewhere) in [(["parse", "notify"], "book count"), (["parse", "book"], "count notify")] {
+        let directory = tempfile::tempdir().unwrap();
+        let directory = directory.path();
+        leave_calls_for_a_stuck_effect(directory);
+        let _stages = start_stages(directory, elsewhere);
+        let service = bank(directory).stages(here).spawn(directory.join("bank")).unwrap();
+        service.call_batch(&[deposit(1, 1); 200]).unwrap();
+        assert_eq!(service.ask(Calls).unwrap().value, 400);
+        assert_eq!((notified(directory).len(), service.status().recoveries), (0, 1));
+
+        std::fs::remove_file(directory.join("stuck")).unwrap();
+        until("one run has the effects again", || service.status().recoveries == 2);
+        service.call(&deposit(1, 2)).unwrap();
+        service.stop().unwrap();
+        assert_eq!(notified(directory), [vec![STICKY; 200], vec![1; 200], vec![2]].concat());
+    }
+}
+
+#[test]
+fn a_process_with_a_stuck_effect_can_be_replaced_and_holds_up_no_stop() {
+    let directory = tempfile::tempdir().unwrap();
+    let directory = directory.path();
+    leave_calls_for_a_stuck_effect(directory);
+    let (first, service) = (start_stages(directory, "book count notify"), spawn(directory));
+    until_phase(&service, Phase::Live);
+    service.call(&deposit(1, 1)).unwrap();
+    drop(first);
+    until("the death is noticed", || !service.status().missing_stages.is_empty());
+    let _second = start_stages(directory, "book count notify");
+    until_phase(&service, Phase::Live);
+    service.call(&deposit(1, 2)).unwrap();
+    service.stop().unwrap();
+    assert_eq!(notified(directory).len(), 0);
+
+    // The same process serves the next start. Its stuck thread finishes one call, which the new run repeats.
+    let service = spawn(directory);
+    until_phase(&service, Phase::Live);
+    std::fs::remove_file(directory.join("stuck")).unwrap();
+    until("the effect has caught up", || notified(directory).len() == 203);
+    service.stop().unwrap();
+    assert_eq!(notified(directory).iter().filter(|amount| **amount == STICKY).count(), 201);
 }
 
 #[derive(Default, Shareable)]

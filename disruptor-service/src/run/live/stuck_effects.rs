@@ -9,7 +9,7 @@ use super::Run;
 use crate::decisions::Decisions;
 use crate::declaration::Declaration;
 use crate::failure::Failure;
-use crate::run::{recover, stand_in};
+use crate::run::recover;
 use crate::shared::Stop;
 use crate::status::Phase;
 use crate::sync::lock;
@@ -36,11 +36,6 @@ impl<D: Declaration> Run<D> {
         if !has_own_effects || !lock(&self.handle.stalls).iter().flatten().any(is_stuck) {
             return None;
         }
-        // The stage processes serve one ring at a time.
-        if ports.peers.get().is_some() {
-            self.start_stand_in();
-            return None;
-        }
         if lock(&self.handle.watch).is_premature(self.log.next_sequence()) {
             ports.fail(Failure::replan());
             return None;
@@ -54,16 +49,6 @@ impl<D: Declaration> Run<D> {
         let successor =
             Decisions::load(&self.log).and_then(|it| recover::start(&self.shared, &streams, it, effects));
         successor.map_err(|failure| ports.fail(failure)).ok()
-    }
-
-    fn start_stand_in(&mut self) {
-        if !self.has_stand_in {
-            let (shared, handle, log) =
-                (Arc::clone(&self.shared), Arc::clone(&self.handle), self.log.clone());
-            let thread = std::thread::Builder::new().name(format!("{}/stand-in", D::NAME));
-            let spawned = thread.spawn(move || stand_in::run(&shared, &handle, log));
-            self.has_stand_in = spawned.is_ok();
-        }
     }
 
     /// Returns true if the effects are less than one turn of the supervisor behind.
