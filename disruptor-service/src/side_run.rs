@@ -7,10 +7,14 @@
 //! runs end, and an ordinary one starts from a fresh snapshot. A stage process serves both runs, each on its own ring.
 
 use std::sync::Mutex;
+use std::time::Duration;
 
 use disruptor_journal::Sequence;
 
 use crate::sync::lock;
+
+/// How long the stages of a side run get to end, if it is known that an effect won't.
+pub(crate) const STUCK_HALT_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Whether a run is a side run. That changes only between two batches of its collector, so that two collectors never
 /// write outputs or answer calls.

@@ -5,7 +5,7 @@ use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::thread;
 use std::time::Duration;
 
@@ -19,7 +19,8 @@ use crate::link::Role;
 use crate::link::message::{self, Down, Hello, Start, Status, Up};
 use crate::link::socket::connect;
 use crate::link::uplink::Uplink;
-use crate::ports::{EffectPort, Part, Ports};
+use crate::ports::{EffectPort, Part, Peers, Ports};
+use crate::side_run::STUCK_HALT_TIMEOUT;
 use crate::snapshot::Saved;
 use crate::sync::catch;
 use crate::wiring::Wiring;
@@ -29,6 +30,10 @@ const CONNECT_INTERVAL: Duration = Duration::from_millis(25);
 
 /// How long the stages get to finish their batches when a run ends.
 const HALT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How often the main process hears of the progress of an effect within a batch. It would otherwise take a slow effect
+/// for a stuck one, and repeat the calls that a stuck one has finished.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The size of the pieces in which a state is sent. The stages can send their outputs between two pieces.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -146,10 +151,12 @@ impl<D: Declaration> Builder<D> {
                     return Ok(());
                 }
             };
+        let has_effect = ports.effects.iter().any(|effect| start.stages.contains(&effect.stage));
+        let interval = if has_effect { PROGRESS_INTERVAL } else { Duration::MAX };
         thread::scope(|scope| {
             let thread = thread::Builder::new().name(format!("{}/snapshots", D::NAME));
             let ports = &ports;
-            match thread.spawn_scoped(scope, move || send_parts(&parts, uplink, ports)) {
+            match thread.spawn_scoped(scope, move || send_parts(&parts, uplink, ports, interval)) {
                 Ok(_) => uplink.tell(ports, &Up::Ready, &[]),
                 Err(error) => uplink.tell(ports, &Up::Failed(Failure::storage(error)), &[]),
             }
@@ -171,7 +178,8 @@ impl<D: Declaration> Builder<D> {
             ports.is_stopping.set(true);
             drop(stream.shutdown(Shutdown::Both));
             ports.identities.close();
-            (launched.join)(HALT_TIMEOUT);
+            // The main process has waited for a side run's stages already, unless it has died.
+            (launched.join)(if ports.side_run.is_aside() { STUCK_HALT_TIMEOUT } else { HALT_TIMEOUT });
             ports.contribute(Part::End);
             joined
         })
@@ -218,18 +226,21 @@ fn apply(status: &Status, ports: &Ports) {
     }
 }
 
-/// Serializes the frozen states outside the stages' threads, and sends them to the main process.
-fn send_parts(parts: &Receiver<Part>, uplink: &Uplink, ports: &Ports) {
-    for part in parts {
-        match part {
-            Part::State { worker, frozen, pause } => {
+/// Serializes the frozen states outside the stages' threads, and sends them to the main process. In between, sends
+/// the changes to the ports at this interval.
+fn send_parts(parts: &Receiver<Part>, uplink: &Uplink, ports: &Ports, interval: Duration) {
+    loop {
+        match parts.recv_timeout(interval) {
+            // After an error, the thread that reads from the connection ends the run.
+            Err(RecvTimeoutError::Timeout) => drop(uplink.send(ports)),
+            Ok(Part::State { worker, frozen, pause }) => {
                 let saved = frozen();
                 for chunk in saved.iter().flat_map(|bytes| bytes.chunks(CHUNK_BYTES)) {
                     uplink.tell(ports, &Up::StateChunk { worker }, chunk);
                 }
                 uplink.tell(ports, &Up::State { worker, pause, error: saved.err() }, &[]);
             }
-            Part::Effect { effect, is_in_batch } => {
+            Ok(Part::Effect { effect, is_in_batch }) => {
                 uplink.tell(ports, &Up::Effect { effect, is_in_batch }, &[])
             }
             _ => return,

@@ -34,7 +34,7 @@ pub(super) fn gather<D: Declaration>(shared: &Arc<Shared<D>>, wiring: &mut Wirin
         move || lock(&shared.commands).stop.is_some()
     };
     let listener = Listener::bind(directory).map_err(unusable)?;
-    let ring = ring_name(directory).map_err(unusable)?;
+    let ring = ring_name(directory, wiring.ports.has_side_run.get()).map_err(unusable)?;
     let (mut missing, mut links) = (wiring.elsewhere.clone(), Vec::new());
     let mut warn_at = Some(Instant::now() + WARNING_DELAY);
     let gathered = loop {
@@ -64,9 +64,13 @@ pub(super) fn gather<D: Declaration>(shared: &Arc<Shared<D>>, wiring: &mut Wirin
 
 /// Removes the ring of a run that ended before every stage had attached. Other rings remove themselves.
 pub(super) fn remove_ring(config: &Config) {
-    let name = config.directory.as_deref().and_then(|directory| ring_name(directory).ok());
-    if let Some(ring) = name.and_then(|name| disruptor_ipc::Ring::open(name).ok()) {
-        ring.unlink();
+    let Some(directory) = config.directory.as_deref() else { return };
+    for has_side_run in [false, true] {
+        if let Ok(name) = ring_name(directory, has_side_run)
+            && let Ok(ring) = disruptor_ipc::Ring::open(name)
+        {
+            ring.unlink();
+        }
     }
 }
 

@@ -20,6 +20,7 @@ use crate::entry::Entry;
 use crate::failure::{Failure, FailureKind};
 use crate::outputs;
 use crate::shared::{RunHandle, Shared, Stop};
+use crate::side_run::STUCK_HALT_TIMEOUT;
 use crate::snapshot::{NOTES, newest_snapshot};
 use crate::source::Source;
 use crate::startup::pending_effect;
@@ -443,15 +444,17 @@ impl<D: Declaration> Run<D> {
                 handle.ports.fail(failure);
             }
             shared.wait(Some(Instant::now() + STOP_POLL_INTERVAL), || is_done().then_some(()));
+            self.observe_effects();
         }
     }
 
     /// Stops the run's threads, and returns the run's failure.
     fn end(self) -> Result<(), Failure> {
+        let side_run_timeout = if self.has_stuck_effect() { STUCK_HALT_TIMEOUT } else { DRAIN_TIMEOUT };
         let Self { shared, handle, threads, side_run, log, mut own_calls, .. } = self;
         let ports = &handle.ports;
         if let Some(side_run) = side_run {
-            side_run.threads.stop(&side_run.handle, DRAIN_TIMEOUT);
+            side_run.threads.stop(&side_run.handle, side_run_timeout);
         }
         threads.stop(&handle, DRAIN_TIMEOUT);
         // Effects have acted until now. Without their follow-up calls in the log, the next run would repeat

@@ -237,6 +237,19 @@ fn a_process_with_a_stuck_effect_can_be_replaced_and_holds_up_no_stop() {
     assert_eq!(notified(directory).iter().filter(|amount| **amount == STICKY).count(), 201);
 }
 
+#[test]
+fn the_calls_that_a_remote_effect_has_finished_before_it_got_stuck_count() {
+    let directory = tempfile::tempdir().unwrap();
+    let directory = directory.path();
+    std::fs::write(directory.join("stuck"), "").unwrap();
+    let (_stages, service) = (start_stages(directory, "book count notify"), spawn(directory));
+    let replies = service.call_batch(&[deposit(1, 1), deposit(1, 2), deposit(1, STICKY)]).unwrap();
+    until("the position is known", || service.status().effects[0].next == replies.sequence + 2);
+    std::fs::remove_file(directory.join("stuck")).unwrap();
+    service.stop().unwrap();
+    assert_eq!(notified(directory), [1, 2, STICKY]);
+}
+
 #[derive(Default, Shareable)]
 struct Number {
     raw: u64,

@@ -3,8 +3,6 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use disruptor_journal::Sequence;
-
 use super::Run;
 use crate::decisions::Decisions;
 use crate::declaration::Declaration;
@@ -28,12 +26,16 @@ impl<D: Declaration> Run<D> {
         }
     }
 
+    pub(super) fn has_stuck_effect(&self) -> bool {
+        let stalls = lock(&self.handle.stalls);
+        stalls.iter().flatten().any(|(_, since)| since.elapsed() >= MAX_STALL_IN_RECOVERY)
+    }
+
     /// If an effect holds up the recovery, sets this run aside, and returns the run that goes on without effects.
     pub(super) fn get_past_stuck_effect(&mut self) -> Option<Self> {
         let ports = &self.handle.ports;
-        let is_stuck = |(_, since): &(Sequence, Instant)| since.elapsed() >= MAX_STALL_IN_RECOVERY;
         let has_own_effects = !ports.is_live.get() && self.side_run.is_none();
-        if !has_own_effects || !lock(&self.handle.stalls).iter().flatten().any(is_stuck) {
+        if !has_own_effects || !self.has_stuck_effect() {
             return None;
         }
         if lock(&self.handle.watch).is_premature(self.log.next_sequence()) {
