@@ -139,10 +139,10 @@ impl Builder {
     /// As [`run`](Self::run).
     pub fn announce_and_run(self) -> Result<(), Error> {
         let data = self.data.clone();
-        let server = self.start()?;
-        let (address, data) = (server.address(), data.display());
-        print(format_args!("listening on {address}, with the data in {data}; Ctrl-C stops the server"));
-        server.run()
+        self.run_with(|server| {
+            let (address, data) = (server.address(), data.display());
+            print(format_args!("listening on {address}, with the data in {data}; Ctrl-C stops the server"));
+        })
     }
 
     /// Runs the server as the program's `main` function. The program accepts the flags of `disruptor serve`,

@@ -27,7 +27,7 @@ use crate::pipeline::{Pipeline, StageKinds, read_definition};
 use crate::pipelines::{Created, Opener, Pipelines, Refusal};
 use crate::services::{Services, outputs_name};
 use crate::settings::{ADDRESS, with_scheme};
-use crate::signals::{Request, Signals};
+use crate::signals::{HangUps, Request, Signals};
 use crate::traces::Traces;
 use crate::util::log;
 use crate::{Error, http, memory, tls};
@@ -130,7 +130,15 @@ impl Builder {
     /// Fails for the same reasons as [`start`](Self::start), or with [`Error::Busy`] if the server doesn't
     /// stop in time.
     pub fn run(self) -> Result<(), Error> {
-        self.start()?.run()
+        self.run_with(|_| ())
+    }
+
+    /// Like [`run`](Self::run), but shows the server to `started` first.
+    pub(crate) fn run_with(self, started: impl FnOnce(&Server)) -> Result<(), Error> {
+        let hang_ups = HangUps::catch().map_err(Error::Start)?;
+        let server = self.start()?;
+        started(&server);
+        outside_runtime(|| server.run_until_signal(hang_ups))
     }
 }
 
@@ -284,12 +292,13 @@ impl Server {
     /// Returns [`Error::Start`] if signal handlers can't be installed, and [`Error::Busy`] as
     /// [`stop`](Self::stop) does.
     pub fn run(self) -> Result<(), Error> {
-        outside_runtime(|| self.run_until_signal())
+        let hang_ups = HangUps::catch().map_err(Error::Start)?;
+        outside_runtime(|| self.run_until_signal(hang_ups))
     }
 
-    fn run_until_signal(self) -> Result<(), Error> {
+    fn run_until_signal(self, hang_ups: HangUps) -> Result<(), Error> {
         let limit = self.running().builder.stop_within;
-        let signals = Signals::listen(limit).map_err(Error::Start)?;
+        let signals = Signals::listen(limit, hang_ups).map_err(Error::Start)?;
         notify(NotifyState::Ready);
         while signals.wait() == Request::Reload {
             match self.reload() {

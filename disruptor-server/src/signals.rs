@@ -4,8 +4,9 @@ use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
 use std::{io, process, thread};
 
+use disruptor_cluster::outside_runtime;
 use tokio::runtime;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
 
 use crate::util::log;
@@ -20,6 +21,21 @@ pub(crate) enum Request {
     Stop,
 }
 
+/// Keeps a SIGHUP from ending the process, and remembers it for [`Signals`]. A start can take seconds, and a renewed
+/// certificate doesn't wait for it.
+pub(crate) struct HangUps(Signal);
+
+impl HangUps {
+    pub(crate) fn catch() -> io::Result<Self> {
+        // Tokio's handler is global, so any later runtime delivers the signal.
+        outside_runtime(|| {
+            let runtime = runtime::Builder::new_current_thread().enable_io().build()?;
+            let _context = runtime.enter();
+            signal(SignalKind::hangup()).map(Self)
+        })
+    }
+}
+
 /// The thread that receives signals. It ends the process unless this value is dropped soon enough after a
 /// request to stop.
 pub(crate) struct Signals {
@@ -29,12 +45,11 @@ pub(crate) struct Signals {
 
 impl Signals {
     /// `limit` is how long a stopping server waits for its requests and stages.
-    pub(crate) fn listen(limit: Duration) -> io::Result<Self> {
+    pub(crate) fn listen(limit: Duration, HangUps(mut hang_up): HangUps) -> io::Result<Self> {
         let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
         let context = runtime.enter();
         let (mut interrupt, mut terminate) =
             (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
-        let mut hang_up = signal(SignalKind::hangup())?;
         drop(context);
         let ((sender, requests), (_alive, dropped)) = (mpsc::channel(), oneshot::channel());
         let watch = async move {
