@@ -12,8 +12,8 @@ use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
 use disruptor_api::backup::{BackupSource, BackupSources, Bounds, FORMAT, Kind, MEDIA_TYPE, Record};
 use disruptor_api::{PipelineDetails, build};
-use disruptor_engine::Sequence;
 use disruptor_engine::memory::{Reservation, Use};
+use disruptor_engine::{Sequence, Stream};
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
@@ -25,7 +25,6 @@ use super::{Count, Path, Query, Shared, find, find_led};
 use crate::backup::export::{self, Hold, RECORD_BYTES, Records, Wanted};
 use crate::backup::{Options, Unpacker};
 use crate::pipeline::read_definition;
-use crate::pipelines::Hosted;
 use crate::util::log;
 
 /// A record is in memory up to three times: as it was read, as its data, and encoded.
@@ -208,13 +207,17 @@ async fn respond(app: Shared, name: &str, request: Request, export: Export) -> R
         let forwarded = leader.forward(&app, caller, Request::from_parts(head, Body::empty())).await?;
         return Ok(([(CACHE_CONTROL, "no-store")], forwarded).into_response());
     }
+    confirm_lead(&app, owner).await?;
     let (history, hosted) = (history(&app, owner)?, find(&app, name)?);
     if !hosted.pipeline.runs_stages() {
         return Err(ApiError::later(format!("the service `{owner}` is still taking over its outputs")));
     }
     hosted.flush().await;
     if matches!(export, Export::State) {
-        wait_for_commit(&hosted).await?;
+        // A new leader may not yet have committed all events that the previous leader acknowledged.
+        let stream = hosted.pipeline.stream();
+        let published = stream.next_sequence();
+        wait_for_commit(stream, || published.min(stream.next_sequence())).await?;
     }
     let mut memory = app.memory.account(name).with_client(caller.0).empty(Use::Requests);
     if tokio::time::timeout(TIMEOUT, memory.resize_async(COPIES * RECORD_BYTES)).await.is_err() {
@@ -287,12 +290,19 @@ fn history(app: &Shared, name: &str) -> Result<Bounds, ApiError> {
     Ok(bounds)
 }
 
-/// Waits until the events that were published before this call are committed. A new leader may not yet have
-/// committed all events that the previous leader acknowledged.
-async fn wait_for_commit(hosted: &Arc<Hosted>) -> Result<(), ApiError> {
-    let (stream, started) = (hosted.pipeline.stream(), Instant::now());
-    let published = stream.next_sequence();
-    while stream.committed() < published.min(stream.next_sequence()) {
+/// Fails unless this server has every event that the cluster has committed. A leader that wakes from a pause may not
+/// know yet that it was replaced.
+async fn confirm_lead(app: &Shared, name: &str) -> Result<(), ApiError> {
+    let Some(cluster) = app.cluster.as_ref().filter(|it| it.is_raft() && it.has(name)) else { return Ok(()) };
+    let last = cluster.read_index(name).await.map_err(|error| ApiError::later(error.to_string()))?;
+    let hosted = find(app, name)?;
+    wait_for_commit(hosted.pipeline.stream(), || last + 1).await
+}
+
+/// Waits until the events below `end` are committed.
+async fn wait_for_commit(stream: &Stream, end: impl Fn() -> Sequence) -> Result<(), ApiError> {
+    let started = Instant::now();
+    while stream.committed() < end() {
         if started.elapsed() >= TIMEOUT {
             return Err(ApiError::later(format!("event {} isn't committed yet", stream.committed())));
         }
