@@ -568,8 +568,12 @@ impl Consumers {
         let changes = consumer.is_group().then(|| consumer.changes_name());
         for name in [name].into_iter().chain(changes.as_deref()) {
             let Some(removed) = self.get(name) else { continue };
-            self.fence.guard(|| remove_directory(&removed.directory))?;
-            self.by_name.write().unwrap_or_else(PoisonError::into_inner).remove(name);
+            let outcome = self.fence.guard(|| remove_directory(&removed.directory));
+            // The disk may have failed after the rename. A consumer without its files would count as damaged.
+            if outcome.is_ok() || removed.directory.try_exists().is_ok_and(|exists| !exists) {
+                self.by_name.write().unwrap_or_else(PoisonError::into_inner).remove(name);
+            }
+            outcome?;
         }
         Ok(())
     }

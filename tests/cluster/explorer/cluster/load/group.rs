@@ -34,8 +34,9 @@ impl Cluster {
         let era = self.model.borrow().era;
         let response = self.ask(server, format!("PUT {}", group_path(&name)), SETTINGS).await;
         self.tell(&format!("  {server} responds with {response}"));
-        if response.status == 502 || response.to_string().ends_with("timed out") {
-            // The request has reached a server that is stuck, so the step has taken place.
+        let text = response.to_string();
+        if response.status == 502 || text.ends_with("timed out") || text.contains("Input/output error") {
+            // The request has reached a server whose disk hangs or fails, so the step has taken place.
             return Ok(());
         }
         let mut model = self.model.borrow_mut();
