@@ -87,6 +87,18 @@ describe("dashboard", { concurrency: 4 }, () => {
       { example: "ledger" },
     ));
 
+  it("a service with a channel: its page shows what was sent and what waits", () =>
+    withServer(
+      {},
+      async (tab, server) => {
+        await server.call("/api/v1/disruptor/wallet/call", '{"Deposit": {"owner": "anna", "cents": 500}}');
+        await server.call("/api/v1/disruptor/shop/call", '{"Place": {"owner": "anna", "cents": 120}}');
+        await tab.page.goto(`${server.url}/#/pipelines/shop`);
+        await tab.see("#service-channels", "Channel to wallet: running. Sent: 1. Backlog: 0.");
+      },
+      { example: "shop" },
+    ));
+
   it("an empty server: the first pipeline is created and gets an event by hand", () =>
     withServer({}, async (tab, server) => {
       await tab.see("main", "There is no pipeline yet");
