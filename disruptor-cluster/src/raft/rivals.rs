@@ -53,6 +53,11 @@ fn find(key: &Key, own: &Standing, others: &[Standing]) -> Option<Rival> {
     })
 }
 
+/// A leader without new entries sends nothing. So after a pause, nothing else may tell it that it was replaced.
+fn has_replaced(other: &Standing, own: &Standing) -> bool {
+    own.is_leader && other.is_leader && other.history == own.history && other.vote > own.vote
+}
+
 impl Replica {
     /// Returns this leader's rival, or else a rival of the whole cluster that stops this side.
     pub(super) fn rival(&self) -> Option<Rival> {
@@ -82,6 +87,10 @@ impl Replica {
                     self.order(SUPERSEDED);
                 }
                 *lock(&self.rival) = find(&self.key, &own, &others);
+                if others.iter().any(|other| has_replaced(other, &own)) {
+                    // The responses have the higher vote. This fails only if openraft has stopped.
+                    let _ = self.raft.trigger().heartbeat().await;
+                }
             }
             let interval = if self.key == Key::REGISTRY { Duration::ZERO } else { self.node.idle_interval() };
             sleep_until(self.next_turn(interval.max(SURVEY_INTERVAL))).await;
