@@ -4,7 +4,7 @@
     cargo build --release -p switchboard
     benches/sessions.py target/release/switchboard [SESSIONS]
 
-Each session has its own user and its own connection, and answers the server's heartbeats.
+Each session has its own user and its own connection, and gets the heartbeats for the clients' default silence.
 """
 
 import resource
@@ -23,6 +23,9 @@ SERVICE = "/api/v1/disruptor/switchboard"
 IDLE_SECONDS = 20
 # The sessions open in groups, so that they share their syncs.
 GROUP = 100
+# The clients send a sign of life every quarter of the default grace period.
+ANSWER_SECONDS = 2.5
+answered_at: dict[int, float] = {}
 
 
 def frames(*bodies: bytes) -> bytes:
@@ -31,7 +34,8 @@ def frames(*bodies: bytes) -> bytes:
     return bytes([0x82, 0x80 | len(payload), 0, 0, 0, 0]) + payload
 
 
-HELLO = frames(struct.pack("<BH16sq", 1, 1, b"", -(2**63)), struct.pack("<BqQQ", 5, -1, 0, 0))
+NEVER = -(2**63)
+HELLO = frames(struct.pack("<BH16sqIQq", 1, 2, b"", NEVER, 2000, 0, NEVER), struct.pack("<BqQQ", 5, -1, 0, 0))
 RECEIVED = frames(struct.pack("<BQ", 6, 0))
 
 
@@ -50,11 +54,13 @@ def connect(server: Server, http: HTTPConnection, user: int) -> socket.socket:
 
 
 def answer(selector: selectors.BaseSelector, timeout_seconds: float) -> None:
-    """Answer whatever has arrived."""
+    """Read whatever has arrived, and answer if that is due."""
     for key, _ in selector.select(timeout_seconds):
         if not key.data.recv(4096):
             sys.exit("the server has closed a connection")
-        key.data.sendall(RECEIVED)
+        if time.monotonic() - answered_at.get(key.fd, 0) >= ANSWER_SECONDS:
+            answered_at[key.fd] = time.monotonic()
+            key.data.sendall(RECEIVED)
 
 
 def measure(server: Server, sessions: int) -> None:

@@ -118,6 +118,8 @@ pub enum Code {
     MissingSecret,
     /// The session of the call is over. The call wasn't applied.
     SessionClosed = 52,
+    /// The service lacks a call that it has answered to this client, as after a restore.
+    HistoryLost = 53,
     /// The code is missing, or unknown to this version. Servers never send this.
     // Programs can cast a code to its number, so this keeps its released one, although serde needs it last.
     #[default]

@@ -44,6 +44,9 @@ pub struct ServiceStatus {
     pub build_version: u32,
     /// The number of pending timers.
     pub timers: u64,
+    /// The number of clients that have a WebSocket to the service. The leader counts those that a standby
+    /// relays.
+    pub connections: u64,
     /// The number of open sessions.
     pub sessions: u64,
     /// The number of private messages that were sent to a closed session, or not acknowledged before it closed.

@@ -263,6 +263,10 @@ pub struct StageStatus {
     /// How long the stage has been handling its current event, in seconds. A high value means it is stuck.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub busy_for: Option<f64>,
+    /// For a stage that a service declares: how long its handler takes for one call, in seconds. It is an average
+    /// of recent samples.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub handler_time: Option<f64>,
 }
 
 /// The outcomes of the events before a stage's position. The counts survive restarts, and add up to the

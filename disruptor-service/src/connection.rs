@@ -1,5 +1,6 @@
 //! The service's side of a client's connection. The server owns the socket and the protocol.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant, SystemTime};
@@ -8,15 +9,16 @@ use disruptor_engine::Receipt;
 use disruptor_journal::{EncodeBuffer, Sequence};
 
 use crate::callers::Connect;
-use crate::clients::{Mailbox, Resumed};
+use crate::clients::{LastReply, Mailbox, Resumed};
 use crate::codec::InputChecker;
 use crate::declaration::Declaration;
 use crate::entry::{ClientCall, ENVELOPE_BYTES, Entry, SessionEntry};
 use crate::error::CallError;
 use crate::identity::Caller;
 use crate::pending::{Answer, Outcome, promise};
+use crate::retry::{Comparison, Repeat, RepeatedInput};
 use crate::session::Session;
-use crate::sessions::{Attached, Attachment, Ending, Hold, Message, Resume};
+use crate::sessions::{Attached, Attachment, Ending, Fate, Hold, Message, Resume};
 use crate::shared::Shared;
 use crate::sync::{lock, nanos};
 
@@ -36,6 +38,8 @@ pub struct Hello {
     pub caller: Option<Caller>,
     /// Present if the client wants a session.
     pub session: Option<Resume>,
+    /// A call that the log must have.
+    pub last_reply: Option<LastReply>,
 }
 
 /// Logs the calls of one client, and receives their replies and the messages of its session.
@@ -51,6 +55,11 @@ pub struct Connection<D: Declaration> {
     previous: Receipt,
     /// The numbers of the calls that the client has sent again, and that still need their outcomes.
     retries: Vec<u64>,
+    /// The retries that wait to be compared with the log, and the comparison of earlier ones.
+    repeats: Vec<Repeat>,
+    comparison: Option<Comparison>,
+    /// What the retries that differ from the log get instead of the stored reply.
+    mismatches: HashMap<u64, CallError>,
     replies: Vec<(u64, Answer<D::Reply>)>,
     checker: InputChecker<D>,
     buffer: EncodeBuffer,
@@ -127,7 +136,7 @@ impl<D: Declaration> Connection<D> {
     /// See [`Service::connect`](crate::Service::connect).
     pub(crate) async fn open(
         shared: &Arc<Shared<D>>,
-        Hello { client, since, caller, session }: Hello,
+        Hello { client, since, caller, session, last_reply }: Hello,
     ) -> Result<Self, CallError> {
         let registration =
             Registration { shared: Arc::clone(shared), client, mailbox: Arc::new(Mailbox::new()) };
@@ -139,6 +148,9 @@ impl<D: Declaration> Connection<D> {
         let (mut opening, caller_text) = (None, caller.as_ref().map(Caller::as_str));
         let (previous, Answer { sequence, value: resumed }, attached) = loop {
             let (previous, resumed) = registration.catch_up(since, opening).await?;
+            if let Some(lost) = last_reply.filter(|call| resumed.value.lacks(*call)) {
+                return Err(CallError::HistoryLost { sequence: lost.sequence });
+            }
             // A build without sessions still serves those that it has inherited.
             let resume = session.filter(|it| it.session.is_some() || shared.config.grace.is_some());
             match resume.map(|resume| registration.attach(resume, caller.as_ref())).transpose()? {
@@ -163,6 +175,9 @@ impl<D: Declaration> Connection<D> {
             next: 0,
             previous,
             retries: Vec::new(),
+            repeats: Vec::new(),
+            comparison: None,
+            mismatches: HashMap::new(),
             replies: Vec::new(),
             checker: InputChecker::new(),
             buffer: EncodeBuffer::new(),
@@ -186,6 +201,12 @@ impl<D: Declaration> Connection<D> {
     #[must_use]
     pub fn ending(&self) -> Option<Ending> {
         self.ending
+    }
+
+    /// Returns what has become of the session that this connection had.
+    #[must_use]
+    pub fn fate(&self) -> Option<Fate> {
+        self.attachment.as_ref().map(Attachment::fate)
     }
 
     /// Notes that the client needs no more replies below this number, so that no message waits for them.
@@ -259,10 +280,38 @@ impl<D: Declaration> Connection<D> {
         self.checker.check(encoded).map_err(|reason| CallError::Invalid { reason })
     }
 
-    /// Returns true if the service may already have this call. Its input is then ignored.
+    /// Returns true if the service may already have this call. [`try_send`](Self::try_send) then ignores its input.
     #[must_use]
     pub fn is_retry(&self, number: u64) -> bool {
         number < self.resumed.next
+    }
+
+    /// Lets a retry have the stored reply only if it has the logged input. Call
+    /// [`try_compare`](Self::try_compare) before you send it.
+    pub fn expect_input(&mut self, number: u64, input: RepeatedInput) {
+        if let Some(sequence) = self.resumed.sequence_of(number) {
+            self.repeats.push(Repeat { number, sequence, input });
+        }
+    }
+
+    /// Compares the [expected inputs](Self::expect_input) with the log.
+    ///
+    /// # Errors
+    /// Fails like [`try_send`](Self::try_send).
+    pub fn try_compare(&mut self) -> Result<(), CallError> {
+        if let Some(comparison) = &self.comparison {
+            let mismatches = comparison.result().ok_or(CallError::Busy)??;
+            self.mismatches.extend(mismatches.into_iter().map(|it| (it.number, it.error)));
+            self.comparison = None;
+        }
+        if self.repeats.is_empty() {
+            return Ok(());
+        }
+        let shared = &self.registration.shared;
+        let log = lock(&shared.current).streams.as_ref().map(|streams| streams.log.clone());
+        let log = log.ok_or(CallError::Closed)?;
+        self.comparison = Some(Comparison::start::<D>(&shared.gate, log, std::mem::take(&mut self.repeats)));
+        Err(CallError::Busy)
     }
 
     /// Logs calls with the numbers from `first` on, except the [retries](Self::is_retry) among them. The client
@@ -336,7 +385,12 @@ impl<D: Declaration> Connection<D> {
         if self.retries.is_empty() && self.replies.is_empty() {
             return if is_over { Poll::Ready(Err(CallError::Recovering)) } else { Poll::Pending };
         }
-        self.retries.drain(..).for_each(|number| each(number, self.resumed.outcome(number)));
+        for number in self.retries.drain(..) {
+            match self.mismatches.remove(&number) {
+                Some(error) => each(number, Err(error)),
+                None => each(number, self.resumed.outcome(number)),
+            }
+        }
         self.replies.drain(..).for_each(|(number, answer)| each(number, Ok(answer)));
         Poll::Ready(Ok(()))
     }

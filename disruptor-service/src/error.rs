@@ -89,6 +89,15 @@ pub enum CallError {
         /// Why the messages wait.
         reason: String,
     },
+    /// A client that connects has a reply to a call that the log lacks.
+    #[error(
+        "the service lacks the call that it has answered at sequence {sequence}: it was restored or emptied, \
+         or the credential now names another caller"
+    )]
+    HistoryLost {
+        /// The sequence in that reply.
+        sequence: Sequence,
+    },
 }
 
 impl CallError {
@@ -101,6 +110,11 @@ impl CallError {
 
     pub(crate) fn interrupted(reason: impl ToString) -> Self {
         Self::Interrupted { reason: reason.to_string() }
+    }
+
+    pub(crate) fn removed_input(sequence: Sequence) -> Self {
+        let reason = "retention has removed its input, so this call can't be compared with it".to_owned();
+        Self::ReplyUnavailable { sequence, reason }
     }
 
     pub(crate) fn lost() -> Self {

@@ -89,6 +89,7 @@ mod stages;
 mod startup;
 mod state;
 mod status;
+mod stopwatch;
 mod sync;
 mod threads;
 mod timers;
@@ -124,7 +125,9 @@ pub use sessions::Ending;
 pub use simulation::Simulation;
 pub use snapshot::{first_output, first_output_for};
 pub use state::State;
-pub use status::{ChannelState, ChannelStatus, EffectStatus, Phase, SnapshotStatus, Status, Warning};
+pub use status::{
+    ChannelState, ChannelStatus, EffectStatus, HandlerStatus, Phase, SnapshotStatus, Status, Warning,
+};
 
 // The expansion of a named pipeline finds this in the crate whose macro was called.
 #[doc(hidden)]
@@ -144,10 +147,11 @@ pub mod __private {
     pub use disruptor_pipeline::__private::*;
 
     pub use crate::channels::Relay;
+    pub use crate::clients::LastReply;
     pub use crate::connection::{Connection, Hello};
     pub use crate::contract::{Contract, SchemaFn, WriteJson};
-    pub use crate::retry::Body;
-    pub use crate::sessions::{Message, Resume};
+    pub use crate::retry::{Body, RepeatedInput};
+    pub use crate::sessions::{Fate, Message, Resume};
 
     #[cfg(all(feature = "processes", target_os = "linux"))]
     pub use crate::__disruptor_with_services as if_processes;

@@ -152,7 +152,7 @@ impl<D: Declaration> LocalSession<D> {
         // The id gives access to the session, so it can't come from a generator that the program may seed.
         let random = RandomState::new();
         let client = u128::from(random.hash_one(0)) << 64 | u128::from(random.hash_one(1));
-        let hello = Hello { client, since: None, caller, session: Some(Resume::default()) };
+        let hello = Hello { client, caller, session: Some(Resume::default()), ..Hello::default() };
         let (unanswered, replies) = Default::default();
         let mut inner =
             Inner { hello, connection: None, unanswered, first: 0, sent: 0, replies, is_closing: false };

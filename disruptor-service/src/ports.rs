@@ -26,6 +26,7 @@ use crate::replies::Replies;
 use crate::sessions::Sessions;
 use crate::side_run::SideRun;
 use crate::status::Warning;
+use crate::stopwatch::HandlerTime;
 use crate::sync::{Waker, lock};
 use crate::timers::{self, Due, NEVER, Offer};
 
@@ -237,6 +238,8 @@ pub(crate) struct Ports {
     pub(crate) signals: Arc<Signals>,
     pub(crate) workers: Vec<Port>,
     pub(crate) effects: Arc<[EffectPort]>,
+    /// For each stage of the declaration.
+    pub(crate) handler_times: Vec<Arc<HandlerTime>>,
     pub(crate) side_run: SideRun,
     /// True if a [side run](crate::side_run) runs the effects instead of this run.
     pub(crate) has_side_run: Flag,
@@ -310,6 +313,7 @@ impl Ports {
             signals,
             workers: workers.collect(),
             effects,
+            handler_times: D::STAGES.iter().map(|_| Arc::default()).collect(),
             side_run: SideRun::default(),
             has_side_run: Flag::default(),
             peers: OnceLock::new(),

@@ -16,7 +16,7 @@ use crate::gate::Gate;
 use crate::manifest::Manifest;
 use crate::placement::Placement;
 use crate::ports::{Ports, Signals};
-use crate::status::{EffectStatus, Phase, Status};
+use crate::status::{EffectStatus, HandlerStatus, Phase, Status};
 use crate::sync::lock;
 use crate::watch::Watch;
 use crate::wiring::Recipe;
@@ -146,6 +146,9 @@ impl<D: Declaration> Shared<D> {
             (status.sessions, status.dropped_messages) = (sessions.len(), sessions.dropped());
             drop(sessions);
             status.warnings.clone_from(&lock(&run.ports.warnings));
+            for (stage, time) in D::STAGES.iter().zip(&run.ports.handler_times) {
+                status.handlers.extend(time.get().map(|time| HandlerStatus { stage: stage.name, time }));
+            }
             let stalls = lock(&run.stalls);
             let effects = run.ports.effects.iter().zip(&*stalls).map(|(port, stall)| {
                 let stall = stall.filter(|(next, _)| *next == port.next());

@@ -63,6 +63,8 @@ pub struct Status {
     pub snapshot_problem: Option<String>,
     /// What the operator has skipped, and the calls that the service has refused.
     pub skips: Vec<Skip>,
+    /// How long the handlers take, for the stages that have handled a call in this process.
+    pub handlers: Vec<HandlerStatus>,
     /// The progress of each effect.
     pub effects: Vec<EffectStatus>,
     /// The channels on which the service sends.
@@ -75,6 +77,16 @@ pub struct Status {
     pub lost_process: Option<Failure>,
     /// Why the service has stopped.
     pub failure: Option<Failure>,
+}
+
+/// How long a stage's handler takes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct HandlerStatus {
+    /// The stage's name.
+    pub stage: &'static str,
+    /// The time for one call, as an average of recent samples.
+    pub time: Duration,
 }
 
 /// How far an effect has come.

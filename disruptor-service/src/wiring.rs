@@ -24,6 +24,7 @@ use crate::slot::Slot;
 use crate::snapshot::{Saved, fingerprint};
 use crate::stages::{Effect, Plain, Stateful};
 use crate::state::State;
+use crate::stopwatch::Stopwatch;
 
 type Launch<D> = dyn Fn(&mut Wiring<D>) -> Result<Launched<D>, Failure> + Send;
 type MakeInline<D> = dyn Fn(&mut Wiring<D>) -> Result<Inline<D>, Failure> + Send;
@@ -93,7 +94,12 @@ impl<D: Declaration> Wiring<D> {
     /// Creates the wrapper of a plain stage. `stage` is an index into [`Declaration::STAGES`].
     pub fn plain(&mut self, stage: usize) -> Plain {
         let name = D::STAGES[stage].name;
-        Plain { name, guard: self.ports.signals.guard(name), ports: Arc::clone(&self.ports) }
+        Plain {
+            name,
+            guard: self.ports.signals.guard(name),
+            stopwatch: Stopwatch::new(&self.ports.handler_times[stage]),
+            ports: Arc::clone(&self.ports),
+        }
     }
 
     /// Creates a worker of a stage with state, and loads the worker's part of the snapshot.
@@ -112,6 +118,7 @@ impl<D: Declaration> Wiring<D> {
         let mut stateful = Stateful {
             name,
             guard,
+            stopwatch: Stopwatch::new(&self.ports.handler_times[stage]),
             first: recorded.first,
             initial: Arc::new(Mutex::new(state.clone())),
             pristine,
@@ -164,6 +171,7 @@ impl<D: Declaration> Wiring<D> {
         Effect {
             name,
             guard: self.ports.signals.guard(name),
+            stopwatch: Stopwatch::new(&self.ports.handler_times[stage]),
             ports: Arc::clone(&self.ports),
             port: port.expect("the declaration lists this effect"),
             next: if self.ports.has_side_run.get() { Sequence::MAX } else { *first },

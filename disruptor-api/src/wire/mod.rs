@@ -12,16 +12,19 @@
 
 #[cfg(test)]
 mod check;
+mod hello;
 #[cfg(test)]
 mod tests;
 
 use std::convert::Infallible;
 use std::fmt;
 
+pub use hello::{EXTENDED_VERSION, Extension, LastReply};
+
 /// As a query's `after`, makes the query see every call that was answered before, on any server.
 pub const LINEARIZABLE: i64 = -2;
 
-/// The highest version of the protocol that this crate describes.
+/// The version of the protocol that every server speaks. See also [`EXTENDED_VERSION`].
 pub const VERSION: u16 = 1;
 
 /// The number of queries that a connection runs at the same time.
@@ -151,14 +154,15 @@ pub enum Frame<'a> {
         /// JSON.
         payload: &'a [u8],
     },
-    /// Asks the client of a session for a sign of life.
+    /// Shows that the server is there, and asks the client of a session for a sign of life.
     Heartbeat {
         /// A sequence for the `since` of a later hello.
         sequence: i64,
     },
-    /// Takes the place of [`Session`](Self::Session) if the client's session is over.
+    /// Takes the place of [`Session`](Self::Session) if the client's session is over. In
+    /// [version 2](EXTENDED_VERSION), it also comes when the session ends during the connection.
     Closed {
-        /// The number of messages that the client hasn't received, if the service knows it.
+        /// The number of messages after those that the *resume* counts as received, if the service knows it.
         missed: Option<u64>,
         /// `left`, `expired`, `overflow`, `lost` or `unknown`.
         reason: &'a [u8],

@@ -87,3 +87,17 @@ fn mutated_messages_are_rejected_or_read_back() {
     let frames = every_kind(7, 41, "best", b"{}");
     testkit::fuzz(&[encode(&frames), encode(&frames[2..3])], 50_000, check_message);
 }
+
+#[test]
+fn an_extended_hello_is_a_plain_one_for_a_reader_of_version_1() {
+    for last_reply in [None, Some(LastReply::new(3, 0))] {
+        let extension = Extension::new(2_000, last_reply);
+        let mut message = Vec::new();
+        extension.encode_hello(7, Some(1), &mut message);
+        Frame::Leave.encode(&mut message);
+        let hello = Frame::Hello { version: EXTENDED_VERSION, client: 7, since: Some(1) };
+        assert_eq!(Frames::new(&message).collect::<Vec<_>>(), [Ok(hello), Ok(Frame::Leave)]);
+        assert_eq!(Extension::of_hello(&message), Some(extension));
+        assert_eq!(Extension::of_hello(&encode(&[hello, hello])), None);
+    }
+}

@@ -4,7 +4,7 @@
 use std::time::Instant;
 
 use axum::body::Body;
-use axum::http::header::{ACCEPT_ENCODING, ALLOW};
+use axum::http::header::{ACCEPT_ENCODING, ALLOW, SEC_WEBSOCKET_VERSION};
 use axum::http::{Request, StatusCode};
 use axum::response::{IntoResponse, Response};
 use disruptor_api::Code;
@@ -13,7 +13,7 @@ use super::conditions::Conditions;
 use super::forward::{self, Caller, Detour};
 use super::headers::WARNING;
 use super::problem::ApiError;
-use super::{Access, Shared, body, encoding, guard, suggest_pipelines, tickets};
+use super::{Access, Shared, body, encoding, guard, suggest_pipelines, tickets, upgrade};
 use crate::clients::Client;
 use crate::traces;
 use crate::util::log;
@@ -39,6 +39,7 @@ where
     let counted = forwarded_for.is_none().then_some(client);
     let (conditions, mut warnings) = (Conditions::of(&request), Vec::new());
     let has_unknown_coding = encoding::is_unsupported(request.headers());
+    let has_other_version = upgrade::has_other_version(request.headers());
     let checked = guard::check(app, counted, &request, started, &mut access).map(|found| warnings = found);
     let mut response = match checked {
         Err(failure) if failure.has_code(Code::MethodNotAllowed) => {
@@ -74,6 +75,8 @@ where
     } else if has_unknown_coding && response.status() == StatusCode::UNSUPPORTED_MEDIA_TYPE {
         // A 415 with another cause must not have this header (RFC 9110, section 12.5.3).
         response.headers_mut().insert(ACCEPT_ENCODING, encoding::SUPPORTED);
+    } else if has_other_version {
+        response.headers_mut().insert(SEC_WEBSOCKET_VERSION, upgrade::VERSION);
     }
     if may_be_large {
         // Box this future, so that the futures of all other requests stay small.

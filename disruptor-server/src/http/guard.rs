@@ -12,7 +12,7 @@ use axum::http::header::{AUTHORIZATION, AsHeaderName, HOST, IF_MATCH, IF_NONE_MA
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode};
 use disruptor_service::Caller;
 
-use super::access::{Access, Reach};
+use super::access::{Access, Reach, ServedBy};
 use super::connection::Connection;
 use super::problem::ApiError;
 use super::{RULES, Shared, page, publish, tickets, unknown_route, unused, wrong_method};
@@ -224,11 +224,14 @@ fn revocation(
 ) -> Option<impl Future<Output = ()> + use<>> {
     let grant = access.0.clone()?;
     let (rule, pipeline) = RULES.find(method, path).ok()?;
-    Some(loss_of_role(app, grant, rule.role, pipeline?.into_owned()))
+    // A service's connection needs only the role `read`, but can also call if its token may.
+    let is_connection = rule.served_by == ServedBy::Connection;
+    let role = if is_connection { access.role().min(Role::Write) } else { rule.role };
+    Some(loss_of_role(app, grant, role, pipeline?.into_owned()))
 }
 
 /// Returns a future that completes when a token no longer has this role for a pipeline.
-pub(super) fn loss_of_role(
+fn loss_of_role(
     app: &Shared,
     grant: Arc<Grant>,
     role: Role,

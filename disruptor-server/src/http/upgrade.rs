@@ -1,11 +1,14 @@
 //! Upgrades a connection to a WebSocket, or relays the WebSocket to another server.
 
+use axum::extract::WebSocketUpgrade;
 use axum::extract::ws::rejection::WebSocketUpgradeRejection;
 use axum::http::header::{
     CONNECTION, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION, UPGRADE,
 };
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
@@ -16,6 +19,11 @@ use super::problem::ApiError;
 /// The headers of a handshake's request and response.
 pub(super) const HEADERS: [HeaderName; 5] =
     [CONNECTION, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION, UPGRADE];
+
+pub(super) const VERSION: HeaderValue = HeaderValue::from_static("13");
+
+/// RFC 6455, section 4.2.1.
+const KEY_BYTES: usize = 16;
 
 const RELAY_BUFFER_BYTES: usize = 16 << 10;
 
@@ -29,10 +37,33 @@ pub(super) fn switch_protocols(headers: &HeaderMap) -> Response {
     (StatusCode::SWITCHING_PROTOCOLS, headers).into_response()
 }
 
-/// Returns the error for an invalid handshake.
-pub(super) fn refuse(rejection: &WebSocketUpgradeRejection) -> ApiError {
-    ApiError::bad_request(format!("cannot open a WebSocket: {}", rejection.body_text()))
-        .help("a proxy must use HTTP/1.1, and forward the Upgrade and Connection headers")
+/// Refuses an invalid handshake.
+pub(super) fn check(
+    handshake: &Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
+    headers: &HeaderMap,
+) -> Result<(), ApiError> {
+    if let Err(rejection) = handshake {
+        let help = if has_other_version(headers) {
+            "use version 13 of the protocol, which RFC 6455 defines"
+        } else {
+            "a proxy must use HTTP/1.1, and forward the Upgrade and Connection headers"
+        };
+        return Err(
+            ApiError::bad_request(format!("cannot open a WebSocket: {}", rejection.body_text())).help(help)
+        );
+    }
+    let key = headers.get(SEC_WEBSOCKET_KEY).and_then(|key| STANDARD.decode(key).ok());
+    if key.is_none_or(|key| key.len() != KEY_BYTES) {
+        return Err(ApiError::bad_request("cannot open a WebSocket: `Sec-WebSocket-Key` is invalid")
+            .help(format!("send {KEY_BYTES} random bytes in base64")));
+    }
+    Ok(())
+}
+
+/// Whether a request asks for another version than [`VERSION`]. Its refusal must then name that one: RFC 6455,
+/// section 4.2.2.
+pub(super) fn has_other_version(headers: &HeaderMap) -> bool {
+    headers.get(SEC_WEBSOCKET_VERSION).is_some_and(|version| version != VERSION)
 }
 
 /// Copies bytes in both directions, until the other server closes its connection or either side fails.

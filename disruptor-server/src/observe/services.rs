@@ -5,7 +5,7 @@ use disruptor_api::{ServiceChannel, ServicePhase, ServiceStatus};
 /// A metric's name after `disruptor_`, its help text, and its value if it has one.
 type Metric = (&'static str, &'static str, fn(&ServiceStatus) -> Option<f64>);
 
-pub(super) const METRICS: [Metric; 13] = [
+pub(super) const METRICS: [Metric; 14] = [
     ("service_failed", "1 while the service needs an operator", |it| {
         Some(u8::from(it.failure.is_some()).into())
     }),
@@ -30,6 +30,7 @@ pub(super) const METRICS: [Metric; 13] = [
         Some(it.snapshot.as_ref()?.pause)
     }),
     ("service_timers", "Pending timers", |it| Some(it.timers as f64)),
+    ("service_connections", "Clients with a WebSocket to the service", |it| Some(it.connections as f64)),
     ("service_sessions", "Open sessions", |it| Some(it.sessions as f64)),
     ("service_dropped_messages", "Private messages that closed sessions have missed", |it| {
         Some(it.dropped_messages as f64)

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use disruptor_api::wire::{Frame, Outcome};
 use disruptor_engine::{PublishError, Sequence};
-use disruptor_service::__private::Connection;
+use disruptor_service::__private::{Connection, Fate, RepeatedInput};
 use disruptor_service::{Answer, CallError, Declaration, Ending, Session};
 
 use super::served::{Formats, RequestError, Syntax};
@@ -34,6 +34,8 @@ pub(crate) trait Calls: Send {
     fn processed(&self) -> Sequence;
     fn credit(&self) -> usize;
     fn session(&self) -> SessionState;
+    /// Returns what has become of the session that the connection had.
+    fn fate(&self) -> Option<Fate>;
     fn acknowledge_messages(&self, below: u64);
     fn leave(&self);
     /// Returns how many calls may be unanswered. It is below the credit while replies are large.
@@ -70,6 +72,8 @@ pub(super) struct TypedCalls<D: Declaration> {
     /// The encoded inputs of the staged calls.
     inputs: Vec<u8>,
     staged: Vec<Staged>,
+    /// The size of the staged retries, whose inputs the connection keeps.
+    retries_bytes: usize,
     /// Outcomes stay typed until the socket has room, so that their JSON is never buffered without bound.
     outcomes: VecDeque<Numbered<D::Reply>>,
     /// The average size of the last replies, as an estimate for the next ones.
@@ -90,9 +94,34 @@ impl<D: Declaration> TypedCalls<D> {
             formats,
             inputs: Vec::new(),
             staged: Vec::new(),
+            retries_bytes: 0,
             outcomes: VecDeque::new(),
             reply_bytes: 0,
         }
+    }
+
+    /// Turns the body of a request into an input as the log has it.
+    #[inline]
+    fn encode<'a>(
+        connection: &'a mut Connection<D>,
+        formats: &Formats<D>,
+        body: &'a [u8],
+    ) -> Result<&'a [u8], RequestError> {
+        if formats.syntax == Syntax::Encoded {
+            connection.check(body)?;
+            return Ok(body);
+        }
+        Ok(connection.encode(&formats.parse(body).map_err(RequestError::Invalid)?)?)
+    }
+
+    #[cold]
+    fn expect_input(&mut self, number: u64, body: &[u8]) {
+        let input = match Self::encode(&mut self.connection, &self.formats, body) {
+            Ok(input) => RepeatedInput::Encoded(input.to_vec()),
+            Err(_) => RepeatedInput::Unparsed(body.to_vec()),
+        };
+        self.retries_bytes += body.len();
+        self.connection.expect_input(number, input);
     }
 }
 
@@ -114,6 +143,10 @@ impl<D: Declaration> Calls for TypedCalls<D> {
         open.or(self.connection.ending().map(SessionState::Closed)).unwrap_or(SessionState::None)
     }
 
+    fn fate(&self) -> Option<Fate> {
+        self.connection.fate()
+    }
+
     fn acknowledge_messages(&self, below: u64) {
         self.connection.acknowledge_messages(below);
     }
@@ -133,14 +166,12 @@ impl<D: Declaration> Calls for TypedCalls<D> {
     fn stage(&mut self, number: u64, body: &[u8]) -> Result<(), RequestError> {
         let most = self.connection.max_input_bytes();
         let input = if self.connection.is_retry(number) {
+            self.expect_input(number, body);
             &[]
         } else if self.connection.ending().is_some() {
             return Err(CallError::SessionClosed.into());
-        } else if self.formats.syntax == Syntax::Encoded {
-            self.connection.check(body)?;
-            body
         } else {
-            self.connection.encode(&self.formats.parse(body).map_err(RequestError::Invalid)?)?
+            Self::encode(&mut self.connection, &self.formats, body)?
         };
         if input.len() > most {
             return Err(CallError::Publish(PublishError::TooLarge { bytes: input.len(), most }).into());
@@ -152,10 +183,11 @@ impl<D: Declaration> Calls for TypedCalls<D> {
     }
 
     fn staged_bytes(&self) -> usize {
-        self.inputs.len() + size_of_val(&self.staged[..])
+        self.inputs.len() + self.retries_bytes + size_of_val(&self.staged[..])
     }
 
     fn admit(&mut self, acknowledged: u64, arrived: Instant) -> Result<(), CallError> {
+        self.connection.try_compare()?;
         let mut admitted = 0;
         let result = self.staged.chunk_by(|one, next| one.number + 1 == next.number).try_for_each(|run| {
             let inputs = run.iter().map(|call| &self.inputs[call.start..call.end]);
@@ -172,6 +204,7 @@ impl<D: Declaration> Calls for TypedCalls<D> {
     }
 
     fn discard(&mut self) -> usize {
+        self.retries_bytes = 0;
         self.inputs.clear();
         self.inputs.shrink_to(MAX_KEPT_BYTES);
         self.staged.drain(..).len()
@@ -227,6 +260,7 @@ impl<D: Declaration> Calls for TypedCalls<D> {
 
     fn held_bytes(&self) -> usize {
         self.inputs.capacity()
+            + self.retries_bytes
             + self.staged.capacity() * size_of::<Staged>()
             + self.outcomes.capacity() * size_of::<Numbered<D::Reply>>()
             + self.outcomes.len() * self.reply_bytes

@@ -26,9 +26,11 @@ pub(crate) struct ServiceHost {
     pub(super) logged: Mutex<String>,
     pub(super) log_stages: LogStages,
     pub(crate) leader_check: Mutex<LeaderCheck>,
+    /// Each client's connection holds a clone.
+    connections: Arc<()>,
 }
 
-/// How the checks that this server still leads have gone. All connections with a session share them.
+/// How the checks that this server still leads have gone. All connections with heartbeats share them.
 #[derive(Debug, Default)]
 pub(crate) struct LeaderCheck {
     pub(crate) is_running: bool,
@@ -71,7 +73,25 @@ impl Streams {
 impl ServiceHost {
     pub(super) fn new(name: &str, backend: Arc<dyn Backend>) -> Self {
         let (streams, replica, logged, log_stages, leader_check) = Default::default();
-        Self { name: name.to_owned(), backend, streams, replica, logged, log_stages, leader_check }
+        Self {
+            name: name.to_owned(),
+            backend,
+            streams,
+            replica,
+            logged,
+            log_stages,
+            leader_check,
+            connections: Arc::new(()),
+        }
+    }
+
+    /// Counts a client's connection until the result is dropped.
+    pub(crate) fn count_connection(&self) -> Arc<()> {
+        Arc::clone(&self.connections)
+    }
+
+    pub(super) fn connections(&self) -> usize {
+        Arc::strong_count(&self.connections) - 1
     }
 
     /// Adjusts the options of the outputs stream. If the stream is new and the log's snapshot covers earlier

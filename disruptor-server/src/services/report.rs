@@ -103,6 +103,7 @@ impl ServiceHost {
             let position = position.max(0).unsigned_abs().min(committed);
             let upstream = stages.iter().filter(|it| after.contains(&it.name)).map(|it| it.position).min();
             let failure = status.failure.as_ref().filter(|it| it.stage.as_deref() == Some(name));
+            let handler = status.handlers.iter().find(|it| it.stage == name);
             stages.push(build!(StageStatus {
                 name: name.to_owned(),
                 kind: kind(info).to_owned(),
@@ -112,6 +113,7 @@ impl ServiceHost {
                 waiting: upstream.unwrap_or(committed).min(committed).saturating_sub(position),
                 handled: handled(position),
                 failed: own.map_or(0, |it| it.counters.skipped),
+                handler_time: handler.map(|it| it.time.as_secs_f64()),
                 last_error: failure.map(|failure| failure.reason.clone()),
                 after,
             }));
@@ -136,6 +138,7 @@ impl ServiceHost {
             version: status.version,
             build_version: status.build_version,
             timers: status.timers as u64,
+            connections: self.connections() as u64,
             sessions: status.sessions as u64,
             dropped_messages: status.dropped_messages,
             recovery: (status.phase == Phase::Recovering).then(|| build!(Recovery {

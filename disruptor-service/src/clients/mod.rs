@@ -8,4 +8,5 @@ mod mailbox;
 mod table;
 
 pub(crate) use mailbox::Mailbox;
+pub use table::LastReply;
 pub(crate) use table::{Clients, Resumed};

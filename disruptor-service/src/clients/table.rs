@@ -97,16 +97,41 @@ enum NoReply {
     Unavailable,
 }
 
+/// The latest call of a client that has succeeded.
+#[derive(Clone, Copy, Debug)]
+pub struct LastReply {
+    /// The number that the client gave the call.
+    pub number: u64,
+    /// The sequence in its reply.
+    pub sequence: Sequence,
+}
+
 /// What a new connection needs to answer the calls that its client sends again.
 pub(crate) struct Resumed<R> {
     /// Calls from this number on are new.
     pub(crate) next: u64,
     /// Calls below this number may be among those that were forgotten.
     forgotten_below: u64,
+    /// No forgotten client has a call after this sequence.
+    forgotten: Sequence,
+    /// The sequence after the last entry that the table includes.
+    end: Sequence,
     calls: VecDeque<Stored<R>>,
 }
 
 impl<R: Clone> Resumed<R> {
+    /// Returns true if it is certain that this history doesn't have a call.
+    pub(crate) fn lacks(&self, call: LastReply) -> bool {
+        let would_remember = call.sequence > self.forgotten;
+        call.sequence >= self.end || (call.number >= self.next && would_remember)
+    }
+
+    /// Returns the sequence of a stored call.
+    pub(crate) fn sequence_of(&self, number: u64) -> Option<Sequence> {
+        let index = self.calls.binary_search_by_key(&number, |call| call.number).ok()?;
+        Some(self.calls[index].sequence)
+    }
+
     /// Returns the outcome of a call that isn't new.
     pub(crate) fn outcome(&self, number: u64) -> Outcome<R> {
         let Ok(index) = self.calls.binary_search_by_key(&number, |call| call.number) else {
@@ -243,14 +268,22 @@ impl<R> Clients<R> {
         // A sequence beyond the log's end belongs to a history that a restore has replaced.
         let is_in_doubt = since.is_some_and(|since| self.forgotten > if since < next { since } else { -1 });
         let current = self.current.as_ref().filter(|(current, _)| *current == id);
+        let unknown = Resumed {
+            next: 0,
+            forgotten_below: 0,
+            forgotten: self.forgotten,
+            end: next,
+            calls: VecDeque::new(),
+        };
         match current.map(|(_, client)| client).or_else(|| self.others.get(&id)) {
             Some(Client { first, next, calls, .. }) => Ok(Resumed {
                 next: *next,
                 forgotten_below: if is_in_doubt { *first } else { 0 },
                 calls: calls.clone(),
+                ..unknown
             }),
             None if is_in_doubt => Err(forgotten()),
-            None => Ok(Resumed { next: 0, forgotten_below: 0, calls: VecDeque::new() }),
+            None => Ok(unknown),
         }
     }
 
@@ -359,6 +392,21 @@ mod tests {
         clients.push(call(1, 1, 0), (7, CLIENT_TIMEOUT_NANOS), Some((11, 8)));
         let resumed = clients.resume(1, Some(4), 8).expect("it is known");
         assert_eq!([0, 1].map(|it| resumed.outcome(it)), [Err(forgotten()), Ok(Answer::new(7, 11))]);
+    }
+
+    #[test]
+    fn a_lost_call_is_noticed_and_a_forgotten_one_is_not_taken_for_lost() {
+        let mut clients = Clients::new(-1);
+        clients.push(call(1, 0, 0), (5, 0), Some((10u64, 8)));
+        clients.push(call(2, 0, 0), (6, CLIENT_TIMEOUT_NANOS), Some((20, 8)));
+        let lacks = |id, number, sequence| {
+            clients.resume(id, None, 10).expect("it has sent nothing").lacks(LastReply { number, sequence })
+        };
+        assert!(!lacks(1, 0, 5), "the client is forgotten");
+        assert!(!lacks(2, 0, 6));
+        assert!(lacks(2, 1, 7), "the client's calls end earlier");
+        assert!(lacks(3, 0, 7), "the client is unknown");
+        assert!(lacks(2, 0, 10), "the log ends earlier");
     }
 
     #[test]

@@ -6,6 +6,7 @@
 
 mod body;
 mod reader;
+mod repeats;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,6 +16,8 @@ use disruptor_journal::Sequence;
 
 pub use body::Body;
 pub(crate) use reader::Reader;
+pub use repeats::RepeatedInput;
+pub(crate) use repeats::{Comparison, Repeat};
 
 use crate::error::CallError;
 use crate::identity::Caller;
@@ -70,10 +73,7 @@ impl Claim {
                 Err(reason) => CallError::Invalid { reason: reason.clone() },
             }),
             Ok(None) => Err(CallError::Timeout),
-            Err(ConsumeError::Gone { .. }) => Err(CallError::ReplyUnavailable {
-                sequence,
-                reason: "retention has removed its input, so this call can't be compared with it".to_owned(),
-            }),
+            Err(ConsumeError::Gone { .. }) => Err(CallError::removed_input(sequence)),
             Err(error) => Err(CallError::interrupted(format_args!("the first call can't be read: {error}"))),
         }
     }

@@ -6,7 +6,7 @@ use std::time::SystemTime;
 
 use disruptor_journal::Sequence;
 
-use super::presence::Verdict;
+use super::presence::{Presence, Verdict};
 use super::{Ending, Message, Resume, Sessions};
 use crate::session::{CloseReason, Session};
 use crate::sync::{lock, nanos};
@@ -20,6 +20,17 @@ pub(crate) enum Attached {
     Missing,
     /// Ask again once the session is closed.
     Closing,
+    Closed(Ending),
+}
+
+/// What has become of a session since a connection got it.
+#[derive(Clone, Copy, Debug)]
+pub enum Fate {
+    /// It is open, or this replica no longer decides.
+    Open,
+    /// It closes with an entry that the service hasn't processed yet.
+    Closing,
+    /// It is over.
     Closed(Ending),
 }
 
@@ -43,6 +54,8 @@ pub(crate) struct Attachment {
     sessions: Arc<Mutex<Sessions>>,
     pub(crate) session: Session,
     connection: u64,
+    /// The number of messages that the client had received when it connected.
+    received: u64,
     /// The number of the next message to pass on.
     next: u64,
     /// The sequence of that message when it was last looked for, or `Sequence::MAX`.
@@ -56,6 +69,7 @@ impl Attachment {
                 sessions: Arc::clone(sessions),
                 session,
                 connection,
+                received: resume.received,
                 next: resume.received,
                 next_sequence: Sequence::MAX,
             }),
@@ -98,6 +112,16 @@ impl Attachment {
 
     pub(crate) fn leave(&self) {
         lock(&self.sessions).condemn(self.session, CloseReason::Left);
+    }
+
+    pub(crate) fn fate(&self) -> Fate {
+        let sessions = lock(&self.sessions);
+        let Some(record) = sessions.records.get(&self.session) else { return Fate::Open };
+        match (record.closed, record.presence) {
+            (Some((reason, _)), _) => Fate::Closed(record.ending(reason, self.received)),
+            (None, Presence::Closing(_)) => Fate::Closing,
+            (None, _) => Fate::Open,
+        }
     }
 
     /// Starts the grace period.

@@ -13,6 +13,7 @@ mod attachment;
 mod presence;
 mod table;
 
+pub use attachment::Fate;
 pub(crate) use attachment::{Attached, Attachment, Hold};
 pub use presence::{Ending, Resume};
 pub use table::Message;

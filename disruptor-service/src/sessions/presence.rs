@@ -81,6 +81,14 @@ pub(super) enum Verdict {
     Closed(Ending),
 }
 
+impl Record {
+    /// Describes the end of this session to a client that has received this many messages.
+    pub(super) fn ending(&self, reason: CloseReason, received: u64) -> Ending {
+        let missed = self.sent.checked_sub(received).filter(|_| reason != CloseReason::Lost);
+        Ending { reason: Some(reason), missed }
+    }
+}
+
 impl Sessions {
     /// Makes this replica decide. No client could connect before, so each gets the whole grace period.
     pub(crate) fn lead(&mut self, now: u64, grace_nanos: u64) {
@@ -134,10 +142,7 @@ impl Sessions {
             || (resume.received, resume.time) == record.acknowledged;
         match (record.closed, record.presence) {
             (Some(_), _) if resume.session.is_none() => Verdict::Missing,
-            (Some((reason, _)), _) => {
-                let missed = record.sent.checked_sub(resume.received).filter(|_| reason != CloseReason::Lost);
-                Verdict::Closed(Ending { reason: Some(reason), missed })
-            }
+            (Some((reason, _)), _) => Verdict::Closed(record.ending(reason, resume.received)),
             (None, Presence::Closing(_) | Presence::Unknown) => Verdict::Closing,
             (None, _) if !is_same_history => {
                 self.condemn(session, CloseReason::Lost);

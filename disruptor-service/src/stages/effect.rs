@@ -15,6 +15,7 @@ use crate::follow_up::{FollowUp, FollowUpCall};
 use crate::isolation::Guard;
 use crate::ports::{Part, Ports, Signals};
 use crate::slot::Header;
+use crate::stopwatch::Stopwatch;
 use crate::sync::lock;
 
 /// How often an effect on a standby checks the leader's position.
@@ -35,6 +36,7 @@ pub(crate) fn acting_effect(signals: &Arc<Signals>) -> Option<Sequence> {
 pub struct Effect<D: Declaration> {
     pub(crate) name: &'static str,
     pub(crate) guard: Guard,
+    pub(crate) stopwatch: Stopwatch,
     pub(crate) ports: Arc<Ports>,
     /// The index in [`Ports::effects`].
     pub(crate) port: usize,
@@ -92,7 +94,7 @@ impl<D: Declaration> Effect<D> {
         }
         self.is_in_batch = self.works_in_batches && !header.ends_batch();
         let outer = ACTING.replace((Arc::as_ptr(&self.ports.signals).addr(), self.released));
-        let call = || call(&mut self.follow_up).into_result();
+        let call = || self.stopwatch.time(header, || call(&mut self.follow_up)).into_result();
         let outcome = self.guard.run(header.sequence, FailureKind::Effect, call);
         ACTING.set(outer);
         match (outcome, self.follow_up.error.take()) {

@@ -17,6 +17,7 @@ use crate::failure::{Failure, FailureKind};
 use crate::isolation::Guard;
 use crate::ports::Ports;
 use crate::slot::Header;
+use crate::stopwatch::Stopwatch;
 
 /// What a handler of a service can return.
 #[diagnostic::on_unimplemented(
@@ -63,6 +64,7 @@ fn describe(outcome: Result<HandlerResult, String>) -> Result<(), String> {
 pub struct Plain {
     pub(crate) name: &'static str,
     pub(crate) guard: Guard,
+    pub(crate) stopwatch: Stopwatch,
     pub(crate) ports: Arc<Ports>,
 }
 
@@ -78,14 +80,11 @@ impl Plain {
         if !header.is_call() {
             return Ok(());
         }
-        describe(self.guard.run(header.sequence, FailureKind::Input, || call().into_result())).map_err(
-            |reason| {
-                stop(
-                    &self.ports,
-                    Failure::new(FailureKind::Input, reason).at(header.sequence).in_stage(self.name),
-                )
-            },
-        )
+        let call = || self.stopwatch.time(header, call).into_result();
+        describe(self.guard.run(header.sequence, FailureKind::Input, call)).map_err(|reason| {
+            let failure = Failure::new(FailureKind::Input, reason).at(header.sequence).in_stage(self.name);
+            stop(&self.ports, failure)
+        })
     }
 
     /// Passes a call that belongs to another worker.

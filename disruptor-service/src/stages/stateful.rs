@@ -17,6 +17,7 @@ use crate::slot::Header;
 use crate::snapshot::{WorkerState, check_state, load_state, save_state};
 use crate::state::State;
 use crate::status::Warning;
+use crate::stopwatch::Stopwatch;
 use crate::sync::lock;
 use crate::timers::{DueCall, NEVER, Offer};
 
@@ -28,6 +29,7 @@ const MAX_DUE_BYTES: usize = 1 << 20;
 pub struct Stateful<S> {
     pub(crate) name: &'static str,
     pub(crate) guard: Guard,
+    pub(crate) stopwatch: Stopwatch,
     /// The first sequence that the stage handles. It is 0 unless the stage was added to an existing service.
     pub(crate) first: Sequence,
     /// `None` between two batches, while queries may read the state.
@@ -62,7 +64,7 @@ impl<S: State> Stateful<S> {
             self.fire_timers(&mut state)?;
         }
         if header.is_call() && header.sequence >= self.first {
-            let call = || call(&mut state, &mut self.context).into_result();
+            let call = || self.stopwatch.time(header, || call(&mut state, &mut self.context)).into_result();
             if let Err(reason) = describe(self.guard.run(header.sequence, FailureKind::Input, call)) {
                 return Err(stop(&self.ports, self.failure(FailureKind::Input, reason)));
             }

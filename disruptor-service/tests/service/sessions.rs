@@ -107,7 +107,13 @@ fn next(session: &LocalSession<Chat<()>>) -> String {
 }
 
 fn connect(chat: &ChatService, resume: Resume, since: Option<i64>) -> Connection<Chat<()>> {
-    let hello = Hello { client: 1, since, caller: Some(Caller::user("anna")), session: Some(resume) };
+    let hello = Hello {
+        client: 1,
+        since,
+        caller: Some(Caller::user("anna")),
+        session: Some(resume),
+        last_reply: None,
+    };
     let (runtime, mut connection) =
         (tokio::runtime::Builder::new_current_thread().build().expect("built"), None);
     until("it connects", || {
@@ -248,8 +254,12 @@ fn a_session_does_not_expire_while_its_client_waits_for_the_service() {
         scope.spawn(|| chat.query(move |_: &Room| began.send(()).is_ok() && may_end.recv().is_ok()));
         has_begun.recv().expect("the query runs");
         let _call = chat.send(&Command::Remind).expect("sent");
-        let hello =
-            Hello { client: 1, since: None, caller: Some(Caller::user("anna")), session: Some(resume) };
+        let hello = Hello {
+            client: 1,
+            caller: Some(Caller::user("anna")),
+            session: Some(resume),
+            ..Hello::default()
+        };
         let mut opening = std::pin::pin!(chat.connect(hello));
         assert!(opening.as_mut().poll(&mut Task::from_waker(Waker::noop())).is_pending());
         drop(old);

@@ -155,11 +155,11 @@ pub(super) async fn read(
     let stream = hosted.pipeline.stream();
     // A page has an end, so it can't follow new events.
     let offers_page = query.follow != Some(true);
+    if headers.contains_key(SEC_WEBSOCKET_KEY) {
+        super::upgrade::check(&upgrade, &headers)?;
+    }
     let frame = match &upgrade {
         Ok(_) => Frame::Nothing,
-        Err(rejection) if headers.contains_key(SEC_WEBSOCKET_KEY) => {
-            return Err(super::upgrade::refuse(rejection));
-        }
         Err(_) if prefers_event_stream(&headers, offers_page) => Frame::ServerSent,
         Err(_) if offers_page && prefers_json(&headers) => Frame::Array,
         Err(_) => Frame::Lines,

@@ -575,6 +575,9 @@ fn failure(service: &ServiceHost, route: Route<'_>, error: RequestError) -> ApiE
         error @ CallError::TooManySessions { .. } => {
             ApiError::new(StatusCode::TOO_MANY_REQUESTS, error.to_string()).retry(Duration::from_secs(1))
         }
+        error @ CallError::HistoryLost { .. } => ApiError::new(StatusCode::CONFLICT, error.to_string())
+            .code(Code::HistoryLost)
+            .help("query the service to learn which of your calls it has, and connect as a new client"),
         CallError::Publish(error) => error.into(),
         error => internal(error.to_string()),
     }

@@ -175,10 +175,8 @@ fn a_new_connection_ends_the_old_one_and_gets_its_replies_even_after_a_restart()
     assert_eq!(old.outcomes(2), [5, 7]);
     let (mut new, _) = Peer::open(server.address(), 1, since);
     assert!(old.error()["status"].as_u64() > Some(502));
-    // A new build may no longer parse what it has applied.
-    new.send(
-        [encode(&[Frame::Ack { below: 1 }, Frame::Call { number: 1, input: b"{" }]), sale(2, 1)].concat(),
-    );
+    let respelt = Frame::Call { number: 1, input: br#"{ "amount": 2 }"# };
+    new.send([encode(&[Frame::Ack { below: 1 }, respelt]), sale(2, 1)].concat());
     assert_eq!(new.outcomes(2), [7, 8]);
 
     build.blocks.store(true, SeqCst);
@@ -197,6 +195,38 @@ fn a_new_connection_ends_the_old_one_and_gets_its_replies_even_after_a_restart()
     let (mut peer, _) = Peer::open(server.address(), 1, since);
     peer.send([encode(&[Frame::Ack { below: 2 }]), sale(2, 1), sale(3, SLOW), sale(4, 1)].concat());
     assert_eq!(peer.outcomes(3), [8, 8 + SLOW, 9 + SLOW]);
+}
+
+#[test]
+fn a_copy_of_a_client_gets_no_reply_to_another_call() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let server = start(scratch.path(), &Arc::default());
+    let (mut original, _) = Peer::open(server.address(), 1, None);
+    original.send([sale(0, 5), sale(1, 2), sale(2, 1)].concat());
+    assert_eq!(original.outcomes(3), [5, 7, 8]);
+    let (mut copy, _) = Peer::open(server.address(), 1, None);
+    copy.send(
+        [sale(0, 6), sale(1, 2), encode(&[Frame::Call { number: 2, input: b"{" }]), sale(3, 10)].concat(),
+    );
+    let reused = json!("idempotency_key_reused");
+    assert_eq!(copy.outcomes(4), [reused.clone(), json!(7), reused, json!(18)]);
+    assert_eq!(amounts(server.address(), "till", ""), [5, 2, 1, 10]);
+}
+
+#[test]
+fn an_invalid_handshake_is_refused_as_rfc_6455_says() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let server = start(scratch.path(), &Arc::default());
+    for route in ["connect", "events"] {
+        let shake = |version: &str, key: &str| {
+            let (version, key) =
+                (format!("Sec-WebSocket-Version: {version}"), format!("Sec-WebSocket-Key: {key}"));
+            let headers = ["Connection: Upgrade", "Upgrade: websocket", &version, &key];
+            call(server.address(), &format!("GET {TILL}/{route}"), &headers, b"").expect(400)
+        };
+        assert_eq!(shake("8", "AAAAAAAAAAAAAAAAAAAAAA==").header("sec-websocket-version"), Some("13"));
+        assert!(shake("13", "abc").text().contains("16 random bytes"));
+    }
 }
 
 #[test]

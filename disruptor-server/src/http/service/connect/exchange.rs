@@ -5,22 +5,29 @@ use std::time::{Duration, Instant};
 
 use disruptor_api::wire::{Frame, LINEARIZABLE, MAX_QUERIES, OK, Outcome};
 use disruptor_engine::memory::Use;
-use disruptor_service::CallError;
+use disruptor_service::__private::Fate;
+use disruptor_service::{CallError, CloseReason, Ending};
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 
 use super::inbox::Inbox;
 use super::patience::{Ticks, Wait};
+use super::silence::Silence;
 use super::socket::{End, Socket};
 use super::{Peer, SERVICE_TIMEOUT, leadership};
 use crate::http::body::{COPIES, refuse};
 use crate::http::problem::ApiError;
-use crate::http::service::{Route, check_size, check_timeout, failure, no_input, read_index, run_query};
+use crate::http::service::{
+    Route, check_size, check_timeout, failure, no_input, read_index, run_query, wait_for_change,
+};
 use crate::services::{Calls, Changed, QueryLimits, Replied};
 
 /// How long a client may be idle or not read, if the server is stopping or other requests need its memory.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a connection that has ended waits for the entry that closes its session.
+const CLOSING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The memory of a running query, without its body.
 const QUERY_BYTES: usize = 2 << 10;
@@ -52,8 +59,7 @@ pub(super) struct Exchange<'a> {
     for_requests: Wait,
     for_service: Wait,
     for_socket: Wait,
-    /// Present if the client has a session: for how long it may be silent.
-    silence: Option<Duration>,
+    silence: Silence,
     since_heartbeat: Duration,
     /// True if the client has asked to close its session, which waits for its staged calls.
     is_leaving: bool,
@@ -68,8 +74,9 @@ impl<'a> Exchange<'a> {
         inbox: Inbox,
         calls: Result<Box<dyn Calls>, ApiError>,
         credit: usize,
-        silence: Option<Duration>,
+        silence: Silence,
     ) -> Self {
+        let read_timeout = peer.app.settings().limits.pause.0;
         Self {
             peer,
             socket,
@@ -84,7 +91,7 @@ impl<'a> Exchange<'a> {
             end: None,
             requests: 0,
             outcomes: 0,
-            ticks: Ticks::new(silence.unwrap_or(peer.app.settings().limits.pause.0)),
+            ticks: Ticks::new(silence.for_heartbeats().map_or(read_timeout, |it| it.min(read_timeout))),
             for_requests: Wait::default(),
             for_service: Wait::default(),
             for_socket: Wait::default(),
@@ -100,6 +107,24 @@ impl<'a> Exchange<'a> {
             Ok(()) if self.is_waiting() => Poll::Pending,
             Ok(()) => self.end.take().map_or(Poll::Pending, Poll::Ready),
             Err(end) => Poll::Ready(end),
+        }
+    }
+
+    /// Tells a client of version 2 why its session is over, if that has ended the connection. Otherwise it would
+    /// have to connect again to ask, perhaps with a ticket that has expired.
+    pub(super) async fn tell_end_of_session(&mut self) {
+        let (Ok(calls), Some(_)) = (&mut self.calls, self.inbox.extension) else { return };
+        let deadline = Instant::now() + CLOSING_TIMEOUT;
+        loop {
+            let changed = self.peer.service.backend.changed();
+            match calls.fate() {
+                Some(Fate::Closed(ending)) => return closed(ending).encode(self.socket.outgoing()),
+                Some(Fate::Closing) => {}
+                Some(Fate::Open) | None => return,
+            }
+            if !wait_for_change(&self.peer.app, changed, deadline).await {
+                return;
+            }
         }
     }
 
@@ -155,7 +180,7 @@ impl<'a> Exchange<'a> {
     fn read(&mut self, context: &mut Context<'_>) -> Result<(), End> {
         let (peer, window) = (self.peer, self.calls.as_ref().map_or(self.credit, |calls| calls.window()));
         // A client can acknowledge replies that it hasn't read, so the credit alone doesn't bound the calls.
-        while (self.unanswered < window || self.silence.is_some() && !self.inbox.has_requests())
+        while (self.unanswered < window || self.silence.of_client.is_some() && !self.inbox.has_requests())
             && self.queries.len() <= MAX_QUERIES
             && self.refused.is_none()
             && self.socket.may_grow(self.calls.as_ref().map_or(0, |calls| calls.staged_bytes()))
@@ -267,10 +292,11 @@ impl<'a> Exchange<'a> {
         true
     }
 
-    /// Asks a client with a session for a sign of life. A browser answers even while it throttles a page's timers.
+    /// Gives the client a sign of life, and asks one with a session for its own. A browser answers even while it
+    /// throttles a page's timers.
     fn send_heartbeat(&mut self, tick: Duration, context: &mut Context<'_>) -> Result<(), End> {
         self.since_heartbeat += tick;
-        if self.silence.is_some_and(|silence| self.since_heartbeat + tick > silence / 3)
+        if self.silence.for_heartbeats().is_some_and(|silence| self.since_heartbeat + tick > silence / 3)
             && self.socket.backlog().is_none()
         {
             self.since_heartbeat = Duration::ZERO;
@@ -283,14 +309,14 @@ impl<'a> Exchange<'a> {
 
     /// Ends the connection if the client doesn't read or sends nothing, or the service doesn't reply.
     fn check_progress(&mut self, tick: Duration) -> Result<(), End> {
-        let mut limit = self.silence.unwrap_or(self.peer.app.settings().limits.pause.0);
+        let mut limit = self.silence.of_client.unwrap_or(self.peer.app.settings().limits.pause.0);
         if self.peer.app.is_stopping() || self.socket.is_in_the_way() {
             limit = limit.min(SHORT_TIMEOUT);
         }
         if self.end.is_none() && self.socket.hoards_memory() {
             self.finish(refuse(&self.peer.app, "other requests need the memory of this connection").into());
         }
-        if let Some(silence) = self.silence {
+        if let Some(silence) = self.silence.for_leadership() {
             leadership::confirm(self.peer, silence)?;
         }
         let backlog = self.socket.backlog();
@@ -304,7 +330,7 @@ impl<'a> Exchange<'a> {
         }
         let is_idle = !self.is_waiting() && backlog.is_none() && !self.inbox.is_throttled();
         // Outgoing messages prove nothing, because the kernel takes them for a client that is long gone.
-        let progress = match self.silence {
+        let progress = match self.silence.of_client {
             Some(_) => self.is_drained.then_some(self.socket.received_bytes()),
             None => is_idle.then_some(self.requests),
         };
@@ -313,6 +339,11 @@ impl<'a> Exchange<'a> {
         }
         Ok(())
     }
+}
+
+pub(super) fn closed(ending: Ending) -> Frame<'static> {
+    let reason = ending.reason.map_or("unknown", CloseReason::as_str);
+    Frame::Closed { missed: ending.missed, reason: reason.as_bytes() }
 }
 
 #[inline]

@@ -7,8 +7,8 @@ use std::task::{Context, Poll, ready};
 use std::time::Instant;
 
 use bytes::Bytes;
-use disruptor_api::wire::{Frame, Frames, VERSION};
-use disruptor_service::__private::{Hello, Resume};
+use disruptor_api::wire::{Extension, Frame, Frames, VERSION};
+use disruptor_service::__private::{Hello, LastReply, Resume};
 use tokio::time::{Sleep, sleep_until};
 
 use super::Peer;
@@ -33,6 +33,8 @@ pub(super) struct Inbox {
     /// The lowest number that the next call may have.
     next_call: u64,
     pub(super) acknowledged: u64,
+    /// Present if the client speaks version 2.
+    pub(super) extension: Option<Extension>,
 }
 
 impl Inbox {
@@ -48,11 +50,13 @@ impl Inbox {
             next_second: None,
             next_call: 0,
             acknowledged: 0,
+            extension: None,
         }
     }
 
     /// Takes the first message, and returns its hello.
     pub(super) fn begin(&mut self, message: Bytes) -> Result<Hello, ApiError> {
+        self.extension = Extension::of_hello(&message);
         self.accept(message)?;
         let mut frames = Frames::new(&self.message);
         match frames.next() {
@@ -66,7 +70,9 @@ impl Inbox {
                     self.offset = frames.offset();
                     session = Some(Resume { session: id.map(Into::into), received, time });
                 }
-                Ok(Hello { client, since, caller: None, session })
+                let last_reply = self.extension.and_then(|extension| extension.last_reply);
+                let last_reply = last_reply.map(|it| LastReply { number: it.number, sequence: it.sequence });
+                Ok(Hello { client, since, caller: None, session, last_reply })
             }
             _ => Err(self.violation(0, "the first frame isn't a hello", "begin with a frame of kind 1")),
         }

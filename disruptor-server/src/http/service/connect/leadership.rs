@@ -1,5 +1,6 @@
 //! Notices that another server leads while this one can't tell, because it is cut off or its disk hangs. The
-//! grace periods have begun there, so heartbeats from here would cost the clients their sessions.
+//! grace periods have begun there, so heartbeats from here would cost the clients their sessions, and keep them
+//! from the server that can answer their calls.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,7 +11,7 @@ use super::Peer;
 use crate::http::problem::ApiError;
 use crate::util::lock;
 
-/// Fails if no majority has confirmed this leader for a quarter of a session's `silence`. Call this at every
+/// Fails if no majority has confirmed this leader for a quarter of `silence`. Call this at every
 /// tick, because it also starts the checks.
 pub(super) fn confirm(peer: &Peer, silence: Duration) -> Result<(), ApiError> {
     let Some(cluster) = peer.app.cluster.as_ref().filter(|cluster| cluster.is_raft()) else { return Ok(()) };

@@ -5,13 +5,15 @@
 //! | `socket` | messages within the memory budget, and the closing handshake |
 //! | `inbox` | the order and the rate of a client's frames |
 //! | `exchange` | calls and queries from the inbox to the service, and their outcomes to the socket |
-//! | `leadership` | whether this server may still keep a session's connection |
+//! | `leadership` | whether this server may still keep a connection with heartbeats |
+//! | `silence` | how soon each side needs a sign of life |
 //! | `patience` | when to give up on a client or on the service |
 
 mod exchange;
 mod inbox;
 mod leadership;
 mod patience;
+mod silence;
 mod socket;
 
 use std::future::poll_fn;
@@ -21,13 +23,13 @@ use std::time::{Duration, Instant};
 use axum::Extension;
 use axum::extract::ws::rejection::WebSocketUpgradeRejection;
 use axum::extract::{State, WebSocketUpgrade};
-use axum::http::HeaderMap;
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use disruptor_api::Code;
 use disruptor_api::wire::{self, Frame};
 use disruptor_engine::memory::{Account, Use};
 use disruptor_service::__private::Hello;
-use disruptor_service::{CallError, CloseReason};
+use disruptor_service::CallError;
 use hyper::upgrade::OnUpgrade;
 use sha2::{Digest, Sha256};
 
@@ -38,10 +40,11 @@ use crate::http::body::{BodyMemory, COPIES, refuse};
 use crate::http::connection::Connection;
 use crate::http::forward::Caller;
 use crate::http::problem::{ApiError, OtherResponses};
-use crate::http::{Path, Shared, find, guard, upgrade};
+use crate::http::{Path, Shared, find, upgrade};
 use crate::services::{Calls, RequestError, ServiceHost, SessionState};
 use exchange::Exchange;
 use inbox::Inbox;
+use silence::Silence;
 use socket::{End, Socket};
 
 /// How long calls may wait for the service without any progress. A call over HTTP waits equally long.
@@ -49,9 +52,6 @@ const SERVICE_TIMEOUT: Duration = Duration::from_secs(DEFAULT_TIMEOUT_SECONDS as
 
 /// The credit of a token that may only query. Its calls are refused one by one.
 const READER_CREDIT: usize = 64;
-
-/// However short the grace period is, a connection with a session may be silent for this long.
-const MIN_SILENCE: Duration = Duration::from_secs(1);
 
 /// What stays the same while a client is connected.
 struct Peer {
@@ -67,8 +67,11 @@ struct Peer {
 impl Peer {
     /// Converts the error of a call, or of the whole connection.
     fn failure(&self, error: impl Into<RequestError>) -> ApiError {
-        let failure = failure(&self.service, Route::Call, error.into());
-        // The hints for HTTP refer to the Idempotency-Key.
+        // The texts for HTTP refer to the Idempotency-Key.
+        let failure = match error.into() {
+            RequestError::Service(CallError::IdReused { sequence }) => return reused_number(sequence),
+            error => failure(&self.service, Route::Call, error),
+        };
         if failure.has_code(Code::CallSkipped) {
             failure.help("send the input again as a new call")
         } else if failure.has_code(Code::OutcomeUnknown) {
@@ -103,6 +106,13 @@ impl Peer {
     }
 }
 
+fn reused_number(sequence: i64) -> ApiError {
+    let detail = format!("the call's number belongs to call {sequence}, which has a different input");
+    ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, detail)
+        .code(Code::IdempotencyKeyReused)
+        .help("this client is a copy of another one, as after a fork: connect as a new client")
+}
+
 /// Connect to a service
 ///
 /// Opens a WebSocket that carries many calls and queries at the same time, and on which calls can be sent
@@ -128,15 +138,12 @@ pub(in crate::http) async fn connect(
 ) -> Result<Response, ApiError> {
     let hosted = find(&app, &pipeline)?;
     let service = service_of(&hosted)?;
-    handshake.as_ref().map_err(upgrade::refuse)?;
+    upgrade::check(&handshake, &headers)?;
     let Extension(on_upgrade) = on_upgrade.expect("a valid handshake can be upgraded");
     let account = app.memory.account(&pipeline).with_client(caller.0);
     let memory = app.memory.client(caller.0).try_reserve(Use::Connections, socket::BASE_BYTES);
     let memory = memory.ok_or_else(|| refuse(&app, "the server has no memory for another connection now"))?;
     let (may_call, identity) = (access.require(Role::Write), access.caller());
-    if let Some(grant) = access.0.filter(|_| may_call.is_ok()) {
-        connection.close_after(guard::loss_of_role(&app, grant, Role::Write, pipeline.clone()));
-    }
     let max_request_bytes = usize::try_from(app.settings().limits.request.0).unwrap_or(usize::MAX);
     let max_request_bytes =
         max_request_bytes.min(BodyMemory::new(&app, &pipeline, caller).max_bytes() / COPIES);
@@ -175,30 +182,31 @@ async fn serve(peer: &Peer, socket: &mut Socket, may_call: Result<(), ApiError>)
     };
     let (credit, sequence) = calls.as_ref().map_or((READER_CREDIT, -1), |it| (it.credit(), it.sequence()));
     let welcome = Frame::Welcome {
-        version: wire::VERSION,
+        version: if inbox.extension.is_some() { wire::EXTENDED_VERSION } else { wire::VERSION },
         credit: credit as u32,
         max_message_bytes: u32::try_from(peer.max_message_bytes()).unwrap_or(u32::MAX),
         sequence,
     };
     welcome.encode(socket.outgoing());
-    let silence = match calls.as_ref().map_or(SessionState::None, |calls| calls.session()) {
-        SessionState::None => None,
+    let mut silence = Silence::asked_by(inbox.extension);
+    match calls.as_ref().map_or(SessionState::None, |calls| calls.session()) {
+        SessionState::None => {}
         SessionState::Open(session, grace) => {
-            let silence = grace.max(MIN_SILENCE).min(peer.app.settings().limits.pause.0);
-            let silence_millis = u32::try_from(silence.as_millis()).unwrap_or(u32::MAX);
+            let allowed = silence.allow_client(grace, peer.app.settings().limits.pause.0);
+            let silence_millis = u32::try_from(allowed.as_millis()).unwrap_or(u32::MAX);
             Frame::Session { session: session.into(), silence_millis }.encode(socket.outgoing());
             socket.keep_messages_small();
-            Some(silence)
         }
-        SessionState::Closed(ending) => {
-            let reason = ending.reason.map_or("unknown", CloseReason::as_str).as_bytes();
-            Frame::Closed { missed: ending.missed, reason }.encode(socket.outgoing());
-            None
-        }
-    };
+        SessionState::Closed(ending) => exchange::closed(ending).encode(socket.outgoing()),
+    }
+    let _counted = peer.service.count_connection();
     // `stopped` has registered this task's waker, so a shutdown wakes the exchange.
     let mut exchange = Exchange::new(peer, socket, inbox, calls, credit, silence);
-    Ok(poll_fn(|context| exchange.poll(context)).await)
+    let end = poll_fn(|context| exchange.poll(context)).await;
+    if matches!(end, End::Failed(_)) {
+        exchange.tell_end_of_session().await;
+    }
+    Ok(end)
 }
 
 /// Opens the client's connection to the service, and waits briefly for a recovery. Clients give up their

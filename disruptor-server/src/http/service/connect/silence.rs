@@ -1,0 +1,42 @@
+//! For how long each side of a connection waits for a sign of life from the other.
+
+use std::time::Duration;
+
+use disruptor_api::wire::Extension;
+
+/// However short the grace period is, a client with a session may be silent for this long.
+const MIN_CLIENT_SILENCE: Duration = Duration::from_secs(1);
+
+/// A client that accepts less silence than this gets no more heartbeats for that.
+const MIN_SERVER_SILENCE: Duration = Duration::from_millis(500);
+
+#[derive(Clone, Copy)]
+pub(super) struct Silence {
+    /// For how long the client may be silent, if it has a session.
+    pub(super) of_client: Option<Duration>,
+    /// For how long the server may be silent, if the hello says that.
+    of_server: Option<Duration>,
+}
+
+impl Silence {
+    pub(super) fn asked_by(hello: Option<Extension>) -> Self {
+        let asked = hello.map(|hello| Duration::from_millis(hello.silence_millis.into()));
+        Self { of_client: None, of_server: asked.map(|asked| asked.max(MIN_SERVER_SILENCE)) }
+    }
+
+    /// Sets and returns the silence of a client with a session.
+    pub(super) fn allow_client(&mut self, grace: Duration, read_timeout: Duration) -> Duration {
+        *self.of_client.insert(grace.max(MIN_CLIENT_SILENCE).min(read_timeout))
+    }
+
+    /// Returns the time in which the client needs several heartbeats, if it needs any.
+    pub(super) fn for_heartbeats(self) -> Option<Duration> {
+        [self.of_client, self.of_server].into_iter().flatten().min()
+    }
+
+    /// Returns the silence for [`confirm`](super::leadership::confirm), which waits for a quarter of it. A leader
+    /// that is cut off then sends its client away about as soon as the client would leave a frozen one.
+    pub(super) fn for_leadership(self) -> Option<Duration> {
+        [self.of_client, self.of_server.map(|silence| 2 * silence)].into_iter().flatten().min()
+    }
+}
