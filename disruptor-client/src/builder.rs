@@ -6,8 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::client::Client;
-use crate::error::Error;
-use crate::http::{Http, Settings};
+use crate::error::{Error, without_credentials};
+use crate::http::{Http, Settings, Token};
+use crate::state::ConnectionState;
+
+/// Servers send no more heartbeats than this silence needs.
+const MIN_SILENCE: Duration = Duration::from_millis(500);
 
 /// The settings of a [`Client`].
 ///
@@ -39,12 +43,14 @@ impl Client {
         Builder(Settings {
             url: url.as_ref().to_owned(),
             other_urls: Vec::new(),
-            token: None,
+            token: Token::None,
             ca: None,
             timeout: Duration::from_secs(30),
             retry_for: Duration::from_secs(30),
             makes_keys: true,
+            silence: Duration::from_secs(2),
             on_wait: None,
+            on_state: None,
         })
     }
 }
@@ -53,7 +59,17 @@ impl Builder {
     /// Sets the token. The client sends it to the server, and also to any other server of the cluster to
     /// which a request is redirected.
     pub fn token(self, token: impl Into<String>) -> Self {
-        Self(Settings { token: Some(token.into()), ..self.0 })
+        Self(Settings { token: Token::Fixed(token.into()), ..self.0 })
+    }
+
+    /// Sets a function that returns the token, such as a user's ticket, which expires. It runs for each request
+    /// over HTTP, and for each attempt to connect to a service. Its errors are retried.
+    pub fn token_with<E: fmt::Display>(
+        self,
+        fetch: impl Fn() -> Result<String, E> + Send + Sync + 'static,
+    ) -> Self {
+        let fetch = move || fetch().map_err(|error| error.to_string());
+        Self(Settings { token: Token::Function(Arc::new(fetch)), ..self.0 })
     }
 
     /// Names further servers of the same cluster. The connection to a [`Service`](crate::Service) tries them in
@@ -72,6 +88,12 @@ impl Builder {
     /// transfer that makes progress may take longer.
     pub fn timeout(self, timeout: Duration) -> Self {
         Self(Settings { timeout, ..self.0 })
+    }
+
+    /// Sets after how long without a heartbeat the connection to a [`Service`](crate::Service) tries another
+    /// server. The default is 2 seconds, and the minimum is half a second.
+    pub fn silence(self, silence: Duration) -> Self {
+        Self(Settings { silence: silence.max(MIN_SILENCE), ..self.0 })
     }
 
     /// Sets how long a request is retried while the server is unreachable or busy. The default is 30 seconds;
@@ -95,6 +117,12 @@ impl Builder {
         Self(Settings { on_wait: Some(Arc::new(call)), ..self.0 })
     }
 
+    /// Sets a callback that gets the name of a service, and each new state of a connection to it. It runs on the
+    /// connection's thread, so it must not wait for a call.
+    pub fn on_state(self, call: impl Fn(&str, &ConnectionState) + Send + Sync + 'static) -> Self {
+        Self(Settings { on_state: Some(Arc::new(call)), ..self.0 })
+    }
+
     /// Creates the client. It connects on the first call.
     ///
     /// # Errors
@@ -106,6 +134,6 @@ impl Builder {
 
 impl fmt::Debug for Builder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Builder").field("url", &self.0.url).finish_non_exhaustive()
+        f.debug_struct("Builder").field("url", &without_credentials(&self.0.url)).finish_non_exhaustive()
     }
 }

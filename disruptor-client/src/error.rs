@@ -50,6 +50,14 @@ pub enum Error {
         /// What to do about it.
         help: &'static str,
     },
+    /// A [session](crate::Session) is over. A call that gets this error wasn't applied.
+    #[non_exhaustive]
+    SessionClosed {
+        /// `left`, `expired`, `overflow`, `lost` or `unknown`.
+        reason: String,
+        /// The number of private messages that the session didn't get, if the service can tell.
+        missed: Option<u64>,
+    },
 }
 
 /// Why a server is unreachable.
@@ -69,12 +77,30 @@ impl Error {
         Self::Data { reason: error.to_string(), stored: 0 }
     }
 
+    /// Returns the error of a request that the server at this URL hasn't received.
+    pub(crate) fn unreachable(url: &str, reason: String) -> Self {
+        Self::Unreachable { url: without_credentials(url), reason, was_sent: false, stored: 0 }
+    }
+
+    /// Notes that an unreachable server may have received the request.
+    pub(crate) fn after_sending(mut self) -> Self {
+        if let Self::Unreachable { was_sent, .. } = &mut self {
+            *was_sent = true;
+        }
+        self
+    }
+
+    pub(crate) fn session_closed(reason: &str, missed: Option<u64>) -> Self {
+        Self::SessionClosed { reason: reason.to_owned(), missed }
+    }
+
     /// Returns the server's error code, if the server has rejected the request. If the code is missing or
     /// unknown to this version, returns the general code for the HTTP status.
     #[must_use]
     pub fn code(&self) -> Option<Code> {
         match self {
             Self::Refused(refusal) => Some(refusal.code),
+            Self::SessionClosed { .. } => Some(Code::SessionClosed),
             _ => None,
         }
     }
@@ -101,6 +127,7 @@ impl Error {
             Self::Refused(refusal) => refusal.detail.clone(),
             Self::Answer { url, reason } => format!("{url} sent an invalid response: {reason}"),
             Self::Data { reason, .. } => format!("the event can't be written as JSON: {reason}"),
+            Self::SessionClosed { reason, .. } => format!("the session has closed: {reason}"),
         }
     }
 
@@ -119,6 +146,7 @@ impl Error {
             Self::Refused(refusal) => refusal.help.as_deref(),
             Self::Answer { .. } => Some("check that this is the address of `disruptor serve`"),
             Self::Data { .. } => None,
+            Self::SessionClosed { .. } => Some("open a new session"),
         }
     }
 
@@ -127,6 +155,7 @@ impl Error {
     pub fn status(&self) -> Option<u16> {
         match self {
             Self::Refused(refusal) => Some(refusal.status),
+            Self::SessionClosed { .. } => Some(410),
             _ => None,
         }
     }
@@ -186,6 +215,14 @@ impl Error {
         }
     }
 
+    /// Whether no later attempt to connect can succeed, not even after an operator has mended the service.
+    pub(crate) fn is_final(&self) -> bool {
+        match self {
+            Self::Refused(refusal) => refusal.status < 500 && !matches!(refusal.status, 408 | 429),
+            _ => !self.is_temporary(),
+        }
+    }
+
     /// Whether it is certain that the request had no effect.
     pub(crate) fn is_without_effect(&self) -> bool {
         match self {
@@ -203,6 +240,13 @@ impl Error {
             _ => None,
         }
     }
+}
+
+/// Returns a URL without a user and a password.
+pub(crate) fn without_credentials(url: &str) -> String {
+    let (scheme, rest) = url.split_once("://").unwrap_or(("http", url));
+    let authority = rest.split('/').next().unwrap_or(rest);
+    format!("{scheme}://{}", &rest[authority.rfind('@').map_or(0, |at| at + 1)..])
 }
 
 impl fmt::Display for Error {

@@ -4,6 +4,7 @@ use std::fmt;
 use std::io::{self, Read};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::process;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -16,7 +17,8 @@ use ureq::http::{Request, Response, Uri};
 use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig, parse_pem};
 use ureq::{Agent, Body, BodyReader, Proxy, SendBody, Timeout};
 
-use crate::error::Error;
+use crate::error::{Error, without_credentials};
+use crate::state::ConnectionState;
 
 /// The characters that are percent-encoded in URLs.
 pub(crate) const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
@@ -34,7 +36,7 @@ const MAX_IDLE_CONNECTIONS: usize = 256;
 
 /// Sends requests to a server.
 pub(crate) struct Http {
-    agent: Agent,
+    pool: Mutex<Pool>,
     pub(crate) settings: Settings,
     /// The certificates in [`Settings::ca`].
     pub(crate) roots: Option<Vec<Certificate<'static>>>,
@@ -42,6 +44,29 @@ pub(crate) struct Http {
     /// The cluster leader to which the server last redirected a write request.
     leader: Mutex<Option<String>>,
 }
+
+/// The idle connections of one process.
+struct Pool {
+    process: u32,
+    agent: Agent,
+}
+
+/// What a client sends as its token.
+#[derive(Clone)]
+pub(crate) enum Token {
+    None,
+    Fixed(String),
+    Function(Arc<dyn Fn() -> Result<String, String> + Send + Sync>),
+}
+
+impl Token {
+    pub(crate) fn is_function(&self) -> bool {
+        matches!(self, Self::Function(_))
+    }
+}
+
+/// A callback that gets the name of a service, and the new state of a connection to it.
+type OnState = Arc<dyn Fn(&str, &ConnectionState) + Send + Sync>;
 
 /// A callback that runs before the client waits to retry.
 type OnWait = Arc<dyn Fn(&Error) + Send + Sync>;
@@ -51,12 +76,21 @@ type OnWait = Arc<dyn Fn(&Error) + Send + Sync>;
 pub(crate) struct Settings {
     pub(crate) url: String,
     pub(crate) other_urls: Vec<String>,
-    pub(crate) token: Option<String>,
+    pub(crate) token: Token,
     pub(crate) ca: Option<PathBuf>,
     pub(crate) timeout: Duration,
     pub(crate) retry_for: Duration,
     pub(crate) makes_keys: bool,
+    pub(crate) silence: Duration,
     pub(crate) on_wait: Option<OnWait>,
+    pub(crate) on_state: Option<OnState>,
+}
+
+impl Settings {
+    /// How long a session tries to leave: one silence to notice a dead server, and one to reach another.
+    pub(crate) fn leave_timeout(&self) -> Duration {
+        self.silence.saturating_mul(2)
+    }
 }
 
 /// A request.
@@ -140,7 +174,34 @@ impl Http {
             .timeout_per_write(Some(settings.timeout))
             .user_agent(USER_AGENT)
             .tls_config(tls.build());
-        Ok(Self { agent: config.build().new_agent(), settings, roots, uses_proxy, leader: Mutex::default() })
+        let pool = Mutex::new(Pool { process: process::id(), agent: config.build().new_agent() });
+        Ok(Self { pool, settings, roots, uses_proxy, leader: Mutex::default() })
+    }
+
+    fn agent(&self) -> Agent {
+        let process = process::id();
+        let mut pool = self.pool.lock().unwrap_or_else(PoisonError::into_inner);
+        // A fork that used its parent's sockets could read the responses to the parent's requests.
+        if pool.process != process {
+            *pool = Pool { process, agent: pool.agent.config().new_agent() };
+        }
+        pool.agent.clone()
+    }
+
+    /// Returns the value of the header `Authorization`.
+    pub(crate) fn authorization(&self) -> Result<Option<String>, Error> {
+        let token = match &self.settings.token {
+            Token::None => return Ok(None),
+            Token::Fixed(token) => token.clone(),
+            Token::Function(fetch) => fetch().map_err(|reason| {
+                Error::unreachable(
+                    &self.settings.url,
+                    format!("the function for the token has failed: {reason}"),
+                )
+            })?,
+        };
+        // A token from a file ends with a line break.
+        Ok(Some(format!("Bearer {}", token.trim())))
     }
 
     /// Sends a request once.
@@ -196,19 +257,20 @@ impl Http {
         for (name, value) in &call.headers {
             request = request.header(*name, *value);
         }
-        if let Some(token) = &self.settings.token {
-            request = request.header("authorization", format!("Bearer {token}"));
+        if let Some(authorization) = self.authorization()? {
+            request = request.header("authorization", authorization);
         }
+        let agent = self.agent();
         let retries = self.settings.timeout.saturating_add(call.extra_time);
         let sent = if let Some(body) = streamed {
             let request = request.body(SendBody::from_reader(body)).map_err(unsendable)?;
-            self.agent.run(self.agent.configure_request(request).timeout_per_read(Some(retries)).build())
+            agent.run(agent.configure_request(request).timeout_per_read(Some(retries)).build())
         } else if call.method == "GET" || call.method == "DELETE" {
             let request = request.body(()).map_err(unsendable)?;
-            self.agent.run(self.agent.configure_request(request).timeout_per_read(Some(retries)).build())
+            agent.run(agent.configure_request(request).timeout_per_read(Some(retries)).build())
         } else {
             let request = request.body(call.body).map_err(unsendable)?;
-            self.agent.run(self.agent.configure_request(request).timeout_per_read(Some(retries)).build())
+            agent.run(agent.configure_request(request).timeout_per_read(Some(retries)).build())
         };
         sent.map_err(|error| self.unreachable(&error))
     }
@@ -247,7 +309,7 @@ impl Http {
                 status: status.as_u16(),
                 detail: format!(
                     "{} responded with `{status}`, but that response isn't from a disruptor server",
-                    self.settings.url
+                    without_credentials(&self.settings.url)
                 ),
                 help: Some("check the URL, and any proxy in between".to_owned()),
             })
@@ -268,19 +330,14 @@ impl Http {
     }
 
     pub(crate) fn wrong(&self, reason: String) -> Error {
-        Error::Answer { url: self.settings.url.clone(), reason }
-    }
-
-    /// Returns the reason for a timeout.
-    pub(crate) fn silence(&self) -> String {
-        format!("no response within {} seconds", self.settings.timeout.as_secs_f64())
+        Error::Answer { url: without_credentials(&self.settings.url), reason }
     }
 
     fn unreachable(&self, error: &ureq::Error) -> Error {
         let reason = match error {
             ureq::Error::Io(error) => error.to_string(),
             ureq::Error::HostNotFound => "the host name can't be resolved".to_owned(),
-            ureq::Error::Timeout(_) => self.silence(),
+            ureq::Error::Timeout(_) => no_response(self.settings.timeout),
             other => other.to_string(),
         };
         let was_sent = match error {
@@ -290,24 +347,24 @@ impl Http {
             ureq::Error::Io(error) => error.kind() != io::ErrorKind::ConnectionRefused,
             _ => true,
         };
-        Error::Unreachable { url: self.settings.url.clone(), reason, was_sent, stored: 0 }
+        Error::Unreachable { url: without_credentials(&self.settings.url), reason, was_sent, stored: 0 }
     }
 
     /// Returns the error for a connection that broke in the middle of a response.
     pub(crate) fn broken(&self, error: &io::Error) -> Error {
-        Error::Unreachable {
-            url: self.settings.url.clone(),
-            reason: error.to_string(),
-            was_sent: true,
-            stored: 0,
-        }
+        Error::unreachable(&self.settings.url, error.to_string()).after_sending()
     }
 }
 
 impl fmt::Debug for Http {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Http").field("url", &self.settings.url).finish_non_exhaustive()
+        f.debug_struct("Http").field("url", &without_credentials(&self.settings.url)).finish_non_exhaustive()
     }
+}
+
+/// Returns the reason for a timeout.
+pub(crate) fn no_response(timeout: Duration) -> String {
+    format!("no response within {} seconds", timeout.as_secs_f64())
 }
 
 /// Adds the default scheme to a server's URL, and checks the result.
@@ -316,7 +373,7 @@ fn complete_url(url: &mut String) -> Result<Uri, Error> {
     *url = if base.contains("://") { base.to_owned() } else { format!("http://{base}") };
     let is_usable = |uri: &Uri| matches!(uri.scheme_str(), Some("http" | "https")) && uri.host().is_some();
     url.parse().ok().filter(is_usable).ok_or_else(|| Error::Settings {
-        text: format!("`{url}` isn't the address of a server"),
+        text: format!("`{}` isn't the address of a server", without_credentials(url)),
         help: "write it like `http://127.0.0.1:8080`",
     })
 }

@@ -1,23 +1,40 @@
-//! Idempotency keys.
+//! Idempotency keys, and the random numbers that tell clients apart.
 
-use std::hash::{BuildHasher, Hasher, RandomState};
-use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::process;
+use std::sync::{Mutex, PoisonError};
 
-use crate::http::Settings;
+use crate::http::{Settings, crypto};
+
+/// Returns a number from the operating system. A generator in memory would give each fork the same one.
+pub(crate) fn random_id() -> u128 {
+    let mut bytes = [0; 16];
+    crypto().secure_random.fill(&mut bytes).expect("the operating system has random numbers");
+    u128::from_le_bytes(bytes)
+}
 
 /// Whether requests get keys. They need none if they are never retried.
 pub(crate) fn makes_keys(settings: &Settings) -> bool {
     settings.makes_keys && !settings.retry_for.is_zero()
 }
 
+/// The keys of one process.
+struct Keys {
+    process: u32,
+    prefix: u64,
+    count: u64,
+}
+
 pub(crate) fn new_key(settings: &Settings) -> Option<String> {
-    /// Differs between processes: the standard library seeds it from the OS's random number generator.
-    static PROCESS: OnceLock<u64> = OnceLock::new();
-    static REQUESTS: AtomicU64 = AtomicU64::new(0);
-    makes_keys(settings).then(|| {
-        let process = PROCESS.get_or_init(|| RandomState::new().build_hasher().finish());
-        // Relaxed: only the number itself matters.
-        format!("{process:x}-{:x}", REQUESTS.fetch_add(1, Ordering::Relaxed))
-    })
+    static KEYS: Mutex<Option<Keys>> = Mutex::new(None);
+    if !makes_keys(settings) {
+        return None;
+    }
+    let process = process::id();
+    let mut keys = KEYS.lock().unwrap_or_else(PoisonError::into_inner);
+    // A fork would repeat its parent's keys, and get the responses to other requests.
+    keys.take_if(|keys| keys.process != process);
+    let keys = keys.get_or_insert_with(|| Keys { process, prefix: random_id() as u64, count: 0 });
+    let key = format!("{:x}-{:x}", keys.prefix, keys.count);
+    keys.count += 1;
+    Some(key)
 }

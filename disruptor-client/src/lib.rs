@@ -61,6 +61,8 @@ mod publish;
 mod read;
 mod retry;
 mod service;
+mod session;
+mod state;
 
 pub use builder::Builder;
 pub use client::Client;
@@ -79,6 +81,8 @@ pub use pipeline::Pipeline;
 pub use publish::{Expect, Message};
 pub use read::{Events, Lines, Read};
 pub use service::{Service, ServiceRequest};
+pub use session::{PrivateMessage, Session, SessionQuery};
+pub use state::{ConnectionPhase, ConnectionState};
 
 /// Compiles the examples in the guide as doctests.
 #[cfg(doctest)]

@@ -8,10 +8,12 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::client::Client;
-use crate::connection::{Connection, Pending, QueryOptions, Turn, call_request, query_request};
+use crate::connection::{Connection, OnClose, Pending, QueryOptions, Turn, call_request, query_request};
 use crate::error::Error;
 use crate::key::{makes_keys, new_key};
 use crate::pipeline::Pipeline;
+use crate::session::Session;
+use crate::state::ConnectionState;
 
 /// A handle to a service on a server. All handles that a [`Client`] and its clones have for one service share
 /// one connection, which carries the calls of any number of threads and tasks.
@@ -116,6 +118,26 @@ impl Service {
     /// Returns a builder for a call or query with options, such as an id or a timeout.
     pub fn request(&self) -> ServiceRequest<'_> {
         ServiceRequest { service: self, id: None, options: QueryOptions::default() }
+    }
+
+    /// Opens a session, in which the service can send private messages. It connects at once, and reconnects until
+    /// the session is over.
+    #[must_use]
+    pub fn session(&self) -> Session {
+        Session(self.connection.open_session(OnClose::End))
+    }
+
+    /// Like [`session`](Self::session), but opens a new session whenever the service has closed one. The calls in
+    /// flight continue there. [`Builder::on_state`](crate::Builder::on_state) learns of each end.
+    #[must_use]
+    pub fn renewing_session(&self) -> Session {
+        Session(self.connection.open_session(OnClose::Renew))
+    }
+
+    /// Returns the state of the connection that this handle shares.
+    #[must_use]
+    pub fn connection_state(&self) -> ConnectionState {
+        self.connection.reported()
     }
 
     /// Returns the pipeline that holds the service's log.

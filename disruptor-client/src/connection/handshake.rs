@@ -1,11 +1,10 @@
-//! Opens a WebSocket to a service: TCP, TLS, the upgrade with its redirects, and the hello.
+//! Opens a WebSocket to a service: TCP, TLS, and the upgrade with its redirects.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::Duration;
 
-use disruptor_api::wire::{Frame, Frames, MIN_MESSAGE_BYTES, VERSION};
 use disruptor_api::{Code, Refusal};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
@@ -15,12 +14,11 @@ use tungstenite::handshake::client::Response;
 use tungstenite::http::Uri;
 use tungstenite::http::header::{AUTHORIZATION, CONTENT_LENGTH, USER_AGENT};
 use tungstenite::protocol::{Role, WebSocketConfig};
-use tungstenite::{HandshakeError, Message, WebSocket};
+use tungstenite::{HandshakeError, WebSocket};
 
 use super::Connection;
-use super::table::Terms;
 use crate::error::Error;
-use crate::http::{self, Call, Http, MAX_REDIRECTS, crypto, host_of, unsendable};
+use crate::http::{self, Call, Http, MAX_REDIRECTS, crypto, host_of, no_response, unsendable};
 
 /// The library clears this many bytes before each read, so a larger buffer would slow down single calls.
 const READ_BYTES: usize = 16 << 10;
@@ -67,58 +65,55 @@ impl Write for Stream {
     }
 }
 
-/// A WebSocket that has been welcomed, and that doesn't block.
-pub(super) struct Opened {
-    pub(super) socket: WebSocket<Stream>,
-    pub(super) terms: Terms,
-    pub(super) sequence: i64,
+/// What a server makes of an upgrade.
+pub(super) enum Handshake {
+    /// The socket doesn't block.
+    Open(Box<WebSocket<Stream>>),
+    /// Only HTTP gets through to the service, for this reason.
+    HttpOnly(Error),
 }
 
-/// Connects through the server with this URL. Returns `None` if only HTTP gets through to the service.
-pub(super) fn open(
-    connection: &Connection,
-    server: &str,
-    connect_timeout: Duration,
-) -> Result<Option<Opened>, Error> {
+#[derive(Clone, Copy)]
+pub(super) struct Timeouts {
+    pub(super) connect: Duration,
+    pub(super) response: Duration,
+}
+
+/// Connects through the server with this URL.
+pub(super) fn open(connection: &Connection, server: &str, timeouts: Timeouts) -> Result<Handshake, Error> {
     let http = &connection.http;
     let path = Call::new("GET /api/v1/disruptor/{pipeline}/connect", &[&connection.service]).path;
     let mut url = format!("{server}{path}");
+    let authorization = http.authorization()?;
     for _ in 0..=MAX_REDIRECTS {
         let uri: Uri =
             url.parse().map_err(|_| http.wrong(format!("it redirects to `{}`", url.escape_debug())))?;
-        let fail = |error: io::Error| unreachable(http, server, &error);
-        let tcp = connect(http, &uri, connect_timeout).map_err(fail)?;
+        let tcp = connect(&uri, timeouts).map_err(|error| broken(server, error.into(), timeouts.connect))?;
+        let fail = |error: io::Error| broken(server, error.into(), timeouts.response);
         let mut stream = secure(http, &uri, tcp.try_clone().map_err(fail)?).map_err(fail)?;
         let mut request = url.replacen("http", "ws", 1).into_client_request().map_err(unsendable)?;
         request.headers_mut().insert(USER_AGENT, http::USER_AGENT.parse().map_err(unsendable)?);
-        if let Some(token) = &http.settings.token {
-            request
-                .headers_mut()
-                .insert(AUTHORIZATION, format!("Bearer {token}").parse().map_err(unsendable)?);
+        if let Some(authorization) = &authorization {
+            request.headers_mut().insert(AUTHORIZATION, authorization.parse().map_err(unsendable)?);
         }
         // The library doesn't return the stream with a refusal, whose body may still be unread.
-        let error = match tungstenite::client(request, &mut stream).map(drop).map_err(into_error) {
-            Ok(()) => {
-                let opened = greet(connection, server, stream)?;
-                return tcp.set_nonblocking(true).map(|()| Some(opened)).map_err(fail);
-            }
-            Err(error) => error,
+        let Err(error) = tungstenite::client(request, &mut stream).map(drop).map_err(into_error) else {
+            tcp.set_nonblocking(true).map_err(fail)?;
+            return Ok(Handshake::Open(Box::new(socket(stream))));
         };
         match error {
             tungstenite::Error::Http(response) if matches!(response.status().as_u16(), 307 | 308) => {
                 url = http.redirected(&url, &response)?;
             }
-            tungstenite::Error::Http(response) => {
-                return refusal(http, *response, stream).map_or(Ok(None), Err);
-            }
+            tungstenite::Error::Http(response) => return refusal(connection, server, *response, stream),
             tungstenite::Error::Io(_) | tungstenite::Error::Protocol(ProtocolError::HandshakeIncomplete) => {
-                return Err(broken(http, server, error));
+                return Err(broken(server, error, timeouts.response));
             }
             // Whatever responds doesn't speak WebSocket. If it doesn't speak HTTP either, a request will say so.
-            _ => return Ok(None),
+            error => return Ok(Handshake::HttpOnly(broken(server, error, timeouts.response))),
         }
     }
-    Err(http.wrong(format!("it redirects a request more than {MAX_REDIRECTS} times")))
+    Err(Error::unreachable(server, format!("the servers have redirected {MAX_REDIRECTS} times")))
 }
 
 fn into_error<R: tungstenite::handshake::HandshakeRole>(error: HandshakeError<R>) -> tungstenite::Error {
@@ -128,16 +123,16 @@ fn into_error<R: tungstenite::handshake::HandshakeRole>(error: HandshakeError<R>
     }
 }
 
-fn connect(http: &Http, uri: &Uri, limit: Duration) -> io::Result<TcpStream> {
+fn connect(uri: &Uri, timeouts: Timeouts) -> io::Result<TcpStream> {
     let port = uri.port_u16().unwrap_or(if uri.scheme_str() == Some("https") { 443 } else { 80 });
     let mut result = Err(io::Error::other("the host name can't be resolved"));
     for address in (host_of(uri), port).to_socket_addrs().into_iter().flatten() {
-        result = result.or_else(|_| TcpStream::connect_timeout(&address, limit));
+        result = result.or_else(|_| TcpStream::connect_timeout(&address, timeouts.connect));
     }
-    let (tcp, timeout) = (result?, Some(http.settings.timeout).filter(|timeout| !timeout.is_zero()));
+    let tcp = result?;
     tcp.set_nodelay(true)?;
-    tcp.set_read_timeout(timeout)?;
-    tcp.set_write_timeout(timeout)?;
+    tcp.set_read_timeout(Some(timeouts.response))?;
+    tcp.set_write_timeout(Some(timeouts.response))?;
     Ok(tcp)
 }
 
@@ -158,80 +153,57 @@ fn secure(http: &Http, uri: &Uri, tcp: TcpStream) -> io::Result<Stream> {
     Ok(Stream::Tls(Box::new(StreamOwned::new(session, tcp))))
 }
 
-/// Returns the error in a response, or `None` if the response only refuses the WebSocket.
-fn refusal(http: &Http, mut response: Response, stream: Stream) -> Option<Error> {
+/// Returns the error in a response, unless the response only refuses the WebSocket.
+fn refusal(
+    connection: &Connection,
+    server: &str,
+    mut response: Response,
+    stream: Stream,
+) -> Result<Handshake, Error> {
     let mut body = response.body_mut().take().unwrap_or_default();
     let length = response.headers().get(CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
     let unread = length.unwrap_or(0_u64).min(MAX_PROBLEM_BYTES).saturating_sub(body.len() as u64);
     // Without the rest of the body, the status still says enough.
     let _ = stream.take(unread).read_to_end(&mut body);
-    let error = http.refusal(&response, &String::from_utf8_lossy(&body));
+    let error = connection.http.refusal(&response, &String::from_utf8_lossy(&body));
     let code = serde_json::from_slice(&body).ok().map(|refusal: Refusal| refusal.code);
+    // The way to the service has worked before, so this page of a proxy is no verdict, whatever its status.
+    if code.is_none() && connection.state().was_welcomed {
+        let reason = format!("a proxy or another program responds with `{}`", response.status());
+        return Err(Error::unreachable(server, reason));
+    }
     // An earlier release lacks the route, and a request from which a proxy has removed `Upgrade` is bad.
     let concerns_socket = matches!(code, None | Some(Code::Unknown | Code::RouteNotFound | Code::BadRequest));
-    (error.is_temporary() || !concerns_socket).then_some(error)
+    if error.is_temporary() || !concerns_socket { Err(error) } else { Ok(Handshake::HttpOnly(error)) }
 }
 
-fn greet(connection: &Connection, server: &str, stream: Stream) -> Result<Opened, Error> {
-    let http = &connection.http;
+fn socket(stream: Stream) -> WebSocket<Stream> {
     let config = WebSocketConfig::default()
         .read_buffer_size(READ_BYTES)
         .write_buffer_size(0)
         .max_frame_size(None)
         .max_message_size(None);
-    let (mut socket, mut hello) =
-        (WebSocket::from_raw_socket(stream, Role::Client, Some(config)), Vec::new());
-    let since = connection.state().table.since();
-    Frame::Hello { version: VERSION, client: connection.client, since }.encode(&mut hello);
-    socket.send(Message::binary(hello)).map_err(|error| broken(http, server, error))?;
-    let message = loop {
-        if let Message::Binary(message) = socket.read().map_err(|error| broken(http, server, error))? {
-            break message;
-        }
-    };
-    let mut frames = Frames::new(&message);
-    match (frames.next(), frames.next()) {
-        (Some(Ok(Frame::Error { problem })), _) | (_, Some(Ok(Frame::Error { problem }))) => {
-            let error = parse_problem(http, problem);
-            // The service has forgotten this client, so no later attempt can learn more.
-            if error.code() == Some(Code::OutcomeUnknown) {
-                connection.update(|state| state.table.give_up_sent_calls(&error));
-            }
-            Err(error)
-        }
-        (
-            Some(Ok(Frame::Welcome { version: VERSION, credit: credit @ 1.., max_message_bytes, sequence })),
-            _,
-        ) => {
-            let max_message_bytes = (max_message_bytes as usize).max(MIN_MESSAGE_BYTES);
-            Ok(Opened { socket, terms: Terms { credit: credit as usize, max_message_bytes }, sequence })
-        }
-        _ => Err(http.wrong(format!("its first frame isn't a welcome of version {VERSION}"))),
-    }
+    WebSocket::from_raw_socket(stream, Role::Client, Some(config))
 }
 
 pub(super) fn parse_problem(http: &Http, problem: &[u8]) -> Error {
     http.parse::<Refusal>(problem).map_or_else(|error| error, Error::from)
 }
 
-/// Returns the error for a WebSocket that has failed.
-pub(super) fn broken(http: &Http, server: &str, error: tungstenite::Error) -> Error {
+/// Returns the error for a socket that has failed. The table sets `was_sent` for each call that it has sent.
+pub(super) fn broken(server: &str, error: tungstenite::Error, timeout: Duration) -> Error {
     use tungstenite::Error::{AlreadyClosed, ConnectionClosed, Io, Protocol};
-    let error = match error {
-        Io(error) => error,
+    let reason = match error {
+        Io(error) if matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::WouldBlock) => {
+            no_response(timeout)
+        }
+        Io(error) => error.to_string(),
         ConnectionClosed
         | AlreadyClosed
         | Protocol(ProtocolError::HandshakeIncomplete | ProtocolError::ResetWithoutClosingHandshake) => {
-            io::Error::other("the server has closed the connection")
+            "the server has closed the connection".to_owned()
         }
-        error => io::Error::other(error),
+        error => error.to_string(),
     };
-    unreachable(http, server, &error)
-}
-
-/// The table sets `was_sent` for each call that it has sent.
-fn unreachable(http: &Http, server: &str, error: &io::Error) -> Error {
-    let is_timeout = matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::WouldBlock);
-    let reason = if is_timeout { http.silence() } else { error.to_string() };
-    Error::Unreachable { url: server.to_owned(), reason, was_sent: false, stored: 0 }
+    Error::unreachable(server, reason)
 }

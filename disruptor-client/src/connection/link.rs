@@ -46,7 +46,7 @@ impl Link {
 
     /// Makes the link fail once the server's machine hasn't acknowledged our bytes for this long. Only Linux
     /// offers that.
-    pub(super) fn limit_silence(&self, limit: Duration) -> io::Result<()> {
+    pub(super) fn limit_retransmissions(&self, limit: Duration) -> io::Result<()> {
         #[cfg(target_os = "linux")]
         socket2::SockRef::from(&*lock(&self.socket).stream.get_mut().tcp())
             .set_tcp_user_timeout(Some(limit))?;
@@ -57,9 +57,19 @@ impl Link {
 
     /// Gives the server's machine some bytes to acknowledge. A pong needs no response, so a busy server can't
     /// be taken for a lost one.
-    pub(super) fn queue_heartbeat(&self) {
+    pub(super) fn queue_pong(&self) {
+        self.write(Message::Pong(Bytes::new()));
+    }
+
+    /// Adds a message that isn't from the table.
+    pub(super) fn queue(&self, message: Vec<u8>) {
+        self.write(Message::binary(message));
+    }
+
+    /// The next [`send`](Self::send) reports an error.
+    fn write(&self, message: Message) {
         let mut socket = lock(&self.socket);
-        if let Err(error) = unless_blocked(socket.stream.write(Message::Pong(Bytes::new()))) {
+        if let Err(error) = unless_blocked(socket.stream.write(message)) {
             socket.error = Some(error);
         }
     }
@@ -94,7 +104,7 @@ impl Link {
             has_more = connection.update(|state| {
                 // A caller may get here after the thread has moved on to another link.
                 state.link.as_deref().is_some_and(|link| std::ptr::eq(link, self))
-                    && state.table.write(&mut socket.message)
+                    && state.write(&mut socket.message)
             });
             if !socket.message.is_empty() {
                 socket.owned.extend_from_slice(&socket.message);

@@ -9,15 +9,21 @@
 //! | `pending` | how callers wait |
 //! | `wait_queues` | how threads whose calls travel together are woken together |
 //! | `driver` | the thread: when to connect, retry, give up and end |
-//! | `handshake` | from a URL to a welcome |
+//! | `handshake` | from a URL to a WebSocket |
+//! | `conversation` | the frames and the timeouts of one WebSocket |
+//! | `membership` | a session and its messages |
+//! | `shared` | what the callers and the thread share |
 //! | `link` | one open WebSocket |
 //! | `requests` | the same calls and queries over HTTP |
 
+mod conversation;
 mod driver;
 mod handshake;
 mod link;
+mod membership;
 mod pending;
 mod requests;
+mod shared;
 mod table;
 mod wait_queues;
 
@@ -25,19 +31,26 @@ use std::cell::Cell;
 use std::collections::HashMap;
 use std::fmt;
 use std::future::poll_fn;
-use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
+use std::time::Instant;
 
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 
-use crate::error::Error;
+use crate::error::{Error, without_credentials};
 use crate::http::Http;
+use crate::state::{ConnectionPhase, ConnectionState};
 use link::Link;
+pub(crate) use membership::OnClose;
+use membership::{Arrival, Membership};
 pub use pending::Pending;
+pub(crate) use pending::{block_on, block_until};
 pub(crate) use requests::{QueryOptions, call_request, query_request};
-use table::{MAX_KEPT_BYTES, Table};
+use table::MAX_KEPT_BYTES;
+
+type State = shared::State<Link>;
 
 /// The connections of a client and its clones, by the name of their service.
 #[derive(Debug, Default)]
@@ -46,7 +59,7 @@ pub(crate) struct Connections(Mutex<HashMap<String, Arc<Connection>>>);
 impl Connections {
     /// Returns the connection to a service. It opens with the first request.
     pub(crate) fn get(&self, http: &Arc<Http>, service: &str) -> Arc<Connection> {
-        let new = || Arc::new(Connection::new(Arc::clone(http), service));
+        let new = || Arc::new(Connection::new(Arc::clone(http), service, None));
         Arc::clone(lock(&self.0).entry(service.to_owned()).or_insert_with(new))
     }
 }
@@ -65,8 +78,6 @@ impl Drop for Connections {
 pub(crate) struct Connection {
     http: Arc<Http>,
     service: String,
-    /// With a call's number, this identifies the call on every server.
-    client: u128,
     /// Set for good once a server has turned out not to offer WebSockets to this client.
     uses_http: AtomicBool,
     state: Mutex<State>,
@@ -77,18 +88,6 @@ pub(crate) struct Connection {
 pub(crate) enum Turn {
     Connection,
     Http,
-}
-
-#[derive(Default)]
-struct State {
-    table: Table,
-    is_running: bool,
-    is_dropped: bool,
-    link: Option<Arc<Link>>,
-    /// Whether the thread will look at the table again without being woken.
-    is_woken: bool,
-    /// The server to try first. 0 is the client's own, and the others follow.
-    server: usize,
 }
 
 /// No code that can panic runs while these locks are held, except for a waker's `clone`.
@@ -112,16 +111,22 @@ fn with_buffer<T>(task: impl FnOnce(&mut Vec<u8>) -> T) -> T {
 }
 
 impl Connection {
-    fn new(http: Arc<Http>, service: &str) -> Self {
-        // The standard library takes the key of this hash from the OS's random number generator.
-        let random = RandomState::new();
+    fn new(http: Arc<Http>, service: &str, session: Option<Membership>) -> Self {
         Self {
-            client: u128::from(random.hash_one(0)) << 64 | u128::from(random.hash_one(1)),
-            uses_http: AtomicBool::new(http.uses_proxy),
+            uses_http: AtomicBool::new(http.uses_proxy && session.is_none()),
             http,
             service: service.to_owned(),
-            state: Mutex::default(),
+            state: Mutex::new(State::new(session)),
         }
+    }
+
+    /// Starts another connection to this service, which asks for a session.
+    pub(crate) fn open_session(&self, on_close: OnClose) -> Arc<Self> {
+        let session = Some(Membership::new(on_close));
+        let connection = Arc::new(Self::new(Arc::clone(&self.http), &self.service, session));
+        connection.state().is_running = true;
+        driver::spawn(&connection);
+        connection
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -193,7 +198,17 @@ impl Connection {
     ) -> Option<usize> {
         let mut state = self.state();
         let was_empty = state.table.is_empty();
-        let slot = state.table.try_add(body, query, waker)?;
+        if was_empty {
+            state.notice_fork();
+        }
+        if let Some(refusal) = state.session.as_ref().and_then(Membership::refusal) {
+            return Some(state.table.add_failed(refusal));
+        }
+        let Some(slot) = state.table.try_add(body, query, waker) else {
+            // The table of a fork would stay full.
+            state.notice_fork();
+            return state.table.try_add(body, query, None);
+        };
         if !std::mem::replace(&mut state.is_running, true) {
             drop(state);
             driver::spawn(self);
@@ -208,10 +223,66 @@ impl Connection {
         Some(slot)
     }
 
+    fn cancel(&self, slot: usize) -> bool {
+        self.update_and_send(|state| state.table.cancel(slot))
+    }
+
+    pub(crate) fn poll_message(&self, waker: &Waker) -> Poll<Result<Arrival, Error>> {
+        self.update_and_send(|state| state.session().poll_message(waker))
+    }
+
+    pub(crate) fn leave(&self) {
+        self.update_and_send(|state| {
+            state.session().is_leaving = true;
+            state.needs_link();
+        });
+    }
+
+    /// Waits for the requests in flight, and then for a short time until the session has ended.
+    pub(crate) fn wait_for_end(&self) {
+        block_on(|context| self.state().table.poll_empty(context.waker()));
+        let deadline = Instant::now().checked_add(self.http.settings.leave_timeout());
+        block_until(deadline, |context| self.state().session().poll_end(context.waker()));
+    }
+
+    pub(crate) fn parse<T: DeserializeOwned>(&self, json: &[u8]) -> Result<T, Error> {
+        self.http.parse(json)
+    }
+
+    pub(crate) fn reported(&self) -> ConnectionState {
+        self.state().reported.clone()
+    }
+
+    /// Tells the program the new state. Only the thread does that, so the reports are in order.
+    fn report(&self, phase: ConnectionPhase, server: Option<&str>, error: Option<Error>) {
+        let mut state = self.state();
+        let session = state.session.as_ref().and_then(|session| session.id);
+        let reported = ConnectionState { phase, server: server.map(without_credentials), session, error };
+        state.reported = reported.clone();
+        drop(state);
+        if let Some(call) = &self.http.settings.on_state {
+            call(&self.service, &reported);
+        }
+    }
+
+    /// Like [`update`](Self::update), for a caller's change about which the server must hear.
+    fn update_and_send<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        self.update(|state| {
+            state.notice_fork();
+            let result = change(state);
+            if let Some(link) = state.link.as_ref().filter(|_| !state.is_woken) {
+                state.is_woken = true;
+                link.wake();
+            }
+            result
+        })
+    }
+
     /// Changes the table, and then wakes the callers that this concerns, after the lock is released.
     fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state();
         let result = change(&mut state);
+        state.collect_woken();
         if !state.table.woken.is_empty() {
             let woken = std::mem::take(&mut state.table.woken);
             drop(state);

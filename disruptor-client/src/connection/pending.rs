@@ -6,16 +6,18 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker, ready};
 use std::thread::{self, Thread};
+use std::time::{Duration, Instant};
 
 use disruptor_api::Reply;
 use serde::de::DeserializeOwned;
 
 use super::{Connection, with_buffer};
 use crate::error::Error;
+use crate::http::no_response;
 
 /// A call or a query in flight. A thread [waits](Self::wait) for it, and a task on any executor awaits it.
 ///
-/// Dropping it discards the reply, but doesn't cancel the call.
+/// Dropping it discards the reply, but doesn't [cancel](Self::cancel) the call.
 #[must_use = "without its reply, you don't know whether the call was applied"]
 pub struct Pending<R> {
     connection: Arc<Connection>,
@@ -28,6 +30,12 @@ impl<R> Pending<R> {
     pub(super) fn new(connection: Arc<Connection>, slot: usize) -> Self {
         Self { connection, slot: Some(slot), reply: PhantomData }
     }
+
+    /// Gives up the request, so that it isn't sent any more. Returns true if it has certainly had no effect.
+    /// Otherwise the service applies the call at most once.
+    pub fn cancel(self) -> bool {
+        self.slot.is_some_and(|slot| self.connection.cancel(slot))
+    }
 }
 
 impl<R: DeserializeOwned> Pending<R> {
@@ -35,11 +43,27 @@ impl<R: DeserializeOwned> Pending<R> {
     pub fn wait(mut self) -> Result<Reply<R>, Error> {
         if let Some(slot) = self.slot {
             let mut state = self.connection.state();
+            if !state.table.has_outcome(slot) {
+                state.notice_fork();
+            }
             if let Some(queue) = state.table.wait_queue(slot) {
                 drop(queue.0.wait_while(state, |state| !state.table.has_outcome(slot)));
             }
         }
         block_on(|context| Pin::new(&mut self).poll(context))
+    }
+
+    /// Like [`wait`](Self::wait), but [cancels](Self::cancel) the request after this time.
+    ///
+    /// # Errors
+    /// Then returns [`Error::Unreachable`], whose `was_sent` says whether the call may have been applied.
+    pub fn wait_within(mut self, limit: Duration) -> Result<Reply<R>, Error> {
+        let deadline = Instant::now().checked_add(limit);
+        if let Some(outcome) = block_until(deadline, |context| Pin::new(&mut self).poll(context)) {
+            return outcome;
+        }
+        let error = Error::unreachable(&self.connection.http.settings.url, no_response(limit));
+        Err(if self.cancel() { error } else { error.after_sending() })
     }
 }
 
@@ -49,7 +73,12 @@ impl<R: DeserializeOwned> Future for Pending<R> {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let slot = self.slot.expect("a future isn't polled after it has completed");
         with_buffer(|payload| {
-            let sequence = ready!(self.connection.state().table.poll_outcome(slot, payload, context.waker()));
+            let mut state = self.connection.state();
+            if !state.table.has_outcome(slot) {
+                state.notice_fork();
+            }
+            let sequence = ready!(state.table.poll_outcome(slot, payload, context.waker()));
+            drop(state);
             self.slot = None;
             Poll::Ready(Ok(Reply::new(sequence?, self.connection.http.parse(payload)?)))
         })
@@ -79,7 +108,15 @@ impl Wake for Unpark {
 }
 
 /// Parks this thread until `poll` is ready.
-pub(super) fn block_on<T>(mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>) -> T {
+pub(crate) fn block_on<T>(poll: impl FnMut(&mut Context<'_>) -> Poll<T>) -> T {
+    block_until(None, poll).expect("there is no deadline")
+}
+
+/// Like [`block_on`], but returns `None` at the deadline.
+pub(crate) fn block_until<T>(
+    deadline: Option<Instant>,
+    mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>,
+) -> Option<T> {
     fn new_waker() -> Waker {
         Arc::new(Unpark(thread::current())).into()
     }
@@ -87,9 +124,12 @@ pub(super) fn block_on<T>(mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>) -> 
         static WAKER: Waker = new_waker();
     }
     let mut run = |waker: &Waker| loop {
-        match poll(&mut Context::from_waker(waker)) {
-            Poll::Ready(value) => return value,
-            Poll::Pending => thread::park(),
+        match (poll(&mut Context::from_waker(waker)), deadline) {
+            (Poll::Ready(value), _) => return Some(value),
+            (Poll::Pending, None) => thread::park(),
+            (Poll::Pending, Some(deadline)) => {
+                thread::park_timeout(deadline.checked_duration_since(Instant::now())?)
+            }
         }
     };
     // A thread that is ending has lost its waker.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
-use disruptor_api::wire::{Frame, MAX_QUERIES, MIN_MESSAGE_BYTES};
+use disruptor_api::wire::{Frame, LastReply, MAX_QUERIES, MIN_MESSAGE_BYTES};
 use disruptor_api::{Code, Refusal, build};
 
 use super::requests::QueryOptions;
@@ -80,8 +80,9 @@ pub(super) struct Table {
     acknowledged: u64,
     queries: Vec<Query>,
     terms: Terms,
-    /// The last sequence in a welcome or a reply.
+    /// The last sequence in a welcome, a reply or a heartbeat.
     seen: i64,
+    pub(super) last_reply: Option<LastReply>,
     /// The callers that wait until earlier requests are answered.
     blocked: Vec<Waker>,
     wait_queues: WaitQueues,
@@ -113,10 +114,7 @@ impl Table {
             self.blocked.extend(waker.cloned());
             return None;
         }
-        let slot = self.free.pop().unwrap_or_else(|| {
-            self.slots.push(Slot::default());
-            self.slots.len() - 1
-        });
+        let slot = self.free_slot();
         self.slots[slot].bytes.extend_from_slice(body);
         match query {
             Some(options) => {
@@ -125,6 +123,29 @@ impl Table {
             None => self.calls.push_back(Some(slot)),
         }
         Some(slot)
+    }
+
+    /// Returns the slot of a request that fails without being sent.
+    pub(super) fn add_failed(&mut self, error: Error) -> usize {
+        let slot = self.free_slot();
+        self.slots[slot].outcome = Some(Err(Box::new(error)));
+        slot
+    }
+
+    #[inline]
+    fn free_slot(&mut self) -> usize {
+        self.free.pop().unwrap_or_else(|| {
+            self.slots.push(Slot::default());
+            self.slots.len() - 1
+        })
+    }
+
+    pub(super) fn poll_empty(&mut self, waker: &Waker) -> Poll<()> {
+        if self.is_empty() {
+            return Poll::Ready(());
+        }
+        self.blocked.push(waker.clone());
+        Poll::Pending
     }
 
     pub(super) fn poll_answered_below(&mut self, number: u64, waker: &Waker) -> Poll<()> {
@@ -179,6 +200,19 @@ impl Table {
         waker
     }
 
+    /// Stops sending a request, whose caller must then [forget](Self::forget) it. Returns true if it is a call that
+    /// no server has seen, or a query.
+    pub(super) fn cancel(&mut self, index: usize) -> bool {
+        let Some((id, _)) = self.unanswered().find(|(_, slot)| *slot == index) else { return false };
+        // The answer would reach the next query with this slot, so the slot waits for it.
+        if self.queries.iter().any(|query| query.slot == index && query.is_sent) {
+            return true;
+        }
+        let is_unseen = self.slots[index].since.is_none();
+        self.settle(id, Err(Error::data("the request was cancelled")));
+        is_unseen
+    }
+
     fn release(&mut self, index: usize) {
         let slot = &mut self.slots[index];
         slot.bytes.clear();
@@ -194,6 +228,19 @@ impl Table {
         self.calls.iter().flatten().find_map(|slot| self.slots[*slot].since)
     }
 
+    pub(super) fn see(&mut self, sequence: i64) {
+        self.seen = self.seen.max(sequence);
+    }
+
+    /// Lets the server forget the replies that no caller needs.
+    #[inline]
+    pub(super) fn write_acknowledgement(&mut self, message: &mut Vec<u8>) {
+        if self.acknowledged < self.first {
+            self.acknowledged = self.first;
+            Frame::Ack { below: self.first }.encode(message);
+        }
+    }
+
     /// Starts over on a new link, which has sent nothing.
     pub(super) fn begin(&mut self, terms: Terms, sequence: i64) {
         (self.terms, self.seen, self.unsent, self.acknowledged) = (terms, sequence, self.first, 0);
@@ -201,7 +248,7 @@ impl Table {
         self.woken.append(&mut self.blocked);
     }
 
-    /// Appends unsent requests to an empty message, as far as the credit and the size of a message allow.
+    /// Appends unsent requests to a message, as far as the credit and the size of a message allow.
     /// Returns true if the message is full.
     pub(super) fn write(&mut self, message: &mut Vec<u8>) -> bool {
         self.wait_queues.end_message();
@@ -215,7 +262,8 @@ impl Table {
             let Some(&entry) = self.calls.get(position).filter(|_| position < self.terms.credit) else {
                 break;
             };
-            if let Some(slot) = entry.map(|slot| &mut self.slots[slot]) {
+            if let Some(index) = entry {
+                let slot = &self.slots[index];
                 let bytes = slot.bytes.len();
                 if bytes > max_bytes {
                     // An earlier server may have had a higher limit.
@@ -223,10 +271,8 @@ impl Table {
                     let error = if slot.since.is_some() { in_doubt(error) } else { error };
                     self.settle(Id::Call(number), Err(error));
                 } else if fits(message, bytes) {
-                    if self.acknowledged < self.first {
-                        self.acknowledged = self.first;
-                        Frame::Ack { below: self.first }.encode(message);
-                    }
+                    self.write_acknowledgement(message);
+                    let slot = &mut self.slots[index];
                     slot.since.get_or_insert(self.seen);
                     Frame::Call { number, input: &slot.bytes }.encode(message);
                 } else {
@@ -259,10 +305,13 @@ impl Table {
     /// Stores a request's outcome: the sequence and the payload of its reply, or an error. Returns false if no
     /// such request is unanswered.
     pub(super) fn settle(&mut self, id: Id, outcome: Result<(i64, &[u8]), Error>) -> bool {
-        let Some(index) = self.remove(id) else { return false };
-        if let (Id::Call(_), Ok((sequence, _))) = (id, &outcome) {
-            self.seen = self.seen.max(*sequence);
+        if let (Id::Call(number), Ok((sequence, _))) = (id, &outcome) {
+            self.see(*sequence);
+            if self.last_reply.is_none_or(|last| last.number < number) {
+                self.last_reply = Some(LastReply::new(number, *sequence));
+            }
         }
+        let Some(index) = self.remove(id) else { return false };
         if !self.blocked.is_empty() {
             self.woken.append(&mut self.blocked);
         }
@@ -305,6 +354,11 @@ impl Table {
         self.queries.iter().map(|query| (Id::Query(query.slot as u64), query.slot)).chain(calls)
     }
 
+    /// Gives each request its whole time for retries again.
+    pub(super) fn renew_patience(&mut self) {
+        self.slots.iter_mut().for_each(|slot| slot.failing_since = None);
+    }
+
     /// Fails the requests that have been retried for `limit`. Returns the time that the next one has left, or
     /// `None` if no request remains.
     pub(super) fn give_up(&mut self, error: &Error, limit: Duration) -> Option<Duration> {
@@ -331,8 +385,12 @@ impl Table {
     }
 
     /// Returns a copy of the next request to send over HTTP.
-    pub(super) fn next_request(&self) -> Option<(Id, Vec<u8>, Option<QueryOptions>)> {
+    pub(super) fn next_request(&mut self) -> Option<(Id, Vec<u8>, Option<QueryOptions>)> {
         let (id, slot) = self.unanswered().next()?;
+        match self.queries.first_mut() {
+            Some(query) => query.is_sent = true,
+            None => self.slots[slot].since = Some(self.seen),
+        }
         Some((id, self.slots[slot].bytes.clone(), self.queries.first().map(|query| query.options.clone())))
     }
 
@@ -377,9 +435,7 @@ fn too_large(bytes: usize, max_bytes: usize) -> Error {
 /// Corrects an error that says that a call had no effect, although an earlier attempt may have had one.
 fn in_doubt(error: Error) -> Error {
     match error {
-        Error::Unreachable { url, reason, stored, .. } => {
-            Error::Unreachable { url, reason, was_sent: true, stored }
-        }
+        Error::Unreachable { .. } => error.after_sending(),
         // This error names the call that has failed, and what the operator can do.
         error if error.code() == Some(Code::ServiceFailed) => error,
         error if error.is_without_effect() => build!(Refusal {

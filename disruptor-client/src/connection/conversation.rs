@@ -1,0 +1,382 @@
+//! What the thread does with one link, from the hello until the link fails or isn't needed.
+
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+use std::task::Waker;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use disruptor_api::Code;
+use disruptor_api::wire::{EXTENDED_VERSION, Frame, Frames, MIN_MESSAGE_BYTES, OK, Outcome, VERSION};
+use mio::{Events, Poll};
+use tungstenite::WebSocket;
+
+use super::handshake::{Stream, Timeouts, broken, parse_problem};
+use super::link::{Link, SOCKET};
+use super::membership::Arrival;
+use super::table::{Id, Terms};
+use super::{Connection, State};
+use crate::error::Error;
+use crate::http::{CONNECT_TIMEOUT, Settings};
+use crate::retry::Retries;
+use crate::state::ConnectionPhase;
+
+/// Far below the default of the server's `limits.read_timeout`, so that the server doesn't close a connection
+/// just as it is used again.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The bounds for the time between two checks for a timeout. Callers that write to the socket themselves don't
+/// wake the thread.
+const MIN_TICK: Duration = Duration::from_millis(1);
+const MAX_TICK: Duration = Duration::from_secs(1);
+
+/// A machine that loses its power closes no connection. So if there are other servers, a link that waits sends
+/// pongs, which the machine must acknowledge. That tells sooner than the server's heartbeats.
+const PONG_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How long TCP may repeat bytes in vain, or take to connect, if there are other servers.
+const MIN_TCP_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// No timeout doubles beyond this.
+const MAX_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// This many wake-ups take about as long as a sync. Their next calls are then sent, so that the server
+/// works while the other callers are woken.
+const WAKE_UPS_PER_SEND: usize = 16;
+
+/// How long the client waits for a server. A slow network looks like a dead server, so each timeout doubles
+/// whenever an attempt has lasted that long, until a server proves that it works.
+pub(super) struct Patience {
+    tcp: Duration,
+    silence: Duration,
+    least_silence: Duration,
+}
+
+impl Patience {
+    pub(super) fn new(silence: Duration) -> Self {
+        Self { tcp: MIN_TCP_TIMEOUT, silence, least_silence: silence }
+    }
+
+    fn reset(&mut self) {
+        *self = Self::new(self.least_silence);
+    }
+
+    /// Notes an attempt that has ended without a reply.
+    pub(super) fn note_failure(&mut self, duration: Duration) {
+        if duration >= self.tcp {
+            self.tcp = (2 * self.tcp).min(MAX_TIMEOUT);
+        }
+        // The last tick of a silence may come early.
+        if duration >= self.silence / 2 {
+            self.silence = self.silence.saturating_mul(2).min(MAX_TIMEOUT).max(self.least_silence);
+        }
+    }
+
+    /// `time_left` is how long a request may still be retried.
+    pub(super) fn for_handshake(&self, settings: &Settings, time_left: Option<Duration>) -> Timeouts {
+        let silence = self.silence.min(time_left.unwrap_or(Duration::MAX)).max(self.least_silence);
+        let connect = if settings.other_urls.is_empty() { silence } else { self.tcp };
+        let response = if settings.timeout.is_zero() { silence } else { silence.min(settings.timeout) };
+        Timeouts { connect: connect.min(CONNECT_TIMEOUT), response }
+    }
+}
+
+/// What has come from the server since the last look.
+#[derive(Default)]
+struct News {
+    /// True if there were bytes, even if their message isn't complete.
+    has_bytes: bool,
+    has_heartbeat: bool,
+    has_other_frame: bool,
+}
+
+pub(super) struct Conversation<'a> {
+    connection: &'a Connection,
+    server: &'a str,
+    retries: &'a mut Retries,
+    patience: &'a mut Patience,
+    pub(super) is_welcomed: bool,
+    pub(super) has_replies: bool,
+    /// False once a welcome shows that the server speaks only version 1.
+    expects_heartbeats: bool,
+    news: News,
+    /// The callers to wake. It takes turns with the table's list, so that neither is allocated again.
+    woken: Vec<Waker>,
+}
+
+/// The times of one link.
+struct Clock {
+    looked_at: Instant,
+    /// For how long nothing has arrived. Time in which this process didn't run is left out.
+    silent_for: Duration,
+    /// When anything but a heartbeat last passed the socket.
+    active_at: Instant,
+    /// When the thread first saw requests wait after that.
+    waiting_since: Option<Instant>,
+    sign_of_life_at: Instant,
+}
+
+impl<'a> Conversation<'a> {
+    pub(super) fn new(
+        connection: &'a Connection,
+        server: &'a str,
+        retries: &'a mut Retries,
+        patience: &'a mut Patience,
+    ) -> Self {
+        Self {
+            connection,
+            server,
+            retries,
+            patience,
+            is_welcomed: false,
+            has_replies: false,
+            expects_heartbeats: true,
+            news: News::default(),
+            woken: Vec::new(),
+        }
+    }
+
+    fn broken(&self, error: impl Into<tungstenite::Error>) -> Error {
+        broken(self.server, error.into(), self.connection.http.settings.timeout)
+    }
+
+    pub(super) fn run(&mut self, socket: WebSocket<Stream>) -> Result<(), Error> {
+        let (connection, settings) = (self.connection, &self.connection.http.settings);
+        let mut poll = Poll::new().map_err(|error| self.broken(error))?;
+        let mut events = Events::with_capacity(2);
+        let link = Arc::new(Link::new(socket, &poll).map_err(|error| self.broken(error))?);
+        if !settings.other_urls.is_empty() {
+            link.limit_retransmissions(self.patience.tcp).map_err(|error| self.broken(error))?;
+        }
+        let hello = connection.state().hello(settings.silence);
+        link.queue(hello);
+        let now = Instant::now();
+        let mut clock = Clock {
+            looked_at: now,
+            silent_for: Duration::ZERO,
+            active_at: now,
+            waiting_since: None,
+            sign_of_life_at: now,
+        };
+        loop {
+            while let Some(message) = link.receive().map_err(|error| self.broken(error))? {
+                self.deliver(&message, &link)?;
+            }
+            if events.iter().any(|event| event.token() != SOCKET) {
+                // This thread may have preempted the caller that woke it, whose further calls would then need a
+                // sync of their own. On a free core, this returns at once.
+                thread::yield_now();
+            }
+            let Some(timeout) = self.look(&link, &events, &mut clock)? else {
+                link.close();
+                return Ok(());
+            };
+            if let Err(error) = link.send(connection) {
+                // The server may have sent replies and its reason before it closed the connection.
+                while let Ok(Some(message)) = link.receive() {
+                    self.deliver(&message, &link)?;
+                }
+                return Err(self.broken(error));
+            }
+            match poll.poll(&mut events, Some(timeout)) {
+                Err(error) if error.kind() != ErrorKind::Interrupted => return Err(self.broken(error)),
+                _ => {}
+            }
+        }
+    }
+
+    /// Checks the timeouts, and queues what is due. Returns how long to sleep, or `None` if the link isn't needed.
+    fn look(&mut self, link: &Link, events: &Events, clock: &mut Clock) -> Result<Option<Duration>, Error> {
+        let settings = &self.connection.http.settings;
+        let has_others = !settings.other_urls.is_empty();
+        let now = Instant::now();
+        let news = std::mem::take(&mut self.news);
+        let mut socket_events = events.iter().filter(|event| event.token() == SOCKET);
+        let has_bytes = news.has_bytes || socket_events.clone().any(|event| event.is_readable());
+        if news.has_other_frame || (socket_events.next().is_some() && !news.has_heartbeat) {
+            clock.active_at = now;
+            clock.waiting_since = None;
+        }
+
+        let mut state = self.connection.state();
+        state.is_woken = false;
+        if state.is_done_with_link(now - clock.active_at >= IDLE_TIMEOUT) {
+            state.link = None;
+            return Ok(None);
+        }
+        let retry_at = state.table.release_queries(now);
+        let has_requests = !state.table.is_empty();
+        let reply_timeout = settings.timeout.saturating_add(state.table.extra_time());
+        let session = state.session.as_ref().and_then(|it| Some((it.silence?, it.sign_of_life())));
+        drop(state);
+
+        let session_silence = session.map(|(silence, _)| silence);
+        let shortest = settings.timeout.min(settings.silence).min(session_silence.unwrap_or(Duration::MAX));
+        let tick = (shortest / 8).clamp(MIN_TICK, if has_others { PONG_INTERVAL } else { MAX_TICK });
+        let passed = (now - std::mem::replace(&mut clock.looked_at, now)).min(2 * tick);
+        clock.silent_for = if has_bytes { Duration::ZERO } else { clock.silent_for + passed };
+        let silence = if self.expects_heartbeats { Some(self.patience.silence) } else { session_silence };
+        if let Some(silence) = silence.filter(|silence| clock.silent_for + tick >= *silence) {
+            return Err(Error::unreachable(self.server, format!("it has been silent for {silence:?}")));
+        }
+        clock.waiting_since = if has_requests { clock.waiting_since.or(Some(now)) } else { None };
+        if clock.waiting_since.is_some_and(|since| now - since > reply_timeout) {
+            return Err(self.broken(io::Error::from(ErrorKind::TimedOut)));
+        }
+
+        if has_others && has_requests && now - clock.active_at >= PONG_INTERVAL && events.is_empty() {
+            link.queue_pong();
+        }
+        if let Some((_, frame)) = session.filter(|(silence, _)| now - clock.sign_of_life_at >= *silence / 4) {
+            clock.sign_of_life_at = now;
+            let mut message = Vec::new();
+            frame.encode(&mut message);
+            link.queue(message);
+        }
+        Ok(Some(retry_at.map_or(tick, |at| tick.min(at - now))))
+    }
+
+    /// Stores what a message has under one lock, and wakes the callers that it concerns.
+    fn deliver(&mut self, message: &[u8], link: &Arc<Link>) -> Result<(), Error> {
+        let connection = self.connection;
+        let was_welcomed = self.is_welcomed;
+        let mut retried = None;
+        let mut state = connection.state();
+        let mut frames = Frames::new(message);
+        self.news.has_bytes = true;
+        let mut result = if was_welcomed { Ok(()) } else { self.read_welcome(&mut state, frames.clone()) };
+        if result.is_ok() {
+            result = frames.try_for_each(|frame| {
+                let frame = frame.map_err(|error| connection.http.wrong(error.to_string()))?;
+                self.read(&mut state, frame, &mut retried)
+            });
+        }
+        let has_begun = !was_welcomed && result.is_ok() && !state.is_done_with_link(false);
+        if has_begun {
+            state.link = Some(Arc::clone(link));
+        }
+        state.collect_woken();
+        std::mem::swap(&mut self.woken, &mut state.table.woken);
+        drop(state);
+        if has_begun {
+            connection.report(ConnectionPhase::Connected, Some(self.server), None);
+        }
+        for (woken, waker) in (1..).zip(self.woken.drain(..)) {
+            waker.wake();
+            if woken % WAKE_UPS_PER_SEND == 0 {
+                // The thread's loop takes over if this fails.
+                link.try_send(connection);
+            }
+        }
+        if let (Some(error), Some(call)) = (retried, &connection.http.settings.on_wait) {
+            call(&error);
+        }
+        result
+    }
+
+    /// Looks at the first two frames, which say whether the server takes this client, and gives it a session.
+    fn read_welcome(&mut self, state: &mut State, mut frames: Frames<'_>) -> Result<(), Error> {
+        let http = &self.connection.http;
+        match frames.next() {
+            Some(Ok(Frame::Welcome {
+                version: version @ (VERSION | EXTENDED_VERSION),
+                credit: credit @ 1..,
+                max_message_bytes,
+                sequence,
+            })) => {
+                let max_message_bytes = (max_message_bytes as usize).max(MIN_MESSAGE_BYTES);
+                state.table.begin(Terms { credit: credit as usize, max_message_bytes }, sequence);
+                state.was_welcomed = true;
+                self.is_welcomed = true;
+                self.expects_heartbeats = version == EXTENDED_VERSION;
+            }
+            Some(Ok(Frame::Error { problem })) => {
+                let error = parse_problem(http, problem);
+                // The service has forgotten this client, so no later attempt can learn more.
+                if error.code() == Some(Code::OutcomeUnknown) {
+                    state.table.give_up_sent_calls(&error);
+                }
+                return Err(error);
+            }
+            _ => return Err(http.wrong("its first frame isn't a welcome of a known version".to_owned())),
+        }
+        if !matches!(frames.next(), Some(Ok(Frame::Session { .. } | Frame::Closed { .. }))) {
+            state.session.iter_mut().for_each(|session| session.go_without());
+        }
+        Ok(())
+    }
+
+    #[inline]
+    fn read(
+        &mut self,
+        state: &mut State,
+        frame: Frame<'_>,
+        retried: &mut Option<Error>,
+    ) -> Result<(), Error> {
+        if let Frame::Heartbeat { sequence } = frame {
+            self.news.has_heartbeat = true;
+            state.table.see(sequence);
+            // With requests, a large reply may still be stuck behind it.
+            if state.table.is_empty() {
+                self.note_success();
+            }
+            return Ok(());
+        }
+        self.news.has_other_frame = true;
+        match (frame, &mut state.session) {
+            (Frame::Reply(outcome), _) => {
+                return self.settle(state, Id::Call(outcome.number), outcome, retried);
+            }
+            (Frame::Answer(outcome), _) => {
+                return self.settle(state, Id::Query(outcome.number), outcome, retried);
+            }
+            (Frame::Error { problem }, _) => return Err(parse_problem(&self.connection.http, problem)),
+            (Frame::Session { session: id, silence_millis }, Some(session)) => {
+                session.attach(id, Duration::from_millis(silence_millis.into()));
+            }
+            (Frame::Message { sequence, time, payload, .. }, Some(session)) => {
+                session.push(Arrival { sequence, time, json: payload.to_vec() });
+            }
+            (Frame::Closed { missed, reason }, Some(session)) => {
+                session.close(&String::from_utf8_lossy(reason), missed);
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    #[inline]
+    fn settle(
+        &mut self,
+        state: &mut State,
+        id: Id,
+        outcome: Outcome<'_>,
+        retried: &mut Option<Error>,
+    ) -> Result<(), Error> {
+        let http = &self.connection.http;
+        let outcome = match outcome.status {
+            OK => Ok((outcome.sequence, outcome.payload)),
+            _ => Err(parse_problem(http, outcome.payload)),
+        };
+        if let (Id::Query(number), Err(error)) = (id, &outcome)
+            && error.is_temporary()
+            && state.table.retry_query(number, self.retries.next_delay(), http.settings.retry_for)
+        {
+            *retried = outcome.err();
+            return Ok(());
+        }
+        let may_be_cancelled = matches!(id, Id::Call(number) if number < state.table.next_number());
+        if !state.table.settle(id, outcome) && !may_be_cancelled {
+            return Err(http.wrong("it answers a request that isn't in flight".to_owned()));
+        }
+        if !std::mem::replace(&mut self.has_replies, true) {
+            self.note_success();
+        }
+        Ok(())
+    }
+
+    fn note_success(&mut self) {
+        *self.retries = Retries::default();
+        self.patience.reset();
+    }
+}
