@@ -1,6 +1,8 @@
 // A client for a service's connection. docs/reference/protocol.md describes the frames and the rules.
+// It is one file, so that a page can import it as it is. Its parts are errors, JSON, frames, the requests in
+// flight, the session, one socket, and the connection that joins them.
 
-const VERSION = 1;
+const VERSION = 2;
 const HELLO = 1, CALL = 2, QUERY = 3, ACKNOWLEDGEMENT = 4, RESUME = 5, RECEIVED = 6, LEAVE = 7;
 const WELCOME = 129, REPLY = 130, ANSWER = 131, ERROR = 132;
 const SESSION = 133, MESSAGE = 134, HEARTBEAT = 135, CLOSED = 136;
@@ -11,38 +13,67 @@ const BATCH_BYTES = 64 << 10;
 const MAX_QUERIES = 256;
 // The acknowledgements of messages queue behind the calls, so more calls could make the session overflow.
 const MAX_UNANSWERED_BYTES = 4 << 20;
-const QUERY_TIMEOUT_MILLIS = 20_000, MIN_PATIENCE_MILLIS = 2_000, MAX_PATIENCE_MILLIS = 30_000;
-const MIN_DELAY_MILLIS = 50, MAX_DELAY_MILLIS = 2_000;
+const QUERY_TIMEOUT_MILLIS = 20_000;
+// Servers send no more heartbeats than this silence needs.
+const MIN_SILENCE_MILLIS = 500;
+// Time is counted in ticks, so that a page that was frozen doesn't take that for a silent server.
+const TICKS_PER_SILENCE = 8, MAX_TICK_MILLIS = 250;
+// No timeout doubles beyond this. It is also the silence of a server that sends no heartbeats.
+const MAX_TIMEOUT_MILLIS = 30_000;
+const MIN_DELAY_MILLIS = 50, MAX_DELAY_MILLIS = 1_000;
 // A function may return a ticket that is just expiring, so it gets further chances.
 const MAX_REFUSED_TOKENS = 3;
-const TICKET = /^\d+\.[0-9a-f]{8}\.[\w-]{43}(\.[\w-]+)?$/;
+// A server without tokens issues the ticket `unused`.
+const TICKET = /^(unused|\d+\.[0-9a-f]{8}\.[\w-]{43}(\.[\w-]+)?)$/;
 const encoder = new TextEncoder(), decoder = new TextDecoder();
 
 /** @template T @typedef {{ sequence: number, reply: T }} Replied */
+/**
+ * A type whose numbers may be `bigint`, as integers beyond 2⁵³ are.
+ * @template T
+ * @typedef {T extends number ? number extends T ? number | bigint : T
+ *   : T extends Uint8Array ? T : T extends object ? { [Key in keyof T]: Wide<T[Key]> } : T} Wide
+ */
+/**
+ * The body and the answer of each query, from the type `paths` that openapi-typescript makes of a contract.
+ * @template Paths
+ * @typedef {{ [Path in keyof Paths as Path extends `${string}/query/${infer Name}` ? Name
+ *   : Path extends `${string}/query` ? "" : never]: {
+ *     body: Paths[Path] extends { post: { requestBody: { content: { "application/json": infer Body } } } }
+ *       ? Body : unknown,
+ *     answer: Paths[Path] extends { post: { responses: { 200: { content: infer Content } } } }
+ *       ? Content extends { "application/json": { reply: infer Answer } } ? Answer : unknown : unknown,
+ *   } }} QueriesOf
+ */
+/**
+ * @typedef {object} State
+ * @property {"idle" | "connecting" | "connected" | "closed"} phase `idle` means that there is no session, and
+ *   that the next request connects.
+ * @property {string} [server] The origin of the server, while the client is connected.
+ * @property {number} [session]
+ * @property {ServiceError} [error] Why the last attempt, connection or session has ended.
+ */
 /**
  * @template Message
  * @typedef {object} Options
  * @property {string | (() => string | Promise<string>)} [token] A function runs for each attempt to connect.
  * @property {(message: Message, sequence: number) => unknown} [onMessage] Its promise delays the next one.
  * @property {(error: ServiceError) => void} [onClose] Runs once, after the last message.
- * @property {number} [retryForMillis] For how long a request, or `close()`, is retried.
+ * @property {(state: State) => void} [onState] Gets each change of the state.
+ * @property {boolean} [renewSession] Whether to open a new session when the service has closed one.
+ * @property {number} [retryForMillis] For how long a request is retried.
+ * @property {number} [silenceMillis] After how long without a heartbeat the client tries another server.
  * @property {new (url: string, options?: any) => any} [WebSocket] The default is the global one.
+ * @property {object} [socketOptions] Further options for the `WebSocket` of the package `ws`, such as `ca`.
  * @property {{ parse(text: string): any, stringify(value: any): string }} [json] The default knows `bigint`.
  */
 /**
- * @typedef {object} Pending A call or a query that has no outcome yet.
- * @property {Uint8Array} bytes
- * @property {number} offset The bytes of all earlier calls.
- * @property {(replied: Replied<any>) => void} resolve
- * @property {(error: unknown) => void} reject
- * @property {bigint} [since] The last sequence that the client had seen when it first sent this call.
- * @property {number} [failingSince]
- * @property {boolean} [isSent]
+ * @typedef {object} QueryOptions
+ * @property {number | bigint | "linearizable"} [after] A sequence that the state must include.
+ * @property {AbortSignal} [signal]
  */
-/**
- * @typedef {{ socket: WebSocket, credit: number, maxBytes: number, unsent: number, acknowledged: number,
- *   received: number, hasLeft?: boolean }} Link A socket that has been welcomed, and what was sent on it.
- */
+
+// Errors
 
 /** A refusal by the server, or a failure of the connection. Match on `code`. */
 export class ServiceError extends Error {
@@ -63,8 +94,22 @@ export class ServiceError extends Error {
   }
 }
 
+/** A response that no server of ours has written, such as the error page of a proxy. */
+class ForeignResponse extends ServiceError {}
+
 /** @type {(status: number, code: string, detail: string, help?: string) => ServiceError} */
 const failure = (status, code, detail, help) => new ServiceError({ status, code, detail, help });
+
+/** @param {URL} url @param {string} cause */
+function unreachable(url, cause, help = "check the URL, and that the server runs") {
+  return failure(0, "unreachable", `no connection to ${url.origin}: ${cause}`, help);
+}
+
+/** @param {ServiceError} cause */
+function inDoubt(cause) {
+  const help = "query the service to learn whether it has applied the call";
+  return failure(504, "outcome_unknown", `the call may have been applied: ${cause.detail}`, help);
+}
 
 /** @param {string} reason @param {number} [missed] */
 function closed(reason, missed) {
@@ -78,9 +123,39 @@ function notResumed() {
   return Object.assign(error, { reason: "unknown" });
 }
 
+/** Returns the error that a server has described. @param {string} text @param {number} status */
+function problem(text, status) {
+  try {
+    const fields = JSON.parse(text);
+    if (Number.isInteger(fields.status) && fields.code && fields.detail) return new ServiceError(fields);
+  } catch {
+    // It isn't JSON.
+  }
+  const detail = `a proxy or another program responds with the status ${status}`;
+  const help = "check the URL, and any proxy in between";
+  return new ForeignResponse({ status, code: "unknown", detail, help });
+}
+
+/** Returns the innermost cause, which says more than "fetch failed". @param {any} error @returns {string} */
+function describe(error) {
+  const inner = error?.cause ?? error?.errors?.[0];
+  return inner ? describe(inner) : String(error?.message || error);
+}
+
+// JSON
+
 // Node.js 20 hides a number's text from a reviver, so large integers pass as marked strings.
 const MARK = `${crypto.getRandomValues(new Uint32Array(4)).join("-")}:`;
 const MARKED = new RegExp(`"${MARK}(-?\\d+)"`, "g"), LITERAL = /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g;
+
+/** @param {string} key @param {unknown} value */
+function replaceNumber(key, value) {
+  if (typeof value === "number" && !Number.isFinite(value)) {
+    throw new TypeError(`${key ? `\`${key}\`` : "the value"} is ${value}, which JSON would turn into null`);
+  }
+  return typeof value === "bigint" ? MARK + value : value;
+}
+
 /** @type {NonNullable<Options<unknown>["json"]>} */
 const exactJson = {
   parse(text) {
@@ -89,14 +164,19 @@ const exactJson = {
     return JSON.parse(text.replace(LITERAL, (it) => (isLarge(it) ? `"${MARK}${it}"` : it)), (_, it) =>
       typeof it === "string" && it.startsWith(MARK) ? BigInt(it.slice(MARK.length)) : it);
   },
-  stringify: (value) =>
-    JSON.stringify(value, (_, it) => (typeof it === "bigint" ? MARK + it : it)).replace(MARKED, "$1"),
+  stringify: (value) => JSON.stringify(value, replaceNumber).replace(MARKED, "$1"),
 };
+
+// Frames
 
 /** @param {Uint8Array[]} parts */
 function join(parts) {
   const joined = new Uint8Array(parts.reduce((bytes, part) => bytes + part.length, 0));
-  parts.reduce((at, part) => (joined.set(part, at), at + part.length), 0);
+  let at = 0;
+  for (const part of parts) {
+    joined.set(part, at);
+    at += part.length;
+  }
   return joined;
 }
 
@@ -111,30 +191,514 @@ function int(bytes, value) {
 const frame = (kind, ...fields) =>
   join([int(4, fields.reduce((bytes, it) => bytes + it.length, 1)), int(1, kind), ...fields]);
 
+/** @typedef {{ kind: number, fields: DataView }} Frame */
+
+/** @param {ArrayBuffer} message @returns {Frame[]} */
+function split(message) {
+  const frames = [];
+  for (let at = 0; at < message.byteLength; ) {
+    const head = new DataView(message, at);
+    const fields = new DataView(message, at + 5, head.getUint32(0, true) - 1);
+    frames.push({ kind: head.getUint8(4), fields });
+    at += 5 + fields.byteLength;
+  }
+  return frames;
+}
+
+/** @param {DataView} fields @param {number} offset */
+function textFrom({ buffer, byteOffset, byteLength }, offset) {
+  return decoder.decode(new Uint8Array(buffer, byteOffset + offset, byteLength - offset));
+}
+
+// The requests in flight
+
+/**
+ * @typedef {object} Pending A call or a query that has no outcome yet.
+ * @property {number} number
+ * @property {boolean} isCall
+ * @property {Uint8Array} bytes
+ * @property {number} offset The bytes of all earlier calls.
+ * @property {(replied: Replied<any>) => void} resolve
+ * @property {(error: unknown) => void} reject
+ * @property {bigint} [since] The last sequence that the client had seen when it first sent this call.
+ * @property {number} [failingSince] Since when connections have failed without a success in between.
+ * @property {number} [postponedSince] Since when a server has asked to try this query later.
+ * @property {boolean} [isSent]
+ */
+/**
+ * What a welcome allows, and what was sent since.
+ * @typedef {{ credit: number, maxBytes: number, unsent: number, acknowledged: number }} Link
+ */
+
+/** Decides what to send, and when to give up. */
+class Requests {
+  /** @type {Map<number, Pending>} */ calls = new Map();
+  /** @type {Map<number, Pending>} */ queries = new Map();
+  /** The last sequence in a welcome, a reply or a heartbeat. */ seen = NEVER;
+  #firstCall = 0;
+  #nextCall = 0;
+  #nextQuery = 0;
+  #callBytes = 0;
+  #retryForMillis;
+
+  /** @param {number} retryForMillis */
+  constructor(retryForMillis) {
+    this.#retryForMillis = retryForMillis;
+  }
+
+  get size() {
+    return this.calls.size + this.queries.size;
+  }
+
+  all() {
+    return [...this.calls.values(), ...this.queries.values()];
+  }
+
+  /**
+   * @param {boolean} isCall @param {Uint8Array[]} fields
+   * @param {Pick<Pending, "resolve" | "reject">} caller
+   */
+  add(isCall, fields, caller) {
+    const number = isCall ? this.#nextCall++ : this.#nextQuery++;
+    const bytes = frame(isCall ? CALL : QUERY, int(8, number), ...fields);
+    /** @type {Pending} */
+    const request = { number, isCall, bytes, offset: this.#callBytes, ...caller };
+    (isCall ? this.calls : this.queries).set(number, request);
+    if (isCall) this.#callBytes += bytes.length;
+    return request;
+  }
+
+  /** @param {Pending} request */
+  remove(request) {
+    (request.isCall ? this.calls : this.queries).delete(request.number);
+  }
+
+  /** @param {ServiceError} error */
+  giveUp(error, requests = this.all()) {
+    for (const request of requests) {
+      this.remove(request);
+      request.reject(request.since === undefined ? error : inDoubt(error));
+    }
+  }
+
+  sentCalls() {
+    return [...this.calls.values()].filter((call) => call.since !== undefined);
+  }
+
+  /**
+   * Notes that there is no connection, and fails the requests that have had none for too long.
+   * @param {ServiceError} error
+   */
+  giveUpOverdue(error) {
+    const now = performance.now(), requests = this.all();
+    for (const request of requests) request.failingSince ??= now;
+    const overdue = requests.filter(({ failingSince = now }) => now - failingSince >= this.#retryForMillis);
+    this.giveUp(error, overdue);
+  }
+
+  renewPatience() {
+    for (const request of this.all()) request.failingSince = undefined;
+  }
+
+  /** @param {Pending} query */
+  mayPostpone(query) {
+    query.postponedSince ??= performance.now();
+    return performance.now() - query.postponedSince < this.#retryForMillis;
+  }
+
+  /** Returns what the link hasn't sent, as far as the limits allow. @param {Link} link */
+  dueFrames(link) {
+    const frames = [];
+    while (this.#firstCall < this.#nextCall && !this.calls.has(this.#firstCall)) this.#firstCall++;
+    if (link.acknowledged < this.#firstCall) {
+      link.acknowledged = this.#firstCall;
+      frames.push(frame(ACKNOWLEDGEMENT, int(8, link.acknowledged)));
+    }
+    for (const request of [...this.#dueCalls(link), ...this.#dueQueries()]) {
+      if (request.bytes.length > link.maxBytes) {
+        const detail = `the request has ${request.bytes.length} bytes, and the limit is ${link.maxBytes}`;
+        this.giveUp(failure(413, "too_large", detail, "send less data"), [request]);
+        continue;
+      }
+      if (request.isCall) request.since ??= this.seen;
+      request.isSent = true;
+      frames.push(request.bytes);
+    }
+    return frames;
+  }
+
+  /**
+   * Yields the unsent calls that the credit and the limit of bytes allow. The oldest always goes.
+   * @param {Link} link
+   */
+  *#dueCalls(link) {
+    const first = this.#firstCall, end = Math.min(this.#nextCall, first + link.credit);
+    const maxOffset = (this.calls.get(first)?.offset ?? 0) + MAX_UNANSWERED_BYTES;
+    for (link.unsent = Math.max(link.unsent, first); link.unsent < end; link.unsent++) {
+      const call = this.calls.get(link.unsent);
+      if (!call) continue;
+      if (call.number > first && call.offset + call.bytes.length > maxOffset) return;
+      yield call;
+    }
+  }
+
+  *#dueQueries() {
+    let count = 0;
+    for (const query of this.queries.values()) {
+      if (++count > MAX_QUERIES) return;
+      if (!query.isSent) yield query;
+    }
+  }
+}
+
+// The session
+
+/** @typedef {{ sequence: number, time: bigint, text: string }} Arrival */
+
+/** Where the client stands in its session, or in one after the other if they are renewed. */
+class Session {
+  /** @type {bigint | undefined} */ id;
+  /** @type {number | undefined} For how long the server lets this client be silent. */ silenceMillis;
+  /** True from the first hello until a welcome shows that there is no session. */ mayExist = false;
+  isLeaving = false;
+  /** @type {ServiceError | undefined} Why the last session has ended, until the program is told. */ renewal;
+  /** @type {ServiceError | undefined} */ end;
+  #renews;
+  /** @type {Arrival[]} The server closes a session before this grows large. */ #inbox = [];
+  /** @type {Arrival[]} Messages of sessions that are over. They need no acknowledgement. */ #leftovers = [];
+  #received = 0;
+  #receivedTime = 0n;
+  /** Between a hello and its answer the messages wait, because the hello has said where to continue. */
+  #isAttached = false;
+  #receivedAtHello = 0;
+  #acknowledged = 0;
+  #acknowledgedAt = 0;
+  #hasSentLeave = false;
+
+  /** @param {boolean} renews */
+  constructor(renews) {
+    this.#renews = renews;
+  }
+
+  /** Returns the frame that follows a hello. */
+  resume() {
+    this.mayExist = true;
+    this.#isAttached = false;
+    this.#receivedAtHello = this.#received;
+    this.#acknowledged = this.#received;
+    this.#acknowledgedAt = performance.now();
+    this.#hasSentLeave = false;
+    return frame(RESUME, int(8, this.id ?? NONE), int(8, this.#received), int(8, this.#receivedTime));
+  }
+
+  /** @param {bigint} id @param {number} silenceMillis */
+  attach(id, silenceMillis) {
+    this.id = id;
+    this.silenceMillis = silenceMillis;
+    this.#isAttached = true;
+    this.#inbox = []; // The server repeats the messages that weren't taken.
+  }
+
+  /** Notes a welcome that comes without a session. */
+  goWithout() {
+    this.mayExist = false;
+    if (this.id !== undefined) this.close(notResumed());
+  }
+
+  /** @param {Arrival} message */
+  push(message) {
+    this.#inbox.push(message);
+  }
+
+  take() {
+    if (this.#leftovers.length) return this.#leftovers.shift();
+    const message = this.#isAttached ? this.#inbox.shift() : undefined;
+    if (message) {
+      this.#received++;
+      this.#receivedTime = message.time;
+    }
+    return message;
+  }
+
+  /** @param {number} missedSinceHello */
+  countMissed(missedSinceHello) {
+    return Math.max(0, missedSinceHello - (this.#received + this.#inbox.length - this.#receivedAtHello));
+  }
+
+  /** Notes that the service has closed the session. @param {ServiceError} error */
+  close(error) {
+    if (!this.#renews || this.isLeaving || this.end) return this.finish(error);
+    this.#keepLeftovers();
+    this.renewal = error;
+    this.id = undefined;
+    this.silenceMillis = undefined;
+    this.#received = 0;
+    this.#receivedTime = 0n;
+  }
+
+  /** Ends the session for good. The first reason stays. @param {ServiceError} error */
+  finish(error) {
+    this.end ??= error;
+    this.#keepLeftovers();
+  }
+
+  #keepLeftovers() {
+    this.#leftovers = this.#leftovers.concat(this.#inbox);
+    this.#inbox = [];
+    this.#isAttached = false;
+  }
+
+  /**
+   * Returns what the server must hear. It needs a sign of life even before its welcome.
+   * @param {boolean} mayLeave
+   */
+  dueFrames(mayLeave) {
+    if (this.silenceMillis === undefined || this.end) return [];
+    const frames = [], now = performance.now();
+    if (this.#acknowledged < this.#received || now - this.#acknowledgedAt >= this.silenceMillis / 4) {
+      this.#acknowledged = this.#received;
+      this.#acknowledgedAt = now;
+      frames.push(frame(RECEIVED, int(8, this.#received)));
+    }
+    if (mayLeave && this.isLeaving && this.#isAttached && !this.#hasSentLeave) {
+      this.#hasSentLeave = true;
+      frames.push(frame(LEAVE));
+    }
+    return frames;
+  }
+}
+
+// One socket
+
+/** @typedef {{ error?: ServiceError, redirect?: URL }} Ended */
+/**
+ * A standard WebSocket, or one of the package `ws`.
+ * @typedef {WebSocket & { terminate?(): void, on?(event: string, listener: (...values: any[]) => void): void
+ *   }} AnySocket
+ */
+
+/** One attempt to connect, and its socket. */
+class Attempt {
+  /** @type {"token" | "upgrade" | "open" | "over"} */ step = "token";
+  /** @type {Promise<Ended>} */ ended;
+  /** @type {(ended: Ended) => void} */ #resolve = () => {};
+  /** @type {AnySocket | undefined} */ #socket;
+  #aborter = new AbortController();
+  #token = "";
+
+  /** @param {URL} url */
+  constructor(url) {
+    this.url = url;
+    this.ended = new Promise((resolve) => (this.#resolve = resolve));
+  }
+
+  /** @param {Ended} ended */
+  end(ended = {}) {
+    if (this.step === "over") return;
+    this.step = "over";
+    this.#aborter.abort();
+    const socket = this.#socket;
+    if (socket) Object.assign(socket, { onopen: null, onmessage: null, onclose: null, onerror() {} });
+    // A closing handshake with a silent server would keep Node.js running.
+    (socket?.terminate ?? socket?.close)?.call(socket);
+    this.#resolve(ended);
+  }
+
+  /** @param {unknown} cause */
+  fail(cause) {
+    if (cause instanceof ServiceError) return this.end({ error: cause });
+    // The errors of `fetch` may quote the URL.
+    let text = describe(cause).replaceAll(/\w+:\/\/\S+/g, this.url.origin);
+    if (this.#token) text = text.replaceAll(this.#token, "***");
+    const help = "for a private certificate authority, set `socketOptions.ca` or NODE_EXTRA_CA_CERTS";
+    this.end({ error: unreachable(this.url, text, /certificate/i.test(text) ? help : undefined) });
+  }
+
+  /** @param {Uint8Array[]} frames */
+  send(frames) {
+    if (this.#socket?.readyState !== 1) return;
+    let /** @type {Uint8Array[]} */ batch = [], bytes = 0;
+    for (const frame of frames) {
+      if (batch.length && bytes + frame.length > BATCH_BYTES) {
+        this.#socket.send(join(batch));
+        batch = [];
+        bytes = 0;
+      }
+      batch.push(frame);
+      bytes += frame.length;
+    }
+    if (batch.length) this.#socket.send(join(batch));
+  }
+
+  /**
+   * @param {Options<any> & Required<Pick<Options<any>, "WebSocket">>} options
+   * @param {() => void} onOpen @param {(message: ArrayBuffer) => void} onMessage
+   */
+  async open(options, onOpen, onMessage) {
+    this.#token = await this.#fetchToken(options.token);
+    if (this.step === "over") return;
+    this.step = "upgrade";
+    const url = new URL(this.url), isTicket = TICKET.test(this.#token);
+    if (isTicket) url.searchParams.set("ticket", this.#token);
+    const headers = this.#token && !isTicket ? { Authorization: `Bearer ${this.#token}` } : undefined;
+    const socket = this.#create(options, url, headers);
+    this.#socket = socket;
+    socket.binaryType = "arraybuffer";
+    // Some implementations report a failed upgrade only as an error, and others also as a close.
+    socket.onerror = socket.onclose = (/** @type {any} */ event) => {
+      socket.onerror = socket.onclose = () => {};
+      // The package `ws` has the cause, and has shown any response.
+      if (socket.on && event?.error) this.fail(event.error);
+      else this.#askWhy(url, headers).catch((error) => this.fail(error));
+    };
+    socket.on?.("unexpected-response", (_, response) => {
+      this.#readRefusal(response).catch((error) => this.fail(error));
+    });
+    socket.onopen = () => {
+      this.step = "open";
+      socket.onerror = socket.onclose = () => this.fail("it has closed the connection");
+      onOpen();
+    };
+    socket.onmessage = ({ data }) => {
+      try {
+        onMessage(data);
+      } catch (error) {
+        this.fail(error);
+      }
+    };
+  }
+
+  /** @param {Options<any>["token"]} given */
+  async #fetchToken(given) {
+    let token;
+    try {
+      token = (typeof given === "function" ? await given() : given) ?? "";
+    } catch (error) {
+      if (error instanceof ServiceError) throw error;
+      const cause = `the function for the token has failed: ${describe(error)}`;
+      throw unreachable(this.url, cause, "check that function");
+    }
+    // A token from a file ends with a line break.
+    if (typeof token === "string" && /^[ -~]*$/.test(token.trim())) return token.trim();
+    const detail = "the token isn't a string of printable ASCII characters";
+    throw failure(400, "bad_request", detail, "check where the program reads its token");
+  }
+
+  /**
+   * @param {Options<any> & Required<Pick<Options<any>, "WebSocket">>} options
+   * @param {URL} url @param {Record<string, string> | undefined} headers
+   * @returns {AnySocket}
+   */
+  #create({ WebSocket, socketOptions }, url, headers) {
+    const given = /** @type {{ headers?: object } | undefined} */ (socketOptions);
+    const options = headers ? { ...given, headers: { ...given?.headers, ...headers } } : given;
+    try {
+      return new WebSocket(url.href.replace("http", "ws"), options);
+    } catch {
+      const help = headers ? "in a browser, use a ticket" : "a page on HTTPS needs a server on HTTPS";
+      throw failure(400, "bad_request", `this WebSocket refuses to connect to ${url.origin}`, help);
+    }
+  }
+
+  /** @param {any} response Of the module `node:http`. */
+  async #readRefusal(response) {
+    let text = "";
+    for await (const chunk of response.setEncoding("utf8")) text += chunk;
+    this.#refuse(response.statusCode, response.headers.location, text);
+  }
+
+  /**
+   * A standard WebSocket hides why its upgrade has failed, so this asks over HTTP.
+   * @param {URL} url @param {Record<string, string> | undefined} headers
+   */
+  async #askWhy(url, headers) {
+    const { signal } = this.#aborter, isBrowser = "origin" in globalThis;
+    let response;
+    try {
+      response = await fetch(url, { headers, signal, redirect: "manual", cache: "no-store" });
+    } catch (error) {
+      if (!isBrowser) throw error;
+      throw await this.#guessWhy();
+    }
+    const text = await response.text();
+    // This request is no upgrade, so a server that has no other objection calls it bad.
+    if (response.status === 400 && problem(text, 400).code === "bad_request") {
+      const help = "a proxy must use HTTP/1.1, and forward the Upgrade and Connection headers";
+      throw unreachable(url, "it responds over HTTP, but the upgrade to a WebSocket has failed", help);
+    }
+    this.#refuse(response.status, response.headers.get("Location") ?? undefined, text);
+  }
+
+  /** A browser tells a page only whether anything responds. */
+  async #guessWhy() {
+    try {
+      await fetch(this.url, { signal: this.#aborter.signal, mode: "no-cors", cache: "no-store" });
+    } catch {
+      const isSecure = this.url.protocol === "https:";
+      const certificate = isSecure ? ", or the browser doesn't trust its certificate" : "";
+      return unreachable(this.url, `it doesn't respond${certificate}`);
+    }
+    const help = "check any proxy in between, and that `server.origins` lists the page's origin";
+    return unreachable(this.url, "the server or a proxy responds, but the browser hides that response", help);
+  }
+
+  /** @param {number} status @param {string | undefined} location @param {string} text */
+  #refuse(status, location, text) {
+    const target = new URL(location ?? "", this.url);
+    // The token must not leave TLS.
+    if ([307, 308].includes(status) && [this.url.protocol, "https:"].includes(target.protocol)) {
+      const redirect = new URL(target.pathname, target);
+      this.end({ error: unreachable(this.url, "it isn't the leader"), redirect });
+    } else {
+      this.end({ error: problem(text, status) });
+    }
+  }
+}
+
+// The connection
+
+/**
+ * As with an event listener, an error is reported as uncaught, and the client goes on.
+ * @param {() => void} callback
+ */
+function callBack(callback) {
+  try {
+    callback();
+  } catch (error) {
+    Promise.reject(error);
+  }
+}
+
+/** @param {number} millis */
+const doubled = (millis) => Math.max(Math.min(2 * millis, MAX_TIMEOUT_MILLIS), millis);
+
 /**
  * A session with a service. It connects at once, and reconnects until the session is over.
  * @template [Input=unknown]
  * @template [Reply=unknown]
  * @template [Message=unknown]
+ * @template {{ [Name in keyof Queries]: { body: unknown, answer: unknown } }} [Queries={}]
  */
 export class Connection {
-  #options; #json; #WebSocket; #retryForMillis; #done;
-  #client = crypto.getRandomValues(new Uint8Array(16));
-  /** @type {Map<number, Pending>} */ #calls = new Map();
-  /** @type {Map<number, Pending>} */ #queries = new Map();
-  #nextCall = 0; #nextQuery = 0; #firstCall = 0; #callBytes = 0; #seen = NEVER; #isFlushDue = false;
-  /** @type {Link | undefined} */ #link;
-  #failures = 0; #patienceMillis = MIN_PATIENCE_MILLIS; #silenceMillis = MAX_PATIENCE_MILLIS;
-  #silenceFactor = 1;
-  /** Whether this socket has brought a reply, a message or a heartbeat. */ #hasHeard = false;
-  /** @type {any} */ #lifeTimer;
-  #session = NONE;
-  /** True from the first hello until a welcome shows that there is no session. */ #mayHaveSession = false;
-  /** @type {{ sequence: number, time: bigint, text: string }[]} */ #inbox = [];
-  #received = 0; #receivedTime = 0n; #isHandling = false;
+  #options; #json; #requests; #session; #done;
+  /** @type {State} */ #state = { phase: "connecting" };
+  #id = crypto.getRandomValues(new Uint8Array(16));
+  #lastReply = { number: 0, sequence: NEVER };
+  /** @type {Attempt | undefined} */ #attempt;
+  /** @type {Link | undefined} Present from a welcome until its socket ends. */ #link;
+  /** @type {ServiceError | undefined} Why the last attempt has ended. */ #failure;
+  // A slow network looks like a dead server, so each timeout doubles until a server proves that it works.
+  #connectMillis; #silenceMillis;
+  #silentMillis = 0;
+  /** False once a welcome shows that the server speaks only version 1. */ #expectsHeartbeats = true;
+  #wasWelcomed = false;
+  #hasOutcomes = false;
+  #failures = 0;
+  #refusedTokens = 0;
   /** @type {number | undefined} */ #leavingSince;
-  /** @type {ServiceError | undefined} */ #end;
-  #wake = () => {};
+  #isFlushDue = false;
+  #isHandling = false;
+  /** Ends the wait between two attempts, if it is no longer needed. */ #wake = () => {};
   #onHandled = () => {};
 
   /**
@@ -144,51 +708,92 @@ export class Connection {
    */
   constructor(urls, service, options = {}) {
     const path = `/api/v1/disruptor/${encodeURIComponent(service)}/connect`;
-    const servers = [urls].flat().map((url) => new URL(url.replace(/\/+$/, "") + path));
-    if (!servers.length || !servers.every((url) => /^https?:$/.test(url.protocol))) {
+    const texts = [urls].flat().map((url) => url.trim().replace(/\/+$/, "") + path);
+    if (!texts.length || !texts.every((url) => /^https?:\/\//i.test(url))) {
       throw new TypeError("a connection needs one or more URLs of the form http(s)://host:port");
     }
-    this.#WebSocket = options.WebSocket ?? globalThis.WebSocket;
-    if (!this.#WebSocket) throw new TypeError("pass the option `WebSocket`, as from the package `ws`");
-    this.#options = options;
+    const WebSocket = options.WebSocket ?? globalThis.WebSocket;
+    if (!WebSocket) throw new TypeError("pass the option `WebSocket`, as from the package `ws`");
+    const silenceMillis = Math.max(options.silenceMillis ?? 2_000, MIN_SILENCE_MILLIS);
+    const retryForMillis = options.retryForMillis ?? 30_000;
+    this.#options = { ...options, WebSocket, silenceMillis, retryForMillis };
     this.#json = options.json ?? exactJson;
-    this.#retryForMillis = options.retryForMillis ?? 30_000;
-    this.#done = this.#run(servers);
+    this.#requests = new Requests(this.#options.retryForMillis);
+    this.#session = new Session(options.renewSession ?? false);
+    this.#connectMillis = silenceMillis;
+    this.#silenceMillis = silenceMillis;
+    this.#done = this.#run(texts.map((url) => new URL(url)));
   }
 
   /** The session's id as the service sees it, once the server has named it. */
   get session() {
-    return this.#session === NONE ? undefined : Number(this.#session);
+    return this.#session.id === undefined ? undefined : Number(this.#session.id);
+  }
+
+  /** What the connection is doing. */
+  get state() {
+    return this.#state;
   }
 
   /**
-   * Applies a call once, in the order in which calls are made. It may have been applied although it fails
-   * with `outcome_unknown` or the status 500.
-   * @param {Input} input It is sent as JSON, unless it is a `Uint8Array`.
+   * Applies a call once, in the order in which calls are made. It may have been applied although it is
+   * aborted, or fails with `outcome_unknown` or the status 500.
+   * @param {Input | Wide<Input>} input It is sent as JSON, unless it is a `Uint8Array`.
+   * @param {{ signal?: AbortSignal }} [options] The signal rejects the call, which then isn't sent any more.
    * @returns {Promise<Replied<Reply>>}
    */
-  call(input) {
-    return this.#add(this.#calls, this.#nextCall++, () => [this.#encode(input)]);
+  call(input, { signal } = {}) {
+    return this.#add(true, () => [this.#encode(input)], signal);
   }
 
   /**
+   * Asks a query, of a connection whose type lists none.
    * @template [Answer=unknown]
-   * @param {string} [name]
+   * @overload
+   * @param {[keyof Queries] extends [never] ? string : never} [name]
    * @param {unknown} [body]
-   * @param {{ after?: number | "linearizable" }} [options] A sequence that the state must include.
+   * @param {QueryOptions} [options]
    * @returns {Promise<Replied<Answer>>}
    */
-  query(name = "", body = undefined, { after = -1 } = {}) {
-    const text = encoder.encode(name), sequence = after === "linearizable" ? LINEARIZABLE : after;
-    const head = () => [int(8, sequence), int(4, QUERY_TIMEOUT_MILLIS), int(2, text.length), text];
-    return this.#add(this.#queries, this.#nextQuery++, () => [...head(), this.#encode(body)]);
+  /**
+   * Asks one of the queries that the connection's type lists.
+   * @template {keyof Queries & string} Name
+   * @overload
+   * @param {Name} name
+   * @param {Wide<Queries[Name]["body"]>} [body]
+   * @param {QueryOptions} [options]
+   * @returns {Promise<Replied<Queries[Name]["answer"]>>}
+   */
+  /**
+   * @param {string} [name] @param {unknown} [body] @param {QueryOptions} [options]
+   * @returns {Promise<Replied<any>>}
+   */
+  query(name = "", body = undefined, { after = -1, signal } = {}) {
+    const fields = () => {
+      const text = encoder.encode(name), sequence = after === "linearizable" ? LINEARIZABLE : after;
+      if (text.length > 0xffff) throw new RangeError("the name of a query has at most 65,535 bytes");
+      return [int(8, sequence), int(4, QUERY_TIMEOUT_MILLIS), int(2, text.length), text, this.#encode(body)];
+    };
+    return this.#add(false, fields, signal);
   }
 
-  /** Waits for the requests in flight, and leaves. If no server can be reached, the session expires. */
-  async close() {
-    this.#leavingSince ??= performance.now();
+  /**
+   * Waits for the requests in flight, and leaves. If no server can be reached, the session expires.
+   * @param {{ signal?: AbortSignal }} [options] The signal gives up those requests, and ends at once.
+   */
+  async close({ signal } = {}) {
+    const abort = () => {
+      this.#requests.giveUp(closed("left"));
+      this.#flush();
+      this.#session.finish(closed("left"));
+      this.#flush();
+    };
+    this.#session.isLeaving = true;
     this.#schedule();
+    if (signal?.aborted) abort();
+    signal?.addEventListener("abort", abort);
     await this.#done;
+    signal?.removeEventListener("abort", abort);
   }
 
   /** @param {unknown} value */
@@ -197,244 +802,335 @@ export class Connection {
     return encoder.encode(value === undefined ? "" : this.#json.stringify(value));
   }
 
-  /** @param {Map<number, Pending>} table @param {number} number @param {() => Uint8Array[]} fields */
-  #add(table, number, fields) {
+  /**
+   * @param {boolean} isCall @param {() => Uint8Array[]} fields @param {AbortSignal | undefined} signal
+   * @returns {Promise<Replied<any>>}
+   */
+  #add(isCall, fields, signal) {
     return new Promise((resolve, reject) => {
-      if (this.#end || this.#leavingSince !== undefined) throw this.#end ?? closed("left");
-      const bytes = frame(table === this.#calls ? CALL : QUERY, int(8, number), ...fields());
-      table.set(number, { bytes, offset: this.#callBytes, resolve, reject });
-      if (table === this.#calls) this.#callBytes += bytes.length;
+      signal?.throwIfAborted();
+      if (this.#session.end || this.#session.isLeaving) throw this.#session.end ?? closed("left");
+      const request = this.#requests.add(isCall, fields(), { resolve, reject });
+      if (signal) this.#abortWith(signal, request);
       this.#schedule();
     });
   }
 
-  #isIdle = () => this.#calls.size + this.#queries.size === 0;
-  #isLeaving = () => this.#isIdle() && this.#leavingSince !== undefined && !this.#end;
-  #isOverdue = (/** @type {Pending} */ request) =>
-    performance.now() - (request.failingSince ??= performance.now()) >= this.#retryForMillis;
-  #nextDelayMillis = () =>
-    Math.random() * Math.min(MIN_DELAY_MILLIS * 2 ** ++this.#failures, MAX_DELAY_MILLIS);
+  /** @param {AbortSignal} signal @param {Pending} request */
+  #abortWith(signal, request) {
+    const { resolve, reject } = request;
+    const abort = () => {
+      this.#requests.remove(request);
+      reject(signal.reason);
+      this.#schedule();
+    };
+    signal.addEventListener("abort", abort, { once: true });
+    // A signal may outlive many requests.
+    request.resolve = (replied) => {
+      signal.removeEventListener("abort", abort);
+      resolve(replied);
+    };
+    request.reject = (error) => {
+      signal.removeEventListener("abort", abort);
+      reject(error);
+    };
+  }
+
+  /** @param {State["phase"]} phase @param {Pick<State, "server" | "error">} [details] */
+  #report(phase, details) {
+    const state = { phase, session: this.session, ...details };
+    this.#state = state;
+    callBack(() => this.#options.onState?.(state));
+  }
+
+  /** Whether nothing is left to do. It first ends a leave that needs no server. */
+  #isOver() {
+    if (this.#requests.size) return false;
+    if (this.#session.isLeaving && !this.#session.mayExist) this.#session.finish(closed("left", 0));
+    return this.#session.end !== undefined;
+  }
+
+  /** Without a session, only a request needs a connection, once the first one has shown that. */
+  #needsLink() {
+    return (this.#session.mayExist || !this.#wasWelcomed || this.#requests.size > 0) && !this.#isOver();
+  }
+
+  #nextDelayMillis() {
+    return Math.random() * Math.min(MIN_DELAY_MILLIS * 2 ** ++this.#failures, MAX_DELAY_MILLIS);
+  }
+
+  /**
+   * Waits until a condition holds, or at most this long.
+   * @param {() => boolean} holds @param {number} [millis]
+   */
+  #until(holds, millis) {
+    return new Promise((resolve) => {
+      const timer = millis === undefined ? undefined : setTimeout(resolve, millis);
+      this.#wake = () => {
+        if (!holds()) return;
+        clearTimeout(timer);
+        resolve(undefined);
+      };
+      this.#wake();
+    });
+  }
 
   /** @param {URL[]} servers */
   async #run(servers) {
-    let /** @type {URL | undefined} */ redirect, next = 0, refusals = 0;
-    for (;;) {
-      const url = new URL(redirect ?? servers[next++ % servers.length] ?? "");
-      const ended = await this.#attempt(url);
+    // The callbacks may use the variable that gets this connection.
+    await undefined;
+    this.#report("connecting");
+    let /** @type {URL | undefined} */ redirect, next = 0;
+    while (!this.#isOver()) {
+      if (!this.#needsLink()) {
+        this.#report("idle", { error: this.#failure });
+        this.#failure = undefined;
+        await this.#until(() => this.#needsLink() || this.#isOver());
+        if (this.#needsLink()) this.#report("connecting");
+        continue;
+      }
+      const url = redirect ?? /** @type {URL} */ (servers[next++ % servers.length]);
+      const ended = await this.#connect(url);
       // After a redirect, the next server may be the one that has just ended the connection.
       if (servers[next % servers.length]?.host === url.host) next++;
       // A redirect to a server that redirects again mustn't keep the client from the others.
       redirect = redirect ? undefined : ended.redirect;
-      const { error } = ended, hadLink = this.#link !== undefined;
-      this.#link = undefined;
-      refusals = error.status === 401 ? refusals + 1 : 0;
-      const mayRenew = refusals && refusals < MAX_REFUSED_TOKENS && typeof this.#options.token === "function";
-      const isFinal = !(mayRenew || [0, 408, 429].includes(error.status) || error.status >= 500);
-      if (isFinal) this.#end ??= error;
-      for (const table of [this.#calls, this.#queries]) {
-        for (const [number, request] of table) {
-          const isForgotten = !hadLink && error.code === "outcome_unknown" && request.since !== undefined;
-          const isHopeless = isFinal || isForgotten || error.code === "service_failed";
-          if (isHopeless || this.#isOverdue(request)) this.#giveUp(table, number, error);
-        }
+      if (redirect) continue;
+      this.#endLink(ended.error);
+      const { renewal } = this.#session;
+      this.#session.renewal = undefined;
+      if (renewal) {
+        this.#deliver(Infinity);
+        this.#report("connecting", { error: renewal });
+      } else if (this.#needsLink()) {
+        this.#report("connecting", { error: ended.error });
+        await this.#until(() => this.#isOver(), this.#nextDelayMillis());
       }
-      // Without a session, only a request needs a connection.
-      if (hadLink && !this.#mayHaveSession && this.#isIdle() && !this.#end && !this.#isLeaving()) {
-        await new Promise((resolve) => (this.#wake = () => resolve(undefined)));
-      }
-      if (this.#isLeaving()) {
-        if (!this.#mayHaveSession) this.#end = closed("left", 0);
-        else if (performance.now() - (this.#leavingSince ?? 0) >= this.#retryForMillis) this.#end = error;
-      }
-      if (this.#isIdle() && this.#end) break;
-      await new Promise((resolve) => setTimeout(resolve, this.#nextDelayMillis()));
     }
+    const end = /** @type {ServiceError} */ (this.#session.end);
+    this.#report("closed", { error: end });
     // `close()` doesn't wait for a handler, because that handler may be waiting for `close()`.
-    const end = this.#end;
     const handled = new Promise((resolve) => (this.#onHandled = () => resolve(undefined)));
     handled.then(() => this.#options.onClose?.(end));
     this.#deliver(Infinity);
   }
 
-  /** @param {Map<number, Pending>} table @param {number} number @param {ServiceError} error */
-  #giveUp(table, number, error) {
-    const request = table.get(number), help = "query the service to learn whether it has applied the call";
-    const doubt = failure(504, "outcome_unknown", `the call may have been applied: ${error.detail}`, help);
-    table.delete(number);
-    request?.reject(request.since === undefined ? error : doubt);
-  }
-
-  /**
-   * Uses one socket until it fails, or is no longer needed.
-   * @param {URL} url
-   * @returns {Promise<{ error: ServiceError, redirect?: URL }>}
-   */
-  #attempt(url) {
-    return new Promise((resolve) => {
-      const aborter = new AbortController();
-      let /** @type {WebSocket & { terminate?(): void }} */ socket, /** @type {any} */ timer;
-      const end = (/** @type {unknown} */ cause) => {
-        clearTimeout(timer);
-        clearTimeout(this.#lifeTimer);
-        aborter.abort();
-        if (socket) Object.assign(socket, { onopen: null, onmessage: null, onclose: null, onerror() {} });
-        // A closing handshake with a silent server would keep Node.js running.
-        (socket?.terminate ?? socket?.close)?.call(socket);
-        if (cause instanceof ServiceError) return resolve({ error: cause });
-        const redirect = cause instanceof URL ? cause : undefined;
-        const why = redirect ? "it isn't the leader" : cause instanceof Error ? cause.message : cause;
-        const help = "check the URL, and for a web page that `server.origins` lists its origin";
-        const error = failure(0, "unreachable", `no connection to ${url.origin}: ${why}`, help);
-        resolve({ error, redirect });
-      };
-      const listen = () => {
-        clearTimeout(timer);
-        timer = setTimeout(() => {
-          if (!this.#hasHeard) this.#silenceFactor *= 2; // A large message on a slow link looks like silence.
-          end("it is silent");
-        }, this.#silenceMillis * this.#silenceFactor);
-      };
-      const open = async () => {
-        const { token: given } = this.#options, token = typeof given === "function" ? await given() : given;
-        if (aborter.signal.aborted) return;
-        const headers = token && !TICKET.test(token) ? { Authorization: `Bearer ${token}` } : undefined;
-        if (token && !headers) url.searchParams.set("ticket", token);
-        try {
-          socket = new this.#WebSocket(url.href.replace("http", "ws"), headers && { headers });
-        } catch {
-          const help = headers ? "in a browser, use a ticket" : "a page on HTTPS needs a server on HTTPS";
-          throw failure(400, "bad_request", `this WebSocket refuses to connect to ${url.origin}`, help);
-        }
-        socket.binaryType = "arraybuffer";
-        // Some implementations report a failed upgrade only as an error, and others also as a close.
-        socket.onerror = socket.onclose = () => {
-          socket.onclose = null;
-          explain(url, headers, aborter.signal).then(end, end);
-        };
-        socket.onopen = () => {
-          socket.onerror = socket.onclose = () => end("it has closed the connection");
-          [this.#patienceMillis, this.#mayHaveSession, this.#hasHeard] = [MIN_PATIENCE_MILLIS, true, false];
-          listen();
-          const since = [...this.#calls.values()].find((call) => call.since !== undefined)?.since ?? NEVER;
-          const place = [this.#session, this.#received, this.#receivedTime].map((it) => int(8, it));
-          const hello = frame(HELLO, int(2, VERSION), this.#client, int(8, since));
-          socket.send(join([hello, frame(RESUME, ...place)]));
-          this.#postponeSignOfLife(socket);
-        };
-        socket.onmessage = ({ data }) => {
-          try {
-            this.#read(socket, data);
-            listen();
-            this.#schedule();
-          } catch (error) {
-            end(error);
-          }
-        };
-      };
-      this.#wake = () => {
-        if (this.#end ? this.#isIdle() : this.#isLeaving() && !this.#mayHaveSession) end("it isn't needed");
-      };
+  /** Uses one socket until it fails, or is no longer needed. @param {URL} url */
+  async #connect(url) {
+    const attempt = new Attempt(url);
+    this.#attempt = attempt;
+    this.#silentMillis = 0;
+    const onOpen = () => {
+      this.#connectMillis = this.#options.silenceMillis;
+      this.#silentMillis = 0;
+      this.#expectsHeartbeats = true;
+      attempt.send([this.#hello(), this.#session.resume()]);
+    };
+    const onMessage = (/** @type {ArrayBuffer} */ message) => this.#read(attempt, message);
+    attempt.open(this.#options, onOpen, onMessage).catch((error) => attempt.fail(error));
+    let /** @type {any} */ timer;
+    const awaitTick = () => {
+      const shortest = Math.min(this.#options.silenceMillis, this.#session.silenceMillis ?? Infinity);
+      const tickMillis = Math.min(shortest / TICKS_PER_SILENCE, MAX_TICK_MILLIS);
       timer = setTimeout(() => {
-        // A slow network looks like a dead machine, so the next attempt gets more time.
-        this.#patienceMillis = Math.min(2 * this.#patienceMillis, MAX_PATIENCE_MILLIS);
-        end("it doesn't respond");
-      }, this.#patienceMillis);
-      open().catch(end);
-    });
+        awaitTick();
+        this.#tick(attempt, tickMillis);
+      }, tickMillis);
+    };
+    awaitTick();
+    const ended = await attempt.ended;
+    clearTimeout(timer);
+    this.#attempt = undefined;
+    return ended;
   }
 
-  /** @param {WebSocket} socket @param {ArrayBuffer} data */
-  #read(socket, data) {
-    for (let at = 0; at < data.byteLength; ) {
-      const head = new DataView(data, at), kind = head.getUint8(4);
-      const view = new DataView(data, at + 5, head.getUint32(0, true) - 1);
-      at += 5 + view.byteLength;
-      const u64 = (offset = 0) => view.getBigUint64(offset, true);
-      const i64 = (offset = 0) => view.getBigInt64(offset, true);
-      const text = (offset = 0) => decoder.decode(data.slice(view.byteOffset + offset, at));
-      if (kind === ERROR) throw new ServiceError(JSON.parse(text()));
-      if ([REPLY, MESSAGE, HEARTBEAT].includes(kind)) [this.#hasHeard, this.#silenceFactor] = [true, 1];
-      if (kind === WELCOME) {
-        const credit = view.getUint32(2, true), maxBytes = view.getUint32(6, true);
-        this.#link = { socket, credit, maxBytes, unsent: 0, acknowledged: 0, received: this.#received };
-        [this.#seen, this.#mayHaveSession] = [i64(10), false];
-        this.#queries.forEach((query) => (query.isSent = false));
-      } else if (kind === SESSION) {
-        [this.#session, this.#silenceMillis, this.#mayHaveSession] = [u64(), view.getUint32(8, true), true];
-        this.#inbox = []; // The server repeats the messages that weren't handled.
-        this.#postponeSignOfLife(socket);
-      } else if (kind === CLOSED) {
-        const missed = u64() === NONE ? undefined : Math.max(0, Number(u64()) - this.#inbox.length);
-        this.#end ??= closed(text(8), missed);
-        this.#mayHaveSession = true;
-      } else if (kind === HEARTBEAT && this.#link) {
-        [this.#link.received, this.#failures] = [-1, 0];
-        if (i64() > this.#seen) this.#seen = i64();
-      } else if (kind === MESSAGE) {
-        this.#inbox.push({ sequence: Number(i64(8)), time: u64(16), text: text(24) });
-        // One task for each message keeps its place among the code that awaits replies.
-        queueMicrotask(() => this.#deliver(1));
-      } else if (kind === REPLY || kind === ANSWER) {
-        const status = view.getUint16(8, true);
-        if (kind === REPLY && status === 200 && i64(10) > this.#seen) this.#seen = i64(10);
-        this.#settle(kind === REPLY ? this.#calls : this.#queries, Number(u64()), status, i64(10), text(18));
-      }
+  #hello() {
+    const since = this.#requests.sentCalls()[0]?.since ?? NEVER;
+    const silence = int(4, Math.round(Math.min(this.#options.silenceMillis, 2 ** 32 - 1)));
+    const { number, sequence } = this.#lastReply;
+    return frame(HELLO, int(2, VERSION), this.#id, int(8, since), silence, int(8, number), int(8, sequence));
+  }
+
+  /** @param {Attempt} attempt @param {number} tickMillis */
+  #tick(attempt, tickMillis) {
+    this.#silentMillis += tickMillis;
+    const limitMillis = attempt.step === "open" ? this.#silenceLimitMillis() : this.#connectMillis;
+    if (this.#silentMillis + tickMillis < limitMillis) {
+      if (this.#failure && !this.#link) this.#giveUpOverdue(this.#failure);
+      return this.#flush();
     }
-    if (this.#session !== NONE && !this.#mayHaveSession) throw notResumed();
+    const time = `${limitMillis / 1000} s`;
+    if (attempt.step === "open") {
+      this.#silenceMillis = doubled(limitMillis);
+      return attempt.fail(`it has been silent for ${time}`);
+    }
+    this.#connectMillis = doubled(limitMillis);
+    if (attempt.step === "token") attempt.fail(`the function for the token hasn't returned within ${time}`);
+    else attempt.fail(`it doesn't respond within ${time}`);
+  }
+
+  #silenceLimitMillis() {
+    if (this.#expectsHeartbeats) return this.#silenceMillis;
+    return Math.max(this.#session.silenceMillis ?? MAX_TIMEOUT_MILLIS, this.#silenceMillis);
+  }
+
+  /** Notes that an attempt has ended, and fails what no later one can help. @param {ServiceError} [error] */
+  #endLink(error) {
+    const wasWelcomed = this.#link !== undefined;
+    this.#link = undefined;
+    this.#failure = error;
+    if (this.#hasOutcomes) this.#requests.renewPatience();
+    this.#hasOutcomes = false;
+    if (!error) return;
+    if (error.code === "history_lost") {
+      this.#requests.giveUp(error);
+      this.#id = crypto.getRandomValues(new Uint8Array(16));
+      this.#lastReply = { number: 0, sequence: NEVER };
+      if (this.#session.id !== undefined) this.#session.close(closed("lost"));
+    } else if (this.#isFinal(error)) {
+      this.#session.finish(error);
+      this.#requests.giveUp(error);
+    } else if (error.code === "service_failed") {
+      this.#requests.giveUp(error);
+    } else if (error.code === "outcome_unknown" && !wasWelcomed) {
+      // The service has forgotten this client, so no later attempt can learn more.
+      this.#requests.giveUp(error, this.#requests.sentCalls());
+    }
+    this.#giveUpOverdue(error);
+  }
+
+  /** @param {ServiceError} error */
+  #isFinal(error) {
+    if (error.status !== 401) this.#refusedTokens = 0;
+    // The way to the service has worked before, so the page of a proxy is no verdict.
+    if (error instanceof ForeignResponse && this.#wasWelcomed) return false;
+    if (error.status === 401 && typeof this.#options.token === "function") {
+      return ++this.#refusedTokens >= MAX_REFUSED_TOKENS;
+    }
+    return error.status < 500 && ![0, 408, 429].includes(error.status);
   }
 
   /**
-   * The heartbeats, and even the welcome, can be stuck behind a large message.
-   * @param {WebSocket} socket
+   * Fails the requests and the leave that have waited too long for a connection.
+   * @param {ServiceError} error
    */
-  #postponeSignOfLife(socket) {
-    clearTimeout(this.#lifeTimer);
-    if (this.#session === NONE || this.#end) return;
-    this.#lifeTimer = setTimeout(() => {
-      this.#postponeSignOfLife(socket);
-      if (socket.readyState === 1) socket.send(frame(RECEIVED, int(8, this.#received)));
-    }, this.#silenceMillis / 3);
+  #giveUpOverdue(error) {
+    this.#requests.giveUpOverdue(error);
+    if (this.#leavingSince === undefined) return;
+    // A leave gets one silence to notice a dead server, and one to reach another.
+    const limitMillis = Math.min(2 * this.#options.silenceMillis, this.#options.retryForMillis);
+    if (performance.now() - this.#leavingSince >= limitMillis) this.#session.finish(error);
   }
 
   /**
-   * @param {Map<number, Pending>} table @param {number} number
-   * @param {number} status @param {bigint} sequence @param {string} payload
+   * Throws the error with which the message ends the connection.
+   * @param {Attempt} attempt @param {ArrayBuffer} message
    */
-  #settle(table, number, status, sequence, payload) {
-    const request = table.get(number);
-    if (!request) return;
-    if (table === this.#queries && [429, 502, 503].includes(status) && !this.#isOverdue(request)) {
-      return void setTimeout(() => ((request.isSent = false), this.#schedule()), this.#nextDelayMillis());
+  #read(attempt, message) {
+    this.#silentMillis = 0;
+    const frames = split(message), isFirst = !this.#link;
+    if (isFirst) this.#readWelcome(frames);
+    for (const frame of frames) this.#readFrame(frame);
+    if (this.#session.renewal) return attempt.end();
+    if (isFirst && !this.#session.end) this.#report("connected", { server: attempt.url.origin });
+    // This also answers a heartbeat, which a browser does even while it throttles a page's timers.
+    this.#schedule();
+  }
+
+  /** @param {Frame[]} frames */
+  #readWelcome([first, second]) {
+    if (first?.kind === ERROR) throw problem(textFrom(first.fields, 0), 0);
+    if (first?.kind !== WELCOME) throw new Error("its first frame isn't a welcome");
+    const { fields } = first;
+    const credit = fields.getUint32(2, true), maxBytes = fields.getUint32(6, true);
+    this.#link = { credit, maxBytes, unsent: 0, acknowledged: 0 };
+    this.#requests.seen = fields.getBigInt64(10, true);
+    this.#expectsHeartbeats = fields.getUint16(0, true) >= VERSION;
+    this.#wasWelcomed = true;
+    this.#refusedTokens = 0;
+    for (const query of this.#requests.queries.values()) query.isSent = false;
+    if (second?.kind !== SESSION && second?.kind !== CLOSED) this.#session.goWithout();
+  }
+
+  /** @param {Frame} frame */
+  #readFrame({ kind, fields }) {
+    if (kind === REPLY || kind === ANSWER) {
+      this.#readOutcome(kind === REPLY, fields);
+    } else if (kind === MESSAGE) {
+      const sequence = Number(fields.getBigInt64(8, true));
+      this.#session.push({ sequence, time: fields.getBigUint64(16, true), text: textFrom(fields, 24) });
+      // One task for each message keeps its place among the code that awaits replies.
+      queueMicrotask(() => this.#deliver(1));
+      this.#noteProgress();
+    } else if (kind === HEARTBEAT) {
+      this.#see(fields.getBigInt64(0, true));
+      // With requests, a large reply may still be stuck behind it.
+      if (!this.#requests.size) this.#noteProgress();
+    } else if (kind === SESSION) {
+      this.#session.attach(fields.getBigUint64(0, true), fields.getUint32(8, true));
+    } else if (kind === CLOSED) {
+      const missed = fields.getBigUint64(0, true);
+      const count = missed === NONE ? undefined : this.#session.countMissed(Number(missed));
+      this.#session.close(closed(textFrom(fields, 8), count));
+    } else if (kind === ERROR) {
+      throw problem(textFrom(fields, 0), 0);
     }
-    table.delete(number);
+  }
+
+  /** @param {bigint} sequence */
+  #see(sequence) {
+    if (sequence > this.#requests.seen) this.#requests.seen = sequence;
+  }
+
+  #noteProgress() {
     this.#failures = 0;
+    this.#silenceMillis = this.#options.silenceMillis;
+  }
+
+  /** @param {boolean} isCall @param {DataView} fields */
+  #readOutcome(isCall, fields) {
+    const number = Number(fields.getBigUint64(0, true));
+    const status = fields.getUint16(8, true), sequence = fields.getBigInt64(10, true);
+    if (isCall && status === 200) {
+      this.#see(sequence);
+      if (number >= this.#lastReply.number) this.#lastReply = { number, sequence };
+    }
+    const request = (isCall ? this.#requests.calls : this.#requests.queries).get(number);
+    if (!request) return;
+    if (!isCall && [429, 502, 503].includes(status) && this.#requests.mayPostpone(request)) {
+      const sendAgain = () => {
+        request.isSent = false;
+        this.#schedule();
+      };
+      setTimeout(sendAgain, this.#nextDelayMillis());
+      return;
+    }
+    this.#requests.remove(request);
+    this.#hasOutcomes = true;
+    this.#noteProgress();
     try {
-      if (status !== 200) throw new ServiceError(JSON.parse(payload));
-      request.resolve({ sequence: Number(sequence), reply: this.#json.parse(payload) });
+      if (status !== 200) throw problem(textFrom(fields, 18), status);
+      request.resolve({ sequence: Number(sequence), reply: this.#json.parse(textFrom(fields, 18)) });
     } catch (error) {
       request.reject(error);
     }
   }
 
-  /**
-   * Between two sockets the messages wait, because the hello has told the server where to continue.
-   * @param {number} count
-   */
+  /** Passes at most this many messages to the program. @param {number} count */
   #deliver(count) {
-    for (; count > 0 && !this.#isHandling && (this.#link || this.#end); count--) {
-      const message = this.#inbox.shift();
+    for (; count > 0 && !this.#isHandling; count--) {
+      const message = this.#session.take();
       if (!message) return this.#onHandled();
-      [this.#received, this.#receivedTime] = [this.#received + 1, message.time];
       this.#schedule();
-      // As with an event listener, a handler's error is reported as uncaught, and the next message follows.
-      try {
+      callBack(() => {
         const result = this.#options.onMessage?.(this.#json.parse(message.text), message.sequence);
-        if (!(result instanceof Promise)) continue;
+        if (!(result instanceof Promise)) return;
         this.#isHandling = true;
-        result.finally(() => ((this.#isHandling = false), this.#deliver(Infinity)));
-      } catch (error) {
-        Promise.reject(error);
-      }
+        result.finally(() => {
+          this.#isHandling = false;
+          this.#deliver(Infinity);
+        });
+      });
     }
   }
 
@@ -444,79 +1140,20 @@ export class Connection {
     this.#isFlushDue = true;
     queueMicrotask(() => {
       this.#isFlushDue = false;
-      if (this.#link?.socket.readyState === 1) {
-        const frames = [...this.#dueFrames(this.#link)];
-        sendAll(this.#link.socket, frames);
-        if (frames.length) this.#postponeSignOfLife(this.#link.socket);
-      }
-      this.#wake();
+      this.#flush();
     });
   }
 
-  /** @param {Link} link */
-  *#dueFrames(link) {
-    while (this.#firstCall < this.#nextCall && !this.#calls.has(this.#firstCall)) this.#firstCall++;
-    const first = this.#firstCall, end = Math.min(this.#nextCall, first + link.credit);
-    if (link.acknowledged < first) yield frame(ACKNOWLEDGEMENT, int(8, (link.acknowledged = first)));
-    if (link.received < this.#received) yield frame(RECEIVED, int(8, (link.received = this.#received)));
-    const maxOffset = (this.#calls.get(first)?.offset ?? 0) + MAX_UNANSWERED_BYTES;
-    for (link.unsent = Math.max(link.unsent, first); link.unsent < end; link.unsent++) {
-      const call = this.#calls.get(link.unsent);
-      if (call && link.unsent > first && call.offset + call.bytes.length > maxOffset) break;
-      if (!call || !this.#fits(link, this.#calls, link.unsent)) continue;
-      call.since ??= this.#seen;
-      yield call.bytes;
+  #flush() {
+    const count = this.#requests.size;
+    if (this.#session.isLeaving && !count) this.#leavingSince ??= performance.now();
+    if (this.#attempt?.step === "open") {
+      const frames = this.#session.dueFrames(count === 0);
+      this.#attempt.send(this.#link ? [...frames, ...this.#requests.dueFrames(this.#link)] : frames);
     }
-    let queries = 0;
-    for (const [number, query] of this.#queries) {
-      if (++queries > MAX_QUERIES) break;
-      if (query.isSent || !this.#fits(link, this.#queries, number)) continue;
-      query.isSent = true;
-      yield query.bytes;
-    }
-    if (this.#isLeaving() && this.#session !== NONE && !link.hasLeft) {
-      link.hasLeft = true;
-      yield frame(LEAVE);
-    }
+    // A request that was too large has made room for others.
+    if (this.#requests.size < count) this.#schedule();
+    if (this.#isOver()) this.#attempt?.end();
+    this.#wake();
   }
-
-  /** @param {Link} link @param {Map<number, Pending>} table @param {number} number */
-  #fits({ maxBytes }, table, number) {
-    const bytes = table.get(number)?.bytes.length ?? 0;
-    if (bytes <= maxBytes) return true;
-    const detail = `the request has ${bytes} bytes, and the limit is ${maxBytes}`;
-    this.#giveUp(table, number, failure(413, "too_large", detail, "send less data"));
-    this.#schedule();
-    return false;
-  }
-}
-
-/** @param {WebSocket} socket @param {Iterable<Uint8Array>} frames */
-function sendAll(socket, frames) {
-  let /** @type {Uint8Array[]} */ batch = [], bytes = 0;
-  for (const frame of frames) {
-    if (batch.length && bytes + frame.length > BATCH_BYTES) {
-      socket.send(join(batch));
-      [batch, bytes] = [[], 0];
-    }
-    batch.push(frame);
-    bytes += frame.length;
-  }
-  if (batch.length) socket.send(join(batch));
-}
-
-/**
- * A WebSocket hides why its upgrade has failed, so this asks over HTTP. Returns a cause or the leader's URL.
- * @param {URL} url @param {Record<string, string> | undefined} headers @param {AbortSignal} signal
- */
-async function explain(url, headers, signal) {
-  const response = await fetch(url, { headers, signal, redirect: "manual" });
-  const target = new URL(response.headers.get("Location") ?? "", url);
-  // The token must not leave TLS.
-  if (response.status === 307 && [url.protocol, "https:"].includes(target.protocol)) {
-    return new URL(target.pathname, target);
-  }
-  const problem = await response.json().catch(() => undefined);
-  // This request is no upgrade, so a server that has no other objection calls it bad.
-  return problem?.code && response.status > 400 ? new ServiceError(problem) : "the upgrade has failed";
 }
