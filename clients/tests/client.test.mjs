@@ -1,4 +1,4 @@
-// The TypeScript client, one ability at a time. test_programs.py starts the server.
+// The TypeScript client, in what cases.toml leaves out. test_programs.py starts the server.
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { readFileSync } from "node:fs";
@@ -114,18 +114,22 @@ test("large integers are exact", async () => {
   await board.close();
 });
 
-test("an expired ticket is renewed", async () => {
-  const old = (await post("tickets?subject=anna&ttl=1")).ticket;
-  await until(async () => (await post("query/me", old)).status === 401);
-  let attempts = 0;
-  const token = async () => (attempts++ % 2 ? (await post("tickets?subject=anna")).ticket : old);
-  const { board, cut } = connect({ token });
-  for (const calls of [1, 2, 3, 4]) {
-    const { reply } = await board.call(tell());
-    assert.deepEqual(reply, { caller: "user:anna", session: board.session, calls });
-    cut();
-  }
+test("a number that JSON lacks is refused", async () => {
+  const { board } = connect();
+  await assert.rejects(board.call(tell("", NaN)), { name: "TypeError", message: /`count` is NaN/ });
+  await assert.rejects(board.query("me", [Infinity]), TypeError);
   await board.close();
+});
+
+test("a signal ends the wait for the requests in flight", async () => {
+  const { board, network, deafen, ended } = connect();
+  await board.query("me");
+  deafen();
+  network.isUp = false;
+  const call = assert.rejects(board.call(tell()), { code: "outcome_unknown" });
+  await board.close({ signal: AbortSignal.timeout(100) });
+  await call;
+  assert.deepEqual([(await ended).reason, board.state.phase], ["left", "closed"]);
 });
 
 test("a slow reader is told what it has missed", async () => {
@@ -225,26 +229,6 @@ test("another server is tried first, even after a redirect", async (context) => 
   cut();
   await board.call(tell());
   assert.equal(new URL(network.sockets[attempts]?.url ?? "").port, `${port}`);
-  await board.close();
-});
-
-test("silence is noticed, and a lost reply is repeated", async () => {
-  const { board, notes, deafen } = connect();
-  await board.call(tell());
-  deafen();
-  assert.equal((await board.call(tell())).reply.calls, 2);
-  await until(() => notes.length === 2);
-  await board.close();
-  assert.deepEqual(notes.map((it) => it.number), [0, 1]);
-});
-
-test("only a call that was sent has an unknown outcome", async () => {
-  const { board, network, deafen } = connect({ retryForMillis: 0 });
-  await until(() => board.session !== undefined && network.sockets.at(-1)?.readyState === WebSocket.OPEN);
-  deafen();
-  network.isUp = false;
-  await assert.rejects(board.call(tell()), { status: 504, code: "outcome_unknown" });
-  await assert.rejects(board.call(tell()), { status: 0, code: "unreachable" });
   await board.close();
 });
 

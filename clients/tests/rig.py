@@ -3,11 +3,16 @@
 import asyncio
 import contextlib
 import hashlib
+import json
 import os
+import re
+import signal
+import ssl
 import tempfile
 import time
 import unittest
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +25,7 @@ PROGRAMS = Path(os.environ["CLIENTS"])
 SERVICE = "/api/v1/disruptor/switchboard"
 TOKEN = "only-for-these-tests"  # noqa: S105
 READ_TOKEN = "only-for-queries"  # noqa: S105
+ISSUER_TOKEN = "only-for-tickets"  # noqa: S105
 # Longer than any test, so that no outcome depends on the machine's speed.
 FOREVER_SECONDS = 3600
 PAUSE_SECONDS = 0.1
@@ -30,35 +36,54 @@ Board = Connection[Any, Any, Any]
 
 
 def start(
-    test: unittest.TestCase, *options: str, grace_seconds: int = FOREVER_SECONDS, **settings: object
+    test: unittest.TestCase, *options: str, grace_seconds: int | None = FOREVER_SECONDS, **settings: object
 ) -> RestartableServer:
-    """Start a switchboard that requires `TOKEN`. The settings are those of `server` in its configuration."""
+    """Start a switchboard that requires `TOKEN`. The settings are those of `server` in its configuration.
+
+    Without a grace period, it has no sessions.
+    """
+    holders = [("backend", "admin", TOKEN), ("viewer", "read", READ_TOKEN), ("login", "admin", ISSUER_TOKEN)]
     tokens = [
         {"name": name, "role": role, "sha256": hashlib.sha256(token.encode()).hexdigest()}
-        for name, role, token in [("backend", "admin", TOKEN), ("viewer", "read", READ_TOKEN)]
+        for name, role, token in holders
     ]
     flag = Path(test.enterContext(tempfile.TemporaryDirectory())) / "hung"
     env = os.environ | {
-        "GRACE_MILLIS": str(grace_seconds * 1000),
+        "GRACE_MILLIS" if grace_seconds else "NO_SESSIONS": str((grace_seconds or 0) * 1000),
         "SNAPSHOT_CALLS": "500",
         "LD_PRELOAD": str(PROGRAMS / "hung_disk.so"),
         "HUNG_DISK": str(flag),
     }
-    command, config = [os.environ["SWITCHBOARD"], *options], {"server": {"tokens": tokens, **settings}}
+    command = [os.environ["SWITCHBOARD"], *options]
+    config = {"server": {"tokens": tokens, "ticket_secret": "it outlasts the data", **settings}}
     return test.enterContext(RestartableServer(command, config=config, env=env, token=TOKEN))
 
 
 def hang_disk(test: unittest.TestCase, server: RestartableServer) -> None:
     """Let no sync of this server return until the test ends."""
-    flag = Path((server.env or {})["HUNG_DISK"])
-    flag.touch()
-    test.addCleanup(flag.unlink)
+    Path((server.env or {})["HUNG_DISK"]).touch()
+    test.addCleanup(mend_disk, server)
+
+
+def mend_disk(server: RestartableServer) -> None:
+    """Let this server's syncs return."""
+    Path((server.env or {})["HUNG_DISK"]).unlink(missing_ok=True)
+
+
+def revoke_issuer(server: RestartableServer) -> None:
+    """Remove the token that `ticket` uses from this server."""
+    path = server.scratch / "config.json"
+    config = json.loads(path.read_text())
+    config["server"]["tokens"].pop()
+    path.write_text(json.dumps(config))
+    server.child.send_signal(signal.SIGHUP)
 
 
 def start_raft(
     test: unittest.TestCase,
     *,
-    grace_seconds: int = FOREVER_SECONDS,
+    grace_seconds: int | None = FOREVER_SECONDS,
+    origins: list[str] | None = None,
     redirect: bool = False,
     read_timeout: str = "1 min",
 ) -> list[RestartableServer]:
@@ -70,6 +95,7 @@ def start_raft(
             f"--node={name}",
             f"--peers={peers}",
             grace_seconds=grace_seconds,
+            origins=origins or [],
             cluster={"redirect": redirect},
             limits={"read_timeout": read_timeout},
         )
@@ -91,7 +117,27 @@ def leader(servers: list[RestartableServer]) -> RestartableServer:
 
 def ticket(server: RestartableServer, user: str, ttl_seconds: int = FOREVER_SECONDS) -> str:
     """Do what a backend does after a login."""
-    return str(server.call("POST", f"{SERVICE}/tickets?subject={user}&ttl={ttl_seconds}")["ticket"])
+    path = f"{SERVICE}/tickets?subject={user}&ttl={ttl_seconds}"
+    headers = {"Authorization": f"Bearer {ISSUER_TOKEN}"}
+
+    def issue() -> str | None:
+        response = server.request("POST", path, headers=headers)
+        return None if response.status == HTTPStatus.SERVICE_UNAVAILABLE else str(response.json()["ticket"])
+
+    return until("a ticket is issued", issue)
+
+
+def logged_texts(server: RestartableServer) -> list[str]:
+    """Return the text of each call that has been applied, in the order of the log."""
+
+    def read() -> list[str] | None:
+        if server.request("POST", f"{SERVICE}/query/me?linearizable=true").status != HTTPStatus.OK:
+            return None
+        response = server.request("GET", f"{SERVICE}/events?from=0")
+        return [response.text] if response.status == HTTPStatus.OK else None
+
+    server.await_ready()
+    return re.findall(r'"text":"([^"]*)"', until("the log can be read", read, PAUSE_SECONDS)[0])
 
 
 def lines(server: RestartableServer) -> dict[int, Any]:
@@ -123,31 +169,44 @@ class Network:
         self.test = test
         self.urls: list[str] = []
         self.is_up = True
+        # What stands in for the servers on new connections.
+        self.stand_in: Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[object]] | None = None
+        self.drops_upgrade = False
         self.writers: set[asyncio.StreamWriter] = set()
         # What is sent to these vanishes, and they aren't closed.
         self.deaf: set[asyncio.StreamWriter] = set()
         self.clients: set[asyncio.StreamWriter] = set()
         test.addCleanup(self.cut)
 
-    async def reach(self, *servers: RestartableServer) -> "Network":
+    async def reach(self, *servers: RestartableServer, tls: ssl.SSLContext | None = None) -> "Network":
         """Listen for each server."""
         for server in servers:
 
             async def relay(
                 reader: asyncio.StreamReader, writer: asyncio.StreamWriter, to: RestartableServer = server
             ) -> None:
-                with contextlib.suppress(OSError, asyncio.CancelledError), contextlib.closing(writer):
+                with (
+                    contextlib.suppress(OSError, EOFError, asyncio.CancelledError),
+                    contextlib.closing(writer),
+                ):
+                    if self.stand_in:
+                        self.writers.add(writer)
+                        await self.stand_in(reader, writer)
+                        return
                     back, forth = await asyncio.open_connection("127.0.0.1", to.port)
                     if not self.is_up:
                         forth.close()
                     else:
                         self.writers |= {writer, forth}
                         self.clients.add(writer)
+                        if self.drops_upgrade:
+                            head = await reader.readuntil(b"\r\n\r\n")
+                            forth.write(re.sub(rb"(?im)^(upgrade|connection):.*\n", b"", head))
                         await asyncio.gather(self._copy(reader, forth), self._copy(back, writer))
 
             port = free_port()
-            self.test.addCleanup((await asyncio.start_server(relay, "127.0.0.1", port)).close)
-            self.urls.append(f"http://127.0.0.1:{port}")
+            self.test.addCleanup((await asyncio.start_server(relay, "127.0.0.1", port, ssl=tls)).close)
+            self.urls.append(f"{'https' if tls else 'http'}://127.0.0.1:{port}")
         return self
 
     async def _copy(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -171,6 +230,36 @@ class Network:
         """Lose everything on the open connections, and refuse new ones."""
         self.deaf |= self.writers
         self.is_up = False
+
+    def refuse(self) -> None:
+        """Close each new connection."""
+        self.is_up = False
+
+    def ignore(self) -> None:
+        """Accept new connections, and never respond."""
+        self.stand_in = lambda reader, _: reader.read()
+
+    def show_page(self, status: int) -> None:
+        """Be a proxy that has lost its servers."""
+
+        async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            await reader.readuntil(b"\r\n\r\n")
+            page = f"<h1>{status}</h1>"
+            head = f"HTTP/1.1 {status} Sorry\r\nContent-Type: text/html\r\nContent-Length: {len(page)}"
+            writer.write(f"{head}\r\nConnection: close\r\n\r\n{page}".encode())
+
+        self.stand_in = respond
+        self.cut()
+
+    def drop_upgrade(self) -> None:
+        """Be a proxy that isn't set up for WebSockets."""
+        self.drops_upgrade = True
+
+    def heal(self) -> None:
+        """Relay new connections again."""
+        self.is_up = True
+        self.stand_in = None
+        self.drops_upgrade = False
 
 
 class SlowNetwork(Network):

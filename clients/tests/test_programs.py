@@ -13,6 +13,7 @@ from rig import PROGRAMS, READ_TOKEN, SERVICE, TOKEN, start, start_raft
 
 GENERATED_PYTHON = """
 import os, sys
+from disruptor_pipeline import BlockingConnection
 from switchboard import AuthenticatedClient, models
 from switchboard.api.default import call, query_lines
 
@@ -21,10 +22,19 @@ replied = call.sync(client=client, body=models.CommandShout(models.CommandShoutS
 lines = query_lines.sync(client=client, linearizable=True)
 assert isinstance(replied, models.CallResponse200) and isinstance(lines, models.QueryLinesResponse200)
 print(replied.reply.caller, {it.calls for it in lines.reply.additional_properties.values()})
+
+board = BlockingConnection[models.CommandShout, models.Reply, models.Note](
+    sys.argv[1], "switchboard", token=os.environ["TOKEN"], reply_type=models.Reply, message_type=models.Note
+)
+with board:
+    calls = board.call(models.CommandShout(models.CommandShoutShout("typed"))).reply.calls
+    own = board.query("lines", answer_type=models.Lines).reply[str(board.session)]
+    print(calls, next(board).data.text, own.messages)
 """
 GENERATED_TYPESCRIPT = """
 import createClient from "openapi-fetch";
-import type { paths } from "./switchboard.js";
+import { Connection, type QueriesOf } from "disruptor-pipeline";
+import type { components, paths } from "./switchboard.js";
 
 const headers = { Authorization: `Bearer ${process.env.TOKEN}` };
 const client = createClient<paths>({ baseUrl: process.argv[2], headers });
@@ -33,6 +43,19 @@ const { data } = await client.POST(CALL, { body: { shout: { text: "hello" } } })
 console.log(data?.reply.caller);
 // @ts-expect-error A text is no number.
 void (() => client.POST(CALL, { body: { shout: { text: 1 } } }));
+
+type Types = components["schemas"];
+type Board = Connection<Types["Command"], Types["Reply"], Types["Note"], QueriesOf<paths>>;
+void (async (board: Board, plain: Connection) => {
+  const calls: number | undefined = (await board.query("lines")).reply["0"]?.calls;
+  await board.call({ tell: { to: 2n ** 60n, count: calls ?? 0, text: "" } });
+  // @ts-expect-error There is no such query.
+  await board.query("line");
+  // @ts-expect-error A caller is no number.
+  const caller: number = (await board.query("me")).reply;
+  const text: string = (await plain.query<string>("anything", caller)).reply;
+  return [text, await plain.query()];
+});
 """
 
 
@@ -87,4 +110,6 @@ class Programs(unittest.TestCase):
             "[mypy]\nstrict = True\n[mypy-switchboard.client]\ndisable_error_code = arg-type\n"
         )
         self.execute("mypy", "--cache-dir=../../mypy/sessions", "manual.py", "generated.py")
-        self.assertEqual(self.execute(sys.executable, "generated.py", server.url), "token:backend {1}\n")
+        self.assertEqual(
+            self.execute(sys.executable, "generated.py", server.url), "token:backend {1}\n1 typed 1\n"
+        )

@@ -1,12 +1,18 @@
-"""The Python client, one ability at a time."""
+"""The Python client, in what cases.toml leaves out."""
 
 import asyncio
-import itertools
+import copy
+import multiprocessing
+import os
 import unittest
 from collections.abc import Awaitable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
+from unittest import mock
 
-from disruptor_pipeline import Connection, ServiceError
+from testkit import free_port
+
+from disruptor_pipeline import BlockingConnection, Connection, ServiceError
 from rig import (
     FOREVER_SECONDS,
     READ_TOKEN,
@@ -19,10 +25,10 @@ from rig import (
     hang_disk,
     leader,
     lines,
+    logged_texts,
     start,
     start_raft,
     tell,
-    ticket,
 )
 
 
@@ -71,26 +77,6 @@ class Python(unittest.IsolatedAsyncioTestCase):
         plain = server.call("POST", f"{SERVICE}/tickets?connect=true")["ticket"]
         async with self.connect(server.url, token=plain) as board:
             self.assertEqual((await board.query("me")).reply, "token:backend")
-
-    async def test_an_expired_ticket_is_renewed(self) -> None:
-        server = start(self)
-        old = ticket(server, "anna", ttl_seconds=1)
-        with self.assertRaisesRegex(ServiceError, "expired"):
-            while True:
-                async with self.connect(server.url, token=old) as board:
-                    await board.query("me")
-                await asyncio.sleep(0.2)
-        tickets = itertools.cycle([old, ticket(server, "anna")])
-
-        async def renew() -> str:
-            return next(tickets)
-
-        network = await Network(self).reach(server)
-        async with self.connect(network.urls, token=renew) as board:
-            for calls in range(1, 5):
-                expected = {"caller": "user:anna", "calls": calls}
-                self.assertLessEqual(expected.items(), (await board.call(tell())).reply.items())
-                network.cut()
 
     async def test_a_slow_reader_is_told_what_it_has_missed(self) -> None:
         server = start(self)
@@ -173,44 +159,89 @@ class Python(unittest.IsolatedAsyncioTestCase):
             await busy.call(tell("moved", to=idle.session))
             self.assertEqual((await anext(idle)).data["text"], "moved")
 
-    async def test_silence_is_noticed_and_a_lost_reply_is_repeated(self) -> None:
-        network = await Network(self).reach(start(self, limits={"read_timeout": "2 s"}))
-        async with self.connect(network.urls) as board:
-            await board.call(tell())
-            network.drop_replies()
-            self.assertEqual((await board.call(tell())).reply["calls"], 2)
-            self.assertEqual([(await anext(board)).data["number"] for _ in range(2)], [0, 1])
-
-    async def test_only_a_call_that_was_sent_has_an_unknown_outcome(self) -> None:
+    async def test_a_timeout_around_the_connection_ends_it_at_once(self) -> None:
         server = start(self)
         network = await Network(self).reach(server)
-        async with self.connect(network.urls, retry_for_seconds=0) as board:
-            await eventually("it has a session", lambda: board.session is not None)
-            network.drop_replies()
-            call = asyncio.create_task(board.call(tell()))
-            await eventually("it is applied", lambda: lines(server)[board.session or 0]["calls"])
-            network.is_up = False
-            network.cut()
-            await self.fails(call, "outcome_unknown")
-            await self.fails(board.call(tell()), "unreachable")
-            network.is_up = True
-            self.assertEqual((await anext(board)).data["number"], 0)
-            self.assertEqual((await board.call(tell())).reply["calls"], 2)
+        with self.assertRaises(TimeoutError):
+            async with asyncio.timeout(None) as timeout, self.connect(network.urls) as board:
+                await board.query("me")
+                network.drop_replies()
+                network.refuse()
+                call = asyncio.create_task(board.call(tell()))
+                await eventually("it is applied", lambda: lines(server)[board.session or 0]["calls"])
+                timeout.reschedule(0)
+                await asyncio.Future()
+        await self.fails(call, "outcome_unknown")
+        self.assertEqual(board.state.phase, "closed")
 
-    async def test_calls_get_their_true_outcome_after_the_session_has_expired(self) -> None:
-        server = start(self, grace_seconds=2)
-        network = await Network(self).reach(server)
-        async with self.connect(network.urls) as board:
-            await board.query("me")
-            network.drop_replies()
-            network.is_up = False
-            first = asyncio.create_task(board.call(tell()))
-            await eventually("it expires", lambda: lines(server)[board.session or 0]["closed"])
-            second = asyncio.create_task(board.call(tell()))
-            network.is_up = True
-            await self.fails(second, "session_closed")
-            # On a stalled machine, the session can expire before the first call arrives.
-            applied = lines(server)[board.session or 0]["calls"]
-            await (first if applied else self.fails(first, "session_closed"))
-            end = await self.fails(anext(board), "session_closed")
-            self.assertEqual((end.reason, end.missed), ("expired", applied))
+    async def test_loopback_goes_past_a_proxy(self) -> None:
+        server = start(self)
+        with mock.patch.dict(os.environ, http_proxy=f"http://127.0.0.1:{free_port()}", no_proxy=""):
+            async with self.connect(server.url, retry_for_seconds=60) as board:
+                await board.query("me")
+
+    async def test_no_error_shows_a_password(self) -> None:
+        url = f"http://anna:hunter2@127.0.0.1:{free_port()}"
+        error = await self.fails(self.connect(url, token=None, retry_for_seconds=0).query(), "unreachable")
+        self.assertNotIn("hunter2", repr(error))
+
+    async def test_a_reply_of_another_type_says_that_its_call_was_applied(self) -> None:
+        async with self.connect(start(self).url, reply_type=list[int] | None) as board:
+            self.assertIn("was applied", (await self.fails(board.call(tell()), "wrong_type")).detail)
+            lines = await board.query("lines", answer_type=dict[int, dict[str, Any]])
+            self.assertEqual(list(lines.reply), [board.session])
+
+
+class OutsideOfOneEventLoop(unittest.TestCase):
+    def setUp(self) -> None:
+        self.server = start(self)
+        self.options: dict[str, Any] = {"token": TOKEN, "retry_for_seconds": FOREVER_SECONDS}
+
+    def test_a_second_event_loop_continues_the_session(self) -> None:
+        board = Board(self.server.url, "switchboard", **self.options)
+        self.assertEqual([asyncio.run(board.call(tell())).reply["calls"] for _ in range(3)], [1, 2, 3])
+        self.assertEqual(asyncio.run(board.__anext__()).data["number"], 0)
+        asyncio.run(board.close())
+        self.assertEqual([it["closed"] for it in lines(self.server).values()], [["left"]])
+
+    def test_another_thread_and_a_copy_are_refused(self) -> None:
+        async def use() -> None:
+            async with Board(self.server.url, "switchboard", **self.options) as board:
+                with self.assertRaisesRegex(RuntimeError, "another event loop"):
+                    await asyncio.to_thread(asyncio.run, board.call(tell()))
+                with self.assertRaisesRegex(TypeError, "can't be copied"):
+                    copy.copy(board)
+                self.assertEqual((await board.call(tell())).reply["calls"], 1)
+
+        asyncio.run(use())
+
+    def test_threads_share_a_blocking_connection(self) -> None:
+        board = BlockingConnection[Any, Any, Any](self.server.url, "switchboard", **self.options)
+        with board, ThreadPoolExecutor(8) as threads:
+            with self.assertRaises(TimeoutError):
+                board.receive(timeout_seconds=0.01)
+            calls = threads.map(lambda _: board.call(tell()).reply["calls"], range(100))
+            self.assertEqual(sorted(calls), list(range(1, 101)))
+            board.query("me")
+        self.assertEqual([it.data["number"] for it in board], list(range(100)))
+
+    def test_each_fork_is_a_new_client_and_leaves_the_parent_alone(self) -> None:
+        board = Board(self.server.url, "switchboard", **self.options)
+        blocking = BlockingConnection[Any, Any, Any](self.server.url, "switchboard", **self.options)
+        asyncio.run(board.call(tell("parent")))
+        blocking.call(tell("parent"))
+
+        def work() -> None:
+            # The server couldn't tell these calls from the parent's next ones.
+            asyncio.run(board.call(tell("same")))
+            blocking.call(tell("same"))
+
+        for _ in range(3):
+            fork = multiprocessing.get_context("fork").Process(target=work)
+            fork.start()
+            fork.join()
+            self.assertEqual(fork.exitcode, 0)
+        work()
+        self.assertEqual(logged_texts(self.server), ["parent"] * 2 + ["same"] * 8)
+        self.assertEqual(lines(self.server)[blocking.session or 0]["calls"], 2)
+        blocking.close()

@@ -1,6 +1,7 @@
 //! Passes messages between sessions, and records enough to check each of them. `GRACE_MILLIS` sets the grace
 //! period, and `SNAPSHOT_CALLS` how often it takes a snapshot. With `OTHER_BUILD`, it stands for a build
 //! with other results, so that a replica can diverge. With `NEXT_VERSION`, it can be upgraded to version 2.
+//! With `NO_SESSIONS`, it has none.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -101,9 +102,13 @@ impl Lines {
 
 fn main() -> std::process::ExitCode {
     let setting = |name, default| std::env::var(name).map_or(default, |text| text.parse().expect("a number"));
-    let service = (Switchboard { connect: Lines::default() }.service())
-        .on_session(Lines::record)
-        .sessions(Duration::from_millis(setting("GRACE_MILLIS", 10_000)))
+    let mut service = Switchboard { connect: Lines::default() }.service();
+    if std::env::var_os("NO_SESSIONS").is_none() {
+        service = service
+            .on_session(Lines::record)
+            .sessions(Duration::from_millis(setting("GRACE_MILLIS", 10_000)));
+    }
+    let service = service
         .snapshot_every(setting("SNAPSHOT_CALLS", 1_000_000))
         .version(if std::env::var_os("NEXT_VERSION").is_some() { 2 } else { 1 })
         .schemas()
