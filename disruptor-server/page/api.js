@@ -15,6 +15,7 @@
  * @property {number} failed
  * @property {number | null} [latency]
  * @property {number | null} [busy_for]
+ * @property {number | null} [handler_time]
  * @property {string | null} [last_error]
  *
  * @typedef {object} PipelineStatus
@@ -55,6 +56,7 @@
  * @property {string} outputs
  * @property {number} version
  * @property {number} timers
+ * @property {number} [connections]
  * @property {number} [sessions]
  * @property {{from: number, to: number, progress: number}} [recovery]
  * @property {{sequence: number, bytes: number, time: string, pause: number}} [snapshot]
@@ -117,7 +119,7 @@
  * @property {string | null} [leader]
  * @property {string | null} [url]
  * @property {"leader" | "standby"} role
- * @property {{node: string, role: "leader" | "standby", lag: number}[]} copies
+ * @property {{node: string, role: "leader" | "standby", lag: number, state?: string}[]} copies
  * @property {string[]} voters
  * @property {string} [problem]
  * @property {string} [warning]

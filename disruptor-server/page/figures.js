@@ -51,6 +51,9 @@ export function duration(seconds) {
   if (seconds >= 1) {
     return `${seconds.toFixed(seconds < 10 ? 1 : 0)} s`;
   }
+  if (seconds > 0 && seconds < 1e-6) {
+    return `${(seconds * 1e9).toFixed(0)} ns`;
+  }
   return seconds >= 0.001 ? `${(seconds * 1e3).toFixed(1)} ms` : `${(seconds * 1e6).toFixed(0)} µs`;
 }
 

@@ -217,7 +217,7 @@ function update({ pipelines, alerts, rates, cluster }) {
     const isUnused = Boolean(pipeline.service) && part.matches(".letters");
     part.toggleAttribute("hidden", !isServed || isOwned || isUnused);
   }
-  updateService(pipeline);
+  updateService(pipeline, cluster);
   entry = isServed && !pipeline.service ? JOURNAL : PUBLISHED;
   if (isServed && unread !== undefined) {
     openLetters(name);
@@ -291,13 +291,15 @@ function showFigures(pipeline, alerts, rates) {
       count(speed),
       count(stage.waiting),
       duration(late),
+      duration(stage.handler_time),
       count(stage.withheld),
       count(stage.failed),
       stage.last_error ?? "",
     ];
     texts.forEach((text, cell) => setText(/** @type {Element} */ (row.children[cell + 1]), text));
     row.children[2]?.classList.toggle("critical", alert !== undefined && stage.waiting > 0);
-    row.children[5]?.classList.toggle("warning", stage.failed > 0);
+    row.children[4]?.toggleAttribute("hidden", !pipeline.service);
+    row.children[6]?.classList.toggle("warning", stage.failed > 0);
   });
 }
 
@@ -317,7 +319,7 @@ function showInputs(inputs) {
 
 /** @param {string} stage */
 function makeRow(stage) {
-  const cells = ["number", "number", "number", "number", "number", "text"];
+  const cells = ["number", "number", "number", "number", "number", "number", "text"];
   return make(
     "tr",
     {},

@@ -5,7 +5,7 @@ import { act, find, make, setText } from "./dom.js";
 import { examplesOf } from "./examples.js";
 import { count, duration, moment } from "./figures.js";
 
-/** @import { Contract, PipelineStatus } from "./api.js" */
+/** @import { Cluster, Contract, PipelineStatus, ServiceStatus } from "./api.js" */
 /** @import { Example } from "./examples.js" */
 
 const summary = find("service-summary", HTMLElement);
@@ -31,8 +31,9 @@ let requested = "";
 /**
  * Shows the service whose log or outputs this pipeline holds. For other pipelines, it hides these parts.
  * @param {PipelineStatus} pipeline
+ * @param {Cluster | undefined} cluster
  */
-export function updateService({ name: pipeline, service, outputs_of: owner }) {
+export function updateService({ name: pipeline, service, outputs_of: owner }, cluster) {
   for (const part of document.querySelectorAll("#pipeline .service")) {
     part.toggleAttribute("hidden", !service);
   }
@@ -48,6 +49,7 @@ export function updateService({ name: pipeline, service, outputs_of: owner }) {
   if (!service) {
     return;
   }
+  showServers(service, cluster);
   offerQueries(service.queries ?? []);
   const { phase, processed, committed, version, timers, sessions, recovery, skips } = service;
   void loadContract(JSON.stringify([name, phase, version, service.queries]));
@@ -69,11 +71,41 @@ export function updateService({ name: pipeline, service, outputs_of: owner }) {
     const reason = problem ? `, because ${problem}` : "";
     return `Channel to ${target}: ${state}${reason}. Sent: ${count(sent)}. Backlog: ${count(backlog)}.`;
   });
-  channels.hidden = lines.length === 0;
-  if (channels.children.length !== lines.length) {
-    channels.replaceChildren(...lines.map(() => document.createElement("li")));
+  showLines(channels, lines);
+}
+
+/**
+ * Says which server this is, who leads, how far each replica lags, and how many clients are connected.
+ * @param {ServiceStatus} service
+ * @param {Cluster | undefined} cluster
+ */
+function showServers({ connections = 0 }, cluster) {
+  const own = cluster?.pipelines.find((pipeline) => pipeline.name === name);
+  const leader = own?.leader ? `The leader is ${own.leader}.` : "No server leads.";
+  const server = own ? `This server is ${cluster?.node}. ${leader}` : "This server has no replicas.";
+  const isStandby = own?.role === "standby";
+  const clients = isStandby ? "The leader counts the clients." : `Connected clients: ${count(connections)}.`;
+  setText(find("service-server", HTMLElement), `${server} ${clients}`);
+  const lines = (own?.copies ?? []).map(({ node, lag, state = "alive" }) => {
+    // What a server has last said of itself may be old.
+    if (state !== "alive") {
+      return `${node}: ${state}.`;
+    }
+    return node === own?.leader ? `${node}: leader.` : `${node}: standby, ${count(lag)} entries behind.`;
+  });
+  showLines(find("service-replicas", HTMLElement), lines);
+}
+
+/**
+ * @param {HTMLElement} list
+ * @param {string[]} lines
+ */
+function showLines(list, lines) {
+  list.hidden = lines.length === 0;
+  if (list.children.length !== lines.length) {
+    list.replaceChildren(...lines.map(() => document.createElement("li")));
   }
-  lines.forEach((line, index) => setText(/** @type {HTMLElement} */ (channels.children[index]), line));
+  lines.forEach((line, index) => setText(/** @type {HTMLElement} */ (list.children[index]), line));
 }
 
 /**
