@@ -13,19 +13,20 @@ import { Tab } from "./tab.mjs";
 
 /**
  * Runs a test with the auction on free ports, and gives it the URL that the auction has printed.
- * @param {(url: string) => Promise<void>} test
+ * @param {(url: string, printed: string) => Promise<void>} test
+ * @param {string[]} flags
  */
-async function withAuction(test) {
+async function withAuction(test, ...flags) {
   const data = await mkdtemp(join(tmpdir(), "auction-"));
-  const words = ["--port", "0", "--server-port", "0", "--data", data];
-  const { found: line, stop } = await launch(programPath("auction"), words, /(.+)/, "stdout");
+  const words = ["--port", "0", "--server-port", "0", "--data", join(data, "auction"), ...flags];
+  const { found: line, stop, log } = await launch(programPath("auction"), words, /(Open .+)/, "stdout");
   try {
     const url = /http:\S+/.exec(line)?.[0];
     assert.ok(url, `the auction has printed ${line}`);
-    await test(url);
+    await test(url, log);
   } finally {
     await stop("SIGKILL");
-    await rm(data, { recursive: true, force: true });
+    await rm(data, { recursive: true, force: true, maxRetries: 10 });
   }
 }
 
@@ -72,8 +73,9 @@ describe("the auction", { concurrency: 3 }, () => {
       await offer(anna, vase, 60_000);
       await submit(anna, "#lot-1 input", "10");
       await ben.see("#lot-1", `${vase}: 10 from another bidder`);
+      await ben.see("#lot-1 [role=timer]", "sold in 59");
       await submit(ben, "#lot-1 input", "10");
-      await ben.see("#problem", "bid more than 10");
+      await ben.see("#lot-1 output", "bid more than 10");
       await submit(ben, "#lot-1 input", "12");
       await ben.see("#lot-1", "12 from you");
       await phone.see("#notices", `You were outbid on ${vase} with 12.`);
@@ -95,12 +97,32 @@ describe("the auction", { concurrency: 3 }, () => {
       await Promise.all([anna.close(), ben.close()]);
     }));
 
+  it("three servers keep the bids when their leader is killed, and each dashboard says who leads", () =>
+    withAuction(async (url, printed) => {
+      const anna = await logIn(url, "anna");
+      await offer(anna, "vase", 60_000);
+      await submit(anna, "#lot-1 input", "10");
+      await anna.see("#lot-1", "10 from you");
+      const servers = [...printed.matchAll(/server (\w) has the port (\d+).* (\d+)/g)];
+      const tab = await Tab.open(browser, `http://127.0.0.1:${servers[0]?.[2]}/#/pipelines/auction`);
+      const text = await tab.see("#service-server", "This server is a. The leader is ");
+      await tab.see("#service-replicas", "c: ");
+      await tab.close();
+      const leader = servers.find(([, name]) => text.includes(`The leader is ${name}.`));
+      process.kill(Number(leader?.[3]), "SIGKILL");
+      await submit(anna, "#lot-1 input", "10");
+      await anna.see("#lot-1 output", "bid more than 10");
+      // The browser logs each connection that has failed.
+      await anna.page.close();
+    }, "--cluster"));
+
   it("the dashboard offers a valid example for each command and for the query", () =>
     withAuction(async (url) => {
       const anna = await logIn(url, "anna");
       const server = await anna.page.$eval("a", (link) => link.href);
       const tab = await Tab.open(browser, `${server}#/pipelines/auction`, { phone: true });
       await tab.see("#service-summary", "Open sessions: 1.");
+      await tab.see("#service-server", "This server has no replicas. Connected clients: 1.");
       await tab.see("#call-example", "offerbidclosepaid");
 
       await tab.paste("#call-data", "my own text");
@@ -124,6 +146,7 @@ describe("the auction", { concurrency: 3 }, () => {
         await push(tab, "#call [value=call]");
         await tab.see("#call-status", reply);
       }
+      await tab.see("#stage-rows tr:nth-child(3) td:nth-child(5)", "s");
       await tab.checkLayout();
       await Promise.all([anna.close(), tab.close()]);
     }));

@@ -32,7 +32,7 @@ export async function launch(program, words, pattern, stream = "stderr") {
     const found = pattern.exec(line)?.[1];
     if (found) {
       child[stream].resume();
-      return { found, stop };
+      return { found, stop, log };
     }
     log += `\n${line}`;
   }

@@ -5,39 +5,50 @@ import { Connection } from "../../../clients/typescript/index.js";
 
 /**
  * @typedef {{id: number, item: string, seconds: number, price: number, leader: string | null,
- *   is_sold: boolean, is_paid: boolean}} Lot
+ *   is_sold: boolean, is_paid: boolean, millis_left: number | null}} Lot
  * @typedef {{kind: "changed"} | {kind: "outbid" | "won", item: string, amount: number}} Notice
  */
+
+/** @import { State } from "../../../clients/typescript/index.js" */
+
+const COUNTDOWN_INTERVAL_MILLIS = 200;
 
 /** @type {(selector: string, parent?: ParentNode) => HTMLElement} */
 const find = (selector, parent = document) => /** @type {HTMLElement} */ (parent.querySelector(selector));
 
-/** @type {Connection<object, {Ok?: unknown, Err?: string}, Notice>} */
+/** @type {Connection<object, {Ok?: unknown, Err?: string}, Notice, {lots: {body: null, answer: Lot[]}}>} */
 let auction;
 /** The sequence of the lots on the page. */
 let shown = -1;
+/** When the lot of each countdown will be sold, by `performance.now()`. @type {Map<HTMLElement, number>} */
+const deadlines = new Map();
 
 /** @param {unknown} error */
-function complain(error) {
-  find("#problem").textContent = error instanceof Error ? error.message : String(error);
+function complain(error, place = find("#problem")) {
+  place.textContent = error instanceof Error ? error.message : String(error);
 }
 
 /**
+ * Runs an action for each submission, and shows its error beside the form's button.
  * @param {HTMLElement} form
  * @param {(fields: Record<string, FormDataEntryValue>) => Promise<void>} action
  */
 function onSubmit(form, action) {
   form.addEventListener("submit", (event) => {
     event.preventDefault();
-    complain("");
-    action(Object.fromEntries(new FormData(/** @type {HTMLFormElement} */ (form)))).catch(complain);
+    const place = find("output", form);
+    const fields = Object.fromEntries(new FormData(/** @type {HTMLFormElement} */ (form)));
+    place.textContent = "";
+    action(fields).catch((error) => complain(error, place));
   });
 }
 
 /** @param {object} command */
 async function call(command) {
   const { reply } = await auction.call(command);
-  complain(reply.Err ?? "");
+  if (reply.Err) {
+    throw new Error(reply.Err);
+  }
 }
 
 async function refresh() {
@@ -47,14 +58,39 @@ async function refresh() {
     return;
   }
   shown = sequence;
-  for (const lot of /** @type {Lot[]} */ (reply)) {
+  for (const lot of reply) {
     const row = find(`#lot-${lot.id}`) ?? addRow(lot.id);
     // The service names the leader only to the leader.
     const leads = lot.leader !== null;
-    const open = `${lot.price} from ${leads ? "you" : "another bidder"}, open for ${lot.seconds} s`;
+    const open = `${lot.price} from ${leads ? "you" : "another bidder"}`;
     const sold = `sold ${leads ? "to you " : ""}for ${lot.price}, ${lot.is_paid ? "paid" : "not paid yet"}`;
     find("span", row).textContent = `${lot.item}: ${lot.is_sold ? sold : lot.price ? open : "no bid yet"}`;
     find("form", row).hidden = lot.is_sold;
+    const timer = find("[role=timer]", row);
+    timer.textContent = "";
+    if (lot.millis_left === null) {
+      deadlines.delete(timer);
+    } else {
+      deadlines.set(timer, performance.now() + lot.millis_left);
+    }
+  }
+  countDown();
+}
+
+function countDown() {
+  for (const [timer, deadline] of deadlines) {
+    timer.textContent = `, sold in ${Math.max(0, Math.ceil((deadline - performance.now()) / 1000))} s`;
+  }
+}
+
+/** @param {State} state */
+function onState({ phase, server, error }) {
+  const why = error ? `: ${error.detail}` : ".";
+  find("#connection").textContent = phase === "connected" ? `Connected to ${server}.` : `Not connected${why}`;
+  if (phase === "connected") {
+    // A new session, as after the tab has slept, has missed the changes so far.
+    complain("");
+    refresh().catch(complain);
   }
 }
 
@@ -92,11 +128,11 @@ onSubmit(find("#login"), async ({ user }) => {
     return response.ok ? response.text() : Promise.reject(new Error(await response.text()));
   };
   const onClose = (/** @type {Error} */ error) => complain(`Reload the page: ${error.message}`);
-  const server = find("#server").getAttribute("href") ?? "";
+  const servers = [...document.querySelectorAll("#servers a")].map((link) => link.getAttribute("href") ?? "");
   find("#login").hidden = true;
-  auction = new Connection(server, "auction", { token, onMessage, onClose });
-  await refresh();
+  auction = new Connection(servers, "auction", { token, onMessage, onClose, onState, renewSession: true });
   find("#greeting").textContent = `You are bidding as ${user}.`;
   find("#room").hidden = false;
 });
 onSubmit(find("#offer"), ({ item, seconds }) => call({ offer: { item, seconds: Number(seconds) } }));
+setInterval(countDown, COUNTDOWN_INTERVAL_MILLIS);

@@ -1,9 +1,10 @@
 //! An auction with a web page: `cargo run --release -p auction`
 
 mod backend;
+mod cluster;
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use disruptor_server::{Served, WithCaller};
 use disruptor_service::{BoxError, Builder, Caller, Context, FollowUp, Session, SessionEvent};
@@ -56,6 +57,18 @@ struct House {
     lots: BTreeMap<u64, Lot>,
     /// A bidder has a session for each open page.
     present: BTreeMap<Session, Caller>,
+    /// When each lot that has a bid will be sold.
+    #[serde(default)]
+    closes: BTreeMap<u64, SystemTime>,
+}
+
+/// A lot as a page shows it.
+#[derive(Serialize, JsonSchema)]
+struct Listing {
+    #[serde(flatten)]
+    lot: Lot,
+    /// The time until it is sold. A point in time would depend on the page's clock.
+    millis_left: Option<u64>,
 }
 
 stored_as_json!(Command, Lot);
@@ -74,6 +87,7 @@ impl House {
             Command::Bid { lot, amount } => self.bid(lot, amount, context)?,
             Command::Close { lot } => {
                 let lot = self.for_sale(lot)?;
+                self.closes.remove(&lot.id);
                 self.tell_leader(&lot, Notice::Won { item: lot.item.clone(), amount: lot.price }, context);
                 Lot { is_sold: true, ..lot }
             }
@@ -84,7 +98,7 @@ impl House {
         Ok(lot)
     }
 
-    fn bid(&self, id: u64, amount: u32, context: &mut Context) -> Result<Lot, String> {
+    fn bid(&mut self, id: u64, amount: u32, context: &mut Context) -> Result<Lot, String> {
         let (bidder, lot) = (context.caller().ok_or("log in to bid")?, self.for_sale(id)?);
         if amount <= lot.price {
             return Err(format!("bid more than {}", lot.price));
@@ -95,6 +109,7 @@ impl House {
         // This replaces the timer of the previous bid, because it has the same id.
         let due = context.time() + Duration::from_secs(lot.seconds.into());
         context.schedule(id, due, &Command::Close { lot: id });
+        self.closes.insert(id, due);
         Ok(Lot { price: amount, leader: Some(bidder), ..lot })
     }
 
@@ -116,9 +131,18 @@ impl House {
     }
 
     /// Hides who leads, unless it is the asker.
-    fn list(&self, WithCaller { caller, .. }: WithCaller<()>) -> Vec<Lot> {
-        let leader = |lot: &Lot| caller.clone().filter(|_| lot.leader == caller);
-        self.lots.values().map(|lot| Lot { leader: leader(lot), ..lot.clone() }).collect()
+    fn list(&self, WithCaller { caller, .. }: WithCaller<()>) -> Vec<Listing> {
+        // A query changes nothing, so it may read the clock.
+        let now = SystemTime::now();
+        let listing = |lot: &Lot| {
+            let leader = caller.clone().filter(|_| lot.leader == caller);
+            let left = self.closes.get(&lot.id).map(|due| due.duration_since(now).unwrap_or_default());
+            Listing {
+                lot: Lot { leader, ..lot.clone() },
+                millis_left: left.map(|left| left.as_millis() as u64),
+            }
+        };
+        self.lots.values().map(listing).collect()
     }
 }
 
