@@ -4,7 +4,6 @@ use std::fmt;
 use std::io::{self, Read};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::process;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -18,6 +17,7 @@ use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig, parse_pem};
 use ureq::{Agent, Body, BodyReader, Proxy, SendBody, Timeout};
 
 use crate::error::{Error, without_credentials};
+use crate::fork::Maker;
 use crate::state::ConnectionState;
 
 /// The characters that are percent-encoded in URLs.
@@ -47,7 +47,7 @@ pub(crate) struct Http {
 
 /// The idle connections of one process.
 struct Pool {
-    process: u32,
+    maker: Maker,
     agent: Agent,
 }
 
@@ -174,16 +174,15 @@ impl Http {
             .timeout_per_write(Some(settings.timeout))
             .user_agent(USER_AGENT)
             .tls_config(tls.build());
-        let pool = Mutex::new(Pool { process: process::id(), agent: config.build().new_agent() });
+        let pool = Mutex::new(Pool { maker: Maker::this_process(), agent: config.build().new_agent() });
         Ok(Self { pool, settings, roots, uses_proxy, leader: Mutex::default() })
     }
 
     fn agent(&self) -> Agent {
-        let process = process::id();
         let mut pool = self.pool.lock().unwrap_or_else(PoisonError::into_inner);
         // A fork that used its parent's sockets could read the responses to the parent's requests.
-        if pool.process != process {
-            *pool = Pool { process, agent: pool.agent.config().new_agent() };
+        if pool.maker.is_ancestor() {
+            *pool = Pool { maker: Maker::this_process(), agent: pool.agent.config().new_agent() };
         }
         pool.agent.clone()
     }

@@ -1,8 +1,8 @@
 //! Idempotency keys, and the random numbers that tell clients apart.
 
-use std::process;
 use std::sync::{Mutex, PoisonError};
 
+use crate::fork::Maker;
 use crate::http::{Settings, crypto};
 
 /// Returns a number from the operating system. A generator in memory would give each fork the same one.
@@ -19,7 +19,7 @@ pub(crate) fn makes_keys(settings: &Settings) -> bool {
 
 /// The keys of one process.
 struct Keys {
-    process: u32,
+    maker: Maker,
     prefix: u64,
     count: u64,
 }
@@ -29,11 +29,14 @@ pub(crate) fn new_key(settings: &Settings) -> Option<String> {
     if !makes_keys(settings) {
         return None;
     }
-    let process = process::id();
     let mut keys = KEYS.lock().unwrap_or_else(PoisonError::into_inner);
     // A fork would repeat its parent's keys, and get the responses to other requests.
-    keys.take_if(|keys| keys.process != process);
-    let keys = keys.get_or_insert_with(|| Keys { process, prefix: random_id() as u64, count: 0 });
+    keys.take_if(|keys| keys.maker.is_ancestor());
+    let keys = keys.get_or_insert_with(|| Keys {
+        maker: Maker::this_process(),
+        prefix: random_id() as u64,
+        count: 0,
+    });
     let key = format!("{:x}-{:x}", keys.prefix, keys.count);
     keys.count += 1;
     Some(key)

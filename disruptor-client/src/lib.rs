@@ -52,6 +52,7 @@ mod connection;
 mod dead;
 mod definition;
 mod error;
+mod fork;
 mod group;
 mod http;
 mod key;

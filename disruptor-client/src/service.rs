@@ -74,7 +74,7 @@ impl Service {
     /// # Errors
     /// Returns [`Error::Data`] if the input can't be serialized. The [`Pending`] reports all other errors.
     pub fn send<R: DeserializeOwned>(&self, input: &(impl Serialize + ?Sized)) -> Result<Pending<R>, Error> {
-        self.connection.send(input, None)
+        self.connection.of_this_process().send(input, None)
     }
 
     /// Like [`call`](Self::call), for a task on any executor.
@@ -82,7 +82,7 @@ impl Service {
         &self,
         input: &(impl Serialize + ?Sized),
     ) -> Result<Reply<R>, Error> {
-        self.connection.send_async(input, None).await?.await
+        self.connection.of_this_process().send_async(input, None).await?.await
     }
 
     /// Starts a query without waiting for its reply: see [`ServiceRequest::send_query`].
@@ -137,7 +137,7 @@ impl Service {
     /// Returns the state of the connection that this handle shares.
     #[must_use]
     pub fn connection_state(&self) -> ConnectionState {
-        self.connection.reported()
+        self.connection.of_this_process().reported()
     }
 
     /// Returns the pipeline that holds the service's log.
@@ -247,7 +247,7 @@ impl ServiceRequest<'_> {
 
     /// Sends the call, as [`Service::call`] does.
     pub fn call<R: DeserializeOwned>(&self, input: &(impl Serialize + ?Sized)) -> Result<Reply<R>, Error> {
-        let Service { log, connection } = self.service;
+        let (log, connection) = (&self.service.log, self.service.connection.of_this_process());
         let is_plain = self.id.is_none() && self.options.timeout.is_none();
         if is_plain && makes_keys(&log.client.http.settings) && connection.wait_for_turn() == Turn::Connection
         {
@@ -283,7 +283,7 @@ impl ServiceRequest<'_> {
         &self,
         query: &(impl Serialize + ?Sized),
     ) -> Result<Pending<R>, Error> {
-        self.service.connection.send(query, Some(&self.options))
+        self.service.connection.of_this_process().send(query, Some(&self.options))
     }
 
     /// Like [`send_query`](Self::send_query), for a task on any executor.
@@ -291,6 +291,6 @@ impl ServiceRequest<'_> {
         &self,
         query: &(impl Serialize + ?Sized),
     ) -> Result<Reply<R>, Error> {
-        self.service.connection.send_async(query, Some(&self.options)).await?.await
+        self.service.connection.of_this_process().send_async(query, Some(&self.options)).await?.await
     }
 }

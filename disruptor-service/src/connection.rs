@@ -310,7 +310,9 @@ impl<D: Declaration> Connection<D> {
         let shared = &self.registration.shared;
         let log = lock(&shared.current).streams.as_ref().map(|streams| streams.log.clone());
         let log = log.ok_or(CallError::Closed)?;
-        self.comparison = Some(Comparison::start::<D>(&shared.gate, log, std::mem::take(&mut self.repeats)));
+        let (gate, repeats) = (Arc::clone(&shared.gate), std::mem::take(&mut self.repeats));
+        let announce = move || _ = gate.changed.notify(usize::MAX);
+        self.comparison = Some(Comparison::start::<D>(&shared.gate.reader, log, repeats, announce));
         Err(CallError::Busy)
     }
 

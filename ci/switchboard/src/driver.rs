@@ -18,7 +18,7 @@ enum Command {
     Open(Opening),
     Token { tokens: VecDeque<String> },
     Call { id: String, input: Value, deadline_millis: Option<u64> },
-    Query { id: String, name: String },
+    Query { id: String, name: String, after: i64, deadline_millis: Option<u64> },
     Cancel { id: String },
     Close,
 }
@@ -146,32 +146,29 @@ impl Driven {
         Ok(Self { events, service, session, requests: HashMap::new() })
     }
 
-    fn call(&mut self, id: String, input: &Value, deadline_millis: Option<u64>) -> Result<(), Error> {
-        let pending = match &self.session {
-            Some(session) => session.send(input)?,
-            None => self.service.send(input)?,
-        };
-        let events = self.events;
-        match deadline_millis.map(Duration::from_millis) {
-            Some(limit) => drop(thread::spawn(move || match pending.wait_within(limit) {
+    fn call(&self, input: &Value) -> Result<Pending<Value>, Error> {
+        match &self.session {
+            Some(session) => session.send(input),
+            None => self.service.send(input),
+        }
+    }
+
+    fn query(&self, name: String, after: i64) -> Result<Pending<Value>, Error> {
+        match &self.session {
+            Some(session) => session.query(name).after(after).send(&()),
+            None => self.service.request().named(name).after(after).send_query(&()),
+        }
+    }
+
+    fn watch(&mut self, id: String, pending: Pending<Value>, deadline_millis: Option<u64>) {
+        if let Some(limit) = deadline_millis.map(Duration::from_millis) {
+            let events = self.events;
+            thread::spawn(move || match pending.wait_within(limit) {
                 Err(Error::Unreachable { .. }) => events.cancelled(&id),
                 outcome => events.outcome(&id, &outcome),
-            })),
-            None => self.watch(id, pending),
+            });
+            return;
         }
-        Ok(())
-    }
-
-    fn query(&mut self, id: String, name: String) -> Result<(), Error> {
-        let pending = match &self.session {
-            Some(session) => session.query(name).send(&())?,
-            None => self.service.request().named(name).send_query(&())?,
-        };
-        self.watch(id, pending);
-        Ok(())
-    }
-
-    fn watch(&mut self, id: String, pending: Pending<Value>) {
         let request =
             Arc::new(Request { id: id.clone(), events: self.events, pending: Mutex::new(Some(pending)) });
         request.wake_by_ref();
@@ -203,9 +200,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             (Command::Open(opening), _) => driven = Some(Driven::open(opening)?),
             (_, None) => return Err("the first command must be `open`".into()),
             (Command::Call { id, input, deadline_millis }, Some(it)) => {
-                it.call(id, &input, deadline_millis)?
+                it.watch(id, it.call(&input)?, deadline_millis)
             }
-            (Command::Query { id, name }, Some(it)) => it.query(id, name)?,
+            (Command::Query { id, name, after, deadline_millis }, Some(it)) => {
+                it.watch(id, it.query(name, after)?, deadline_millis)
+            }
             (Command::Cancel { id }, Some(it)) => it.cancel(&id),
             (Command::Close, Some(it)) => it.close(),
         }

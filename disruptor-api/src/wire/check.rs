@@ -28,6 +28,7 @@ pub(super) fn check_message(message: &[u8]) {
                         | Frame::Resume { .. }
                         | Frame::Received { .. }
                         | Frame::Leave
+                        | Frame::Cancel { .. }
                         | Frame::Session { .. }
                         | Frame::Heartbeat { .. }
                 );

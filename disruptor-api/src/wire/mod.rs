@@ -46,6 +46,7 @@ const ACK: u8 = 4;
 const RESUME: u8 = 5;
 const RECEIVED: u8 = 6;
 const LEAVE: u8 = 7;
+const CANCEL: u8 = 8;
 const WELCOME: u8 = 129;
 const REPLY: u8 = 130;
 const ANSWER: u8 = 131;
@@ -167,6 +168,11 @@ pub enum Frame<'a> {
         /// `left`, `expired`, `overflow`, `lost` or `unknown`.
         reason: &'a [u8],
     },
+    /// Ends a query without an answer, unless that is on its way. It needs [version 2](EXTENDED_VERSION).
+    Cancel {
+        /// The number of the query.
+        number: u64,
+    },
     /// A frame of a later version.
     Unknown {
         /// A kind that no other variant has.
@@ -260,6 +266,7 @@ impl<'a> Frame<'a> {
             }
             Self::Received { below } => put!(into: [RECEIVED], below.to_le_bytes()),
             Self::Leave => into.push(LEAVE),
+            Self::Cancel { number } => put!(into: [CANCEL], number.to_le_bytes()),
             Self::Session { session, silence_millis } => {
                 put!(into: [SESSION], session.to_le_bytes(), silence_millis.to_le_bytes());
             }
@@ -323,6 +330,7 @@ impl<'a> Frame<'a> {
             },
             RECEIVED => Self::Received { below: take!(u64, "below") },
             LEAVE => Self::Leave,
+            CANCEL => Self::Cancel { number: take!(u64, "number") },
             SESSION => {
                 Self::Session { session: take!(u64, "session"), silence_millis: take!(u32, "silence") }
             }
@@ -356,6 +364,7 @@ impl<'a> Frame<'a> {
             Self::Resume { .. } => RESUME,
             Self::Received { .. } => RECEIVED,
             Self::Leave => LEAVE,
+            Self::Cancel { .. } => CANCEL,
             Self::Session { .. } => SESSION,
             Self::Message { .. } => MESSAGE,
             Self::Heartbeat { .. } => HEARTBEAT,

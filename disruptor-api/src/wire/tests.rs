@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use super::check::check_message;
 use super::*;
 
-fn every_kind<'a>(number: u64, sequence: i64, name: &'a str, bytes: &'a [u8]) -> [Frame<'a>; 16] {
+fn every_kind<'a>(number: u64, sequence: i64, name: &'a str, bytes: &'a [u8]) -> [Frame<'a>; 17] {
     [
         Frame::Hello { version: VERSION, client: u128::from(number) << 60, since: Some(sequence >> 1) },
         Frame::Call { number, input: bytes },
@@ -17,6 +17,7 @@ fn every_kind<'a>(number: u64, sequence: i64, name: &'a str, bytes: &'a [u8]) ->
         Frame::Resume { session: Some(number / 2), received: number, time: 7 },
         Frame::Received { below: number },
         Frame::Leave,
+        Frame::Cancel { number },
         Frame::Session { session: number, silence_millis: 9 },
         Frame::Message { number, sequence, time: 7, payload: bytes },
         Frame::Heartbeat { sequence },

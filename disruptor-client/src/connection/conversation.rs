@@ -11,9 +11,9 @@ use disruptor_api::wire::{EXTENDED_VERSION, Frame, Frames, MIN_MESSAGE_BYTES, OK
 use mio::{Events, Poll};
 use tungstenite::WebSocket;
 
+use super::client_session::Arrival;
 use super::handshake::{Stream, Timeouts, broken, parse_problem};
 use super::link::{Link, SOCKET};
-use super::membership::Arrival;
 use super::table::{Id, Terms};
 use super::{Connection, State};
 use crate::error::Error;
@@ -148,7 +148,7 @@ impl<'a> Conversation<'a> {
         if !settings.other_urls.is_empty() {
             link.limit_retransmissions(self.patience.tcp).map_err(|error| self.broken(error))?;
         }
-        let hello = connection.state().hello(settings.silence);
+        let Some(hello) = connection.update(|state| state.hello(settings.silence)) else { return Ok(()) };
         link.queue(hello);
         let now = Instant::now();
         let mut clock = Clock {
@@ -285,7 +285,8 @@ impl<'a> Conversation<'a> {
                 sequence,
             })) => {
                 let max_message_bytes = (max_message_bytes as usize).max(MIN_MESSAGE_BYTES);
-                state.table.begin(Terms { credit: credit as usize, max_message_bytes }, sequence);
+                let can_cancel = version == EXTENDED_VERSION;
+                state.table.begin(Terms { credit: credit as usize, max_message_bytes, can_cancel }, sequence);
                 state.was_welcomed = true;
                 self.is_welcomed = true;
                 self.expects_heartbeats = version == EXTENDED_VERSION;
@@ -365,8 +366,8 @@ impl<'a> Conversation<'a> {
             *retried = outcome.err();
             return Ok(());
         }
-        let may_be_cancelled = matches!(id, Id::Call(number) if number < state.table.next_number());
-        if !state.table.settle(id, outcome) && !may_be_cancelled {
+        // A request that was cancelled may still get its outcome.
+        if !state.table.settle(id, outcome) && !state.table.has_issued(id) {
             return Err(http.wrong("it answers a request that isn't in flight".to_owned()));
         }
         if !std::mem::replace(&mut self.has_replies, true) {

@@ -62,9 +62,11 @@ struct Driver<'a> {
 impl Driver<'_> {
     fn run(&mut self) {
         let connection = self.connection;
-        connection.report(ConnectionPhase::Connecting, None, None);
         loop {
             let mut last_error = None;
+            if connection.update(State::needs_link) {
+                connection.report(ConnectionPhase::Connecting, None, None);
+            }
             while connection.update(State::needs_link) {
                 if connection.uses_http() {
                     self.fetch();
@@ -80,7 +82,10 @@ impl Driver<'_> {
             }
             // This comes before the thread gives up its turn, so that the next thread's reports follow it.
             match connection.update(|state| state.session.as_ref()?.end.clone()) {
-                Some(end) => connection.report(ConnectionPhase::Closed, None, Some(end)),
+                Some(end) => {
+                    connection.report(ConnectionPhase::Closed, None, Some(end));
+                    connection.update(|state| state.session().note_report());
+                }
                 None => connection.report(ConnectionPhase::Idle, None, last_error),
             }
             if connection.update(State::try_stop) {
@@ -160,7 +165,9 @@ impl Driver<'_> {
             if error.code() == Some(Code::HistoryLost) {
                 state.client = random_id();
                 state.table.last_reply = None;
-                state.session.iter_mut().for_each(|session| session.close("lost", None));
+                if let Some(session) = state.session.as_mut().filter(|session| session.id.is_some()) {
+                    session.close("lost", None);
+                }
             } else if error.is_final() && !may_renew {
                 state.session.iter_mut().for_each(|session| session.finish(error.clone()));
             }

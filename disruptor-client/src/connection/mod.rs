@@ -11,16 +11,16 @@
 //! | `driver` | the thread: when to connect, retry, give up and end |
 //! | `handshake` | from a URL to a WebSocket |
 //! | `conversation` | the frames and the timeouts of one WebSocket |
-//! | `membership` | a session and its messages |
+//! | `client_session` | a session and its messages |
 //! | `shared` | what the callers and the thread share |
 //! | `link` | one open WebSocket |
 //! | `requests` | the same calls and queries over HTTP |
 
+mod client_session;
 mod conversation;
 mod driver;
 mod handshake;
 mod link;
-mod membership;
 mod pending;
 mod requests;
 mod shared;
@@ -32,7 +32,7 @@ use std::collections::HashMap;
 use std::fmt;
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Instant;
 
@@ -40,11 +40,12 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::error::{Error, without_credentials};
+use crate::fork::Maker;
 use crate::http::Http;
 use crate::state::{ConnectionPhase, ConnectionState};
+pub(crate) use client_session::OnClose;
+use client_session::{Arrival, ClientSession};
 use link::Link;
-pub(crate) use membership::OnClose;
-use membership::{Arrival, Membership};
 pub use pending::Pending;
 pub(crate) use pending::{block_on, block_until};
 pub(crate) use requests::{QueryOptions, call_request, query_request};
@@ -68,7 +69,7 @@ impl Connections {
 impl Drop for Connections {
     fn drop(&mut self) {
         for connection in lock(&self.0).values() {
-            let mut state = connection.state();
+            let mut state = connection.of_this_process().state();
             state.is_dropped = true;
             state.link.iter().for_each(|link| link.wake());
         }
@@ -80,7 +81,11 @@ pub(crate) struct Connection {
     service: String,
     /// Set for good once a server has turned out not to offer WebSockets to this client.
     uses_http: AtomicBool,
+    /// A fork must not touch the state: it has no thread for it, and its lock may be held for good.
+    maker: Maker,
     state: Mutex<State>,
+    /// What a fork uses instead.
+    of_fork: OnceLock<Arc<Self>>,
 }
 
 /// How a blocking call travels.
@@ -111,18 +116,43 @@ fn with_buffer<T>(task: impl FnOnce(&mut Vec<u8>) -> T) -> T {
 }
 
 impl Connection {
-    fn new(http: Arc<Http>, service: &str, session: Option<Membership>) -> Self {
+    fn new(http: Arc<Http>, service: &str, session: Option<ClientSession>) -> Self {
         Self {
             uses_http: AtomicBool::new(http.uses_proxy && session.is_none()),
             http,
             service: service.to_owned(),
+            maker: Maker::this_process(),
             state: Mutex::new(State::new(session)),
+            of_fork: OnceLock::new(),
         }
+    }
+
+    /// Returns this connection, or in a fork one with a new identity.
+    #[inline]
+    pub(crate) fn of_this_process(self: &Arc<Self>) -> &Arc<Self> {
+        let mut connection = self;
+        while connection.maker.is_ancestor() {
+            let new = || Arc::new(Self::new(Arc::clone(&self.http), &self.service, None));
+            connection = connection.of_fork.get_or_init(new);
+        }
+        connection
+    }
+
+    /// Fails in a fork of the process that has made this connection.
+    #[inline]
+    fn check_process(&self) -> Result<(), Error> {
+        if self.maker.is_ancestor() {
+            return Err(Error::Settings {
+                text: "the process has forked, and only its parent has this request or session".to_owned(),
+                help: "after a fork, open a new session, and wait for no earlier request",
+            });
+        }
+        Ok(())
     }
 
     /// Starts another connection to this service, which asks for a session.
     pub(crate) fn open_session(&self, on_close: OnClose) -> Arc<Self> {
-        let session = Some(Membership::new(on_close));
+        let session = Some(ClientSession::new(on_close));
         let connection = Arc::new(Self::new(Arc::clone(&self.http), &self.service, session));
         connection.state().is_running = true;
         driver::spawn(&connection);
@@ -155,6 +185,7 @@ impl Connection {
         body: &(impl Serialize + ?Sized),
         query: Option<&QueryOptions>,
     ) -> Result<Pending<R>, Error> {
+        self.check_process()?;
         with_buffer(|buffer| {
             serde_json::to_writer(&mut *buffer, body).map_err(Error::data)?;
             Ok(pending::block_on(|context| self.poll_add(buffer, query, context)))
@@ -168,6 +199,7 @@ impl Connection {
         body: &(impl Serialize + ?Sized),
         query: Option<&QueryOptions>,
     ) -> Result<Pending<R>, Error> {
+        self.check_process()?;
         // Only a task that has to wait needs a buffer of its own.
         let added = with_buffer(|buffer| {
             serde_json::to_writer(&mut *buffer, body).map_err(Error::data)?;
@@ -198,17 +230,10 @@ impl Connection {
     ) -> Option<usize> {
         let mut state = self.state();
         let was_empty = state.table.is_empty();
-        if was_empty {
-            state.notice_fork();
-        }
-        if let Some(refusal) = state.session.as_ref().and_then(Membership::refusal) {
+        if let Some(refusal) = state.session.as_ref().and_then(ClientSession::refusal) {
             return Some(state.table.add_failed(refusal));
         }
-        let Some(slot) = state.table.try_add(body, query, waker) else {
-            // The table of a fork would stay full.
-            state.notice_fork();
-            return state.table.try_add(body, query, None);
-        };
+        let slot = state.table.try_add(body, query, waker)?;
         if !std::mem::replace(&mut state.is_running, true) {
             drop(state);
             driver::spawn(self);
@@ -224,25 +249,37 @@ impl Connection {
     }
 
     fn cancel(&self, slot: usize) -> bool {
-        self.update_and_send(|state| state.table.cancel(slot))
+        !self.maker.is_ancestor() && self.update_and_send(|state| state.table.cancel(slot))
     }
 
     pub(crate) fn poll_message(&self, waker: &Waker) -> Poll<Result<Arrival, Error>> {
+        self.check_process()?;
         self.update_and_send(|state| state.session().poll_message(waker))
     }
 
-    pub(crate) fn leave(&self) {
-        self.update_and_send(|state| {
+    pub(crate) fn leave(self: &Arc<Self>) {
+        if self.maker.is_ancestor() {
+            return;
+        }
+        // A service without sessions needs no thread while it is idle, but only a thread reports the end.
+        let needs_thread = self.update_and_send(|state| {
+            let was_open = state.session().refusal().is_none();
             state.session().is_leaving = true;
-            state.needs_link();
+            was_open && !std::mem::replace(&mut state.is_running, true)
         });
+        if needs_thread {
+            driver::spawn(self);
+        }
     }
 
     /// Waits for the requests in flight, and then for a short time until the session has ended.
     pub(crate) fn wait_for_end(&self) {
+        if self.maker.is_ancestor() {
+            return;
+        }
         block_on(|context| self.state().table.poll_empty(context.waker()));
         let deadline = Instant::now().checked_add(self.http.settings.leave_timeout());
-        block_until(deadline, |context| self.state().session().poll_end(context.waker()));
+        block_until(deadline, |context| self.state().session().poll_report(context.waker()));
     }
 
     pub(crate) fn parse<T: DeserializeOwned>(&self, json: &[u8]) -> Result<T, Error> {
@@ -250,7 +287,12 @@ impl Connection {
     }
 
     pub(crate) fn reported(&self) -> ConnectionState {
-        self.state().reported.clone()
+        match self.check_process() {
+            Ok(()) => self.state().reported.clone(),
+            Err(error) => {
+                ConnectionState { phase: ConnectionPhase::Closed, error: Some(error), ..Default::default() }
+            }
+        }
     }
 
     /// Tells the program the new state. Only the thread does that, so the reports are in order.
@@ -268,7 +310,6 @@ impl Connection {
     /// Like [`update`](Self::update), for a caller's change about which the server must hear.
     fn update_and_send<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         self.update(|state| {
-            state.notice_fork();
             let result = change(state);
             if let Some(link) = state.link.as_ref().filter(|_| !state.is_woken) {
                 state.is_woken = true;

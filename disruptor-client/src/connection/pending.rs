@@ -41,11 +41,9 @@ impl<R> Pending<R> {
 impl<R: DeserializeOwned> Pending<R> {
     /// Blocks until the reply has arrived, or the client has given up retrying.
     pub fn wait(mut self) -> Result<Reply<R>, Error> {
+        self.connection.check_process()?;
         if let Some(slot) = self.slot {
             let mut state = self.connection.state();
-            if !state.table.has_outcome(slot) {
-                state.notice_fork();
-            }
             if let Some(queue) = state.table.wait_queue(slot) {
                 drop(queue.0.wait_while(state, |state| !state.table.has_outcome(slot)));
             }
@@ -72,11 +70,9 @@ impl<R: DeserializeOwned> Future for Pending<R> {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let slot = self.slot.expect("a future isn't polled after it has completed");
+        self.connection.check_process()?;
         with_buffer(|payload| {
             let mut state = self.connection.state();
-            if !state.table.has_outcome(slot) {
-                state.notice_fork();
-            }
             let sequence = ready!(state.table.poll_outcome(slot, payload, context.waker()));
             drop(state);
             self.slot = None;
@@ -87,6 +83,9 @@ impl<R: DeserializeOwned> Future for Pending<R> {
 
 impl<R> Drop for Pending<R> {
     fn drop(&mut self) {
+        if self.connection.maker.is_ancestor() {
+            return;
+        }
         // A waker may own a task, whose other calls need the lock when they are dropped.
         let waker = self.slot.and_then(|slot| self.connection.state().table.forget(slot));
         drop(waker);

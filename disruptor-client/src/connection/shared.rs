@@ -1,12 +1,11 @@
 //! What the callers of a connection and its thread share. It does no I/O.
 
-use std::process;
 use std::sync::Arc;
 use std::time::Duration;
 
 use disruptor_api::wire::Extension;
 
-use super::membership::Membership;
+use super::client_session::ClientSession;
 use super::table::Table;
 use crate::error::Error;
 use crate::key::random_id;
@@ -16,10 +15,8 @@ use crate::state::ConnectionState;
 pub(super) struct State<L> {
     /// With a call's number, this identifies the call on every server.
     pub(super) client: u128,
-    /// The process that has chosen `client`.
-    process: u32,
     pub(super) table: Table,
-    pub(super) session: Option<Membership>,
+    pub(super) session: Option<ClientSession>,
     pub(super) is_running: bool,
     pub(super) is_dropped: bool,
     /// Present from a welcome on.
@@ -34,10 +31,9 @@ pub(super) struct State<L> {
 }
 
 impl<L> State<L> {
-    pub(super) fn new(session: Option<Membership>) -> Self {
+    pub(super) fn new(session: Option<ClientSession>) -> Self {
         Self {
             client: random_id(),
-            process: process::id(),
             table: Table::default(),
             session,
             is_running: false,
@@ -50,24 +46,8 @@ impl<L> State<L> {
         }
     }
 
-    pub(super) fn session(&mut self) -> &mut Membership {
+    pub(super) fn session(&mut self) -> &mut ClientSession {
         self.session.as_mut().expect("the connection belongs to a session")
-    }
-
-    /// Becomes a new client if this is a fork of the process. The thread, the socket, the session and the requests
-    /// in flight stay the parent's. This costs a system call, so callers use it only before they wait or write.
-    pub(super) fn notice_fork(&mut self) {
-        let process = process::id();
-        if self.process == process {
-            return;
-        }
-        self.process = process;
-        self.client = random_id();
-        self.table.last_reply = None;
-        self.abandon(&Error::Settings {
-            text: "the process has forked, and only its parent has this request or session".to_owned(),
-            help: "after a fork, open a new session, and wait for no earlier request",
-        });
     }
 
     /// Fails all requests and the session, because there is no thread for them.
@@ -91,7 +71,7 @@ impl<L> State<L> {
 
     /// Returns true if the thread may end, and lets the next request start another one.
     pub(super) fn try_stop(&mut self) -> bool {
-        self.is_running = self.needs_link();
+        self.is_running = self.needs_link() || self.session.as_ref().is_some_and(ClientSession::owes_report);
         !self.is_running
     }
 
@@ -105,8 +85,11 @@ impl<L> State<L> {
         }
     }
 
-    /// Returns the first message of a link.
-    pub(super) fn hello(&mut self, silence: Duration) -> Vec<u8> {
+    /// Returns the first message of a link, unless the link is no longer needed.
+    pub(super) fn hello(&mut self, silence: Duration) -> Option<Vec<u8>> {
+        if !self.needs_link() {
+            return None;
+        }
         let mut message = Vec::new();
         let silence_millis = u32::try_from(silence.as_millis()).unwrap_or(u32::MAX);
         let extension = Extension::new(silence_millis, self.table.last_reply);
@@ -114,7 +97,7 @@ impl<L> State<L> {
         if let Some(session) = &mut self.session {
             session.resume().encode(&mut message);
         }
-        message
+        Some(message)
     }
 
     /// Appends what the link hasn't sent to an empty message. Returns true if the message is full.

@@ -29,11 +29,12 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) struct Terms {
     pub(super) credit: usize,
     pub(super) max_message_bytes: usize,
+    pub(super) can_cancel: bool,
 }
 
 impl Default for Terms {
     fn default() -> Self {
-        Self { credit: FIRST_CREDIT, max_message_bytes: MIN_MESSAGE_BYTES }
+        Self { credit: FIRST_CREDIT, max_message_bytes: MIN_MESSAGE_BYTES, can_cancel: false }
     }
 }
 
@@ -52,8 +53,8 @@ struct Slot {
     failing_since: Option<Instant>,
 }
 
-/// A query. Its slot is also its number on the wire.
 struct Query {
+    number: u64,
     slot: usize,
     options: QueryOptions,
     is_sent: bool,
@@ -79,6 +80,9 @@ pub(super) struct Table {
     /// The last acknowledgement that the current link has sent.
     acknowledged: u64,
     queries: Vec<Query>,
+    next_query: u64,
+    /// The queries that the current link has sent, and that no caller waits for.
+    cancelled: Vec<u64>,
     terms: Terms,
     /// The last sequence in a welcome, a reply or a heartbeat.
     seen: i64,
@@ -97,6 +101,13 @@ impl Table {
 
     pub(super) fn next_number(&self) -> u64 {
         self.first + self.calls.len() as u64
+    }
+
+    pub(super) fn has_issued(&self, id: Id) -> bool {
+        match id {
+            Id::Call(number) => number < self.next_number(),
+            Id::Query(number) => number < self.next_query,
+        }
     }
 
     /// Returns the slot of a new request. If there is no room, `waker` is woken when there may be.
@@ -118,7 +129,15 @@ impl Table {
         self.slots[slot].bytes.extend_from_slice(body);
         match query {
             Some(options) => {
-                self.queries.push(Query { slot, options: options.clone(), is_sent: false, retry_at: None })
+                let number = self.next_query;
+                self.next_query += 1;
+                self.queries.push(Query {
+                    number,
+                    slot,
+                    options: options.clone(),
+                    is_sent: false,
+                    retry_at: None,
+                });
             }
             None => self.calls.push_back(Some(slot)),
         }
@@ -204,9 +223,9 @@ impl Table {
     /// no server has seen, or a query.
     pub(super) fn cancel(&mut self, index: usize) -> bool {
         let Some((id, _)) = self.unanswered().find(|(_, slot)| *slot == index) else { return false };
-        // The answer would reach the next query with this slot, so the slot waits for it.
-        if self.queries.iter().any(|query| query.slot == index && query.is_sent) {
-            return true;
+        let sent = self.queries.iter().find(|query| query.slot == index && query.is_sent);
+        if let Some(query) = sent.filter(|_| self.terms.can_cancel) {
+            self.cancelled.push(query.number);
         }
         let is_unseen = self.slots[index].since.is_none();
         self.settle(id, Err(Error::data("the request was cancelled")));
@@ -245,6 +264,7 @@ impl Table {
     pub(super) fn begin(&mut self, terms: Terms, sequence: i64) {
         (self.terms, self.seen, self.unsent, self.acknowledged) = (terms, sequence, self.first, 0);
         self.queries.iter_mut().for_each(|query| query.is_sent = false);
+        self.cancelled.clear();
         self.woken.append(&mut self.blocked);
     }
 
@@ -252,6 +272,7 @@ impl Table {
     /// Returns true if the message is full.
     pub(super) fn write(&mut self, message: &mut Vec<u8>) -> bool {
         self.wait_queues.end_message();
+        self.cancelled.drain(..).for_each(|number| Frame::Cancel { number }.encode(message));
         let max_bytes = self.terms.max_message_bytes - OVERHEAD_BYTES;
         let fits = |message: &Vec<u8>, bytes| {
             message.is_empty() || message.len() + bytes + OVERHEAD_BYTES <= MIN_MESSAGE_BYTES
@@ -284,7 +305,7 @@ impl Table {
         while let Some(query) = self.queries.iter_mut().find(|it| !it.is_sent && it.retry_at.is_none()) {
             let (QueryOptions { timeout, after, is_linearizable, name }, body) =
                 (&query.options, &self.slots[query.slot].bytes);
-            let (number, name) = (query.slot as u64, name.as_deref().unwrap_or_default());
+            let (number, name) = (query.number, name.as_deref().unwrap_or_default());
             let bytes = name.len() + body.len();
             if bytes > max_bytes || name.len() > u16::MAX.into() {
                 self.settle(Id::Query(number), Err(too_large(bytes, max_bytes)));
@@ -342,7 +363,7 @@ impl Table {
                 slot
             }
             Id::Query(number) => {
-                let position = self.queries.iter().position(|query| query.slot as u64 == number)?;
+                let position = self.queries.iter().position(|query| query.number == number)?;
                 Some(self.queries.remove(position).slot)
             }
         }
@@ -351,7 +372,7 @@ impl Table {
     fn unanswered(&self) -> impl Iterator<Item = (Id, usize)> {
         let calls =
             (self.first..).zip(&self.calls).filter_map(|(number, slot)| Some((Id::Call(number), (*slot)?)));
-        self.queries.iter().map(|query| (Id::Query(query.slot as u64), query.slot)).chain(calls)
+        self.queries.iter().map(|query| (Id::Query(query.number), query.slot)).chain(calls)
     }
 
     /// Gives each request its whole time for retries again.
@@ -396,7 +417,7 @@ impl Table {
 
     /// Lets a query be sent again after `delay`. Returns false if it has been retried for `limit`.
     pub(super) fn retry_query(&mut self, number: u64, delay: Duration, limit: Duration) -> bool {
-        let Some(query) = self.queries.iter_mut().find(|query| query.slot as u64 == number) else {
+        let Some(query) = self.queries.iter_mut().find(|query| query.number == number) else {
             return false;
         };
         let now = Instant::now();

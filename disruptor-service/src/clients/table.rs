@@ -99,11 +99,20 @@ enum NoReply {
 
 /// The latest call of a client that has succeeded.
 #[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
 pub struct LastReply {
     /// The number that the client gave the call.
     pub number: u64,
     /// The sequence in its reply.
     pub sequence: Sequence,
+}
+
+impl LastReply {
+    /// Names a call.
+    #[must_use]
+    pub fn new(number: u64, sequence: Sequence) -> Self {
+        Self { number, sequence }
+    }
 }
 
 /// What a new connection needs to answer the calls that its client sends again.

@@ -8,10 +8,10 @@ use disruptor_engine::{ConsumeError, Start, Stream};
 use disruptor_journal::Sequence;
 
 use super::body::Body;
+use super::reader::Reader;
 use crate::codec::is_same_input;
 use crate::declaration::Declaration;
 use crate::error::CallError;
-use crate::gate::Gate;
 
 /// Reading this many entries of other clients takes about as long as finding a place in the log.
 const MAX_SKIPPED_ENTRIES: Sequence = 1_024;
@@ -26,6 +26,7 @@ pub(crate) struct Repeat {
 
 /// What a client has sent again.
 #[derive(Debug)]
+#[non_exhaustive]
 pub enum RepeatedInput {
     /// The input, encoded as in the log.
     Encoded(Vec<u8>),
@@ -49,23 +50,23 @@ pub(crate) struct Mismatch {
     pub(crate) error: CallError,
 }
 
-/// A comparison on the [reader's](super::Reader) thread, because it may wait for the disk.
+/// A comparison on the [reader's](Reader) thread, because it may wait for the disk.
 pub(crate) struct Comparison(Arc<OnceLock<Result<Vec<Mismatch>, CallError>>>);
 
 impl Comparison {
-    /// The gate announces a change once there is a result. The repeats must be in the order of the log.
+    /// `announce` runs once there is a result. The repeats must be in the order of the log.
     pub(crate) fn start<D: Declaration>(
-        gate: &Arc<Gate<D::Reply>>,
+        reader: &Arc<Reader>,
         log: Stream,
         repeats: Vec<Repeat>,
+        announce: impl FnOnce() + Send + 'static,
     ) -> Self {
         let result = Arc::new(OnceLock::new());
         let wanted = Arc::downgrade(&result);
-        let own_gate = Arc::clone(gate);
-        gate.reader.run(move || {
+        reader.run(move || {
             let Some(result) = wanted.upgrade() else { return };
             result.get_or_init(|| compare::<D>(&log, &repeats));
-            own_gate.changed.notify(usize::MAX);
+            announce();
         });
         Self(result)
     }

@@ -25,6 +25,7 @@ pub(crate) enum Attached {
 
 /// What has become of a session since a connection got it.
 #[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
 pub enum Fate {
     /// It is open, or this replica no longer decides.
     Open,

@@ -1,5 +1,6 @@
 //! Passes a connection's calls and queries to the service, and their outcomes to the socket.
 
+use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
@@ -32,7 +33,19 @@ const CLOSING_TIMEOUT: Duration = Duration::from_secs(1);
 /// The memory of a running query, without its body.
 const QUERY_BYTES: usize = 2 << 10;
 
-type Querying<'a> = BoxFuture<'a, (u64, Result<Replied, ApiError>)>;
+/// A running query.
+struct Querying<'a> {
+    number: u64,
+    answer: BoxFuture<'a, Result<Replied, ApiError>>,
+}
+
+impl Future for Querying<'_> {
+    type Output = (u64, Result<Replied, ApiError>);
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        self.answer.poll_unpin(context).map(|answer| (self.number, answer))
+    }
+}
 
 pub(super) struct Exchange<'a> {
     peer: &'a Peer,
@@ -120,7 +133,7 @@ impl<'a> Exchange<'a> {
             match calls.fate() {
                 Some(Fate::Closed(ending)) => return closed(ending).encode(self.socket.outgoing()),
                 Some(Fate::Closing) => {}
-                Some(Fate::Open) | None => return,
+                _ => return,
             }
             if !wait_for_change(&self.peer.app, changed, deadline).await {
                 return;
@@ -198,7 +211,11 @@ impl<'a> Exchange<'a> {
                 },
                 Some(Frame::Query { number, after, timeout_millis, name, body }) => {
                     let query = start_query(peer, name, body, after, timeout_millis);
-                    self.queries.push(Box::pin(async move { (number, async { query?.await }.await) }));
+                    self.queries.push(Querying { number, answer: Box::pin(async move { query?.await }) });
+                }
+                Some(Frame::Cancel { number }) => {
+                    self.cancel_query(number);
+                    continue;
                 }
                 Some(Frame::Received { below }) => {
                     self.calls.iter().for_each(|calls| calls.acknowledge_messages(below));
@@ -210,6 +227,14 @@ impl<'a> Exchange<'a> {
             self.requests += 1;
         }
         Ok(())
+    }
+
+    /// Otherwise, queries that nobody waits for could keep the server from reading calls.
+    fn cancel_query(&mut self, number: u64) {
+        if self.queries.iter().any(|query| query.number == number) {
+            let all = std::mem::take(&mut self.queries);
+            self.queries = all.into_iter().filter(|query| query.number != number).collect();
+        }
     }
 
     /// Appends the staged calls to the log. Returns false if some remain, or the connection ends.

@@ -71,7 +71,7 @@ impl Inbox {
                     session = Some(Resume { session: id.map(Into::into), received, time });
                 }
                 let last_reply = self.extension.and_then(|extension| extension.last_reply);
-                let last_reply = last_reply.map(|it| LastReply { number: it.number, sequence: it.sequence });
+                let last_reply = last_reply.map(|it| LastReply::new(it.number, it.sequence));
                 Ok(Hello { client, since, caller: None, session, last_reply })
             }
             _ => Err(self.violation(0, "the first frame isn't a hello", "begin with a frame of kind 1")),
@@ -144,7 +144,7 @@ impl Inbox {
                 self.next_call = number + 1
             }
             Frame::Query { .. } => {}
-            Frame::Received { .. } | Frame::Leave => return Ok(Some(frame)),
+            Frame::Received { .. } | Frame::Leave | Frame::Cancel { .. } => return Ok(Some(frame)),
             Frame::Ack { below } if below >= self.acknowledged => {
                 (self.acknowledged, self.next_call) = (below, self.next_call.max(below));
                 return Ok(None);
@@ -180,7 +180,7 @@ impl Inbox {
             ),
             frame => (
                 format!("a client can't send frames of kind {}", frame.kind()),
-                "send a call (2), a query (3), an acknowledgement (4 or 6), or leave (7)",
+                "send a call (2), a query (3), an acknowledgement (4 or 6), leave (7), or cancel (8)",
             ),
         };
         self.violation(offset, cause, help)

@@ -21,13 +21,15 @@ pub(crate) struct Arrival {
     pub(crate) json: Vec<u8>,
 }
 
-pub(super) struct Membership {
+pub(super) struct ClientSession {
     on_close: OnClose,
     pub(super) id: Option<u64>,
     /// For how long the server lets this client be silent.
     pub(super) silence: Option<Duration>,
     /// False while the last welcome shows that the service gives this client no session.
     is_expected: bool,
+    /// True once a hello has asked for a session.
+    has_asked: bool,
     /// The messages that the program hasn't taken. The server closes a session before this grows large.
     inbox: VecDeque<Arrival>,
     /// The same from sessions that are over. They come first, and need no acknowledgement.
@@ -46,18 +48,21 @@ pub(super) struct Membership {
     /// Why the last session has ended, until the program is told that another one follows.
     pub(super) renewal: Option<Error>,
     pub(super) end: Option<Error>,
+    /// True once the program has been told of the end.
+    is_end_reported: bool,
     /// The callers that wait for a message or for the end.
     readers: Vec<Waker>,
     has_news: bool,
 }
 
-impl Membership {
+impl ClientSession {
     pub(super) fn new(on_close: OnClose) -> Self {
         Self {
             on_close,
             id: None,
             silence: None,
             is_expected: true,
+            has_asked: false,
             inbox: VecDeque::new(),
             leftovers: VecDeque::new(),
             received: 0,
@@ -70,6 +75,7 @@ impl Membership {
             leaving_since: None,
             renewal: None,
             end: None,
+            is_end_reported: false,
             readers: Vec::new(),
             has_news: false,
         }
@@ -87,6 +93,7 @@ impl Membership {
 
     /// Returns the frame that follows a hello.
     pub(super) fn resume(&mut self) -> Frame<'static> {
+        self.has_asked = true;
         self.is_attached = false;
         self.received_at_hello = self.received;
         self.acknowledged = self.received;
@@ -119,13 +126,14 @@ impl Membership {
     /// Notes that the service has closed the session. `missed` counts from the hello on.
     pub(super) fn close(&mut self, reason: &str, missed: Option<u64>) {
         let arrived = self.received + self.inbox.len() as u64 - self.received_at_hello;
-        let error = Error::session_closed(reason, missed.map(|missed| missed.saturating_sub(arrived)));
+        let missed = missed.map(|missed| missed.saturating_sub(arrived));
         if self.on_close == OnClose::End || self.is_leaving || self.end.is_some() {
-            return self.finish(error);
+            return self.finish(Error::session_closed(reason, missed));
         }
-        self.leftovers.append(&mut self.inbox);
+        // Each session may leave its limit of messages behind, so those of the one before are dropped.
+        let error = Error::session_closed(reason, missed.map(|missed| missed + self.leftovers.len() as u64));
         *self = Self {
-            leftovers: std::mem::take(&mut self.leftovers),
+            leftovers: std::mem::take(&mut self.inbox),
             readers: std::mem::take(&mut self.readers),
             renewal: Some(error),
             has_news: true,
@@ -146,7 +154,7 @@ impl Membership {
             return;
         }
         let since = *self.leaving_since.get_or_insert_with(Instant::now);
-        if !self.is_expected {
+        if !self.is_expected || !self.has_asked {
             self.finish(Error::session_closed("left", Some(0)));
         } else if let Some(failure) = failure.filter(|_| since.elapsed() >= limit) {
             self.finish(failure.clone());
@@ -164,13 +172,26 @@ impl Membership {
             self.received_time = message.time;
             return Poll::Ready(Ok(message));
         }
-        self.poll_end(waker).map(Err)
+        match &self.end {
+            Some(end) => Poll::Ready(Err(end.clone())),
+            None => self.wait_for_news(waker),
+        }
     }
 
-    pub(super) fn poll_end(&mut self, waker: &Waker) -> Poll<Error> {
-        if let Some(end) = &self.end {
-            return Poll::Ready(end.clone());
-        }
+    pub(super) fn owes_report(&self) -> bool {
+        self.end.is_some() && !self.is_end_reported
+    }
+
+    pub(super) fn note_report(&mut self) {
+        self.is_end_reported = true;
+        self.has_news = true;
+    }
+
+    pub(super) fn poll_report(&mut self, waker: &Waker) -> Poll<()> {
+        if self.is_end_reported { Poll::Ready(()) } else { self.wait_for_news(waker) }
+    }
+
+    fn wait_for_news<T>(&mut self, waker: &Waker) -> Poll<T> {
         if !self.readers.iter().any(|reader| reader.will_wake(waker)) {
             self.readers.push(waker.clone());
         }
