@@ -4,7 +4,7 @@
     cargo build --release -p switchboard
     benches/sessions.py target/release/switchboard [SESSIONS]
 
-Each session has its own user and its own connection, and gets the heartbeats for the clients' default silence.
+Each session has its own user and its own connection, and gets as many heartbeats as the clients do.
 """
 
 import resource

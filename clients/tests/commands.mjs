@@ -43,13 +43,13 @@ export function driver(Client, write, moreOptions) {
     const aborters = new Map();
 
     /** @param {any} command */
-    async function ask({ do: kind, id, input, name, deadline_millis: deadlineMillis }) {
+    async function ask({ do: kind, id, input, name, after, deadline_millis: deadlineMillis }) {
       const aborter = new AbortController();
       aborters.set(id, aborter);
       const signal = deadlineMillis ? AbortSignal.timeout(deadlineMillis) : aborter.signal;
       try {
-        const options = { signal };
-        const request = kind === "call" ? connection.call(input, options) : connection.query(name, null, options);
+        const options = { signal, after }, isCall = kind === "call";
+        const request = isCall ? connection.call(input, options) : connection.query(name, null, options);
         emit("outcome", { id, sequence: (await request).sequence });
       } catch (error) {
         if (error === signal.reason) emit("outcome", { id, error: { code: "cancelled", text: "" } });

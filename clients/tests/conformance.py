@@ -253,10 +253,13 @@ class Run:
             command = options.get("input") or rig.tell(text, 0 if options.get("silent") else 1)
             self.driver.send(do="call", id=text, input=command, deadline_millis=deadline_millis)
 
-    async def query(self, name: str) -> None:
-        """Start a query."""
-        self.ids[name] = [name]
-        self.driver.send(do="query", id=name, name="me", deadline_millis=None)
+    async def query(self, name: str, count: int = 1, after: int = -1, deadline_seconds: int = 0) -> None:
+        """Start queries."""
+        self.ids[name] = [f"{name}-{number}" for number in range(count)]
+        for it in self.ids[name]:
+            self.driver.send(
+                do="query", id=it, name="me", after=after, deadline_millis=1000 * deadline_seconds or None
+            )
 
     async def cancel(self, name: str) -> None:
         """Cancel requests."""

@@ -1,13 +1,17 @@
 """Drives the Python client for the conformance suite, as README.md describes: `driver.py [--blocking]`."""
 
 import asyncio
+import functools
 import json
 import ssl
 import sys
 from collections.abc import Awaitable, Coroutine
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from disruptor_pipeline import BlockingConnection, Connection, Message, Replied, ServiceError, State
+
+MAX_THREADS = 256
 
 Command = dict[str, Any]
 tokens: list[str] = []
@@ -40,9 +44,10 @@ class Threaded:
         """Start a call."""
         return asyncio.wrap_future(self.inner.send(value))
 
-    async def query(self, name: str) -> Replied[Any]:
-        """Ask a query."""
-        return await asyncio.to_thread(self.inner.query, name)
+    def query(self, name: str, after: int, seconds: float | None) -> Awaitable[Replied[Any]]:
+        """Ask a query. Its thread can't be cancelled, so it needs its own timeout."""
+        ask = functools.partial(self.inner.query, name, after=after, timeout_seconds=seconds)
+        return asyncio.to_thread(ask)
 
     async def close(self) -> None:
         """Leave."""
@@ -100,17 +105,20 @@ class Driven:
 
     def ask(self, command: Command) -> Coroutine[Any, Any, None]:
         """Start a call or a query, and return what reports its outcome."""
-        is_call = command["do"] == "call"
-        request = (
-            self.connection.call(command["input"]) if is_call else self.connection.query(command["name"])
-        )
+        seconds = command["deadline_millis"] and command["deadline_millis"] / 1000
+        if command["do"] == "call":
+            request = self.connection.call(command["input"])
+        elif isinstance(self.connection, Threaded):
+            request = self.connection.query(command["name"], command["after"], seconds)
+        else:
+            request = self.connection.query(command["name"], after=command["after"])
         self.requests[command["id"]] = asyncio.ensure_future(request)
-        return self.report(command["id"], command["deadline_millis"])
+        return self.report(command["id"], seconds)
 
-    async def report(self, name: str, deadline_millis: int | None) -> None:
+    async def report(self, name: str, seconds: float | None) -> None:
         """Report an outcome."""
         try:
-            async with asyncio.timeout(deadline_millis and deadline_millis / 1000):
+            async with asyncio.timeout(seconds):
                 self.emit("outcome", id=name, sequence=(await self.requests[name]).sequence)
         except ServiceError as error:
             self.emit("outcome", id=name, error=describe(error))
@@ -127,6 +135,7 @@ async def main() -> None:
     """Obey each command."""
     commands = asyncio.StreamReader()
     loop = asyncio.get_running_loop()
+    loop.set_default_executor(ThreadPoolExecutor(MAX_THREADS))
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(commands), sys.stdin)
     async with asyncio.TaskGroup() as tasks:
         async for line in commands:

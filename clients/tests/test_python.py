@@ -4,6 +4,8 @@ import asyncio
 import copy
 import multiprocessing
 import os
+import subprocess
+import sys
 import unittest
 from collections.abc import Awaitable
 from concurrent.futures import ThreadPoolExecutor
@@ -12,7 +14,7 @@ from unittest import mock
 
 from testkit import free_port
 
-from disruptor_pipeline import BlockingConnection, Connection, ServiceError
+from disruptor_pipeline import BlockingConnection, Connection, ServiceError, State
 from rig import (
     FOREVER_SECONDS,
     READ_TOKEN,
@@ -181,9 +183,19 @@ class Python(unittest.IsolatedAsyncioTestCase):
                 await board.query("me")
 
     async def test_no_error_shows_a_password(self) -> None:
-        url = f"http://anna:hunter2@127.0.0.1:{free_port()}"
-        error = await self.fails(self.connect(url, token=None, retry_for_seconds=0).query(), "unreachable")
-        self.assertNotIn("hunter2", repr(error))
+        for user in "anna:hunter2", "hunter2":
+            board = self.connect(f"http://{user}@127.0.0.1:{free_port()}", token=None, retry_for_seconds=0)
+            self.assertNotIn("hunter2", repr(await self.fails(board.query(), "unreachable")))
+
+    async def test_a_login_may_take_longer_than_an_attempt(self) -> None:
+        login = asyncio.get_running_loop().create_future()
+
+        def finish_login(state: State) -> None:
+            if state.error and not login.done():
+                login.set_result(TOKEN)
+
+        async with self.connect(start(self).url, token=lambda: login, on_state=finish_login) as board:
+            await board.query("me")
 
     async def test_a_reply_of_another_type_says_that_its_call_was_applied(self) -> None:
         async with self.connect(start(self).url, reply_type=list[int] | None) as board:
@@ -224,6 +236,24 @@ class OutsideOfOneEventLoop(unittest.TestCase):
             self.assertEqual(sorted(calls), list(range(1, 101)))
             board.query("me")
         self.assertEqual([it.data["number"] for it in board], list(range(100)))
+
+    def test_a_value_may_change_once_it_is_sent(self) -> None:
+        fields = {"count": 0, "text": ""}
+        with BlockingConnection[Any, Any, Any](self.server.url, "switchboard", **self.options) as board:
+            for fields["text"] in "abc":
+                board.send({"tell": fields})
+        self.assertEqual(logged_texts(self.server), list("abc"))
+
+    def test_a_thread_connects_after_the_main_thread_has_returned(self) -> None:
+        program = f"""if True:
+            import threading, disruptor_pipeline as client
+            def work():
+                threading.main_thread().join()
+                board = client.BlockingConnection("{self.server.url}", "switchboard", token=lambda: "{TOKEN}")
+                print(board.query("me").reply)
+            threading.Thread(target=work).start()
+        """
+        self.assertEqual(subprocess.check_output([sys.executable, "-c", program]), b"token:backend\n")
 
     def test_each_fork_is_a_new_client_and_leaves_the_parent_alone(self) -> None:
         board = Board(self.server.url, "switchboard", **self.options)

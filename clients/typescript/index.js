@@ -3,7 +3,8 @@
 // flight, the session, one socket, and the connection that joins them.
 
 const VERSION = 2;
-const HELLO = 1, CALL = 2, QUERY = 3, ACKNOWLEDGEMENT = 4, RESUME = 5, RECEIVED = 6, LEAVE = 7;
+const HELLO = 1, CALL = 2, QUERY = 3, ACKNOWLEDGEMENT = 4, RESUME = 5, RECEIVED = 6;
+const LEAVE = 7, CANCEL = 8;
 const WELCOME = 129, REPLY = 130, ANSWER = 131, ERROR = 132;
 const SESSION = 133, MESSAGE = 134, HEARTBEAT = 135, CLOSED = 136;
 const NEVER = -(2n ** 63n), NONE = 2n ** 64n - 1n, LINEARIZABLE = -2;
@@ -18,7 +19,7 @@ const QUERY_TIMEOUT_MILLIS = 20_000;
 const MIN_SILENCE_MILLIS = 500;
 // Time is counted in ticks, so that a page that was frozen doesn't take that for a silent server.
 const TICKS_PER_SILENCE = 8, MAX_TICK_MILLIS = 250;
-// No timeout doubles beyond this. It is also the silence of a server that sends no heartbeats.
+// The time to connect doubles up to this. It is also the silence of a server that sends no heartbeats.
 const MAX_TIMEOUT_MILLIS = 30_000;
 const MIN_DELAY_MILLIS = 50, MAX_DELAY_MILLIS = 1_000;
 // A function may return a ticket that is just expiring, so it gets further chances.
@@ -227,7 +228,12 @@ function textFrom({ buffer, byteOffset, byteLength }, offset) {
  */
 /**
  * What a welcome allows, and what was sent since.
- * @typedef {{ credit: number, maxBytes: number, unsent: number, acknowledged: number }} Link
+ * @typedef {object} Link
+ * @property {number} credit
+ * @property {number} maxBytes
+ * @property {number} unsent
+ * @property {number} acknowledged
+ * @property {number[]} cancelled The queries that were sent, and that no caller waits for.
  */
 
 /** Decides what to send, and when to give up. */
@@ -308,7 +314,8 @@ class Requests {
 
   /** Returns what the link hasn't sent, as far as the limits allow. @param {Link} link */
   dueFrames(link) {
-    const frames = [];
+    /** @type {Uint8Array[]} */
+    const frames = link.cancelled.splice(0).map((number) => frame(CANCEL, int(8, number)));
     while (this.#firstCall < this.#nextCall && !this.calls.has(this.#firstCall)) this.#firstCall++;
     if (link.acknowledged < this.#firstCall) {
       link.acknowledged = this.#firstCall;
@@ -428,6 +435,9 @@ class Session {
   /** Notes that the service has closed the session. @param {ServiceError} error */
   close(error) {
     if (!this.#renews || this.isLeaving || this.end) return this.finish(error);
+    // Each session may leave its limit of messages behind, so those of the one before are dropped.
+    if (error.missed !== undefined) error.missed += this.#leftovers.length;
+    this.#leftovers = [];
     this.#keepLeftovers();
     this.renewal = error;
     this.id = undefined;
@@ -485,6 +495,8 @@ class Attempt {
   /** @type {AnySocket | undefined} */ #socket;
   #aborter = new AbortController();
   #token = "";
+  /** @type {{ bytesRead: number } | undefined} Only the package `ws` shows it. */ #tcp;
+  #bytesRead = 0;
 
   /** @param {URL} url */
   constructor(url) {
@@ -512,6 +524,13 @@ class Attempt {
     if (this.#token) text = text.replaceAll(this.#token, "***");
     const help = "for a private certificate authority, set `socketOptions.ca` or NODE_EXTRA_CA_CERTS";
     this.end({ error: unreachable(this.url, text, /certificate/i.test(text) ? help : undefined) });
+  }
+
+  /** Whether a part of a message has arrived since the last call, as far as the socket tells. */
+  hasNewBytes() {
+    const before = this.#bytesRead;
+    this.#bytesRead = this.#tcp?.bytesRead ?? 0;
+    return this.#bytesRead > before;
   }
 
   /** @param {Uint8Array[]} frames */
@@ -554,6 +573,7 @@ class Attempt {
     socket.on?.("unexpected-response", (_, response) => {
       this.#readRefusal(response).catch((error) => this.fail(error));
     });
+    socket.on?.("upgrade", (response) => (this.#tcp = response.socket));
     socket.onopen = () => {
       this.step = "open";
       socket.onerror = socket.onclose = () => this.fail("it has closed the connection");
@@ -669,8 +689,33 @@ function callBack(callback) {
   }
 }
 
-/** @param {number} millis */
-const doubled = (millis) => Math.max(Math.min(2 * millis, MAX_TIMEOUT_MILLIS), millis);
+/** @param {string[]} texts */
+function parseUrls(texts) {
+  try {
+    const urls = texts.map((text) => new URL(text));
+    if (urls.length && urls.every((url) => /^https?:$/.test(url.protocol))) return urls;
+  } catch {
+    // That error quotes the URL, which may have a password.
+  }
+  throw new TypeError("a connection needs one or more URLs of the form http(s)://host:port");
+}
+
+/**
+ * The requests of each signal, which then needs only one listener.
+ * @type {WeakMap<AbortSignal, Set<() => void>>}
+ */
+const abortables = new WeakMap();
+
+/** @param {AbortSignal} signal */
+function abortablesOf(signal) {
+  const known = abortables.get(signal);
+  if (known) return known;
+  /** @type {Set<() => void>} */
+  const aborts = new Set();
+  abortables.set(signal, aborts);
+  signal.addEventListener("abort", () => aborts.forEach((abort) => abort()), { once: true });
+  return aborts;
+}
 
 /**
  * A session with a service. It connects at once, and reconnects until the session is over.
@@ -690,7 +735,8 @@ export class Connection {
   // A slow network looks like a dead server, so each timeout doubles until a server proves that it works.
   #connectMillis; #silenceMillis;
   #silentMillis = 0;
-  /** False once a welcome shows that the server speaks only version 1. */ #expectsHeartbeats = true;
+  /** The longest wait for a message on this socket, if it exceeded the usual silence. */ #slowestMillis = 0;
+  /** False once a welcome shows that the server speaks only version 1. */ #hasVersion2 = true;
   #wasWelcomed = false;
   #hasOutcomes = false;
   #failures = 0;
@@ -708,10 +754,7 @@ export class Connection {
    */
   constructor(urls, service, options = {}) {
     const path = `/api/v1/disruptor/${encodeURIComponent(service)}/connect`;
-    const texts = [urls].flat().map((url) => url.trim().replace(/\/+$/, "") + path);
-    if (!texts.length || !texts.every((url) => /^https?:\/\//i.test(url))) {
-      throw new TypeError("a connection needs one or more URLs of the form http(s)://host:port");
-    }
+    const servers = parseUrls([urls].flat().map((url) => url.trim().replace(/\/+$/, "") + path));
     const WebSocket = options.WebSocket ?? globalThis.WebSocket;
     if (!WebSocket) throw new TypeError("pass the option `WebSocket`, as from the package `ws`");
     const silenceMillis = Math.max(options.silenceMillis ?? 2_000, MIN_SILENCE_MILLIS);
@@ -722,7 +765,7 @@ export class Connection {
     this.#session = new Session(options.renewSession ?? false);
     this.#connectMillis = silenceMillis;
     this.#silenceMillis = silenceMillis;
-    this.#done = this.#run(texts.map((url) => new URL(url)));
+    this.#done = this.#run(servers);
   }
 
   /** The session's id as the service sees it, once the server has named it. */
@@ -819,19 +862,21 @@ export class Connection {
   /** @param {AbortSignal} signal @param {Pending} request */
   #abortWith(signal, request) {
     const { resolve, reject } = request;
+    const isRunning = () => !request.isCall && request.isSent;
     const abort = () => {
+      if (isRunning() && this.#hasVersion2) this.#link?.cancelled.push(request.number);
       this.#requests.remove(request);
-      reject(signal.reason);
+      request.reject(signal.reason);
       this.#schedule();
     };
-    signal.addEventListener("abort", abort, { once: true });
+    const aborts = abortablesOf(signal).add(abort);
     // A signal may outlive many requests.
     request.resolve = (replied) => {
-      signal.removeEventListener("abort", abort);
+      aborts.delete(abort);
       resolve(replied);
     };
     request.reject = (error) => {
-      signal.removeEventListener("abort", abort);
+      aborts.delete(abort);
       reject(error);
     };
   }
@@ -919,11 +964,12 @@ export class Connection {
   async #connect(url) {
     const attempt = new Attempt(url);
     this.#attempt = attempt;
+    this.#slowestMillis = 0;
     this.#silentMillis = 0;
     const onOpen = () => {
       this.#connectMillis = this.#options.silenceMillis;
       this.#silentMillis = 0;
-      this.#expectsHeartbeats = true;
+      this.#hasVersion2 = true;
       attempt.send([this.#hello(), this.#session.resume()]);
     };
     const onMessage = (/** @type {ArrayBuffer} */ message) => this.#read(attempt, message);
@@ -953,7 +999,7 @@ export class Connection {
 
   /** @param {Attempt} attempt @param {number} tickMillis */
   #tick(attempt, tickMillis) {
-    this.#silentMillis += tickMillis;
+    this.#silentMillis = attempt.hasNewBytes() ? 0 : this.#silentMillis + tickMillis;
     const limitMillis = attempt.step === "open" ? this.#silenceLimitMillis() : this.#connectMillis;
     if (this.#silentMillis + tickMillis < limitMillis) {
       if (this.#failure && !this.#link) this.#giveUpOverdue(this.#failure);
@@ -961,16 +1007,16 @@ export class Connection {
     }
     const time = `${limitMillis / 1000} s`;
     if (attempt.step === "open") {
-      this.#silenceMillis = doubled(limitMillis);
+      this.#silenceMillis = 2 * limitMillis;
       return attempt.fail(`it has been silent for ${time}`);
     }
-    this.#connectMillis = doubled(limitMillis);
+    this.#connectMillis = Math.max(Math.min(2 * limitMillis, MAX_TIMEOUT_MILLIS), limitMillis);
     if (attempt.step === "token") attempt.fail(`the function for the token hasn't returned within ${time}`);
     else attempt.fail(`it doesn't respond within ${time}`);
   }
 
   #silenceLimitMillis() {
-    if (this.#expectsHeartbeats) return this.#silenceMillis;
+    if (this.#hasVersion2) return this.#silenceMillis;
     return Math.max(this.#session.silenceMillis ?? MAX_TIMEOUT_MILLIS, this.#silenceMillis);
   }
 
@@ -1027,7 +1073,11 @@ export class Connection {
    * @param {Attempt} attempt @param {ArrayBuffer} message
    */
   #read(attempt, message) {
+    if (this.#silentMillis >= this.#options.silenceMillis) {
+      this.#slowestMillis = Math.max(this.#slowestMillis, this.#silentMillis);
+    }
     this.#silentMillis = 0;
+    attempt.hasNewBytes();
     const frames = split(message), isFirst = !this.#link;
     if (isFirst) this.#readWelcome(frames);
     for (const frame of frames) this.#readFrame(frame);
@@ -1043,9 +1093,9 @@ export class Connection {
     if (first?.kind !== WELCOME) throw new Error("its first frame isn't a welcome");
     const { fields } = first;
     const credit = fields.getUint32(2, true), maxBytes = fields.getUint32(6, true);
-    this.#link = { credit, maxBytes, unsent: 0, acknowledged: 0 };
+    this.#link = { credit, maxBytes, unsent: 0, acknowledged: 0, cancelled: [] };
     this.#requests.seen = fields.getBigInt64(10, true);
-    this.#expectsHeartbeats = fields.getUint16(0, true) >= VERSION;
+    this.#hasVersion2 = fields.getUint16(0, true) >= VERSION;
     this.#wasWelcomed = true;
     this.#refusedTokens = 0;
     for (const query of this.#requests.queries.values()) query.isSent = false;
@@ -1084,7 +1134,7 @@ export class Connection {
 
   #noteProgress() {
     this.#failures = 0;
-    this.#silenceMillis = this.#options.silenceMillis;
+    this.#silenceMillis = Math.max(this.#options.silenceMillis, 2 * this.#slowestMillis);
   }
 
   /** @param {boolean} isCall @param {DataView} fields */

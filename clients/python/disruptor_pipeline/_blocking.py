@@ -5,18 +5,42 @@ import concurrent.futures
 import os
 import ssl
 import threading
+import weakref
 from collections.abc import Callable, Coroutine, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from types import UnionType
-from typing import Any, Generic, NoReturn, Self, TypeVar, overload
+from typing import Any, Generic, NoReturn, ParamSpec, Self, TypeVar, cast, overload
 
+from . import _values as values
 from ._client import State
 from ._connection import After, Connection, InputT, Message, MessageT, Replied, ReplyT
 
 T = TypeVar("T")
+P = ParamSpec("P")
 
 # The event loop of each process, which all its blocking connections share. A fork keeps its ancestors',
 # because freeing one would unregister the parent's sockets.
 _LOOPS: dict[int, asyncio.AbstractEventLoop] = {}
+
+
+class _DaemonExecutor(ThreadPoolExecutor):
+    """Looks up names and fetches tokens. A pool would refuse that once the main thread has returned."""
+
+    def submit(
+        self, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> concurrent.futures.Future[T]:
+        future = concurrent.futures.Future[T]()
+
+        def run() -> None:
+            if not future.set_running_or_notify_cancel():
+                return
+            try:
+                future.set_result(work(*args, **kwargs))
+            except BaseException as error:  # noqa: BLE001 - the caller gets it
+                future.set_exception(error)
+
+        threading.Thread(target=run, daemon=True).start()
+        return future
 
 
 def _loop() -> asyncio.AbstractEventLoop:
@@ -24,6 +48,7 @@ def _loop() -> asyncio.AbstractEventLoop:
         return loop
     # A lock could be held during a fork, so threads race, and the losers close their loops.
     own = asyncio.new_event_loop()
+    own.set_default_executor(_DaemonExecutor())
     loop = _LOOPS.setdefault(os.getpid(), own)
     if loop is own:
         threading.Thread(target=loop.run_forever, name="disruptor-client", daemon=True).start()
@@ -54,8 +79,13 @@ def _wait(work: Coroutine[Any, Any, T], timeout_seconds: float | None = None) ->
         future.cancel()  # for Ctrl-C
 
 
+def _leave(connection: Connection[Any, Any, Any], process: int) -> None:
+    if process == os.getpid():
+        _start(connection.close())
+
+
 class BlockingConnection(Generic[InputT, ReplyT, MessageT]):
-    """A `Connection` whose methods block. Any number of threads can share it."""
+    """A `Connection` whose methods block. Any number of threads can share it. Dropping it leaves."""
 
     def __init__(  # noqa: PLR0913 - they are options
         self,
@@ -89,6 +119,7 @@ class BlockingConnection(Generic[InputT, ReplyT, MessageT]):
             )
 
         self._connection = _wait(connect())
+        weakref.finalize(self, _leave, self._connection, os.getpid()).atexit = False
 
     @property
     def session(self) -> int | None:
@@ -106,7 +137,8 @@ class BlockingConnection(Generic[InputT, ReplyT, MessageT]):
 
     def send(self, value: InputT) -> concurrent.futures.Future[Replied[ReplyT]]:
         """Start a call without waiting. The calls of one thread are applied in order."""
-        return _start(self._connection.call(value))
+        # The caller may change the value as soon as this returns.
+        return _start(self._connection.call(cast("InputT", values.encode(value))))
 
     @overload
     def query(

@@ -33,7 +33,7 @@ class State:
     """The state of a connection."""
 
     phase: Phase
-    """`idle` means that there is no session, and that the next request connects."""
+    """`idle` means that there is no session or no event loop, and that the next request connects."""
     server: str | None = None
     """The URL of the server, while the client is connected."""
     session: int | None = None
@@ -61,7 +61,7 @@ class Client:
         self.settings = settings
         self.requests = Requests(settings.retry_for_seconds)
         self.session = Session(renews=settings.renews_session)
-        self.state = State("connecting")
+        self.state = State("idle")
         # Present from a welcome until its socket ends.
         self.link: Link | None = None
         # False once a welcome shows that the server speaks only version 1.
@@ -127,6 +127,14 @@ class Client:
         added = (silence_millis, self._last_reply_number, self._last_reply_sequence)
         return wire.frame(wire.HELLO, "H16sqIQq", *common, *added) + self.session.resume()
 
+    def withdraw(self, request: Request) -> None:
+        """Note that nobody waits for a request any more."""
+        is_running = request.is_sent and self.requests.queries.get(request.number) is request
+        if is_running and self.link and self.link.can_cancel:
+            self.link.cancelled.append(request.number)
+        self.requests.remove(request)
+        self.has_work.set()
+
     def due_frames(self) -> list[bytes]:
         frames = self.session.due_frames(may_leave=self.requests.is_empty())
         if not self.link:
@@ -153,7 +161,7 @@ class Client:
         if kind == wire.ERROR:
             raise errors.problem(fields)
         version, credit, max_bytes, self.requests.seen = struct.unpack_from("<HIIq", fields)
-        self.link = Link(credit, max_bytes)
+        self.link = Link(credit, max_bytes, can_cancel=version >= wire.VERSION)
         self.expects_heartbeats = version >= wire.VERSION
         self._was_welcomed = True
         self._refused_tokens = 0

@@ -192,8 +192,7 @@ class Connection(Generic[InputT, ReplyT, MessageT]):
         try:
             outcome = await request.outcome
         finally:
-            client.requests.remove(request)
-            client.has_work.set()
+            client.withdraw(request)
         what = f"the call was applied at sequence {outcome.sequence}, but its reply"
         return Replied(
             outcome.sequence, _decode(outcome.payload, kind, what if request.is_call else "the answer")

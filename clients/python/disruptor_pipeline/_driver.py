@@ -5,13 +5,14 @@ import contextlib
 import inspect
 import itertools
 import os
+import re
 import ssl
 
 from websockets.exceptions import ConnectionClosed
 
 from . import _errors as errors
 from . import _wire as wire
-from ._client import Client
+from ._client import Client, State
 from ._errors import ServiceError
 from ._socket import Socket, check_token, open_socket, origin
 
@@ -31,13 +32,15 @@ class Driver:
         # A slow network looks like a dead server, so each timeout doubles until a server responds.
         self._connect_seconds = client.settings.silence_seconds
         self._silence_seconds = client.settings.silence_seconds
-        self._is_fetching_token = False
+        # A slow fetch of the token outlasts its attempt. Cancelling it could cancel the login that it awaits.
+        self._fetching: asyncio.Future[str] | None = None
         self._helpers: list[asyncio.Task[ServiceError | None]] = []
         # The server that the last attempt has reached, and why that attempt has ended.
         self._server: str | None = None
         self._failure: ServiceError | None = None
         client.bind_events()
         client.end_link(None)
+        client.state = State("connecting", session=client.session.id)
         self.loop = asyncio.get_running_loop()
         self.task = self.loop.create_task(self._run())
 
@@ -65,6 +68,23 @@ class Driver:
 
     async def _run(self) -> None:
         client = self._client
+        try:
+            await self._keep_connected()
+        except asyncio.CancelledError:
+            if not client.session.end:
+                client.state = State("idle", session=client.session.id)
+            raise
+        except Exception as error:
+            # Nothing else would end the requests.
+            failure = ServiceError(500, "internal", f"the client has failed: {error!r}")
+            client.session.finish(failure)
+            client.requests.give_up_all(failure)
+            raise
+        finally:
+            client.notify()
+
+    async def _keep_connected(self) -> None:
+        client = self._client
         client.report("connecting")
         urls = itertools.cycle(client.settings.urls)
         while not client.is_over():
@@ -86,7 +106,6 @@ class Driver:
             elif client.needs_link():
                 client.report("connecting", error=self._failure)
                 await self._pause(client.next_delay_seconds())
-        client.notify()
         client.report("closed", error=client.session.end)
 
     async def _wait_until_needed(self) -> None:
@@ -123,16 +142,23 @@ class Driver:
         given = self._client.settings.token
         if not callable(given):
             return check_token(given)
-        self._is_fetching_token = True
         try:
-            token = given()
-            fetched = await token if inspect.isawaitable(token) else token
+            if not self._fetching:
+                token = given()
+                if not inspect.isawaitable(token):
+                    return check_token(token)
+                self._fetching = asyncio.ensure_future(token)
+            await asyncio.wait([self._fetching])
+            fetched, self._fetching = self._fetching, None
+            if fetched.cancelled():
+                cause = "the function for the token was cancelled"
+                raise errors.unreachable(origin(url), cause, "check that function")  # noqa: TRY301
+            return check_token(fetched.result())
+        except ServiceError:
+            raise
         except Exception as error:
             cause = f"the function for the token has failed: {error!r}"
             raise errors.unreachable(origin(url), cause, "check that function") from error
-        finally:
-            self._is_fetching_token = False
-        return check_token(fetched)
 
     async def _read(self, url: str) -> ServiceError | None:
         client = self._client
@@ -155,7 +181,7 @@ class Driver:
             cause = f"its certificate isn't trusted: {error.verify_message}"
             return errors.unreachable(origin(url), cause, "for a private certificate authority, pass `tls`")
         except Exception as error:  # noqa: BLE001 - the libraries below have many errors
-            cause = str(error).replace(url, origin(url)) or type(error).__name__
+            cause = re.sub(r"\w+://\S+", origin(url), str(error)) or type(error).__name__
             return errors.unreachable(origin(url), cause.replace(token, "***") if token else cause)
         return None
 
@@ -209,7 +235,9 @@ class Driver:
             self._silence_seconds = doubled
             return errors.unreachable(self._server or origin(url), f"it has been silent for {seconds:g} s")
         self._connect_seconds = doubled
-        if self._is_fetching_token:
+        if self._fetching:
+            if seconds >= MAX_TIMEOUT_SECONDS:
+                self._fetching = None
             cause = f"the function for the token hasn't returned within {seconds:g} s"
             return errors.unreachable(origin(url), cause, "check that function")
         return errors.unreachable(origin(url), f"it doesn't respond within {seconds:g} s")

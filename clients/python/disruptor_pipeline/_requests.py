@@ -52,8 +52,11 @@ class Link:
 
     credit: int
     max_bytes: int
+    can_cancel: bool
     unsent: int = 0
     acknowledged: int = 0
+    # The queries that were sent, and that no caller waits for.
+    cancelled: list[int] = field(default_factory=list)
 
 
 class Requests:
@@ -142,7 +145,8 @@ class Requests:
 
     def due_frames(self, link: Link) -> list[bytes]:
         """Return what the link hasn't sent, as far as the limits allow."""
-        frames = []
+        frames = [wire.frame(wire.CANCEL, "Q", number) for number in link.cancelled]
+        link.cancelled.clear()
         while self._first_call < self._next_call and self._first_call not in self.calls:
             self._first_call += 1
         if link.acknowledged < self._first_call:

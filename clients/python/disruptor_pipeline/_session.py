@@ -92,7 +92,10 @@ class Session:
         if not self._renews or self.is_leaving or self.end:
             self.finish(error)
             return
-        self._leftovers += self._inbox
+        # Each session may leave its limit of messages behind, so those of the one before are dropped.
+        if error.missed is not None:
+            error.missed += len(self._leftovers)
+        self._leftovers = self._inbox
         self.renewal = error
         self._begin()
 
