@@ -6,7 +6,7 @@ use std::io::{self, ErrorKind};
 use std::pin::pin;
 use std::time::Duration;
 
-use disruptor_api::wire::{self, Frame, Frames, Outcome};
+use disruptor_api::wire::{self, Extension, Frame, Frames, LastReply, Outcome};
 use futures_util::future::{Either, select};
 use serde_json::Value;
 
@@ -45,6 +45,7 @@ struct Caller {
     calls: u64,
     /// The inputs, by the numbers of their calls.
     unanswered: BTreeMap<u64, String>,
+    last_reply: Option<LastReply>,
     session: Option<u64>,
     messages: u64,
     message_time: u64,
@@ -56,10 +57,18 @@ impl Caller {
     }
 }
 
-/// Libraries mask with the operating system's random numbers, so they wouldn't repeat. This mask is zero.
+fn code_of(problem: &[u8]) -> Value {
+    serde_json::from_slice::<Value>(problem).unwrap_or_default()["code"].take()
+}
+
 async fn send(connection: &Connection, frames: &[Frame<'_>]) -> io::Result<()> {
     let mut payload = Vec::new();
     frames.iter().for_each(|frame| frame.encode(&mut payload));
+    send_message(connection, payload).await
+}
+
+/// Libraries mask with the operating system's random numbers, so they wouldn't repeat. This mask is zero.
+async fn send_message(connection: &Connection, payload: Vec<u8>) -> io::Result<()> {
     let mut message = vec![IS_FINAL | BINARY];
     match payload.len() {
         length @ ..126 => message.push(IS_MASKED | length as u8),
@@ -131,10 +140,13 @@ impl Cluster {
         };
         let mut connection = timeout(SILENCE, open).await.ok_or(ErrorKind::TimedOut)??;
         let since = caller.since.filter(|_| !caller.unanswered.is_empty());
-        let hello = Frame::Hello { version: wire::VERSION, client: caller.id, since };
+        let mut hello = Vec::new();
+        Extension::new(SILENCE.as_millis() as u32, caller.last_reply)
+            .encode_hello(caller.id, since, &mut hello);
         let resume =
             Frame::Resume { session: caller.session, received: caller.messages, time: caller.message_time };
-        send(&connection, &[hello, resume]).await?;
+        resume.encode(&mut hello);
+        send_message(&connection, hello).await?;
         let mut is_welcome = false;
         let mut heard_at = now();
         while self.model.borrow().trusts(&service.name, caller.era) && now() < heard_at + SILENCE {
@@ -205,9 +217,22 @@ impl Cluster {
                 caller.message_time = time;
                 ensure!(number == expected, Session, "{server} sends message {number} instead of {expected}");
             }
+            Frame::Error { problem } => {
+                // The client takes a new id whenever an operator gives up acknowledged calls.
+                ensure!(code_of(problem) != "history_lost", Session, "{server} says that it has lost a call");
+            }
             Frame::Reply(Outcome { number, status, sequence, payload, .. }) => {
+                let is_refused_as_copy = status != wire::OK && code_of(payload) == "idempotency_key_reused";
+                ensure!(
+                    !is_refused_as_copy,
+                    Session,
+                    "{server} takes the retry of call {number} for another call"
+                );
                 let input = caller.unanswered.remove(&number);
                 let Some(input) = input.filter(|_| status == wire::OK) else { return Ok(()) };
+                if caller.last_reply.is_none_or(|last| last.number < number) {
+                    caller.last_reply = Some(LastReply::new(number, sequence));
+                }
                 let mut model = self.model.borrow_mut();
                 let name = name_of(&input.parse().expect("it is JSON"));
                 model.observe(
