@@ -31,8 +31,12 @@ struct Flags {
     /// The port of the service and the dashboard. A cluster also takes the next five
     #[arg(long, default_value_t = 3001)]
     server_port: u16,
-    /// The directory for the service's log
-    #[arg(long, default_value = "target/auction")]
+    /// The directory for the service's log, or for the directories of a cluster's servers
+    #[arg(
+        long,
+        default_value = "target/auction",
+        default_value_if("cluster", "true", "target/auction-cluster")
+    )]
     data: PathBuf,
     /// Run the service in three processes, of which you can kill any one
     #[arg(long)]

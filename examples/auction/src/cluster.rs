@@ -45,7 +45,7 @@ pub(crate) fn start(first_port: u16, data: &Path, origins: &[String]) -> Result<
         let mut command = Command::new(env::current_exe()?);
         command.args(["replica", "--node", name, "--peers", &peers.join(",")]);
         command.arg(format!("--bind=127.0.0.1:{port}"));
-        command.arg("--data").arg(data.with_extension(name));
+        command.arg("--data").arg(data.join(name));
         command.args(origins.iter().map(|origin| format!("--origin={origin}")));
         let process = command.stdin(Stdio::piped()).spawn()?;
         println!("The server {name} has the port {port}. To lose it, run: kill -9 {}", process.id());
