@@ -42,6 +42,8 @@ function connect(options = {}, service = "switchboard", urls = [SERVER]) {
     }
     /** @override @param {string} event @param {any[]} values */
     emit(event, ...values) {
+      // Through that event, the client would count the bytes that a deaf socket still receives.
+      if (event === "upgrade") return false;
       return !this.isDeaf && super.emit(event, ...values);
     }
   }
