@@ -165,7 +165,8 @@ fn monitors_print_a_line_for_each_look() {
 #[test]
 fn a_support_bundle_has_states_and_settings_but_no_secrets() {
     let server = Server::start();
-    server.run(&["event", "publish", "orders", r#"{"card":"4111"}"#]);
+    // Digits alone may occur in a metric, such as the free bytes of the disk.
+    server.run(&["event", "publish", "orders", r#"{"card":"4111-1111"}"#]);
     let path = |name: &str| server.directory.path().join(name).to_str().expect("UTF-8").to_owned();
     fs::write(
         path("server.toml"),
@@ -191,7 +192,7 @@ fn a_support_bundle_has_states_and_settings_but_no_secrets() {
         all.contains("disruptor_stage_lag") && all.contains("a line") && all.contains("server.tokens"),
         "{all}"
     );
-    assert!(!all.contains("4111") && !all.contains("abab"), "{all}");
+    assert!(!all.contains("4111-1111") && !all.contains("abab"), "{all}");
     assert!(server.fail(&["support-bundle", &bundle], 1).contains("bundle.tar.gz"), "it isn't overwritten");
 }
 
