@@ -13,31 +13,51 @@ const SHARED_TURN: RangeInclusive<Duration> = Duration::from_micros(2)..=Duratio
 /// A waiter that shares its core yields this many times as often.
 const TIMES_AS_OFTEN: u32 = 16;
 
-// Whether this thread seems to share its core. The flag is thread-local because the spinning strategies are
-// unit structs, and because it applies to every waiter on the thread.
+/// After this many yields in a row that found no other thread, the core counts as free.
+const MAX_LONE_YIELDS: u32 = 8;
+
+// What the last yields have shown. The values are thread-local because the spinning strategies are unit
+// structs, and because they apply to every waiter on the thread.
 of_thread!(SHARES_CORE: bool = false);
+of_thread!(LONE_YIELDS: u32 = 0);
 
 /// Yields at every `interval`th consecutive empty poll, and sooner if the last yield showed that other
 /// threads are waiting for this core. Returns whether it yielded.
+///
+/// An event that arrives during a yield waits for about a microsecond. So the interval, which is a power of
+/// two, doubles with each yield that finds no other thread.
 #[inline]
 pub(super) fn yield_if_due(polls: u32, interval: u32) -> bool {
     let short = interval / TIMES_AS_OFTEN;
-    let due = polls % short == short - 1 && (polls % interval == interval - 1 || SHARES_CORE.get());
+    if polls % short != short - 1 {
+        return false;
+    }
+    let last_of_interval = (interval << LONE_YIELDS.get()) - 1;
+    let due = SHARES_CORE.get() || polls & last_of_interval == last_of_interval;
     if due {
         yield_and_time_it();
     }
     due
 }
 
+/// Whether the last yields of this thread have all found no other thread.
+#[inline]
+pub(super) fn is_core_free() -> bool {
+    LONE_YIELDS.get() == MAX_LONE_YIELDS
+}
+
 #[cold]
-fn yield_and_time_it() {
+pub(super) fn yield_and_time_it() {
     if !Stopwatch::can_measure(*SHARED_TURN.start()) {
         return thread::yield_now();
     }
     let mut lap = Stopwatch::NONE;
     lap.turn();
     thread::yield_now();
-    SHARES_CORE.set(lap.turn().is_some_and(|turn| SHARED_TURN.contains(&turn)));
+    let turn = lap.turn();
+    SHARES_CORE.set(turn.is_some_and(|turn| SHARED_TURN.contains(&turn)));
+    let was_alone = turn.is_some_and(|turn| turn < *SHARED_TURN.start());
+    LONE_YIELDS.set(if was_alone { MAX_LONE_YIELDS.min(LONE_YIELDS.get() + 1) } else { 0 });
 }
 
 #[cfg(test)]
@@ -61,20 +81,35 @@ mod tests {
     }
 
     #[test]
-    fn alone_on_a_core_yields_once_per_interval() {
-        assert_eq!(count_yields(ALONE, 0, 3), 3);
+    fn each_lone_yield_doubles_the_interval_until_another_thread_appears() {
+        assert_eq!(count_yields(ALONE, 0, 8), 4, "after 1, 2, 4 and 8 intervals");
+        assert_eq!(count_yields(ALONE, 0, 15), 0);
+        assert_eq!(count_yields(Duration::from_millis(4), 0, 18), 3);
+    }
+
+    #[test]
+    fn default_wait_spins_longer_only_while_its_core_is_free() {
+        use crate::wait::{Idle, PhasedBackoff, Wait};
+        let parks_at = |turn, mut wait: PhasedBackoff<crate::wait::Blocking>| {
+            PRETENDED_TURN.set(Some(turn));
+            (0..).find(|polls| wait.idle(*polls) != Idle::Look).expect("it parks")
+        };
+        let wait = PhasedBackoff::before(crate::wait::Blocking::after(0));
+        let shared = Duration::from_micros(6);
+        assert_eq!([ALONE, ALONE, shared, shared].map(|turn| parks_at(turn, wait)), [300, 2_200, 2_200, 300]);
+        assert_eq!([ALONE; 2].map(|turn| parks_at(turn, wait.phases(100, 200))), [300; 2]);
     }
 
     #[test]
     fn sharing_a_core_yields_more_often_until_the_others_are_gone() {
         assert_eq!(count_yields(Duration::from_micros(6), 0, 3), 1 + 2 * TIMES_AS_OFTEN as usize);
         // The first early yield detects that the core is no longer shared.
-        assert_eq!(count_yields(ALONE, 0, 3), 1 + 3);
+        assert_eq!(count_yields(ALONE, 0, 3), 1 + 1);
     }
 
     #[test]
     fn wrapped_poll_count_yields_no_more_often() {
-        assert_eq!(count_yields(ALONE, u32::MAX, 3), 1 + 2);
+        assert_eq!(count_yields(Duration::from_millis(4), u32::MAX, 3), 1 + 2);
     }
 
     #[test]

@@ -7,7 +7,8 @@ use super::{Idle, Wait, adaptive_yield};
 ///
 /// Use this strategy for threads that have a dedicated core. The thread yields after every 1024 consecutive
 /// empty polls, or after every 64 while it shares its core with other threads that spin or yield. If there
-/// are more threads than cores, the yields ensure that no thread is starved.
+/// are more threads than cores, the yields ensure that no thread is starved. While they find no other thread,
+/// they become up to 256 times as rare.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BusySpin;
 

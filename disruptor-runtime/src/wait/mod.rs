@@ -248,10 +248,10 @@ mod tests {
         let parks = [Idle::Look, Idle::Park(None)].as_slice();
         assert_eq!(answers(PhasedBackoff::before(Sleeping::default()), 350), polls);
         assert_eq!(answers(PhasedBackoff::before(Yielding::default()), 2_000), polls);
-        assert_eq!(answers(PhasedBackoff::before(Blocking::default()), 2_000), parks);
-        assert_eq!(answers(PhasedBackoff::before(LiteBlocking::default()), 2_000), parks);
+        assert_eq!(answers(PhasedBackoff::before(Blocking::default()), 4_000), parks);
+        assert_eq!(answers(PhasedBackoff::before(LiteBlocking::default()), 4_000), parks);
         let timeout = PhasedBackoff::before(TimeoutBlocking::with_limit(Duration::MAX));
-        assert_eq!(answers(timeout, 2_000), parks);
+        assert_eq!(answers(timeout, 4_000), parks);
     }
 
     #[test]

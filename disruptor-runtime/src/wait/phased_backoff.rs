@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::sleeping::FIRST_PAUSE;
-use super::{Idle, Sleeping, Wait};
-use crate::sync::{hint, thread};
+use super::{Idle, Sleeping, Wait, adaptive_yield};
+use crate::sync::hint;
 
 /// Spins, then yields, then falls back to its last phase. With [`Sleeping`] as the last phase it is a
 /// pipeline's default.
@@ -18,8 +18,15 @@ use crate::sync::{hint, thread};
 pub struct PhasedBackoff<Last = Sleeping> {
     spins: u32,
     yields: u32,
+    /// The further spins of a thread whose core is free.
+    free_spins: u32,
+    /// The further spins of the current wait. They are fixed while it lasts, so that no later phase is skipped.
+    extra_spins: u32,
     last: Last,
 }
+
+/// With these, a free core spins for 20 to 100 µs, depending on the CPU's hint. Its yields would last as long.
+const FREE_SPINS: u32 = 1_900;
 
 /// The number of sleeps, each followed by a poll, before it parks.
 const PAUSES: u32 = 100;
@@ -35,18 +42,19 @@ impl<Last> PhasedBackoff<Last> {
     /// Creates a backoff that ends in `last`.
     #[must_use]
     pub const fn before(last: Last) -> Self {
-        Self { spins: 100, yields: 200, last }
+        Self { spins: 100, yields: 200, free_spins: FREE_SPINS, extra_spins: 0, last }
     }
 
-    /// Sets the lengths of the first two phases, in polls.
+    /// Sets the lengths of the first two phases, in polls. They then stay the same on a free core.
     #[must_use]
     pub fn phases(self, spins: u32, yields: u32) -> Self {
-        Self { spins, yields, ..self }
+        Self { spins, yields, free_spins: 0, extra_spins: 0, ..self }
     }
 }
 
 impl Default for PhasedBackoff {
-    /// Spins for 100 polls, yields for 200, then sleeps as [`Sleeping`] does.
+    /// Spins for 100 polls, yields for 200, then sleeps as [`Sleeping`] does. While its yields find no other
+    /// thread, it spins for 2,000 polls.
     fn default() -> Self {
         Self::before(Sleeping::default())
     }
@@ -72,11 +80,15 @@ impl<Last: Wait> Wait for PhasedBackoff<Last> {
 
     #[inline]
     fn idle(&mut self, polls: u32) -> Idle {
+        if polls == self.spins {
+            self.extra_spins = if adaptive_yield::is_core_free() { self.free_spins } else { 0 };
+        }
+        let polls = polls.saturating_sub(self.extra_spins);
         if polls < self.spins {
             hint::spin_loop();
             Idle::Look
         } else if polls < self.spins.saturating_add(self.yields) {
-            thread::yield_now();
+            adaptive_yield::yield_and_time_it();
             Idle::Look
         } else if Self::DOZES
             && let first = self.spins.saturating_add(self.yields).max(FIRST_PAUSE).saturating_add(PAUSES)

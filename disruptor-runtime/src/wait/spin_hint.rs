@@ -10,7 +10,8 @@ use crate::sync::hint;
 /// traffic on the word's cache line.
 ///
 /// Use this strategy for threads that have a dedicated core. The thread yields after every 256 consecutive
-/// empty polls, or after every 16 while it shares its core with other threads that spin or yield.
+/// empty polls, or after every 16 while it shares its core with other threads that spin or yield. While the
+/// yields find no other thread, they become up to 256 times as rare.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SpinHint;
 
