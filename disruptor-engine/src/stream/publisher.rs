@@ -80,7 +80,8 @@ impl Publisher {
 
     /// Lets this publisher's events wait for up to this long, or a minute at most, so that they share a sync
     /// with later events. They are synced at once if anyone waits for a receipt, follows the stream, or calls
-    /// [`flush`](crate::Stream::flush).
+    /// [`flush`](crate::Stream::flush), and once they fill half of the memory that the
+    /// [`ring`](crate::Options::ring) stands for, which is 200 bytes for each slot.
     #[must_use]
     pub fn linger(mut self, linger: Duration) -> Self {
         self.inlet.linger = linger.min(MAX_LINGER);

@@ -29,6 +29,9 @@ pub(super) const SMALL_EVENT_BYTES: usize = 160;
 /// What each event needs besides its bytes: its offset, and unused capacity.
 const EVENT_OVERHEAD_BYTES: usize = 40;
 
+/// The memory that one slot of the option `ring` stands for.
+const SLOT_BYTES: usize = SMALL_EVENT_BYTES + EVENT_OVERHEAD_BYTES;
+
 /// The size of a busy journal's buffers.
 const JOURNAL_BYTES: usize = 2 << 20;
 
@@ -39,7 +42,7 @@ impl Options {
     /// Returns the memory that a stream with these options needs for its queue and its journal.
     #[must_use]
     pub fn running_bytes(&self) -> usize {
-        self.ring.saturating_mul(SMALL_EVENT_BYTES + EVENT_OVERHEAD_BYTES).saturating_add(JOURNAL_BYTES)
+        self.ring.saturating_mul(SLOT_BYTES).saturating_add(JOURNAL_BYTES)
     }
 }
 
@@ -49,7 +52,8 @@ pub(crate) struct Queue {
     pub(crate) epoch: usize,
     /// The sequence of the queue's first event.
     pub(super) base: Sequence,
-    /// The maximum number of events that aren't on the disk.
+    /// The maximum number of events that aren't on the disk. Lingering events may exceed it, as long as they fit
+    /// into the memory of that many slots.
     capacity: Sequence,
     inner: Mutex<Inner>,
     /// Whether the journal's thread must take the batches now. It changes only under the lock.
@@ -72,6 +76,10 @@ struct Inner {
     lingers_until: Option<Instant>,
     /// Whether someone holds a [cork](cork::Cork) for the waiting events.
     has_cork: bool,
+    /// Whether the last events were published with a linger.
+    is_lingering: bool,
+    /// The memory of the events that the journal's thread has taken, and not released.
+    taken_bytes: usize,
 }
 
 /// The events that the journal's thread writes with one sync.
@@ -87,6 +95,11 @@ pub(super) struct Waiting {
 }
 
 impl Waiting {
+    /// Returns the memory of the events and their offsets.
+    fn bytes(&self) -> usize {
+        self.batches.iter().map(|batch| batch.size() + size_of_val(batch.ends())).sum()
+    }
+
     /// Sets the time of the events that were published without one.
     pub(super) fn stamp(&mut self) {
         let mut now = None;
@@ -137,6 +150,8 @@ impl Queue {
             taker: None,
             lingers_until: None,
             has_cork: false,
+            is_lingering: false,
+            taken_bytes: 0,
         };
         let (capacity, is_urgent) = (capacity as Sequence, AtomicBool::new(false));
         let (inner, changed) = (Mutex::new(inner), Condvar::new());
@@ -165,11 +180,23 @@ impl Queue {
         if !inner.is_open {
             return Err(Refusal::Closed);
         }
-        if (self.capacity - (inner.next - inner.released)) < events as Sequence {
+        if (self.capacity - (inner.next - inner.released)) < events as Sequence
+            && !self.fits_by_size(&inner, events)
+        {
             self.wake(inner);
             return Err(Refusal::Full);
         }
         Ok(Appender { queue: self, inner, reservation: None })
+    }
+
+    fn capacity_bytes(&self) -> usize {
+        (self.capacity as usize).saturating_mul(SLOT_BYTES)
+    }
+
+    /// Whether this many further events fit into the memory that smaller lingering events have left.
+    fn fits_by_size(&self, inner: &Inner, events: usize) -> bool {
+        let free_bytes = self.capacity_bytes().saturating_sub(inner.taken_bytes + inner.waiting.bytes());
+        inner.is_lingering && events <= free_bytes / SLOT_BYTES
     }
 
     /// Ends the linger of the waiting events, and removes their cork.
@@ -242,6 +269,7 @@ impl Queue {
                 // Relaxed: as in `wake`.
                 self.is_urgent.store(!inner.is_open, Ordering::Relaxed);
                 inner.lingers_until = None;
+                inner.taken_bytes = inner.waiting.bytes();
                 std::mem::swap(&mut inner.waiting, empty);
                 return Taken::Events;
             }
@@ -290,7 +318,9 @@ impl Queue {
 
     /// Makes room, because the events below this sequence are on the disk.
     pub(super) fn release(&self, next: Sequence) {
-        lock(&self.inner).released = next;
+        let mut inner = lock(&self.inner);
+        inner.released = next;
+        inner.taken_bytes = 0;
     }
 }
 
@@ -336,7 +366,7 @@ impl Appender<'_> {
     }
 
     /// Publishes the new events, and returns the sequence of the first. They may wait for further events for
-    /// `linger`, but not once they fill half of the queue.
+    /// `linger`, but not once they fill half of the queue, both by their number and by their size.
     #[inline]
     pub(super) fn finish(self, events: usize, linger: Duration) -> Sequence {
         let Self { queue, mut inner, reservation } = self;
@@ -345,8 +375,10 @@ impl Appender<'_> {
         inner.next += events as Sequence;
         debug_assert_eq!(inner.waiting.batches.last().map(Batch::end), Some(inner.next));
         let since = *inner.waiting.since.get_or_insert_with(Instant::now);
-        let is_large = |waiting: &Waiting| waiting.batches.len() > 1;
-        if 2 * (inner.next - inner.released) >= queue.capacity || is_large(&inner.waiting) {
+        inner.is_lingering = !linger.is_zero();
+        let is_half_full = 2 * (inner.next - inner.released) >= queue.capacity
+            && (linger.is_zero() || 2 * inner.waiting.bytes() >= queue.capacity_bytes());
+        if is_half_full || inner.waiting.batches.len() > 1 {
             queue.wake(inner);
         } else if linger.is_zero() {
             if !cork::holds_back(&mut inner.has_cork, || queue.this.upgrade()) {
@@ -408,13 +440,26 @@ mod tests {
     }
 
     #[test]
+    fn small_lingering_events_are_limited_by_their_size() {
+        let queue = Queue::new(0, 0, 8);
+        // With its offset, an event takes a tenth of a slot.
+        let fill = |events| (0..events).take_while(|_| append(&queue, &[0; 12], HOUR).is_ok()).count();
+        assert_eq!((fill(39), take(&queue)), (39, Some(vec![])));
+        assert_eq!((fill(1), take(&queue)), (1, Some(vec![40])));
+        assert_eq!(fill(99), 31, "the events that are being written still count");
+        queue.release(40);
+        assert_eq!(append(&queue, b"a", Duration::ZERO), Ok(71));
+        assert_eq!(append(&queue, b"a", Duration::ZERO), Err(Refusal::Full));
+    }
+
+    #[test]
     fn events_linger_until_someone_needs_them_or_they_take_much_room() {
         type End<'a> = &'a dyn Fn(&Queue);
         let ends: [(End<'_>, &[usize]); 5] = [
             (&Queue::hurry, &[1]),
             (&Queue::close, &[1]),
             (&|queue| _ = append(queue, b"b", Duration::ZERO), &[2]),
-            (&|queue| (0..3).for_each(|_| _ = append(queue, b"b", HOUR)), &[4]),
+            (&|queue| (0..3).for_each(|_| _ = append(queue, &[0; 2 * SLOT_BYTES], HOUR)), &[4]),
             (&|queue| (0..2).for_each(|_| _ = append(queue, &vec![0; FULL_BATCH_BYTES], HOUR)), &[2, 1]),
         ];
         for (end, batches) in ends {
