@@ -163,7 +163,9 @@ pub mod __private {
     pub mod codec {
         pub use schemars::JsonSchema;
 
-        pub use crate::codec::{Binary, Format, Json, Trace, encode, save};
+        pub use crate::codec::{
+            Binary, Format, Json, Trace, encode, encode_unchecked, save,
+        };
         pub use crate::contract::{Direction, Layout, StoredType};
 
         /// Finds a state's `on_timer`.

@@ -7,6 +7,10 @@
 /// A service refuses to store a value that wouldn't read back the same. In JSON, these are NaN, infinity,
 /// `Some(None)`, integer keys inside a tagged enum, and nesting of more than 127 levels.
 ///
+/// That check costs about as much as parsing the value again. `stored_as_json!(unchecked: Outcome)` turns it off,
+/// except in a [`Simulation`](crate::Simulation). A service then stores such an output or reply as it is written.
+/// It still refuses an input that doesn't decode at all.
+///
 /// ```
 /// #[derive(serde::Serialize, serde::Deserialize)]
 /// struct Outcome {
@@ -17,8 +21,11 @@
 /// ```
 #[macro_export]
 macro_rules! stored_as_json {
+    (unchecked: $($type:ty),+ $(,)?) => {$(
+        $crate::__stored_as!(Json, encode_unchecked, $type);
+    )+};
     ($($type:ty),+ $(,)?) => {$(
-        $crate::__stored_as!(Json, $type);
+        $crate::__stored_as!(Json, encode, $type);
     )+};
 }
 
@@ -30,7 +37,7 @@ macro_rules! stored_as_json {
 ///
 /// A service refuses to store a value that wouldn't read back the same. In this format, these are types with
 /// serde's `tag`, `untagged`, `flatten` or `skip_serializing_if`, a `serde_json::Value`, and nesting of more
-/// than 127 levels.
+/// than 127 levels. `unchecked:` turns that check off, as for [`stored_as_json!`].
 ///
 /// ```
 /// #[derive(serde::Serialize, serde::Deserialize)]
@@ -42,8 +49,11 @@ macro_rules! stored_as_json {
 /// ```
 #[macro_export]
 macro_rules! stored_as_binary {
+    (unchecked: $($type:ty),+ $(,)?) => {$(
+        $crate::__stored_as!(Binary, encode_unchecked, $type);
+    )+};
     ($($type:ty),+ $(,)?) => {$(
-        $crate::__stored_as!(Binary, $type);
+        $crate::__stored_as!(Binary, encode, $type);
     )+};
 }
 
@@ -70,10 +80,10 @@ macro_rules! state_as_binary {
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __stored_as {
-    ($format:ident, $type:ty) => {
+    ($format:ident, $encode:ident, $type:ty) => {
         impl $crate::Encode for $type {
             fn encode(&self, into: &mut $crate::Encoder<'_>) -> ::std::result::Result<(), $crate::BoxError> {
-                $crate::__private::codec::encode::<$crate::__private::codec::$format, $type>(self, into)
+                $crate::__private::codec::$encode::<$crate::__private::codec::$format, $type>(self, into)
             }
         }
 

@@ -67,6 +67,8 @@ thread_local! {
     static MODE: Cell<Mode> = const { Cell::new(Mode::Plain) };
     /// The name of the type whose `encode` has most recently passed the check.
     static LAST_CHECKED: Cell<&'static str> = const { Cell::new("") };
+    /// True while a simulation runs, which also checks the types that have opted out.
+    static CHECKS_ALL_TYPES: Cell<bool> = const { Cell::new(false) };
     static BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
@@ -90,6 +92,32 @@ fn in_mode<T>(mode: Mode, run: impl FnOnce() -> T) -> T {
 
     let _restore = Restore(MODE.replace(mode));
     run()
+}
+
+/// While `simulate` runs, [`checked`] also applies to the types that have opted out.
+pub(crate) fn checking_all_types<T>(simulate: impl FnOnce() -> T) -> T {
+    struct Restore(bool);
+
+    impl Drop for Restore {
+        fn drop(&mut self) {
+            CHECKS_ALL_TYPES.set(self.0);
+        }
+    }
+
+    let _restore = Restore(CHECKS_ALL_TYPES.replace(true));
+    simulate()
+}
+
+/// Implements `Encode::encode` for a type that has opted out of the check.
+#[inline]
+pub fn encode_unchecked<F: Format, T: Serialize + DeserializeOwned>(
+    value: &T,
+    into: &mut Encoder<'_>,
+) -> Result<(), BoxError> {
+    if MODE.get() == Mode::Checked && !CHECKS_ALL_TYPES.get() {
+        return F::write(value, into);
+    }
+    encode::<F, T>(value, into)
 }
 
 /// Implements `Encode::encode`.

@@ -26,6 +26,7 @@ pub use view::View;
 use world::{Simulated, World};
 
 use crate::builder::Builder;
+use crate::codec::checking_all_types;
 use crate::declaration::{Declaration, InputType, Keeps, Target};
 use crate::identity::Caller;
 use crate::state::State;
@@ -293,7 +294,7 @@ impl<D: Declaration> Simulation<D> {
     }
 
     fn run_case(&self, case: &Case, report: &mut Report) -> Result<(), Counterexample> {
-        Network::run(&self.members(), &self.settled, case, report)
+        checking_all_types(|| Network::run(&self.members(), &self.settled, case, report))
     }
 
     fn run_and_shrink(&self, seed: u64, case: &Case, report: &mut Report) -> Result<(), Counterexample> {

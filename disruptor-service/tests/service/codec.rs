@@ -94,3 +94,40 @@ fn an_input_that_would_not_read_back_never_reaches_the_log() {
     assert_eq!(quotes.request().id("a").call(&quote(0, 2.5)).as_ref(), Ok(&first));
     assert_eq!(quotes.query(Seen::clone).expect("an answer").value, first.value);
 }
+
+mod unchecked {
+    use disruptor_service::{Context, Fault, Random, Simulation, disruptor, state_as_json, stored_as_json};
+    use serde::{Deserialize, Serialize};
+
+    #[derive(Serialize, Deserialize)]
+    struct Ratio(f64);
+
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    struct Nothing;
+
+    stored_as_json!(unchecked: Ratio);
+    state_as_json!(Nothing);
+
+    fn invert(_: &mut Nothing, number: &u8, _: &mut u8, context: &mut Context) {
+        context.emit(&Ratio(1.0 / f64::from(*number)));
+    }
+
+    disruptor! {
+        struct Inverter;
+        input: number: u8;
+        reply: reply: u8;
+        invert(&number, &mut reply, context) { state: Nothing } = invert;
+        < journal -> invert >
+    }
+
+    #[test]
+    fn only_a_simulation_reads_back_a_type_that_has_opted_out() {
+        let builder = || Inverter { invert: Nothing }.service();
+        let found = Simulation::new(builder, |_: &mut Random| 0).run().expect_err("infinity is lost");
+        assert!(found.fault == Fault::Failure && found.description.contains("NaN or infinite"), "{found}");
+        let scratch = tempfile::tempdir().expect("a directory");
+        let service = builder().start(scratch.path()).expect("started");
+        service.call(&0).expect("the output isn't checked");
+        assert_eq!(service.status().outputs, 1);
+    }
+}

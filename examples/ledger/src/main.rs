@@ -41,7 +41,8 @@ struct Query {
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Ledger(BTreeMap<CompactString, i128>);
 
-stored_as_json!(Transfer, Outcome);
+// The simulation checks that these read back.
+stored_as_json!(unchecked: Transfer, Outcome);
 state_as_json!(Ledger);
 
 fn book(ledger: &mut Ledger, parsed: &serde_json::Result<Transfer>, outcome: &mut Outcome, cx: &mut Context) {
