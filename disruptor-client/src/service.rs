@@ -8,7 +8,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::client::Client;
-use crate::connection::{Connection, OnClose, Pending, QueryOptions, Turn, call_request, query_request};
+use crate::connection::{
+    Connection, Encoding, OnClose, Pending, QueryOptions, Turn, call_request, query_request,
+};
 use crate::error::Error;
 use crate::key::{makes_keys, new_key};
 use crate::pipeline::Pipeline;
@@ -48,11 +50,32 @@ impl Client {
     #[must_use]
     pub fn service(&self, name: impl Into<String>) -> Service {
         let log = self.pipeline(name);
-        Service { connection: self.connections.get(&self.http, &log.name), log }
+        Service { connection: self.connections.get(&self.http, &log.name, Encoding::Json), log }
     }
 }
 
 impl Service {
+    /// Returns a handle whose calls and their replies travel as [postcard](https://docs.rs/postcard), also in its
+    /// sessions. A service whose input has `stored_as_binary!` logs those bytes as they are.
+    ///
+    /// Postcard has no names and no types, so use the service's own input and reply types. Queries stay JSON, and
+    /// so do calls with an [id](ServiceRequest::id) or a timeout. Binary handles share a connection of their own,
+    /// so their calls have no order with those of other handles.
+    ///
+    /// ```no_run
+    /// let counter = disruptor_client::Client::new("127.0.0.1:8080")?.service("counter").binary();
+    /// println!("{}", counter.call::<i64>(&5_i32)?.reply);
+    /// # Ok::<(), disruptor_client::Error>(())
+    /// ```
+    #[must_use]
+    pub fn binary(&self) -> Self {
+        let Pipeline { client, name, .. } = &self.log;
+        Self {
+            connection: client.connections.get(&client.http, name, Encoding::Binary),
+            log: self.log.clone(),
+        }
+    }
+
     /// Sends an input to the service, and returns the reply once the input is durable. The client retries
     /// the call safely: the service applies it once.
     pub fn call<R: DeserializeOwned>(&self, input: &(impl Serialize + ?Sized)) -> Result<Reply<R>, Error> {

@@ -164,7 +164,7 @@ pub mod __private {
         pub use schemars::JsonSchema;
 
         pub use crate::codec::{
-            Binary, Format, Json, Trace, encode, encode_unchecked, save,
+            Binary, Format, Json, Trace, encode, encode_unchecked, has_binary_input, save,
         };
         pub use crate::contract::{Direction, Layout, StoredType};
 

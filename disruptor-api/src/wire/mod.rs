@@ -47,6 +47,7 @@ const RESUME: u8 = 5;
 const RECEIVED: u8 = 6;
 const LEAVE: u8 = 7;
 const CANCEL: u8 = 8;
+const BINARY_CALL: u8 = 9;
 const WELCOME: u8 = 129;
 const REPLY: u8 = 130;
 const ANSWER: u8 = 131;
@@ -173,6 +174,14 @@ pub enum Frame<'a> {
         /// The number of the query.
         number: u64,
     },
+    /// A call whose input and reply are postcard instead of JSON. It needs [version 2](EXTENDED_VERSION). A
+    /// connection has either these calls or the others.
+    BinaryCall {
+        /// As in a [`Call`](Self::Call).
+        number: u64,
+        /// A value of the service's input type.
+        input: &'a [u8],
+    },
     /// A frame of a later version.
     Unknown {
         /// A kind that no other variant has.
@@ -244,6 +253,7 @@ impl<'a> Frame<'a> {
                 put!(into: since.unwrap_or(NEVER).to_le_bytes());
             }
             Self::Call { number, input } => put!(into: [CALL], number.to_le_bytes(), input),
+            Self::BinaryCall { number, input } => put!(into: [BINARY_CALL], number.to_le_bytes(), input),
             Self::Query { number, after, timeout_millis, name, body } => {
                 let name_bytes = u16::try_from(name.len()).expect("a name has at most 65,535 bytes");
                 put!(into: [QUERY], number.to_le_bytes(), after.to_le_bytes(), timeout_millis.to_le_bytes());
@@ -302,6 +312,7 @@ impl<'a> Frame<'a> {
                 since: Some(take!(i64, "since")).filter(|since| *since != NEVER),
             },
             CALL => Self::Call { number: take!(u64, "number"), input: rest },
+            BINARY_CALL => Self::BinaryCall { number: take!(u64, "number"), input: rest },
             QUERY => {
                 let (number, after) = (take!(u64, "number"), take!(i64, "after"));
                 let (timeout_millis, name_bytes) = (take!(u32, "timeout"), take!(u16, "name length"));
@@ -355,6 +366,7 @@ impl<'a> Frame<'a> {
         match self {
             Self::Hello { .. } => HELLO,
             Self::Call { .. } => CALL,
+            Self::BinaryCall { .. } => BINARY_CALL,
             Self::Query { .. } => QUERY,
             Self::Ack { .. } => ACK,
             Self::Welcome { .. } => WELCOME,

@@ -285,8 +285,10 @@ impl<'a> Conversation<'a> {
                 sequence,
             })) => {
                 let max_message_bytes = (max_message_bytes as usize).max(MIN_MESSAGE_BYTES);
-                let can_cancel = version == EXTENDED_VERSION;
-                state.table.begin(Terms { credit: credit as usize, max_message_bytes, can_cancel }, sequence);
+                let is_extended = version == EXTENDED_VERSION;
+                state
+                    .table
+                    .begin(Terms { credit: credit as usize, max_message_bytes, is_extended }, sequence);
                 state.was_welcomed = true;
                 self.is_welcomed = true;
                 self.expects_heartbeats = version == EXTENDED_VERSION;

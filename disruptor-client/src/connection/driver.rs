@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use disruptor_api::Code;
 
 use super::conversation::{Conversation, Patience};
+use super::encoding::{Encoding, needs_json};
 use super::handshake::{self, Handshake};
 use super::{Connection, State, requests};
 use crate::error::Error;
@@ -98,6 +99,10 @@ impl Driver<'_> {
     fn fetch(&self) {
         let Connection { http, service, .. } = self.connection;
         let Some((id, body, query)) = self.connection.state().table.next_request() else { return };
+        if self.connection.encoding_of(query.as_ref()) == Encoding::Binary {
+            self.connection.update(|state| state.table.settle(id, Err(needs_json())));
+            return;
+        }
         let reply = requests::fetch(http, service, &body, query.as_ref());
         let outcome = reply.as_ref().map(|it| (it.sequence, it.reply.get().as_bytes())).map_err(Error::clone);
         self.connection.update(|state| state.table.settle(id, outcome));

@@ -14,11 +14,13 @@
 //! | `client_session` | a session and its messages |
 //! | `shared` | what the callers and the thread share |
 //! | `link` | one open WebSocket |
+//! | `encoding` | JSON or postcard |
 //! | `requests` | the same calls and queries over HTTP |
 
 mod client_session;
 mod conversation;
 mod driver;
+mod encoding;
 mod handshake;
 mod link;
 mod pending;
@@ -45,6 +47,7 @@ use crate::http::Http;
 use crate::state::{ConnectionPhase, ConnectionState};
 pub(crate) use client_session::OnClose;
 use client_session::{Arrival, ClientSession};
+pub(crate) use encoding::Encoding;
 use link::Link;
 pub use pending::Pending;
 pub(crate) use pending::{block_on, block_until};
@@ -53,15 +56,15 @@ use table::MAX_KEPT_BYTES;
 
 type State = shared::State<Link>;
 
-/// The connections of a client and its clones, by the name of their service.
+/// The connections of a client and its clones, by the name of their service and their encoding.
 #[derive(Debug, Default)]
-pub(crate) struct Connections(Mutex<HashMap<String, Arc<Connection>>>);
+pub(crate) struct Connections(Mutex<HashMap<(String, Encoding), Arc<Connection>>>);
 
 impl Connections {
     /// Returns the connection to a service. It opens with the first request.
-    pub(crate) fn get(&self, http: &Arc<Http>, service: &str) -> Arc<Connection> {
-        let new = || Arc::new(Connection::new(Arc::clone(http), service, None));
-        Arc::clone(lock(&self.0).entry(service.to_owned()).or_insert_with(new))
+    pub(crate) fn get(&self, http: &Arc<Http>, service: &str, encoding: Encoding) -> Arc<Connection> {
+        let new = || Arc::new(Connection::new(Arc::clone(http), service, encoding, None));
+        Arc::clone(lock(&self.0).entry((service.to_owned(), encoding)).or_insert_with(new))
     }
 }
 
@@ -79,6 +82,7 @@ impl Drop for Connections {
 pub(crate) struct Connection {
     http: Arc<Http>,
     service: String,
+    encoding: Encoding,
     /// Set for good once a server has turned out not to offer WebSockets to this client.
     uses_http: AtomicBool,
     /// A fork must not touch the state: it has no thread for it, and its lock may be held for good.
@@ -116,13 +120,14 @@ fn with_buffer<T>(task: impl FnOnce(&mut Vec<u8>) -> T) -> T {
 }
 
 impl Connection {
-    fn new(http: Arc<Http>, service: &str, session: Option<ClientSession>) -> Self {
+    fn new(http: Arc<Http>, service: &str, encoding: Encoding, session: Option<ClientSession>) -> Self {
         Self {
             uses_http: AtomicBool::new(http.uses_proxy && session.is_none()),
             http,
             service: service.to_owned(),
+            encoding,
             maker: Maker::this_process(),
-            state: Mutex::new(State::new(session)),
+            state: Mutex::new(State::new(encoding, session)),
             of_fork: OnceLock::new(),
         }
     }
@@ -132,7 +137,7 @@ impl Connection {
     pub(crate) fn of_this_process(self: &Arc<Self>) -> &Arc<Self> {
         let mut connection = self;
         while connection.maker.is_ancestor() {
-            let new = || Arc::new(Self::new(Arc::clone(&self.http), &self.service, None));
+            let new = || Arc::new(Self::new(Arc::clone(&self.http), &self.service, self.encoding, None));
             connection = connection.of_fork.get_or_init(new);
         }
         connection
@@ -153,7 +158,7 @@ impl Connection {
     /// Starts another connection to this service, which asks for a session.
     pub(crate) fn open_session(&self, on_close: OnClose) -> Arc<Self> {
         let session = Some(ClientSession::new(on_close));
-        let connection = Arc::new(Self::new(Arc::clone(&self.http), &self.service, session));
+        let connection = Arc::new(Self::new(Arc::clone(&self.http), &self.service, self.encoding, session));
         connection.state().is_running = true;
         driver::spawn(&connection);
         connection
@@ -171,7 +176,7 @@ impl Connection {
     /// Over HTTP, the thread sends one request at a time. A caller that blocks anyway then sends its own, once
     /// the calls before it are answered.
     pub(crate) fn wait_for_turn(&self) -> Turn {
-        if !self.uses_http() {
+        if !self.uses_http() || self.encoding == Encoding::Binary {
             return Turn::Connection;
         }
         let end = self.state().table.next_number();
@@ -186,11 +191,16 @@ impl Connection {
         query: Option<&QueryOptions>,
     ) -> Result<Pending<R>, Error> {
         self.check_process()?;
+        let encoding = self.encoding_of(query);
         with_buffer(|buffer| {
-            serde_json::to_writer(&mut *buffer, body).map_err(Error::data)?;
+            encoding.write(body, buffer)?;
             Ok(pending::block_on(|context| self.poll_add(buffer, query, context)))
         })
-        .map(|slot| Pending::new(Arc::clone(self), slot))
+        .map(|slot| Pending::new(Arc::clone(self), slot, encoding))
+    }
+
+    fn encoding_of(&self, query: Option<&QueryOptions>) -> Encoding {
+        if query.is_some() { Encoding::Json } else { self.encoding }
     }
 
     /// Like [`send`](Self::send), for a task.
@@ -200,16 +210,17 @@ impl Connection {
         query: Option<&QueryOptions>,
     ) -> Result<Pending<R>, Error> {
         self.check_process()?;
+        let encoding = self.encoding_of(query);
         // Only a task that has to wait needs a buffer of its own.
         let added = with_buffer(|buffer| {
-            serde_json::to_writer(&mut *buffer, body).map_err(Error::data)?;
+            encoding.write(body, buffer)?;
             Ok::<_, Error>(self.try_add(buffer, query, None).ok_or_else(|| std::mem::take(buffer)))
         });
         let slot = match added? {
             Ok(slot) => slot,
             Err(body) => poll_fn(|context| self.poll_add(&body, query, context)).await,
         };
-        Ok(Pending::new(Arc::clone(self), slot))
+        Ok(Pending::new(Arc::clone(self), slot, encoding))
     }
 
     fn poll_add(

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use disruptor_api::Reply;
 use serde::de::DeserializeOwned;
 
-use super::{Connection, with_buffer};
+use super::{Connection, Encoding, with_buffer};
 use crate::error::Error;
 use crate::http::no_response;
 
@@ -23,12 +23,13 @@ pub struct Pending<R> {
     connection: Arc<Connection>,
     /// `None` once the outcome has been returned.
     slot: Option<usize>,
+    encoding: Encoding,
     reply: PhantomData<fn() -> R>,
 }
 
 impl<R> Pending<R> {
-    pub(super) fn new(connection: Arc<Connection>, slot: usize) -> Self {
-        Self { connection, slot: Some(slot), reply: PhantomData }
+    pub(super) fn new(connection: Arc<Connection>, slot: usize, encoding: Encoding) -> Self {
+        Self { connection, slot: Some(slot), encoding, reply: PhantomData }
     }
 
     /// Gives up the request, so that it isn't sent any more. Returns true if it has certainly had no effect.
@@ -76,7 +77,7 @@ impl<R: DeserializeOwned> Future for Pending<R> {
             let sequence = ready!(state.table.poll_outcome(slot, payload, context.waker()));
             drop(state);
             self.slot = None;
-            Poll::Ready(Ok(Reply::new(sequence?, self.connection.http.parse(payload)?)))
+            Poll::Ready(Ok(Reply::new(sequence?, self.encoding.read(&self.connection.http, payload)?)))
         })
     }
 }

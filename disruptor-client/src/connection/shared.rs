@@ -6,6 +6,7 @@ use std::time::Duration;
 use disruptor_api::wire::Extension;
 
 use super::client_session::ClientSession;
+use super::encoding::Encoding;
 use super::table::Table;
 use crate::error::Error;
 use crate::key::random_id;
@@ -31,10 +32,10 @@ pub(super) struct State<L> {
 }
 
 impl<L> State<L> {
-    pub(super) fn new(session: Option<ClientSession>) -> Self {
+    pub(super) fn new(encoding: Encoding, session: Option<ClientSession>) -> Self {
         Self {
             client: random_id(),
-            table: Table::default(),
+            table: Table::new(encoding),
             session,
             is_running: false,
             is_dropped: false,

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use disruptor_api::wire::{Frame, LastReply, MAX_QUERIES, MIN_MESSAGE_BYTES};
 use disruptor_api::{Code, Refusal, build};
 
+use super::encoding::{Encoding, needs_json};
 use super::requests::QueryOptions;
 use super::wait_queues::{WaitQueue, WaitQueues};
 use crate::error::Error;
@@ -29,12 +30,13 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) struct Terms {
     pub(super) credit: usize,
     pub(super) max_message_bytes: usize,
-    pub(super) can_cancel: bool,
+    /// True if the server speaks version 2.
+    pub(super) is_extended: bool,
 }
 
 impl Default for Terms {
     fn default() -> Self {
-        Self { credit: FIRST_CREDIT, max_message_bytes: MIN_MESSAGE_BYTES, can_cancel: false }
+        Self { credit: FIRST_CREDIT, max_message_bytes: MIN_MESSAGE_BYTES, is_extended: false }
     }
 }
 
@@ -70,6 +72,7 @@ pub(super) enum Id {
 
 #[derive(Default)]
 pub(super) struct Table {
+    encoding: Encoding,
     slots: Vec<Slot>,
     free: Vec<usize>,
     /// The slot of each unanswered call, from the number `first` on. The first one is always unanswered.
@@ -95,6 +98,10 @@ pub(super) struct Table {
 }
 
 impl Table {
+    pub(super) fn new(encoding: Encoding) -> Self {
+        Self { encoding, ..Self::default() }
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.calls.is_empty() && self.queries.is_empty()
     }
@@ -224,7 +231,7 @@ impl Table {
     pub(super) fn cancel(&mut self, index: usize) -> bool {
         let Some((id, _)) = self.unanswered().find(|(_, slot)| *slot == index) else { return false };
         let sent = self.queries.iter().find(|query| query.slot == index && query.is_sent);
-        if let Some(query) = sent.filter(|_| self.terms.can_cancel) {
+        if let Some(query) = sent.filter(|_| self.terms.is_extended) {
             self.cancelled.push(query.number);
         }
         let is_unseen = self.slots[index].since.is_none();
@@ -286,16 +293,20 @@ impl Table {
             if let Some(index) = entry {
                 let slot = &self.slots[index];
                 let bytes = slot.bytes.len();
-                if bytes > max_bytes {
-                    // An earlier server may have had a higher limit.
-                    let error = too_large(bytes, max_bytes);
+                let is_unknown = self.encoding == Encoding::Binary && !self.terms.is_extended;
+                if bytes > max_bytes || is_unknown {
+                    let error = if is_unknown { needs_json() } else { too_large(bytes, max_bytes) };
+                    // An earlier server may have taken the call.
                     let error = if slot.since.is_some() { in_doubt(error) } else { error };
                     self.settle(Id::Call(number), Err(error));
                 } else if fits(message, bytes) {
                     self.write_acknowledgement(message);
                     let slot = &mut self.slots[index];
                     slot.since.get_or_insert(self.seen);
-                    Frame::Call { number, input: &slot.bytes }.encode(message);
+                    match self.encoding {
+                        Encoding::Json => Frame::Call { number, input: &slot.bytes }.encode(message),
+                        Encoding::Binary => Frame::BinaryCall { number, input: &slot.bytes }.encode(message),
+                    }
                 } else {
                     return true;
                 }

@@ -76,6 +76,72 @@ fn pass(client: TcpStream, server: SocketAddr, limits: [u64; 2]) {
     });
 }
 
+#[derive(Default, Serialize, Deserialize)]
+struct Deposit {
+    account: String,
+    amount: i64,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+struct Statement {
+    account: String,
+    total: i64,
+}
+
+disruptor_service::stored_as_binary!(Deposit, Statement);
+
+disruptor! {
+    struct Savings;
+    input: deposit: Deposit;
+    reply: statement: Statement;
+    book(&deposit) -> statement { state: Total } = |total, deposit| {
+        total.0 += deposit.amount;
+        Statement { account: deposit.account.clone(), total: total.0 }
+    };
+    < journal -> book >
+}
+
+#[test]
+fn binary_and_json_clients_call_the_same_service() {
+    within("the calls are answered", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let savings =
+            Served::new(Savings { book: Total(0) }.service()).query(|total: &Total, (): ()| total.0);
+        let parse = |body: &[u8]| Ok(str::from_utf8(body)?.parse()?);
+        let custom = Served::with_formats(Counter { count: Total(0) }.service(), parse, |total| total);
+        let server =
+            builder(scratch.path(), "127.0.0.1:0").service("savings", savings).service("custom", custom);
+        let server = server.start().expect("started");
+        let client = Client::builder(server.address().to_string()).retry_for(LONG).build().expect("a URL");
+        let (json, binary) = (client.service("savings"), client.service("savings").binary());
+        let deposit = Deposit { account: "anna".to_owned(), amount: 5 };
+        for (service, total) in [(&binary, 5), (&json, 10), (&binary, 15)] {
+            let statement = service.call::<Statement>(&deposit).expect("a reply").reply;
+            assert_eq!(statement, Statement { account: "anna".to_owned(), total });
+        }
+        assert_eq!(binary.send_query::<i64>(&()).expect("JSON").wait().expect("an answer").reply, 15);
+
+        let refusal =
+            |service: &Service| service.call::<Statement>(&7).expect_err("it is refused").to_string();
+        assert!(refusal(&binary).contains("the service's own type"), "{}", refusal(&binary));
+        assert!(refusal(&client.service("custom").binary()).contains("takes no binary calls"));
+        let unread = binary.call::<String>(&deposit).expect_err("the reply has another type").to_string();
+        assert!(unread.contains("the call was applied"), "{unread}");
+        assert_eq!(json.query::<i64>(&()).expect("an answer").reply, 20);
+    });
+}
+
+#[test]
+fn binary_calls_are_applied_once_through_cut_connections() {
+    within("the calls are answered", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let server = start(scratch.path());
+        let address = server.address();
+        let proxy = listen(move |client, _| pass(client, address, [u64::MAX, 4_000]));
+        check_all(send_all(&counter(proxy).binary(), 1_000));
+    });
+}
+
 #[test]
 fn threads_and_tasks_share_one_connection_which_ends_with_the_client() {
     within("the calls are answered", || {

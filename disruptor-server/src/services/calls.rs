@@ -27,6 +27,15 @@ pub(crate) enum SessionState {
     Closed(Ending),
 }
 
+/// How the inputs and the replies of a connection travel.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Encoding {
+    /// As over HTTP.
+    Json,
+    /// As postcard.
+    Binary,
+}
+
 /// A [`Connection`] with its types erased. A call is first staged, then admitted, and then has an outcome.
 pub(crate) trait Calls: Send {
     fn sequence(&self) -> Sequence;
@@ -42,8 +51,9 @@ pub(crate) trait Calls: Send {
     fn window(&self) -> usize;
     /// Whether the service may already have this call, which then must not be refused.
     fn is_retry(&self, number: u64) -> bool;
-    /// Parses a call, and keeps it for [`admit`](Self::admit). The numbers must ascend.
-    fn stage(&mut self, number: u64, body: &[u8]) -> Result<(), RequestError>;
+    /// Parses a call, and keeps it for [`admit`](Self::admit). The numbers must ascend, and all calls must have
+    /// the same encoding.
+    fn stage(&mut self, number: u64, encoding: Encoding, body: &[u8]) -> Result<(), RequestError>;
     /// Returns the memory that the staged calls use, which is 0 only if there are none.
     fn staged_bytes(&self) -> usize;
     /// Appends the staged calls to the log. After an error, the calls that weren't appended stay staged.
@@ -69,6 +79,7 @@ type Numbered<R> = (u64, Result<Answer<R>, Box<CallError>>);
 pub(super) struct TypedCalls<D: Declaration> {
     connection: Connection<D>,
     formats: Arc<Formats<D>>,
+    encoding: Encoding,
     /// The encoded inputs of the staged calls.
     inputs: Vec<u8>,
     staged: Vec<Staged>,
@@ -92,6 +103,7 @@ impl<D: Declaration> TypedCalls<D> {
         Self {
             connection,
             formats,
+            encoding: Encoding::Json,
             inputs: Vec::new(),
             staged: Vec::new(),
             retries_bytes: 0,
@@ -105,8 +117,14 @@ impl<D: Declaration> TypedCalls<D> {
     fn encode<'a>(
         connection: &'a mut Connection<D>,
         formats: &Formats<D>,
+        encoding: Encoding,
         body: &'a [u8],
     ) -> Result<&'a [u8], RequestError> {
+        if encoding == Encoding::Binary {
+            let binary = formats.binary()?;
+            let input = binary.parse(body)?;
+            return Ok(if binary.is_stored { body } else { connection.encode(&input)? });
+        }
         if formats.syntax == Syntax::Encoded {
             connection.check(body)?;
             return Ok(body);
@@ -116,7 +134,7 @@ impl<D: Declaration> TypedCalls<D> {
 
     #[cold]
     fn expect_input(&mut self, number: u64, body: &[u8]) {
-        let input = match Self::encode(&mut self.connection, &self.formats, body) {
+        let input = match Self::encode(&mut self.connection, &self.formats, self.encoding, body) {
             Ok(input) => RepeatedInput::Encoded(input.to_vec()),
             Err(_) => RepeatedInput::Unparsed(body.to_vec()),
         };
@@ -163,7 +181,12 @@ impl<D: Declaration> Calls for TypedCalls<D> {
         self.connection.is_retry(number)
     }
 
-    fn stage(&mut self, number: u64, body: &[u8]) -> Result<(), RequestError> {
+    fn stage(&mut self, number: u64, encoding: Encoding, body: &[u8]) -> Result<(), RequestError> {
+        self.encoding = encoding;
+        if encoding == Encoding::Binary {
+            // Not even a retry can have its reply.
+            self.formats.binary()?;
+        }
         let most = self.connection.max_input_bytes();
         let input = if self.connection.is_retry(number) {
             self.expect_input(number, body);
@@ -171,7 +194,7 @@ impl<D: Declaration> Calls for TypedCalls<D> {
         } else if self.connection.ending().is_some() {
             return Err(CallError::SessionClosed.into());
         } else {
-            Self::encode(&mut self.connection, &self.formats, body)?
+            Self::encode(&mut self.connection, &self.formats, encoding, body)?
         };
         if input.len() > most {
             return Err(CallError::Publish(PublishError::TooLarge { bytes: input.len(), most }).into());
@@ -242,7 +265,10 @@ impl<D: Declaration> Calls for TypedCalls<D> {
             let written = outcome.map_err(|error| RequestError::Service(*error)).and_then(|answer| {
                 let sequence = answer.sequence;
                 Frame::Reply(Outcome::reply(number, sequence, b""))
-                    .encode_with(message, |message| (self.formats.show)(answer.value, message))
+                    .encode_with(message, |message| match (self.encoding, &self.formats.binary) {
+                        (Encoding::Binary, Some(binary)) => binary.show(&answer.value, message),
+                        _ => (self.formats.show)(answer.value, message).map_err(Into::into),
+                    })
                     .map_err(|error| RequestError::Reply(sequence, error))
             });
             if let Err(error) = written {

@@ -16,6 +16,7 @@
 //! | `report` | the service's status, stages and topology as the API shows them |
 //! | `log_stages` | the lag and latency of `journal` and `replicate` |
 
+mod binary;
 mod calls;
 mod contract;
 mod host;
@@ -35,7 +36,7 @@ use disruptor_engine::{ConsumeError, Sequence, Start, Stream};
 use disruptor_service::__private::Relay;
 use disruptor_service::{Channels, Phase, is_internal};
 
-pub(crate) use calls::{Calls, SessionState};
+pub(crate) use calls::{Calls, Encoding, SessionState};
 pub(crate) use host::{Link, LogState, ServiceHost};
 pub(crate) use log_stages::log_latencies;
 pub use query_input::{QueryInput, WithCaller};

@@ -21,6 +21,7 @@ use schemars::{JsonSchema, SchemaGenerator};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::binary::BinaryFormat;
 use super::calls::{Calls, TypedCalls};
 use super::contract::Published;
 use super::query_input::QueryInput;
@@ -97,6 +98,8 @@ pub(super) struct Formats<D: Declaration> {
     parse: Parse<D::Input>,
     pub(super) syntax: Syntax,
     pub(super) show: Show<D::Reply>,
+    /// `None` if the service's types may lack serde's traits.
+    pub(super) binary: Option<BinaryFormat<D>>,
 }
 
 /// What a request's body is to the service.
@@ -114,12 +117,18 @@ impl<D: Declaration> Formats<D> {
     pub(super) fn parse(&self, body: &[u8]) -> Result<D::Input, String> {
         (self.parse)(body).map_err(|error| format!("the input is invalid: {error}"))
     }
+
+    #[inline]
+    pub(super) fn binary(&self) -> Result<&BinaryFormat<D>, RequestError> {
+        let reason = "this service has formats of its own, and takes no binary calls: send it JSON";
+        self.binary.as_ref().ok_or_else(|| RequestError::Invalid(reason.to_owned()))
+    }
 }
 
 impl<D: Declaration> Served<D> {
     /// Serves a service whose inputs and replies are sent as JSON over HTTP, regardless of the format in
     /// which the service stores them. If the input type is `Vec<u8>` or `String`, the request body is passed
-    /// unchanged, and the service's stages parse it.
+    /// unchanged, and the service's stages parse it. A Rust client can also send postcard instead of JSON.
     ///
     /// Pass the builder that you get by calling `service()` on the declared struct. To also call the service
     /// from your program, pass a clone of its [detached](disruptor_service::Builder::detached) handle. The
@@ -147,7 +156,8 @@ impl<D: Declaration> Served<D> {
         let is_encoded =
             [TypeId::of::<Vec<u8>>(), TypeId::of::<String>()].contains(&TypeId::of::<D::Input>());
         let syntax = if is_encoded { Syntax::Encoded } else { Syntax::Json };
-        let formats = Arc::new(Formats { parse: Box::new(parse), syntax, show: Box::new(show) });
+        let binary = Some(BinaryFormat::new());
+        let formats = Arc::new(Formats { parse: Box::new(parse), syntax, show: Box::new(show), binary });
         Self { service: service.into(), formats, queries: Vec::new() }
     }
 
@@ -160,7 +170,8 @@ impl<D: Declaration> Served<D> {
         show: impl Fn(D::Reply) -> R + Send + Sync + 'static,
     ) -> Self {
         let show = Box::new(move |reply, into: &mut Vec<u8>| serde_json::to_writer(into, &show(reply)));
-        let formats = Arc::new(Formats { parse: Box::new(parse), syntax: Syntax::Custom, show });
+        let formats =
+            Arc::new(Formats { parse: Box::new(parse), syntax: Syntax::Custom, show, binary: None });
         Self { service: service.into(), formats, queries: Vec::new() }
     }
 
@@ -362,7 +373,7 @@ impl Replied {
         text.extend_from_slice(itoa::Buffer::new().format(sequence).as_bytes());
         text.extend_from_slice(b",\"reply\":");
         let start = text.len();
-        show(&mut text).map_err(|error| RequestError::Reply(sequence, error))?;
+        show(&mut text).map_err(|error| RequestError::Reply(sequence, error.into()))?;
         let value = start..text.len();
         text.extend_from_slice(b"}\n");
         Ok(Self { sequence, text, value })
@@ -394,7 +405,7 @@ pub(crate) enum RequestError {
     Stopping,
     Service(CallError),
     /// The reply for this sequence can't be serialized.
-    Reply(Sequence, serde_json::Error),
+    Reply(Sequence, BoxError),
 }
 
 impl From<CallError> for RequestError {

@@ -23,6 +23,16 @@ const MAX_STACK_BYTES: usize = 1 << 20;
 #[non_exhaustive]
 pub struct Binary;
 
+impl Binary {
+    /// Like [`Format::read`], for bytes from a client, which may be nested deeply enough to overflow the stack.
+    ///
+    /// # Errors
+    /// Fails unless the bytes are exactly one value.
+    pub fn read_untrusted<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, BoxError> {
+        super::checked(|| Self::read(bytes))
+    }
+}
+
 impl Format for Binary {
     const IS_HUMAN_READABLE: bool = false;
 

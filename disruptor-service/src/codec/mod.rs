@@ -24,6 +24,7 @@ use serde::de::DeserializeOwned;
 
 pub use binary::Binary;
 use fingerprint::Walk;
+pub use input::has_binary_input;
 pub(crate) use input::{InputChecker, encode_input, ignored_field, is_same_input};
 pub use json::Json;
 pub use trace::Trace;
@@ -61,12 +62,22 @@ enum Mode {
     Checked,
     /// `encode` writes a fingerprint instead of the value, so that equal values give equal bytes.
     Fingerprint,
+    /// `encode` writes nothing, and sets [`PROBED`].
+    Probe,
+}
+
+/// The type whose generated `encode` has run, and its format.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Probed {
+    type_name: &'static str,
+    is_human_readable: bool,
 }
 
 thread_local! {
     static MODE: Cell<Mode> = const { Cell::new(Mode::Plain) };
     /// The name of the type whose `encode` has most recently passed the check.
     static LAST_CHECKED: Cell<&'static str> = const { Cell::new("") };
+    static PROBED: Cell<Option<Probed>> = const { Cell::new(None) };
     /// True while a simulation runs, which also checks the types that have opted out.
     static CHECKS_ALL_TYPES: Cell<bool> = const { Cell::new(false) };
     static BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
@@ -142,6 +153,10 @@ pub fn encode<F: Format, T: Serialize + DeserializeOwned>(
         }
         Mode::Fingerprint => {
             into.put(&Walk::new(F::IS_HUMAN_READABLE).keeping_order().fingerprint(value)?.to_le_bytes());
+            Ok(())
+        }
+        Mode::Probe => {
+            PROBED.set(Some(Probed { type_name: type_name::<T>(), is_human_readable: F::IS_HUMAN_READABLE }));
             Ok(())
         }
     }

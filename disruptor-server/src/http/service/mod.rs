@@ -509,7 +509,7 @@ fn failure(service: &ServiceHost, route: Route<'_>, error: RequestError) -> ApiE
         RequestError::NoQuery => return no_query(service, route),
         RequestError::Reply(sequence, error) => {
             return internal(format!(
-                "the service replied at sequence {sequence}, but not with JSON: {error}"
+                "the service replied at sequence {sequence}, but not with JSON or postcard: {error}"
             ));
         }
     };

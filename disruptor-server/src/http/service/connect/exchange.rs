@@ -22,7 +22,7 @@ use crate::http::problem::ApiError;
 use crate::http::service::{
     Route, check_size, check_timeout, failure, no_input, read_index, run_query, wait_for_change,
 };
-use crate::services::{Calls, Changed, QueryLimits, Replied};
+use crate::services::{Calls, Changed, Encoding, QueryLimits, Replied};
 
 /// How long a client may be idle or not read, if the server is stopping or other requests need its memory.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -205,10 +205,14 @@ impl<'a> Exchange<'a> {
                 break;
             }
             match self.inbox.next_request(self.credit)? {
-                Some(Frame::Call { number, input }) => match stage(peer, &mut self.calls, number, input) {
-                    Ok(()) => self.unanswered += 1,
-                    Err(failure) => self.refused = Some((number, failure)),
-                },
+                Some(frame @ (Frame::Call { number, input } | Frame::BinaryCall { number, input })) => {
+                    let is_binary = matches!(frame, Frame::BinaryCall { .. });
+                    let encoding = if is_binary { Encoding::Binary } else { Encoding::Json };
+                    match stage(peer, &mut self.calls, number, encoding, input) {
+                        Ok(()) => self.unanswered += 1,
+                        Err(failure) => self.refused = Some((number, failure)),
+                    }
+                }
                 Some(Frame::Query { number, after, timeout_millis, name, body }) => {
                     let query = start_query(peer, name, body, after, timeout_millis);
                     self.queries.push(Querying { number, answer: Box::pin(async move { query?.await }) });
@@ -376,13 +380,16 @@ fn stage(
     peer: &Peer,
     calls: &mut Result<Box<dyn Calls>, ApiError>,
     number: u64,
+    encoding: Encoding,
     input: &[u8],
 ) -> Result<(), ApiError> {
     let calls = calls.as_mut().map_err(|forbidden| forbidden.clone())?;
-    if !(1..=peer.max_body_bytes).contains(&input.len()) && !calls.is_retry(number) {
+    // Postcard writes nothing for a type without fields.
+    let min_bytes = if encoding == Encoding::Binary { 0 } else { 1 };
+    if !(min_bytes..=peer.max_body_bytes).contains(&input.len()) && !calls.is_retry(number) {
         return check_size(input, peer.max_body_bytes).and(Err(no_input()));
     }
-    calls.stage(number, input).map_err(|error| peer.failure(error))
+    calls.stage(number, encoding, input).map_err(|error| peer.failure(error))
 }
 
 fn start_query<'a>(

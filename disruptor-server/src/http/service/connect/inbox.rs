@@ -32,6 +32,8 @@ pub(super) struct Inbox {
     next_second: Option<Pin<Box<Sleep>>>,
     /// The lowest number that the next call may have.
     next_call: u64,
+    /// The kind of frame that the first call had.
+    call_kind: Option<u8>,
     pub(super) acknowledged: u64,
     /// Present if the client speaks version 2.
     pub(super) extension: Option<Extension>,
@@ -49,6 +51,7 @@ impl Inbox {
             waiting: 0,
             next_second: None,
             next_call: 0,
+            call_kind: None,
             acknowledged: 0,
             extension: None,
         }
@@ -84,7 +87,10 @@ impl Inbox {
         let mut requests = 0;
         for frame in Frames::new(&message) {
             let frame = frame.map_err(|error| self.violation(error.offset(), error, error.help()))?;
-            requests += u32::from(matches!(frame, Frame::Call { .. } | Frame::Query { .. }));
+            requests += u32::from(matches!(
+                frame,
+                Frame::Call { .. } | Frame::BinaryCall { .. } | Frame::Query { .. }
+            ));
         }
         (self.message, self.offset, self.waiting) = (message, 0, requests);
         Ok(())
@@ -140,7 +146,10 @@ impl Inbox {
         self.offset = frames.offset();
         let end = self.acknowledged.saturating_add(credit as u64);
         match frame {
-            Frame::Call { number, .. } if (self.next_call..end).contains(&number) => {
+            Frame::Call { number, .. } | Frame::BinaryCall { number, .. }
+                if (self.next_call..end).contains(&number)
+                    && *self.call_kind.get_or_insert(frame.kind()) == frame.kind() =>
+            {
                 self.next_call = number + 1
             }
             Frame::Query { .. } => {}
@@ -159,11 +168,19 @@ impl Inbox {
     fn misplaced(&self, offset: usize, frame: Frame<'_>, credit: usize) -> ApiError {
         let (next, acknowledged) = (self.next_call, self.acknowledged);
         let (cause, help) = match frame {
-            Frame::Call { number, .. } if number < next => (
+            Frame::Call { .. } | Frame::BinaryCall { .. }
+                if self.call_kind.is_some_and(|kind| kind != frame.kind()) =>
+            {
+                (
+                    "the connection mixes calls (2) and binary calls (9)".to_owned(),
+                    "open a connection for each kind",
+                )
+            }
+            Frame::Call { number, .. } | Frame::BinaryCall { number, .. } if number < next => (
                 format!("the call has the number {number}, but the next call needs at least {next}"),
                 "number the calls in ascending order, and send a call again only on a new connection",
             ),
-            Frame::Call { number, .. } => (
+            Frame::Call { number, .. } | Frame::BinaryCall { number, .. } => (
                 format!(
                     "call {number} exceeds the credit of {credit} calls after the acknowledgement {acknowledged}"
                 ),
@@ -180,7 +197,7 @@ impl Inbox {
             ),
             frame => (
                 format!("a client can't send frames of kind {}", frame.kind()),
-                "send a call (2), a query (3), an acknowledgement (4 or 6), leave (7), or cancel (8)",
+                "send a call (2 or 9), a query (3), an acknowledgement (4 or 6), leave (7), or cancel (8)",
             ),
         };
         self.violation(offset, cause, help)
