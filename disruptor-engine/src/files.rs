@@ -128,12 +128,27 @@ fn rewrite(path: &Path, contents: &[u8], mode: Option<u32>) -> io::Result<()> {
     }
     let file = disk::create(&unfinished)?;
     // On a full disk, half a file would hold on to the last free space.
-    let written = disk::write_at(&file, contents, 0).and_then(|()| disk::sync(&file));
+    let written = write_synced(&file, contents);
     written.inspect_err(|_| _ = fs::remove_file(&unfinished))?;
     point("replace.before");
     disk::rename(&unfinished, path)?;
     point("replace.renamed");
     sync_parent(path)
+}
+
+/// Writes and syncs a new file in parts, because a journal's sync waits for all that the disk is writing.
+fn write_synced(file: &File, contents: &[u8]) -> io::Result<()> {
+    const PART_BYTES: usize = 2 << 20;
+    let mut written = 0;
+    loop {
+        let end = contents.len().min(written + PART_BYTES);
+        disk::write_at(file, &contents[written..end], written as u64)?;
+        disk::sync(file)?;
+        if end == contents.len() {
+            return Ok(());
+        }
+        written = end;
+    }
 }
 
 /// Renames a file or a directory durably.
