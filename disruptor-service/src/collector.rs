@@ -294,6 +294,7 @@ impl<D: Declaration> Collector<D> {
                 outboxes,
                 produced,
                 receipt,
+                digest: self.hashes.digest,
             });
         }
         Ok(())

@@ -20,6 +20,22 @@ pub(crate) fn add(hash: u64, bytes: &[u8]) -> u64 {
     XxHash64::oneshot(hash, bytes)
 }
 
+/// A sum over the results of entries. It is never stored.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Digest(u64);
+
+impl Digest {
+    #[inline]
+    pub(crate) fn add_entry(&mut self, sequence: Sequence, hash: u64) {
+        // The sequence is mixed in, so that two entries can't swap their results unnoticed.
+        self.0 = self.0.wrapping_add(combine([sequence.cast_unsigned(), hash].into_iter()));
+    }
+
+    pub(crate) fn add_schedule(&mut self, sequence: Sequence, change: &[u8]) {
+        self.add_entry(sequence, add(0, change));
+    }
+}
+
 /// The hashes that this replica has computed for entries that no record in the log covers yet.
 ///
 /// A record contains a 64-bit hash over a range of entries, which is used to detect a difference. It also
@@ -35,6 +51,8 @@ pub(crate) struct Hashes {
     schedule: VecDeque<(Sequence, u64)>,
     /// Other stages have scheduled the calls of earlier entries.
     compares_schedule_from: Sequence,
+    /// It covers all entries so far, also those that are forgotten here.
+    pub(crate) digest: Digest,
 }
 
 impl Hashes {
@@ -45,11 +63,13 @@ impl Hashes {
             recorded: first,
             schedule: VecDeque::new(),
             compares_schedule_from,
+            digest: Digest::default(),
         }
     }
 
     pub(crate) fn push_schedule(&mut self, sequence: Sequence, change: &[u8]) {
         self.schedule.push_back((sequence, add(sequence.cast_unsigned(), change)));
+        self.digest.add_schedule(sequence, change);
     }
 
     /// A sum, because the order of the workers changes in a reshard.
@@ -76,6 +96,7 @@ impl Hashes {
             self.values.push_back(0);
         }
         self.values.push_back(hash);
+        self.digest.add_entry(sequence, hash);
     }
 
     /// Returns the number of entries that need a record.

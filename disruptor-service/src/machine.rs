@@ -22,7 +22,7 @@ use crate::limits::Limits;
 use crate::manifest::Manifest;
 use crate::outputs::{Output, Produced, Recipient};
 use crate::plan::{Basis, Plan};
-use crate::ports::{EffectPort, Part, Ports};
+use crate::ports::{EffectPort, FrozenState, Part, Ports};
 use crate::replies::Replies;
 use crate::sequencer::Sequencer;
 use crate::sessions::Sessions;
@@ -163,6 +163,12 @@ impl<D: Declaration> Machine<D> {
         self.sequencer.cursor.time
     }
 
+    /// Skips the checks that a live run has already made for the entries below this sequence, or wouldn't make.
+    pub(crate) fn trust_entries_below(&mut self, sequence: Sequence) {
+        self.sequencer.handled_below = sequence;
+        self.sequencer.has_later_input = false;
+    }
+
     /// Makes the effects run for all later calls.
     pub(crate) fn lead(&self) {
         self.ports.signals.leads.set(true);
@@ -262,17 +268,23 @@ impl<D: Declaration> Machine<D> {
         })
     }
 
-    /// Saves the states. The snapshot has neither stored replies nor a count of outputs.
-    pub(crate) fn snapshot(&mut self) -> Result<Snapshot, Failure> {
+    /// Copies the states, in the order of the workers.
+    pub(crate) fn freeze(&mut self) -> Result<Vec<FrozenState>, Failure> {
         self.slot.header = Header { flags: Header::SNAPSHOT, ..self.sequencer.marker() };
         self.run_slot()?;
-        let mut saved: Vec<_> = (self.parts.try_iter())
-            .filter_map(|part| {
-                if let Part::State { worker, frozen, .. } = part { Some((worker, frozen)) } else { None }
-            })
-            .collect();
-        saved.sort_by_key(|(worker, _)| *worker);
-        let states = saved.into_iter().map(|(worker, frozen)| {
+        let mut states = Vec::new();
+        for part in self.parts.try_iter() {
+            if let Part::State(state) = part {
+                states.push(state);
+            }
+        }
+        states.sort_by_key(|state| state.worker);
+        Ok(states)
+    }
+
+    /// Saves the states. The snapshot has neither stored replies nor a count of outputs.
+    pub(crate) fn snapshot(&mut self) -> Result<Snapshot, Failure> {
+        let states = self.freeze()?.into_iter().map(|FrozenState { worker, frozen, .. }| {
             let stage = self.manifest.stage(D::STAGES[self.ports.workers[worker].stage].name).id.clone();
             Ok(Saved {
                 stage,

@@ -18,6 +18,7 @@ use crate::declaration::{Declaration, StageKind};
 use crate::entry::{ClientCall, Entry, Origin};
 use crate::failure::Failure;
 use crate::follow_up::FollowUpCall;
+use crate::hashes::Digest;
 use crate::identity::{Identities, Identity};
 use crate::isolation::{Guard, Isolation};
 use crate::outputs::Produced;
@@ -25,6 +26,7 @@ use crate::queries::Desk;
 use crate::replies::Replies;
 use crate::sessions::Sessions;
 use crate::side_run::SideRun;
+use crate::snapshot::{CloneCost, Usage};
 use crate::status::Warning;
 use crate::stopwatch::HandlerTime;
 use crate::sync::{Waker, lock};
@@ -33,12 +35,21 @@ use crate::timers::{self, Due, NEVER, Offer};
 /// Encodes a frozen copy of a state.
 pub(crate) type Frozen = Box<dyn FnOnce() -> Result<Vec<u8>, String> + Send>;
 
+/// A worker's copy of its state.
+pub(crate) struct FrozenState {
+    /// The index in [`Ports::workers`].
+    pub(crate) worker: usize,
+    pub(crate) frozen: Frozen,
+    /// How long the copy took.
+    pub(crate) pause: Duration,
+}
+
 /// A message to the thread that writes snapshots. Only one snapshot is in progress at a time.
 pub(crate) enum Part {
     /// A snapshot starts. If `is_logged`, the other replicas take a snapshot at the same sequence.
     Begin { cursor: Cursor, continued: Identity, inboxes: Inboxes, is_logged: bool },
-    /// The state of the worker with this index in [`Ports::workers`].
-    State { worker: usize, frozen: Frozen, pause: Duration },
+    /// If the snapshot [is replayed](Ports::is_snapshot_replayed), it only checks that the worker allows that.
+    State(FrozenState),
     /// The effect with this index in [`Ports::effects`] has seen every call before the snapshot.
     Effect { effect: usize, is_in_batch: bool },
     /// The collector's state, and the receipt of the last output before the snapshot.
@@ -49,6 +60,7 @@ pub(crate) enum Part {
         outboxes: Outboxes,
         produced: Produced,
         receipt: Option<Receipt>,
+        digest: Digest,
     },
     /// The run is over.
     End,
@@ -69,6 +81,8 @@ pub(crate) struct Port {
     pub(crate) first_timer: Number,
     /// Set by a worker that gets a call before its stage has started.
     pub(crate) has_ignored_call: Flag,
+    /// The time that the worker has spent in its batches.
+    pub(crate) busy_nanos: Number,
     /// The due times of the worker's first plain timer, and of its first scheduled call.
     due: [AtomicU64; 2],
     timers: AtomicUsize,
@@ -261,6 +275,9 @@ pub(crate) struct Ports {
     /// True once the run no longer waits for its stages, so that another run may have begun.
     pub(crate) has_ended: Flag,
     pub(crate) is_snapshotting: Flag,
+    /// True if a replay computes the states of the snapshot in progress. It is set before that slot is published.
+    pub(crate) is_snapshot_replayed: Flag,
+    pub(crate) clone_cost: Mutex<CloneCost>,
     /// Asks the collector to write its hashes to the log.
     pub(crate) wants_hashes: Flag,
     /// The number of calls and ticks that the collector has seen in this run.
@@ -305,6 +322,7 @@ impl Ports {
                 offer: Mutex::default(),
                 first_timer: Number::default(),
                 has_ignored_call: Flag::default(),
+                busy_nanos: Number::default(),
                 due: [NEVER; 2].map(AtomicU64::new),
                 timers: AtomicUsize::new(0),
             })
@@ -328,6 +346,8 @@ impl Ports {
             is_stopping: Flag::default(),
             has_ended: Flag::default(),
             is_snapshotting: Flag::default(),
+            is_snapshot_replayed: Flag::default(),
+            clone_cost: Mutex::default(),
             wants_hashes: Flag::default(),
             work: Number::default(),
             outputs: Number::default(),
@@ -403,6 +423,11 @@ impl Ports {
             drop(writeln!(io::stderr(), "warning: {}", warning.reason));
         }
         warnings.push(warning);
+    }
+
+    pub(crate) fn usage(&self) -> Usage {
+        let busy_nanos = self.workers.iter().map(|port| port.busy_nanos.get().unsigned_abs()).sum();
+        Usage::now(Duration::from_nanos(busy_nanos))
     }
 
     /// Sends a part of a snapshot. If the run has ended, the part is discarded.

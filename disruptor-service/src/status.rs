@@ -134,7 +134,8 @@ pub enum ChannelState {
     Halted,
 }
 
-/// A fault that hasn't stopped the service: a timer that nothing handled, or a reply that wasn't stored.
+/// A fault that hasn't stopped the service: a timer that nothing handled, a reply that wasn't stored, or a large
+/// state that had to be cloned.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Warning {
@@ -156,6 +157,6 @@ pub struct SnapshotStatus {
     pub time: SystemTime,
     /// The size of the snapshot.
     pub bytes: usize,
-    /// The longest time that a stage spent cloning its state. It is zero for a snapshot that was loaded.
+    /// The longest time for which a stage paused calls, to clone its state. It is zero for a snapshot that was loaded.
     pub pause: Duration,
 }

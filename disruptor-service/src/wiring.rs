@@ -2,7 +2,7 @@
 
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use disruptor_journal::Sequence;
 use disruptor_pipeline::__private::HostWork;
@@ -25,6 +25,7 @@ use crate::snapshot::{Saved, fingerprint};
 use crate::stages::{Effect, Plain, Stateful};
 use crate::state::State;
 use crate::stopwatch::Stopwatch;
+use crate::sync::lock;
 
 type Launch<D> = dyn Fn(&mut Wiring<D>) -> Result<Launched<D>, Failure> + Send;
 type MakeInline<D> = dyn Fn(&mut Wiring<D>) -> Result<Inline<D>, Failure> + Send;
@@ -115,12 +116,16 @@ impl<D: Declaration> Wiring<D> {
         if worker == 0 && self.basis.resharded.iter().any(|resharded| resharded == name) {
             self.reshard(name, &recorded.id, &state).map_err(unloadable)?;
         }
+        let started = Instant::now();
+        let initial = Arc::new(Mutex::new(state.clone()));
+        lock(&self.ports.clone_cost).note_initial_clone(started.elapsed());
         let mut stateful = Stateful {
             name,
             guard,
             stopwatch: Stopwatch::new(&self.ports.handler_times[stage]),
+            unparked_at: Instant::now(),
             first: recorded.first,
-            initial: Arc::new(Mutex::new(state.clone())),
+            initial,
             pristine,
             state: Some(Box::new(state)),
             context: Context::new(

@@ -54,6 +54,8 @@ pub(crate) fn add(checksum: u64, value: i64) -> u64 {
 pub(crate) enum Accounts {
     Flat(Vec<i64>),
     Map(HashMap<usize, i64>),
+    /// Slow to clone: each key is an allocation.
+    Names(HashMap<String, i64>),
     /// Cheap to clone: a page is copied only when it is first changed after a clone.
     Pages(Vec<Arc<[i64; PAGE_ACCOUNTS]>>),
 }
@@ -68,6 +70,9 @@ impl Accounts {
         match self {
             Self::Flat(_) => Self::Flat(balances.collect()),
             Self::Map(_) => Self::Map(balances.enumerate().collect()),
+            Self::Names(_) => {
+                Self::Names(balances.enumerate().map(|(account, it)| (account.to_string(), it)).collect())
+            }
             Self::Pages(_) => {
                 let (mut balances, mut pages) = (balances.peekable(), Vec::new());
                 while balances.peek().is_some() {
@@ -82,6 +87,7 @@ impl Accounts {
         match self {
             Self::Flat(all) => &mut all[account],
             Self::Map(all) => all.entry(account).or_default(),
+            Self::Names(all) => all.entry(account.to_string()).or_default(),
             Self::Pages(pages) => {
                 &mut Arc::make_mut(&mut pages[account / PAGE_ACCOUNTS])[account % PAGE_ACCOUNTS]
             }
@@ -103,9 +109,11 @@ impl Accounts {
         match self {
             Self::Flat(all) => all.iter().copied().for_each(visit),
             Self::Map(all) => {
-                let mut ordered = vec![0; all.len()];
-                all.iter().for_each(|(account, balance)| ordered[*account] = *balance);
-                ordered.into_iter().for_each(visit);
+                in_order(all.iter().map(|(account, balance)| (*account, *balance))).for_each(visit)
+            }
+            Self::Names(all) => {
+                let number = |name: &String| name.parse().expect("a name is a number");
+                in_order(all.iter().map(|(name, balance)| (number(name), *balance))).for_each(visit);
             }
             Self::Pages(pages) => pages.iter().flat_map(|page| page.iter().copied()).for_each(visit),
         }
@@ -116,6 +124,12 @@ impl Accounts {
         self.for_each(|balance| checksum = add(checksum, balance));
         checksum
     }
+}
+
+fn in_order(balances: impl ExactSizeIterator<Item = (usize, i64)>) -> impl Iterator<Item = i64> {
+    let mut ordered = vec![0; balances.len()];
+    balances.for_each(|(account, balance)| ordered[account] = balance);
+    ordered.into_iter()
 }
 
 impl State for Accounts {

@@ -95,9 +95,11 @@ pub(crate) fn snapshots(directory: &Path, accounts: usize, rounds: usize) -> Out
         "{:24} {:>8} {:>12} {:>14} {:>8} {:>9}",
         "", "pause", "slowest call", "without a snap.", "MiB", "recovery"
     );
-    for (name, empty) in
-        [("HashMap", Accounts::Map(HashMap::new())), ("copy-on-write pages", Accounts::Pages(Vec::new()))]
-    {
+    for (name, empty) in [
+        ("HashMap", Accounts::Map(HashMap::new())),
+        ("HashMap of strings", Accounts::Names(HashMap::new())),
+        ("copy-on-write pages", Accounts::Pages(Vec::new())),
+    ] {
         let scratch = tempfile::tempdir_in(directory)?;
         let bank = start(scratch.path(), empty.with(std::iter::repeat_n(100, accounts)))?;
         let mut number = 0;

@@ -14,7 +14,7 @@ use super::message::{self, Down, QueryError, Status, Up};
 use super::socket::is_readable;
 use crate::failure::{Failure, FailureKind};
 use crate::identity::Identity;
-use crate::ports::{Flag, Part, Peers, Ports};
+use crate::ports::{Flag, FrozenState, Part, Peers, Ports};
 use crate::sync::lock;
 
 /// How often a replica that isn't live sends the effects' positions to the stage process, if the positions
@@ -237,11 +237,8 @@ impl Link {
             Up::StateChunk { worker } => states.entry(worker).or_default().extend_from_slice(payload),
             Up::State { worker, pause, error } => {
                 let bytes = states.remove(&worker).unwrap_or_default();
-                ports.contribute(Part::State {
-                    worker,
-                    frozen: Box::new(|| error.map_or(Ok(bytes), Err)),
-                    pause,
-                });
+                let frozen = Box::new(|| error.map_or(Ok(bytes), Err));
+                ports.contribute(Part::State(FrozenState { worker, frozen, pause }));
             }
             Up::Effect { effect, is_in_batch } => ports.contribute(Part::Effect { effect, is_in_batch }),
             Up::Answer { id, outcome } => {

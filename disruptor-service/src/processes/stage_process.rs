@@ -19,7 +19,7 @@ use crate::link::Role;
 use crate::link::message::{self, Down, Hello, Start, Status, Up};
 use crate::link::socket::connect;
 use crate::link::uplink::Uplink;
-use crate::ports::{EffectPort, Part, Peers, Ports};
+use crate::ports::{EffectPort, FrozenState, Part, Peers, Ports};
 use crate::side_run::STUCK_HALT_TIMEOUT;
 use crate::snapshot::Saved;
 use crate::sync::catch;
@@ -233,7 +233,7 @@ fn send_parts(parts: &Receiver<Part>, uplink: &Uplink, ports: &Ports, interval: 
         match parts.recv_timeout(interval) {
             // After an error, the thread that reads from the connection ends the run.
             Err(RecvTimeoutError::Timeout) => drop(uplink.send(ports)),
-            Ok(Part::State { worker, frozen, pause }) => {
+            Ok(Part::State(FrozenState { worker, frozen, pause })) => {
                 let saved = frozen();
                 for chunk in saved.iter().flat_map(|bytes| bytes.chunks(CHUNK_BYTES)) {
                     uplink.tell(ports, &Up::StateChunk { worker }, chunk);

@@ -356,6 +356,10 @@ impl<D: Declaration> Feeder<D> {
         if ports.is_snapshotting.set(true) {
             return 0;
         }
+        // A standby answers no calls, so it saves its live states, and compares them with the leader's snapshot. A
+        // snapshot that isn't logged is taken while no call is accepted.
+        let may_replay = is_logged && ports.is_live.get() && ports.peers.get().is_none();
+        ports.is_snapshot_replayed.set(may_replay && lock(&ports.clone_cost).needs_replay(ports.usage()));
         ports.contribute(Part::Begin {
             cursor: self.sequencer.cursor,
             continued: self.sequencer.continued(),

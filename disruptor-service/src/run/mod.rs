@@ -8,6 +8,7 @@
 //! | supervisor | starts and ends runs; on the leader, writes the service's own entries and calls |
 //! | feeder | reads entries from the log into the ring; with few cores, it also runs the stages |
 //! | snapshots | saves the frozen states |
+//! | replay | on the leader, computes large states again for one snapshot |
 //! | queries | runs queries while their stage is idle |
 //! | to-NAME | on the leader, brings the messages of one channel to their receiver |
 
@@ -20,6 +21,7 @@ mod gather;
 mod live;
 mod own_calls;
 mod recover;
+mod replayed_states;
 mod sessions;
 mod snapshots;
 mod threads;

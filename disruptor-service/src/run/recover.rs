@@ -11,6 +11,7 @@ use disruptor_engine::{HOLD_PREFIX, Start};
 use super::effects;
 use super::feeder::{Feeder, Replicate};
 use super::live::{Preconditions, Run};
+use super::replayed_states::{Baseline, Replayer};
 use super::snapshots::SnapshotWriter;
 use super::threads::Threads;
 use crate::clients::Clients;
@@ -20,6 +21,7 @@ use crate::decisions::Decisions;
 use crate::declaration::Declaration;
 use crate::effect_names::origin_of;
 use crate::failure::{Failure, FailureKind};
+use crate::hashes::Digest;
 use crate::limits::Limits;
 use crate::manifest;
 use crate::outputs::{self, OutputWriter, Produced, Written};
@@ -29,7 +31,7 @@ use crate::ports::{EffectPort, Ports};
 use crate::replies::Replies;
 use crate::sequencer::Sequencer;
 use crate::shared::{RunHandle, Shared, Streams};
-use crate::snapshot::{Snapshot, Store};
+use crate::snapshot::{CloneCost, Snapshot, Store};
 use crate::startup::{judge, survey};
 use crate::status::SnapshotStatus;
 use crate::sync::{catch, lock, time};
@@ -66,6 +68,7 @@ pub(super) fn start<D: Declaration>(
         bytes: *bytes,
         pause: Duration::ZERO,
     });
+    let loaded_hash = loaded.as_ref().map(|(snapshot, _)| snapshot.hash());
     let sessions = loaded.as_ref().map(|(it, _)| it.sessions()).transpose()?.unwrap_or_default();
     let continued = loaded.as_ref().map(|(it, _)| it.continued.clone()).unwrap_or_default();
     let channels = loaded.as_mut().map(|(it, _)| std::mem::take(&mut it.channels)).unwrap_or_default();
@@ -99,6 +102,8 @@ pub(super) fn start<D: Declaration>(
     };
     let ports = Arc::new(Ports::new::<D>(effects, sessions, Arc::clone(&shared.signals), sender));
     ports.has_side_run.set(has_side_run);
+    let loaded_bytes = states.iter().map(|saved| saved.bytes.len()).sum();
+    *lock(&ports.clone_cost) = CloneCost::of_loaded(loaded_bytes, ports.usage());
     ports.channels.restore(channels, D::TARGETS);
     ports.strict_from.set(manifest.strict_from);
     ports.version.set(cursor.version.into());
@@ -128,6 +133,10 @@ pub(super) fn start<D: Declaration>(
         Watch { planned: manifest.clone(), stored, note_version, planned_at, skips, first: cursor.next };
     let limits = Limits::new(log.max_event_bytes(), outputs.max_event_bytes());
     let has_later_input = manifest.schemas.has_later_input(&config.contract);
+    let mut replayer = Replayer { baselines: Vec::new(), decisions: decisions.clone(), limits };
+    if resharded.is_empty() {
+        replayer.add_baseline(Baseline { next: cursor.next, hash: loaded_hash, digest: Digest::default() });
+    }
     let basis = Basis { first: cursor.next, manifest, resharded, decisions, limits };
     let mut wiring = Wiring::new(Arc::clone(&ports), basis, states, config);
     wiring.collector = Some(collector);
@@ -169,6 +178,7 @@ pub(super) fn start<D: Declaration>(
         samples,
         store,
         outputs_hold: hold,
+        replayer,
         snapshot_hashes,
     };
     let named = |job: &str| thread::Builder::new().name(format!("{}/{job}", D::NAME));

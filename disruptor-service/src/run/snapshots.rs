@@ -7,19 +7,20 @@ use std::time::{Duration, Instant, SystemTime};
 use disruptor_engine::{Position, Stream};
 use disruptor_journal::Sequence;
 
+use super::replayed_states::{Baseline, Replayer, Target, Unreplayed};
 use crate::channels::{Inboxes, Outboxes, SavedChannels};
 use crate::cursor::Cursor;
 use crate::declaration::Declaration;
 use crate::entry::{Entry, SnapshotHash};
 use crate::failure::Failure;
-use crate::hashes::SnapshotHashes;
+use crate::hashes::{Digest, SnapshotHashes};
 use crate::outputs::{self, Produced};
-use crate::ports::{EffectPort, Part};
+use crate::ports::{EffectPort, FrozenState, Part};
 use crate::replies::Replies;
 use crate::shared::{RunHandle, Shared};
-use crate::snapshot::{Sample, Saved, Snapshot, Store};
+use crate::snapshot::{CloneCost, Sample, Saved, Snapshot, Store};
 use crate::startup::{recent_inputs, sample};
-use crate::status::SnapshotStatus;
+use crate::status::{SnapshotStatus, Warning};
 use crate::sync::{lock, time};
 
 /// How often a snapshot checks whether the follow-up calls before it are committed.
@@ -39,16 +40,54 @@ pub(super) struct SnapshotWriter<D: Declaration> {
     /// where to resume.
     pub(super) outputs_hold: Position,
     pub(super) snapshot_hashes: Arc<Mutex<SnapshotHashes>>,
+    pub(super) replayer: Replayer,
+}
+
+/// A snapshot that has all its parts.
+struct Collected {
+    snapshot: Snapshot,
+    /// The longest time for which a live stage has paused.
+    pause: Duration,
+    /// The longest time that a clone has taken, there or in a replay.
+    clone_time: Duration,
+    digest: Digest,
+}
+
+/// Why a snapshot isn't saved.
+enum Unsaved {
+    RunEnded,
+    Unreplayed(Unreplayed),
+    Failed(Failure),
+}
+
+impl From<Failure> for Unsaved {
+    fn from(failure: Failure) -> Self {
+        Self::Failed(failure)
+    }
 }
 
 impl<D: Declaration> SnapshotWriter<D> {
     pub(super) fn run(mut self, parts: &Receiver<Part>) {
         while let Ok(Part::Begin { cursor, continued, inboxes, is_logged }) = parts.recv() {
             let is_live = self.handle.ports.is_live.get();
-            let Some(collected) = self.collect(parts, cursor, inboxes) else { return };
-            let saved = collected.and_then(|(snapshot, pause)| {
-                self.save(Snapshot { continued, ..snapshot }, pause, is_logged, is_live)
-            });
+            let saved = match self.collect(parts, cursor, inboxes) {
+                Ok(Collected { snapshot, pause, clone_time, digest }) => {
+                    let snapshot = Snapshot { continued, ..snapshot };
+                    let hash = snapshot.hash();
+                    self.replayer.add_baseline(Baseline { next: cursor.next, hash: Some(hash), digest });
+                    let saved = self.save(snapshot, hash, pause, is_logged, is_live);
+                    let ports = &self.handle.ports;
+                    *lock(&ports.clone_cost) = CloneCost::of_clone(clone_time, ports.usage());
+                    saved
+                }
+                Err(Unsaved::RunEnded) => return,
+                Err(Unsaved::Unreplayed(Unreplayed::Abandoned)) => Ok(None),
+                Err(Unsaved::Unreplayed(Unreplayed::Failed(reason))) => {
+                    self.fall_back_to_clone(&reason);
+                    Ok(None)
+                }
+                Err(Unsaved::Failed(failure)) => Err(failure),
+            };
             self.handle.ports.is_snapshotting.set(false);
             self.shared.update(|current| match saved {
                 Ok(None) => {}
@@ -62,76 +101,106 @@ impl<D: Declaration> SnapshotWriter<D> {
         }
     }
 
-    /// Waits for every stage's part. Returns the snapshot and the longest time that any stage paused, or
-    /// `None` if the run ends first.
+    /// Asks for another snapshot, for which the live stages clone their states.
+    fn fall_back_to_clone(&self, reason: &str) {
+        let ports = &self.handle.ports;
+        let reason =
+            format!("calls pause for a snapshot, because a replay can't compute its states: {reason}");
+        ports.warn(Warning { stage: None, reason, count: 1 });
+        lock(&ports.clone_cost).note_failed_replay();
+        lock(&self.shared.commands).snapshot = true;
+    }
+
+    /// Waits for every stage's part, and for the effects and the outputs of all earlier calls.
     fn collect(
         &self,
         parts: &Receiver<Part>,
         cursor: Cursor,
         inboxes: Inboxes,
-    ) -> Option<Result<(Snapshot, Duration), Failure>> {
+    ) -> Result<Collected, Unsaved> {
         let ports = &self.handle.ports;
         let mut unfinished = None;
-        let mut states = vec![Ok(Vec::new()); ports.workers.len()];
-        let (mut collected, mut longest) = ((Replies::default(), Produced::NONE, None), Duration::ZERO);
+        let mut states = Vec::new();
+        let mut collected = (Replies::default(), Produced::NONE, None, Digest::default());
         let (mut encoded_clients, mut encoded_sessions) = (Ok(Vec::new()), Vec::new());
         let mut saved_outboxes = Outboxes::new();
         for _ in 0..ports.workers.len() + ports.effects.len() + 1 {
-            match parts.recv().ok()? {
-                Part::State { worker, frozen, pause } => {
-                    (states[worker], longest) = (frozen(), longest.max(pause))
-                }
-                Part::Collector { replies, clients, sessions, outboxes, produced, receipt } => {
+            match parts.recv().map_err(|_| Unsaved::RunEnded)? {
+                Part::State(state) => states.push(state),
+                Part::Collector { replies, clients, sessions, outboxes, produced, receipt, digest } => {
                     saved_outboxes = outboxes;
                     encoded_sessions = sessions.encode();
-                    (collected, encoded_clients) = ((replies, produced, receipt), clients())
+                    (collected, encoded_clients) = ((replies, produced, receipt, digest), clients())
                 }
                 Part::Effect { effect, is_in_batch } => {
                     unfinished = unfinished.or(is_in_batch.then_some(effect))
                 }
-                Part::Begin { .. } | Part::End => return None,
+                Part::Begin { .. } | Part::End => return Err(Unsaved::RunEnded),
             }
         }
-        let (replies, produced, receipt) = collected;
-        // A recovery from this snapshot won't run the effects for earlier calls, so their work must be
-        // complete.
+        let (replies, produced, receipt, digest) = collected;
+        let pause = longest_pause(&states);
+        if ports.is_snapshot_replayed.get() {
+            states = self.replay(states, cursor.next, digest)?;
+        }
+        let clone_time = longest_pause(&states);
+        states.sort_by_key(|state| state.worker);
+        let states: Vec<_> = states.into_iter().map(|state| (state.frozen)()).collect();
+        self.wait_for_effects(cursor.next)?;
+        if let Some(effect) = unfinished {
+            let name = D::STAGES[ports.effects[effect].stage].name;
+            let reason = format!("the effect `{name}` hasn't finished its batch; the next call finishes it");
+            return Err(Failure::storage(reason).into());
+        }
+        // Wait for the earlier outputs, because a recovery from this snapshot won't produce them again.
+        if let Some(receipt) = receipt {
+            self.outputs_hold.advance(receipt.wait_unless_broken().map_err(outputs::unavailable)?);
+            self.outputs_hold.store().map_err(outputs::unavailable)?;
+        }
+        self.release_last_output(produced)?;
+        let manifest = lock(&self.handle.watch).planned.clone();
+        let mut saved = Vec::new();
+        for (port, bytes) in ports.workers.iter().zip(states) {
+            let stage = manifest.stage(D::STAGES[port.stage].name).id.clone();
+            saved.push(Saved { stage, bytes: bytes.map_err(Failure::storage)? });
+        }
+        let snapshot = Snapshot {
+            clients: encoded_clients.map_err(Failure::storage)?,
+            sessions: encoded_sessions,
+            channels: SavedChannels::new(inboxes, saved_outboxes),
+            ..Snapshot::new(cursor, (produced, replies), saved, &manifest)
+        };
+        Ok(Collected { snapshot, pause, clone_time, digest })
+    }
+
+    /// Runs the live workers' checks, and returns the states of a replay instead.
+    fn replay(
+        &self,
+        checks: Vec<FrozenState>,
+        next: Sequence,
+        digest: Digest,
+    ) -> Result<Vec<FrozenState>, Unsaved> {
+        for check in checks {
+            (check.frozen)().map_err(Failure::storage)?;
+        }
+        let target = Target { shared: &self.shared, handle: &self.handle, log: &self.log, next, digest };
+        self.replayer.states(&target).map_err(Unsaved::Unreplayed)
+    }
+
+    /// A recovery from a snapshot won't run the effects for earlier calls, so their work must be complete.
+    fn wait_for_effects(&self, next: Sequence) -> Result<(), Unsaved> {
+        let ports = &self.handle.ports;
         let is_pending = |port: &EffectPort| {
-            let is_behind = ports.has_side_run.get() && port.next() < cursor.next;
-            is_behind || lock(&port.outbox).calls.front().is_some_and(|it| it.cause.0 < cursor.next)
+            let is_behind = ports.has_side_run.get() && port.next() < next;
+            is_behind || lock(&port.outbox).calls.front().is_some_and(|it| it.cause.0 < next)
         };
         while ports.effects.iter().any(is_pending) {
             if ports.is_stopping.get() || ports.side_run.is_aside() {
-                return None;
+                return Err(Unsaved::RunEnded);
             }
             self.shared.wait(Some(Instant::now() + FOLLOW_UP_POLL_INTERVAL), || None::<()>);
         }
-        let manifest = lock(&self.handle.watch).planned.clone();
-        let finish = || {
-            if let Some(effect) = unfinished {
-                let name = D::STAGES[ports.effects[effect].stage].name;
-                let reason =
-                    format!("the effect `{name}` hasn't finished its batch; the next call finishes it");
-                return Err(Failure::storage(reason));
-            }
-            // Wait for the earlier outputs, because a recovery from this snapshot won't produce them again.
-            if let Some(receipt) = receipt {
-                self.outputs_hold.advance(receipt.wait_unless_broken().map_err(outputs::unavailable)?);
-                self.outputs_hold.store().map_err(outputs::unavailable)?;
-            }
-            self.release_last_output(produced)?;
-            let states = ports.workers.iter().zip(states).map(|(port, bytes)| {
-                Ok(Saved {
-                    stage: manifest.stage(D::STAGES[port.stage].name).id.clone(),
-                    bytes: bytes.map_err(Failure::storage)?,
-                })
-            });
-            let snapshot =
-                Snapshot::new(cursor, (produced, replies), states.collect::<Result<_, _>>()?, &manifest);
-            let clients = encoded_clients.map_err(Failure::storage)?;
-            let channels = SavedChannels::new(inboxes, saved_outboxes);
-            Ok((Snapshot { clients, sessions: encoded_sessions, channels, ..snapshot }, longest))
-        };
-        Some(finish())
+        Ok(())
     }
 
     /// Lets a retention by age remove the last output, too. A recovery then takes the stream's first sequence for the
@@ -151,12 +220,13 @@ impl<D: Declaration> SnapshotWriter<D> {
     fn save(
         &mut self,
         mut snapshot: Snapshot,
+        hash: u64,
         pause: Duration,
         is_logged: bool,
         is_live: bool,
     ) -> Result<Option<SnapshotStatus>, Failure> {
         let next = snapshot.cursor.next;
-        let hash = SnapshotHash { next, build: self.shared.config.version, hash: snapshot.hash() };
+        let hash = SnapshotHash { next, build: self.shared.config.version, hash };
         if !is_live {
             lock(&self.snapshot_hashes)
                 .verify(hash)
@@ -186,4 +256,8 @@ impl<D: Declaration> SnapshotWriter<D> {
         }
         Ok(Some(SnapshotStatus { next, time: time(snapshot.cursor.time), bytes: bytes.len(), pause }))
     }
+}
+
+fn longest_pause(states: &[FrozenState]) -> Duration {
+    states.iter().map(|state| state.pause).max().unwrap_or_default()
 }

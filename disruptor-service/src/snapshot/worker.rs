@@ -58,11 +58,9 @@ pub(crate) fn fingerprint(state: &impl State) -> Option<u64> {
     save_unchecked(state).ok().map(|bytes| XxHash64::oneshot(0, &bytes))
 }
 
-/// Checks that `saved` loads as the same state. Otherwise retention could remove the log, and leave only
-/// unusable snapshots. `pristine` is the [`fingerprint`] that `initial` had before the worker started.
-pub(crate) fn check_state<S: State>(saved: &[u8], initial: &S, pristine: Option<u64>) -> Result<(), String> {
-    // If the initial state has changed, its clones share data with the live state, which `load` would
-    // overwrite.
+/// Fails if the initial state has changed. Its clones then share data with the live state, which a `load` or a
+/// replay would overwrite. `pristine` is the [`fingerprint`] that `initial` had before the worker started.
+pub(crate) fn check_unshared(initial: &impl State, pristine: Option<u64>) -> Result<(), String> {
     if pristine.is_some() && fingerprint(initial) != pristine {
         return Err(
             "shares its state with the state's clones, so a snapshot can't freeze it; keep the data \
@@ -70,6 +68,13 @@ pub(crate) fn check_state<S: State>(saved: &[u8], initial: &S, pristine: Option<
                 .to_owned(),
         );
     }
+    Ok(())
+}
+
+/// Checks that `saved` loads as the same state. Otherwise retention could remove the log, and leave only
+/// unusable snapshots.
+pub(crate) fn check_state<S: State>(saved: &[u8], initial: &S, pristine: Option<u64>) -> Result<(), String> {
+    check_unshared(initial, pristine)?;
     if pristine == Some(XxHash64::oneshot(0, saved)) {
         return Ok(());
     }

@@ -12,9 +12,9 @@ use crate::config::SessionHandler;
 use crate::context::{Context, Fault, Firing};
 use crate::failure::{Failure, FailureKind};
 use crate::isolation::Guard;
-use crate::ports::{Part, Ports};
+use crate::ports::{Frozen, FrozenState, Part, Ports};
 use crate::slot::Header;
-use crate::snapshot::{WorkerState, check_state, load_state, save_state};
+use crate::snapshot::{WorkerState, check_state, check_unshared, load_state, save_state};
 use crate::state::State;
 use crate::status::Warning;
 use crate::stopwatch::Stopwatch;
@@ -30,6 +30,8 @@ pub struct Stateful<S> {
     pub(crate) name: &'static str,
     pub(crate) guard: Guard,
     pub(crate) stopwatch: Stopwatch,
+    /// When the worker last took its state.
+    pub(crate) unparked_at: Instant,
     /// The first sequence that the stage handles. It is 0 unless the stage was added to an existing service.
     pub(crate) first: Sequence,
     /// `None` between two batches, while queries may read the state.
@@ -99,12 +101,16 @@ impl<S: State> Stateful<S> {
     #[inline(never)]
     pub(crate) fn park(&mut self, sequence: Sequence) {
         let state = self.state.take().unwrap_or_else(|| self.unpark());
-        self.ports.workers[self.port].desk.park(state, sequence);
+        let port = &self.ports.workers[self.port];
+        let batch_nanos = i64::try_from(self.unparked_at.elapsed().as_nanos()).unwrap_or(i64::MAX);
+        port.busy_nanos.set(port.busy_nanos.get().saturating_add(batch_nanos));
+        port.desk.park(state, sequence);
     }
 
     #[inline(never)]
-    fn unpark(&self) -> Box<S> {
+    fn unpark(&mut self) -> Box<S> {
         let state = self.ports.workers[self.port].desk.unpark().and_then(|state| state.downcast().ok());
+        self.unparked_at = Instant::now();
         state.expect("a worker gets no slot after its run has ended or it has failed")
     }
 
@@ -238,19 +244,36 @@ impl<S: State> Stateful<S> {
             self.offer_calls(header.timer);
         }
         if header.has(Header::SNAPSHOT) {
-            self.freeze(state);
+            let started = Instant::now();
+            let is_replayed = self.ports.is_snapshot_replayed.get();
+            let frozen = if is_replayed { self.check_for_replay() } else { self.freeze(state) };
+            self.ports.contribute(Part::State(FrozenState {
+                worker: self.port,
+                frozen,
+                pause: started.elapsed(),
+            }));
         }
         Ok(())
     }
 
-    /// Hands a copy of the state to the thread that writes snapshots.
-    fn freeze(&self, state: &S) {
-        let started = Instant::now();
+    /// Returns a check that further clones of the initial state can't change the live one.
+    fn check_for_replay(&self) -> Frozen {
+        let (name, guard) = (self.name, self.guard.clone());
+        let (initial, pristine) = (Arc::clone(&self.initial), self.pristine);
+        Box::new(move || {
+            let checked = guard.save(|| check_unshared(&*lock(&initial), pristine)).flatten();
+            checked.map_err(|reason| format!("stage `{name}` {reason}"))?;
+            Ok(Vec::new())
+        })
+    }
+
+    /// Copies the state, for the thread that writes snapshots.
+    fn freeze(&self, state: &S) -> Frozen {
         let (name, ids, timers) = (self.name, self.context.ids, self.context.timers.clone());
         let (state, guard) = (self.guard.save(|| state.clone()), self.guard.clone());
         let (initial, pristine) = (Arc::clone(&self.initial), self.pristine);
         let has_started = self.context.header.sequence + 1 >= self.first;
-        let frozen = Box::new(move || {
+        Box::new(move || {
             if !has_started {
                 return Ok(Vec::new());
             }
@@ -259,8 +282,7 @@ impl<S: State> Stateful<S> {
             let checked = guard.save(|| check_state(&saved, &*lock(&initial), pristine)).flatten();
             checked.map_err(|reason| format!("stage `{name}` {reason}"))?;
             Ok(WorkerState { ids, timers, state: &saved }.encode())
-        });
-        self.ports.contribute(Part::State { worker: self.port, frozen, pause: started.elapsed() });
+        })
     }
 
     /// Restores what [`freeze`](Self::freeze) has saved.

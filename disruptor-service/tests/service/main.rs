@@ -12,6 +12,7 @@ mod contract;
 mod effects;
 mod failures;
 mod follow_ups;
+mod large_states;
 mod recovery;
 mod refusals;
 mod replay;

@@ -1,0 +1,158 @@
+//! Computes the states for a snapshot beside the live stages, which then needn't pause to clone theirs.
+//!
+//! Fresh stages load an earlier snapshot, and replay the log without effects. They arrive at the live states if both
+//! have begun with the same states, and the handlers are deterministic. A hash checks the first. The second shows
+//! in the replies, outputs, messages and scheduled calls, which must have the live run's digest.
+
+use std::thread;
+use std::time::Duration;
+
+use disruptor_engine::{Start, Stream};
+use disruptor_journal::Sequence;
+
+use crate::decisions::Decisions;
+use crate::declaration::Declaration;
+use crate::entry::Entry;
+use crate::failure::Failure;
+use crate::hashes::Digest;
+use crate::limits::Limits;
+use crate::machine::Machine;
+use crate::plan::Plan;
+use crate::ports::FrozenState;
+use crate::shared::{RunHandle, Shared};
+use crate::snapshot::{NOTES, Snapshot};
+use crate::sync::lock;
+
+/// The handlers may need the `stack_size` of their declaration. Pages that they don't touch cost nothing.
+const STACK_BYTES: usize = 64 << 20;
+
+/// A standby's own snapshots are stored only if they are the leader's too, which has two.
+const KEPT_BASELINES: usize = 3;
+
+/// How often a replay looks whether the run is ending.
+const ENTRIES_PER_CHECK: Sequence = 256;
+
+/// A point at which the hash of this run's states is known.
+#[derive(Clone, Copy)]
+pub(super) struct Baseline {
+    pub(super) next: Sequence,
+    /// `None` at the start of the log, where the stages have their initial states.
+    pub(super) hash: Option<u64>,
+    /// The run's results up to here.
+    pub(super) digest: Digest,
+}
+
+/// Why a replay has no states.
+pub(super) enum Unreplayed {
+    /// The run is ending.
+    Abandoned,
+    Failed(String),
+}
+
+impl From<Failure> for Unreplayed {
+    fn from(failure: Failure) -> Self {
+        Self::Failed(failure.to_string())
+    }
+}
+
+/// What a replay needs to repeat a run.
+pub(super) struct Replayer {
+    /// The oldest comes first.
+    pub(super) baselines: Vec<Baseline>,
+    pub(super) decisions: Decisions,
+    pub(super) limits: Limits,
+}
+
+/// The run that a replay repeats, and how far.
+pub(super) struct Target<'a, D: Declaration> {
+    pub(super) shared: &'a Shared<D>,
+    pub(super) handle: &'a RunHandle,
+    pub(super) log: &'a Stream,
+    pub(super) next: Sequence,
+    pub(super) digest: Digest,
+}
+
+impl Replayer {
+    pub(super) fn add_baseline(&mut self, baseline: Baseline) {
+        if self.baselines.len() == KEPT_BASELINES {
+            self.baselines.remove(0);
+        }
+        self.baselines.push(baseline);
+    }
+
+    /// Returns the state of each worker after the entries below the target.
+    pub(super) fn states<D: Declaration>(
+        &self,
+        target: &Target<'_, D>,
+    ) -> Result<Vec<FrozenState>, Unreplayed> {
+        // After a crash in here, the guard refuses. The stages then clone, and each answers for its own crashes.
+        let guard = target.shared.signals.guard("");
+        let replay = || guard.save(|| self.replay(target)).map_err(Unreplayed::Failed)?;
+        thread::scope(|scope| {
+            let thread = thread::Builder::new().name(format!("{}/replay", D::NAME)).stack_size(STACK_BYTES);
+            let thread = thread.spawn_scoped(scope, replay).map_err(Failure::storage)?;
+            thread.join().expect("the guard catches panics")
+        })
+    }
+
+    fn replay<D: Declaration>(&self, target: &Target<'_, D>) -> Result<Vec<FrozenState>, Unreplayed> {
+        let Target { shared, handle, log, next, .. } = *target;
+        let (baseline, snapshot) = self.load_baseline(log)?;
+        let manifest = lock(&handle.watch).planned.clone();
+        let snapshot = snapshot.map(|snapshot| (snapshot.into(), 0));
+        let plan = Plan { manifest, snapshot, resharded: Vec::new(), needs_snapshot: false };
+        let recipe = lock(&shared.recipe);
+        let mut machine = Machine::new((&recipe, &shared.config), plan, self.decisions.clone(), self.limits)?;
+        drop(recipe);
+        machine.trust_entries_below(next);
+
+        let mut digest = baseline.digest;
+        let mut entries = log.consumer(Start::At(baseline.next));
+        while machine.next() < next {
+            if machine.next() % ENTRIES_PER_CHECK == 0
+                && (handle.ports.is_stopping.get() || lock(&shared.commands).stop.is_some())
+            {
+                return Err(Unreplayed::Abandoned);
+            }
+            let event = entries.next_within(Duration::ZERO).map_err(Failure::storage)?;
+            let Some((event, entry)) = event.and_then(|event| Some((event, Entry::decode(&event)?))) else {
+                return Err(Unreplayed::Failed(format!("the log lacks sequence {}", machine.next())));
+            };
+            let results = machine.apply((event.sequence, event.time_nanos()), entry)?;
+            digest.add_entry(event.sequence, results.hash());
+            for change in &machine.schedule_changes {
+                digest.add_schedule(event.sequence, change);
+            }
+        }
+        assert_eq!(machine.next(), next, "a snapshot follows its own entry");
+        if digest != target.digest {
+            return Err(Unreplayed::Failed(format!(
+                "the calls from sequence {} to {} have other results the second time, so a handler isn't \
+                 deterministic",
+                baseline.next,
+                next - 1
+            )));
+        }
+        Ok(machine.freeze()?)
+    }
+
+    /// Returns the newest baseline whose states are stored, and whose later entries are still in the log.
+    fn load_baseline(&self, log: &Stream) -> Result<(Baseline, Option<Snapshot>), Unreplayed> {
+        let first = log.first_sequence().map_err(Failure::storage)?;
+        for baseline in self.baselines.iter().rev().filter(|baseline| baseline.next >= first) {
+            let Some(hash) = baseline.hash else { return Ok((*baseline, None)) };
+            for name in NOTES {
+                // A recovery reports a snapshot that can't be read, and the next snapshot replaces it.
+                let Ok(Some(bytes)) = log.note(name) else { continue };
+                if !Snapshot::head(&bytes).is_ok_and(|(cursor, ..)| cursor.next == baseline.next) {
+                    continue;
+                }
+                let snapshot = Snapshot::decode(&bytes)?;
+                if snapshot.hash() == hash {
+                    return Ok((*baseline, Some(snapshot)));
+                }
+            }
+        }
+        Err(Unreplayed::Failed("no stored snapshot has states that this server has had".to_owned()))
+    }
+}

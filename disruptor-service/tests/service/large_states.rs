@@ -1,0 +1,150 @@
+//! Snapshots of states whose clone would pause calls.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::thread;
+use std::time::Duration;
+
+use disruptor_service::{BoxError, Builder, Context, Service, State, disruptor};
+use testkit::{LONG, until, within};
+
+/// Lets a test see and steer the stages. It isn't saved.
+#[derive(Default)]
+struct Probe {
+    /// The clones of a state that has had a call, on the threads of the live stages.
+    live_clones: AtomicU64,
+    replayed_calls: AtomicU64,
+    holds_replay: AtomicBool,
+    /// Makes a replay give other replies.
+    is_fickle: AtomicBool,
+}
+
+fn is_replay() -> bool {
+    thread::current().name().is_some_and(|name| name.ends_with("/replay"))
+}
+
+/// A sum that is as slow to clone as a large map.
+struct Heavy {
+    sum: u64,
+    probe: Arc<Probe>,
+}
+
+impl Clone for Heavy {
+    fn clone(&self) -> Self {
+        thread::sleep(Duration::from_millis(11));
+        self.probe.live_clones.fetch_add(u64::from(self.sum > 0 && !is_replay()), SeqCst);
+        Self { sum: self.sum, probe: Arc::clone(&self.probe) }
+    }
+}
+
+impl State for Heavy {
+    fn save(&self, into: &mut Vec<u8>) -> Result<(), BoxError> {
+        into.extend(self.sum.to_le_bytes());
+        Ok(())
+    }
+
+    fn load(&mut self, bytes: &[u8]) -> Result<(), BoxError> {
+        self.sum = u64::from_le_bytes(bytes.try_into()?);
+        Ok(())
+    }
+
+    fn on_timer(&mut self, _: u64, context: &mut Context) {
+        self.sum += 1_000;
+        context.emit("timer");
+    }
+}
+
+const SETS_TIMER: u64 = 0;
+
+fn add(state: &mut Heavy, amount: &u64, sum: &mut u64, context: &mut Context) {
+    if is_replay() {
+        state.probe.replayed_calls.fetch_add(1, SeqCst);
+        until("the replay may go on", || !state.probe.holds_replay.load(SeqCst));
+        state.sum += u64::from(state.probe.is_fickle.load(SeqCst));
+    }
+    if *amount == SETS_TIMER {
+        context.set_timer_after(1, Duration::ZERO);
+    }
+    state.sum += amount;
+    context.emit(&context.sequence());
+    *sum = state.sum;
+}
+
+disruptor! {
+    struct Sum;
+    input: amount: u64;
+    reply: sum: u64;
+    add(&amount, &mut sum, context) { state: Heavy } = add;
+    < journal -> add >
+}
+
+fn builder(probe: &Arc<Probe>) -> Builder<Sum> {
+    Sum { add: Heavy { sum: 0, probe: Arc::clone(probe) } }.service().timeout(LONG)
+}
+
+fn sum(service: &Service<Sum>) -> u64 {
+    service.query(|state: &Heavy| state.sum).expect("an answer").value
+}
+
+#[test]
+fn calls_go_on_while_a_replay_computes_the_snapshot() {
+    within("the snapshots are taken", || {
+        let (scratch, probe) = (tempfile::tempdir().expect("a directory"), Arc::<Probe>::default());
+        let service = builder(&probe).start(scratch.path()).expect("started");
+        service.call(&5).expect("a reply");
+        service.call(&SETS_TIMER).expect("a reply");
+        until("the timer has fired", || sum(&service) == 1_005);
+        probe.holds_replay.store(true, SeqCst);
+        thread::scope(|scope| {
+            let snapshot = scope.spawn(|| service.snapshot().expect("a snapshot"));
+            until("the replay has begun", || probe.replayed_calls.load(SeqCst) == 1);
+            service.call(&20).expect("a reply");
+            probe.holds_replay.store(false, SeqCst);
+            snapshot.join().expect("no panic");
+        });
+        let second = service.snapshot().expect("a snapshot");
+        assert_eq!(probe.replayed_calls.load(SeqCst), 3, "the second replay begins at the first snapshot");
+        assert_eq!((probe.live_clones.load(SeqCst), service.status().warnings), (0, vec![]));
+        service.detach();
+
+        let service = builder(&probe).start(scratch.path()).expect("started");
+        assert_eq!((service.status().recovery_from, sum(&service)), (second.next, 1_025));
+        service.call(&300).expect("a reply");
+        service.snapshot().expect("a snapshot");
+        assert_eq!(probe.replayed_calls.load(SeqCst), 4, "it begins at the loaded snapshot");
+        service.detach();
+        let verified = builder(&probe).replay(scratch.path()).verify().expect("it is readable");
+        assert_eq!(verified.difference, None);
+    });
+}
+
+#[test]
+fn a_replay_with_other_results_is_discarded_for_a_clone() {
+    within("the snapshot is taken", || {
+        let (scratch, probe) = (tempfile::tempdir().expect("a directory"), Arc::<Probe>::default());
+        let service = builder(&probe).start(scratch.path()).expect("started");
+        service.call(&5).expect("a reply");
+        probe.is_fickle.store(true, SeqCst);
+        let snapshot = service.snapshot().expect("a snapshot");
+        let warnings = service.status().warnings;
+        assert!(warnings[0].reason.contains("a handler isn't deterministic"), "{warnings:?}");
+        assert_eq!(probe.live_clones.load(SeqCst), 1);
+        service.detach();
+        let service = builder(&probe).start(scratch.path()).expect("started");
+        assert_eq!((service.status().recovery_from, sum(&service)), (snapshot.next, 5));
+    });
+}
+
+#[test]
+fn a_replay_goes_back_further_than_a_damaged_snapshot() {
+    within("the snapshots are taken", || {
+        let (scratch, probe) = (tempfile::tempdir().expect("a directory"), Arc::<Probe>::default());
+        let service = builder(&probe).start(scratch.path()).expect("started");
+        service.call(&5).expect("a reply");
+        service.snapshot().expect("a snapshot");
+        crate::bank::damage_snapshots(scratch.path(), &[0]);
+        service.call(&7).expect("a reply");
+        service.snapshot().expect("a snapshot");
+        assert_eq!((probe.replayed_calls.load(SeqCst), probe.live_clones.load(SeqCst)), (3, 0));
+    });
+}
