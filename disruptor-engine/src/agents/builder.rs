@@ -265,6 +265,7 @@ impl<M: MessageType> EngineBuilder<M> {
                     notes: Arc::clone(&notes),
                     state: None,
                     dead: None,
+                    overtaking: options.is_urgent_first.then(memory::Overtaking::default),
                 };
                 let poller = pollers.take(name).expect("each worker has one");
                 engine.spawn(shared, places.next().expect("each thread has one"), move || {
@@ -314,6 +315,15 @@ impl<M: MessageType> EngineBuilder<M> {
             }
         }
         for agent in &self.agents {
+            if agent.is_urgent_first && self.durable.is_some() {
+                return Err(wrong(&agent.name, "a durable stream has one order, so remove `urgent_first`"));
+            }
+            if agent.is_urgent_first && agent.share.is_by_load() {
+                return Err(wrong(
+                    &agent.name,
+                    "`urgent_first` needs `workers` instead of `workers_by_load`",
+                ));
+            }
             if let Some(unknown) = agent.after.iter().find(|before| !workers.contains_key(*before)) {
                 let problem =
                     format!("its upstream agent `{unknown}` doesn't exist: add an agent with that name");

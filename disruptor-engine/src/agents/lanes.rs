@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use crate::room::wait_for_room;
 
-/// The number of urgent messages that may overtake a waiting normal message before that message is published.
-const URGENT_IN_A_ROW: u32 = 8;
+/// The number of urgent messages that may overtake a waiting normal message before that message has its turn.
+pub(super) const URGENT_IN_A_ROW: u32 = 8;
 
 /// The delay between attempts. The first few attempts only yield.
 const PAUSE: Duration = Duration::from_micros(50);

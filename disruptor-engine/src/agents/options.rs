@@ -25,6 +25,7 @@ pub struct AgentOptions<M: MessageType> {
     pub(super) after: Vec<String>,
     pub(super) workers: Option<usize>,
     pub(super) share: Share<M>,
+    pub(super) is_urgent_first: bool,
     pub(super) attempts: u32,
     pub(super) shortest_pause: Duration,
     pub(super) longest_pause: Duration,
@@ -58,6 +59,7 @@ impl<M: MessageType> AgentOptions<M> {
             after: Vec::new(),
             workers: None,
             share: Share::InTurns,
+            is_urgent_first: false,
             attempts: 5,
             shortest_pause: Duration::from_millis(10),
             longest_pause: Duration::from_secs(5),
@@ -110,6 +112,17 @@ impl<M: MessageType> AgentOptions<M> {
     /// stateless agent whose processing time varies between messages.
     pub fn workers_by_load(self, count: usize) -> Self {
         Self { workers: Some(count), share: Share::ByLoad, ..self }
+    }
+
+    /// Makes the agent handle the messages of [urgent](super::TypedPublisher::urgent) publishers before its
+    /// backlog. After eight of them in a row, it handles one message of the backlog.
+    ///
+    /// Urgent messages keep their order among themselves. They overtake neither a control message for this agent,
+    /// nor a message that is being retried. With [`after`](Self::after), they wait until those agents have passed
+    /// all earlier messages. A durable engine refuses this option, and so does
+    /// [`workers_by_load`](Self::workers_by_load).
+    pub fn urgent_first(self) -> Self {
+        Self { is_urgent_first: true, ..self }
     }
 
     /// Sets how many of the agent's outgoing messages are buffered while the ring is full, and what happens

@@ -47,8 +47,8 @@ impl<M: MessageType> TypedPublisher<M> {
     /// Gives this publisher priority for free slots while the ring is full and other publishers are waiting.
     /// Every ninth slot goes to the other publishers, so that a flood of urgent messages can't starve them.
     ///
-    /// Urgent messages don't overtake messages that are already in the ring, so they are fastest with a small
-    /// [ring](super::EngineBuilder::ring).
+    /// Urgent messages overtake those in the ring only for an agent with
+    /// [`urgent_first`](super::AgentOptions::urgent_first).
     pub fn urgent(mut self) -> Self {
         self.lanes.add_urgent();
         self.lane = Lane::Urgent;
@@ -126,7 +126,7 @@ impl<M: MessageType> TypedPublisher<M> {
         let result = if self.lanes.is_closed() {
             Err(PublishError::Closed)
         } else {
-            self.target.try_publish(&mut message, Message::default())
+            self.target.try_publish(self.lane, &mut message, Message::default())
         };
         result.map_err(|error| Refused { message: message.expect("it wasn't published"), error })
     }
@@ -188,7 +188,7 @@ impl<M: MessageType> TypedPublisher<M> {
             return stream.publish(&message, envelope);
         }
         let mut message = Some(message);
-        lanes.publish(*lane, || target.attempt(lanes, &mut message, envelope))
+        lanes.publish(*lane, || target.attempt(lanes, *lane, &mut message, envelope))
     }
 
     async fn publish_in_lane_async(
@@ -205,7 +205,7 @@ impl<M: MessageType> TypedPublisher<M> {
             return publisher.publish_async(Message { payload, ..envelope }).await;
         }
         let mut message = Some(message);
-        lanes.publish_async(*lane, || target.attempt(lanes, &mut message, envelope)).await
+        lanes.publish_async(*lane, || target.attempt(lanes, *lane, &mut message, envelope)).await
     }
 }
 
@@ -214,23 +214,26 @@ impl<M: MessageType> Target<M> {
     fn attempt(
         &mut self,
         lanes: &Lanes,
+        lane: Lane,
         message: &mut Option<M>,
         envelope: Message<'_>,
     ) -> Option<Result<Receipt, PublishError>> {
         unless_full(if lanes.is_closed() {
             Err(PublishError::Closed)
         } else {
-            self.try_publish(message, envelope)
+            self.try_publish(lane, message, envelope)
         })
     }
 
     /// Consumes the message only if it is published.
     fn try_publish(
         &mut self,
+        lane: Lane,
         message: &mut Option<M>,
         envelope: Message<'_>,
     ) -> Result<Receipt, PublishError> {
         match self {
+            Self::Memory(memory) if lane == Lane::Urgent => memory.try_publish_urgent(message),
             Self::Memory(memory) => memory.try_publish(message, None),
             Self::Durable(stream) => {
                 stream.try_publish(message.as_ref().expect("it wasn't published"), envelope)

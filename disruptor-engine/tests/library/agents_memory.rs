@@ -231,6 +231,89 @@ fn a_flood_of_urgent_messages_leaves_room_for_the_others() {
     });
 }
 
+/// Holds an agent in message 0 until `publish` has returned. Returns the order of its further attempts. `fails`
+/// gets each message with the number of its earlier attempts.
+fn order_behind_backlog(
+    options: impl FnOnce(AgentOptions<u64>) -> AgentOptions<u64>,
+    fails: fn(u64, usize) -> bool,
+    publish: impl FnOnce(&Engine<u64>),
+) -> Vec<u64> {
+    let (gate, attempts) = (Arc::new(std::sync::Barrier::new(2)), Arc::new(Mutex::new(Vec::new())));
+    let (held, seen) = (Arc::clone(&gate), Arc::clone(&attempts));
+    let agent = AgentOptions::stateless("slow", move |number: &u64, _: &mut Context<'_, u64>| {
+        if *number == 0 {
+            (0..2).for_each(|_| _ = held.wait());
+            return Ok(());
+        }
+        let mut seen = seen.lock().expect("nothing panics");
+        let earlier = seen.iter().filter(|it| *it == number).count();
+        seen.push(*number);
+        if fails(*number, earlier) { Err("not now".into()) } else { Ok(()) }
+    });
+    let (plain, in_ring_order) = reporter("plain");
+    let agent = options(agent.urgent_first().attempts(2).pauses(Duration::ZERO, Duration::ZERO));
+    let mut engine = engine().ring(64).agent(agent).agent(plain).start().expect("started");
+    let _ = engine.publisher().publish(0).expect("published");
+    gate.wait();
+    publish(&engine);
+    until("the other agent has passed all", || engine.agents()[1].lag == 0);
+    gate.wait();
+    engine.stop(LONG).expect("nobody is busy");
+    assert!(in_ring_order.iter().collect::<Vec<_>>().is_sorted(), "other agents keep the order");
+    attempts.lock().expect("nothing panics").clone()
+}
+
+fn publish_both(engine: &Engine<u64>, normal: std::ops::Range<u64>, urgent: std::ops::Range<u64>) {
+    let _ = engine.publisher().publish_batch(normal).expect("published");
+    let _ = engine.publisher().urgent().publish_batch(urgent).expect("published");
+}
+
+#[test]
+fn urgent_messages_overtake_the_backlog_and_starve_nothing() {
+    within("urgent messages overtake the backlog and starve nothing", || {
+        let order = order_behind_backlog(|it| it, |_, _| false, |engine| publish_both(engine, 1..5, 10..28));
+        let expected = (10..18).chain([1]).chain(18..26).chain([2, 26, 27, 3, 4]);
+        assert_eq!(order, expected.collect::<Vec<_>>());
+    });
+}
+
+#[test]
+fn urgent_messages_are_retried_and_wait_for_retries_and_controls() {
+    within("urgent messages are retried and wait for retries and controls", || {
+        let fails = |number, earlier| number == 10 || (number, earlier) == (1, 0);
+        let order = order_behind_backlog(|it| it, fails, |engine| publish_both(engine, 1..3, 10..19));
+        assert_eq!(order, [10, 10, 11, 12, 13, 14, 15, 16, 17, 1, 1, 18, 2]);
+        let around_reload = |engine: &Engine<u64>| {
+            publish_both(engine, 1..3, 3..3);
+            let _ = engine.control("slow", Control::Reload).expect("published");
+            publish_both(engine, 3..5, 10..11);
+        };
+        assert_eq!(order_behind_backlog(|it| it, |_, _| false, around_reload), [1, 2, 10, 3, 4]);
+    });
+}
+
+#[test]
+fn urgent_messages_overtake_what_an_upstream_agent_has_passed() {
+    within("urgent messages overtake what an upstream agent has passed", || {
+        let order =
+            order_behind_backlog(|it| it.after("plain"), |_, _| false, |it| publish_both(it, 1..3, 10..12));
+        assert_eq!(order, [10, 11, 1, 2]);
+    });
+}
+
+#[test]
+fn urgent_first_is_refused_where_it_would_break_an_order() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let agent = || reporter("all").0.urgent_first();
+    for (builder, fix) in [
+        (engine().agent(agent()).durable(directory.path()), "remove `urgent_first`"),
+        (engine().agent(agent().workers_by_load(2)), "instead of `workers_by_load`"),
+    ] {
+        let error = builder.start().expect_err("it is refused").to_string();
+        assert!(error.contains(fix), "{error}");
+    }
+}
+
 #[test]
 fn control_messages_take_effect_between_two_messages() {
     within("control messages take effect between two messages", || {

@@ -157,6 +157,37 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
         Take::new(self, most)
     }
 
+    /// Passes a later event to `handle`, without moving the poller. Returns `None` unless that event is
+    /// available.
+    #[doc(hidden)]
+    pub fn peek<R>(&mut self, sequence: Sequence, handle: impl FnOnce(&V::Part) -> R) -> Option<R>
+    where
+        B: Clone,
+    {
+        let (next, ring) = (self.place.next, self.memory.ring());
+        let (mut end, mut gaps) = self.available(ring).ok().flatten()?;
+        // A barrier looks further only when its stage arrives at the end that it knows. So a copy goes ahead.
+        let mut ahead = self.barrier.clone();
+        while end <= sequence {
+            let word = ahead.poll_slow(&*self.memory, end, ring, false);
+            if word & HALT != 0 || progress::count(word) <= end {
+                return None;
+            }
+            if word & HOLES != 0 {
+                gaps = true;
+                self.place.note_gaps(&*self.memory, word, B::FIRST);
+            }
+            end = progress::count(word);
+        }
+        if sequence < next || gaps && self.place.is_gap(&*self.memory, sequence) {
+            return None;
+        }
+        let commit = Commit::begin(self, next, gaps);
+        let slot = commit.poller.memory.slot(sequence as usize);
+        // SAFETY: as in `handle`. The barrier has let the event through, and the poller's own word holds `next`.
+        Some(handle(unsafe { &*commit.poller.view.part(slot) }))
+    }
+
     fn poll_most<R: Polled>(
         &mut self,
         most: usize,

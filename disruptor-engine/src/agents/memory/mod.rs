@@ -1,6 +1,7 @@
 //! In-memory engines: a ring of messages, and a poller for each agent.
 
 mod notes;
+mod overtaking;
 mod publisher;
 mod supervisor;
 
@@ -11,6 +12,7 @@ use disruptor_runtime::dynamic::{Builder, DynamicProducer, Handlers, Many, OnDro
 use disruptor_runtime::{Monitor, Running};
 
 pub(super) use notes::Notes;
+pub(super) use overtaking::Overtaking;
 pub(super) use publisher::MemoryPublisher;
 pub(super) use supervisor::{End, Place, handle_messages, run};
 

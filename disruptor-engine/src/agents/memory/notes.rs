@@ -1,7 +1,8 @@
 //! Metadata that an in-memory engine keeps for some messages. It is stored outside the slots, because slots
 //! are transferred between cores and should be as small as possible.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -23,6 +24,9 @@ pub(crate) struct Notes {
     /// The control messages. Their slots in the ring hold no user message.
     controls: Mutex<BTreeMap<Sequence, (String, Control)>>,
     last_control: AtomicI64,
+    /// The messages of urgent publishers that may still be in the ring.
+    urgent: Mutex<BTreeSet<Sequence>>,
+    last_urgent: AtomicI64,
     /// One pair for each slot of the ring: the sequence of the last message in that slot that an agent
     /// published, and the sequence of that message's root. The root is the first message in a chain of
     /// causes.
@@ -40,6 +44,8 @@ impl Notes {
             last_sample: AtomicI64::new(-1),
             controls: Mutex::default(),
             last_control: AtomicI64::new(-1),
+            urgent: Mutex::default(),
+            last_urgent: AtomicI64::new(-1),
             roots: (0..slots).map(|_| no_root()).collect(),
             followers: AtomicU64::new(0),
         }
@@ -60,6 +66,30 @@ impl Notes {
     pub(crate) fn add_control(&self, sequence: Sequence, agent: &str, control: Control) {
         lock(&self.controls).insert(sequence, (agent.to_owned(), control));
         self.last_control.fetch_max(sequence, Ordering::Relaxed);
+    }
+
+    pub(crate) fn add_urgent(&self, sequence: Sequence) {
+        let mut urgent = lock(&self.urgent);
+        urgent.insert(sequence);
+        while urgent.first().is_some_and(|first| first + self.roots.len() as Sequence <= sequence) {
+            urgent.pop_first();
+        }
+        self.last_urgent.fetch_max(sequence, Ordering::Relaxed);
+    }
+
+    /// Returns the first urgent message at or after this sequence. It may not be published yet.
+    #[inline]
+    pub(crate) fn next_urgent(&self, from: Sequence) -> Option<Sequence> {
+        if self.last_urgent.load(Ordering::Relaxed) < from {
+            return None;
+        }
+        lock(&self.urgent).range(from..).next().copied()
+    }
+
+    /// Whether one of these messages controls this agent.
+    pub(crate) fn has_control(&self, agent: &str, sequences: Range<Sequence>) -> bool {
+        self.last_control.load(Ordering::Relaxed) >= sequences.start
+            && lock(&self.controls).range(sequences).any(|(_, (controlled, _))| controlled == agent)
     }
 
     pub(crate) fn add_root(&self, sequence: Sequence, root: Sequence) {

@@ -117,13 +117,26 @@ impl<M: MessageType> MemoryPublisher<M> {
                 Err(TryPublishError::Closed(_)) => Err(PublishError::Closed),
             };
         };
+        self.try_publish_noted(message, |notes, sequence| notes.add_root(sequence, *root))
+    }
+
+    /// Like [`try_publish`](Self::try_publish), for a message that may overtake an agent's backlog.
+    pub(crate) fn try_publish_urgent(&mut self, message: &mut Option<M>) -> Result<Receipt, PublishError> {
+        self.try_publish_noted(message, Notes::add_urgent)
+    }
+
+    fn try_publish_noted(
+        &mut self,
+        message: &mut Option<M>,
+        note: impl FnOnce(&Notes, Sequence),
+    ) -> Result<Receipt, PublishError> {
         let mut claim = self.producer.try_claim(1).map_err(|error| match error {
             TryBatchError::Full => PublishError::Full,
             _ => PublishError::Closed,
         })?;
         let slot = claim.get_mut(0).expect("it has one");
         *slot = message.take().expect("it is published once");
-        self.notes.add_root(claim.sequences().start, *root);
+        note(&self.notes, claim.sequences().start);
         Ok(Receipt::in_memory(claim.publish().start))
     }
 

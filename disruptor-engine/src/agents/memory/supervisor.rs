@@ -14,7 +14,7 @@ use super::super::options::AgentOptions;
 use super::super::output::Output;
 use super::super::routing::Route;
 use super::super::shared::Shared;
-use super::{AgentPoller, Notes};
+use super::{AgentPoller, Notes, Overtaking};
 use crate::supervise::{AgentState, Progress, catch};
 
 /// The maximum number of messages that an agent handles before it reports its progress.
@@ -41,6 +41,15 @@ pub(crate) struct Place<M: MessageType> {
     pub(crate) state: Option<Vec<u8>>,
     /// A dead-lettered message that the poller will deliver again, with the reason.
     pub(crate) dead: Option<(Sequence, String)>,
+    /// Present if the agent handles urgent messages first.
+    pub(crate) overtaking: Option<Overtaking>,
+}
+
+impl<M: MessageType> Place<M> {
+    /// Returns the urgent message to handle before the message at `position`.
+    fn next_urgent(&self, position: Sequence) -> Option<Sequence> {
+        self.overtaking.as_ref()?.next(&self.notes, &self.options.name, position)
+    }
 }
 
 /// Why an agent leaves its loop.
@@ -66,6 +75,9 @@ pub(crate) fn run<M: MessageType>(mut place: Place<M>, mut poller: AgentPoller<M
         let (message, failure) = (progress.message(), place.output.fail(reason));
         let reason = failure.reason().to_owned();
         progress.fail(reason.clone(), false);
+        if let (Some(overtaking), Some(message)) = (&mut place.overtaking, message) {
+            overtaking.note_failure(message);
+        }
         if let Some(message) = message.filter(|message| retry.gives_up(&failure, *message)) {
             shared.give_up(message, place.ring);
             place.dead = Some((message, reason));
@@ -95,7 +107,7 @@ pub(crate) fn handle_messages<M: MessageType, A: Agent<M>>(
     if let Some(state) = &place.state {
         agent.load(state)?;
     }
-    let gets_all = place.before.is_empty() && place.route.takes_all();
+    let gets_all = place.before.is_empty() && place.route.takes_all() && place.overtaking.is_none();
     let mut since_saved = 0;
     let (mut rests, mut is_busy) = (poller.rests(), false);
     while !place.shared.stops() {
@@ -112,6 +124,7 @@ pub(crate) fn handle_messages<M: MessageType, A: Agent<M>>(
             next_note: 0,
             handled: Handled { name: &shared.name, progress: &shared.progress, count: 0 },
         };
+        batch.handle_urgent(poller)?;
         let polled = poller.take(BATCH).poll(batch.deliver(is_simple));
         let control = batch.control;
         drop(batch);
@@ -182,9 +195,38 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
                 self.handle(message, sequence)?;
                 Ok(ControlFlow::Continue(()))
             } else {
-                self.handle_unusual(message, sequence)
+                self.handle_in_order(message, sequence)
             }
         }
+    }
+
+    /// Handles the urgent messages that may overtake the backlog now.
+    fn handle_urgent(&mut self, poller: &mut AgentPoller<M>) -> Result<(), BoxError> {
+        let position = poller.next_sequence();
+        while let Some(urgent) = self.place.next_urgent(position) {
+            let handle = |message: &M| -> Result<(), BoxError> {
+                // Only now are the notes of all earlier messages visible.
+                if self.place.next_urgent(position) == Some(urgent) {
+                    let flow = self.handle_unusual(message, urgent)?;
+                    assert!(flow.is_continue(), "a control message isn't urgent");
+                    self.place.overtaking.as_mut().expect("it has chosen the message").finish_urgent(urgent);
+                }
+                Ok(())
+            };
+            let Some(handled) = poller.peek(urgent, handle) else { break };
+            handled?;
+        }
+        Ok(())
+    }
+
+    /// Handles the message at the poller's position, and ends the batch if an urgent one waits.
+    #[inline(never)]
+    fn handle_in_order(&mut self, message: &M, sequence: Sequence) -> Result<ControlFlow<()>, BoxError> {
+        if self.place.overtaking.as_mut().is_some_and(|overtaking| overtaking.arrive(sequence)) {
+            return Ok(ControlFlow::Continue(()));
+        }
+        let flow = self.handle_unusual(message, sequence)?;
+        Ok(if self.place.next_urgent(sequence + 1).is_some() { ControlFlow::Break(()) } else { flow })
     }
 
     #[inline(always)]
@@ -197,7 +239,6 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
     }
 
     /// Handles a message that may be sampled, filtered or dead-lettered, or that controls the agent.
-    #[inline(never)]
     fn handle_unusual(&mut self, message: &M, sequence: Sequence) -> Result<ControlFlow<()>, BoxError> {
         const NEXT: ControlFlow<()> = ControlFlow::Continue(());
         if self.begun == 0 {

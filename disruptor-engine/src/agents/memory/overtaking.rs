@@ -1,0 +1,62 @@
+//! Decides when an agent handles an urgent message before its backlog.
+//!
+//! An urgent message stays in its slot, so its sequence is the same for all agents. The agent reads it from there,
+//! and passes the slot when it arrives at it.
+
+use std::collections::VecDeque;
+
+use disruptor_runtime::Sequence;
+
+use super::super::lanes::URGENT_IN_A_ROW;
+use super::Notes;
+
+/// What one agent has handled ahead of its position. It outlives the agent's restarts, as the position does.
+#[derive(Default)]
+pub(crate) struct Overtaking {
+    /// The urgent messages that are done, in ascending order.
+    done: VecDeque<Sequence>,
+    /// How many of them came after the last message of the backlog.
+    in_a_row: u32,
+    /// The last message that has failed. Nothing overtakes it, because its attempts, its outputs and its dead
+    /// letter are each remembered for one message only.
+    failed: Option<Sequence>,
+}
+
+impl Overtaking {
+    /// Returns the urgent message to handle before the message at `position`.
+    pub(super) fn next(&self, notes: &Notes, agent: &str, position: Sequence) -> Option<Sequence> {
+        let from = self.done.back().map_or(position, |last| position.max(last + 1));
+        let urgent = notes.next_urgent(from)?;
+        let is_behind_failure =
+            self.failed.is_some_and(|failed| (position..urgent).contains(&failed) && !self.is_done(failed));
+        if self.in_a_row >= URGENT_IN_A_ROW || is_behind_failure || notes.has_control(agent, position..urgent)
+        {
+            return None;
+        }
+        Some(urgent)
+    }
+
+    fn is_done(&self, sequence: Sequence) -> bool {
+        self.done.binary_search(&sequence).is_ok()
+    }
+
+    pub(super) fn finish_urgent(&mut self, sequence: Sequence) {
+        assert!(self.done.back().is_none_or(|last| *last < sequence), "urgent messages keep their order");
+        self.done.push_back(sequence);
+        self.in_a_row += 1;
+    }
+
+    /// The position has arrived at a message. Returns true if that is done already.
+    pub(super) fn arrive(&mut self, sequence: Sequence) -> bool {
+        if self.done.front() == Some(&sequence) {
+            self.done.pop_front();
+            return true;
+        }
+        self.in_a_row = 0;
+        false
+    }
+
+    pub(super) fn note_failure(&mut self, message: Sequence) {
+        self.failed = Some(message);
+    }
+}
