@@ -27,6 +27,7 @@ compile_error!("this crate needs a 64-bit target: a ring's size and its sequence
 
 mod asymmetric;
 mod barrier;
+mod cache_misses;
 mod checkpoint;
 mod control;
 mod counters;

@@ -7,7 +7,7 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeLabelSet, MetricEncod
 use prometheus_client::metrics::MetricType;
 
 use super::{Snapshot, StageSnapshot, StateSnapshot};
-use crate::monitor::Monitor;
+use crate::monitor::{Monitor, Progress};
 use crate::sync::{Arc, Mutex, lock};
 
 /// Exports pipelines as Prometheus metrics. Register it with the registry of `prometheus-client`:
@@ -73,6 +73,24 @@ impl Metrics {
         let watched = lock(&self.watched).clone();
         let snapshot = |(name, monitor): (String, Monitor)| Snapshot { pipeline: name, ..monitor.snapshot() };
         watched.into_iter().map(snapshot).collect()
+    }
+
+    fn encode_cache_misses(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let watched = lock(&self.watched).clone();
+        let mut samples = Vec::new();
+        for (pipeline, monitor) in &watched {
+            for Progress { stage, .. } in monitor.stages() {
+                let labels = [("pipeline", pipeline.clone()), ("stage", stage.to_owned())];
+                samples.extend(monitor.cache_misses(stage).map(|misses| (labels, misses)));
+            }
+        }
+        if samples.is_empty() {
+            return Ok(());
+        }
+        let help = "Misses of the last level of cache by the stage's threads, since the first scrape";
+        let mut metric =
+            encoder.encode_descriptor("disruptor_stage_cache_misses", help, None, MetricType::Counter)?;
+        samples.iter().try_for_each(|(labels, misses)| counter(&mut metric, labels, *misses))
     }
 }
 
@@ -164,6 +182,7 @@ impl Collector for Metrics {
                 counter(&mut metric, &of_stage(pipeline, stage), value(stage))?;
             }
         }
+        self.encode_cache_misses(&mut encoder)?;
         let sizes = "Events per finished batch";
         let mut metric =
             encoder.encode_descriptor("disruptor_stage_batch_size", sizes, None, MetricType::Histogram)?;

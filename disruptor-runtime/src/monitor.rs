@@ -106,6 +106,18 @@ impl Monitor {
         self.stages().into_iter().find(|progress| progress.stage == name)
     }
 
+    /// Returns how often the threads of a stage have missed the CPU's last level of cache, since the first call of
+    /// this method. Stages that share a thread share its count.
+    ///
+    /// Returns `None` unless the stage is running on threads of this pipeline and process, and Linux offers the
+    /// counter. Most virtual machines have none, and `kernel.perf_event_paranoid` above 2 forbids it. A process
+    /// with a filter of system calls doesn't ask for it.
+    #[must_use]
+    pub fn cache_misses(&self, stage: &str) -> Option<u64> {
+        let row = self.memory.control().stage_list.rows().into_iter().find(|row| row.name == stage)?;
+        row.words.iter().map(|word| self.memory.local(*word).cache_misses.read()).sum()
+    }
+
     /// Returns everything that the monitor can observe, as plain data.
     #[must_use]
     pub fn snapshot(&self) -> Snapshot {

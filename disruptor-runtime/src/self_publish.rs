@@ -23,6 +23,7 @@ impl<'a> OwnThread<'a> {
         let mark = thread_mark();
         for &word in &words {
             mark_stage(memory.words(word), mark);
+            memory.local(word).cache_misses.begin();
         }
         Self { memory, words }
     }
@@ -39,6 +40,7 @@ impl Drop for OwnThread<'_> {
     fn drop(&mut self) {
         for &word in &self.words {
             mark_stage(self.memory.words(word), 0);
+            self.memory.local(word).cache_misses.end();
         }
     }
 }

@@ -18,6 +18,7 @@ use crossbeam_utils::CachePadded;
 use disruptor_topology::Topology;
 
 use crate::Sequence;
+use crate::cache_misses::CacheMisses;
 use crate::control::{Control, State};
 use crate::counters::Counters;
 use crate::failure::Failure;
@@ -145,6 +146,7 @@ pub struct LocalWords {
     pub(crate) advanced: Parking,
     /// The events that the stage withholds from downstream stages.
     pub(crate) withheld: Marks,
+    pub(crate) cache_misses: CacheMisses,
 }
 
 impl ColdWords {
@@ -283,7 +285,11 @@ impl<E, P: Publication, const N: usize, const S: usize> RingMemory<E, P, N, S> {
             let local = (&raw mut (*place).local).cast::<LocalWords>();
             for stage in 0..S {
                 let advanced = Parking::new(segment.clone());
-                local.add(stage).write(LocalWords { advanced, withheld: marks(stage) });
+                local.add(stage).write(LocalWords {
+                    advanced,
+                    withheld: marks(stage),
+                    cache_misses: CacheMisses::default(),
+                });
             }
             (&raw mut (*place).cold).write(Cold {
                 control: Control::new(StageList::Declared(topology)),
