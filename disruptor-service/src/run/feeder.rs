@@ -6,6 +6,7 @@
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use disruptor_engine::{ConsumeError, Consumer, WaitStrategy};
@@ -13,6 +14,7 @@ use disruptor_journal::Sequence;
 use disruptor_pipeline::__private::Guests;
 use disruptor_pipeline::Batch;
 
+use super::pace::{Pace, Role};
 use crate::declaration::Declaration;
 use crate::entry::{Entry, Origin};
 use crate::failure::{Failure, FailureKind};
@@ -23,9 +25,6 @@ use crate::shared::{Requests, RunHandle, Shared};
 use crate::slot::{Header, Slot};
 use crate::sync::lock;
 use crate::wiring::Feed;
-
-/// The maximum number of entries that are published together. Smaller batches let the stages start sooner.
-const MAX_BATCH_ENTRIES: usize = 1_024;
 
 /// How often a feeder that waits for the stages checks whether the run is ending.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -110,6 +109,7 @@ impl<D: Declaration> Feeder<D> {
         guests: &mut Option<&mut Guests<'_>>,
     ) -> Result<(), Failure> {
         let half_ring = (self.handle.monitor.ring_size() / 2).max(1);
+        let mut pace = Pace::default();
         loop {
             // Reset the stopper before taking the requests. A request that arrives later sets it again, and
             // so interrupts the wait below.
@@ -142,10 +142,15 @@ impl<D: Declaration> Feeder<D> {
                 if marker.is_some() {
                     self.replicate.advance(committed, guests);
                 }
-                if !self.publish(feed, count.min(half_ring).min(MAX_BATCH_ENTRIES))? {
+                let turn = pace.next_turn(self.role(), Instant::now);
+                if !self.publish(feed, count.min(half_ring).min(turn.max_entries))? {
                     return Ok(());
                 }
+                if turn.yields && count > turn.max_entries {
+                    thread::yield_now();
+                }
             } else if marker.is_none() {
+                pace.note_caught_up();
                 let reads_ahead = !self.holds_entry && self.replicate.word.is_some();
                 let has_moved =
                     |ends: (Sequence, Sequence)| ends.0 > committed || reads_ahead && ends.1 > next;
@@ -153,6 +158,17 @@ impl<D: Declaration> Feeder<D> {
                     return Err(Failure::storage("the log was closed"));
                 }
             }
+        }
+    }
+
+    fn role(&self) -> Role {
+        let ports = &self.handle.ports;
+        if ports.is_live.get() {
+            Role::Live { has_effects: !ports.effects.is_empty() }
+        } else if ports.signals.leads.get() {
+            Role::Replaying
+        } else {
+            Role::Standby
         }
     }
 

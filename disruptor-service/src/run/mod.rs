@@ -20,6 +20,7 @@ mod feeder;
 mod gather;
 mod live;
 mod own_calls;
+mod pace;
 mod recover;
 mod replayed_states;
 mod sessions;

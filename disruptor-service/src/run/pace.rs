@@ -1,0 +1,80 @@
+//! Decides how many entries the feeder publishes at a time.
+//!
+//! With few cores, the feeder runs the stages, and the replies of a batch leave together. So large batches make the
+//! calls travel as one convoy, in which the connection, the disk and the stages take turns instead of overlapping.
+
+use std::time::{Duration, Instant};
+
+/// While the stages handle the next batch of this size, the callers of the last one already send new calls.
+const LIVE_ENTRIES: usize = 256;
+
+/// For a backlog, and for effects, which may write once for each batch.
+const BULK_ENTRIES: usize = 1_024;
+
+/// A standby hears of commits in bursts, and no caller waits for its stages. But callers do wait for the threads that
+/// replicate, which the kernel may queue behind the feeder. So it yields after this many entries.
+const STANDBY_ENTRIES: usize = 64;
+
+/// Yielding to busy threads can take long, so a standby stops doing that when it has been behind for this time.
+const MAX_YIELDING_TIME: Duration = Duration::from_millis(20);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Role {
+    Live {
+        has_effects: bool,
+    },
+    /// A leader that replays its log.
+    Replaying,
+    Standby,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Turn {
+    pub(super) max_entries: usize,
+    /// Whether the feeder yields after the batch, if more entries are waiting.
+    pub(super) yields: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Pace {
+    behind_since: Option<Instant>,
+}
+
+impl Pace {
+    pub(super) fn next_turn(&mut self, role: Role, clock: impl FnOnce() -> Instant) -> Turn {
+        match role {
+            Role::Live { has_effects: false } => Turn { max_entries: LIVE_ENTRIES, yields: false },
+            Role::Standby if self.time_behind(clock()) < MAX_YIELDING_TIME => {
+                Turn { max_entries: STANDBY_ENTRIES, yields: true }
+            }
+            _ => Turn { max_entries: BULK_ENTRIES, yields: false },
+        }
+    }
+
+    pub(super) fn note_caught_up(&mut self) {
+        self.behind_since = None;
+    }
+
+    fn time_behind(&mut self, now: Instant) -> Duration {
+        now - *self.behind_since.get_or_insert(now)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_standby_that_stays_behind_stops_yielding_until_it_has_caught_up() {
+        let mut pace = Pace::default();
+        let start = Instant::now();
+        let later = start + MAX_YIELDING_TIME;
+        assert!(pace.next_turn(Role::Standby, || start).yields);
+        assert_eq!(
+            pace.next_turn(Role::Standby, || later),
+            Turn { max_entries: BULK_ENTRIES, yields: false }
+        );
+        pace.note_caught_up();
+        assert!(pace.next_turn(Role::Standby, || later).yields);
+    }
+}
