@@ -17,17 +17,6 @@ final class Histogram {
         highest = Math.max(highest, value);
     }
 
-    /**
-     * Records a time. If it is longer than the interval between two events, this also records the times of
-     * the events that it has delayed, as HdrHistogram does to correct coordinated omission.
-     */
-    void recordExpecting(final long nanoseconds, final long interval) {
-        record(nanoseconds);
-        for (long missing = nanoseconds - interval; missing >= interval; missing -= interval) {
-            record(missing);
-        }
-    }
-
     /** Returns the time that this part of the events did not exceed, from 0 to 1. */
     long at(final double part) {
         final long wanted = Math.max(1, (long) Math.ceil(part * total));

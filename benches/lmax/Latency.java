@@ -54,15 +54,12 @@ public final class Latency {
         final BatchEventProcessor<Stages.Value> pinger = processor(back, (event, sequence, end) -> {
             final long answered = System.nanoTime();
             Rounds.check("answer", event.value, sequence);
-            histogram.recordExpecting(answered - asked[0], PAUSE);
+            histogram.record(answered - asked[0]);
             if (sequence + 1 == events) {
                 done.countDown();
                 return;
             }
-            while (System.nanoTime() - answered < PAUSE) {
-                Thread.yield();
-            }
-            final long due = System.nanoTime() + delay(sequence + 1);
+            final long due = answered + PAUSE + delay(sequence + 1);
             while (System.nanoTime() < due) {
                 Thread.onSpinWait();
             }

@@ -6,8 +6,10 @@
 //! | `links` | for each contender, a ring that passes numbers from a thread to a stage |
 //! | `ping_pong` | round trips over two rings |
 //! | `load` | an open loop, with events at a fixed rate |
+//! | `hand_over` | dense and sparse events, for the waits that spin |
 
 mod clock;
+pub mod hand_over;
 mod links;
 mod load;
 mod ping_pong;
@@ -75,7 +77,7 @@ impl Latencies {
         self.0.max()
     }
 
-    /// Returns the number of samples, including those added to correct for coordinated omission.
+    /// Returns the number of samples.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.0.len()
@@ -90,18 +92,11 @@ impl Latencies {
     fn record(&mut self, latency: i64) {
         self.0.saturating_record(latency.max(1) as u64);
     }
-
-    /// Records a latency with correction for coordinated omission, given that an event was expected every
-    /// `interval` nanoseconds.
-    fn record_expecting(&mut self, latency: i64, interval: i64) {
-        let latency = (latency.max(1) as u64).min(HOUR);
-        self.0.record_correct(latency, interval as u64).expect("within the bounds");
-    }
 }
 
 /// Measures `events` round trips, with a pause of a microsecond before each.
 pub(crate) fn ping_pong(link: &impl Link, events: i64) -> Result<Latencies, String> {
-    ping_pong::measured(link, events)
+    ping_pong::measured(link, events, 1_000)
 }
 
 /// Measures `rate` events a second, for this many seconds.

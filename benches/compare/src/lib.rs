@@ -10,6 +10,7 @@
 //! cargo run --release --bin contender -- limit diamond 9000000        # one of them, in its own process
 //! cargo run --release --bin latency -- 'disruptor!' ping-pong 500000  # round trips over two rings
 //! cargo run --release --bin latency -- rtrb load 1000000 5            # 1 M events a second for 5 seconds
+//! cargo run --release --bin hand-over                                 # dense and sparse events, spinning
 //! cargo run --release --bin advice                                    # the advice in docs/operating/tuning.md
 //! cargo bench                                                         # everything, with criterion
 //! ```

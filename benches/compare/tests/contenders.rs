@@ -61,8 +61,7 @@ fn rings_are_reused() {
 fn every_contender_measures_latencies() {
     for contender in CONTENDERS.iter().filter(|contender| contender.has_latencies()) {
         let there_and_back = compare::ping_pong(contender.name, 200, None).expect(contender.name);
-        // The correction for coordinated omission adds samples for delayed events.
-        assert!(there_and_back.count() >= 200, "{}", contender.name);
+        assert_eq!(there_and_back.count(), 200, "{}", contender.name);
         let load = compare::load(contender.name, 20_000, 1, None).expect(contender.name);
         assert_eq!(load.count(), 20_000, "{}", contender.name);
         for latencies in [there_and_back, load] {

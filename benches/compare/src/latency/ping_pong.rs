@@ -1,29 +1,25 @@
 //! Round trips, as in LMAX's `PingPongSequencedLatencyTest`. One stage sends a number into a ring, and a
-//! second stage sends it back through another ring. The first stage records how long that took, yields for a
-//! microsecond, and sends the next number.
+//! second stage sends it back through another ring. The first stage records how long that took, spins for a
+//! pause, and sends the next number.
 //!
 //! Each number is sent after a random-looking delay of up to 255 ns, because the receiving thread polls in a
 //! loop. If numbers always arrived at the same point in that loop, the benchmark would measure only that
 //! point, and results would vary by a third from day to day.
 //!
-//! The pause is the expected interval between two pings. A longer round trip delays later pings, and
-//! HdrHistogram's correction for coordinated omission adds samples for those pings.
+//! Nothing is corrected for coordinated omission. With a ping due every microsecond, that correction would measure
+//! for how long the machine's host takes a core away.
 
 use std::hint;
 use std::sync::mpsc::channel;
-use std::thread;
 
 use quanta::Clock;
 
 use super::links::{Link, Send};
 use super::{Latencies, clock};
 
-/// The pause between a reply and the next ping, in nanoseconds.
-const PAUSE: i64 = 1_000;
-
 /// Returns a jitter of up to 255 ns, which varies between pings but is the same for every contender. It uses
 /// Fibonacci hashing (Knuth, The Art of Computer Programming, 6.4).
-fn delay(question: i64) -> i64 {
+pub(super) fn delay(question: i64) -> i64 {
     (question as u64).wrapping_mul(0x9E37_79B9_7F4A_7C15).wrapping_shr(56) as i64
 }
 
@@ -31,7 +27,7 @@ fn delay(question: i64) -> i64 {
 ///
 /// # Errors
 /// Returns an error message if the contender answers with a wrong number.
-pub(super) fn measured(link: &impl Link, events: i64) -> Result<Latencies, String> {
+pub(super) fn measured(link: &impl Link, events: i64, pause_nanos: i64) -> Result<Latencies, String> {
     let warm_up = events / 10 + 1;
     let all = warm_up + events;
     let (hand_over, handed_over) = channel::<Send>();
@@ -45,15 +41,12 @@ pub(super) fn measured(link: &impl Link, events: i64) -> Result<Latencies, Strin
             drop(done.send(Err(format!("wrong answer: {number} where {answers} was expected"))));
         }
         if answers >= warm_up {
-            latencies.record_expecting(answered - asked, PAUSE);
+            latencies.record(answered - asked);
         }
         answers += 1;
         let ask = ask.get_or_insert_with(|| handed_over.recv().expect("it was handed over"));
         if answers < all {
-            while clock::now(&clock) - answered < PAUSE {
-                thread::yield_now();
-            }
-            let due = clock::now(&clock) + delay(answers);
+            let due = answered + pause_nanos + delay(answers);
             while clock::now(&clock) < due {
                 hint::spin_loop();
             }
