@@ -18,8 +18,11 @@ use std::error::Error;
 use contenders::{Load, Run};
 use testkit::median;
 
-/// The messages of one run.
-const MESSAGES: u64 = 3_000_000;
+/// The messages of a contender's first run, which only finds out its speed.
+const TRIAL_MESSAGES: u64 = 3 << 20;
+
+/// A much shorter run measures where the scheduler has first put the threads.
+const RUN_SECONDS: f64 = 0.5;
 
 const LOADS: &[(&str, Load)] = &[
     ("one publisher to one agent", Load { publishers: 1, agents: 1, batch: 1 }),
@@ -44,9 +47,15 @@ fn main() -> Result<(), Box<dyn Error>> {
     for (name, load) in LOADS.iter().filter(|(name, _)| name.contains(&only)) {
         println!("{name}");
         let mut rates = vec![Vec::new(); contenders.len()];
+        let mut lengths = Vec::new();
+        for (_, run) in &contenders {
+            let messages_per_second = run(load, TRIAL_MESSAGES)? * 1e6 / load.agents as f64;
+            let trials = (messages_per_second * RUN_SECONDS / TRIAL_MESSAGES as f64).ceil();
+            lengths.push(trials as u64 * TRIAL_MESSAGES);
+        }
         for _ in 0..rounds {
-            for ((_, run), rates) in contenders.iter().zip(&mut rates) {
-                rates.push(run(load, MESSAGES)?);
+            for (((_, run), rates), messages) in contenders.iter().zip(&mut rates).zip(&lengths) {
+                rates.push(run(load, *messages)?);
             }
         }
         for ((contender, _), own) in contenders.iter().zip(&rates) {
