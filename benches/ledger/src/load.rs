@@ -8,14 +8,31 @@ use std::time::{Duration, Instant};
 
 use testkit::Process;
 
-use crate::Outcome;
 use crate::plan::Load;
 use crate::process::retry;
 use crate::usage::Usage;
+use crate::{Outcome, paced};
 
 /// Starts the given number of calls, and waits until at least the oldest call in flight has its reply.
 /// Returns the number of replies. Each call transfers 1 from the bank to the payee, exactly once.
 pub(crate) type Caller = Box<dyn FnMut(usize) -> Outcome<usize> + Send>;
+
+/// A connection on which one thread can start calls while another waits for replies.
+pub(crate) struct Halves {
+    /// Starts this many calls.
+    pub(crate) send: Box<dyn FnMut(usize) -> Outcome<()> + Send>,
+    /// Waits until at least the oldest call in flight has its reply. Returns the number of replies.
+    pub(crate) receive: Box<dyn FnMut() -> Outcome<usize> + Send>,
+}
+
+impl Halves {
+    pub(crate) fn into_caller(mut self) -> Caller {
+        Box::new(move |new| {
+            (self.send)(new)?;
+            (self.receive)()
+        })
+    }
+}
 
 /// Counts a reply, which must say that the transfer was booked.
 pub(crate) fn booked(is_booked: bool) -> Outcome<usize> {
@@ -25,6 +42,10 @@ pub(crate) fn booked(is_booked: bool) -> Outcome<usize> {
 /// The running servers of one side.
 pub(crate) trait Cluster {
     fn callers(&self, load: Load) -> Outcome<Vec<Caller>>;
+
+    fn halves(&self) -> Outcome<Halves> {
+        Err("this side takes no calls at a fixed rate".into())
+    }
 
     /// Reads the payee's balance from the leader.
     fn balance(&self) -> Outcome<i128>;
@@ -42,10 +63,10 @@ pub(crate) trait Cluster {
 
 /// Calls that began together, and whose replies arrived together.
 #[derive(Clone, Copy)]
-struct Calls {
-    began: Instant,
-    answered: Instant,
-    count: usize,
+pub(crate) struct Calls {
+    pub(crate) began: Instant,
+    pub(crate) answered: Instant,
+    pub(crate) count: usize,
 }
 
 /// Keeps `depth` calls in flight until `stops` is set, and then waits for their replies.
@@ -85,11 +106,22 @@ fn run<T>(
     on_reply: impl Fn(Instant) + Sync,
     meanwhile: impl FnOnce(&mut dyn Cluster) -> Outcome<T>,
 ) -> Outcome<(Vec<Calls>, T)> {
-    let (before, callers) = (cluster.balance()?, cluster.callers(load)?);
-    let (started, stops) = (Barrier::new(callers.len() + 1), AtomicBool::new(false));
-    let call = |caller| {
+    type Job<'a> = Box<dyn FnOnce() -> Outcome<Vec<Calls>> + Send + 'a>;
+    let (before, stops) = (cluster.balance()?, AtomicBool::new(false));
+    let (stops, on_reply) = (&stops, &on_reply);
+    let mut callers: Vec<Job<'_>> = Vec::new();
+    if let Some(rate) = load.calls_per_second {
+        let halves = cluster.halves()?;
+        callers.push(Box::new(move || paced::call_until(stops, halves, rate)));
+    } else {
+        for caller in cluster.callers(load)? {
+            callers.push(Box::new(move || call_until(stops, caller, load.depth, on_reply)));
+        }
+    }
+    let started = Barrier::new(callers.len() + 1);
+    let call = |job: Job<'_>| {
         started.wait();
-        call_until(&stops, caller, load.depth, &on_reply)
+        job()
     };
     let (calls, result) = thread::scope(|scope| {
         let threads: Vec<_> = callers.into_iter().map(|it| scope.spawn(|| call(it))).collect();
@@ -117,6 +149,7 @@ pub(crate) struct Speed {
     pub(crate) calls_per_second: f64,
     pub(crate) p50_millis: f64,
     pub(crate) p99_millis: f64,
+    pub(crate) p999_millis: f64,
     pub(crate) steal_percent: f64,
     /// The processor time of all servers for each call.
     pub(crate) processor_micros: f64,
@@ -149,14 +182,15 @@ pub(crate) fn speed(cluster: &mut dyn Cluster, load: Load, length: Duration) -> 
     }
     latencies.sort_unstable();
     let count = latencies.len();
-    let [p50_millis, p99_millis] =
-        [50, 99].map(|percent| latencies[count * percent / 100].as_secs_f64() * 1e3);
+    let [p50_millis, p99_millis, p999_millis] =
+        [500, 990, 999].map(|per_mille| latencies[count * per_mille / 1000].as_secs_f64() * 1e3);
     // A call whose message only waits hasn't paid for it.
     let finished = count as f64 - backlog_growth.max(0) as f64;
     Ok(Speed {
         calls_per_second: finished / (end.at - start.at).as_secs_f64(),
         p50_millis,
         p99_millis,
+        p999_millis,
         steal_percent: end.steal_percent(&start),
         processor_micros: (end.servers - start.servers).as_secs_f64() * 1e6 / finished,
     })

@@ -1,5 +1,7 @@
-//! Compares `examples/ledger` with the same ledger on ultima_cluster, and with a floor, in interleaved
-//! rounds. On every side, a majority of the nodes has synced a call before its reply. `--help` lists the
+//! Compares `examples/ledger` with the same ledger on ultima_cluster, a counter with the same one on Melin, and
+//! both with a floor, in interleaved rounds.
+//!
+//! On every side, a majority of the nodes has synced a call before its reply. `--help` lists the
 //! options.
 //!
 //! ```text
@@ -9,8 +11,10 @@
 
 mod floor;
 mod load;
+mod melin;
 mod options;
 mod ours;
+mod paced;
 mod peer;
 mod plan;
 mod process;
@@ -23,8 +27,8 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use load::Cluster;
-use options::Options;
-use plan::{Case, Load, Side};
+use options::{Options, Remote};
+use plan::{Case, Side};
 use report::{Figures, Report};
 
 type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
@@ -34,11 +38,12 @@ const PAYEE: &str = "ben";
 
 fn main() -> Outcome<ExitCode> {
     // Our server reads all arguments itself, so its role can't be one of them.
-    if let Ok(side) = std::env::var(ours::mirrored::SERVE) {
-        return Ok(ours::mirrored::serve(side == Side::Sending.name()));
+    if let Ok(side) = std::env::var(ours::SERVE) {
+        return ours::serve(&side);
     }
     match std::env::args().skip(1).collect::<Vec<_>>().as_slice() {
         [role, config, gateways @ ..] if role == peer::SERVE => peer::serve(config.as_ref(), gateways)?,
+        [role, directory, options @ ..] if role == melin::SERVE => melin::serve(directory.as_ref(), options)?,
         [role, log, address, followers @ ..] if role == floor::SERVE => {
             floor::serve(log.as_ref(), address, followers)?
         }
@@ -68,9 +73,30 @@ fn compare(options: &Options) -> Outcome<()> {
     if failures == 0 { Ok(()) } else { Err(format!("{failures} runs failed").into()) }
 }
 
-/// Runs one case on new servers, so that no case inherits the log or the stored replies of another.
-fn measure(Case { nodes, load, side }: Case, directory: &Path, options: &Options) -> Outcome<Figures> {
-    let mut cluster: Box<dyn Cluster> = match side {
+fn measure(case: Case, directory: &Path, options: &Options) -> Outcome<Figures> {
+    let mut cluster = match options.remotes.iter().find(|remote| remote.side == case.side) {
+        Some(remote) => connect(remote)?,
+        None => start(case, directory, options)?,
+    };
+    if case.load.kills_leader {
+        load::failover(&mut *cluster, case.load).map(Figures::Failover)
+    } else {
+        load::speed(&mut *cluster, case.load, options.length).map(Figures::Speed)
+    }
+}
+
+fn connect(Remote { side, addresses }: &Remote) -> Outcome<Box<dyn Cluster>> {
+    Ok(match side {
+        Side::Floor => Box::new(floor::Floor::at(addresses[0])),
+        Side::Melin => Box::new(melin::Melin::at(addresses[0])),
+        _ => Box::new(ours::Ours::at(*side, addresses.clone())?),
+    })
+}
+
+/// Starts new servers, so that no case inherits the log or the stored replies of another.
+fn start(Case { nodes, load, side }: Case, directory: &Path, options: &Options) -> Outcome<Box<dyn Cluster>> {
+    Ok(match side {
+        Side::Melin => Box::new(melin::Melin::start(directory, nodes)?),
         Side::Floor => Box::new(floor::Floor::start(directory, nodes)?),
         Side::Ours => Box::new(ours::Ours::start(side, &options.program, directory, nodes)?),
         Side::User => Box::new(ours::Ours::start(side, &options.program, directory, nodes)?.with_user()?),
@@ -78,14 +104,10 @@ fn measure(Case { nodes, load, side }: Case, directory: &Path, options: &Options
             let program = options.other.as_ref().ok_or("the side `other` needs --other PROGRAM")?;
             Box::new(ours::Ours::start(side, program, directory, nodes)?)
         }
-        Side::Sending | Side::Silent => {
+        Side::Binary | Side::Counter | Side::Sending | Side::Silent => {
             Box::new(ours::Ours::start(side, &std::env::current_exe()?, directory, nodes)?)
         }
         // The peer fails over fastest with its default election timeout.
         Side::Peer => Box::new(peer::Peer::start(directory, nodes, nodes > 1 && !load.kills_leader)?),
-    };
-    match load {
-        Load { kills_leader: true, .. } => load::failover(&mut *cluster, load).map(Figures::Failover),
-        _ => load::speed(&mut *cluster, load, options.length).map(Figures::Speed),
-    }
+    })
 }

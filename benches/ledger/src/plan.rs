@@ -14,13 +14,29 @@ pub(crate) enum Side {
     Sending,
     /// The same two services, with calls that send nothing.
     Silent,
+    /// Our ledger with binary inputs, replies and outputs.
+    Binary,
+    /// A binary counter, which does the same work as Melin's.
+    Counter,
+    Melin,
+    /// The ledger on ultima_cluster.
     Peer,
     Floor,
 }
 
 impl Side {
-    pub(crate) const ALL: [Self; 7] =
-        [Self::Ours, Self::User, Self::Other, Self::Sending, Self::Silent, Self::Peer, Self::Floor];
+    pub(crate) const ALL: [Self; 10] = [
+        Self::Ours,
+        Self::User,
+        Self::Other,
+        Self::Sending,
+        Self::Silent,
+        Self::Binary,
+        Self::Counter,
+        Self::Melin,
+        Self::Peer,
+        Self::Floor,
+    ];
 
     pub(crate) fn name(self) -> &'static str {
         match self {
@@ -29,6 +45,9 @@ impl Side {
             Self::Other => "other",
             Self::Sending => "sending",
             Self::Silent => "silent",
+            Self::Binary => "binary",
+            Self::Counter => "counter",
+            Self::Melin => "melin",
             Self::Peer => "peer",
             Self::Floor => "floor",
         }
@@ -37,7 +56,10 @@ impl Side {
     fn takes(self, load: Load) -> bool {
         match self {
             Self::Ours | Self::Other => true,
-            Self::Peer => !load.is_http,
+            Self::Peer => !load.is_http && load.calls_per_second.is_none(),
+            Self::Binary | Self::Counter => !load.is_http && !load.kills_leader,
+            // Its client can't share a connection between threads.
+            Self::Melin => !load.is_http && load.callers == 1,
             Self::User | Self::Sending | Self::Silent | Self::Floor => !load.kills_leader,
         }
     }
@@ -56,16 +78,23 @@ pub(crate) struct Load {
     /// Otherwise all callers share one connection of the side's own client.
     pub(crate) is_http: bool,
     pub(crate) kills_leader: bool,
+    /// If set, one caller starts calls at this rate, however many are in flight.
+    pub(crate) calls_per_second: Option<u32>,
 }
 
 impl Load {
-    const ONE: Self = Self { name: "1", callers: 1, depth: 1, is_http: false, kills_leader: false };
+    const ONE: Self =
+        Self { name: "1", callers: 1, depth: 1, is_http: false, kills_leader: false, calls_per_second: None };
     const FAILOVER: Self = Self { name: "failover", callers: 16, kills_leader: true, ..Self::ONE };
     pub(crate) const DEEP: Self = Self { name: "1024", depth: 1024, ..Self::ONE };
-    pub(crate) const ALL: [Self; 7] = [
+    pub(crate) const ALL: [Self; 11] = [
         Self::ONE,
         Self { name: "64", callers: 64, ..Self::ONE },
+        Self { name: "deep-64", depth: 64, ..Self::ONE },
         Self::DEEP,
+        Self { name: "rate-1000", calls_per_second: Some(1_000), ..Self::ONE },
+        Self { name: "rate-10000", calls_per_second: Some(10_000), ..Self::ONE },
+        Self { name: "rate-100000", calls_per_second: Some(100_000), ..Self::ONE },
         Self { name: "http-1", is_http: true, ..Self::ONE },
         Self { name: "http-64", callers: 64, is_http: true, ..Self::ONE },
         Self::FAILOVER,
@@ -75,6 +104,9 @@ impl Load {
 
 impl fmt::Display for Load {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(rate) = self.calls_per_second {
+            return write!(f, "{rate} calls/s");
+        }
         match (self.callers, self.depth) {
             (1, 1) => f.write_str("1 caller")?,
             (1, depth) => write!(f, "{depth} in flight")?,
@@ -94,8 +126,8 @@ pub(crate) struct Case {
 
 impl fmt::Display for Case {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let size = if self.nodes == 1 { "one node" } else { "three nodes" };
-        f.pad(&format!("{size}, {}: {}", self.load, self.side.name()))
+        let unit = if self.nodes == 1 { "node" } else { "nodes" };
+        f.pad(&format!("{} {unit}, {}: {}", self.nodes, self.load, self.side.name()))
     }
 }
 

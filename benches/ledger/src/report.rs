@@ -21,6 +21,7 @@ type Figure = fn(&Figures) -> Option<f64>;
 const RATE: Figure = |it| Some(it.speed()?.calls_per_second);
 const P50: Figure = |it| Some(it.speed()?.p50_millis);
 const P99: Figure = |it| Some(it.speed()?.p99_millis);
+const P999: Figure = |it| Some(it.speed()?.p999_millis);
 const STEAL: Figure = |it| Some(it.speed()?.steal_percent);
 const PROCESSOR: Figure = |it| Some(it.speed()?.processor_micros);
 const FAILOVER_MILLIS: Figure = |it| match it {
@@ -87,13 +88,13 @@ impl Report {
         let row = |name: &str, rate: &str, rest: [&str; 6]| {
             println!("{name:38} {rate:>30}{}", rest.map(|cell| format!("{cell:>12}")).concat());
         };
-        let header = ["p50, ms", "p99, ms", "floor's p99", "steal, %", "CPU, µs", "in floors"];
+        let header = ["p50, ms", "p99, ms", "p99.9, ms", "steal, %", "CPU, µs", "in floors"];
         row("median (lowest to highest)", "calls/s", header);
         for case in self.cases().filter(|case| !case.load.kills_leader) {
             let cells = [
                 self.values(case, P50),
                 self.values(case, P99),
-                self.values(Case { side: Side::Floor, ..case }, P99),
+                self.values(case, P999),
                 self.values(case, STEAL),
                 self.values(case, PROCESSOR),
                 self.ratios(case, Side::Floor, PROCESSOR),
@@ -104,10 +105,17 @@ impl Report {
     }
 
     fn print_ratios(&self) {
-        for case in self.cases().filter(|case| case.side == Side::Sending) {
-            self.print_ratio(case, Side::Silent, "calls/s", RATE);
+        let closed_loops = || self.cases().filter(|case| case.load.calls_per_second.is_none());
+        for case in closed_loops() {
+            let rivals: &[Side] = match case.side {
+                Side::Sending => &[Side::Silent],
+                Side::Binary => &[Side::Ours, Side::Other],
+                Side::Counter => &[Side::Melin],
+                _ => &[],
+            };
+            rivals.iter().for_each(|rival| self.print_ratio(case, *rival, "calls/s", RATE));
         }
-        for case in self.cases().filter(|case| case.side == Side::Ours) {
+        for case in closed_loops().filter(|case| case.side == Side::Ours) {
             let comparisons = [
                 (true, "calls/s", RATE, Side::Peer),
                 (case.load == Load::DEEP, "calls/s", RATE, Side::Floor),

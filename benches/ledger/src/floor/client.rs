@@ -7,9 +7,10 @@ use std::thread;
 
 use super::{CALL_BYTES, REPLY_BYTES};
 use crate::Outcome;
-use crate::load::Caller;
+use crate::load::{Caller, Halves};
 
 const TRANSFER: [u8; CALL_BYTES] = [1; CALL_BYTES];
+const READ_BYTES: usize = 16 << 10;
 
 /// Reads the balance with a transfer of nothing.
 pub(super) fn balance(mut socket: TcpStream) -> Outcome<i128> {
@@ -19,13 +20,18 @@ pub(super) fn balance(mut socket: TcpStream) -> Outcome<i128> {
     Ok(i128::from_le_bytes(reply))
 }
 
-/// Returns a caller that has the connection to itself, for up to `depth` calls in flight.
-pub(super) fn alone(mut socket: TcpStream, depth: usize) -> Caller {
-    let (calls, mut replies, mut unread_bytes) = (TRANSFER.repeat(depth), vec![0; depth * REPLY_BYTES], 0);
-    Box::new(move |new| {
-        socket.write_all(&calls[..new * CALL_BYTES])?;
+/// For a caller that has the connection to itself.
+pub(super) fn halves(mut socket: TcpStream) -> Outcome<Halves> {
+    let mut reader = socket.try_clone()?;
+    let mut calls = Vec::new();
+    let send = move |count: usize| {
+        calls.resize(calls.len().max(count), TRANSFER);
+        Ok(socket.write_all(calls[..count].as_flattened())?)
+    };
+    let (mut replies, mut unread_bytes) = (vec![0; READ_BYTES], 0);
+    let receive = move || {
         while unread_bytes < REPLY_BYTES {
-            match socket.read(&mut replies)? {
+            match reader.read(&mut replies)? {
                 0 => return Err("the floor closed the connection".into()),
                 bytes => unread_bytes += bytes,
             }
@@ -33,7 +39,8 @@ pub(super) fn alone(mut socket: TcpStream, depth: usize) -> Caller {
         let answered = unread_bytes / REPLY_BYTES;
         unread_bytes %= REPLY_BYTES;
         Ok(answered)
-    })
+    };
+    Ok(Halves { send: Box::new(send), receive: Box::new(receive) })
 }
 
 /// Returns callers that share the connection, each for one call at a time. A further thread reads the

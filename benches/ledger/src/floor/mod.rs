@@ -5,14 +5,14 @@ mod client;
 mod log;
 mod server;
 
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::process::Command;
 
 use testkit::{Process, free_port};
 
 use crate::Outcome;
-use crate::load::{Caller, Cluster};
+use crate::load::{Caller, Cluster, Halves};
 use crate::plan::Load;
 use crate::process::{retry, spawn};
 pub(crate) use server::serve;
@@ -48,15 +48,23 @@ impl Floor {
         };
         Ok(Self { servers: (0..nodes).map(start).collect::<Outcome<_>>()?, leader: addresses[0].clone() })
     }
+
+    pub(crate) fn at(leader: SocketAddr) -> Self {
+        Self { servers: Vec::new(), leader: leader.to_string() }
+    }
 }
 
 impl Cluster for Floor {
     fn callers(&self, load: Load) -> Outcome<Vec<Caller>> {
         if load.is_http || load.callers == 1 {
-            (0..load.callers).map(|_| Ok(client::alone(connect(&self.leader)?, load.depth))).collect()
+            (0..load.callers).map(|_| Ok(self.halves()?.into_caller())).collect()
         } else {
             client::sharing(connect(&self.leader)?, load.callers)
         }
+    }
+
+    fn halves(&self) -> Outcome<Halves> {
+        client::halves(connect(&self.leader)?)
     }
 
     fn balance(&self) -> Outcome<i128> {

@@ -10,9 +10,6 @@ use disruptor_server::{Served, Server};
 use disruptor_service::{To, disruptor, state_as_json, stored_as_json};
 use serde::{Deserialize, Serialize};
 
-/// The environment variable that turns the benchmark into this program. Its value is the side's name.
-pub(crate) const SERVE: &str = "LEDGER_BENCH_SERVE";
-
 disruptor! {
     struct Front;
     input: transfer: Transfer;
@@ -72,7 +69,7 @@ fn balance(accounts: &Accounts, query: Query) -> BTreeMap<&'static str, i64> {
     BTreeMap::from([("balance", accounts.balances.get(&query.account).copied().unwrap_or(0))])
 }
 
-pub(crate) fn serve(is_mirrored: bool) -> ExitCode {
+pub(super) fn serve(is_mirrored: bool) -> ExitCode {
     let front = Front { book: Accounts { is_mirrored, ..Accounts::default() } };
     let mirror = Mirror { book: Accounts::default() };
     Server::builder()

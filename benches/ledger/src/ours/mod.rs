@@ -1,23 +1,45 @@
-//! The servers of `examples/ledger`, or of a ledger with a channel.
+//! The servers of `examples/ledger`, or of one of the programs in this directory.
 
+mod binary;
 mod client;
+mod counter;
 mod http;
-pub(crate) mod mirrored;
+mod mirrored;
 
 use std::net::SocketAddr;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, ExitCode};
 
+use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use testkit::{Process, free_port};
 
-use crate::load::{Caller, Cluster};
+use crate::load::{Caller, Cluster, Halves};
 use crate::plan::{Load, Side};
 use crate::process::{retry, spawn};
 use crate::{Outcome, PAYEE};
+use binary::{Booking, Transfer};
+use client::{Call, Calling};
 use http::Connection;
 
 pub(crate) const USER_CODE: &str = include_str!("../../../../examples/ledger/src/main.rs");
+
+/// The environment variable that turns the benchmark into a side's server. Its value is the side's name.
+pub(crate) const SERVE: &str = "LEDGER_BENCH_SERVE";
+
+pub(crate) fn serve(side: &str) -> Outcome<ExitCode> {
+    match Side::ALL.into_iter().find(|it| it.name() == side) {
+        Some(Side::Binary) => Ok(binary::serve()),
+        Some(Side::Counter) => Ok(counter::serve()),
+        Some(Side::Sending) => Ok(mirrored::serve(true)),
+        Some(Side::Silent) => Ok(mirrored::serve(false)),
+        _ => Err(format!("{SERVE} must be binary, counter, sending or silent").into()),
+    }
+}
+
+fn transfer() -> Transfer {
+    Transfer { from: "bank".into(), to: PAYEE.into(), amount: 1 }
+}
 
 pub(crate) struct Ours {
     side: Side,
@@ -40,8 +62,8 @@ impl Ours {
         for (index, address) in addresses.iter().enumerate() {
             let node = format!("node-{index}");
             let (data, mut command) = (directory.join(&node), Command::new(program));
-            if matches!(side, Side::Sending | Side::Silent) {
-                command.env(mirrored::SERVE, side.name());
+            if matches!(side, Side::Binary | Side::Counter | Side::Sending | Side::Silent) {
+                command.env(SERVE, side.name());
             }
             if nodes > 1 {
                 command.args(["--node", &node, "--peers", &peers.join(",")]);
@@ -50,7 +72,12 @@ impl Ours {
             command.arg("--config").arg(&config);
             servers.push(spawn(&command, &data.with_extension("log"))?);
         }
-        let ours = Self { side, servers, addresses, ticket: None };
+        Ok(Self { servers, ..Self::at(side, addresses)? })
+    }
+
+    /// Waits until the servers at these addresses have a leader.
+    pub(crate) fn at(side: Side, addresses: Vec<SocketAddr>) -> Outcome<Self> {
+        let ours = Self { side, servers: Vec::new(), addresses, ticket: None };
         retry("leader", || {
             ours.addresses.iter().try_for_each(|address| balance(*address, "ledger").map(drop))?;
             ours.backlog()?;
@@ -65,6 +92,29 @@ impl Ours {
         let created =
             leader.request("POST /api/v1/disruptor/ledger/tickets?subject=anna@example.com", "", "")?;
         Ok(Self { ticket: Some(created["ticket"].as_str().ok_or("there is no ticket")?.to_owned()), ..self })
+    }
+
+    fn leader_first(&self) -> Outcome<Vec<SocketAddr>> {
+        let mut addresses = self.addresses.clone();
+        addresses.rotate_left(self.leader_index()?);
+        Ok(addresses)
+    }
+
+    fn calling(&self) -> Outcome<Box<dyn Calling>> {
+        let service = client::connect(&self.leader_first()?, self.ticket.as_deref())?;
+        let is_booked = |booking: Booking| booking.ok;
+        Ok(match self.side {
+            Side::Binary => Box::new(Call { service: service.binary(), input: transfer(), is_booked }),
+            Side::Counter => {
+                Box::new(Call { service: service.binary(), input: 1_u64, is_booked: |it: u64| it > 0 })
+            }
+            // The peer's command is encoded only once, too.
+            _ => Box::new(Call {
+                service,
+                input: RawValue::from_string(json!(transfer()).to_string())?,
+                is_booked,
+            }),
+        })
     }
 
     /// Returns the index of the leader, once every server is a voter.
@@ -87,15 +137,18 @@ impl Ours {
 
 impl Cluster for Ours {
     fn callers(&self, load: Load) -> Outcome<Vec<Caller>> {
-        let mut addresses = self.addresses.clone();
-        addresses.rotate_left(self.leader_index()?);
-        let transfer = json!({"from": "bank", "to": PAYEE, "amount": 1}).to_string();
         if !load.is_http {
-            return client::callers(&addresses, self.ticket.as_deref(), transfer, load);
+            let calling = self.calling()?;
+            return Ok((0..load.callers).map(|_| calling.caller(load.depth)).collect());
         }
+        let (addresses, transfer) = (self.leader_first()?, json!(transfer()).to_string());
         Ok((0..load.callers)
             .map(|number| http::caller(addresses.clone(), self.ticket.as_deref(), transfer.clone(), number))
             .collect())
+    }
+
+    fn halves(&self) -> Outcome<Halves> {
+        Ok(self.calling()?.halves())
     }
 
     fn balance(&self) -> Outcome<i128> {
