@@ -11,6 +11,8 @@ use testkit::median;
 use crate::bank::{ACCOUNTS, Accounts, Raw, Request, add, input, parse};
 use crate::{BATCH, Outcome, Run, WINDOW};
 
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
+
 disruptor! {
     struct Bank;
     event: Request;
@@ -23,7 +25,8 @@ disruptor! {
 }
 
 fn start(directory: &Path, accounts: Accounts) -> Outcome<BankService> {
-    Ok(Bank { business: accounts }.service().log(Options::new().ring(WINDOW)).start(directory)?)
+    let bank = Bank { business: accounts }.service().timeout(SNAPSHOT_TIMEOUT);
+    Ok(bank.log(Options::new().ring(WINDOW)).start(directory)?)
 }
 
 /// Makes the calls in batches, and returns the checksum of the replies.
@@ -92,8 +95,8 @@ pub(crate) fn recovery(directory: &Path, calls: usize) -> Outcome<Run> {
 pub(crate) fn snapshots(directory: &Path, accounts: usize, rounds: usize) -> Outcome<()> {
     println!("{accounts} accounts; the longest of {rounds} snapshots; times in ms");
     println!(
-        "{:24} {:>8} {:>12} {:>14} {:>8} {:>9}",
-        "", "pause", "slowest call", "without a snap.", "MiB", "recovery"
+        "{:24} {:>8} {:>8} {:>12} {:>15} {:>8} {:>8} {:>9}",
+        "", "a clone", "pause", "slowest call", "without a snap.", "takes", "MiB", "recovery"
     );
     for (name, empty) in [
         ("HashMap", Accounts::Map(HashMap::new())),
@@ -101,7 +104,17 @@ pub(crate) fn snapshots(directory: &Path, accounts: usize, rounds: usize) -> Out
         ("copy-on-write pages", Accounts::Pages(Vec::new())),
     ] {
         let scratch = tempfile::tempdir_in(directory)?;
-        let bank = start(scratch.path(), empty.with(std::iter::repeat_n(100, accounts)))?;
+        let full = empty.with(std::iter::repeat_n(100, accounts));
+        let started = Instant::now();
+        let copy = full.clone();
+        let clone = started.elapsed();
+        drop(full);
+        // A stop takes a snapshot. So the service has loaded its accounts, and its initial state is empty.
+        let bank = start(scratch.path(), copy)?;
+        bank.call(&input(0, accounts))?;
+        bank.stop()?;
+        drop(bank);
+        let bank = start(scratch.path(), empty.clone())?;
         let mut number = 0;
         let mut time_call = || -> Outcome<Duration> {
             let started = Instant::now();
@@ -110,7 +123,8 @@ pub(crate) fn snapshots(directory: &Path, accounts: usize, rounds: usize) -> Out
             Ok(started.elapsed())
         };
         let usual =
-            (0..200).try_fold(Duration::ZERO, |slowest, _| time_call().map(|time| time.max(slowest)))?;
+            (0..20_000).try_fold(Duration::ZERO, |slowest, _| time_call().map(|time| time.max(slowest)))?;
+        let started = Instant::now();
         let (mut pause, mut slowest, mut bytes) = (Duration::ZERO, Duration::ZERO, 0);
         for _ in 0..rounds {
             let snapshot = thread::scope(|scope| {
@@ -122,6 +136,7 @@ pub(crate) fn snapshots(directory: &Path, accounts: usize, rounds: usize) -> Out
             })?;
             (pause, bytes) = (pause.max(snapshot.pause), snapshot.bytes);
         }
+        let takes = started.elapsed().div_f64(rounds as f64);
         let checksum = bank.query(Accounts::checksum)?.value;
         bank.detach();
         drop(bank);
@@ -131,9 +146,12 @@ pub(crate) fn snapshots(directory: &Path, accounts: usize, rounds: usize) -> Out
         if bank.query(Accounts::checksum)?.value != checksum {
             return Err("the recovered state differs".into());
         }
-        let [pause, slowest, usual, recovery] =
-            [pause, slowest, usual, recovery].map(|it| it.as_secs_f64() * 1e3);
-        println!("{name:24} {pause:8.2} {slowest:12.1} {usual:14.1} {:8} {recovery:9.0}", bytes >> 20);
+        let [clone, pause, slowest, usual, takes, recovery] =
+            [clone, pause, slowest, usual, takes, recovery].map(|it| it.as_secs_f64() * 1e3);
+        println!(
+            "{name:24} {clone:8.1} {pause:8.2} {slowest:12.1} {usual:15.1} {takes:8.0} {:8} {recovery:9.0}",
+            bytes >> 20
+        );
     }
     Ok(())
 }
