@@ -59,8 +59,16 @@ struct Line {
     messages: u64,
 }
 
-#[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
 struct Lines(BTreeMap<Session, Line>);
+
+/// It is as slow as the clone of a large state, so that a leader computes its snapshots by a replay.
+impl Clone for Lines {
+    fn clone(&self) -> Self {
+        std::thread::sleep(Duration::from_millis(11));
+        Self(self.0.clone())
+    }
+}
 
 stored_as_json!(Command, Reply);
 state_as_json!(Lines);
@@ -114,7 +122,7 @@ fn main() -> std::process::ExitCode {
         .schemas()
         .message_schema::<Note<'_>>();
     let served = Served::new(service)
-        .typed_query("lines", |lines: &Lines, (): ()| lines.clone())
+        .typed_query("lines", |lines: &Lines, (): ()| Lines(lines.0.clone()))
         .typed_query("me", |_: &Lines, asked: WithCaller<()>| asked.caller);
     Server::builder().service("switchboard", served).main()
 }

@@ -30,6 +30,7 @@ impl Cluster {
         }
         for server in self.members() {
             self.require(async || self.check_no_damage(server).await).await?;
+            self.note(self.check_replays_agree(server).await);
         }
         self.require(async || self.check_group_is_done().await).await?;
         if self.setup.archive && self.load.has_exact_archive.get() {
@@ -65,6 +66,15 @@ impl Cluster {
             ensure!(alert["kind"] != "damaged", Unavailable, "{server} reports {}", alert["text"]);
         }
         Ok(())
+    }
+
+    /// All services here are deterministic, so a replay for a snapshot must have the results of the live stages.
+    async fn check_replays_agree(&self, server: &Server) -> Checked {
+        if self.service.is_none() {
+            return Ok(());
+        }
+        let warnings = self.service_status(server).await["warnings"].to_string();
+        check!(!warnings.contains("other results the second time"), WrongReply, "{server} warns: {warnings}")
     }
 
     async fn check_stages_are_done(&self) -> Checked {

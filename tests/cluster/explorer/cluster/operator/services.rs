@@ -20,7 +20,7 @@ impl Cluster {
         self.service.as_ref().ok_or("there is no service")
     }
 
-    pub(super) async fn service_status(&self, server: &Server) -> Value {
+    pub(in crate::cluster) async fn service_status(&self, server: &Server) -> Value {
         self.get(server, &format!("{API}/{}/service", self.main_pipeline())).await.json()
     }
 
