@@ -138,7 +138,13 @@ fn binary_calls_are_applied_once_through_cut_connections() {
         let server = start(scratch.path());
         let address = server.address();
         let proxy = listen(move |client, _| pass(client, address, [u64::MAX, 4_000]));
-        check_all(send_all(&counter(proxy).binary(), 1_000));
+        let counter = counter(proxy).binary();
+        // The replies in flight must fit into what one connection passes.
+        for first in (1..=1_000).step_by(50) {
+            let pending: Vec<_> = (0..50).map(|_| counter.send::<i64>(&1_i64).expect("postcard")).collect();
+            let totals = pending.into_iter().map(|call| call.wait().expect("a reply").reply);
+            assert!(totals.eq(first..first + 50));
+        }
     });
 }
 
