@@ -5,7 +5,9 @@
 
 use std::fs::File;
 use std::io::Read;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::ops::DerefMut;
+
+use crate::sync::{PoisonError, TallyMutex};
 
 /// Something that the kernel counts, as the fields `type` and `config` of `perf_event_open(2)`.
 #[derive(Clone, Copy)]
@@ -20,7 +22,7 @@ const CACHE_MISSES: PerfEvent = PerfEvent { kind: 0, config: 3 };
 
 /// The counter of the thread that runs one stage.
 #[derive(Default)]
-pub(crate) struct CacheMisses(Mutex<Counter>);
+pub(crate) struct CacheMisses(TallyMutex<Counter>);
 
 #[derive(Default)]
 enum Counter {
@@ -34,7 +36,7 @@ enum Counter {
 }
 
 impl CacheMisses {
-    fn lock(&self) -> MutexGuard<'_, Counter> {
+    fn lock(&self) -> impl DerefMut<Target = Counter> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -135,7 +137,8 @@ mod os {
     }
 }
 
-#[cfg(all(test, target_os = "linux", not(miri)))]
+#[cfg(all(target_os = "linux", not(miri)))]
+#[cfg(test)]
 mod tests {
     use super::*;
 
@@ -154,7 +157,11 @@ mod tests {
         std::hint::black_box(vec![1_u8; TOUCHED_BYTES]);
         let after = read().expect("it doesn't panic");
         let paranoia = std::fs::read_to_string("/proc/sys/kernel/perf_event_paranoid").unwrap_or_default();
-        if os::is_unfiltered() && paranoia.trim().parse().is_ok_and(|level: i32| level <= 2) {
+        // An emulator may lack the system call.
+        let is_implemented = os::open(0, PAGE_FAULTS).is_some()
+            || std::io::Error::last_os_error().raw_os_error() != Some(libc::ENOSYS);
+        if is_implemented && os::is_unfiltered() && paranoia.trim().parse().is_ok_and(|level: i32| level <= 2)
+        {
             let faults = after.expect("the kernel counts") - before.expect("the kernel counts");
             assert!(faults >= 32, "{faults}");
         }

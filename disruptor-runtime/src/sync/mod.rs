@@ -9,8 +9,8 @@
 //! | `--cfg disruptor_shuttle` | `random` | shuttle's: random interleavings of whole pipelines |
 //!
 //! Some items come from the standard library even under loom and shuttle, so no model checks them. These are
-//! [`Arc`], time, [`UnsafeCell`], [`Tally`], [`Mark`] and [`process`]. The comments on the last four give the
-//! reasons.
+//! [`Arc`], time, [`UnsafeCell`], [`Tally`], [`TallyMutex`], [`Mark`] and [`process`]. The comments on the last five
+//! give the reasons.
 
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
@@ -52,6 +52,9 @@ pub(crate) use std::sync::{Arc, PoisonError, Weak};
 
 /// A counter for monitoring, timeouts or fairness. It guards no data, so the models don't track it.
 pub(crate) type Tally = std::sync::atomic::AtomicU64;
+
+/// Guards only a counter for monitoring, and is never held across a step of a model.
+pub(crate) type TallyMutex<T> = std::sync::Mutex<T>;
 
 /// Holds a thread's mark, a number that identifies the thread. Each thread only compares the value with its
 /// own mark, so the models don't need to track it.

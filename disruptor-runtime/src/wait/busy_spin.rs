@@ -1,6 +1,7 @@
 //! A wait strategy that spins.
 
 use super::{Idle, Wait, adaptive_yield};
+use crate::sync::hint;
 
 /// Polls twice as often as [`SpinHint`](super::SpinHint), because it gives the CPU a hint only at every other
 /// poll. It occupies a core, and slows down its sibling hyper-thread a little more.
@@ -24,7 +25,7 @@ impl Wait for BusySpin {
         adaptive_yield::yield_if_due(polls, POLLS_PER_YIELD);
         // Without any hint, a round trip between two close cores takes a fifth longer.
         if polls % 2 == 1 {
-            std::hint::spin_loop();
+            hint::spin_loop();
         }
         Idle::Look
     }
