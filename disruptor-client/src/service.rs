@@ -56,9 +56,10 @@ impl Client {
 
 impl Service {
     /// Returns a handle whose calls and their replies travel as [postcard](https://docs.rs/postcard), also in its
-    /// sessions. A service whose input has `stored_as_binary!` logs those bytes as they are.
+    /// sessions. The service's input and reply must not have `stored_as_json!`.
     ///
-    /// Postcard has no names and no types, so use the service's own input and reply types. Queries stay JSON, and
+    /// Postcard has no names and no types, so use the service's own input and reply types: a literal `5` is an `i32`,
+    /// which a `u64` reads as 10. Queries stay JSON, and
     /// so do calls with an [id](ServiceRequest::id) or a timeout. Binary handles share a connection of their own,
     /// so their calls have no order with those of other handles.
     ///

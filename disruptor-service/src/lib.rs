@@ -161,10 +161,11 @@ pub mod __private {
 
     /// What the expansions of `stored_as_json!` and its siblings need.
     pub mod codec {
+        pub use disruptor_journal::EncodeBuffer;
         pub use schemars::JsonSchema;
 
         pub use crate::codec::{
-            Binary, Format, Json, Trace, encode, encode_unchecked, has_binary_input, save,
+            Binary, Format, Json, Trace, encode, encode_unchecked, has_unchecked_binary_input, save,
         };
         pub use crate::contract::{Direction, Layout, StoredType};
 

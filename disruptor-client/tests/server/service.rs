@@ -131,6 +131,68 @@ fn binary_and_json_clients_call_the_same_service() {
     });
 }
 
+/// Serde writes `Pay` with the number of `Refund`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+enum Order {
+    #[default]
+    Nothing,
+    Ticks(Vec<()>),
+    Inner(Box<Order>),
+    #[serde(skip)]
+    #[expect(dead_code, reason = "it only shifts the numbers")]
+    Internal,
+    Pay(u64),
+    Refund(u64),
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct Note(u64);
+
+disruptor_service::stored_as_binary!(Order);
+disruptor_service::stored_as_json!(Note);
+
+disruptor! {
+    struct Orders;
+    input: order: Order;
+    reply: echo: Order;
+    book(&order) -> echo { state: Total } = |_, _| Order::Pay(1);
+    < journal -> book >
+}
+
+disruptor! {
+    struct Notes;
+    input: note: Note;
+    reply: count: i64;
+    book(&note) -> count { state: Total } = |total, _| total.0;
+    < journal -> book >
+}
+
+#[test]
+fn a_binary_value_that_would_be_read_as_another_is_refused() {
+    within("the calls are answered", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let server = builder(scratch.path(), "127.0.0.1:0")
+            .service("orders", Served::new(Orders { book: Total(0) }.service()))
+            .service("notes", Served::new(Notes { book: Total(0) }.service()));
+        let server = server.start().expect("started");
+        let client = Client::builder(server.address().to_string()).retry_for(LONG).build().expect("a URL");
+        let orders = client.service("orders").binary();
+        let deep = (0..200).fold(Order::Nothing, |inner, _| Order::Inner(Box::new(inner)));
+        let endless_ticks = (1_u8, u64::MAX >> 1);
+        let refusals = [
+            (orders.call::<Order>(&Order::Pay(5)), "the input can't be stored"),
+            (orders.call::<Order>(&deep), "nested too deeply"),
+            (orders.call::<Order>(&endless_ticks), "too many elements"),
+            (orders.call::<Order>(&Order::Ticks(vec![(); 1_000])), "would read back as a different value"),
+            (client.service("notes").binary().call::<Order>(&Note(1)), "`stored_as_json!`"),
+        ];
+        for (outcome, cause) in refusals {
+            let error = outcome.expect_err(cause).to_string();
+            assert!(error.contains(cause), "{error}");
+        }
+    });
+}
+
 #[test]
 fn binary_calls_are_applied_once_through_cut_connections() {
     within("the calls are answered", || {

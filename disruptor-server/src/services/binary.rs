@@ -1,6 +1,7 @@
 //! The inputs and the replies of binary calls, which travel as postcard.
 
-use disruptor_service::__private::codec::{Binary, Format, has_binary_input};
+use disruptor_service::__private::Connection;
+use disruptor_service::__private::codec::{Binary, EncodeBuffer, Format, has_unchecked_binary_input};
 use disruptor_service::{BoxError, Declaration};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -10,8 +11,8 @@ use super::served::RequestError;
 pub(super) struct BinaryFormat<D: Declaration> {
     parse: fn(&[u8]) -> Result<D::Input, BoxError>,
     show: fn(&D::Reply, &mut Vec<u8>) -> Result<(), BoxError>,
-    /// True if the log stores an input in the same way, so that it needn't be encoded again.
-    pub(super) is_stored: bool,
+    /// True if the log stores an input in the same way, and needs no check that it reads back.
+    is_stored_as_sent: bool,
 }
 
 impl<D: Declaration> BinaryFormat<D> {
@@ -23,22 +24,40 @@ impl<D: Declaration> BinaryFormat<D> {
         Self {
             parse: Binary::read_untrusted,
             show: |reply, into| Binary::write(reply, into),
-            is_stored: has_binary_input::<D>(),
+            is_stored_as_sent: has_unchecked_binary_input::<D>(),
+        }
+    }
+
+    /// Turns the body of a call into an input as the log has it.
+    #[inline]
+    pub(super) fn encode<'a>(
+        &self,
+        connection: &'a mut Connection<D>,
+        body: &'a [u8],
+    ) -> Result<&'a [u8], RequestError> {
+        let input = (self.parse)(body).map_err(|error| {
+            RequestError::Invalid(format!(
+                "the binary input is invalid ({error}): postcard has no names, so the client needs the service's \
+                 own type, without serde's `tag`, `untagged`, `flatten` or `skip_serializing_if`"
+            ))
+        })?;
+        if self.is_stored_as_sent {
+            return Ok(body);
+        }
+        match Binary::refusing_json(|| connection.encode(&input)) {
+            Ok(encoded) => Ok(encoded?),
+            Err(reason) => Err(RequestError::Invalid(format!("the input can't be binary, because {reason}"))),
         }
     }
 
     #[inline]
-    pub(super) fn parse(&self, body: &[u8]) -> Result<D::Input, RequestError> {
-        (self.parse)(body).map_err(|error| {
-            RequestError::Invalid(format!(
-                "the binary input is invalid ({error}): postcard has no names, so the client needs the service's \
-                 own type"
-            ))
-        })
-    }
-
-    #[inline]
-    pub(super) fn show(&self, reply: &D::Reply, into: &mut Vec<u8>) -> Result<(), BoxError> {
+    pub(super) fn show(
+        &self,
+        reply: &D::Reply,
+        scratch: &mut EncodeBuffer,
+        into: &mut Vec<u8>,
+    ) -> Result<(), BoxError> {
+        Binary::check_reply(scratch, reply)?;
         (self.show)(reply, into)
     }
 }

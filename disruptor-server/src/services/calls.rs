@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use disruptor_api::wire::{Frame, Outcome};
 use disruptor_engine::{PublishError, Sequence};
+use disruptor_service::__private::codec::EncodeBuffer;
 use disruptor_service::__private::{Connection, Fate, RepeatedInput};
 use disruptor_service::{Answer, CallError, Declaration, Ending, Session};
 
@@ -80,6 +81,8 @@ pub(super) struct TypedCalls<D: Declaration> {
     connection: Connection<D>,
     formats: Arc<Formats<D>>,
     encoding: Encoding,
+    /// For the check of binary replies.
+    scratch: Option<EncodeBuffer>,
     /// The encoded inputs of the staged calls.
     inputs: Vec<u8>,
     staged: Vec<Staged>,
@@ -104,6 +107,7 @@ impl<D: Declaration> TypedCalls<D> {
             connection,
             formats,
             encoding: Encoding::Json,
+            scratch: None,
             inputs: Vec::new(),
             staged: Vec::new(),
             retries_bytes: 0,
@@ -121,9 +125,7 @@ impl<D: Declaration> TypedCalls<D> {
         body: &'a [u8],
     ) -> Result<&'a [u8], RequestError> {
         if encoding == Encoding::Binary {
-            let binary = formats.binary()?;
-            let input = binary.parse(body)?;
-            return Ok(if binary.is_stored { body } else { connection.encode(&input)? });
+            return formats.binary()?.encode(connection, body);
         }
         if formats.syntax == Syntax::Encoded {
             connection.check(body)?;
@@ -266,7 +268,11 @@ impl<D: Declaration> Calls for TypedCalls<D> {
                 let sequence = answer.sequence;
                 Frame::Reply(Outcome::reply(number, sequence, b""))
                     .encode_with(message, |message| match (self.encoding, &self.formats.binary) {
-                        (Encoding::Binary, Some(binary)) => binary.show(&answer.value, message),
+                        (Encoding::Binary, Some(binary)) => binary.show(
+                            &answer.value,
+                            self.scratch.get_or_insert_with(EncodeBuffer::new),
+                            message,
+                        ),
                         _ => (self.formats.show)(answer.value, message).map_err(Into::into),
                     })
                     .map_err(|error| RequestError::Reply(sequence, error))

@@ -128,7 +128,7 @@ impl<D: Declaration> Formats<D> {
 impl<D: Declaration> Served<D> {
     /// Serves a service whose inputs and replies are sent as JSON over HTTP, regardless of the format in
     /// which the service stores them. If the input type is `Vec<u8>` or `String`, the request body is passed
-    /// unchanged, and the service's stages parse it. A Rust client can also send postcard instead of JSON.
+    /// unchanged, and the service's stages parse it. With `stored_as_binary!` types, a Rust client can also send postcard.
     ///
     /// Pass the builder that you get by calling `service()` on the declared struct. To also call the service
     /// from your program, pass a clone of its [detached](disruptor_service::Builder::detached) handle. The

@@ -1,16 +1,18 @@
 //! Postcard as a stored format.
 
+use std::cell::Cell;
 use std::io::Write;
 
-use disruptor_journal::BoxError;
+use disruptor_journal::{BoxError, Encode, EncodeBuffer};
 use postcard::de_flavors::{Flavor, Slice};
 use postcard::{Deserializer, Error};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::counted::Counted;
 use super::fingerprint::Refusal;
 use super::trace::describe;
-use super::{Format, MODE, Mode, Trace};
+use super::{Format, HAS_WRITTEN_JSON, MODE, Mode, Trace, encode_reply};
 
 const FIX: &str = "the binary format stores no names or types, so remove serde's `tag`, `untagged`, \
                    `flatten` and `skip_serializing_if` and any `serde_json::Value`, or use JSON";
@@ -18,18 +20,71 @@ const FIX: &str = "the binary format stores no names or types, so remove serde's
 /// How much stack the check may use below the first byte that it reads. Rust's threads have 2 MiB.
 const MAX_STACK_BYTES: usize = 1 << 20;
 
+/// How many elements and fields a client's input may have. Only those without any data can exceed this.
+const MAX_ELEMENTS_PER_BYTE: usize = 128;
+const MIN_ELEMENTS: usize = 1 << 16;
+
 /// The format of `stored_as_binary!` and `state_as_binary!`.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Binary;
 
 impl Binary {
-    /// Like [`Format::read`], for bytes from a client, which may be nested deeply enough to overflow the stack.
+    /// Like [`Format::read`], for bytes from a client, which may be nested deeply enough to overflow the stack, or
+    /// may claim an endless sequence.
     ///
     /// # Errors
     /// Fails unless the bytes are exactly one value.
     pub fn read_untrusted<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, BoxError> {
-        super::checked(|| Self::read(bytes))
+        let left = Cell::new(bytes.len().saturating_mul(MAX_ELEMENTS_PER_BYTE).max(MIN_ELEMENTS));
+        let read = read_with(bytes, MAX_STACK_BYTES, |from| T::deserialize(Counted::new(from, &left)));
+        if left.get() == 0 { Err("a sequence has too many elements without data".into()) } else { read }
+    }
+
+    /// Runs `encode`, which must check a value with its codec.
+    ///
+    /// # Errors
+    /// Fails if that codec writes JSON. Nothing then shows that the value reads back the same from postcard, which
+    /// even confuses the variants of an enum if one has `#[serde(skip)]`.
+    #[inline]
+    pub fn refusing_json<T>(encode: impl FnOnce() -> T) -> Result<T, &'static str> {
+        HAS_WRITTEN_JSON.set(false);
+        let encoded = encode();
+        if HAS_WRITTEN_JSON.get() {
+            return Err(
+                "its type has `stored_as_json!`: call without `binary()`, or use `stored_as_binary!`",
+            );
+        }
+        Ok(encoded)
+    }
+
+    /// Checks a reply before it travels in this format.
+    ///
+    /// # Errors
+    /// Fails if it wouldn't read back the same, or as [`refusing_json`](Self::refusing_json) does.
+    #[inline]
+    pub fn check_reply(buffer: &mut EncodeBuffer, reply: &impl Encode) -> Result<(), BoxError> {
+        Self::refusing_json(|| encode_reply(buffer, reply, true))??;
+        Ok(())
+    }
+}
+
+#[inline]
+fn read_with<T>(
+    bytes: &[u8],
+    max_stack_bytes: usize,
+    read: impl for<'a> FnOnce(&mut Deserializer<'a, Shallow<'a>>) -> postcard::Result<T>,
+) -> Result<T, BoxError> {
+    let mut is_too_deep = false;
+    let source =
+        Shallow { bytes: Slice::new(bytes), base: None, max_stack_bytes, is_too_deep: &mut is_too_deep };
+    let mut deserializer = Deserializer::from_flavor(source);
+    let value = read(&mut deserializer);
+    match (deserializer.finalize()?.len(), value) {
+        _ if is_too_deep => Err(Refusal::TooDeep.into()),
+        (_, Err(error)) => Err(error.into()),
+        (0, Ok(value)) => Ok(value),
+        (rest, Ok(_)) => Err(format!("{rest} bytes follow the value").into()),
     }
 }
 
@@ -48,17 +103,7 @@ impl Format for Binary {
     fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, BoxError> {
         // What is already stored has passed the check, and must load in a build with larger stack frames too.
         let max_stack_bytes = if MODE.get() == Mode::Checked { MAX_STACK_BYTES } else { usize::MAX };
-        let mut is_too_deep = false;
-        let source =
-            Shallow { bytes: Slice::new(bytes), base: None, max_stack_bytes, is_too_deep: &mut is_too_deep };
-        let mut deserializer = Deserializer::from_flavor(source);
-        let value = T::deserialize(&mut deserializer);
-        match (deserializer.finalize()?.len(), value) {
-            _ if is_too_deep => Err(Refusal::TooDeep.into()),
-            (_, Err(error)) => Err(error.into()),
-            (0, Ok(value)) => Ok(value),
-            (rest, Ok(_)) => Err(format!("{rest} bytes follow the value").into()),
-        }
+        read_with(bytes, max_stack_bytes, |from| T::deserialize(from))
     }
 
     fn layout<T: DeserializeOwned>() -> Option<crate::contract::Layout> {

@@ -20,12 +20,12 @@ pub(crate) fn encode_input<'b, D: Declaration>(
     InputChecker::<D>::new().encode(buffer, input)
 }
 
-/// Returns true if the log stores an input as postcard writes it, because its type has `stored_as_binary!`.
+/// Returns true if the input's type has `stored_as_binary!(unchecked: …)`.
 #[must_use]
-pub fn has_binary_input<D: Declaration>() -> bool {
+pub fn has_unchecked_binary_input<D: Declaration>() -> bool {
     PROBED.set(None);
     let probe = || in_mode(Mode::Probe, || EncodeBuffer::new().encode(D::input(&mut D::event())).is_ok());
-    let binary = Probed { type_name: type_name::<D::Input>(), is_human_readable: false };
+    let binary = Probed { type_name: type_name::<D::Input>(), is_human_readable: false, is_checked: false };
     catch(probe) == Ok(true) && PROBED.get() == Some(binary)
 }
 

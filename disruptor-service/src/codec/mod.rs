@@ -8,6 +8,7 @@
 //! | `input` | checks an input before it is logged, and compares two inputs |
 
 mod binary;
+mod counted;
 mod fingerprint;
 mod input;
 mod json;
@@ -24,7 +25,7 @@ use serde::de::DeserializeOwned;
 
 pub use binary::Binary;
 use fingerprint::Walk;
-pub use input::has_binary_input;
+pub use input::has_unchecked_binary_input;
 pub(crate) use input::{InputChecker, encode_input, ignored_field, is_same_input};
 pub use json::Json;
 pub use trace::Trace;
@@ -71,6 +72,7 @@ enum Mode {
 struct Probed {
     type_name: &'static str,
     is_human_readable: bool,
+    is_checked: bool,
 }
 
 thread_local! {
@@ -78,6 +80,8 @@ thread_local! {
     /// The name of the type whose `encode` has most recently passed the check.
     static LAST_CHECKED: Cell<&'static str> = const { Cell::new("") };
     static PROBED: Cell<Option<Probed>> = const { Cell::new(None) };
+    /// Set by each generated `encode` that writes JSON.
+    static HAS_WRITTEN_JSON: Cell<bool> = const { Cell::new(false) };
     /// True while a simulation runs, which also checks the types that have opted out.
     static CHECKS_ALL_TYPES: Cell<bool> = const { Cell::new(false) };
     static BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
@@ -119,6 +123,13 @@ pub(crate) fn checking_all_types<T>(simulate: impl FnOnce() -> T) -> T {
     simulate()
 }
 
+#[inline]
+fn note_format<F: Format>() {
+    if F::IS_HUMAN_READABLE {
+        HAS_WRITTEN_JSON.set(true);
+    }
+}
+
 /// Implements `Encode::encode` for a type that has opted out of the check.
 #[inline]
 pub fn encode_unchecked<F: Format, T: Serialize + DeserializeOwned>(
@@ -126,9 +137,14 @@ pub fn encode_unchecked<F: Format, T: Serialize + DeserializeOwned>(
     into: &mut Encoder<'_>,
 ) -> Result<(), BoxError> {
     if MODE.get() == Mode::Checked && !CHECKS_ALL_TYPES.get() {
+        note_format::<F>();
         return F::write(value, into);
     }
-    encode::<F, T>(value, into)
+    let encoded = encode::<F, T>(value, into);
+    if MODE.get() == Mode::Probe {
+        PROBED.set(PROBED.get().map(|probed| Probed { is_checked: false, ..probed }));
+    }
+    encoded
 }
 
 /// Implements `Encode::encode`.
@@ -140,6 +156,7 @@ pub fn encode<F: Format, T: Serialize + DeserializeOwned>(
     match MODE.get() {
         Mode::Plain => F::write(value, into),
         Mode::Checked => {
+            note_format::<F>();
             // An `Encoder` can't be read, so the bytes pass through a buffer.
             let mut buffer = BUFFER.take();
             buffer.clear();
@@ -156,7 +173,8 @@ pub fn encode<F: Format, T: Serialize + DeserializeOwned>(
             Ok(())
         }
         Mode::Probe => {
-            PROBED.set(Some(Probed { type_name: type_name::<T>(), is_human_readable: F::IS_HUMAN_READABLE }));
+            let is_human_readable = F::IS_HUMAN_READABLE;
+            PROBED.set(Some(Probed { type_name: type_name::<T>(), is_human_readable, is_checked: true }));
             Ok(())
         }
     }
