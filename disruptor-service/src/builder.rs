@@ -50,6 +50,13 @@ impl<D: Declaration> Builder<D> {
         self
     }
 
+    /// Makes every snapshot clone the live states, however long that pauses calls. By default, a replay of the log
+    /// computes a large state, so every handler but the effects runs twice. Use this if `clone` is cheap.
+    pub fn always_clone_states(mut self) -> Self {
+        self.config.always_clones_states = true;
+        self
+    }
+
     /// Sets the default timeout of calls, queries, commands and [`stop`](Service::stop). The default is 30 s.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.config.timeout = timeout;

@@ -108,6 +108,22 @@ impl<D: Declaration> Machine<D> {
         )
     }
 
+    /// Returns a machine that repeats a live run from the entry after `snapshot`. It has no effects, and makes
+    /// none of the checks that the run has made below the sequence `end`. [`freeze`](Self::freeze) ends it.
+    pub(crate) fn repeating(
+        (recipe, config): (&Recipe<D>, &Config),
+        snapshot: Option<Snapshot>,
+        basis: Basis,
+        end: Sequence,
+    ) -> Result<Self, Failure> {
+        let effects = (0..D::STAGES.len()).filter(|stage| D::STAGES[*stage].kind == StageKind::Effect);
+        let mut machine = Self::wire((recipe, config), snapshot, basis, effects.collect())?;
+        machine.sequencer.handled_below = end;
+        machine.sequencer.has_later_input = false;
+        machine.ports.gives_up_states.set(true);
+        Ok(machine)
+    }
+
     /// Returns a machine that only [routes](Self::route) calls, with these stages. Returns `None` if there
     /// are none, or if another process has one of them.
     pub(crate) fn router(recipe: &Recipe<D>, stages: &[usize]) -> Option<Self> {
@@ -161,12 +177,6 @@ impl<D: Declaration> Machine<D> {
     /// Returns the time of the last entry, in nanoseconds since 1970.
     pub(crate) fn time(&self) -> u64 {
         self.sequencer.cursor.time
-    }
-
-    /// Skips the checks that a live run has already made for the entries below this sequence, or wouldn't make.
-    pub(crate) fn trust_entries_below(&mut self, sequence: Sequence) {
-        self.sequencer.handled_below = sequence;
-        self.sequencer.has_later_input = false;
     }
 
     /// Makes the effects run for all later calls.

@@ -277,6 +277,11 @@ pub(crate) struct Ports {
     pub(crate) is_snapshotting: Flag,
     /// True if a replay computes the states of the snapshot in progress. It is set before that slot is published.
     pub(crate) is_snapshot_replayed: Flag,
+    pub(crate) is_replaying: Flag,
+    /// The number of entries that this run's replays have handled.
+    pub(crate) replayed_entries: Number,
+    /// True in such a replay. A snapshot takes its states, so that no third copy is needed.
+    pub(crate) gives_up_states: Flag,
     pub(crate) clone_cost: Mutex<CloneCost>,
     /// Asks the collector to write its hashes to the log.
     pub(crate) wants_hashes: Flag,
@@ -347,6 +352,9 @@ impl Ports {
             has_ended: Flag::default(),
             is_snapshotting: Flag::default(),
             is_snapshot_replayed: Flag::default(),
+            is_replaying: Flag::default(),
+            replayed_entries: Number::default(),
+            gives_up_states: Flag::default(),
             clone_cost: Mutex::default(),
             wants_hashes: Flag::default(),
             work: Number::default(),

@@ -289,6 +289,7 @@ impl<D: Declaration> Service<D> {
     }
 
     /// Writes a snapshot that includes every call that has been answered, and waits until it is on the disk.
+    /// While the replay of a large state advances, it waits beyond the timeout.
     ///
     /// # Errors
     /// Returns an [`Error`] unless this replica is the live leader and the snapshot is written in time.
@@ -297,11 +298,20 @@ impl<D: Declaration> Service<D> {
         shared.update(|current| current.status.snapshot_problem = None);
         shared.signals.with_isolation(|it| it.allow_snapshots());
         shared.command(|commands| commands.snapshot = true);
-        self.wait_for(|status| match status {
+        let outcome = |status: &Status| match status {
             Status { snapshot: Some(it), .. } if it.next > before.committed => Some(Ok(*it)),
             Status { failure: Some(failure), .. } => Some(Err(failure.clone().into())),
             status => status.snapshot_problem.clone().map(|reason| Err(Error::Rejected { reason })),
-        })
+        };
+        let replayed = || lock(&shared.current).run.as_ref().map(|run| run.ports.replayed_entries.get());
+        loop {
+            let replayed_before = replayed();
+            let result = self.wait_for(outcome);
+            let has_timed_out = result.is_err() && outcome(&self.status()).is_none_or(|now| now.is_ok());
+            if !has_timed_out || replayed() <= replayed_before {
+                return result;
+            }
+        }
     }
 
     /// Switches [`Context::version`](crate::Context::version) on all replicas, and returns the sequence from

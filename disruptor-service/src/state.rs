@@ -12,6 +12,7 @@ use crate::context::Context;
 /// To take a snapshot, the stage clones its state, and another thread saves the clone. A clone must therefore
 /// share no mutable data with the original. If `clone` would pause calls for more than 10 ms, a second copy of
 /// the stages computes the state again from the log, so every handler but the effects runs twice.
+/// [`Builder::always_clone_states`](crate::Builder::always_clone_states) prevents that.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` can't be the state of a stage",
     note = "implement `State` for it, so that snapshots can `save` and `load` it"

@@ -21,11 +21,14 @@ use crate::places::Places;
 use crate::plan::Basis;
 use crate::ports::Ports;
 use crate::slot::Slot;
-use crate::snapshot::{Saved, fingerprint};
+use crate::snapshot::{Saved, fingerprint, save_unchecked};
 use crate::stages::{Effect, Plain, Stateful};
 use crate::state::State;
 use crate::stopwatch::Stopwatch;
 use crate::sync::lock;
+
+/// A live worker watches its initial state for changes only up to this size, because it pauses to save that state.
+const MAX_WATCHED_BYTES: usize = 64 << 10;
 
 type Launch<D> = dyn Fn(&mut Wiring<D>) -> Result<Launched<D>, Failure> + Send;
 type MakeInline<D> = dyn Fn(&mut Wiring<D>) -> Result<Inline<D>, Failure> + Send;
@@ -112,7 +115,13 @@ impl<D: Declaration> Wiring<D> {
             Failure::new(FailureKind::Snapshot, reason).at(first).in_stage(name)
         };
         let guard = self.ports.signals.guard(name);
-        let pristine = guard.save(|| fingerprint(&state)).ok().flatten();
+        let saved = guard.save(|| save_unchecked(&state)).flatten().ok();
+        let is_watched =
+            self.collector.is_some() && saved.as_ref().is_some_and(|it| it.len() <= MAX_WATCHED_BYTES);
+        let pristine = saved.map(|saved| fingerprint(&saved));
+        if pristine.is_none() {
+            lock(&self.ports.clone_cost).forbid_replays();
+        }
         if worker == 0 && self.basis.resharded.iter().any(|resharded| resharded == name) {
             self.reshard(name, &recorded.id, &state).map_err(unloadable)?;
         }
@@ -127,6 +136,7 @@ impl<D: Declaration> Wiring<D> {
             first: recorded.first,
             initial,
             pristine,
+            watched_batches: is_watched.then_some(0),
             state: Some(Box::new(state)),
             context: Context::new(
                 &recorded,

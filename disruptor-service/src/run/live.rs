@@ -413,6 +413,11 @@ impl<D: Declaration> Run<D> {
         let delivered = self.deliveries.write_now(&shared.gate, &ports);
         self.wait(deadline, true, &|| delivered.is_none_or(|end| shared.gate.processed() >= end));
         ports.wants_hashes.set(ports.work.get() > self.checkpoint.1 || ports.wants_hashes.get());
+        // A replay gives up at its next entry, but can't be interrupted while it loads. The last snapshot shouldn't
+        // pay for that.
+        let before_replay_ended = Instant::now();
+        self.wait(None, true, &|| !ports.is_replaying.get());
+        let deadline = deadline.and_then(|deadline| deadline.checked_add(before_replay_ended.elapsed()));
         self.wait(deadline, true, &|| !ports.is_snapshotting.get());
         if ports.work.get() > 0 {
             self.write_snapshot(deadline);

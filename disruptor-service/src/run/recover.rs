@@ -104,6 +104,9 @@ pub(super) fn start<D: Declaration>(
     ports.has_side_run.set(has_side_run);
     let loaded_bytes = states.iter().map(|saved| saved.bytes.len()).sum();
     *lock(&ports.clone_cost) = CloneCost::of_loaded(loaded_bytes, ports.usage());
+    if config.always_clones_states {
+        lock(&ports.clone_cost).forbid_replays();
+    }
     ports.channels.restore(channels, D::TARGETS);
     ports.strict_from.set(manifest.strict_from);
     ports.version.set(cursor.version.into());

@@ -17,7 +17,7 @@ use crate::failure::Failure;
 use crate::hashes::Digest;
 use crate::limits::Limits;
 use crate::machine::Machine;
-use crate::plan::Plan;
+use crate::plan::Basis;
 use crate::ports::FrozenState;
 use crate::shared::{RunHandle, Shared};
 use crate::snapshot::{NOTES, Snapshot};
@@ -28,9 +28,6 @@ const STACK_BYTES: usize = 64 << 20;
 
 /// A standby's own snapshots are stored only if they are the leader's too, which has two.
 const KEPT_BASELINES: usize = 3;
-
-/// How often a replay looks whether the run is ending.
-const ENTRIES_PER_CHECK: Sequence = 256;
 
 /// A point at which the hash of this run's states is known.
 #[derive(Clone, Copy)]
@@ -97,23 +94,26 @@ impl Replayer {
 
     fn replay<D: Declaration>(&self, target: &Target<'_, D>) -> Result<Vec<FrozenState>, Unreplayed> {
         let Target { shared, handle, log, next, .. } = *target;
+        let is_ending = || handle.ports.is_stopping.get() || lock(&shared.commands).stop.is_some();
         let (baseline, snapshot) = self.load_baseline(log)?;
+        if is_ending() {
+            return Err(Unreplayed::Abandoned);
+        }
         let manifest = lock(&handle.watch).planned.clone();
-        let snapshot = snapshot.map(|snapshot| (snapshot.into(), 0));
-        let plan = Plan { manifest, snapshot, resharded: Vec::new(), needs_snapshot: false };
+        let decisions = self.decisions.clone();
+        let basis =
+            Basis { first: baseline.next, manifest, resharded: Vec::new(), decisions, limits: self.limits };
         let recipe = lock(&shared.recipe);
-        let mut machine = Machine::new((&recipe, &shared.config), plan, self.decisions.clone(), self.limits)?;
+        let mut machine = Machine::repeating((&recipe, &shared.config), snapshot, basis, next)?;
         drop(recipe);
-        machine.trust_entries_below(next);
 
         let mut digest = baseline.digest;
         let mut entries = log.consumer(Start::At(baseline.next));
         while machine.next() < next {
-            if machine.next() % ENTRIES_PER_CHECK == 0
-                && (handle.ports.is_stopping.get() || lock(&shared.commands).stop.is_some())
-            {
+            if is_ending() {
                 return Err(Unreplayed::Abandoned);
             }
+            handle.ports.replayed_entries.set(handle.ports.replayed_entries.get() + 1);
             let event = entries.next_within(Duration::ZERO).map_err(Failure::storage)?;
             let Some((event, entry)) = event.and_then(|event| Some((event, Entry::decode(&event)?))) else {
                 return Err(Unreplayed::Failed(format!("the log lacks sequence {}", machine.next())));

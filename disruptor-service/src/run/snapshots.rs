@@ -18,10 +18,13 @@ use crate::outputs::{self, Produced};
 use crate::ports::{EffectPort, FrozenState, Part};
 use crate::replies::Replies;
 use crate::shared::{RunHandle, Shared};
-use crate::snapshot::{CloneCost, Sample, Saved, Snapshot, Store};
+use crate::snapshot::{Sample, Saved, Sizing, Snapshot, Store};
 use crate::startup::{recent_inputs, sample};
 use crate::status::{SnapshotStatus, Warning};
 use crate::sync::{lock, time};
+
+/// If a replay takes longer than its calls did, each next one takes longer still. From this length on, a clone follows.
+const MAX_LAGGING_REPLAY_TIME: Duration = Duration::from_secs(600);
 
 /// How often a snapshot checks whether the follow-up calls before it are committed.
 const FOLLOW_UP_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -48,8 +51,6 @@ struct Collected {
     snapshot: Snapshot,
     /// The longest time for which a live stage has paused.
     pause: Duration,
-    /// The longest time that a clone has taken, there or in a replay.
-    clone_time: Duration,
     digest: Digest,
 }
 
@@ -68,16 +69,19 @@ impl From<Failure> for Unsaved {
 
 impl<D: Declaration> SnapshotWriter<D> {
     pub(super) fn run(mut self, parts: &Receiver<Part>) {
+        let mut began = Instant::now();
         while let Ok(Part::Begin { cursor, continued, inboxes, is_logged }) = parts.recv() {
+            let interval = began.elapsed();
+            began = Instant::now();
             let is_live = self.handle.ports.is_live.get();
             let saved = match self.collect(parts, cursor, inboxes) {
-                Ok(Collected { snapshot, pause, clone_time, digest }) => {
+                Ok(Collected { snapshot, pause, digest }) => {
+                    let bytes = snapshot.states.iter().map(|saved| saved.bytes.len()).sum();
                     let snapshot = Snapshot { continued, ..snapshot };
                     let hash = snapshot.hash();
                     self.replayer.add_baseline(Baseline { next: cursor.next, hash: Some(hash), digest });
                     let saved = self.save(snapshot, hash, pause, is_logged, is_live);
-                    let ports = &self.handle.ports;
-                    *lock(&ports.clone_cost) = CloneCost::of_clone(clone_time, ports.usage());
+                    self.note_cost(Sizing { bytes, time: pause }, began.elapsed(), interval);
                     saved
                 }
                 Err(Unsaved::RunEnded) => return,
@@ -98,6 +102,18 @@ impl<D: Declaration> SnapshotWriter<D> {
                 Err(failure) => current.status.snapshot_problem = Some(failure.reason),
             });
             self.handle.ports.signals.supervisor.wake();
+        }
+    }
+
+    /// Lets the next snapshot choose between a clone and a replay. This one has begun `interval` after the last.
+    fn note_cost(&self, measured: Sizing, took: Duration, interval: Duration) {
+        let ports = &self.handle.ports;
+        if !ports.is_snapshot_replayed.get() {
+            return lock(&ports.clone_cost).note_clone(measured, ports.usage());
+        }
+        lock(&ports.clone_cost).note_replay(measured.bytes, ports.usage());
+        if took > interval.max(MAX_LAGGING_REPLAY_TIME) {
+            self.fall_back_to_clone("it is slower than the calls arrive");
         }
     }
 
@@ -143,7 +159,6 @@ impl<D: Declaration> SnapshotWriter<D> {
         if ports.is_snapshot_replayed.get() {
             states = self.replay(states, cursor.next, digest)?;
         }
-        let clone_time = longest_pause(&states);
         states.sort_by_key(|state| state.worker);
         let states: Vec<_> = states.into_iter().map(|state| (state.frozen)()).collect();
         self.wait_for_effects(cursor.next)?;
@@ -170,7 +185,7 @@ impl<D: Declaration> SnapshotWriter<D> {
             channels: SavedChannels::new(inboxes, saved_outboxes),
             ..Snapshot::new(cursor, (produced, replies), saved, &manifest)
         };
-        Ok(Collected { snapshot, pause, clone_time, digest })
+        Ok(Collected { snapshot, pause, digest })
     }
 
     /// Runs the live workers' checks, and returns the states of a replay instead.
@@ -184,7 +199,12 @@ impl<D: Declaration> SnapshotWriter<D> {
             (check.frozen)().map_err(Failure::storage)?;
         }
         let target = Target { shared: &self.shared, handle: &self.handle, log: &self.log, next, digest };
-        self.replayer.states(&target).map_err(Unsaved::Unreplayed)
+        self.handle.ports.is_replaying.set(true);
+        let states = self.replayer.states(&target);
+        self.handle.ports.is_replaying.set(false);
+        self.shared.signals.supervisor.wake();
+        self.shared.gate.changed.notify(usize::MAX);
+        states.map_err(Unsaved::Unreplayed)
     }
 
     /// A recovery from a snapshot won't run the effects for earlier calls, so their work must be complete.

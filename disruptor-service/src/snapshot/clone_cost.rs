@@ -12,7 +12,11 @@ const MAX_PAUSE: Duration = Duration::from_millis(10);
 /// Cloning a map whose snapshot has this size takes about [`MAX_PAUSE`].
 const MAX_LOADED_BYTES: usize = 4 << 20;
 
-/// So does cloning this much memory in large blocks. In small ones, it takes up to five times as long.
+/// If the clone of a smaller state has taken long, its thread was only preempted.
+const MIN_SLOW_BYTES: usize = 64 << 10;
+
+/// Cloning this much memory takes about [`MAX_PAUSE`] if it is in large blocks.
+/// In small ones, it takes up to five times as long.
 const MAX_GROWTH_BYTES: u64 = 16 << 20;
 
 /// What the run and its process have used so far.
@@ -37,27 +41,45 @@ fn resident_bytes() -> Option<u64> {
     Some(kibibytes << 10)
 }
 
+/// How long it took to clone states whose snapshot has this size.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Sizing {
+    pub(crate) bytes: usize,
+    pub(crate) time: Duration,
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct CloneCost {
-    was_slow: bool,
-    /// The usage when `was_slow` held.
+    last_clone: Option<Sizing>,
+    /// The size of the states in the last snapshot.
+    bytes: usize,
+    /// The usage at that snapshot.
     usage: Usage,
+    is_initial_clone_slow: bool,
     has_replay_failed: bool,
+    is_replay_forbidden: bool,
 }
 
 impl CloneCost {
     /// For a run that is about to load states of this size.
     pub(crate) fn of_loaded(bytes: usize, usage: Usage) -> Self {
-        Self { was_slow: bytes > MAX_LOADED_BYTES, usage, has_replay_failed: false }
-    }
-
-    /// For states whose clone has just taken this long.
-    pub(crate) fn of_clone(time: Duration, usage: Usage) -> Self {
-        Self { was_slow: time > MAX_PAUSE, usage, has_replay_failed: false }
+        Self { bytes, usage, ..Self::default() }
     }
 
     pub(crate) fn note_initial_clone(&mut self, time: Duration) {
-        self.was_slow |= time > MAX_PAUSE;
+        self.is_initial_clone_slow |= time > MAX_PAUSE;
+    }
+
+    pub(crate) fn note_clone(&mut self, clone: Sizing, usage: Usage) {
+        self.last_clone = Some(clone);
+        self.bytes = clone.bytes;
+        self.usage = usage;
+        self.has_replay_failed = false;
+    }
+
+    pub(crate) fn note_replay(&mut self, bytes: usize, usage: Usage) {
+        self.bytes = bytes;
+        self.usage = usage;
     }
 
     /// Makes the next snapshot a clone, because a pause is better than no snapshot.
@@ -65,10 +87,27 @@ impl CloneCost {
         self.has_replay_failed = true;
     }
 
+    /// Makes all snapshots of this run clones.
+    pub(crate) fn forbid_replays(&mut self) {
+        self.is_replay_forbidden = true;
+    }
+
     pub(crate) fn needs_replay(&self, now: Usage) -> bool {
+        if self.has_replay_failed || self.is_replay_forbidden {
+            return false;
+        }
         let had_time_to_grow = now.busy > self.usage.busy + MAX_PAUSE;
         let has_more_memory = now.resident_bytes > self.usage.resident_bytes + MAX_GROWTH_BYTES;
-        !self.has_replay_failed && (self.was_slow || had_time_to_grow && has_more_memory)
+        self.was_slow() || had_time_to_grow && has_more_memory
+    }
+
+    /// Whether a clone would have been slow at the last snapshot.
+    fn was_slow(&self) -> bool {
+        let Some(clone) = self.last_clone.filter(|_| self.bytes >= MIN_SLOW_BYTES) else {
+            return self.is_initial_clone_slow || self.bytes > MAX_LOADED_BYTES;
+        };
+        let growth = self.bytes.max(1) as f64 / clone.bytes.max(1) as f64;
+        clone.time.as_secs_f64() * growth > MAX_PAUSE.as_secs_f64()
     }
 }
 
@@ -80,9 +119,15 @@ mod tests {
         Usage { busy: Duration::from_millis(busy_millis), resident_bytes: mebibytes << 20 }
     }
 
+    fn cloned_in(millis: u64, usage: Usage) -> CloneCost {
+        let mut cost = CloneCost::default();
+        cost.note_clone(Sizing { bytes: 1 << 20, time: Duration::from_millis(millis) }, usage);
+        cost
+    }
+
     #[test]
     fn a_small_state_is_cloned_until_it_has_had_both_time_and_memory_to_grow() {
-        let cost = CloneCost::of_clone(Duration::from_millis(1), usage(50, 100));
+        let cost = cloned_in(1, usage(50, 100));
         let later = [usage(9_000, 110), usage(55, 900), usage(9_000, 0), usage(70, 120)];
         assert_eq!(later.map(|now| cost.needs_replay(now)), [false, false, false, true]);
     }
@@ -90,12 +135,28 @@ mod tests {
     #[test]
     fn a_large_state_is_replayed_unless_that_has_failed() {
         let now = Usage::default();
-        for mut cost in
-            [CloneCost::of_clone(Duration::from_millis(11), now), CloneCost::of_loaded(5 << 20, now)]
-        {
+        for mut cost in [cloned_in(11, now), CloneCost::of_loaded(5 << 20, now)] {
             assert!(cost.needs_replay(now));
             cost.note_failed_replay();
             assert!(!cost.needs_replay(now));
         }
+    }
+
+    #[test]
+    fn one_slow_clone_of_a_tiny_state_causes_no_replay() {
+        let mut cost = CloneCost::default();
+        cost.note_clone(Sizing { bytes: 8, time: Duration::from_secs(1) }, Usage::default());
+        assert!(!cost.needs_replay(Usage::default()));
+    }
+
+    #[test]
+    fn the_size_of_a_replayed_state_scales_the_time_of_the_last_clone() {
+        let now = Usage::default();
+        let mut cost = cloned_in(4, now);
+        let is_replayed = [3 << 20, 2 << 20].map(|bytes| {
+            cost.note_replay(bytes, now);
+            cost.needs_replay(now)
+        });
+        assert_eq!(is_replayed, [true, false]);
     }
 }

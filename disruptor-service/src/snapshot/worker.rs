@@ -48,20 +48,19 @@ pub(crate) fn save_state(state: &impl State) -> Result<Vec<u8>, String> {
     codec::checked(|| save_unchecked(state))
 }
 
-fn save_unchecked(state: &impl State) -> Result<Vec<u8>, String> {
+pub(crate) fn save_unchecked(state: &impl State) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
     describe(|| state.save(&mut bytes)).map(|()| bytes)
 }
 
-/// Returns a hash of a state, if the state can be saved.
-pub(crate) fn fingerprint(state: &impl State) -> Option<u64> {
-    save_unchecked(state).ok().map(|bytes| XxHash64::oneshot(0, &bytes))
+pub(crate) fn fingerprint(saved: &[u8]) -> u64 {
+    XxHash64::oneshot(0, saved)
 }
 
 /// Fails if the initial state has changed. Its clones then share data with the live state, which a `load` or a
 /// replay would overwrite. `pristine` is the [`fingerprint`] that `initial` had before the worker started.
 pub(crate) fn check_unshared(initial: &impl State, pristine: Option<u64>) -> Result<(), String> {
-    if pristine.is_some() && fingerprint(initial) != pristine {
+    if pristine.is_some() && save_unchecked(initial).ok().map(|saved| fingerprint(&saved)) != pristine {
         return Err(
             "shares its state with the state's clones, so a snapshot can't freeze it; keep the data \
                     out of `Arc<Mutex<_>>`, or copy it in `clone`"
@@ -75,7 +74,7 @@ pub(crate) fn check_unshared(initial: &impl State, pristine: Option<u64>) -> Res
 /// unusable snapshots.
 pub(crate) fn check_state<S: State>(saved: &[u8], initial: &S, pristine: Option<u64>) -> Result<(), String> {
     check_unshared(initial, pristine)?;
-    if pristine == Some(XxHash64::oneshot(0, saved)) {
+    if pristine == Some(fingerprint(saved)) {
         return Ok(());
     }
     let mut loaded = initial.clone();

@@ -25,6 +25,9 @@ use crate::timers::{DueCall, NEVER, Offer};
 pub(crate) const MAX_DUE_CALLS: usize = 1_024;
 const MAX_DUE_BYTES: usize = 1 << 20;
 
+/// A worker looks for shared data after each of this many batches, and then ever more rarely.
+const WATCHED_BATCHES: u64 = 16;
+
 /// Runs one worker of a stage with state.
 pub struct Stateful<S> {
     pub(crate) name: &'static str,
@@ -41,6 +44,8 @@ pub struct Stateful<S> {
     pub(crate) initial: Arc<Mutex<S>>,
     /// The fingerprint that the initial state had before this worker started.
     pub(crate) pristine: Option<u64>,
+    /// The number of batches with calls so far, or `None` if the initial state is too large to be watched.
+    pub(crate) watched_batches: Option<u64>,
     pub(crate) context: Context,
     pub(crate) ports: Arc<Ports>,
     /// The index in [`Ports::workers`].
@@ -105,6 +110,24 @@ impl<S: State> Stateful<S> {
         let batch_nanos = i64::try_from(self.unparked_at.elapsed().as_nanos()).unwrap_or(i64::MAX);
         port.busy_nanos.set(port.busy_nanos.get().saturating_add(batch_nanos));
         port.desk.park(state, sequence);
+        if self.context.header.is_call() {
+            self.watch_initial_state();
+        }
+    }
+
+    /// A replay would change the live state if their clones share data. That shows as a change of the initial state,
+    /// which later calls may undo, so the check at a snapshot isn't enough.
+    fn watch_initial_state(&mut self) {
+        let Some(batches) = &mut self.watched_batches else { return };
+        *batches += 1;
+        if *batches > WATCHED_BATCHES && !batches.is_power_of_two() {
+            return;
+        }
+        // A snapshot holds the lock while it loads a state, and makes this check itself.
+        let Ok(initial) = self.initial.try_lock() else { return };
+        if self.guard.save(|| check_unshared(&*initial, self.pristine)).flatten().is_err() {
+            lock(&self.ports.clone_cost).forbid_replays();
+        }
     }
 
     #[inline(never)]
@@ -268,9 +291,16 @@ impl<S: State> Stateful<S> {
     }
 
     /// Copies the state, for the thread that writes snapshots.
-    fn freeze(&self, state: &S) -> Frozen {
+    fn freeze(&self, state: &mut S) -> Frozen {
         let (name, ids, timers) = (self.name, self.context.ids, self.context.timers.clone());
-        let (state, guard) = (self.guard.save(|| state.clone()), self.guard.clone());
+        let copy = || {
+            if self.ports.gives_up_states.get() {
+                std::mem::replace(state, lock(&self.initial).clone())
+            } else {
+                state.clone()
+            }
+        };
+        let (state, guard) = (self.guard.save(copy), self.guard.clone());
         let (initial, pristine) = (Arc::clone(&self.initial), self.pristine);
         let has_started = self.context.header.sequence + 1 >= self.first;
         Box::new(move || {

@@ -1,7 +1,7 @@
 //! Snapshots of states whose clone would pause calls.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ struct Probe {
     holds_replay: AtomicBool,
     /// Makes a replay give other replies.
     is_fickle: AtomicBool,
+    replayed_clones: AtomicU64,
 }
 
 fn is_replay() -> bool {
@@ -33,6 +34,7 @@ impl Clone for Heavy {
     fn clone(&self) -> Self {
         thread::sleep(Duration::from_millis(11));
         self.probe.live_clones.fetch_add(u64::from(self.sum > 0 && !is_replay()), SeqCst);
+        self.probe.replayed_clones.fetch_add(u64::from(self.sum > 0 && is_replay()), SeqCst);
         Self { sum: self.sum, probe: Arc::clone(&self.probe) }
     }
 }
@@ -105,6 +107,7 @@ fn calls_go_on_while_a_replay_computes_the_snapshot() {
         let second = service.snapshot().expect("a snapshot");
         assert_eq!(probe.replayed_calls.load(SeqCst), 3, "the second replay begins at the first snapshot");
         assert_eq!((probe.live_clones.load(SeqCst), service.status().warnings), (0, vec![]));
+        assert_eq!(probe.replayed_clones.load(SeqCst), 0, "a third copy would need memory");
         service.detach();
 
         let service = builder(&probe).start(scratch.path()).expect("started");
@@ -146,5 +149,110 @@ fn a_replay_goes_back_further_than_a_damaged_snapshot() {
         service.call(&7).expect("a reply");
         service.snapshot().expect("a snapshot");
         assert_eq!((probe.replayed_calls.load(SeqCst), probe.live_clones.load(SeqCst)), (3, 0));
+    });
+}
+
+#[test]
+fn a_service_can_refuse_replays() {
+    within("the snapshot is taken", || {
+        let (scratch, probe) = (tempfile::tempdir().expect("a directory"), Arc::<Probe>::default());
+        let service = builder(&probe).always_clone_states().start(scratch.path()).expect("started");
+        service.call(&5).expect("a reply");
+        service.snapshot().expect("a snapshot");
+        assert_eq!((probe.replayed_calls.load(SeqCst), probe.live_clones.load(SeqCst)), (0, 1));
+    });
+}
+
+#[test]
+fn a_stop_ends_a_replay_at_its_next_entry_and_takes_a_snapshot() {
+    within("the service stops", || {
+        let (scratch, probe) = (tempfile::tempdir().expect("a directory"), Arc::<Probe>::default());
+        let service = builder(&probe).snapshot_every(10).start(scratch.path()).expect("started");
+        probe.holds_replay.store(true, SeqCst);
+        service.send_batch(&[1; 10]).expect("sent").wait().expect("replies");
+        until("the replay has begun", || probe.replayed_calls.load(SeqCst) == 1);
+        thread::scope(|scope| {
+            scope.spawn(|| service.stop().expect("stopped"));
+            until("it is stopping", || service.send(&1).is_err());
+            probe.holds_replay.store(false, SeqCst);
+        });
+        assert_eq!((probe.replayed_calls.load(SeqCst), probe.live_clones.load(SeqCst)), (1, 1));
+    });
+}
+
+static OPENED_EFFECTS: AtomicU64 = AtomicU64::new(0);
+
+fn open_effect() -> impl FnMut(&u64) + Send {
+    OPENED_EFFECTS.fetch_add(1, SeqCst);
+    |_| {}
+}
+
+disruptor! {
+    struct Audited;
+    input: amount: u64;
+    reply: sum: u64;
+    add(&amount, &mut sum, context) { state: Heavy } = add;
+    audit(&amount) { effect } = open_effect();
+    < journal -> add -> audit >
+}
+
+#[test]
+fn a_replay_creates_no_effect() {
+    within("the snapshot is taken", || {
+        let (scratch, probe) = (tempfile::tempdir().expect("a directory"), Arc::<Probe>::default());
+        let audited = Audited { add: Heavy { sum: 0, probe: Arc::clone(&probe) } };
+        let service = audited.service().timeout(LONG).start(scratch.path()).expect("started");
+        service.call(&5).expect("a reply");
+        service.snapshot().expect("a snapshot");
+        assert_eq!((probe.replayed_calls.load(SeqCst), OPENED_EFFECTS.load(SeqCst)), (1, 1));
+    });
+}
+
+/// Its clones share the sum, against the rules.
+struct Shared(Arc<Mutex<i64>>);
+
+impl Clone for Shared {
+    fn clone(&self) -> Self {
+        thread::sleep(Duration::from_millis(11));
+        Self(Arc::clone(&self.0))
+    }
+}
+
+impl State for Shared {
+    fn save(&self, into: &mut Vec<u8>) -> Result<(), BoxError> {
+        into.extend(self.0.lock().expect("no panic").to_le_bytes());
+        Ok(())
+    }
+
+    fn load(&mut self, bytes: &[u8]) -> Result<(), BoxError> {
+        *self.0.lock().expect("no panic") = i64::from_le_bytes(bytes.try_into()?);
+        Ok(())
+    }
+}
+
+disruptor! {
+    struct Sharing;
+    input: amount: i64;
+    reply: sum: i64;
+    add(&amount) -> sum { state: Shared } = |shared, amount| {
+        assert!(!is_replay(), "it would change the live state");
+        let mut sum = shared.0.lock().expect("no panic");
+        *sum += amount;
+        *sum
+    };
+    < journal -> add >
+}
+
+#[test]
+fn a_shared_state_that_is_back_at_its_initial_value_is_not_replayed() {
+    within("the snapshot is taken", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let sharing = Sharing { add: Shared(Arc::default()) };
+        let service = sharing.service().timeout(LONG).start(scratch.path()).expect("started");
+        for amount in [5, 5, 5, -15] {
+            service.call(&amount).expect("a reply");
+        }
+        service.snapshot().expect("a snapshot");
+        assert_eq!(service.status().warnings, vec![]);
     });
 }

@@ -183,6 +183,14 @@ impl Step<'_> {
                 }
             }
         };
+        // An effect's expression may open a file or a socket, so a run that leaves the effect out doesn't evaluate it.
+        let (handler, take_handler) = match options.effect {
+            Some(_) => (
+                quote_mixed!(if __stage.is_some() { __service::Some(#handler) } else { ::core::option::Option::None }),
+                quote_mixed!(let __service::Some(__handler) = __handler else { return __service::Ok(()) };),
+            ),
+            None => (handler, TokenStream::new()),
+        };
         let (checks, arguments, (key, others)) = (self.checks(), self.arguments(), self.routing());
         // SAFETY of what is emitted: a step is called only with a valid slot, and only while its stage may
         // access the listed fields. No stage writes the header. The user's handler is outside the `unsafe`
@@ -194,6 +202,7 @@ impl Step<'_> {
             let mut __stage = #wrapper?;
             __service::step::<#event, _, _>(#handler, move |__handler, __slot, __end_of_batch| {
                 let __service::Some(__stage) = &mut __stage else { return __service::Ok(()) };
+                #take_handler
                 let __header = unsafe { &(*__slot).header };
                 #others
                 __stage.handle(__header, __end_of_batch, |#parameters| {
