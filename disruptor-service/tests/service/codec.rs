@@ -96,7 +96,8 @@ fn an_input_that_would_not_read_back_never_reaches_the_log() {
 }
 
 mod unchecked {
-    use disruptor_service::{Context, Fault, Random, Simulation, disruptor, state_as_json, stored_as_json};
+    use disruptor_service::simulation::{Fault, Random};
+    use disruptor_service::{Context, Simulation, disruptor, state_as_json, stored_as_json};
     use serde::{Deserialize, Serialize};
 
     #[derive(Serialize, Deserialize)]

@@ -80,11 +80,11 @@ disruptor! {
     < journal -> add >
 }
 
-fn builder(probe: &Arc<Probe>) -> Builder<Sum> {
+fn builder(probe: &Arc<Probe>) -> Builder<Sum<()>> {
     Sum { add: Heavy { sum: 0, probe: Arc::clone(probe) } }.service().timeout(LONG)
 }
 
-fn sum(service: &Service<Sum>) -> u64 {
+fn sum(service: &Service<Sum<()>>) -> u64 {
     service.query(|state: &Heavy| state.sum).expect("an answer").value
 }
 
