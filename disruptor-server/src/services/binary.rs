@@ -1,7 +1,7 @@
 //! The inputs and the replies of binary calls, which travel as postcard.
 
 use disruptor_service::__private::Connection;
-use disruptor_service::__private::codec::{Binary, EncodeBuffer, Format, has_unchecked_binary_input};
+use disruptor_service::__private::codec::{Binary, EncodeBuffer, Format};
 use disruptor_service::{BoxError, Declaration};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -11,8 +11,6 @@ use super::served::RequestError;
 pub(super) struct BinaryFormat<D: Declaration> {
     parse: fn(&[u8]) -> Result<D::Input, BoxError>,
     show: fn(&D::Reply, &mut Vec<u8>) -> Result<(), BoxError>,
-    /// True if the log stores an input in the same way, and needs no check that it reads back.
-    is_stored_as_sent: bool,
 }
 
 impl<D: Declaration> BinaryFormat<D> {
@@ -21,11 +19,7 @@ impl<D: Declaration> BinaryFormat<D> {
         D::Input: DeserializeOwned,
         D::Reply: Serialize,
     {
-        Self {
-            parse: Binary::read_untrusted,
-            show: |reply, into| Binary::write(reply, into),
-            is_stored_as_sent: has_unchecked_binary_input::<D>(),
-        }
+        Self { parse: Binary::read_untrusted, show: |reply, into| Binary::write(reply, into) }
     }
 
     /// Turns the body of a call into an input as the log has it.
@@ -33,7 +27,7 @@ impl<D: Declaration> BinaryFormat<D> {
     pub(super) fn encode<'a>(
         &self,
         connection: &'a mut Connection<D>,
-        body: &'a [u8],
+        body: &[u8],
     ) -> Result<&'a [u8], RequestError> {
         let input = (self.parse)(body).map_err(|error| {
             RequestError::Invalid(format!(
@@ -41,9 +35,6 @@ impl<D: Declaration> BinaryFormat<D> {
                  own type, without serde's `tag`, `untagged`, `flatten` or `skip_serializing_if`"
             ))
         })?;
-        if self.is_stored_as_sent {
-            return Ok(body);
-        }
         match Binary::refusing_json(|| connection.encode(&input)) {
             Ok(encoded) => Ok(encoded?),
             Err(reason) => Err(RequestError::Invalid(format!("the input can't be binary, because {reason}"))),

@@ -16,7 +16,7 @@ disruptor! {
     < journal -> replicate -> business >
 }
 
-#[derive(Clone, Default, Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Transfer {
     pub(super) from: CompactString,
     pub(super) to: CompactString,
