@@ -164,9 +164,7 @@ pub mod __private {
         pub use disruptor_journal::EncodeBuffer;
         pub use schemars::JsonSchema;
 
-        pub use crate::codec::{
-            Binary, Format, Json, Trace, encode, encode_unchecked, has_unchecked_binary_input, save,
-        };
+        pub use crate::codec::{Binary, Format, Json, Trace, encode, encode_unchecked, save};
         pub use crate::contract::{Direction, Layout, StoredType};
 
         /// Finds a state's `on_timer`.

@@ -1,5 +1,7 @@
 //! The inputs and the replies of binary calls, which travel as postcard.
 
+use std::sync::OnceLock;
+
 use disruptor_service::__private::Connection;
 use disruptor_service::__private::codec::{Binary, EncodeBuffer, Format};
 use disruptor_service::{BoxError, Declaration};
@@ -11,6 +13,8 @@ use super::served::RequestError;
 pub(super) struct BinaryFormat<D: Declaration> {
     parse: fn(&[u8]) -> Result<D::Input, BoxError>,
     show: fn(&D::Reply, &mut Vec<u8>) -> Result<(), BoxError>,
+    /// True if the log can store a body as it is. The first call decides, because an input may have no initial value.
+    is_stored_as_sent: OnceLock<bool>,
 }
 
 impl<D: Declaration> BinaryFormat<D> {
@@ -19,7 +23,11 @@ impl<D: Declaration> BinaryFormat<D> {
         D::Input: DeserializeOwned,
         D::Reply: Serialize,
     {
-        Self { parse: Binary::read_untrusted, show: |reply, into| Binary::write(reply, into) }
+        Self {
+            parse: Binary::read_untrusted,
+            show: |reply, into| Binary::write(reply, into),
+            is_stored_as_sent: OnceLock::new(),
+        }
     }
 
     /// Turns the body of a call into an input as the log has it.
@@ -27,7 +35,7 @@ impl<D: Declaration> BinaryFormat<D> {
     pub(super) fn encode<'a>(
         &self,
         connection: &'a mut Connection<D>,
-        body: &[u8],
+        body: &'a [u8],
     ) -> Result<&'a [u8], RequestError> {
         let input = (self.parse)(body).map_err(|error| {
             RequestError::Invalid(format!(
@@ -35,6 +43,9 @@ impl<D: Declaration> BinaryFormat<D> {
                  own type, without serde's `tag`, `untagged`, `flatten` or `skip_serializing_if`"
             ))
         })?;
+        if *self.is_stored_as_sent.get_or_init(|| Binary::is_stored_unchecked(&input)) {
+            return Ok(body);
+        }
         match Binary::refusing_json(|| connection.encode(&input)) {
             Ok(encoded) => Ok(encoded?),
             Err(reason) => Err(RequestError::Invalid(format!("the input can't be binary, because {reason}"))),

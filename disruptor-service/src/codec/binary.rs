@@ -1,5 +1,6 @@
 //! Postcard as a stored format.
 
+use std::any::type_name;
 use std::cell::Cell;
 use std::io::Write;
 
@@ -12,7 +13,8 @@ use serde::de::DeserializeOwned;
 use super::counted::Counted;
 use super::fingerprint::Refusal;
 use super::trace::describe;
-use super::{Format, HAS_WRITTEN_JSON, MODE, Mode, Trace, encode_reply};
+use super::{Format, HAS_WRITTEN_JSON, LAST_UNCHECKED_BINARY, MODE, Mode, Trace, checked, encode_reply};
+use crate::sync::catch;
 
 const FIX: &str = "the binary format stores no names or types, so remove serde's `tag`, `untagged`, \
                    `flatten` and `skip_serializing_if` and any `serde_json::Value`, or use JSON";
@@ -56,6 +58,15 @@ impl Binary {
             );
         }
         Ok(encoded)
+    }
+
+    /// Returns true if the value's own type has `stored_as_binary!(unchecked: …)`. The bytes from which it was parsed
+    /// are then a stored form of it.
+    pub fn is_stored_unchecked<T: Encode>(value: &T) -> bool {
+        LAST_UNCHECKED_BINARY.set("");
+        // Only the call of the generated `encode` matters here, and not its result.
+        let _ = catch(|| checked(|| EncodeBuffer::new().encode(value).is_ok()));
+        LAST_UNCHECKED_BINARY.get() == type_name::<T>()
     }
 
     /// Checks a reply before it travels in this format.

@@ -8,7 +8,7 @@ use std::fmt::Display;
 use disruptor_journal::{BoxError, EncodeBuffer};
 use serde_json::Value;
 
-use super::{LAST_CHECKED, Mode, PROBED, Probed, checked, in_mode};
+use super::{LAST_CHECKED, Mode, checked, in_mode};
 use crate::declaration::Declaration;
 use crate::sync::catch;
 
@@ -18,15 +18,6 @@ pub(crate) fn encode_input<'b, D: Declaration>(
     input: &D::Input,
 ) -> Result<&'b [u8], String> {
     InputChecker::<D>::new().encode(buffer, input)
-}
-
-/// Returns true if the input's type has `stored_as_binary!(unchecked: …)`.
-#[must_use]
-pub fn has_unchecked_binary_input<D: Declaration>() -> bool {
-    PROBED.set(None);
-    let probe = || in_mode(Mode::Probe, || EncodeBuffer::new().encode(D::input(&mut D::event())).is_ok());
-    let binary = Probed { type_name: type_name::<D::Input>(), is_human_readable: false, is_checked: false };
-    catch(probe) == Ok(true) && PROBED.get() == Some(binary)
 }
 
 /// Returns true if this build decodes both to the same input, apart from the order in maps and hash sets.

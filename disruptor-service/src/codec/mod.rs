@@ -25,7 +25,6 @@ use serde::de::DeserializeOwned;
 
 pub use binary::Binary;
 use fingerprint::Walk;
-pub use input::has_unchecked_binary_input;
 pub(crate) use input::{InputChecker, encode_input, ignored_field, is_same_input};
 pub use json::Json;
 pub use trace::Trace;
@@ -63,23 +62,14 @@ enum Mode {
     Checked,
     /// `encode` writes a fingerprint instead of the value, so that equal values give equal bytes.
     Fingerprint,
-    /// `encode` writes nothing, and sets [`PROBED`].
-    Probe,
-}
-
-/// The type whose generated `encode` has run, and its format.
-#[derive(Clone, Copy, PartialEq, Eq)]
-struct Probed {
-    type_name: &'static str,
-    is_human_readable: bool,
-    is_checked: bool,
 }
 
 thread_local! {
     static MODE: Cell<Mode> = const { Cell::new(Mode::Plain) };
     /// The name of the type whose `encode` has most recently passed the check.
     static LAST_CHECKED: Cell<&'static str> = const { Cell::new("") };
-    static PROBED: Cell<Option<Probed>> = const { Cell::new(None) };
+    /// The name of the type with `stored_as_binary!(unchecked: …)` that has most recently skipped the check.
+    static LAST_UNCHECKED_BINARY: Cell<&'static str> = const { Cell::new("") };
     /// Set by each generated `encode` that writes JSON.
     static HAS_WRITTEN_JSON: Cell<bool> = const { Cell::new(false) };
     /// True while a simulation runs, which also checks the types that have opted out.
@@ -138,13 +128,12 @@ pub fn encode_unchecked<F: Format, T: Serialize + DeserializeOwned>(
 ) -> Result<(), BoxError> {
     if MODE.get() == Mode::Checked && !CHECKS_ALL_TYPES.get() {
         note_format::<F>();
+        if !F::IS_HUMAN_READABLE {
+            LAST_UNCHECKED_BINARY.set(type_name::<T>());
+        }
         return F::write(value, into);
     }
-    let encoded = encode::<F, T>(value, into);
-    if MODE.get() == Mode::Probe {
-        PROBED.set(PROBED.get().map(|probed| Probed { is_checked: false, ..probed }));
-    }
-    encoded
+    encode::<F, T>(value, into)
 }
 
 /// Implements `Encode::encode`.
@@ -170,11 +159,6 @@ pub fn encode<F: Format, T: Serialize + DeserializeOwned>(
         }
         Mode::Fingerprint => {
             into.put(&Walk::new(F::IS_HUMAN_READABLE).keeping_order().fingerprint(value)?.to_le_bytes());
-            Ok(())
-        }
-        Mode::Probe => {
-            let is_human_readable = F::IS_HUMAN_READABLE;
-            PROBED.set(Some(Probed { type_name: type_name::<T>(), is_human_readable, is_checked: true }));
             Ok(())
         }
     }

@@ -198,3 +198,29 @@ fn a_timer_reaches_only_the_states_own_method_with_the_right_signature() {
     State::on_timer(&mut ignores, 7, &mut context);
     assert_eq!((handles.0, unrelated.0, Clock::on_timer(&ignores)), (7, 0, 0));
 }
+
+#[test]
+fn only_a_type_that_is_itself_binary_and_unchecked_is_stored_as_it_was_sent() {
+    #[derive(Serialize, Deserialize)]
+    struct Unchecked(u8);
+    #[derive(Serialize, Deserialize)]
+    struct Checked(u8);
+    #[derive(Serialize, Deserialize)]
+    struct Text(u8);
+    struct Versioned(Unchecked);
+
+    crate::stored_as_binary!(unchecked: Unchecked);
+    crate::stored_as_binary!(Checked);
+    crate::stored_as_json!(unchecked: Text);
+    impl Encode for Versioned {
+        fn encode(&self, into: &mut Encoder<'_>) -> Result<(), BoxError> {
+            into.put(&[1]);
+            self.0.encode(into)
+        }
+    }
+
+    assert!(Binary::is_stored_unchecked(&Unchecked(1)));
+    assert!(!Binary::is_stored_unchecked(&Checked(1)));
+    assert!(!Binary::is_stored_unchecked(&Text(1)));
+    assert!(!Binary::is_stored_unchecked(&Versioned(Unchecked(1))));
+}
