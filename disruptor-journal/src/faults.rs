@@ -13,10 +13,12 @@ use std::collections::HashMap;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Mutex, OnceLock};
 
 pub use disk::{disk, restart};
 pub(crate) use disk::{drops, reads, syncs, writes};
+
+use crate::sync::lock;
 
 enum Environment {
     Nothing,
@@ -124,8 +126,4 @@ fn kill() -> ! {
     loop {
         std::thread::park();
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -85,6 +85,8 @@ mod snapshot;
 #[cfg(unix)]
 mod storage;
 #[cfg(unix)]
+mod sync;
+#[cfg(unix)]
 pub mod tools;
 #[cfg(unix)]
 mod writer;

@@ -1,13 +1,14 @@
 //! State that the writer, its helper thread, replays and followers share.
 
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use disruptor_runtime::Sequence;
 
 use crate::error::Error;
 use crate::format::progress::ProgressFile;
 use crate::recover::Index;
+use crate::sync::lock;
 
 /// The journal's written and durable positions, and the helper thread's error, if any.
 #[derive(Debug, Default)]
@@ -178,8 +179,4 @@ impl Shared {
     pub(crate) fn is_free(&self, segment: u64) -> bool {
         lock(&self.pins).iter().all(|pinned| *pinned > segment)
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

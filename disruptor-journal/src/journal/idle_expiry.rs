@@ -5,7 +5,7 @@
 
 use std::ops::{Deref, DerefMut};
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::SystemTime;
 
@@ -14,6 +14,7 @@ use disruptor_runtime::__private::background;
 use super::Journal;
 use crate::error::Error;
 use crate::retention::Expiry;
+use crate::sync::lock;
 use crate::writer::Writer;
 
 const IS_LENT: &str = "a stage of this journal was leaked instead of dropped";
@@ -57,10 +58,6 @@ pub(super) struct IdleExpiry {
     loan: Arc<Mutex<Option<Loan>>>,
     stop: Sender<()>,
     thread: JoinHandle<()>,
-}
-
-fn lock(loan: &Mutex<Option<Loan>>) -> MutexGuard<'_, Option<Loan>> {
-    loan.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Journal {

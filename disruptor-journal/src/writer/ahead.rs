@@ -8,9 +8,9 @@
 
 use disruptor_runtime::Sequence;
 
+use super::Writer;
 use super::early::Piece;
-use super::segment::Segment;
-use super::{Writer, zeroes};
+use super::segment::{Segment, zeroes};
 use crate::error::Error;
 use crate::format::frame::Kind;
 use crate::format::segment::HEAD;

@@ -7,7 +7,6 @@ mod helper;
 mod removal;
 mod segment;
 mod supply;
-mod zeroes;
 
 use std::ops::Range;
 use std::sync::Arc;

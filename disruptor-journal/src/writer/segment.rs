@@ -1,5 +1,7 @@
 //! Creates segments, as new files or from the files of removed segments.
 
+pub(super) mod zeroes;
+
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
@@ -7,7 +9,7 @@ use std::time::SystemTime;
 
 use disruptor_runtime::Sequence;
 
-use super::zeroes::{self, PIECE};
+use self::zeroes::PIECE;
 use crate::error::Error;
 use crate::format::names::Name;
 use crate::format::{frame, segment};

@@ -172,7 +172,7 @@ impl Supply {
 mod tests {
     use super::*;
     use crate::storage::Directory;
-    use crate::writer::zeroes::PIECE;
+    use crate::writer::segment::zeroes::PIECE;
 
     #[test]
     fn the_writer_gets_a_begun_segment_without_another_piece() {

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use super::segment::Segment;
+use super::Segment;
 use crate::buffer::Buffer;
 use crate::error::Error;
 use crate::storage;
@@ -20,7 +20,7 @@ pub(crate) const PIECE: u64 = 4 << 20;
 const WRITE_BYTES: usize = 64 << 10;
 
 /// Writes zeroes and syncs them.
-pub(super) fn fill(segment: &Segment, range: Range<u64>) -> Result<(), Error> {
+pub(in crate::writer) fn fill(segment: &Segment, range: Range<u64>) -> Result<(), Error> {
     let written =
         write(segment, range.clone()).and_then(|()| storage::sync(&segment.file, &segment.path, "zeroes"));
     if written.is_err() {
