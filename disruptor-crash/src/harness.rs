@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::fmt;
 use std::fs::{self, File};
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
@@ -14,6 +13,7 @@ use std::time::{Duration, Instant};
 use crate::Error;
 use crate::child::{DIRECTORY, KILL, REPORT, STEPS, TOLD};
 use crate::disk::{Forget, KEPT, LOG, forget};
+use crate::kill::Kill;
 use crate::random::Random;
 
 /// The steps of a program, with the number of times that it reaches each step.
@@ -26,21 +26,6 @@ pub(crate) fn count(reached: impl IntoIterator<Item = String>) -> Steps {
         *steps.entry(step).or_default() += 1;
     }
     steps
-}
-
-/// Where a program is killed: when it reaches the step for the `pass`-th time.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Kill {
-    /// The name given to [`point`](crate::point).
-    pub step: String,
-    /// Counted from 1.
-    pub pass: u64,
-}
-
-impl fmt::Display for Kill {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "a kill at `{}`, pass {}", self.step, self.pass)
-    }
 }
 
 /// What a killed program has left behind, as input for the check.

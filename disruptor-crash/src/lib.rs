@@ -55,6 +55,8 @@ mod error;
 #[cfg(unix)]
 mod harness;
 #[cfg(unix)]
+mod kill;
+#[cfg(unix)]
 mod random;
 #[cfg(unix)]
 mod session;
@@ -64,7 +66,9 @@ pub use child::{directory, point, tell};
 #[cfg(unix)]
 pub use error::Error;
 #[cfg(unix)]
-pub use harness::{Harness, Kill, Report, Run, Steps};
+pub use harness::{Harness, Report, Run, Steps};
+#[cfg(unix)]
+pub use kill::Kill;
 #[cfg(unix)]
 pub use random::Random;
 #[cfg(unix)]
