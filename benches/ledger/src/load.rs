@@ -76,7 +76,9 @@ fn call_until(
     depth: usize,
     on_reply: impl Fn(Instant),
 ) -> Outcome<Vec<Calls>> {
-    let (mut in_flight, mut done, mut now) = (VecDeque::with_capacity(depth), Vec::new(), Instant::now());
+    let mut in_flight = VecDeque::with_capacity(depth);
+    let mut done = Vec::new();
+    let mut now = Instant::now();
     loop {
         // Relaxed: the flag guards no data.
         let new = if stops.load(Ordering::Relaxed) { 0 } else { depth - in_flight.len() };
@@ -107,8 +109,10 @@ fn run<T>(
     meanwhile: impl FnOnce(&mut dyn Cluster) -> Outcome<T>,
 ) -> Outcome<(Vec<Calls>, T)> {
     type Job<'a> = Box<dyn FnOnce() -> Outcome<Vec<Calls>> + Send + 'a>;
-    let (before, stops) = (cluster.balance()?, AtomicBool::new(false));
-    let (stops, on_reply) = (&stops, &on_reply);
+    let before = cluster.balance()?;
+    let stops = AtomicBool::new(false);
+    let stops = &stops;
+    let on_reply = &on_reply;
     let mut callers: Vec<Job<'_>> = Vec::new();
     if let Some(rate) = load.calls_per_second {
         let halves = cluster.halves()?;
@@ -131,7 +135,8 @@ fn run<T>(
         let calls = threads.into_iter().map(|thread| thread.join().expect("callers don't panic"));
         (calls.collect::<Outcome<Vec<_>>>(), result)
     });
-    let (calls, booked) = (calls?.concat(), cluster.balance()? - before);
+    let calls = calls?.concat();
+    let booked = cluster.balance()? - before;
     retry("delivery", || match cluster.backlog()? {
         0 => Ok(()),
         backlog => Err(format!("the backlog stays at {backlog} messages").into()),
@@ -199,7 +204,8 @@ pub(crate) fn speed(cluster: &mut dyn Cluster, load: Load, length: Duration) -> 
 /// Kills the leader under load. Returns the time from the SIGKILL to the first reply to a call that began
 /// after the leader had exited.
 pub(crate) fn failover(cluster: &mut dyn Cluster, load: Load) -> Outcome<Duration> {
-    let (exited, replied) = (OnceLock::<Instant>::new(), OnceLock::new());
+    let exited = OnceLock::<Instant>::new();
+    let replied = OnceLock::new();
     let on_reply = |began| {
         if exited.get().is_some_and(|exited| began > *exited) {
             replied.get_or_init(Instant::now);

@@ -53,7 +53,8 @@ fn main() -> Outcome<ExitCode> {
 }
 
 fn compare(options: &Options) -> Outcome<()> {
-    let (mut report, mut failures) = (Report::default(), 0);
+    let mut report = Report::default();
+    let mut failures = 0;
     for round in 0..options.rounds {
         eprintln!("round {} of {}", round + 1, options.rounds);
         for case in plan::round(&options.nodes, &options.loads, &options.sides, round) {

@@ -70,8 +70,12 @@ impl Remote {
 impl Options {
     /// Prints the usage and exits if the arguments ask for it, or name no program.
     pub(crate) fn parse() -> Outcome<Self> {
-        let (mut parser, mut values, mut other) = (lexopt::Parser::from_env(), Vec::new(), None);
-        let (mut nodes, mut sides, mut loads) = (vec![1, 3], None, Load::ALL.to_vec());
+        let mut parser = lexopt::Parser::from_env();
+        let mut values = Vec::new();
+        let mut other = None;
+        let mut nodes = vec![1, 3];
+        let mut sides = None;
+        let mut loads = Load::ALL.to_vec();
         let mut remotes = Vec::new();
         while let Some(argument) = parser.next()? {
             match argument {

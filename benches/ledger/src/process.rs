@@ -15,7 +15,8 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Starts a server. It is killed when the result is dropped, or when the benchmark exits.
 pub(crate) fn spawn(server: &Command, log: &Path) -> Outcome<Process> {
-    let (mut command, log) = (Process::tied_to_thread(server.get_program()), File::create(log)?);
+    let mut command = Process::tied_to_thread(server.get_program());
+    let log = File::create(log)?;
     command.envs(server.get_envs().filter_map(|(name, value)| Some((name, value?))));
     command.args(server.get_args()).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
     Ok(command.spawn()?.into())

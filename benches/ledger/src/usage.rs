@@ -25,7 +25,8 @@ impl Usage {
         // `/proc/PID/stat` come in steps of 10 ms.
         let time = |id: &u32| ClockId::pid_cpu_clock_id(Pid::from_raw(id.cast_signed()))?.now();
         let servers = processes.iter().map(|id| time(id).map(Duration::from)).sum::<Result<_, _>>()?;
-        let (at, machine) = (Instant::now(), std::fs::read_to_string("/proc/stat")?);
+        let at = Instant::now();
+        let machine = std::fs::read_to_string("/proc/stat")?;
         let columns = machine.split_whitespace().skip(1).take(STEAL_COLUMN + 1);
         let ticks = columns.map(str::parse).collect::<Result<Vec<u64>, _>>()?;
         Ok(Self { at, servers, stolen_ticks: ticks[STEAL_COLUMN], all_ticks: ticks.iter().sum() })

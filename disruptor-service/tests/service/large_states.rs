@@ -61,7 +61,7 @@ const SETS_TIMER: u64 = 0;
 fn add(state: &mut Heavy, amount: &u64, sum: &mut u64, context: &mut Context) {
     if is_replay() {
         state.probe.replayed_calls.fetch_add(1, SeqCst);
-        until("the replay may go on", || !state.probe.holds_replay.load(SeqCst));
+        until("the replay may continue", || !state.probe.holds_replay.load(SeqCst));
         state.sum += u64::from(state.probe.is_fickle.load(SeqCst));
     }
     if *amount == SETS_TIMER {

@@ -28,7 +28,8 @@ pub(super) fn halves(mut socket: TcpStream) -> Outcome<Halves> {
         calls.resize(calls.len().max(count), TRANSFER);
         Ok(socket.write_all(calls[..count].as_flattened())?)
     };
-    let (mut replies, mut unread_bytes) = (vec![0; READ_BYTES], 0);
+    let mut replies = vec![0; READ_BYTES];
+    let mut unread_bytes = 0;
     let receive = move || {
         while unread_bytes < REPLY_BYTES {
             match reader.read(&mut replies)? {

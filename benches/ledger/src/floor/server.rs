@@ -47,7 +47,8 @@ struct Node {
 
 /// Runs a node until its process is killed.
 pub(crate) fn serve(log: &Path, address: &str, followers: &[String]) -> Outcome<()> {
-    let (mut log, poller) = (Log::create(log)?, epoll::create(CreateFlags::empty())?);
+    let mut log = Log::create(log)?;
+    let poller = epoll::create(CreateFlags::empty())?;
     let mut node = Node { confirmed_bytes: vec![0; followers.len()], ..Node::default() };
     let add = |node: &mut Node, socket: TcpStream| -> io::Result<()> {
         socket.set_nodelay(true)?;
@@ -60,7 +61,8 @@ pub(crate) fn serve(log: &Path, address: &str, followers: &[String]) -> Outcome<
     }
     let listener = TcpListener::bind(address)?;
     epoll::add(&poller, &listener, EventData::new_u64(LISTENER), EventFlags::IN)?;
-    let (mut events, mut buffer) = (Vec::with_capacity(MAX_EVENTS), vec![0; READ_BYTES]);
+    let mut events = Vec::with_capacity(MAX_EVENTS);
+    let mut buffer = vec![0; READ_BYTES];
     loop {
         epoll::wait(&poller, spare_capacity(&mut events), None)?;
         for key in events.drain(..).map(|event| event.data.u64()) {
@@ -89,7 +91,8 @@ impl Node {
             *confirmed += bytes.len();
             return;
         }
-        let (partial, start) = (&mut self.connections[from].partial, self.batch.len());
+        let partial = &mut self.connections[from].partial;
+        let start = self.batch.len();
         self.batch.append(partial);
         self.batch.extend_from_slice(bytes);
         partial.extend(self.batch.drain(self.batch.len() - self.batch.len() % CALL_BYTES..));

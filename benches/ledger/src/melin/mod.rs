@@ -70,7 +70,8 @@ pub(crate) struct Melin {
 impl Melin {
     pub(crate) fn start(directory: &Path, nodes: usize) -> Outcome<Self> {
         let address = || format!("127.0.0.1:{}", free_port());
-        let (leader, replication) = (address(), address());
+        let leader = address();
+        let replication = address();
         let mut servers = Vec::new();
         for index in 0..nodes {
             let data = directory.join(format!("node-{index}"));

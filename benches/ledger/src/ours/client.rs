@@ -35,7 +35,9 @@ pub(super) struct Call<I, R> {
 
 impl<I: Serialize + Clone + Send + 'static, R: DeserializeOwned + 'static> Calling for Call<I, R> {
     fn caller(&self, depth: usize) -> Caller {
-        let (service, input, is_booked) = (self.service.clone(), self.input.clone(), self.is_booked);
+        let service = self.service.clone();
+        let input = self.input.clone();
+        let is_booked = self.is_booked;
         if depth == 1 {
             return Box::new(move |_| booked(is_booked(service.call(&input)?.reply)));
         }
@@ -49,7 +51,9 @@ impl<I: Serialize + Clone + Send + 'static, R: DeserializeOwned + 'static> Calli
     }
 
     fn halves(&self) -> Halves {
-        let (service, input, is_booked) = (self.service.clone(), self.input.clone(), self.is_booked);
+        let service = self.service.clone();
+        let input = self.input.clone();
+        let is_booked = self.is_booked;
         let (sender, sent) = channel();
         let send = move |count| {
             for _ in 0..count {

@@ -18,7 +18,9 @@ pub(super) fn caller(
     number: usize,
 ) -> Caller {
     let credential = ticket.map_or_else(String::new, |ticket| format!("Authorization: Bearer {ticket}\r\n"));
-    let (mut node, mut connection, mut calls) = (0, None, 0);
+    let mut node = 0;
+    let mut connection = None;
+    let mut calls = 0;
     Box::new(move |_| {
         calls += 1;
         let key = format!("{credential}Idempotency-Key: {number}-{calls}\r\n");

@@ -61,7 +61,8 @@ impl Ours {
         let mut servers = Vec::new();
         for (index, address) in addresses.iter().enumerate() {
             let node = format!("node-{index}");
-            let (data, mut command) = (directory.join(&node), Command::new(program));
+            let data = directory.join(&node);
+            let mut command = Command::new(program);
             if matches!(side, Side::Binary | Side::Counter | Side::Sending | Side::Silent) {
                 command.env(SERVE, side.name());
             }
@@ -141,7 +142,8 @@ impl Cluster for Ours {
             let calling = self.calling()?;
             return Ok((0..load.callers).map(|_| calling.caller(load.depth)).collect());
         }
-        let (addresses, transfer) = (self.leader_first()?, json!(transfer()).to_string());
+        let addresses = self.leader_first()?;
+        let transfer = json!(transfer()).to_string();
         Ok((0..load.callers)
             .map(|number| http::caller(addresses.clone(), self.ticket.as_deref(), transfer.clone(), number))
             .collect())

@@ -18,7 +18,8 @@ pub(super) fn blocking(config: RemoteConfig, command: &[u8], callers: usize) -> 
     // The library runs polling threads for each connection, so it is much faster with one connection.
     let client = Arc::new(RemoteClient::connect(config)?);
     let caller = |_| -> Caller {
-        let (client, command) = (Arc::clone(&client), command.to_vec());
+        let client = Arc::clone(&client);
+        let command = command.to_vec();
         Box::new(move |_| count(&client.submit(&command)?.wait()?.bytes))
     };
     Ok((0..callers).map(caller).collect())
@@ -28,7 +29,8 @@ pub(super) fn blocking(config: RemoteConfig, command: &[u8], callers: usize) -> 
 /// which takes no lock and allocates nothing for a call.
 pub(super) fn pipelined(config: RemoteConfig, command: Vec<u8>) -> Outcome<Caller> {
     let (sender, mut receiver) = RemoteEngine::connect(config)?;
-    let (replies, mut unsent) = (receiver.wait_handle(), 0);
+    let replies = receiver.wait_handle();
+    let mut unsent = 0;
     Ok(Box::new(move |new| {
         unsent += new;
         loop {

@@ -35,7 +35,8 @@ const PATIENT_TIMEOUTS: &str =
 /// share a process, so that one SIGKILL stops all three and clients notice the failure at once.
 pub(crate) fn serve(config: &Path, gateways: &[String]) -> Outcome<()> {
     let (config, _) = config_file::load_from_path(config)?;
-    let (directory, listen) = (config.instance_dir.clone(), gateways[config.id as usize].parse()?);
+    let directory = config.instance_dir.clone();
+    let listen = gateways[config.id as usize].parse()?;
     let _node = Node::start(config)?;
     let _service = ledger::start(&directory)?;
     let members = (0..).zip(gateways).map(|(node_id, gateway)| Member { node_id, gateway: gateway.clone() });
@@ -64,7 +65,8 @@ impl Peer {
     pub(crate) fn start(directory: &Path, nodes: usize, is_patient: bool) -> Outcome<Self> {
         let timeouts = if is_patient { PATIENT_TIMEOUTS } else { "" };
         let addresses = || (0..nodes).map(|_| format!("127.0.0.1:{}", free_port())).collect::<Vec<_>>();
-        let (binds, gateways) = (addresses(), addresses());
+        let binds = addresses();
+        let gateways = addresses();
         let members = binds.iter().enumerate().map(|(id, bind)| format!("{{ id = {id}, addr = {bind:?} }}"));
         let members = members.collect::<Vec<_>>().join(", ");
         let mut servers = Vec::new();
