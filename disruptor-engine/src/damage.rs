@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::sync::Mutex;
 
+use crate::Error;
 use crate::lock::lock;
-use crate::{Error, Stream};
 
 /// A file of a stream that is damaged, missing or unreadable.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -89,24 +89,8 @@ impl Findings {
             repairs.push(repair);
         }
     }
-}
 
-impl Stream {
-    /// Returns the damage that a reader or a [`Scrub`](crate::Scrub) has found in the stream's files, or in its
-    /// dead letters. This never waits for the disk.
-    #[must_use]
-    pub fn damage(&self) -> Option<Damage> {
-        self.core().findings().damage()
-    }
-
-    /// Makes the stream remember damage that was found before it was opened again.
-    pub fn report_damage(&self, damage: Damage) {
-        self.core().findings().report(damage);
-    }
-
-    /// Returns a description of each file that the stream has rewritten by itself since the last call.
-    #[must_use]
-    pub fn take_repairs(&self) -> Vec<String> {
-        std::mem::take(&mut lock(&self.core().findings().0).repairs)
+    pub(crate) fn take_repairs(&self) -> Vec<String> {
+        std::mem::take(&mut lock(&self.0).repairs)
     }
 }

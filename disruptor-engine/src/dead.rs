@@ -15,7 +15,7 @@ use crate::memory::Use;
 use crate::registry::Outcome;
 use crate::registry::outcome::{MAX_REASON_BYTES, cut_reason};
 use crate::stream::StreamCore;
-use crate::stream::window::Batch;
+use crate::stream::batch::Batch;
 use crate::{
     ConsumeError, Consumer, Error, Message, Options, PublishError, Publisher, Receipt, Stream, files,
 };

@@ -58,10 +58,11 @@ pub mod supervise;
 #[doc(hidden)]
 pub mod system;
 mod wait;
+mod when_full;
 
 pub use agents::{
     Agent, AgentOptions, Alert, AlertLimits, AlertReason, Context, Control, Engine, EngineBuilder,
-    MessageType, Metrics, Refused, TypedPublisher, WhenFull,
+    MessageType, Metrics, Refused, TypedPublisher,
 };
 pub use attributes::Attributes;
 pub use consumer::{Consumer, Start, Stopper};
@@ -85,3 +86,4 @@ pub use stream::{Condition, Position, Publisher, Receipt, Stream};
 pub use stream::{Cork, corked};
 pub use supervise::{AgentState, Latency, ProcessUsage, Status as AgentStatus, ThreadUsage};
 pub use wait::WaitStrategy;
+pub use when_full::WhenFull;

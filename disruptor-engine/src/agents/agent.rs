@@ -8,8 +8,9 @@ use disruptor_journal::BoxError;
 use disruptor_runtime::Sequence;
 
 use super::MessageType;
-use super::memory::Notes;
-use super::output::{Output, Root};
+use super::origin::Root;
+use super::output::Output;
+use super::ring::Notes;
 use crate::{Event, PublishError};
 
 /// Handles the messages of an engine, one after the other.

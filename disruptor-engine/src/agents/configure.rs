@@ -3,8 +3,8 @@
 use disruptor_runtime::ThreadPlace;
 
 use super::builder::EngineBuilder;
-use super::options::AgentOptions;
 use super::places::Cores;
+use super::settings::Settings;
 use super::{AlertLimits, MessageType};
 use crate::config::{self, AgentConfig, AlertConfig, EngineConfig, StreamConfig};
 use crate::{Error, Options};
@@ -22,7 +22,7 @@ impl<M: MessageType> EngineBuilder<M> {
 
     pub(super) fn apply_config(&mut self) -> Result<(), Error> {
         let Some(config) = self.config.take() else { return Ok(()) };
-        let names: Vec<_> = self.agents.iter().map(|agent| agent.name.as_str()).collect();
+        let names: Vec<_> = self.agents.iter().map(|agent| agent.settings.name.as_str()).collect();
         config.check_agents(&names)?;
         check_cores(&config)?;
         self.ring = config.ring.or(self.ring);
@@ -45,12 +45,13 @@ impl<M: MessageType> EngineBuilder<M> {
         if let Some((limits, _)) = &mut self.alerts {
             *limits = alerts(*limits, &config.alerts);
         }
-        let agents = std::mem::take(&mut self.agents).into_iter().map(|options| {
-            let own = config.agents.get(&options.name);
-            let options = agent(options, &config.defaults);
-            if let Some(own) = own { agent(options, own) } else { options }
-        });
-        self.agents = agents.collect();
+        for options in &mut self.agents {
+            let settings = &mut options.settings;
+            apply_to_agent(settings, &config.defaults);
+            if let Some(own) = config.agents.get(&settings.name) {
+                apply_to_agent(settings, own);
+            }
+        }
         Ok(())
     }
 }
@@ -74,18 +75,17 @@ fn check_cores(config: &EngineConfig) -> Result<(), Error> {
     Ok(())
 }
 
-fn agent<M: MessageType>(options: AgentOptions<M>, config: &AgentConfig) -> AgentOptions<M> {
-    let (outbox, when_full) = options.outbox;
-    AgentOptions {
-        cores: config.cores.as_ref().map_or(options.cores, |cores| cores.0.clone()),
-        priority: config.priority.or(options.priority),
-        attempts: config.attempts.unwrap_or(options.attempts),
-        shortest_pause: config.shortest_pause.map_or(options.shortest_pause, |pause| pause.0),
-        longest_pause: config.longest_pause.map_or(options.longest_pause, |pause| pause.0),
-        messages_per_snapshot: config.messages_per_snapshot.unwrap_or(options.messages_per_snapshot),
-        outbox: (config.outbox.unwrap_or(outbox), config.when_full.unwrap_or(when_full)),
-        ..options
+fn apply_to_agent<M>(settings: &mut Settings<M>, config: &AgentConfig) {
+    if let Some(cores) = &config.cores {
+        settings.cores.clone_from(&cores.0);
     }
+    settings.priority = config.priority.or(settings.priority);
+    settings.attempts = config.attempts.unwrap_or(settings.attempts);
+    settings.shortest_pause = config.shortest_pause.map_or(settings.shortest_pause, |pause| pause.0);
+    settings.longest_pause = config.longest_pause.map_or(settings.longest_pause, |pause| pause.0);
+    settings.messages_per_snapshot = config.messages_per_snapshot.unwrap_or(settings.messages_per_snapshot);
+    settings.outbox_messages = config.outbox.unwrap_or(settings.outbox_messages);
+    settings.when_full = config.when_full.unwrap_or(settings.when_full);
 }
 
 fn alerts(mut limits: AlertLimits, config: &AlertConfig) -> AlertLimits {
@@ -129,7 +129,7 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
-    use crate::Context;
+    use crate::{AgentOptions, Context};
 
     fn read(name: &str) -> String {
         let path = format!("{}/../{name}", env!("CARGO_MANIFEST_DIR"));
@@ -173,10 +173,12 @@ mod tests {
         example.alerts.latency.take().expect("it is shown");
         example.stream.keep_at_most.take().expect("it is shown");
 
-        let options = options();
-        let shown = agent(self::options(), &example.defaults);
+        let mut shown = options().settings;
+        apply_to_agent(&mut shown, &example.defaults);
+        let options = options().settings;
         assert_eq!((shown.cores, shown.priority), (options.cores, options.priority));
-        assert_eq!((shown.attempts, shown.outbox), (options.attempts, options.outbox));
+        assert_eq!(shown.attempts, options.attempts);
+        assert_eq!((shown.outbox_messages, shown.when_full), (options.outbox_messages, options.when_full));
         assert_eq!(shown.shortest_pause, options.shortest_pause);
         assert_eq!(shown.longest_pause, options.longest_pause);
         assert_eq!(shown.messages_per_snapshot, options.messages_per_snapshot);

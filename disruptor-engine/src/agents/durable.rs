@@ -10,9 +10,10 @@ use super::MessageType;
 use super::agent::{Agent, Context};
 use super::codec::Codec;
 use super::control::{self, Control};
-use super::options::AgentOptions;
+use super::factory::Factory;
 use super::output::{OUTBOX_POLL, Output};
 use super::routing::Route;
+use super::settings::Settings;
 use super::shared::Shared;
 use crate::consumer::{Consumer, Start};
 use crate::envelope::Event;
@@ -24,7 +25,8 @@ const SAMPLE_INTERVAL: u64 = 64;
 
 /// Everything that a durable agent, or one of its workers, needs in order to run.
 pub(super) struct Setup<M: MessageType> {
-    pub(super) options: Arc<AgentOptions<M>>,
+    pub(super) settings: Arc<Settings<M>>,
+    pub(super) factory: Arc<dyn Factory<M>>,
     pub(super) route: Route<M>,
     pub(super) codec: Codec<M>,
     pub(super) output: Output<M>,
@@ -33,7 +35,9 @@ pub(super) struct Setup<M: MessageType> {
 
 /// Runs one agent until the engine stops.
 pub(super) fn run<M: MessageType>(setup: Setup<M>, consumer: Consumer) {
-    let (options, progress) = (Arc::clone(&setup.options), Arc::clone(&setup.shared.progress));
+    let (settings, progress) = (Arc::clone(&setup.settings), Arc::clone(&setup.shared.progress));
+    // The user's factory is dropped only after the agent counts as stopped, because dropping it may block.
+    let _factory = Arc::clone(&setup.factory);
     let stream = Arc::clone(&consumer.core);
     let task = Durable {
         setup,
@@ -45,8 +49,8 @@ pub(super) fn run<M: MessageType>(setup: Setup<M>, consumer: Consumer) {
         pause: None,
         resumed: None,
     };
-    Supervisor::new(task, consumer, options.retry(), Arc::clone(&progress))
-        .events_per_snapshot(options.messages_per_snapshot)
+    Supervisor::new(task, consumer, settings.retry(), Arc::clone(&progress))
+        .events_per_snapshot(settings.messages_per_snapshot)
         .run();
     progress.set_state(AgentState::Stopped);
 }
@@ -75,7 +79,7 @@ fn control_for(event: &Event<'_>, agent: &str) -> Option<Control> {
 
 impl<M: MessageType> Durable<M> {
     fn obey(&mut self, event: &Event<'_>) -> Taken {
-        match control_for(event, &self.setup.options.name) {
+        match control_for(event, &self.setup.settings.name) {
             Some(Control::Pause) if self.resumed != Some(event.sequence) => {
                 let later = Consumer::new(Arc::clone(&self.stream), Start::At(event.sequence + 1));
                 self.pause = Some((event.sequence, later));
@@ -93,7 +97,7 @@ impl<M: MessageType> Task for Durable<M> {
     fn start(&mut self, position: Sequence) -> Result<bool, Failure> {
         (self.agent, self.plan, self.pause) = (None, None, None);
         self.setup.output.restart(&self.stream, position)?;
-        let has_state = self.agent.insert(self.setup.options.factory.make()).save().is_some();
+        let has_state = self.agent.insert(self.setup.factory.make()).save().is_some();
         self.setup.route.check(has_state).map_err(|error| Failure::Wait(error.to_string()))?;
         Ok(has_state)
     }
@@ -115,7 +119,7 @@ impl<M: MessageType> Task for Durable<M> {
         self.setup.output.flush().map_err(|error| Failure::Wait(error.to_string()))?;
         while let Some((pause, later)) = &mut self.pause {
             match later.try_next().map_err(|error| Failure::Wait(error.to_string()))? {
-                Some(event) if control_for(&event, &self.setup.options.name) != Some(Control::Resume) => {}
+                Some(event) if control_for(&event, &self.setup.settings.name) != Some(Control::Resume) => {}
                 Some(_) => (self.resumed, self.pause) = (Some(*pause), None),
                 None => return Ok(Plan::Pause(later.next_sequence())),
             }
@@ -129,9 +133,9 @@ impl<M: MessageType> Task for Durable<M> {
         if event.has_kind() && event.kind() == Some(control::KIND) {
             return Ok(if is_replay { Taken::Skipped } else { self.obey(&event) });
         }
-        let Setup { options, route, codec, output, shared } = &mut self.setup;
+        let Setup { settings, route, codec, output, shared, .. } = &mut self.setup;
         self.is_decoded = false;
-        if options.given_up.contains(&sequence) {
+        if settings.given_up.contains(&sequence) {
             if is_replay {
                 shared.progress.set_error(format!(
                     "the replay skipped message {sequence}, as requested by `give_up_on`"
@@ -182,7 +186,7 @@ impl<M: MessageType> Task for Durable<M> {
     }
 
     fn gave_up(&mut self, reason: &str) {
-        if let (true, Some(hook)) = (self.is_decoded, &self.setup.options.on_dead_letter) {
+        if let (true, Some(hook)) = (self.is_decoded, &self.setup.settings.on_dead_letter) {
             hook(&self.message, reason);
         }
     }

@@ -2,7 +2,8 @@
 
 use disruptor_journal::BoxError;
 
-use super::memory::{AgentPoller, End, Place, handle_messages};
+use super::memory::{End, Place, handle_messages};
+use super::ring::AgentPoller;
 use super::{Agent, MessageType};
 
 /// Creates agents of one type.

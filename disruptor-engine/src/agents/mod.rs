@@ -14,14 +14,18 @@ mod memory;
 mod message_type;
 mod metrics;
 mod options;
+mod origin;
 mod output;
 mod places;
 #[cfg(feature = "profile")]
 mod profile;
 mod publisher;
 mod resize;
+mod ring;
 mod routing;
+mod settings;
 mod shared;
+mod start;
 
 use std::fmt;
 use std::sync::Arc;
@@ -39,8 +43,8 @@ use lanes::Lanes;
 pub use message_type::MessageType;
 pub use metrics::Metrics;
 pub use options::AgentOptions;
-pub use output::WhenFull;
 pub use publisher::{Refused, TypedPublisher};
+use publisher::{StreamPublisher, Target};
 use shared::{Lags, Shared};
 
 use crate::supervise::{AgentState, Status};
@@ -93,11 +97,20 @@ pub struct Engine<M: MessageType> {
 
 /// Where an engine keeps its messages.
 enum Backend<M: MessageType> {
-    Memory(memory::Ring<M>),
+    Memory(ring::Ring<M>),
     Durable(Stream, Codec<M>),
 }
 
 impl<M: MessageType> Backend<M> {
+    /// Creates a publisher for an agent or a user.
+    fn publisher(&self, lanes: &Arc<Lanes>) -> TypedPublisher<M> {
+        let target = match self {
+            Self::Memory(ring) => Target::Memory(ring.publisher()),
+            Self::Durable(stream, codec) => Target::Durable(StreamPublisher::new(stream.publisher(), *codec)),
+        };
+        TypedPublisher::new(target, Arc::clone(lanes))
+    }
+
     fn lags(&self) -> Lags {
         match self {
             Self::Memory(ring) => Lags::Memory(ring.monitor.clone()),
@@ -116,7 +129,10 @@ impl<M: MessageType> Engine<M> {
         Self {
             backend,
             lanes: Arc::default(),
-            order: agents.iter().map(|agent| (agent.name.clone(), agent.after.clone())).collect(),
+            order: agents
+                .iter()
+                .map(|agent| (agent.settings.name.clone(), agent.settings.after.clone()))
+                .collect(),
             agents: Vec::new(),
             threads: Vec::new(),
             alerts: None,

@@ -5,7 +5,6 @@
 //! messages therefore publishes nothing. Outputs of later messages may already be in the log. They are
 //! recognized by their ids, `agent/NAME/CAUSE/INDEX`.
 
-use std::borrow::Cow;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -13,8 +12,11 @@ use std::time::{Duration, SystemTime};
 use disruptor_runtime::Sequence;
 
 use super::MessageType;
+use super::origin::{Origin, Root};
 use super::publisher::TypedPublisher;
+use super::settings::Settings;
 use super::shared::Shared;
+use crate::WhenFull;
 use crate::envelope::Event;
 use crate::error::{CommitError, PublishError};
 use crate::stream::{Receipt, StreamCore};
@@ -25,58 +27,6 @@ pub(super) const OUTBOX_POLL: Duration = Duration::from_millis(1);
 
 /// How often an agent that waits for a commit checks whether it should stop.
 const COMMIT_POLL: Duration = Duration::from_millis(100);
-
-/// What happens to a message that an agent publishes while the ring and the agent's outbox are full.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(
-    feature = "config",
-    derive(serde::Serialize, serde::Deserialize, schemars::JsonSchema),
-    serde(rename_all = "snake_case")
-)]
-pub enum WhenFull {
-    /// [`Context::publish`](super::Context::publish) returns [`PublishError::Full`].
-    #[default]
-    Fail,
-    /// The message is lost, and counted in [`AgentStatus::dropped`](crate::AgentStatus::dropped).
-    Drop,
-}
-
-/// The message that caused another one.
-#[derive(Clone, Debug)]
-pub(super) struct Origin<'a> {
-    /// The agent, or the group of workers.
-    pub(super) agent: &'a str,
-    pub(super) cause: Sequence,
-    /// The number of messages that the agent has already published for the same cause.
-    pub(super) index: usize,
-    pub(super) root: Root<'a>,
-    /// When to publish the message, or `None` to publish it now.
-    pub(super) due: Option<SystemTime>,
-}
-
-/// The first message in a chain of causes.
-#[derive(Clone, Debug)]
-pub(super) enum Root<'a> {
-    Sequence(Sequence),
-    /// The correlation id with which the root message was published.
-    Text(Cow<'a, str>),
-}
-
-impl Root<'_> {
-    pub(super) fn text(&self) -> Cow<'_, str> {
-        match self {
-            Self::Sequence(sequence) => sequence.to_string().into(),
-            Self::Text(text) => Cow::Borrowed(text),
-        }
-    }
-
-    fn into_owned(self) -> Root<'static> {
-        match self {
-            Self::Sequence(sequence) => Root::Sequence(sequence),
-            Self::Text(text) => Root::Text(Cow::Owned(text.into_owned())),
-        }
-    }
-}
 
 /// Publishes for one agent.
 pub(super) struct Output<M: MessageType> {
@@ -116,18 +66,13 @@ struct Waiting<M> {
 }
 
 impl<M: MessageType> Output<M> {
-    pub(super) fn new(
-        agent: &str,
-        publisher: TypedPublisher<M>,
-        (room, when_full): (usize, WhenFull),
-        shared: Arc<Shared>,
-    ) -> Self {
+    pub(super) fn new(settings: &Settings<M>, publisher: TypedPublisher<M>, shared: Arc<Shared>) -> Self {
         Self {
-            agent: agent.into(),
+            agent: settings.name.as_str().into(),
             publisher,
             outbox: VecDeque::new(),
-            room,
-            when_full,
+            room: settings.outbox_messages,
+            when_full: settings.when_full,
             shared,
             cause: -1,
             index: 0,

@@ -36,7 +36,7 @@ impl Places {
         let shared = if let Cores::List(cores) = &self.cores { &cores[..] } else { &[] };
         let mut shared_left = shared.iter().copied();
         let mut places = Vec::new();
-        for agent in agents {
+        for AgentOptions { settings: agent, .. } in agents {
             let wrong = |problem: String| Error::Agent { agent: agent.name.clone(), problem };
             let refused = |error: PlaceError| wrong(error.to_string());
             let count = workers[&agent.name].len();

@@ -8,8 +8,8 @@ use disruptor_journal::EncodeBuffer;
 use super::MessageType;
 use super::codec::Codec;
 use super::lanes::{Lane, Lanes};
-use super::memory::MemoryPublisher;
-use super::output::Origin;
+use super::origin::Origin;
+use super::ring::MemoryPublisher;
 use crate::room::unless_full;
 use crate::{Message, PublishError, Publisher, Receipt};
 

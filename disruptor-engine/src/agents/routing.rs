@@ -7,25 +7,11 @@ use disruptor_journal::BoxError;
 use disruptor_runtime::Sequence;
 
 use super::MessageType;
-use super::options::AgentOptions;
-
-/// How messages are divided among the workers of an agent.
-pub(super) enum Share<M> {
-    InTurns,
-    ByKey(Box<dyn Fn(&M) -> u64 + Send + Sync>),
-    /// The first worker that is free takes the next message.
-    ByLoad,
-}
-
-impl<M> Share<M> {
-    pub(super) fn is_by_load(&self) -> bool {
-        matches!(self, Self::ByLoad)
-    }
-}
+use super::settings::{Settings, Share};
 
 /// The messages of one agent or worker.
 pub(super) struct Route<M: MessageType> {
-    options: Arc<AgentOptions<M>>,
+    settings: Arc<Settings<M>>,
     /// The index of this worker, and the total number of workers.
     index: u64,
     count: u64,
@@ -54,18 +40,14 @@ impl Taken {
 }
 
 impl<M: MessageType> Route<M> {
-    pub(super) fn new(
-        options: Arc<AgentOptions<M>>,
-        (index, count): (usize, usize),
-        taken: Arc<Taken>,
-    ) -> Self {
-        Self { options, index: index as u64, count: count as u64, own: Vec::new(), taken }
+    pub(super) fn new(settings: Arc<Settings<M>>, index: usize, count: usize, taken: Arc<Taken>) -> Self {
+        Self { settings, index: index as u64, count: count as u64, own: Vec::new(), taken }
     }
 
     /// Rejects stateful agents that share messages by load, because a replay could send a message to a
     /// different worker.
     pub(super) fn check(&self, has_state: bool) -> Result<(), BoxError> {
-        if has_state && self.options.share.is_by_load() {
+        if has_state && self.settings.share.is_by_load() {
             return Err("an agent with state needs `workers_by_key` instead of `workers_by_load`".into());
         }
         Ok(())
@@ -73,13 +55,13 @@ impl<M: MessageType> Route<M> {
 
     /// Whether this worker takes every message.
     pub(super) fn takes_all(&self) -> bool {
-        self.count == 1 && self.options.accepts.is_none()
+        self.count == 1 && self.settings.accepts.is_none()
     }
 
     /// Whether a message is for this worker. With [`Share::ByLoad`], this call also claims the message.
     #[inline]
     pub(super) fn takes(&mut self, sequence: Sequence, message: &M) -> bool {
-        if let Some(accepts) = &self.options.accepts
+        if let Some(accepts) = &self.settings.accepts
             && !accepts(message)
         {
             return false;
@@ -88,7 +70,7 @@ impl<M: MessageType> Route<M> {
     }
 
     fn takes_share(&mut self, sequence: Sequence, message: &M) -> bool {
-        let number = match &self.options.share {
+        let number = match &self.settings.share {
             Share::InTurns => sequence as u64,
             Share::ByKey(key) => spread(key(message)),
             Share::ByLoad => {

@@ -2,7 +2,9 @@
 
 mod ahead;
 mod keyed;
+mod load;
 mod memory;
+mod named;
 mod stopper;
 mod supervised;
 
@@ -18,18 +20,10 @@ pub use stopper::Stopper;
 pub(crate) use supervised::Found;
 
 use crate::envelope::Event;
-use crate::lock::lock;
-use crate::registry::outcome::cut_reason;
-use crate::registry::{Counts, Named, Outcome};
+use crate::registry::{Counts, Named};
 use crate::stream::StreamCore;
-use crate::stream::window::Batch;
+use crate::stream::batch::Batch;
 use crate::{ConsumeError, Error, Stream};
-
-/// The number of bytes that a consumer reads from the journal at a time.
-const READ_BYTES: usize = 64 << 10;
-
-/// The panic message of methods that need a name.
-const NEEDS_NAME: &str = "this consumer has no name: create it with `Stream::named`";
 
 /// The panic message of methods that need an event.
 const NEEDS_EVENT: &str = "this consumer has no event yet: call `next` first";
@@ -321,122 +315,6 @@ impl Consumer {
         Ok(())
     }
 
-    /// Calls [`done`](Self::done), unless the user confirms manually.
-    fn confirm(&mut self) -> Result<(), Error> {
-        if self.is_by_hand { Ok(()) } else { self.done() }
-    }
-
-    /// Marks all events that this consumer has received as handled. Asking for the next event has the same
-    /// effect.
-    ///
-    /// # Errors
-    /// Returns [`Error::Io`] if the position can't be stored.
-    pub fn done(&mut self) -> Result<(), Error> {
-        let Some(named) = &self.named else { return Ok(()) };
-        if named.position() != Some(self.next) {
-            named.move_to(self.next);
-            self.core.has_moved(named, self.next);
-        }
-        // Reading the clock takes longer than handling a small event, so the clock is read only for every
-        // 64th event.
-        if self.next % 64 == 0
-            && !self.is_by_hand
-            && self.stored.elapsed() >= self.core.options.position_interval
-        {
-            self.store()?;
-        }
-        Ok(())
-    }
-
-    /// Stores the position now. The consumer also stores it once per
-    /// [`position_interval`](crate::Options::position_interval), and when it is dropped.
-    ///
-    /// # Errors
-    /// Returns [`Error::Io`] if the position can't be stored.
-    pub fn store(&mut self) -> Result<(), Error> {
-        if let Some(named) = &self.named {
-            named.store()?;
-            self.stored = Instant::now();
-            let has_many = lock(&named.exceptions).are_many();
-            if has_many {
-                let first = self.core.first_sequence()?;
-                self.core.consumers.fence.guard(|| lock(&named.exceptions).forget_before(first))?;
-            }
-            self.core.update_retention();
-        }
-        Ok(())
-    }
-
-    /// Rejects the last event. Consumers downstream in the [order](crate::Options::order) don't receive it.
-    /// The publisher can query the [outcome](crate::Receipt::outcome).
-    ///
-    /// # Errors
-    /// Returns [`Error::Io`] if the outcome can't be stored, and [`Error::TooManyOutcomes`] if the memory
-    /// budget has no room for it.
-    ///
-    /// # Panics
-    /// Panics if the consumer has no name, or has not received an event yet.
-    pub fn reject(&mut self, reason: impl Into<String>) -> Result<(), Error> {
-        let (named, sequence, _) = self.last();
-        let outcome = Outcome::Rejected(cut_reason(&reason.into()).to_owned());
-        self.make_room(named, &outcome)?;
-        named.add_exception(sequence, outcome)
-    }
-
-    /// Reserves the memory for an outcome. If the budget is exhausted, this first drops the outcomes of
-    /// events that retention has removed.
-    pub(crate) fn make_room(&self, named: &Named, outcome: &Outcome) -> Result<(), Error> {
-        if lock(&named.exceptions).make_room(outcome) {
-            return Ok(());
-        }
-        let first = self.core.first_sequence()?;
-        self.core.consumers.fence.guard(|| lock(&named.exceptions).forget_before(first))?;
-        lock(&named.exceptions).make_room(outcome).then_some(()).ok_or(Error::TooManyOutcomes)
-    }
-
-    /// Returns the consumer's shared state, and its last event with its sequence.
-    pub(crate) fn last(&self) -> (&Named, Sequence, &[u8]) {
-        let sequence = self.next - 1;
-        (self.named.as_ref().expect(NEEDS_NAME), sequence, self.batch.get(sequence).expect(NEEDS_EVENT))
-    }
-
-    /// Applies backpressure: blocks the journal, and so the publishers, whenever this consumer is more than
-    /// `events` behind.
-    ///
-    /// # Panics
-    /// Panics if the consumer has no name.
-    pub fn hold(&mut self, events: u32) {
-        let named = self.named.as_ref().expect(NEEDS_NAME);
-        // Relaxed: it takes effect at one of the next batches.
-        named.max_lag.store(events.into(), Ordering::Relaxed);
-    }
-
-    /// Saves a state that includes every event so far. It replaces the state that was saved before.
-    ///
-    /// # Errors
-    /// Returns [`Error::Io`] if the state can't be written.
-    ///
-    /// # Panics
-    /// Panics if the consumer has no name.
-    pub fn save_snapshot(&mut self, state: &[u8]) -> Result<(), Error> {
-        self.named.as_ref().expect(NEEDS_NAME).save_snapshot(self.next, state)
-    }
-
-    /// Loads the most recently saved state, and resumes at the first event that the state doesn't include.
-    /// Returns `None` if no state was saved.
-    ///
-    /// # Errors
-    /// Returns [`Error::Damaged`] or [`Error::Io`] if the state can't be read.
-    ///
-    /// # Panics
-    /// Panics if the consumer has no name.
-    pub fn load_snapshot(&mut self) -> Result<Option<Vec<u8>>, Error> {
-        let named = self.named.as_ref().expect(NEEDS_NAME);
-        let Some((next, state)) = named.load_snapshot()? else { return Ok(None) };
-        self.seek(Start::At(next))?;
-        Ok(Some(state))
-    }
-
     /// Returns the sequence below which this consumer may read. Events below it are committed, and upstream
     /// consumers have handled them.
     pub(crate) fn limit(&self) -> Sequence {
@@ -473,56 +351,6 @@ impl Consumer {
     pub(crate) fn wait(&mut self, deadline: Option<Instant>) -> bool {
         self.go_live();
         self.core.signal.wait(deadline, || self.is_available(self.next)).unwrap_or(false)
-    }
-
-    /// Asks the journal's thread to keep new batches in memory, and to sync them at once.
-    pub(crate) fn go_live(&mut self) {
-        // Relaxed: consumers read a batch from the files if it wasn't copied into memory.
-        if !std::mem::replace(&mut self.is_live, true) {
-            self.core.live_consumers.fetch_add(1, Ordering::Relaxed);
-            self.core.hurry();
-        }
-        self.follow = None;
-    }
-
-    /// Whether the last batch came from the journal's files, which are still open.
-    pub(crate) fn reads_files(&self) -> bool {
-        self.follow.is_some()
-    }
-
-    /// Loads the next event into `batch`. It must be readable.
-    pub(crate) fn load(&mut self) -> Result<(), ConsumeError> {
-        let sequence = self.next;
-        if self.batch.get(sequence).is_some() {
-            return Ok(());
-        }
-        // A batch moves from the unwritten ones to the window and the journal, so look in that order.
-        let unwritten = self.core.unwritten.as_ref().and_then(|unwritten| unwritten.find(sequence));
-        if let Some(batch) = unwritten.or_else(|| self.core.window.find(sequence)) {
-            (self.batch, self.follow) = (batch, None);
-            return Ok(());
-        }
-        let mut read = self.read();
-        if read.is_ok() && self.batch.get(sequence).is_none() {
-            // The follower belongs to a journal that has failed and was reopened since.
-            self.follow = None;
-            read = self.read();
-        }
-        if self.batch.get(sequence).is_some() {
-            return Ok(());
-        }
-        // After the stream is closed, a new writer may change its files, so a read error doesn't prove
-        // corruption. Report `Closed` instead. Any real corruption is reported when the stream is reopened.
-        if !self.core.signal.has_ended()
-            && let Err(error) = read
-        {
-            self.follow = None;
-            if let ConsumeError::Stream(error) = &error {
-                self.core.findings().notice(error);
-            }
-            return Err(error);
-        }
-        Err(ConsumeError::Closed { sequence })
     }
 
     /// Loads the next event into `batch`, and moves past it. Returns false if this consumer must not get the
@@ -563,43 +391,6 @@ impl Consumer {
         self.named.as_ref().is_some_and(|named| named.position() == Some(next))
     }
 
-    /// Reads the next events from the journal's files.
-    fn read(&mut self) -> Result<(), ConsumeError> {
-        if self.is_live && self.readable() - self.next > self.core.options.ring as Sequence {
-            // This consumer has fallen far behind and reads from the files, so stop asking the stream to
-            // cache new batches for it.
-            self.is_live = false;
-            self.core.live_consumers.fetch_sub(1, Ordering::Relaxed);
-        }
-        if self.follow.as_ref().is_none_or(|follow| follow.next_sequence() != self.next) {
-            if self.next < self.core.first_visible() {
-                return Err(ConsumeError::Gone { wanted: self.next, first: self.core.first_sequence()? });
-            }
-            self.follow = Some(self.core.tail().follow(self.next)?);
-        }
-        let limit = self.readable();
-        let follow = self.follow.as_mut().expect("just opened");
-        // Reuses the memory of the last batch, unless another consumer still reads it.
-        let mut batch = Arc::try_unwrap(std::mem::take(&mut self.batch)).unwrap_or_default();
-        batch.begin(self.next);
-        while batch.end() < limit && batch.size() < READ_BYTES {
-            match follow.next_event() {
-                Ok(Some(event)) => batch.push(event.bytes),
-                Ok(None) => break,
-                Err(error) if batch.size() == 0 => return Err(error.into()),
-                // The events before the damage are intact. The next read fails again.
-                Err(_) => {
-                    self.follow = None;
-                    break;
-                }
-            }
-            // A frame doesn't say whether it is a conditional append, so each frame counts as one.
-            batch.join(batch.end() - 1..follow.frame_end());
-        }
-        self.batch = Arc::new(batch);
-        Ok(())
-    }
-
     /// Returns the event that [`next`](Self::next) has returned last.
     ///
     /// # Errors
@@ -618,6 +409,7 @@ impl Consumer {
 impl Drop for Consumer {
     fn drop(&mut self) {
         if self.is_live {
+            // Relaxed: as in `go_live`.
             self.core.live_consumers.fetch_sub(1, Ordering::Relaxed);
         }
         if let Some(named) = &self.named {

@@ -10,7 +10,7 @@ use crate::consumer::{Consumer, Start};
 use crate::dead::DeadLetters;
 use crate::memory::{Reservation, Use};
 use crate::stream::StreamCore;
-use crate::stream::window::Batch;
+use crate::stream::batch::Batch;
 
 /// Beyond this size, an event that is redelivered or was queued behind its key is read from the journal
 /// again.

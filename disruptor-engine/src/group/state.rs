@@ -16,7 +16,7 @@ use crate::envelope::Event;
 use crate::memory::{Reservation, Use};
 use crate::registry::Named;
 use crate::stream::StreamCore;
-use crate::stream::window::Batch;
+use crate::stream::batch::Batch;
 use crate::{ConsumeError, Error};
 
 /// The limits of one round of a pull. They bound the time for which a pull holds the group's lock, and the

@@ -38,8 +38,8 @@ mod source;
 mod target;
 
 pub use crate::registry::inspect::ConsumerFiles;
+pub use crate::stream::batch::Batch;
 pub use crate::stream::notes::NoteWatch;
-pub use crate::stream::window::Batch;
 pub use crate::stream::write_ahead::WriteAhead;
 pub use cut::cut;
 pub use mirror::Mirror;

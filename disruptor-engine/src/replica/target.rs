@@ -10,7 +10,7 @@ use crate::dead::DeadLetters;
 use crate::envelope::Event;
 use crate::lock::lock;
 use crate::registry::Outcome;
-use crate::stream::inlet::Encoded;
+use crate::stream::batch::Encoded;
 use crate::stream::queue::Queue;
 use crate::stream::retention::RETENTION_NOTE;
 use crate::stream::{State, StreamCore};

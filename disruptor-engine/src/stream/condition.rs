@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 use disruptor_runtime::Sequence;
 
 use super::StreamCore;
-use super::inlet::{Encoded, Inlet};
+use super::batch::Encoded;
+use super::inlet::Inlet;
 use super::queue::Queue;
 use crate::PublishError;
 

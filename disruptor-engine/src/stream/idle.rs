@@ -16,10 +16,11 @@ use std::time::{Duration, Instant, SystemTime};
 use disruptor_journal::{Journal, Suspended};
 use disruptor_runtime::Sequence;
 
-use super::{State, Stream, StreamCore};
+use super::state::{Idle, State};
+use super::{Stream, StreamCore};
 use crate::idle::{CROWDED_TIMEOUT, Permit};
 use crate::lock::lock;
-use crate::{Alarm, IdlePolicy, PublishError, system};
+use crate::{IdlePolicy, PublishError, system};
 
 /// After a publisher wakes a stream, the stream waits at least this long for that publisher's event.
 const FIRST_EVENT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -45,17 +46,6 @@ const ALARM_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The system clock may be adjusted, so an alarm rereads the clock at least once per this interval.
 const MAX_ALARM_DELAY: Duration = Duration::from_secs(3600);
-
-/// The state of an idle stream.
-pub(crate) struct Idle {
-    journal: Suspended,
-    /// The epoch of the last queue. Going idle loses no event, so the next queue has the same epoch.
-    epoch: usize,
-    since: Instant,
-    /// False if the stream has been idle since it was opened.
-    was_active: bool,
-    alarm: Option<Alarm>,
-}
 
 /// The fields for going idle that a stream needs in every state.
 #[derive(Default)]

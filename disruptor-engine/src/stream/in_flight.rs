@@ -11,7 +11,7 @@ use std::sync::{Mutex, MutexGuard};
 use disruptor_runtime::Sequence;
 
 use super::Signal;
-use super::inlet::Encoded;
+use super::batch::Encoded;
 use crate::envelope::Event;
 use crate::index::hash;
 use crate::lock::lock;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use disruptor_runtime::Sequence;
 
+use super::batch::Encoded;
 use super::queue::{Appender, FULL_BATCH_BYTES, Queue, Refusal, SMALL_EVENT_BYTES};
 use super::{Receipt, State, StreamCore};
 use crate::PublishError;
@@ -19,37 +20,6 @@ pub(super) struct Inlet {
     queue: Option<Arc<Queue>>,
     /// See [`Publisher::linger`](crate::Publisher::linger).
     pub(super) linger: Duration,
-}
-
-/// Encoded events. The first starts at the offset `begin` of `stored`, and `ends` has the end offsets.
-#[derive(Clone, Copy)]
-pub(crate) struct Encoded<'a> {
-    pub(crate) stored: &'a [u8],
-    pub(crate) begin: usize,
-    pub(crate) ends: &'a [usize],
-}
-
-impl<'a> Encoded<'a> {
-    pub(crate) fn new(stored: &'a [u8], ends: &'a [usize]) -> Self {
-        Self { stored, begin: 0, ends }
-    }
-
-    #[inline]
-    pub(super) fn iter(self) -> impl Iterator<Item = &'a [u8]> {
-        let Self { stored, mut begin, ends } = self;
-        ends.iter().map(move |end| &stored[std::mem::replace(&mut begin, *end)..*end])
-    }
-
-    /// Splits the events into parts that fit into the queue.
-    pub(crate) fn parts(self, events: usize) -> impl Iterator<Item = Self> {
-        let Self { stored, mut begin, ends } = self;
-        let part = move |ends: &'a [usize]| Self {
-            stored,
-            begin: std::mem::replace(&mut begin, ends[ends.len() - 1]),
-            ends,
-        };
-        ends.chunks(events).map(part)
-    }
 }
 
 impl Inlet {

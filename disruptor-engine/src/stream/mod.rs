@@ -1,11 +1,22 @@
 //! The stream: the public handle, and its shared state.
+//!
+//! | job | modules |
+//! |---|---|
+//! | publishing | `publisher`, `ids`, `condition`, `in_flight`, `inlet`, `receipt`, `waits` |
+//! | the commit path, which `commit` explains | `batch`, `queue`, `writer`, `write_ahead`, `window`, `signal` |
+//! | opening, failing and going idle | `state`, `journal`, `open`, `recovery`, `idle` |
+//! | what is stored beside the events | `notes`, `position`, `timer`, `lookup`, `retention` |
+//! | reports | `findings`, `latency` |
 
+pub(crate) mod batch;
+mod commit;
 mod condition;
-mod cork;
+mod findings;
 mod idle;
 mod ids;
 mod in_flight;
-pub(crate) mod inlet;
+mod inlet;
+mod journal;
 mod latency;
 mod lookup;
 pub(crate) mod notes;
@@ -17,9 +28,10 @@ mod receipt;
 mod recovery;
 pub(crate) mod retention;
 mod signal;
+mod state;
 pub(crate) mod timer;
 mod waits;
-pub(crate) mod window;
+mod window;
 pub(crate) mod write_ahead;
 mod writer;
 
@@ -35,19 +47,19 @@ use disruptor_journal::Tail;
 use disruptor_runtime::Sequence;
 
 pub use condition::Condition;
-pub use cork::{Cork, corked};
 pub(crate) use ids::Ids;
+pub(crate) use journal::open_journal;
 use notes::Notes;
-pub(crate) use open::{State, open_journal};
 pub use position::Position;
 pub use publisher::Publisher;
+pub use queue::{Cork, corked};
 pub use receipt::Receipt;
 pub(crate) use signal::{Signal, wait};
+pub(crate) use state::State;
 use timer::Timers;
 use window::Window;
 use write_ahead::Unwritten;
 
-use crate::damage::Findings;
 use crate::lock::lock;
 use crate::registry::{ConsumerInfo, Consumers, Named};
 use crate::{Error, Options};
@@ -145,82 +157,6 @@ impl StreamCore {
     /// Returns a handle for reading the journal that is being written.
     pub(crate) fn tail(&self) -> Tail {
         lock(&self.tail).clone()
-    }
-
-    pub(crate) fn findings(&self) -> &Arc<Findings> {
-        &self.consumers.findings
-    }
-
-    /// Records the error if it is damage. After the stream has ended, another writer may change its files.
-    pub(crate) fn noticed(&self, error: Error) -> Error {
-        if !self.signal.has_ended() {
-            self.findings().notice(&error);
-        }
-        error
-    }
-
-    /// Returns the sequence below which every event is on the disk. With [`Options::commit_after`], these
-    /// events may not be committed yet.
-    pub(crate) fn synced(&self) -> Sequence {
-        // Acquire: pairs with the Release in `sync_to`, so this thread finds the batch in the window.
-        self.synced.load(Ordering::Acquire)
-    }
-
-    /// Whether the stream has stopped writing to disk. Call this before [`synced`](Self::synced), to get the
-    /// final value.
-    pub(crate) fn has_written(&self) -> bool {
-        // Acquire: pairs with the Release in `end`, so this thread sees the last events.
-        self.has_written.load(Ordering::Acquire)
-    }
-
-    /// Ends the stream after the journal's thread has exited. The last events may still be waiting for the
-    /// consumer that confirms them.
-    fn end(&self) {
-        // Release: pairs with the Acquire in `has_written`.
-        self.has_written.store(true, Ordering::Release);
-        self.signal.wake_readers();
-        if let Some(confirmer) = self.confirmer.as_ref().filter(|_| self.unwritten.is_none()) {
-            let has_all = || self.signal.committed() >= self.synced() || !confirmer.is_read();
-            self.signal.wait(None, || has_all().then_some(()));
-        }
-        self.signal.end();
-    }
-
-    /// Announces that every event below this sequence is on the disk.
-    fn sync_to(&self, next: Sequence) {
-        // Release: pairs with the Acquire in `synced`.
-        self.synced.store(next, Ordering::Release);
-        if self.confirmer.is_some() {
-            self.signal.wake_readers();
-        } else {
-            self.commit(next);
-        }
-    }
-
-    /// Announces that every event below this sequence is committed.
-    fn commit(&self, next: Sequence) {
-        self.timers.commit(next);
-        self.signal.commit(next);
-    }
-
-    /// Whether events are committed only after a consumer has handled them.
-    pub(crate) fn has_confirmer(&self) -> bool {
-        self.confirmer.is_some()
-    }
-
-    /// Whether events are committed only after this consumer has handled them.
-    pub(crate) fn is_confirmer(&self, consumer: &Arc<Named>) -> bool {
-        self.confirmer.as_ref().is_some_and(|confirmer| Arc::ptr_eq(confirmer, consumer))
-    }
-
-    /// Announces a consumer's new position. This wakes downstream consumers, receipts that are waiting for an
-    /// outcome, and a journal that is blocked by `hold`.
-    pub(crate) fn has_moved(&self, consumer: &Arc<Named>, position: Sequence) {
-        if self.is_confirmer(consumer) {
-            self.latencies.commit(position);
-            self.commit(position);
-        }
-        self.signal.wake();
     }
 
     pub(crate) fn is_standby(&self) -> bool {

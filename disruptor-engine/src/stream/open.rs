@@ -1,49 +1,22 @@
 //! Opens and closes a stream, and starts its threads.
 
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Mutex};
 use std::thread;
 
-use disruptor_journal::{Journal, Suspended, Tail};
+use disruptor_journal::Tail;
 use disruptor_runtime::__private::background;
 
-use super::idle::{Activity, Idle, Idleness, Stopped};
-use super::queue::Queue;
+use super::idle::Idleness;
+use super::journal::{journal_options, open_journal, open_suspended};
+use super::state::State;
 use super::window::Window;
 use super::write_ahead::Unwritten;
-use super::writer::Writer;
 use super::{Ids, Notes, STACK_BYTES, Signal, StreamCore, Timers, lock, timer};
 use crate::envelope::Event;
 use crate::registry::Consumers;
 use crate::{Error, Options};
-
-/// Whether the stream takes events.
-pub(crate) enum State {
-    Open(Arc<Queue>),
-    /// The queue takes no more events, because the stream is going idle.
-    Suspending(Arc<Queue>),
-    Idle(Box<Idle>),
-    /// The stream's threads are starting.
-    Waking,
-    /// The journal has failed, with this error.
-    Unavailable(String),
-    Closed,
-}
-
-impl fmt::Debug for State {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Open(queue) => f.debug_tuple("Open").field(&queue.base).finish(),
-            Self::Suspending(_) => f.write_str("Suspending"),
-            Self::Idle(_) => f.write_str("Idle"),
-            Self::Waking => f.write_str("Waking"),
-            Self::Unavailable(reason) => f.debug_tuple("Unavailable").field(reason).finish(),
-            Self::Closed => f.write_str("Closed"),
-        }
-    }
-}
 
 /// Opens a stream. Unless the stream starts idle, this also starts its threads.
 pub(super) fn start(options: Options, directory: &Path) -> Result<Arc<StreamCore>, Error> {
@@ -126,32 +99,6 @@ fn load(options: Options, directory: PathBuf, tail: Tail) -> Result<Arc<StreamCo
     Ok(core)
 }
 
-pub(crate) fn open_journal(options: &Options, directory: &Path) -> Result<Journal, Error> {
-    Ok(journal_options(options).open(directory.join("journal"))?)
-}
-
-pub(super) fn open_suspended(options: &Options, directory: &Path) -> Result<Suspended, Error> {
-    Ok(journal_options(options).open_suspended(directory.join("journal"))?)
-}
-
-fn journal_options(options: &Options) -> disruptor_journal::Options {
-    disruptor_journal::Options::new()
-        .start_small(options.idle_policy().is_some())
-        .segment_size(options.segment_size)
-        .first_sequence(options.first_sequence)
-        .retention(options.retention)
-        .defer_retention(options.shares_retention)
-        .keep_at_most(options.keep_at_most)
-        .leave_free(if options.is_nested { 0 } else { options.leave_free })
-        // A replica may need the space that it leaves free, which is less than 4 MiB on a small disk.
-        .fill_disk_closely(options.is_standby)
-        .fallocate_in_bulk(options.fallocates)
-        // Keep all events for now. The consumers' positions, which limit retention, are loaded only after the
-        // journal is open.
-        .keep_from(0)
-        .check(disruptor_journal::Check::Tail)
-}
-
 /// Reads recent events, to restore their ids and the timers that haven't fired.
 fn restore(tail: &Tail, ids: &mut Ids, timers: &Timers) -> Result<(), Error> {
     let next = tail.durable();
@@ -187,32 +134,6 @@ impl StreamCore {
         let own = background::spawn(thread, move || work(&core)).inspect_err(|_| self.timers.retire_thread());
         *lock(&self.threads) = vec![own.map_err(Error::Thread)?, timers];
         Ok(())
-    }
-
-    /// Reopens the journal after each failure, until the stream is closed or goes idle. `started` is the
-    /// writer, or the error that prevented it from starting. In that case, `journal` may hold the journal.
-    pub(super) fn supervise(
-        self: &Arc<Self>,
-        mut started: Result<Writer, String>,
-        epoch: usize,
-        mut activity: Option<Activity>,
-        mut journal: Option<Suspended>,
-    ) {
-        for epoch in epoch + 1.. {
-            let reason = match started.and_then(|writer| writer.run(activity.as_mut())) {
-                Ok(Stopped::Idle) => return,
-                Ok(Stopped::Closed) => break,
-                Err(reason) => reason,
-            };
-            // Stop counting this stream as waking. Only a limited number of streams may be waking at a time,
-            // so a stream that keeps failing would otherwise block the others.
-            activity.iter_mut().for_each(Activity::settle);
-            match self.recover(epoch, reason, journal.take()) {
-                Some(again) => started = Ok(again),
-                None => break,
-            }
-        }
-        self.end();
     }
 
     /// Stops accepting events. Events that are already published are still committed.

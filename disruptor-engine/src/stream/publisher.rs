@@ -7,8 +7,9 @@ use std::time::{Duration, SystemTime};
 
 use disruptor_runtime::Sequence;
 
+use super::batch::Encoded;
 use super::condition::{Check, Condition};
-use super::inlet::{Encoded, Inlet};
+use super::inlet::Inlet;
 use super::queue::{FULL_BATCH_BYTES, Queue};
 use super::waits::Room;
 use super::{Receipt, StreamCore};

@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 
 use disruptor_journal::Suspended;
 
-use super::open::open_suspended;
+use super::idle::{Activity, Stopped};
+use super::journal::open_suspended;
 use super::write_ahead::Unwritten;
 use super::writer::Writer;
 use super::{State, StreamCore};
@@ -24,14 +25,35 @@ const REOPEN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration
 const MAX_PAUSE_FOR_ROOM: Duration = Duration::from_millis(500);
 
 impl StreamCore {
+    /// Reopens the journal after each failure, until the stream is closed or goes idle. `started` is the
+    /// writer, or the error that prevented it from starting. In that case, `journal` may hold the journal.
+    pub(super) fn supervise(
+        self: &Arc<Self>,
+        mut started: Result<Writer, String>,
+        epoch: usize,
+        mut activity: Option<Activity>,
+        mut journal: Option<Suspended>,
+    ) {
+        for epoch in epoch + 1.. {
+            let reason = match started.and_then(|writer| writer.run(activity.as_mut())) {
+                Ok(Stopped::Idle) => return,
+                Ok(Stopped::Closed) => break,
+                Err(reason) => reason,
+            };
+            // Stop counting this stream as waking. Only a limited number of streams may be waking at a time,
+            // so a stream that keeps failing would otherwise block the others.
+            activity.iter_mut().for_each(Activity::settle);
+            match self.recover(epoch, reason, journal.take()) {
+                Some(again) => started = Ok(again),
+                None => break,
+            }
+        }
+        self.end();
+    }
+
     /// Tries to start the writer of this epoch until that succeeds. Returns `None` if the stream is closed
     /// first. `journal` is given if the stream has never had a writer.
-    pub(super) fn recover(
-        self: &Arc<Self>,
-        epoch: usize,
-        reason: String,
-        journal: Option<Suspended>,
-    ) -> Option<Writer> {
+    fn recover(self: &Arc<Self>, epoch: usize, reason: String, journal: Option<Suspended>) -> Option<Writer> {
         self.set_unavailable(&reason);
         if journal.is_some() {
             self.signal.record_loss(epoch - 1, self.synced());

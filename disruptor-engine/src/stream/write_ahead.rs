@@ -18,8 +18,8 @@ use std::time::{Duration, Instant};
 
 use disruptor_runtime::Sequence;
 
+use super::batch::Batch;
 use super::queue::{FULL_BATCH_BYTES, Queue, Taken, Waiting};
-use super::window::Batch;
 use super::{Stream, StreamCore, wait};
 use crate::envelope::Event;
 use crate::lock::lock;

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use disruptor_journal::{Encoder, Journal, Retention, Tail};
 
+use super::batch::Batch;
 use super::idle::{Activity, Stopped};
 use super::lookup::UpdateTrigger;
 use super::queue::{FULL_BATCH_BYTES, Queue, Taken, Waiting};
-use super::window::Batch;
 use super::write_ahead::Unwritten;
 use super::{State, StreamCore};
 use crate::envelope::Event;

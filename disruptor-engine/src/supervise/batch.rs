@@ -1,12 +1,11 @@
 //! Runs one batch of a supervisor: passes events to the task, and counts their outcomes.
 
-use std::ops::Range;
 use std::time::Instant;
 
 use disruptor_runtime::Sequence;
 
-use super::checkpoint::Mark;
 use super::retry::wait;
+use super::state::{Mark, Suspect};
 use super::{Failure, Supervisor, Taken, Task};
 use crate::consumer::Found;
 use crate::error::ConsumeError;
@@ -15,32 +14,6 @@ use crate::registry::Outcome;
 /// The maximum number of events that a batch reads, including skipped events. It is limited because
 /// downstream consumers wait for the end of the batch.
 pub(super) const MAX_READ_EVENTS: Sequence = 4_096;
-
-/// The information needed to recover if the batch fails or panics.
-#[derive(Debug, Default)]
-pub(super) struct Batch {
-    pub(super) begin: Sequence,
-    /// The number of events that the task has taken.
-    pub(super) taken: usize,
-    pub(super) suspect: Suspect,
-}
-
-/// Which event is blamed if the task fails now.
-#[derive(Debug, Default)]
-pub(super) enum Suspect {
-    #[default]
-    None,
-    /// This event, which is the only one in its batch.
-    Event(Sequence),
-    /// One of these events, which are all in the same batch.
-    Among(Range<Sequence>),
-}
-
-impl Batch {
-    pub(super) fn at(begin: Sequence) -> Self {
-        Self { begin, ..Self::default() }
-    }
-}
 
 impl<T: Task> Supervisor<T> {
     /// Handles the next events. Returns false if there are none.

@@ -11,46 +11,9 @@ use disruptor_journal::BoxError;
 use disruptor_runtime::Sequence;
 
 use super::retry::wait;
+use super::state::Mark;
 use super::{Failure, Supervisor, Task, catch};
 use crate::error::Error;
-use crate::registry::Counts;
-
-/// A task takes a snapshot once its position has advanced by this many snapshot intervals, even if it has
-/// skipped most of those events. Otherwise its old snapshot would keep retention from removing events.
-const MAX_SKIPPED_INTERVALS: u64 = 100;
-
-/// A position with its counts.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Mark {
-    pub(super) position: Sequence,
-    pub(super) counts: Counts,
-}
-
-/// When the next snapshot is due.
-#[derive(Debug)]
-pub(super) struct Snapshots {
-    interval_events: u64,
-    /// The first event that the last snapshot doesn't include.
-    next: Sequence,
-    /// The number of events that the task has taken since the last snapshot.
-    taken: u64,
-}
-
-impl Default for Snapshots {
-    fn default() -> Self {
-        Self { interval_events: 10_000, next: 0, taken: 0 }
-    }
-}
-
-impl Snapshots {
-    pub(super) fn count(&mut self, taken: usize) {
-        self.taken += taken as u64;
-    }
-
-    fn is_due(&self, next: Sequence) -> bool {
-        self.taken.max(next.abs_diff(self.next) / MAX_SKIPPED_INTERVALS) >= self.interval_events
-    }
-}
 
 impl<T: Task> Supervisor<T> {
     /// Sets the number of events between the snapshots of a stateful task. The default is 10,000.

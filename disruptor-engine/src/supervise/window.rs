@@ -3,44 +3,17 @@
 //! The window has one slot for each event between the position and the consumer's next sequence. The position
 //! moves only past the finished events at the front, so it never passes an unfinished event.
 
-use std::collections::VecDeque;
 use std::time::Instant;
 
 use disruptor_runtime::Sequence;
 
-use super::batch::{Batch, MAX_READ_EVENTS};
-use super::checkpoint::Mark;
+use super::batch::MAX_READ_EVENTS;
 use super::retry::wait;
+use super::state::{Batch, Mark, Slot, Window};
 use super::{Failure, Report, Supervisor, Taken, Task};
 use crate::consumer::Found;
 use crate::error::ConsumeError;
 use crate::registry::Outcome;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Slot {
-    Unfinished,
-    Passed,
-    /// The event wasn't meant for the task.
-    Skipped,
-    Filtered,
-    Rejected,
-    Dead,
-}
-
-#[derive(Debug, Default)]
-pub(super) struct Window {
-    slots: VecDeque<Slot>,
-    /// Reports that aren't applied yet, because a dead letter couldn't be written.
-    reports: VecDeque<Report>,
-    /// Whether an event must finish before the next event can be taken.
-    pub(super) is_full: bool,
-}
-
-impl Window {
-    pub(super) fn is_empty(&self) -> bool {
-        self.slots.is_empty()
-    }
-}
 
 impl<T: Task> Supervisor<T> {
     /// Takes new events, and moves the position past finished events. Returns false if nothing has changed.

@@ -7,8 +7,8 @@ use std::collections::VecDeque;
 
 use disruptor_runtime::Sequence;
 
-use super::super::lanes::URGENT_IN_A_ROW;
-use super::Notes;
+use crate::agents::lanes::URGENT_IN_A_ROW;
+use crate::agents::ring::Notes;
 
 /// What one agent has handled ahead of its position. It outlives the agent's restarts, as the position does.
 #[derive(Default)]

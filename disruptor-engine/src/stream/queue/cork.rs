@@ -4,7 +4,7 @@
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 
-use super::queue::Queue;
+use super::Queue;
 
 thread_local! {
     static IS_CORKED: Cell<bool> = const { Cell::new(false) };

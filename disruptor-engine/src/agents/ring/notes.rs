@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use disruptor_runtime::Sequence;
 
-use super::super::control::Control;
+use crate::agents::control::Control;
 use crate::lock::lock;
 
 /// A publisher writes a note after it has claimed the slot, and before it publishes the message. So the ring

@@ -6,10 +6,10 @@ use std::time::Duration;
 use disruptor_runtime::dynamic::{DynamicProducer, Many};
 use disruptor_runtime::{BatchError, Sequence, TryBatchError, TryPublishError};
 
-use super::super::MessageType;
-use super::super::control::Control;
-use super::super::output::Root;
 use super::notes::Notes;
+use crate::agents::MessageType;
+use crate::agents::control::Control;
+use crate::agents::origin::Root;
 use crate::{PublishError, Receipt};
 
 /// The minimum time between two samples in a busy stream.

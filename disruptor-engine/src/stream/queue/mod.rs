@@ -4,6 +4,9 @@
 //! the disk is free, and the same batches then go to the readers. No thread waits or calls the user's code
 //! while it holds the lock.
 
+mod appender;
+mod cork;
+
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
@@ -13,8 +16,10 @@ use std::time::{Duration, Instant, SystemTime};
 use disruptor_runtime::Sequence;
 use disruptor_runtime::wait::Idle;
 
-use super::cork;
-use super::window::Batch;
+pub(super) use appender::Appender;
+pub use cork::{Cork, corked};
+
+use super::batch::Batch;
 use crate::envelope::{Event, nanos};
 use crate::lock::lock;
 use crate::memory::Reservation;
@@ -74,7 +79,7 @@ struct Inner {
     taker: Option<Waker>,
     /// When the journal's thread takes the batches although nobody has asked for that.
     lingers_until: Option<Instant>,
-    /// Whether someone holds a [cork](cork::Cork) for the waiting events.
+    /// Whether someone holds a [cork](Cork) for the waiting events.
     has_cork: bool,
     /// Whether the last events were published with a linger.
     is_lingering: bool,
@@ -131,14 +136,6 @@ pub(super) enum Taken {
     End,
 }
 
-/// A locked queue that has room.
-pub(super) struct Appender<'a> {
-    queue: &'a Queue,
-    inner: MutexGuard<'a, Inner>,
-    /// The memory of the new events, which they keep until they are on the disk.
-    pub(super) reservation: Option<Reservation>,
-}
-
 impl Queue {
     pub(super) fn new(epoch: usize, base: Sequence, capacity: usize) -> Arc<Self> {
         let inner = Inner {
@@ -186,7 +183,7 @@ impl Queue {
             self.wake(inner);
             return Err(Refusal::Full);
         }
-        Ok(Appender { queue: self, inner, reservation: None })
+        Ok(Appender::new(self, inner))
     }
 
     fn capacity_bytes(&self) -> usize {
@@ -321,74 +318,6 @@ impl Queue {
         let mut inner = lock(&self.inner);
         inner.released = next;
         inner.taken_bytes = 0;
-    }
-}
-
-impl Appender<'_> {
-    /// Returns the sequence that the next event gets.
-    #[inline]
-    pub(super) fn next_sequence(&self) -> Sequence {
-        self.inner.next
-    }
-
-    /// Returns the open batch. Its new events count once [`finish`](Self::finish) is called, and must
-    /// otherwise be removed again.
-    #[inline]
-    pub(super) fn batch(&mut self) -> &mut Batch {
-        let Inner { waiting, next, .. } = &mut *self.inner;
-        if waiting.batches.last().is_none_or(|last| last.size() >= FULL_BATCH_BYTES) {
-            waiting.batches.push(Batch::default());
-        }
-        let batch = waiting.batches.last_mut().expect("there is an open batch");
-        if batch.ends().is_empty() {
-            batch.begin(*next);
-        }
-        debug_assert_eq!(batch.end(), *next);
-        batch
-    }
-
-    /// Appends a large buffer as a batch of its own, without copying it.
-    pub(super) fn adopt(&mut self, stored: Vec<u8>, ends: &[usize]) -> &mut Batch {
-        let Inner { waiting, next, .. } = &mut *self.inner;
-        waiting.batches.pop_if(|last| last.ends().is_empty());
-        waiting.batches.push(Batch::adopt(*next, stored, ends));
-        waiting.batches.last_mut().expect("it was just added")
-    }
-
-    /// Makes the journal's thread set the time of the next events.
-    #[inline]
-    pub(super) fn leave_unstamped(&mut self, events: usize) {
-        let Inner { waiting, next, .. } = &mut *self.inner;
-        match waiting.unstamped.last_mut() {
-            Some(last) if last.end == *next => last.end += events as Sequence,
-            _ => waiting.unstamped.push(*next..*next + events as Sequence),
-        }
-    }
-
-    /// Publishes the new events, and returns the sequence of the first. They may wait for further events for
-    /// `linger`, but not once they fill half of the queue, both by their number and by their size.
-    #[inline]
-    pub(super) fn finish(self, events: usize, linger: Duration) -> Sequence {
-        let Self { queue, mut inner, reservation } = self;
-        inner.waiting.reservations.extend(reservation);
-        let first = inner.next;
-        inner.next += events as Sequence;
-        debug_assert_eq!(inner.waiting.batches.last().map(Batch::end), Some(inner.next));
-        let since = *inner.waiting.since.get_or_insert_with(Instant::now);
-        inner.is_lingering = !linger.is_zero();
-        let is_half_full = 2 * (inner.next - inner.released) >= queue.capacity
-            && (linger.is_zero() || 2 * inner.waiting.bytes() >= queue.capacity_bytes());
-        if is_half_full || inner.waiting.batches.len() > 1 {
-            queue.wake(inner);
-        } else if linger.is_zero() {
-            if !cork::holds_back(&mut inner.has_cork, || queue.this.upgrade()) {
-                queue.wake(inner);
-            }
-        } else if inner.lingers_until.is_none() {
-            inner.lingers_until = since.checked_add(linger);
-            queue.unpark(inner);
-        }
-        first
     }
 }
 

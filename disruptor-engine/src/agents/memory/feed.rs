@@ -1,0 +1,276 @@
+//! The loop that feeds an in-memory agent the messages of the ring.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use disruptor_journal::BoxError;
+use disruptor_runtime::{Poll, PollError, Sequence};
+
+use super::overtaking::Overtaking;
+use crate::agents::MessageType;
+use crate::agents::agent::{Agent, Context};
+use crate::agents::control::Control;
+use crate::agents::output::Output;
+use crate::agents::ring::{AgentPoller, Notes};
+use crate::agents::routing::Route;
+use crate::agents::settings::Settings;
+use crate::agents::shared::Shared;
+use crate::supervise::{Progress, catch};
+
+/// The maximum number of messages that an agent handles before it reports its progress.
+const BATCH: usize = 1_024;
+
+/// The timeout of the wait for a message. The ring wakes the agent when it closes.
+const LONGEST_WAIT: Duration = Duration::from_secs(1);
+
+/// How often the ring is polled while messages wait in the outbox.
+const OUTBOX_PAUSE: Duration = Duration::from_micros(50);
+
+/// Everything that the supervisor of one agent needs.
+pub(crate) struct Place<M: MessageType> {
+    pub(crate) settings: Arc<Settings<M>>,
+    pub(crate) route: Route<M>,
+    pub(crate) output: Output<M>,
+    pub(crate) shared: Arc<Shared>,
+    /// The agents directly or indirectly upstream. Their dead letters are withheld from this agent.
+    pub(crate) before: Vec<Arc<Shared>>,
+    /// The number of slots in the ring.
+    pub(crate) ring: usize,
+    pub(crate) notes: Arc<Notes>,
+    /// The agent's last saved state.
+    pub(crate) state: Option<Vec<u8>>,
+    /// A dead-lettered message that the poller will deliver again, with the reason.
+    pub(crate) dead: Option<(Sequence, String)>,
+    /// Present if the agent handles urgent messages first.
+    pub(crate) overtaking: Option<Overtaking>,
+}
+
+impl<M: MessageType> Place<M> {
+    /// Returns the urgent message to handle before the message at `position`.
+    fn next_urgent(&self, position: Sequence) -> Option<Sequence> {
+        self.overtaking.as_ref()?.next(&self.notes, &self.settings.name, position)
+    }
+}
+
+/// Why an agent leaves its loop.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum End {
+    /// The ring is closed, or the agent was told to stop.
+    Stop,
+    Reload,
+}
+
+/// Creates an agent, and feeds it messages until it fails or is told to stop.
+pub(crate) fn handle_messages<M: MessageType, A: Agent<M>>(
+    place: &mut Place<M>,
+    mut agent: A,
+    poller: &mut AgentPoller<M>,
+) -> Result<End, BoxError> {
+    let mut has_state = place.state.is_some() || agent.save().is_some();
+    place.route.check(has_state)?;
+    if let Some(state) = &place.state {
+        agent.load(state)?;
+    }
+    let gets_all = place.before.is_empty() && place.route.takes_all() && place.overtaking.is_none();
+    let mut since_saved = 0;
+    let (mut rests, mut is_busy) = (poller.rests(), false);
+    while !place.shared.stops() {
+        let limit = if place.output.flush()? { LONGEST_WAIT } else { OUTBOX_PAUSE };
+        let shared = Arc::clone(&place.shared);
+        let is_simple = gets_all && !has_state && place.dead.is_none();
+        let mut batch = Batch {
+            place: &mut *place,
+            agent: &mut agent,
+            has_state,
+            since_saved: &mut since_saved,
+            control: None,
+            begun: 0,
+            next_note: 0,
+            handled: Handled { name: &shared.name, progress: &shared.progress, count: 0 },
+        };
+        batch.handle_urgent(poller)?;
+        let polled = poller.take(BATCH).poll(batch.deliver(is_simple));
+        let control = batch.control;
+        drop(batch);
+        if !has_state && polled.is_ok() {
+            // An agent may return no snapshot while its state is empty, so check again whether the agent has
+            // state.
+            place.state = agent.save();
+            has_state = place.state.is_some();
+        }
+        match polled {
+            Ok(Poll::Handled(messages)) => {
+                if messages < BATCH {
+                    poller.rest(&mut rests, messages, is_busy);
+                }
+                is_busy = true;
+            }
+            Ok(Poll::Idle | Poll::Gated) => {
+                is_busy = false;
+                poller.wait_within(limit);
+                continue;
+            }
+            Err(PollError::Failed { error, .. }) => return Err(error),
+            Err(_) => return Ok(End::Stop),
+        }
+        shared.progress.end_batch();
+        place.route.settle();
+        match control {
+            Some((pause, Control::Pause)) => shared.wait_for_resume(pause),
+            Some((_, Control::Drain)) => return Ok(End::Stop),
+            Some((_, Control::Reload)) => {
+                place.state = agent.save();
+                return Ok(End::Reload);
+            }
+            _ => {}
+        }
+    }
+    Ok(End::Stop)
+}
+
+/// The messages of one poll.
+struct Batch<'a, M: MessageType, A> {
+    place: &'a mut Place<M>,
+    agent: &'a mut A,
+    has_state: bool,
+    /// The number of messages since the state was saved.
+    since_saved: &'a mut u64,
+    /// The control message that ends the batch.
+    control: Option<(Sequence, Control)>,
+    /// When the batch began, in nanoseconds after the start of the engine. It is 0 until the batch begins.
+    begun: u64,
+    /// No message before this sequence has a note. The value is 0 until the batch begins.
+    next_note: Sequence,
+    handled: Handled<'a>,
+}
+
+impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
+    /// Returns the callback that the poller calls for each message. `is_simple` is true if the agent receives
+    /// all messages and has no state.
+    #[inline(always)]
+    fn deliver(
+        &mut self,
+        is_simple: bool,
+    ) -> impl FnMut(&M, Sequence, bool) -> Result<ControlFlow<()>, BoxError> {
+        move |message, sequence, _| {
+            // The uncommon cases are in a separate function, so that this one stays small enough to be
+            // inlined into the loop.
+            if is_simple && sequence < self.next_note {
+                self.handle(message, sequence)?;
+                Ok(ControlFlow::Continue(()))
+            } else {
+                self.handle_in_order(message, sequence)
+            }
+        }
+    }
+
+    /// Handles the urgent messages that may overtake the backlog now.
+    fn handle_urgent(&mut self, poller: &mut AgentPoller<M>) -> Result<(), BoxError> {
+        let position = poller.next_sequence();
+        while let Some(urgent) = self.place.next_urgent(position) {
+            let handle = |message: &M| -> Result<(), BoxError> {
+                // Only now are the notes of all earlier messages visible.
+                if self.place.next_urgent(position) == Some(urgent) {
+                    let flow = self.handle_unusual(message, urgent)?;
+                    assert!(flow.is_continue(), "a control message isn't urgent");
+                    self.place.overtaking.as_mut().expect("it has chosen the message").finish_urgent(urgent);
+                }
+                Ok(())
+            };
+            let Some(handled) = poller.peek(urgent, handle) else { break };
+            handled?;
+        }
+        Ok(())
+    }
+
+    /// Handles the message at the poller's position, and ends the batch if an urgent one waits.
+    #[inline(never)]
+    fn handle_in_order(&mut self, message: &M, sequence: Sequence) -> Result<ControlFlow<()>, BoxError> {
+        if self.place.overtaking.as_mut().is_some_and(|overtaking| overtaking.arrive(sequence)) {
+            return Ok(ControlFlow::Continue(()));
+        }
+        let flow = self.handle_unusual(message, sequence)?;
+        Ok(if self.place.next_urgent(sequence + 1).is_some() { ControlFlow::Break(()) } else { flow })
+    }
+
+    #[inline(always)]
+    fn handle(&mut self, message: &M, sequence: Sequence) -> Result<(), BoxError> {
+        self.handled.progress.begin_message(sequence);
+        let mut context = Context::in_memory(sequence, &self.place.notes, &mut self.place.output);
+        context.trace(self.handled.name, |context| self.agent.handle(message, context))?;
+        self.handled.count += 1;
+        Ok(())
+    }
+
+    /// Handles a message that may be sampled, filtered or dead-lettered, or that controls the agent.
+    fn handle_unusual(&mut self, message: &M, sequence: Sequence) -> Result<ControlFlow<()>, BoxError> {
+        const NEXT: ControlFlow<()> = ControlFlow::Continue(());
+        if self.begun == 0 {
+            self.begun = self.handled.progress.begin_batch(Instant::now());
+        }
+        let Place { settings, route, before, notes, dead, .. } = &mut *self.place;
+        // Publishers write a message's note before they publish the message, so this lookup sees the notes of
+        // the whole batch.
+        self.next_note = notes.next(sequence + 1);
+        if let Some((agent, control)) = notes.control(sequence) {
+            if agent != settings.name {
+                return Ok(NEXT);
+            }
+            self.control = Some((sequence, control));
+            return Ok(ControlFlow::Break(()));
+        }
+        if let Some(age) = notes.age(sequence, self.begun) {
+            self.handled.progress.measure(age, 1);
+        }
+        // Mark the message as in progress before routing it, because the filter and the key function are user
+        // code too, and may hang or panic.
+        self.handled.progress.begin_message(sequence);
+        if is_dead(dead, sequence, message, settings)
+            || before.iter().any(|before| before.gave_up_on(sequence))
+            || !route.takes(sequence, message)
+        {
+            return Ok(NEXT);
+        }
+        self.handle(message, sequence)?;
+        if self.has_state {
+            *self.since_saved += 1;
+            if *self.since_saved >= self.place.settings.messages_per_snapshot {
+                *self.since_saved = 0;
+                self.place.state = self.agent.save();
+            }
+        }
+        Ok(NEXT)
+    }
+}
+
+/// Whether the agent has dead-lettered this message. If so, this calls the user's hook.
+fn is_dead<M: MessageType>(
+    dead: &mut Option<(Sequence, String)>,
+    sequence: Sequence,
+    message: &M,
+    settings: &Settings<M>,
+) -> bool {
+    let Some((_, reason)) = dead.take_if(|(dead, _)| *dead == sequence) else { return false };
+    if let Some(hook) = &settings.on_dead_letter {
+        // The message stays a dead letter even if the hook panics.
+        let _ = catch(|| {
+            hook(message, &reason);
+            Ok(())
+        });
+    }
+    true
+}
+
+/// Counts the messages of a batch, even if it ends with a panic.
+struct Handled<'a> {
+    name: &'a str,
+    progress: &'a Progress,
+    count: u64,
+}
+
+impl Drop for Handled<'_> {
+    fn drop(&mut self) {
+        self.progress.add(self.count, 0);
+    }
+}

@@ -1,0 +1,101 @@
+//! Finds a consumer's next batch, in memory or in the journal's files.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use disruptor_runtime::Sequence;
+
+use super::Consumer;
+use crate::ConsumeError;
+
+/// The number of bytes that a consumer reads from the journal at a time.
+const READ_BYTES: usize = 64 << 10;
+
+impl Consumer {
+    /// Asks the journal's thread to keep new batches in memory, and to sync them at once.
+    pub(crate) fn go_live(&mut self) {
+        // Relaxed: consumers read a batch from the files if it wasn't copied into memory.
+        if !std::mem::replace(&mut self.is_live, true) {
+            self.core.live_consumers.fetch_add(1, Ordering::Relaxed);
+            self.core.hurry();
+        }
+        self.follow = None;
+    }
+
+    /// Whether the last batch came from the journal's files, which are still open.
+    pub(crate) fn reads_files(&self) -> bool {
+        self.follow.is_some()
+    }
+
+    /// Loads the next event into `batch`. It must be readable.
+    pub(crate) fn load(&mut self) -> Result<(), ConsumeError> {
+        let sequence = self.next;
+        if self.batch.get(sequence).is_some() {
+            return Ok(());
+        }
+        // A batch moves from the unwritten ones to the window and the journal, so look in that order.
+        let unwritten = self.core.unwritten.as_ref().and_then(|unwritten| unwritten.find(sequence));
+        if let Some(batch) = unwritten.or_else(|| self.core.window.find(sequence)) {
+            (self.batch, self.follow) = (batch, None);
+            return Ok(());
+        }
+        let mut read = self.read();
+        if read.is_ok() && self.batch.get(sequence).is_none() {
+            // The follower belongs to a journal that has failed and was reopened since.
+            self.follow = None;
+            read = self.read();
+        }
+        if self.batch.get(sequence).is_some() {
+            return Ok(());
+        }
+        // After the stream is closed, a new writer may change its files, so a read error doesn't prove
+        // corruption. Report `Closed` instead. Any real corruption is reported when the stream is reopened.
+        if !self.core.signal.has_ended()
+            && let Err(error) = read
+        {
+            self.follow = None;
+            if let ConsumeError::Stream(error) = &error {
+                self.core.findings().notice(error);
+            }
+            return Err(error);
+        }
+        Err(ConsumeError::Closed { sequence })
+    }
+
+    /// Reads the next events from the journal's files.
+    fn read(&mut self) -> Result<(), ConsumeError> {
+        if self.is_live && self.readable() - self.next > self.core.options.ring as Sequence {
+            // This consumer has fallen far behind and reads from the files, so stop asking the stream to
+            // cache new batches for it.
+            self.is_live = false;
+            self.core.live_consumers.fetch_sub(1, Ordering::Relaxed);
+        }
+        if self.follow.as_ref().is_none_or(|follow| follow.next_sequence() != self.next) {
+            if self.next < self.core.first_visible() {
+                return Err(ConsumeError::Gone { wanted: self.next, first: self.core.first_sequence()? });
+            }
+            self.follow = Some(self.core.tail().follow(self.next)?);
+        }
+        let limit = self.readable();
+        let follow = self.follow.as_mut().expect("just opened");
+        // Reuses the memory of the last batch, unless another consumer still reads it.
+        let mut batch = Arc::try_unwrap(std::mem::take(&mut self.batch)).unwrap_or_default();
+        batch.begin(self.next);
+        while batch.end() < limit && batch.size() < READ_BYTES {
+            match follow.next_event() {
+                Ok(Some(event)) => batch.push(event.bytes),
+                Ok(None) => break,
+                Err(error) if batch.size() == 0 => return Err(error.into()),
+                // The events before the damage are intact. The next read fails again.
+                Err(_) => {
+                    self.follow = None;
+                    break;
+                }
+            }
+            // A frame doesn't say whether it is a conditional append, so each frame counts as one.
+            batch.join(batch.end() - 1..follow.frame_end());
+        }
+        self.batch = Arc::new(batch);
+        Ok(())
+    }
+}

@@ -1,0 +1,133 @@
+//! What only a named consumer can do: store its position, reject events, and save its state.
+
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use disruptor_runtime::Sequence;
+
+use super::{Consumer, NEEDS_EVENT, Start};
+use crate::Error;
+use crate::lock::lock;
+use crate::registry::outcome::cut_reason;
+use crate::registry::{Named, Outcome};
+
+/// The panic message of methods that need a name.
+const NEEDS_NAME: &str = "this consumer has no name: create it with `Stream::named`";
+
+impl Consumer {
+    /// Calls [`done`](Self::done), unless the user confirms manually.
+    pub(super) fn confirm(&mut self) -> Result<(), Error> {
+        if self.is_by_hand { Ok(()) } else { self.done() }
+    }
+
+    /// Marks all events that this consumer has received as handled. Asking for the next event has the same
+    /// effect.
+    ///
+    /// # Errors
+    /// Returns [`Error::Io`] if the position can't be stored.
+    pub fn done(&mut self) -> Result<(), Error> {
+        let Some(named) = &self.named else { return Ok(()) };
+        if named.position() != Some(self.next) {
+            named.move_to(self.next);
+            self.core.has_moved(named, self.next);
+        }
+        // Reading the clock takes longer than handling a small event, so the clock is read only for every
+        // 64th event.
+        if self.next % 64 == 0
+            && !self.is_by_hand
+            && self.stored.elapsed() >= self.core.options.position_interval
+        {
+            self.store()?;
+        }
+        Ok(())
+    }
+
+    /// Stores the position now. The consumer also stores it once per
+    /// [`position_interval`](crate::Options::position_interval), and when it is dropped.
+    ///
+    /// # Errors
+    /// Returns [`Error::Io`] if the position can't be stored.
+    pub fn store(&mut self) -> Result<(), Error> {
+        if let Some(named) = &self.named {
+            named.store()?;
+            self.stored = Instant::now();
+            let has_many = lock(&named.exceptions).are_many();
+            if has_many {
+                let first = self.core.first_sequence()?;
+                self.core.consumers.fence.guard(|| lock(&named.exceptions).forget_before(first))?;
+            }
+            self.core.update_retention();
+        }
+        Ok(())
+    }
+
+    /// Rejects the last event. Consumers downstream in the [order](crate::Options::order) don't receive it.
+    /// The publisher can query the [outcome](crate::Receipt::outcome).
+    ///
+    /// # Errors
+    /// Returns [`Error::Io`] if the outcome can't be stored, and [`Error::TooManyOutcomes`] if the memory
+    /// budget has no room for it.
+    ///
+    /// # Panics
+    /// Panics if the consumer has no name, or has not received an event yet.
+    pub fn reject(&mut self, reason: impl Into<String>) -> Result<(), Error> {
+        let (named, sequence, _) = self.last();
+        let outcome = Outcome::Rejected(cut_reason(&reason.into()).to_owned());
+        self.make_room(named, &outcome)?;
+        named.add_exception(sequence, outcome)
+    }
+
+    /// Reserves the memory for an outcome. If the budget is exhausted, this first drops the outcomes of
+    /// events that retention has removed.
+    pub(crate) fn make_room(&self, named: &Named, outcome: &Outcome) -> Result<(), Error> {
+        if lock(&named.exceptions).make_room(outcome) {
+            return Ok(());
+        }
+        let first = self.core.first_sequence()?;
+        self.core.consumers.fence.guard(|| lock(&named.exceptions).forget_before(first))?;
+        lock(&named.exceptions).make_room(outcome).then_some(()).ok_or(Error::TooManyOutcomes)
+    }
+
+    /// Returns the consumer's shared state, and its last event with its sequence.
+    pub(crate) fn last(&self) -> (&Named, Sequence, &[u8]) {
+        let sequence = self.next - 1;
+        (self.named.as_ref().expect(NEEDS_NAME), sequence, self.batch.get(sequence).expect(NEEDS_EVENT))
+    }
+
+    /// Applies backpressure: blocks the journal, and so the publishers, whenever this consumer is more than
+    /// `events` behind.
+    ///
+    /// # Panics
+    /// Panics if the consumer has no name.
+    pub fn hold(&mut self, events: u32) {
+        let named = self.named.as_ref().expect(NEEDS_NAME);
+        // Relaxed: it takes effect at one of the next batches.
+        named.max_lag.store(events.into(), Ordering::Relaxed);
+    }
+
+    /// Saves a state that includes every event so far. It replaces the state that was saved before.
+    ///
+    /// # Errors
+    /// Returns [`Error::Io`] if the state can't be written.
+    ///
+    /// # Panics
+    /// Panics if the consumer has no name.
+    pub fn save_snapshot(&mut self, state: &[u8]) -> Result<(), Error> {
+        self.named.as_ref().expect(NEEDS_NAME).save_snapshot(self.next, state)
+    }
+
+    /// Loads the most recently saved state, and resumes at the first event that the state doesn't include.
+    /// Returns `None` if no state was saved.
+    ///
+    /// # Errors
+    /// Returns [`Error::Damaged`] or [`Error::Io`] if the state can't be read.
+    ///
+    /// # Panics
+    /// Panics if the consumer has no name.
+    pub fn load_snapshot(&mut self) -> Result<Option<Vec<u8>>, Error> {
+        let named = self.named.as_ref().expect(NEEDS_NAME);
+        let Some((next, state)) = named.load_snapshot()? else { return Ok(None) };
+        self.seek(Start::At(next))?;
+        Ok(Some(state))
+    }
+}

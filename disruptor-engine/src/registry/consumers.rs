@@ -1,0 +1,188 @@
+//! The named consumers of a stream, by their names.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+
+use disruptor_runtime::Sequence;
+
+use super::fence::Fence;
+use super::layout::{HOLD_PREFIX, check_name, remove_directory};
+use super::{Named, Outcome, order};
+use crate::damage::Findings;
+use crate::memory::Account;
+use crate::{Error, files};
+
+/// The state of a named consumer, as [`Stream::consumers`](crate::Stream::consumers) returns it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ConsumerInfo {
+    /// The consumer's name.
+    pub name: String,
+    /// The consumer has handled every event below this sequence.
+    pub position: Sequence,
+    /// The number of committed events that it hasn't handled yet.
+    pub lag: u64,
+    /// Whether a [`Consumer`](crate::Consumer) with this name exists now.
+    pub is_reading: bool,
+}
+
+type ByName = BTreeMap<String, Arc<Named>>;
+
+/// All named consumers of a stream.
+#[derive(Debug)]
+pub(crate) struct Consumers {
+    directory: PathBuf,
+    pub(crate) fence: Arc<Fence>,
+    memory: Account,
+    pub(crate) findings: Arc<Findings>,
+    /// Never held while waiting for the disk, because the thread of a server's Raft groups reads it.
+    by_name: RwLock<ByName>,
+    /// Held while a consumer is added, joined or removed.
+    changing: Mutex<()>,
+    /// See [`Stream::rolled_back`](crate::Stream::rolled_back).
+    pub(crate) rolled_back: Mutex<Vec<String>>,
+}
+
+impl Consumers {
+    /// Opens all consumers that have a directory, and all consumers that are named in the `order` option.
+    pub(crate) fn open(
+        stream: &Path,
+        order: Option<&str>,
+        memory: Account,
+        findings: Arc<Findings>,
+    ) -> Result<Self, Error> {
+        let directory = stream.join("consumers");
+        files::create_directories(&directory).map_err(Error::io("create", &directory))?;
+        let fence = Arc::new(Fence::take_over(stream));
+        let (all, mut by_name) = (
+            Self {
+                directory,
+                fence,
+                memory,
+                findings,
+                by_name: RwLock::default(),
+                changing: Mutex::default(),
+                rolled_back: Mutex::default(),
+            },
+            ByName::new(),
+        );
+        let directory = &all.directory;
+        // The order lists each consumer after its upstream consumers.
+        for (name, before) in order.map_or(Ok(Vec::new()), order::read)? {
+            check_name(&name)?;
+            let before = before.iter().map(|before| Arc::clone(&by_name[before])).collect();
+            by_name.insert(name.clone(), Arc::new(all.open_named(&name, before)?));
+        }
+        for entry in fs::read_dir(directory).map_err(Error::io("list", directory))? {
+            let entry = entry.map_err(Error::io("list", directory))?;
+            if let Ok(name) = entry.file_name().into_string()
+                && check_name(&name).is_ok()
+                && !by_name.contains_key(&name)
+            {
+                by_name.insert(name.clone(), Arc::new(all.open_named(&name, Vec::new())?));
+            }
+        }
+        Ok(Self { by_name: RwLock::new(by_name), ..all })
+    }
+
+    fn open_named(&self, name: &str, before: Vec<Arc<Named>>) -> Result<Named, Error> {
+        Named::open(self.directory.join(name), name, before, &self.fence, &self.findings, &self.memory)
+    }
+
+    /// Returns the consumer with this name, creating it if needed, and marks it as reading.
+    pub(crate) fn join(&self, name: &str) -> Result<Arc<Named>, Error> {
+        let changing = self.lock_changes();
+        let consumer = self.find_or_add(&changing, name)?;
+        // Acquire: pairs with the Release when a consumer is dropped, so this thread sees its last position.
+        if consumer.is_reading.swap(true, Ordering::Acquire) {
+            return Err(Error::Taken { name: name.to_owned() });
+        }
+        Ok(consumer)
+    }
+
+    /// Returns the consumer with this name, creating it if needed.
+    pub(crate) fn get_or_add(&self, name: &str) -> Result<Arc<Named>, Error> {
+        self.find_or_add(&self.lock_changes(), name)
+    }
+
+    fn lock_changes(&self) -> MutexGuard<'_, ()> {
+        self.changing.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn find_or_add(&self, _changing: &MutexGuard<'_, ()>, name: &str) -> Result<Arc<Named>, Error> {
+        check_name(name)?;
+        if let Some(consumer) = self.get(name) {
+            return Ok(consumer);
+        }
+        let consumer = Arc::new(self.fence.guard(|| self.open_named(name, Vec::new()))?);
+        let mut by_name = self.by_name.write().unwrap_or_else(PoisonError::into_inner);
+        by_name.insert(name.to_owned(), Arc::clone(&consumer));
+        Ok(consumer)
+    }
+
+    pub(crate) fn get(&self, name: &str) -> Option<Arc<Named>> {
+        self.by_name.read().unwrap_or_else(PoisonError::into_inner).get(name).cloned()
+    }
+
+    pub(crate) fn list(&self, committed: Sequence) -> Vec<ConsumerInfo> {
+        let by_name = self.by_name.read().unwrap_or_else(PoisonError::into_inner);
+        let info = |consumer: &Arc<Named>| {
+            let position = consumer.position().unwrap_or(0);
+            ConsumerInfo {
+                name: consumer.name.clone(),
+                position,
+                lag: (committed - position).max(0) as u64,
+                is_reading: consumer.is_read(),
+            }
+        };
+        let is_hidden = |it: &Named| it.is_note() || it.is_group() || it.name.starts_with(HOLD_PREFIX);
+        by_name.values().filter(|it| !is_hidden(it)).map(info).collect()
+    }
+
+    /// Returns the first event that any consumer may need, now or after a restart.
+    pub(crate) fn needed(&self, released: Sequence) -> Option<Sequence> {
+        let by_name = self.by_name.read().unwrap_or_else(PoisonError::into_inner);
+        by_name.values().filter_map(|consumer| consumer.needed(released)).min()
+    }
+
+    /// Whether a consumer is so far behind that the journal must wait for it.
+    pub(crate) fn must_wait(&self, next: Sequence) -> bool {
+        let by_name = self.by_name.read().unwrap_or_else(PoisonError::into_inner);
+        by_name.values().any(|consumer| {
+            let most = consumer.max_lag.load(Ordering::Relaxed);
+            most < Sequence::MAX && next - consumer.position().unwrap_or(0) > most
+        })
+    }
+
+    /// Returns what a consumer did with an event, or `None` if it hasn't handled it yet.
+    pub(crate) fn outcome(&self, consumer: &str, sequence: Sequence) -> Option<Outcome> {
+        self.get(consumer)?.outcome(sequence)
+    }
+
+    /// Returns all named consumers.
+    pub(crate) fn all(&self) -> Vec<Arc<Named>> {
+        self.by_name.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
+    }
+
+    pub(crate) fn remove(&self, name: &str) -> Result<(), Error> {
+        let _changing = self.lock_changes();
+        let Some(consumer) = self.get(name) else { return Ok(()) };
+        if consumer.is_read() {
+            return Err(Error::Taken { name: name.to_owned() });
+        }
+        // A group's changes go last, because the group would lose acknowledgements without them.
+        let changes = consumer.is_group().then(|| consumer.changes_name());
+        for name in [name].into_iter().chain(changes.as_deref()) {
+            let Some(removed) = self.get(name) else { continue };
+            let outcome = self.fence.guard(|| remove_directory(&removed.directory));
+            // The disk may have failed after the rename. A consumer without its files would count as damaged.
+            if outcome.is_ok() || removed.directory.try_exists().is_ok_and(|exists| !exists) {
+                self.by_name.write().unwrap_or_else(PoisonError::into_inner).remove(name);
+            }
+            outcome?;
+        }
+        Ok(())
+    }
+}

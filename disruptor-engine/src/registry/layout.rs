@@ -1,0 +1,44 @@
+//! The names of consumers, and of their directories and files.
+
+use std::fs;
+use std::path::Path;
+
+use crate::{Error, files};
+
+/// The prefix of the consumers that hold [notes](crate::Stream::save_note).
+pub(crate) const NOTE_PREFIX: &str = "_note-";
+
+/// The prefix of the consumers that hold [groups](crate::Group).
+pub(crate) const GROUP_PREFIX: &str = "_group-";
+
+/// The prefix of the notes that hold the changes of groups. With a group's name, it fits a consumer's name.
+pub(crate) const CHANGES_PREFIX: &str = "_note-_g-";
+
+/// The name prefix of [positions](crate::Position) whose only purpose is to keep retention from removing
+/// events. These positions are expected to lag, so they aren't listed as consumers.
+pub const HOLD_PREFIX: &str = "_hold-";
+
+/// The files of a consumer.
+pub(super) const POSITION: &str = "position";
+pub(super) const OUTCOMES: &str = "outcomes";
+pub(super) const SNAPSHOT: &str = "snapshot";
+pub(super) const SLOTS: [&str; 2] = ["snapshot.0", "snapshot.1"];
+
+/// Removes a consumer's directory. It is renamed first, because half of it would count as damaged.
+pub(super) fn remove_directory(directory: &Path) -> Result<(), Error> {
+    let renamed = directory.with_file_name(".removed");
+    // An earlier removal may have been interrupted.
+    let _ = fs::remove_dir_all(&renamed);
+    files::rename(directory, &renamed).map_err(Error::io("remove", directory))?;
+    fs::remove_dir_all(&renamed).map_err(Error::io("remove", &renamed))
+}
+
+/// A consumer's name is also the name of its directory, so it must be valid on every OS.
+pub(super) fn check_name(name: &str) -> Result<(), Error> {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
+    if (1..=100).contains(&name.len()) && name.bytes().all(is_plain) {
+        Ok(())
+    } else {
+        Err(Error::Name { name: name.to_owned() })
+    }
+}

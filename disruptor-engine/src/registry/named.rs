@@ -1,0 +1,367 @@
+//! One named consumer: its position, its outcomes and its saved state.
+
+use std::ops::Range;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+
+use disruptor_runtime::Sequence;
+
+use super::counts::Counts;
+use super::fence::Fence;
+use super::inspect::{self, Flaw};
+use super::layout::{CHANGES_PREFIX, GROUP_PREFIX, HOLD_PREFIX, NOTE_PREFIX, OUTCOMES, POSITION, SNAPSHOT};
+use super::outcome::{self, Exceptions, Outcome};
+use super::record::{Record, Stored};
+use super::slots::Slots;
+use crate::damage::Findings;
+use crate::lock::lock;
+use crate::memory::Account;
+use crate::{Error, files};
+
+/// The state of a named consumer. It also exists while no [`Consumer`](crate::Consumer) reads under this
+/// name.
+#[derive(Debug)]
+pub(crate) struct Named {
+    pub(crate) name: String,
+    pub(super) directory: PathBuf,
+    pub(super) fence: Arc<Fence>,
+    findings: Arc<Findings>,
+    /// The file of which one copy was unreadable when the stream was opened.
+    pub(super) torn: Mutex<Option<PathBuf>>,
+    /// Held while a supervisor moves the position, so that readers see matching position and counts.
+    counts: Mutex<Counts>,
+    /// Every event below this sequence is handled. The value is -1 until the consumer starts.
+    position: AtomicI64,
+    /// The position that a restart continues from. The value is -1 until the consumer starts.
+    stored_position: AtomicI64,
+    /// The first event that the saved state doesn't include, or the maximum sequence if there is no state.
+    snapshot: AtomicI64,
+    /// The number of times that the state was saved since the stream was opened.
+    saves: AtomicU64,
+    /// Held while a state is saved, because several threads may save the same note concurrently. Only a
+    /// group and its changes have slots.
+    pub(super) saving: Mutex<Option<Slots>>,
+    pub(crate) is_reading: AtomicBool,
+    pub(super) stored: Mutex<Record>,
+    pub(crate) exceptions: Mutex<Exceptions>,
+    /// The consumers directly upstream.
+    pub(crate) before: Vec<Arc<Named>>,
+    /// All direct and indirect upstream consumers, in depth-first order. Each consumer is listed only once. A
+    /// list with one entry per path would double in size with each pair of parallel stages.
+    upstream: Vec<Arc<Named>>,
+    /// The number of events by which this consumer may lag before the journal blocks.
+    pub(crate) max_lag: AtomicI64,
+}
+
+impl Named {
+    /// Opens the consumer in this directory, or creates it. `before` has the consumers directly upstream.
+    pub(super) fn open(
+        directory: PathBuf,
+        name: &str,
+        before: Vec<Arc<Self>>,
+        fence: &Arc<Fence>,
+        findings: &Arc<Findings>,
+        memory: &Account,
+    ) -> Result<Self, Error> {
+        files::create_directories(&directory).map_err(Error::io("create", &directory))?;
+        let flaw = inspect::inspect(&directory)?;
+        flaw.iter().filter_map(Flaw::damage).for_each(|damage| findings.report(damage));
+        let torn = match flaw {
+            Some(Flaw::Lost(error)) => return Err(error),
+            Some(Flaw::Torn(path)) => Some(path),
+            Some(Flaw::State(_)) | None => None,
+        };
+        let stored = Record::open(&directory.join(POSITION))?;
+        let position = stored.stored().map(|it| it.sequence);
+        let counts = stored.stored().map(|it| it.counts).unwrap_or_default();
+        let last_outcome = stored.stored().and_then(|it| it.last_outcome);
+        let exceptions = Exceptions::open(&directory.join(OUTCOMES), last_outcome, memory)?;
+        let has_slots = name.starts_with(GROUP_PREFIX) || name.starts_with(CHANGES_PREFIX);
+        let slots = has_slots.then(|| Slots::open(&directory)).transpose()?;
+        // Damage is reported when the group is loaded, so that it doesn't keep the stream from opening.
+        let in_slots = slots.as_ref().and_then(|slots| slots.read().ok()??.first_chunk().copied());
+        let snapshot = match in_slots {
+            Some(next) => Some(Sequence::from_le_bytes(next)),
+            None => {
+                // An earlier release may have saved it.
+                let path = directory.join(SNAPSHOT);
+                files::read_sequence(&path)?.inspect(|_| files::add_witness(&path))
+            }
+        };
+        let mut upstream: Vec<Arc<Self>> = Vec::new();
+        for consumer in before.iter().flat_map(|direct| [direct].into_iter().chain(&direct.upstream)) {
+            if !upstream.iter().any(|known| Arc::ptr_eq(known, consumer)) {
+                upstream.push(Arc::clone(consumer));
+            }
+        }
+        Ok(Self {
+            name: name.to_owned(),
+            directory,
+            fence: Arc::clone(fence),
+            findings: Arc::clone(findings),
+            torn: Mutex::new(torn),
+            counts: Mutex::new(counts),
+            position: position.unwrap_or(-1).into(),
+            stored_position: position.unwrap_or(-1).into(),
+            snapshot: snapshot.unwrap_or(Sequence::MAX).into(),
+            saves: AtomicU64::new(0),
+            saving: Mutex::new(slots),
+            is_reading: AtomicBool::new(false),
+            stored: Mutex::new(stored),
+            exceptions: Mutex::new(exceptions),
+            before,
+            upstream,
+            max_lag: Sequence::MAX.into(),
+        })
+    }
+
+    /// Returns the sequence below which every event is handled, or `None` if the consumer has never started.
+    pub(crate) fn position(&self) -> Option<Sequence> {
+        // Acquire: pairs with the Release in `move_to`, so this thread sees the exceptions below the
+        // position.
+        Some(self.position.load(Ordering::Acquire)).filter(|position| *position >= 0)
+    }
+
+    pub(crate) fn move_to(&self, position: Sequence) {
+        // Release: pairs with the Acquire in `position`.
+        self.position.store(position, Ordering::Release);
+    }
+
+    /// Returns the position with its counts, or `None` if the consumer has never started.
+    pub(crate) fn counts(&self) -> Option<(Sequence, Counts)> {
+        let counts = lock(&self.counts);
+        self.position().map(|position| (position, counts.fit(position)))
+    }
+
+    /// Moves the position together with its counts.
+    #[inline]
+    pub(crate) fn advance(&self, position: Sequence, counts: Counts) {
+        let mut own = lock(&self.counts);
+        *own = counts;
+        self.move_to(position);
+    }
+
+    /// Records that the consumer rejected or dead-lettered an event.
+    pub(crate) fn add_exception(&self, sequence: Sequence, outcome: Outcome) -> Result<(), Error> {
+        self.fence.guard(|| lock(&self.exceptions).add(sequence, outcome))
+    }
+
+    /// Exports about `max_bytes` of outcomes, starting at `from` and ending no later than the position or
+    /// `limit`. Also returns the sequence at which the export ends. If it ends at the position, the counts
+    /// are appended.
+    pub(crate) fn export(
+        &self,
+        from: Sequence,
+        limit: Sequence,
+        max_bytes: usize,
+    ) -> Option<(Vec<u8>, Sequence)> {
+        let (position, counts) = self.counts()?;
+        let (mut records, end) = lock(&self.exceptions).records(from, position.min(limit), max_bytes);
+        if end == position && counts.uncounted < counts.total() {
+            records.extend(outcome::encode_counts(position, &counts));
+        }
+        Some((records, end))
+    }
+
+    /// Applies what [`export`](Self::export) returned on the leader.
+    pub(crate) fn import(&self, from: Sequence, position: Sequence, records: &[u8]) -> Result<(), Error> {
+        match self.fence.guard(|| lock(&self.exceptions).replace(from, records))? {
+            Some(counts) => self.advance(position, counts),
+            None => self.move_to(position),
+        }
+        Ok(())
+    }
+
+    /// Writes a position without syncing it. The position survives a process crash, but not a power failure.
+    pub(crate) fn write_unsynced(&self, position: Sequence) -> Result<(), Error> {
+        let mut stored = lock(&self.stored);
+        self.fence.guard(|| stored.write_unsynced(position))
+    }
+
+    /// Syncs the exceptions, and then stores the position that covers them.
+    pub(crate) fn store(&self) -> Result<(), Error> {
+        let mut stored = lock(&self.stored);
+        let Some((position, counts)) = self.counts() else { return Ok(()) };
+        self.fence.guard(|| {
+            let mut exceptions = lock(&self.exceptions);
+            exceptions.sync()?;
+            let last_outcome = exceptions.witness(position);
+            drop(exceptions);
+            files::point("position.store");
+            stored.store(Stored { sequence: position, counts, last_outcome })
+        })?;
+        // A stream may have a thousand groups, so they keep no file open.
+        if self.is_group() {
+            stored.file.close();
+        }
+        // Release: pairs with the Acquire in `needed`, which then also sees every snapshot below the
+        // position.
+        self.stored_position.store(position, Ordering::Release);
+        Ok(())
+    }
+
+    /// Like [`store`](Self::store), but doesn't write a position that is stored already.
+    pub(crate) fn store_if_moved(&self) -> Result<(), Error> {
+        // Relaxed: the value only decides whether to write.
+        if self.position().is_some_and(|position| position != self.stored_position.load(Ordering::Relaxed)) {
+            return self.store();
+        }
+        self.fence.guard(|| lock(&self.exceptions).sync())
+    }
+
+    /// Closes the consumer's files until the next write.
+    pub(crate) fn close_files(&self) {
+        lock(&self.stored).file.close();
+        lock(&self.exceptions).file.close();
+    }
+
+    /// Whether a [`Consumer`](crate::Consumer) with this name exists now.
+    pub(crate) fn is_read(&self) -> bool {
+        // Relaxed: a caller that waits for this flag is woken after each change, and then reads it again.
+        self.is_reading.load(Ordering::Relaxed)
+    }
+
+    /// Returns the first event that isn't part of the saved state, if there is a state.
+    pub(crate) fn snapshot(&self) -> Option<Sequence> {
+        // Relaxed: this value guards no other data. The state is read from a file, which also stores the
+        // state's sequence.
+        Some(self.snapshot.load(Ordering::Relaxed)).filter(|next| *next < Sequence::MAX)
+    }
+
+    pub(crate) fn snapshot_path(&self) -> PathBuf {
+        self.directory.join(SNAPSHOT)
+    }
+
+    /// Saves a state that includes every event below `next`.
+    pub(crate) fn save_snapshot(&self, next: Sequence, state: &[u8]) -> Result<(), Error> {
+        let mut slots = lock(&self.saving);
+        let contents = [&next.to_le_bytes(), state].concat();
+        self.fence.guard(|| match &mut *slots {
+            Some(slots) => slots.write(&contents),
+            None => {
+                let path = self.snapshot_path();
+                files::replace_checksummed(&path, &contents).map(|()| files::add_witness(&path))
+            }
+        })?;
+        self.snapshot.store(next, Ordering::Relaxed);
+        self.saves.fetch_add(1, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Returns the number of times that the state was saved since the stream was opened.
+    pub(crate) fn saves(&self) -> u64 {
+        // Relaxed: the counter guards no other data, because the state is read from a file.
+        self.saves.load(Ordering::Relaxed)
+    }
+
+    /// Returns the saved state, and the first event that it doesn't include.
+    pub(crate) fn load_snapshot(&self) -> Result<Option<(Sequence, Vec<u8>)>, Error> {
+        // A replica that ran an earlier version has stored a group's state in the usual file.
+        let has_slots = self.is_group() || self.is_changes();
+        let in_slots = has_slots.then(|| lock(&self.saving).as_ref().map(Slots::read)).flatten();
+        let path = self.snapshot_path();
+        let loaded = in_slots.transpose().and_then(|contents| match contents.flatten() {
+            Some(contents) => split_snapshot(path.clone(), contents),
+            None => load_snapshot(path.clone()),
+        });
+        match &loaded {
+            Ok(Some(_)) => {}
+            // Deleting a snapshot is a way to make its consumer start over, so this is no error.
+            Ok(None) => files::check_not_lost(&path).unwrap_or_else(|error| self.findings.notice(&error)),
+            Err(error) => self.findings.notice(error),
+        }
+        loaded
+    }
+
+    pub(crate) fn is_group(&self) -> bool {
+        self.name.starts_with(GROUP_PREFIX)
+    }
+
+    /// Whether this note holds the changes of a group.
+    pub(crate) fn is_changes(&self) -> bool {
+        self.name.starts_with(CHANGES_PREFIX)
+    }
+
+    /// Returns the name of the note that holds this group's changes.
+    pub(crate) fn changes_name(&self) -> String {
+        self.name.replacen(GROUP_PREFIX, CHANGES_PREFIX, 1)
+    }
+
+    pub(crate) fn is_note(&self) -> bool {
+        self.name.starts_with(NOTE_PREFIX) && self.position().is_none()
+    }
+
+    /// Returns the first event that the consumer may need after a restart. For `released`, see
+    /// [`Options::release_before`](crate::Options::release_before).
+    pub(super) fn needed(&self, released: Sequence) -> Option<Sequence> {
+        // Acquire: pairs with the Release in `store`.
+        let stored = Some(self.stored_position.load(Ordering::Acquire)).filter(|position| *position >= 0);
+        // A replica stores a new or rewound position only with its next checkpoint, and may lead before that.
+        let position = stored.into_iter().chain(self.position()).min()?;
+        let snapshot = self.snapshot.load(Ordering::Relaxed);
+        // Any other state, like the state behind a hold, can be brought up to date only from the events.
+        let can_skip = self.is_group() || snapshot == Sequence::MAX && !self.name.starts_with(HOLD_PREFIX);
+        Some(position.min(snapshot).max(if can_skip { released } else { 0 }))
+    }
+
+    /// Returns the upstream consumer, direct or indirect, that withholds this event.
+    pub(crate) fn withheld_by(&self, sequence: Sequence) -> Option<String> {
+        self.upstream.iter().find(|it| it.has_exception(sequence)).map(|it| it.name.clone())
+    }
+
+    /// Whether this consumer rejected or dead-lettered the event.
+    pub(crate) fn has_exception(&self, sequence: Sequence) -> bool {
+        lock(&self.exceptions).get(sequence).is_some()
+    }
+
+    /// Forgets the events that follow these, because they were truncated. If the saved state includes a
+    /// truncated event, the state is moved aside and the consumer starts over. A group must be sealed first.
+    pub(crate) fn cut(&self, events: Range<Sequence>) -> Result<(), Error> {
+        let has_lost_state = !self.is_group() && self.snapshot() > Some(events.end);
+        let moved = self.counts().and_then(|(position, Counts { expired, .. })| {
+            let start = events.start.max(expired.cast_signed());
+            let to = if has_lost_state { start.min(events.end) } else { events.end };
+            // The counts can't be rolled back. Only `expired` stays, because a replay begins there.
+            (to < position)
+                .then(|| (to, Counts { expired: expired.min(to.unsigned_abs()), ..Counts::default() }))
+        });
+        moved.into_iter().for_each(|(to, counts)| self.advance(to, counts));
+        lock(&self.exceptions).forget_from(events.end)?;
+        // The position is stored first. After a crash, the state then still shows that the cut is incomplete.
+        if moved.is_some() {
+            self.store()?;
+        }
+        // Relaxed: the stream is closed, and only this thread uses it.
+        if has_lost_state {
+            let path = self.snapshot_path();
+            let moved =
+                files::remove_witness(&path).and_then(|()| files::rename(&path, &path.with_extension("cut")));
+            moved.map_err(Error::io("move", &path))?;
+            self.snapshot.store(Sequence::MAX, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    pub(super) fn outcome(&self, sequence: Sequence) -> Option<Outcome> {
+        if self.position()? <= sequence {
+            return None;
+        }
+        if let Some(outcome) = lock(&self.exceptions).get(sequence) {
+            return Some(outcome.clone());
+        }
+        Some(self.withheld_by(sequence).map_or(Outcome::Handled, |by| Outcome::Withheld { by }))
+    }
+}
+
+pub(super) fn load_snapshot(path: PathBuf) -> Result<Option<(Sequence, Vec<u8>)>, Error> {
+    files::read(&path)?.map_or(Ok(None), |contents| split_snapshot(path, contents))
+}
+
+fn split_snapshot(path: PathBuf, mut contents: Vec<u8>) -> Result<Option<(Sequence, Vec<u8>)>, Error> {
+    let Some(next) = contents.first_chunk().copied().map(Sequence::from_le_bytes) else {
+        return Err(Error::Damaged { path, reason: "it has less than 8 bytes" });
+    };
+    contents.drain(..8);
+    Ok(Some((next, contents)))
+}

@@ -1,0 +1,74 @@
+//! Rewrites a consumer's damaged files, if their contents are in memory or in a second copy.
+
+use super::inspect::{Flaw, inspect};
+use super::layout::SLOTS;
+use super::{Consumers, Named};
+use crate::lock::lock;
+use crate::{Damage, Error, files};
+
+impl Named {
+    /// Rewrites the position and the outcomes from memory.
+    fn rewrite(&self) -> Result<(), Error> {
+        let mut stored = lock(&self.stored);
+        self.fence.guard(|| lock(&self.exceptions).rewrite().and_then(|()| stored.rewrite()))
+    }
+
+    /// Saves the last state that is readable again, over the other copy.
+    fn rewrite_slot(&self) -> Result<(), Error> {
+        let mut saving = lock(&self.saving);
+        let Some(slots) = &mut *saving else { return Ok(()) };
+        self.fence.guard(|| slots.read()?.map_or(Ok(()), |contents| slots.write(&contents)))
+    }
+
+    /// Like [`inspect`], but no write can be under way.
+    fn inspect_at_rest(&self) -> Result<Option<Flaw>, Error> {
+        let (_stored, _saving) = (lock(&self.stored), lock(&self.saving));
+        let _exceptions = lock(&self.exceptions);
+        inspect(&self.directory)
+    }
+}
+
+impl Consumers {
+    /// Makes do with the copies that are readable, because this stream is about to lead.
+    pub(crate) fn accept_torn_files(&self) {
+        for named in self.all() {
+            let Some(path) = lock(&named.torn).take() else { continue };
+            // After a failure, the next open finds the same.
+            let _ = named.rewrite().and_then(|()| named.rewrite_slot());
+            self.findings.add_repair(format!(
+                "{} was damaged, or a crash had torn it, so `{}` may get some events again",
+                path.display(),
+                named.name
+            ));
+            self.findings.forget_torn();
+        }
+    }
+
+    /// Checks a consumer's files, and rewrites those whose contents are in memory. Returns the bytes read.
+    pub(crate) fn scrub(&self, name: &str) -> Result<u64, Error> {
+        let Some(named) = self.get(name) else { return Ok(0) };
+        let checked = self.scrub_named(&named);
+        let is_removed = self.get(name).is_none_or(|current| !std::sync::Arc::ptr_eq(&current, &named));
+        if is_removed { Ok(0) } else { checked }
+    }
+
+    fn scrub_named(&self, named: &Named) -> Result<u64, Error> {
+        let is_suspect = !matches!(inspect(&named.directory), Ok(None));
+        // A standby may still get the lost save from another replica.
+        let flaw = if is_suspect && lock(&named.torn).is_none() { named.inspect_at_rest()? } else { None };
+        if let Some(Flaw::State(error)) = flaw {
+            return Err(error);
+        }
+        if let Some(Damage { path, .. }) = flaw.as_ref().and_then(Flaw::damage) {
+            let is_slot = SLOTS.iter().any(|slot| path.ends_with(slot));
+            if is_slot { named.rewrite_slot() } else { named.rewrite() }?;
+            self.findings.add_repair(format!("{} was damaged, and is rewritten", path.display()));
+        }
+        files::verify(&named.snapshot_path())
+    }
+
+    /// Returns a copy that was unreadable when the stream was opened.
+    pub(crate) fn torn_file(&self) -> Option<Damage> {
+        self.all().iter().find_map(|named| Flaw::Torn(lock(&named.torn).clone()?).damage())
+    }
+}

@@ -1,0 +1,32 @@
+//! Reads notes and positions from the files of a stream that another process may have open.
+
+use std::fs;
+use std::path::Path;
+
+use disruptor_runtime::Sequence;
+
+use super::layout::{NOTE_PREFIX, POSITION, SNAPSHOT, check_name};
+use super::named::load_snapshot;
+use super::record;
+use crate::Error;
+
+/// Reads a note without opening its stream.
+pub(crate) fn read_note(stream: &Path, name: &str) -> Result<Option<Vec<u8>>, Error> {
+    let name = format!("{NOTE_PREFIX}{name}");
+    check_name(&name)?;
+    Ok(load_snapshot(stream.join("consumers").join(name).join(SNAPSHOT))?.map(|(_, note)| note))
+}
+
+/// Reads the positions whose names begin with `prefix`, without opening their stream.
+pub(crate) fn read_positions(stream: &Path, prefix: &str) -> Result<Vec<(String, Sequence)>, Error> {
+    let (directory, mut positions) = (&stream.join("consumers"), Vec::new());
+    for entry in fs::read_dir(directory).map_err(Error::io("list", directory))? {
+        let entry = entry.map_err(Error::io("list", directory))?;
+        let (name, path) = (entry.file_name().into_string(), entry.path().join(POSITION));
+        if let Some(name) = name.ok().filter(|name| name.starts_with(prefix) && path.is_file()) {
+            let bytes = fs::read(&path).map_err(Error::io("read", &path))?;
+            positions.extend(record::current(&bytes).1.map(|position| (name, position)));
+        }
+    }
+    Ok(positions)
+}

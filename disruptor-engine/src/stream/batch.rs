@@ -1,0 +1,216 @@
+//! Batches of stored events. The same batch passes from the queue to the journal, and on to the readers.
+
+use std::ops::Range;
+
+use disruptor_runtime::Sequence;
+
+/// Encoded events. The first starts at the offset `begin` of `stored`, and `ends` has the end offsets.
+#[derive(Clone, Copy)]
+pub(crate) struct Encoded<'a> {
+    pub(crate) stored: &'a [u8],
+    pub(crate) begin: usize,
+    pub(crate) ends: &'a [usize],
+}
+
+impl<'a> Encoded<'a> {
+    pub(crate) fn new(stored: &'a [u8], ends: &'a [usize]) -> Self {
+        Self { stored, begin: 0, ends }
+    }
+
+    #[inline]
+    pub(super) fn iter(self) -> impl Iterator<Item = &'a [u8]> {
+        let Self { stored, mut begin, ends } = self;
+        ends.iter().map(move |end| &stored[std::mem::replace(&mut begin, *end)..*end])
+    }
+
+    /// Splits the events into parts that fit into the queue.
+    pub(crate) fn parts(self, events: usize) -> impl Iterator<Item = Self> {
+        let Self { stored, mut begin, ends } = self;
+        let part = move |ends: &'a [usize]| Self {
+            stored,
+            begin: std::mem::replace(&mut begin, ends[ends.len() - 1]),
+            ends,
+        };
+        ends.chunks(events).map(part)
+    }
+}
+
+/// Stored events with consecutive sequences.
+#[derive(Clone, Debug, Default, Eq)]
+pub struct Batch {
+    first: Sequence,
+    bytes: Vec<u8>,
+    /// The offsets of the events in `bytes`: first 0, and then the end offset of each event.
+    ends: Vec<usize>,
+    /// The events that may belong to one conditional append, in ascending order. The last range can reach
+    /// beyond the batch.
+    joined: Vec<Range<Sequence>>,
+}
+
+impl PartialEq for Batch {
+    fn eq(&self, other: &Self) -> bool {
+        (self.first, &self.bytes, &self.ends) == (other.first, &other.bytes, &other.ends)
+    }
+}
+
+impl Batch {
+    /// Empties the batch. Its next event has the sequence `first`.
+    pub fn begin(&mut self, first: Sequence) {
+        self.first = first;
+        self.bytes.clear();
+        self.ends.clear();
+        self.ends.push(0);
+        self.joined.clear();
+    }
+
+    /// Creates a batch of these bytes. `ends` has the end offset of each event.
+    pub(super) fn adopt(first: Sequence, bytes: Vec<u8>, ends: &[usize]) -> Self {
+        Self { first, bytes, ends: [&[0], ends].concat(), joined: Vec::new() }
+    }
+
+    /// Creates a batch of stored events with these lengths. Returns `None` unless they add up to `bytes`, and
+    /// all sequences are valid. Any of the events may belong to one conditional append, so a crash keeps all
+    /// or none.
+    #[must_use]
+    pub fn from_lengths(first: Sequence, lengths: &[usize], bytes: &[u8]) -> Option<Self> {
+        let mut ends = Vec::with_capacity(lengths.len() + 1);
+        ends.push(0_usize);
+        for length in lengths {
+            ends.push(ends[ends.len() - 1].checked_add(*length)?);
+        }
+        let is_valid = ends.last() == Some(&bytes.len())
+            && first >= 0
+            && first.checked_add(ends.len() as Sequence).is_some();
+        let mut batch = is_valid.then(|| Self { first, bytes: bytes.to_vec(), ends, joined: Vec::new() })?;
+        batch.join(first..batch.end());
+        Some(batch)
+    }
+
+    /// Returns an empty batch for about this many bytes and events. It reuses an old batch, unless that has
+    /// much more room, which the window would hold on to.
+    pub(super) fn recycle(old: Option<Self>, (bytes, events): (usize, usize)) -> Self {
+        let fits = |old: &Self| old.bytes.capacity() <= 4 * bytes && old.ends.capacity() <= 4 * (events + 1);
+        let mut batch = old.filter(fits).unwrap_or_default();
+        batch.bytes.clear();
+        batch.ends.clear();
+        batch.bytes.reserve(bytes);
+        batch.ends.reserve(events + 1);
+        batch
+    }
+
+    /// Records that these events belong together. The range must not begin before an earlier one.
+    #[inline]
+    pub(crate) fn join(&mut self, events: Range<Sequence>) {
+        match self.joined.last_mut() {
+            Some(last) if events.start < last.end => last.end = last.end.max(events.end),
+            _ if events.end - events.start > 1 => self.joined.push(events),
+            _ => {}
+        }
+    }
+
+    /// Whether this event belongs together with the next one.
+    #[inline]
+    pub(crate) fn is_joined(&self, sequence: Sequence) -> bool {
+        let index = self.joined.partition_point(|events| events.end <= sequence + 1);
+        self.joined.get(index).is_some_and(|events| events.start <= sequence)
+    }
+
+    /// Removes the events from this sequence on.
+    pub(crate) fn truncate(&mut self, end: Sequence) {
+        let count = (end - self.first) as usize;
+        self.bytes.truncate(self.ends[count]);
+        self.ends.truncate(count + 1);
+    }
+
+    /// Returns a copy of the events from this sequence on.
+    pub(super) fn rest(&self, first: Sequence) -> Self {
+        let mut rest = Self::default();
+        rest.begin(first);
+        self.iter().skip((first - self.first) as usize).for_each(|event| rest.push(event));
+        rest.join(first..rest.end());
+        rest
+    }
+
+    /// Adds a stored event.
+    #[inline]
+    pub fn push(&mut self, event: &[u8]) {
+        self.bytes.extend_from_slice(event);
+        self.ends.push(self.bytes.len());
+    }
+
+    /// Adds the event that `encode` appends. After an error, the batch must be [truncated](Self::truncate).
+    #[inline]
+    pub(super) fn push_with<E>(
+        &mut self,
+        encode: impl FnOnce(&mut Vec<u8>) -> Result<usize, E>,
+    ) -> Result<(), E> {
+        encode(&mut self.bytes).map(|end| self.ends.push(end))
+    }
+
+    #[inline]
+    pub(super) fn extend(&mut self, Encoded { stored, begin, ends }: Encoded<'_>) {
+        let offset = self.bytes.len();
+        self.bytes.extend_from_slice(&stored[begin..ends.last().copied().unwrap_or(begin)]);
+        self.ends.extend(ends.iter().map(|end| end - begin + offset));
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &[u8]> {
+        Encoded::new(&self.bytes, self.ends()).iter()
+    }
+
+    /// Returns an event that the batch has.
+    pub(super) fn get_mut(&mut self, sequence: Sequence) -> &mut [u8] {
+        let index = (sequence - self.first) as usize;
+        &mut self.bytes[self.ends[index]..self.ends[index + 1]]
+    }
+
+    /// Returns the sequence of the first event.
+    #[must_use]
+    pub fn first(&self) -> Sequence {
+        self.first
+    }
+
+    /// Returns the sequence after the last event.
+    #[must_use]
+    #[inline]
+    pub fn end(&self) -> Sequence {
+        self.first + self.ends.len().saturating_sub(1) as Sequence
+    }
+
+    /// Returns the number of bytes of all events.
+    #[must_use]
+    #[inline]
+    pub fn size(&self) -> usize {
+        self.bytes.len()
+    }
+
+    /// Returns the size of the batch's allocations.
+    pub(crate) fn held_bytes(&self) -> usize {
+        let lists = self.ends.capacity() * size_of::<usize>() + size_of_val(&self.joined[..]);
+        size_of::<Self>() + self.bytes.capacity() + lists
+    }
+
+    /// Returns the bytes of all events, one after another.
+    #[must_use]
+    pub fn bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    /// Returns the end of each event in [`bytes`](Self::bytes).
+    #[must_use]
+    #[inline]
+    pub fn ends(&self) -> &[usize] {
+        self.ends.get(1..).unwrap_or_default()
+    }
+
+    /// Returns the event with this sequence, if the batch has it.
+    #[inline]
+    #[must_use]
+    pub fn get(&self, sequence: Sequence) -> Option<&[u8]> {
+        // If `sequence` is below `first`, the cast wraps around to a huge index, and the lookup returns
+        // `None`.
+        let index = (sequence - self.first) as usize;
+        let [start, end] = *self.ends.get(index..)?.first_chunk()?;
+        Some(&self.bytes[start..end])
+    }
+}

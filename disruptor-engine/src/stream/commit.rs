@@ -1,0 +1,75 @@
+//! The commit path.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use disruptor_runtime::Sequence;
+
+use super::StreamCore;
+use crate::registry::Named;
+
+impl StreamCore {
+    /// Returns the sequence below which every event is on the disk. With a confirmer, these events
+    /// may not be committed yet.
+    pub(crate) fn synced(&self) -> Sequence {
+        // Acquire: pairs with the Release in `sync_to`, so this thread finds the batch in the window.
+        self.synced.load(Ordering::Acquire)
+    }
+
+    /// Whether the stream has stopped writing to disk. Call this before [`synced`](Self::synced), to get the
+    /// final value.
+    pub(crate) fn has_written(&self) -> bool {
+        // Acquire: pairs with the Release in `end`, so this thread sees the last events.
+        self.has_written.load(Ordering::Acquire)
+    }
+
+    /// Ends the stream after the journal's thread has exited. The last events may still be waiting for the
+    /// consumer that confirms them.
+    pub(super) fn end(&self) {
+        // Release: pairs with the Acquire in `has_written`.
+        self.has_written.store(true, Ordering::Release);
+        self.signal.wake_readers();
+        if let Some(confirmer) = self.confirmer.as_ref().filter(|_| self.unwritten.is_none()) {
+            let has_all = || self.signal.committed() >= self.synced() || !confirmer.is_read();
+            self.signal.wait(None, || has_all().then_some(()));
+        }
+        self.signal.end();
+    }
+
+    /// Announces that every event below this sequence is on the disk.
+    pub(super) fn sync_to(&self, next: Sequence) {
+        // Release: pairs with the Acquire in `synced`.
+        self.synced.store(next, Ordering::Release);
+        if self.confirmer.is_some() {
+            self.signal.wake_readers();
+        } else {
+            self.commit(next);
+        }
+    }
+
+    /// Announces that every event below this sequence is committed.
+    pub(super) fn commit(&self, next: Sequence) {
+        self.timers.commit(next);
+        self.signal.commit(next);
+    }
+
+    /// Whether events are committed only after a consumer has handled them.
+    pub(crate) fn has_confirmer(&self) -> bool {
+        self.confirmer.is_some()
+    }
+
+    /// Whether events are committed only after this consumer has handled them.
+    pub(crate) fn is_confirmer(&self, consumer: &Arc<Named>) -> bool {
+        self.confirmer.as_ref().is_some_and(|confirmer| Arc::ptr_eq(confirmer, consumer))
+    }
+
+    /// Announces a consumer's new position. This wakes downstream consumers, receipts that are waiting for an
+    /// outcome, and a journal that is blocked by `hold`.
+    pub(crate) fn has_moved(&self, consumer: &Arc<Named>, position: Sequence) {
+        if self.is_confirmer(consumer) {
+            self.latencies.commit(position);
+            self.commit(position);
+        }
+        self.signal.wake();
+    }
+}

@@ -1,0 +1,33 @@
+//! Opens a stream's journal with the stream's options.
+
+use std::path::Path;
+
+use disruptor_journal::{Journal, Suspended};
+
+use crate::{Error, Options};
+
+pub(crate) fn open_journal(options: &Options, directory: &Path) -> Result<Journal, Error> {
+    Ok(journal_options(options).open(directory.join("journal"))?)
+}
+
+pub(super) fn open_suspended(options: &Options, directory: &Path) -> Result<Suspended, Error> {
+    Ok(journal_options(options).open_suspended(directory.join("journal"))?)
+}
+
+pub(super) fn journal_options(options: &Options) -> disruptor_journal::Options {
+    disruptor_journal::Options::new()
+        .start_small(options.idle_policy().is_some())
+        .segment_size(options.segment_size)
+        .first_sequence(options.first_sequence)
+        .retention(options.retention)
+        .defer_retention(options.shares_retention)
+        .keep_at_most(options.keep_at_most)
+        .leave_free(if options.is_nested { 0 } else { options.leave_free })
+        // A replica may need the space that it leaves free, which is less than 4 MiB on a small disk.
+        .fill_disk_closely(options.is_standby)
+        .fallocate_in_bulk(options.fallocates)
+        // Keep all events for now. The consumers' positions, which limit retention, are loaded only after the
+        // journal is open.
+        .keep_from(0)
+        .check(disruptor_journal::Check::Tail)
+}

@@ -1,0 +1,91 @@
+//! The publishers' side of the queue: adds events under its lock, and decides when they go to the disk.
+
+use std::sync::MutexGuard;
+use std::time::{Duration, Instant};
+
+use disruptor_runtime::Sequence;
+
+use super::{FULL_BATCH_BYTES, Inner, Queue, cork};
+use crate::memory::Reservation;
+use crate::stream::batch::Batch;
+
+/// A locked queue that has room.
+pub(crate) struct Appender<'a> {
+    queue: &'a Queue,
+    inner: MutexGuard<'a, Inner>,
+    /// The memory of the new events, which they keep until they are on the disk.
+    pub(crate) reservation: Option<Reservation>,
+}
+
+impl<'a> Appender<'a> {
+    #[inline]
+    pub(super) fn new(queue: &'a Queue, inner: MutexGuard<'a, Inner>) -> Self {
+        Self { queue, inner, reservation: None }
+    }
+
+    /// Returns the sequence that the next event gets.
+    #[inline]
+    pub(crate) fn next_sequence(&self) -> Sequence {
+        self.inner.next
+    }
+
+    /// Returns the open batch. Its new events count once [`finish`](Self::finish) is called, and must
+    /// otherwise be removed again.
+    #[inline]
+    pub(crate) fn batch(&mut self) -> &mut Batch {
+        let Inner { waiting, next, .. } = &mut *self.inner;
+        if waiting.batches.last().is_none_or(|last| last.size() >= FULL_BATCH_BYTES) {
+            waiting.batches.push(Batch::default());
+        }
+        let batch = waiting.batches.last_mut().expect("there is an open batch");
+        if batch.ends().is_empty() {
+            batch.begin(*next);
+        }
+        debug_assert_eq!(batch.end(), *next);
+        batch
+    }
+
+    /// Appends a large buffer as a batch of its own, without copying it.
+    pub(crate) fn adopt(&mut self, stored: Vec<u8>, ends: &[usize]) -> &mut Batch {
+        let Inner { waiting, next, .. } = &mut *self.inner;
+        waiting.batches.pop_if(|last| last.ends().is_empty());
+        waiting.batches.push(Batch::adopt(*next, stored, ends));
+        waiting.batches.last_mut().expect("it was just added")
+    }
+
+    /// Makes the journal's thread set the time of the next events.
+    #[inline]
+    pub(crate) fn leave_unstamped(&mut self, events: usize) {
+        let Inner { waiting, next, .. } = &mut *self.inner;
+        match waiting.unstamped.last_mut() {
+            Some(last) if last.end == *next => last.end += events as Sequence,
+            _ => waiting.unstamped.push(*next..*next + events as Sequence),
+        }
+    }
+
+    /// Publishes the new events, and returns the sequence of the first. They may wait for further events for
+    /// `linger`, but not once they fill half of the queue, both by their number and by their size.
+    #[inline]
+    pub(crate) fn finish(self, events: usize, linger: Duration) -> Sequence {
+        let Self { queue, mut inner, reservation } = self;
+        inner.waiting.reservations.extend(reservation);
+        let first = inner.next;
+        inner.next += events as Sequence;
+        debug_assert_eq!(inner.waiting.batches.last().map(Batch::end), Some(inner.next));
+        let since = *inner.waiting.since.get_or_insert_with(Instant::now);
+        inner.is_lingering = !linger.is_zero();
+        let is_half_full = 2 * (inner.next - inner.released) >= queue.capacity
+            && (linger.is_zero() || 2 * inner.waiting.bytes() >= queue.capacity_bytes());
+        if is_half_full || inner.waiting.batches.len() > 1 {
+            queue.wake(inner);
+        } else if linger.is_zero() {
+            if !cork::holds_back(&mut inner.has_cork, || queue.this.upgrade()) {
+                queue.wake(inner);
+            }
+        } else if inner.lingers_until.is_none() {
+            inner.lingers_until = since.checked_add(linger);
+            queue.unpark(inner);
+        }
+        first
+    }
+}

@@ -1,0 +1,198 @@
+//! The loop of a supervisor, one step at a time, and its recovery from failures.
+
+use std::time::Instant;
+
+use super::state::{Batch, Suspect};
+use super::{AgentState, Failure, Plan, Supervisor, Task, catch};
+use crate::registry::Outcome;
+
+/// When the supervisor's next step should run. A [stop](crate::Stopper::stop) interrupts any of these
+/// waits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Step {
+    /// At once.
+    Busy,
+    /// When another event arrives, or at this time.
+    Idle(Option<Instant>),
+    /// At this time, when the backoff after a failure ends.
+    Backoff(Instant),
+    /// Never, because the supervisor has stopped or its stream has ended.
+    Done,
+}
+
+impl<T: Task> Supervisor<T> {
+    /// Runs steps on this thread until the supervisor is [done](Step::Done). After
+    /// [`Stopper::resume`](crate::Stopper::resume), it can run again.
+    pub fn run(&mut self) {
+        loop {
+            match self.step() {
+                Step::Busy => {}
+                Step::Idle(deadline) => self.wait(deadline),
+                Step::Backoff(until) => {
+                    _ = self.stopper.sleep(until.saturating_duration_since(Instant::now()))
+                }
+                Step::Done => return,
+            }
+        }
+    }
+
+    fn wait(&mut self, deadline: Option<Instant>) {
+        self.go_live();
+        self.consumer.core.signal.wait(deadline, || self.has_work().then_some(()));
+    }
+
+    /// Asks the stream to keep new batches in memory, unless the task is paused.
+    pub(super) fn go_live(&mut self) {
+        if self.awaited.is_none() && !self.window.is_full {
+            self.consumer.go_live();
+        }
+    }
+
+    /// Whether the wait after a [`Step::Idle`] is over.
+    pub(super) fn has_work(&self) -> bool {
+        if !self.window.is_empty() && self.task.has_reports() {
+            return true;
+        }
+        if self.window.is_full {
+            return self.has_ended() || self.stopper.is_stopped();
+        }
+        let Some(awaited) = self.awaited else {
+            return self.consumer.is_available(self.consumer.next).is_some();
+        };
+        let signal = &self.consumer.core.signal;
+        signal.committed() > awaited || signal.has_ended() || self.stopper.is_stopped()
+    }
+
+    /// Whether the stream has ended, so that there is no point in running the supervisor again.
+    #[must_use]
+    pub fn has_ended(&self) -> bool {
+        self.consumer.core.signal.has_ended()
+    }
+
+    /// Handles at most one batch. This blocks while the task runs and during disk I/O, but never waits for an
+    /// event or a retry.
+    pub fn step(&mut self) -> Step {
+        let stops = self.stopper.is_stopped();
+        self.batch = Batch::at(self.consumer.next);
+        let failure = match catch(|| Ok(if stops { self.end() } else { self.work() })) {
+            Ok(Ok(step)) => return step,
+            Ok(Err(failure)) => failure,
+            Err(panic) => {
+                self.has_state = None;
+                Failure::Attempt(panic)
+            }
+        };
+        let step = self.recover(&failure);
+        if stops || self.has_ended() { Step::Done } else { step }
+    }
+
+    fn work(&mut self) -> Result<Step, Failure> {
+        if std::mem::take(&mut self.is_retrying) && self.halted_at.is_none() {
+            self.progress.restart();
+        }
+        if self.has_state.is_none() {
+            self.start()?;
+            self.batch = Batch::at(self.consumer.next);
+        }
+        if self.halted_at.take_if(|sequence| self.consumer.next > *sequence).is_some() {
+            self.progress.restart();
+        }
+        let now = Instant::now();
+        self.checkpoint_if_due(now)?;
+        match self.task.begin()? {
+            Plan::Batch(max_events) => {
+                if self.awaited.take().is_some() {
+                    self.progress.set_state(AgentState::Running);
+                }
+                if self.handle_batch(max_events, now)? {
+                    return Ok(Step::Busy);
+                }
+                if self.consumer.has_ended() {
+                    return self.end();
+                }
+            }
+            Plan::Window(_) if self.has_ended() => return self.end(),
+            Plan::Window(max_events) => {
+                if self.slide_window(max_events, now)? {
+                    return Ok(Step::Busy);
+                }
+            }
+            Plan::Pause(_) if self.has_ended() => return self.end(),
+            Plan::Pause(awaited) => {
+                self.store()?;
+                self.awaited = Some(awaited);
+                self.progress.set_state(AgentState::Paused);
+            }
+            Plan::Restart => {
+                self.checkpoint()?;
+                self.has_state = None;
+                return Ok(Step::Busy);
+            }
+            Plan::End => return self.end(),
+        }
+        let wake = self.task.wake_within().map(|time| now + time);
+        Ok(Step::Idle(wake.into_iter().chain(self.store_deadline()).min()))
+    }
+
+    fn end(&mut self) -> Result<Step, Failure> {
+        self.drain_window()?;
+        self.checkpoint().map(|()| Step::Done)
+    }
+
+    /// Decides how to handle a failure, and rewinds to the start of the batch.
+    fn recover(&mut self, failure: &Failure) -> Step {
+        let batch = std::mem::take(&mut self.batch);
+        let failed_at = match self.consumer.next {
+            next if next > batch.begin => next - 1,
+            next if self.has_state.is_some() => next,
+            _ => -1,
+        };
+        // If the failed batch has changed the state, a retry without a restart would apply its events twice.
+        if self.task.needs_restart()
+            || self.has_state == Some(true)
+                && (batch.taken > 0 || matches!(failure.cause(), Failure::Attempt(_)))
+        {
+            self.has_state = None;
+        }
+        let mut halts = matches!(failure.cause(), Failure::Halt(_));
+        let (mut reason, mut waits) = (failure.reason().to_owned(), true);
+        let mut dead = false;
+        match batch.suspect {
+            Suspect::Among(events) if failure.blames_event() => {
+                self.isolated = events;
+                waits = !failure.is_permanent();
+            }
+            Suspect::Event(sequence) if self.retry.gives_up(failure, sequence) => {
+                if sequence < self.handled.position {
+                    // The event has failed in a replay. It can't become a dead letter, because it passed the
+                    // first time and downstream consumers have already received it. Halt instead.
+                    (halts, reason) = (true, self.replay_error(sequence, &reason));
+                } else if let Err(error) = self.refuse(sequence, Outcome::Dead(reason.clone())) {
+                    reason = format!("{reason}; it can't become a dead letter: {}", error.reason());
+                } else {
+                    (dead, waits) = (true, false);
+                }
+            }
+            _ => {}
+        }
+        if dead {
+            self.retry.reset();
+            // A panic in the hook must not block the next events.
+            let _ = catch(|| {
+                self.task.gave_up(&reason);
+                Ok(())
+            });
+        }
+        self.halted_at = halts.then_some(failed_at);
+        self.progress.fail(reason, halts);
+        self.is_retrying = true;
+        self.consumer.next = batch.begin;
+        if matches!(failure.cause(), Failure::Rewind(_)) {
+            self.advance(self.stored);
+            self.has_state = None;
+        }
+        let delay = if waits { self.retry.delay(failure) } else { failure.min_delay() };
+        if delay.is_zero() { Step::Busy } else { Step::Backoff(Instant::now() + delay) }
+    }
+}
