@@ -49,7 +49,7 @@ impl Attributes {
     /// Returns the value of an attribute.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&str> {
-        pairs(&self.0).find(|pair| pair.0 == name).map(|pair| pair.1)
+        pairs(&self.0).find(|(known, _)| *known == name).map(|(_, value)| value)
     }
 
     /// Returns the number of bytes that the attributes add to a stored event.
@@ -69,7 +69,7 @@ impl Attributes {
     }
 
     pub(crate) fn encoded(&self) -> Option<&str> {
-        Some(self.0.as_str()).filter(|encoded| !encoded.is_empty())
+        if self.0.is_empty() { None } else { Some(&self.0) }
     }
 }
 
@@ -80,12 +80,17 @@ pub(crate) fn pairs(encoded: &str) -> impl Iterator<Item = (&str, &str)> {
 
 /// Returns the stored string that holds both the attributes and the correlation id.
 pub(crate) fn join(encoded: &str, correlation: Option<&str>) -> String {
-    let (end, correlation) = correlation.map_or(("", ""), |correlation| ("\0", correlation));
-    [PREFIX, encoded, end, correlation].concat()
+    match correlation {
+        Some(correlation) => [PREFIX, encoded, "\0", correlation].concat(),
+        None => [PREFIX, encoded].concat(),
+    }
 }
 
 /// Splits a stored string into the attributes and the correlation id.
 pub(crate) fn split(stored: &str) -> (Option<&str>, Option<&str>) {
     let Some(rest) = stored.strip_prefix(PREFIX) else { return (None, Some(stored)) };
-    rest.split_once('\0').map_or((Some(rest), None), |(encoded, id)| (Some(encoded), Some(id)))
+    match rest.split_once('\0') {
+        Some((encoded, correlation)) => (Some(encoded), Some(correlation)),
+        None => (Some(rest), None),
+    }
 }

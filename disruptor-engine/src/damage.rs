@@ -60,7 +60,9 @@ impl Findings {
     }
 
     pub(crate) fn notice(&self, error: &Error) {
-        error.damage().into_iter().for_each(|damage| self.report(damage));
+        if let Some(damage) = error.damage() {
+            self.report(damage);
+        }
     }
 
     pub(crate) fn damage(&self) -> Option<Damage> {

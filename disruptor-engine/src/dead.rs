@@ -8,8 +8,9 @@ use std::time::SystemTime;
 
 use disruptor_runtime::Sequence;
 
-use crate::consumer::Start;
+use crate::consumer::{LastEvent, Start};
 use crate::envelope::Event;
+use crate::fields::Fields;
 use crate::lock::lock;
 use crate::memory::Use;
 use crate::registry::Outcome;
@@ -47,6 +48,14 @@ pub struct DeadLetter<'a> {
     pub event: Event<'a>,
 }
 
+/// An event that a consumer gave up on, in its stored format.
+#[derive(Clone, Copy)]
+pub(crate) struct Failed<'a> {
+    pub(crate) sequence: Sequence,
+    pub(crate) reason: &'a str,
+    pub(crate) stored: &'a [u8],
+}
+
 impl DeadLetter<'_> {
     /// Publishes a message for this event, usually `letter.event.message()`. If the event itself caused the
     /// failure, change the message first. The message gets an id, so repeated calls publish the event only
@@ -82,7 +91,8 @@ impl Consumer {
     /// # Panics
     /// Panics in the same cases as [`reject`](Self::reject).
     pub fn give_up(&mut self, reason: impl Into<String>) -> Result<(), Error> {
-        let (reason, (named, sequence, stored)) = (reason.into(), self.last());
+        let reason = reason.into();
+        let LastEvent { named, sequence, stored } = self.last();
         let outcome = Outcome::Dead(cut_reason(&reason).to_owned());
         self.make_room(named, &outcome)?;
         let letters = DeadLetters::of(&self.core)?;
@@ -90,7 +100,7 @@ impl Consumer {
         // dead letter. That write blocks while the disk is full, and the stream can't close while the guard
         // is held. The dead-letter stream is protected by its own lock.
         self.core.consumers.fence.guard(|| Ok(()))?;
-        letters.add(&named.name, sequence, &reason, stored)?;
+        letters.add(&named.name, [Failed { sequence, reason: &reason, stored }])?;
         files::point("dead.added");
         named.add_exception(sequence, outcome)
     }
@@ -120,31 +130,20 @@ impl DeadLetters {
     /// Like `of`, but returns `None` if the stream has never had a dead letter. This avoids opening the
     /// dead-letter stream, which starts threads.
     pub(crate) fn existing(core: &StreamCore) -> Result<Option<Self>, Error> {
-        core.directory.join(DIRECTORY).is_dir().then(|| Self::of(core)).transpose()
+        if core.directory.join(DIRECTORY).is_dir() { Self::of(core).map(Some) } else { Ok(None) }
     }
 
-    /// Adds an event durably. A failure that is reported again, as can happen after a crash, isn't added
-    /// twice.
-    pub(crate) fn add(
+    /// Adds events durably, with shared syncs. A failure that is reported again, as can happen after a crash,
+    /// isn't added twice.
+    pub(crate) fn add<'a>(
         &self,
         consumer: &str,
-        sequence: Sequence,
-        reason: &str,
-        stored: &[u8],
-    ) -> Result<(), Error> {
-        self.add_all(consumer, [(sequence, reason, stored)])
-    }
-
-    /// Like [`add`](Self::add) for several events, which share their syncs.
-    pub(crate) fn add_all<'a>(
-        &self,
-        consumer: &str,
-        letters: impl IntoIterator<Item = (Sequence, &'a str, &'a [u8])>,
+        letters: impl IntoIterator<Item = Failed<'a>>,
     ) -> Result<(), Error> {
         // A server keeps an index of the dead letters in memory, and charges it to the same purpose.
         drop(self.stream.memory().try_reserve(Use::Outcomes, 1).ok_or(Error::TooManyOutcomes)?);
         let (mut publisher, mut receipts) = (self.stream.publisher(), Vec::new());
-        for (sequence, reason, stored) in letters {
+        for Failed { sequence, reason, stored } in letters {
             let reason = cut_reason(reason);
             let mut payload = sequence.to_le_bytes().to_vec();
             for text in [consumer, reason] {
@@ -156,7 +155,10 @@ impl DeadLetters {
             let id = format!("{consumer}/{sequence}/{:08x}", crc32c::crc32c(&payload));
             receipts.push(publisher.publish(Message::new(&payload).id(&id)).map_err(|it| self.failed(&it))?);
         }
-        receipts.iter().try_for_each(|receipt| self.wait(receipt).map(drop))
+        for receipt in &receipts {
+            self.wait(receipt)?;
+        }
+        Ok(())
     }
 
     /// Adds a dead letter in another replica's stored format, unless it is already present. Returns its local
@@ -185,10 +187,10 @@ impl DeadLetters {
     pub(crate) fn event(&self, number: Sequence) -> Result<Batch, ConsumeError> {
         let mut letters = self.stream.consumer(Start::At(number));
         let letter = letters.try_next()?.ok_or(ConsumeError::Closed { sequence: number })?;
-        let (sequence, _, _, stored) = split(&letter).ok_or(ConsumeError::Envelope { sequence: number })?;
+        let (_, failed) = split(&letter).ok_or(ConsumeError::Envelope { sequence: number })?;
         let mut batch = Batch::default();
-        batch.begin(sequence);
-        batch.push(stored);
+        batch.begin(failed.sequence);
+        batch.push(failed.stored);
         Ok(batch)
     }
 
@@ -242,9 +244,12 @@ impl DeadLetters {
         mut each: impl FnMut(&DeadLetter<'_>) -> bool,
     ) -> Result<(), ConsumeError> {
         let mut letters: Consumer = self.stream.consumer(Start::At(from));
-        while let Some(stored) = letters.try_next()?
-            && each(&decode(&stored).ok_or(ConsumeError::Envelope { sequence: stored.sequence })?)
-        {}
+        while let Some(stored) = letters.try_next()? {
+            let letter = decode(&stored).ok_or(ConsumeError::Envelope { sequence: stored.sequence })?;
+            if !each(&letter) {
+                break;
+            }
+        }
         Ok(())
     }
 
@@ -267,22 +272,17 @@ impl DeadLetters {
     }
 }
 
-/// Returns the sequence, the consumer, the reason and the stored event.
-fn split<'a>(letter: &Event<'a>) -> Option<(Sequence, &'a str, &'a str, &'a [u8])> {
-    let (sequence, rest) = letter.payload().split_first_chunk()?;
-    let (consumer, rest) = text(rest)?;
-    let (reason, stored) = text(rest)?;
-    Some((Sequence::from_le_bytes(*sequence), consumer, reason, stored))
+/// Returns the consumer's name and its event.
+fn split<'a>(letter: &Event<'a>) -> Option<(&'a str, Failed<'a>)> {
+    let mut fields = Fields(letter.payload());
+    let sequence = fields.i64()?;
+    let consumer = fields.text()?;
+    let reason = fields.text()?;
+    Some((consumer, Failed { sequence, reason, stored: fields.0 }))
 }
 
 fn decode<'a>(letter: &Event<'a>) -> Option<DeadLetter<'a>> {
-    let (sequence, consumer, reason, stored) = split(letter)?;
+    let (consumer, Failed { sequence, reason, stored }) = split(letter)?;
     let event = Event::decode(sequence, stored)?;
     Some(DeadLetter { number: letter.sequence, consumer, reason, time: letter.time(), event })
-}
-
-fn text(bytes: &[u8]) -> Option<(&str, &[u8])> {
-    let (length, rest) = bytes.split_first_chunk()?;
-    let (text, rest) = rest.split_at_checked(u16::from_le_bytes(*length).into())?;
-    Some((str::from_utf8(text).ok()?, rest))
 }

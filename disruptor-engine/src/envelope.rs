@@ -131,9 +131,13 @@ impl<'a> Message<'a> {
         // after an upgrade must still match its events.
         let is_more = |it: &&str| attributes::pairs(it).any(|(name, _)| name != Attributes::CONTENT_TYPE);
         let texts = [self.key, self.kind, self.correlation, self.causation, self.attributes.filter(is_more)];
-        (1..).zip(texts).fold(XxHash64::oneshot(0, self.payload), |digest, (field, text)| {
-            text.map_or(digest, |text| XxHash64::oneshot(digest.wrapping_add(field), text.as_bytes()))
-        })
+        let mut digest = XxHash64::oneshot(0, self.payload);
+        for (field, text) in (1..).zip(texts) {
+            if let Some(text) = text {
+                digest = XxHash64::oneshot(digest.wrapping_add(field), text.as_bytes());
+            }
+        }
+        digest
     }
 
     fn mark(&self) -> Option<Mark> {
@@ -286,7 +290,7 @@ impl<'a> Event<'a> {
     /// Parses the envelope only if it has the field with this flag.
     #[inline(always)]
     fn message_with(&self, flag: u8) -> Option<Message<'a>> {
-        (self.stored[1] & flag != 0).then(|| self.message())
+        if self.stored[1] & flag == 0 { None } else { Some(self.message()) }
     }
 
     /// Returns one text field. It only steps over the earlier ones, because checking UTF-8 is most of the cost.
@@ -346,7 +350,10 @@ impl<'a> Event<'a> {
     #[must_use]
     #[inline]
     pub fn only_version(&self) -> Option<u32> {
-        let version = self.stored[PLAIN_BYTES..].first_chunk().filter(|_| self.stored[1] == EVENT_VERSION)?;
+        let version = self.stored[PLAIN_BYTES..].first_chunk()?;
+        if self.stored[1] != EVENT_VERSION {
+            return None;
+        }
         Some(u32::from_le_bytes(*version))
     }
 
@@ -372,7 +379,7 @@ impl<'a> Event<'a> {
     /// Returns the value of an attribute.
     #[must_use]
     pub fn attribute(&self, name: &str) -> Option<&'a str> {
-        self.attributes().find(|pair| pair.0 == name).map(|pair| pair.1)
+        self.attributes().find(|(known, _)| *known == name).map(|(_, value)| value)
     }
 
     /// Returns the correlation id and the attributes as one string, from which [`Message::correlation`]
@@ -398,7 +405,10 @@ impl<'a> Event<'a> {
     /// Returns the time of a stored event in nanoseconds, or `None` for a timer.
     #[inline]
     pub(crate) fn time_of(stored: &[u8]) -> Option<u64> {
-        let time = stored.get(2..)?.first_chunk().filter(|_| !Self::is_timer(stored))?;
+        let time = stored.get(2..)?.first_chunk()?;
+        if Self::is_timer(stored) {
+            return None;
+        }
         Some(u64::from_le_bytes(*time))
     }
 
@@ -518,7 +528,8 @@ impl<'a> Fields<'a> {
         })
     }
 
-    fn text(&mut self) -> Option<&'a str> {
+    /// Reads a length of 2 bytes, and that many bytes of UTF-8.
+    pub(crate) fn text(&mut self) -> Option<&'a str> {
         str::from_utf8(self.text_bytes()?).ok()
     }
 

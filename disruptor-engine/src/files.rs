@@ -61,7 +61,9 @@ pub fn create_directories(path: &Path) -> io::Result<()> {
     if path.is_dir() || path.as_os_str().is_empty() {
         return Ok(());
     }
-    path.parent().map_or(Ok(()), create_directories)?;
+    if let Some(parent) = path.parent() {
+        create_directories(parent)?;
+    }
     match disk::create_directory(path) {
         Err(error) if error.kind() != ErrorKind::AlreadyExists || !path.is_dir() => return Err(error),
         _ => {}
@@ -128,8 +130,10 @@ fn rewrite(path: &Path, contents: &[u8], mode: Option<u32>) -> io::Result<()> {
     }
     let file = disk::create(&unfinished)?;
     // On a full disk, half a file would hold on to the last free space.
-    let written = write_synced(&file, contents);
-    written.inspect_err(|_| _ = fs::remove_file(&unfinished))?;
+    if let Err(error) = write_synced(&file, contents) {
+        let _ = fs::remove_file(&unfinished);
+        return Err(error);
+    }
     point("replace.before");
     disk::rename(&unfinished, path)?;
     point("replace.renamed");

@@ -197,7 +197,7 @@ impl Tracker {
     #[must_use]
     pub fn new(reading: Reading, now: Instant) -> Self {
         let last = Sample { time: now, reading };
-        let stalled_since = (reading.waiting > 0 && !reading.is_paused).then_some(now);
+        let stalled_since = if reading.waiting > 0 && !reading.is_paused { Some(now) } else { None };
         Self {
             last,
             samples: [last].into(),
@@ -229,7 +229,7 @@ impl Tracker {
         if reading.current > self.furthest && reading.errors == self.errors_before {
             (self.stalled_since, self.furthest) = (None, reading.current);
         }
-        self.stalled_since = (reading.waiting > 0).then(|| self.stalled_since.unwrap_or(now));
+        self.stalled_since = if reading.waiting > 0 { self.stalled_since.or(Some(now)) } else { None };
         self.last = Sample { time: now, reading };
         if self.samples.back().is_none_or(|sample| now - sample.time >= SAMPLE_INTERVAL) {
             self.samples.push_back(self.last);
@@ -265,9 +265,13 @@ impl Tracker {
             (AlertReason::Errors, reading.errors - first.errors >= limits.errors as u64),
             (AlertReason::Slow, reading.latency.is_some_and(|latency| latency > limits.latency)),
         ];
-        let warnings = warnings.into_iter().filter(|(_, is_exceeded)| *is_exceeded);
-        let warnings = warnings.map(|(reason, _)| Violation { reason, is_critical: false, duration: None });
-        standing.into_iter().chain(warnings).collect()
+        let mut violations = Vec::from_iter(standing);
+        for (reason, is_exceeded) in warnings {
+            if is_exceeded {
+                violations.push(Violation { reason, is_critical: false, duration: None });
+            }
+        }
+        violations
     }
 
     /// Returns the trend of a backlog that has been too large throughout the last half minute.

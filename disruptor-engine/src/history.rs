@@ -12,6 +12,9 @@
 //! | a group | it is rolled back, and the run that gave out its leases is sealed at the end |
 //! | a worker's lease | it names its run, and counts only for the events before that run's end |
 //!
+//! A consumer that stays ahead would skip the new events, so the stream doesn't open if such a consumer can't be
+//! rolled back. A standby doesn't adopt its history: its missing events come back from the leader unchanged.
+//!
 //! Whatever outlives a lost event names the event by more than its sequence: readers, routes and resent dead
 //! letters by its time, and dead letters, backups and the index by a checksum.
 
@@ -28,7 +31,7 @@ use crate::{Error, Stream};
 
 /// Whether a consumer's position or saved state includes events from `end` on.
 pub(crate) fn is_ahead(consumers: &Consumers, named: &Named, end: Sequence) -> bool {
-    let changes = named.is_group().then(|| consumers.get(&named.changes_name())?.snapshot()).flatten();
+    let changes = consumers.changes_of(named).and_then(|changes| changes.snapshot());
     named.position().max(named.snapshot()).max(changes) > Some(end)
 }
 
@@ -55,6 +58,7 @@ impl StreamCore {
         if self.timers.saved() > end {
             self.timers.cut(end)?;
         }
+        assert!(self.timers.saved() <= end, "the file of timers covers no sequence that a new event can get");
         if self.is_standby() { Ok(()) } else { self.adopt_history(end) }
     }
 
@@ -62,16 +66,19 @@ impl StreamCore {
     /// from being rolled back.
     pub(crate) fn adopt_history(self: &Arc<Self>, end: Sequence) -> Result<(), Error> {
         let (consumers, mut result) = (&self.consumers, Ok(()));
-        // A consumer that is reading has got its events from this stream.
         consumers.accept_torn_files();
-        for named in consumers.all().into_iter().filter(|named| !named.is_read()) {
+        for named in consumers.all() {
+            if named.is_read() {
+                // A consumer that is reading has got its events from this stream.
+                continue;
+            }
             let was_ahead = is_ahead(consumers, &named, end);
             let first = if was_ahead { self.first_sequence()? } else { 0 };
             let rolled_back = group::replace(self, &named.name, || roll_back(consumers, &named, first..end));
-            if rolled_back.is_err() && named.is_group() {
-                group::seal_in_memory(self, &named, end);
-            }
             if named.is_group() {
+                if rolled_back.is_err() {
+                    group::seal_in_memory(self, &named, end);
+                }
                 self.notes.announce();
             }
             // A full disk must not keep a stream from opening, unless a restart could then skip events.

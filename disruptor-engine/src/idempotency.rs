@@ -33,8 +33,21 @@ pub enum Next {
     End = 3,
 }
 
-/// The position of an event under its key: its part, and its index in that part.
-pub(crate) type Position = (u32, u32);
+/// The position of an event under its key. Positions sort in the order of the events.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Position {
+    pub(crate) part: u32,
+    /// The event's index in its part.
+    pub(crate) index: u32,
+}
+
+impl Position {
+    pub(crate) const FIRST: Self = Self::in_first_part(0);
+
+    pub(crate) const fn in_first_part(index: u32) -> Self {
+        Self { part: 0, index }
+    }
+}
 
 impl<'a> IdempotencyKey<'a> {
     /// Creates the key of a request that is published in one call.
@@ -64,7 +77,7 @@ impl<'a> IdempotencyKey<'a> {
     }
 
     pub(crate) fn position(self) -> Position {
-        (self.part.unwrap_or(0), self.first)
+        Position { part: self.part.unwrap_or(0), index: self.first }
     }
 
     /// Returns the id of the first event. `buffer` is for ids that aren't just the key.

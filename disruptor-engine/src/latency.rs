@@ -90,7 +90,10 @@ impl LatencyHistogram {
     #[must_use]
     pub fn summary(&self) -> Option<Latency> {
         let at = |quantile| Duration::from_nanos(self.nanos.value_at_quantile(quantile));
-        (!self.nanos.is_empty()).then(|| Latency {
+        if self.nanos.is_empty() {
+            return None;
+        }
+        Some(Latency {
             p50: at(0.5),
             p99: at(0.99),
             p999: at(0.999),

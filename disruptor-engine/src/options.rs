@@ -239,6 +239,6 @@ impl Options {
     pub(crate) fn idle_policy(&self) -> Option<&IdlePolicy> {
         let blocks = matches!(self.wait, WaitStrategy::Blocking | WaitStrategy::LiteBlocking);
         let is_local = !self.is_standby && self.commit_after.is_none();
-        self.idle.as_ref().filter(|_| blocks && (is_local || self.has_write_ahead))
+        if blocks && (is_local || self.has_write_ahead) { self.idle.as_ref() } else { None }
     }
 }

@@ -27,5 +27,8 @@ pub(crate) async fn wait_for_room<T>(mut attempt: impl FnMut() -> Option<T>) -> 
 
 /// Returns the result of an attempt, or `None` if the ring was full.
 pub(crate) fn unless_full<T>(result: Result<T, PublishError>) -> Option<Result<T, PublishError>> {
-    (!matches!(result, Err(PublishError::Full))).then_some(result)
+    match result {
+        Err(PublishError::Full) => None,
+        result => Some(result),
+    }
 }

@@ -168,9 +168,9 @@ impl<'a, M: MessageType> Context<'a, M> {
     #[inline]
     pub(super) fn trace<R>(&mut self, agent: &str, handle: impl FnOnce(&mut Self) -> R) -> R {
         /// In memory, every 64th root message is traced, with all its descendants.
-        const INTERVAL: Sequence = 64;
+        const ROOTS_PER_TRACE: Sequence = 64;
         if !tracing::enabled!(tracing::Level::INFO)
-            || matches!(&self.input, Input::Memory(notes) if notes.root(self.sequence) % INTERVAL != 0)
+            || matches!(&self.input, Input::Memory(notes) if notes.root(self.sequence) % ROOTS_PER_TRACE != 0)
         {
             return handle(self);
         }

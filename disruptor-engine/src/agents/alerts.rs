@@ -14,7 +14,7 @@ use crate::health::{AlertLimits, AlertReason, Reading, Tracker};
 use crate::supervise::{Latency, Status as AgentStatus};
 
 /// How often the status of the agents is read.
-const INTERVAL: Duration = Duration::from_secs(1);
+const READ_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A report about an agent. It prints as a sentence.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,8 +65,15 @@ pub(super) struct Probe {
     upstream: Vec<Vec<usize>>,
 }
 
+/// What a probe has read of one agent.
+struct Probed {
+    status: AgentStatus,
+    reading: Reading,
+    recent_latency: Option<Latency>,
+}
+
 impl Probe {
-    fn read(&self) -> Vec<(AgentStatus, Reading, Option<Latency>)> {
+    fn read(&self) -> Vec<Probed> {
         let statuses = self.lags.statuses(&self.agents);
         let lags: Vec<_> = statuses.iter().map(|status| status.lag).collect();
         let read = |(index, status): (usize, AgentStatus)| {
@@ -74,7 +81,7 @@ impl Probe {
             let (waiting, latency) =
                 (status.lag.saturating_sub(held_back), self.agents[index].recent_latency(&status.histogram));
             let reading = Reading { waiting, latency: latency.map(|it| it.p99), ..Reading::from(&status) };
-            (status, reading, latency)
+            Probed { status, reading, recent_latency: latency }
         };
         statuses.into_iter().enumerate().map(read).collect()
     }
@@ -83,14 +90,14 @@ impl Probe {
     pub(super) fn watch(&self, limits: AlertLimits, mut hook: Hook, stops: &Receiver<()>) {
         let mut trackers = vec![Tracker::new(Reading::default(), Instant::now()); self.agents.len()];
         let mut reported = BTreeSet::new();
-        while stops.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
+        while stops.recv_timeout(READ_INTERVAL) == Err(RecvTimeoutError::Timeout) {
             let (before, now) = (std::mem::take(&mut reported), Instant::now());
-            for (index, (agent, reading, latency)) in self.read().into_iter().enumerate() {
-                trackers[index].record(reading, now);
+            for (index, probed) in self.read().into_iter().enumerate() {
+                trackers[index].record(probed.reading, now);
                 for reason in trackers[index].violations(&limits).into_iter().map(|it| it.reason) {
                     // Each problem is reported once, and again only if it clears and recurs.
                     if reported.insert((index, reason)) && !before.contains(&(index, reason)) {
-                        hook(&Alert { reason, agent: agent.clone(), latency });
+                        hook(&Alert { reason, agent: probed.status.clone(), latency: probed.recent_latency });
                     }
                 }
             }
@@ -117,7 +124,7 @@ impl<M: MessageType> Engine<M> {
         let probe = self.probe();
         let names = |indices: &Vec<usize>| indices.iter().map(|at| self.agents[*at].name.clone()).collect();
         let readings = probe.read().into_iter().zip(&probe.upstream);
-        readings.map(|((status, reading, _), upstream)| (status, reading, names(upstream))).collect()
+        readings.map(|(probed, upstream)| (probed.status, probed.reading, names(upstream))).collect()
     }
 
     /// Returns the limits of the [alert hook](super::EngineBuilder::on_alert), or the default ones.

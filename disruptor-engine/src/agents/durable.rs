@@ -11,7 +11,7 @@ use super::agent::{Agent, Context};
 use super::codec::Codec;
 use super::control::{self, Control};
 use super::factory::Factory;
-use super::output::{OUTBOX_POLL, Output};
+use super::output::{OUTBOX_POLL_INTERVAL, Output};
 use super::routing::Route;
 use super::settings::Settings;
 use super::shared::Shared;
@@ -21,7 +21,7 @@ use crate::stream::StreamCore;
 use crate::supervise::{AgentState, Failure, Plan, Supervisor, Taken, Task, catch};
 
 /// The latency of one in this many messages is measured.
-const SAMPLE_INTERVAL: u64 = 64;
+const MESSAGES_PER_SAMPLE: u64 = 64;
 
 /// Everything that a durable agent, or one of its workers, needs in order to run.
 pub(super) struct Setup<M: MessageType> {
@@ -74,7 +74,7 @@ struct Durable<M: MessageType> {
 
 /// Returns the command in a control message if it is addressed to this agent.
 fn control_for(event: &Event<'_>, agent: &str) -> Option<Control> {
-    (event.kind() == Some(control::KIND)).then(|| Control::for_agent(event.payload(), agent))?
+    if event.kind() == Some(control::KIND) { Control::for_agent(event.payload(), agent) } else { None }
 }
 
 impl<M: MessageType> Durable<M> {
@@ -154,7 +154,7 @@ impl<M: MessageType> Task for Durable<M> {
         if !route.takes(sequence, &self.message) {
             return Ok(Taken::Skipped);
         }
-        if !is_replay && shared.progress.handled().is_multiple_of(SAMPLE_INTERVAL) {
+        if !is_replay && shared.progress.handled().is_multiple_of(MESSAGES_PER_SAMPLE) {
             shared.progress.measure(event.time().elapsed().unwrap_or_default(), 1);
         }
         let agent = self.agent.as_mut().expect("it was started");
@@ -186,13 +186,15 @@ impl<M: MessageType> Task for Durable<M> {
     }
 
     fn gave_up(&mut self, reason: &str) {
-        if let (true, Some(hook)) = (self.is_decoded, &self.setup.settings.on_dead_letter) {
+        if self.is_decoded
+            && let Some(hook) = &self.setup.settings.on_dead_letter
+        {
             hook(&self.message, reason);
         }
     }
 
     fn wake_within(&self) -> Option<Duration> {
-        (self.setup.shared.outbox() > 0).then_some(OUTBOX_POLL)
+        (self.setup.shared.outbox() > 0).then_some(OUTBOX_POLL_INTERVAL)
     }
 
     fn must_store(&self) -> bool {

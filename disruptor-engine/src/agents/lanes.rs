@@ -75,8 +75,9 @@ impl Lanes {
         let done = wait_for_room(|| {
             // A task counts as waiting only while it is being polled. A task that is never polled again must
             // not block the other lane.
-            let _waits = self.are_used().then(|| Waits::begin(&self.waiting[lane as usize]));
-            self.is_turn_of(lane).then(&mut attempt).flatten()
+            let _waits =
+                if self.are_used() { Some(Waits::begin(&self.waiting[lane as usize])) } else { None };
+            if self.is_turn_of(lane) { attempt() } else { None }
         });
         let done = done.await;
         if self.are_used() {

@@ -188,30 +188,31 @@ impl<M: MessageType> Engine<M> {
     /// # Errors
     /// Returns a [`ControlError`].
     pub fn control(&self, agent: &str, control: Control) -> Result<Receipt, ControlError> {
-        let Some(index) = self.order.iter().position(|(name, _)| name == agent) else {
+        if !self.order.iter().any(|(name, _)| name == agent) {
             let known = self.order.iter().map(|(name, _)| name.clone()).collect();
             return Err(ControlError::Unknown { agent: agent.to_owned(), known });
-        };
+        }
         let is_drained = |it: &Arc<Shared>| it.progress.state() == AgentState::Stopped && !it.stops();
         if control == Control::Reload && self.agents.iter().filter(|it| it.agent == agent).all(is_drained) {
             return Err(ControlError::Drained { agent: agent.to_owned() });
         }
         match &self.backend {
             Backend::Durable(stream, _) => {
-                let text = control.text(&self.order[index].0);
+                let text = control.text(agent);
                 Ok(stream.publisher().publish(Message::new(&text).kind(control::KIND))?)
             }
             Backend::Memory(ring) => {
                 let later = self.order.iter().find(|(_, before)| before.iter().any(|before| before == agent));
-                if let (Control::Drain, Some((later, _))) = (control, later) {
+                if control == Control::Drain
+                    && let Some((later, _)) = later
+                {
                     return Err(ControlError::HasLater { agent: agent.to_owned(), later: later.clone() });
                 }
                 if control == Control::Resume {
                     let next = ring.monitor.published();
-                    self.agents
-                        .iter()
-                        .filter(|worker| worker.agent == agent)
-                        .for_each(|worker| worker.resume(next));
+                    for worker in self.agents.iter().filter(|worker| worker.agent == agent) {
+                        worker.resume(next);
+                    }
                     return Ok(Receipt::in_memory(next - 1));
                 }
                 Ok(ring.control(agent, control)?)

@@ -23,10 +23,10 @@ use crate::stream::{Receipt, StreamCore};
 use crate::supervise::Failure;
 
 /// The time between attempts to flush a durable agent's outbox.
-pub(super) const OUTBOX_POLL: Duration = Duration::from_millis(1);
+pub(super) const OUTBOX_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// How often an agent that waits for a commit checks whether it should stop.
-const COMMIT_POLL: Duration = Duration::from_millis(100);
+const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Publishes for one agent.
 pub(super) struct Output<M: MessageType> {
@@ -40,9 +40,10 @@ pub(super) struct Output<M: MessageType> {
     cause: Sequence,
     /// The number of messages that the agent has published for `cause` in this attempt.
     index: usize,
-    /// The sequence of the last message that failed, and the number of outputs that the agent published for
-    /// that message before it failed.
-    failed: (Sequence, usize),
+    /// The last message that failed, or -1.
+    failed: Sequence,
+    /// The number of outputs that the agent published for that message before it failed.
+    failed_outputs: usize,
     /// Whether the current message is part of a replay.
     is_replay: bool,
     /// The cause and index of each output that is already in the log although its cause isn't handled yet.
@@ -76,7 +77,8 @@ impl<M: MessageType> Output<M> {
             shared,
             cause: -1,
             index: 0,
-            failed: (-1, 0),
+            failed: -1,
+            failed_outputs: 0,
             is_replay: false,
             in_log: None,
             last_receipt: None,
@@ -95,9 +97,9 @@ impl<M: MessageType> Output<M> {
     /// them again. The returned `Failure` says whether the message itself is at fault.
     pub(super) fn fail(&mut self, reason: String) -> Failure {
         if self.cause >= 0 {
-            let (failed, published) = self.failed;
-            let published = if failed == self.cause { published.max(self.index) } else { self.index };
-            self.failed = (self.cause, published);
+            let earlier = if self.failed == self.cause { self.failed_outputs } else { 0 };
+            self.failed = self.cause;
+            self.failed_outputs = earlier.max(self.index);
             self.cause = -1;
         }
         let full = format!(
@@ -129,7 +131,7 @@ impl<M: MessageType> Output<M> {
         }
         let index = self.index;
         let is_in_log = self.in_log.as_ref().is_some_and(|outputs| outputs.contains(&(cause, index)));
-        if is_in_log || self.failed.0 == cause && index < self.failed.1 {
+        if is_in_log || (self.failed == cause && index < self.failed_outputs) {
             self.index += 1;
             return Ok(());
         }
@@ -207,9 +209,10 @@ impl<M: MessageType> Output<M> {
     pub(super) fn sync(&mut self, stream: &StreamCore) -> Result<(), Failure> {
         loop {
             if !self.flush().map_err(|error| Failure::Wait(error.to_string()))? {
-                std::thread::sleep(OUTBOX_POLL);
+                std::thread::sleep(OUTBOX_POLL_INTERVAL);
             } else {
-                let result = self.last_receipt.as_ref().map(|receipt| receipt.wait_within(COMMIT_POLL));
+                let result =
+                    self.last_receipt.as_ref().map(|receipt| receipt.wait_within(COMMIT_POLL_INTERVAL));
                 if result != Some(Err(CommitError::Timeout)) {
                     self.has_lost |= matches!(result, Some(Err(_)));
                     self.last_receipt = None;
@@ -234,7 +237,11 @@ impl<M: MessageType> Output<M> {
         // reported the loss and the supervisor has rewound. Forget the known outputs at that point, so that
         // the log is scanned again.
         if self.has_lost && self.outbox.is_empty() && self.last_receipt.is_none() {
-            (self.has_lost, self.in_log, self.cause, self.failed) = (false, None, -1, (-1, 0));
+            self.has_lost = false;
+            self.in_log = None;
+            self.cause = -1;
+            self.failed = -1;
+            self.failed_outputs = 0;
         }
         if self.in_log.is_none() {
             if stream.is_unavailable() {

@@ -10,7 +10,7 @@ use crate::Error;
 
 /// The sampling rate: 997 per second of CPU time. A prime number avoids lockstep with the threads' periodic
 /// work.
-const RATE: i32 = 997;
+const SAMPLES_PER_SECOND: i32 = 997;
 
 impl<M: MessageType> Engine<M> {
     /// Profiles the process for this long, and writes a flame graph as an SVG file. Each agent is a column
@@ -26,7 +26,8 @@ impl<M: MessageType> Engine<M> {
         let svg = File::create(file).map_err(Error::io("create", file))?;
         // The stack can't be unwound safely if the signal arrives inside these libraries.
         let libraries = ["libc", "libgcc", "pthread", "vdso"];
-        let profiler = pprof::ProfilerGuardBuilder::default().frequency(RATE).blocklist(&libraries);
+        let profiler =
+            pprof::ProfilerGuardBuilder::default().frequency(SAMPLES_PER_SECOND).blocklist(&libraries);
         let profiler = profiler.build().map_err(failed)?;
         std::thread::sleep(time);
         let report = profiler.report().build().map_err(failed)?;

@@ -143,11 +143,17 @@ impl<M: MessageType> TypedPublisher<M> {
         &mut self,
         messages: impl IntoIterator<Item = M>,
     ) -> Result<Option<Receipt>, PublishError> {
-        let mut messages = messages.into_iter();
+        let messages = messages.into_iter();
         match &mut self.target {
             Target::Memory(memory) if !self.lanes.are_used() => memory.publish_batch(messages),
             Target::Durable(stream) if !self.lanes.are_used() => stream.publish_batch(messages),
-            _ => messages.try_fold(None, |_, message| self.publish(message).map(Some)),
+            _ => {
+                let mut last = None;
+                for message in messages {
+                    last = Some(self.publish(message)?);
+                }
+                Ok(last)
+            }
         }
     }
 

@@ -20,11 +20,10 @@ pub(super) fn apply(stream: &Stream, agent: &str, workers: &Workers) -> Result<(
         .take_while(|name| !is_of_other(name))
         .map_while(|name| stream.core().consumers.get(&name).filter(|it| it.position().is_some()))
         .collect();
-    let Some(first) =
-        old.iter().filter_map(|worker| worker.position()).min().filter(|_| old.len() != names.len())
-    else {
+    if old.len() == names.len() {
         return Ok(());
-    };
+    }
+    let Some(first) = old.iter().filter_map(|worker| worker.position()).min() else { return Ok(()) };
     // The number of stateful workers can't change. The exception is if no worker has handled a message yet,
     // as after a first start that was interrupted while it created the workers.
     let has_state = old.iter().any(|worker| worker.snapshot().is_some());
@@ -41,5 +40,8 @@ pub(super) fn apply(stream: &Stream, agent: &str, workers: &Workers) -> Result<(
     for name in names {
         stream.named(name, Start::At(first))?.seek(Start::At(first))?;
     }
-    old.iter().skip(names.len()).rev().try_for_each(|worker| stream.remove_consumer(&worker.name))
+    for surplus in old.iter().skip(names.len()).rev() {
+        stream.remove_consumer(&surplus.name)?;
+    }
+    Ok(())
 }

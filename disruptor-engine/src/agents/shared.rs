@@ -13,7 +13,7 @@ use crate::stream::StreamCore;
 use crate::supervise::{AgentState, Latency, LatencyHistogram, Progress, Status, ThreadFiles};
 
 /// How often the baseline for an agent's recent latencies is renewed.
-const RECENT: Duration = Duration::from_secs(10);
+const BASELINE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Computes the lag of agents.
 #[derive(Clone)]
@@ -55,12 +55,24 @@ pub(super) struct Shared {
     outbox: AtomicUsize,
     /// For in-memory engines: the agent's most recent dead letters.
     last_dead: Mutex<BTreeSet<Sequence>>,
-    /// The message that the agent was handling at the last status check, and the time at which that message
-    /// was first seen.
-    last_look: Mutex<(Sequence, Instant)>,
-    /// The baseline for the recent latencies: an earlier copy of the histogram, and the time at which it was
-    /// copied.
-    earlier: Mutex<(LatencyHistogram, Instant)>,
+    last_look: Mutex<Look>,
+    baseline: Mutex<Baseline>,
+}
+
+/// What the last status check has seen.
+#[derive(Debug)]
+struct Look {
+    /// The message that the agent was handling, or -1.
+    message: Sequence,
+    /// When a check first saw that message.
+    since: Instant,
+}
+
+/// An earlier copy of the histogram, from which the recent latencies are counted.
+#[derive(Debug)]
+struct Baseline {
+    latencies: LatencyHistogram,
+    copied_at: Instant,
 }
 
 // All orderings here are Relaxed, because each value is read independently of the others.
@@ -77,8 +89,8 @@ impl Shared {
             dropped: AtomicU64::new(0),
             outbox: AtomicUsize::new(0),
             last_dead: Mutex::default(),
-            last_look: Mutex::new((-1, Instant::now())),
-            earlier: Mutex::new((LatencyHistogram::default(), started)),
+            last_look: Mutex::new(Look { message: -1, since: Instant::now() }),
+            baseline: Mutex::new(Baseline { latencies: LatencyHistogram::default(), copied_at: started }),
         }
     }
 
@@ -90,16 +102,18 @@ impl Shared {
     /// Tells the agent to stop. This doesn't wake an in-memory agent that is waiting for a message.
     pub(super) fn stop(&self) {
         self.stops.store(true, Ordering::Relaxed);
-        self.stopper.iter().for_each(Stopper::stop);
+        if let Some(stopper) = &self.stopper {
+            stopper.stop();
+        }
         self.progress.wake();
     }
 
     /// Returns the percentiles of the latencies that were measured since the baseline was last renewed.
     pub(super) fn recent_latency(&self, all: &LatencyHistogram) -> Option<Latency> {
-        let mut earlier = lock(&self.earlier);
-        let latency = all.since(&earlier.0).summary();
-        if earlier.1.elapsed() >= RECENT {
-            *earlier = (all.clone(), Instant::now());
+        let mut baseline = lock(&self.baseline);
+        let latency = all.since(&baseline.latencies).summary();
+        if baseline.copied_at.elapsed() >= BASELINE_INTERVAL {
+            *baseline = Baseline { latencies: all.clone(), copied_at: Instant::now() };
         }
         latency
     }
@@ -172,11 +186,10 @@ impl Shared {
     /// take longer than handling a message.
     fn time_of_message(&self, message: Option<Sequence>) -> Duration {
         let mut last_look = lock(&self.last_look);
-        let (before, at) = *last_look;
-        if message == Some(before) {
-            return at.elapsed();
+        let since = last_look.since;
+        if message != Some(last_look.message) {
+            *last_look = Look { message: message.unwrap_or(-1), since: Instant::now() };
         }
-        *last_look = (message.unwrap_or(-1), Instant::now());
-        at.elapsed()
+        since.elapsed()
     }
 }

@@ -37,7 +37,8 @@ impl<M: MessageType> EngineBuilder<M> {
         };
         if let Some((limits, hook)) = alerts {
             engine.alert_limits = limits;
-            let (probe, (end, stops)) = (engine.probe(), channel());
+            let probe = engine.probe();
+            let (end, stops) = channel();
             let watch = move || probe.watch(limits, hook, &stops);
             // This thread is never joined, because the user's hook might not return.
             background::spawn(thread::Builder::new().name("alerts".to_owned()), watch)
@@ -77,7 +78,9 @@ impl<M: MessageType> EngineBuilder<M> {
             if settings.share.is_by_load() {
                 // After a restart, a message may go to a different worker than before. All workers therefore
                 // resume at the slowest worker's position, so that no message is skipped.
-                consumers.iter_mut().try_for_each(|consumer| consumer.seek(Start::At(first)))?;
+                for consumer in &mut consumers {
+                    consumer.seek(Start::At(first))?;
+                }
             }
             for (index, (name, consumer)) in names.iter().zip(consumers).enumerate() {
                 let shared = Arc::new(Shared::new(name, &settings.name, started, Some(consumer.stopper())));
@@ -247,7 +250,9 @@ impl<M: MessageType> Engine<M> {
         };
         let thread = thread::Builder::new().name(name.clone()).spawn(run).map_err(Error::Thread)?;
         self.threads.push(thread);
-        let refused = result.recv().ok().and_then(Result::err);
-        refused.map_or(Ok(()), |error| Err(Error::Agent { agent: name, problem: error.to_string() }))
+        match result.recv() {
+            Ok(Err(error)) => Err(Error::Agent { agent: name, problem: error.to_string() }),
+            Ok(Ok(())) | Err(_) => Ok(()),
+        }
     }
 }

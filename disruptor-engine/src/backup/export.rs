@@ -81,7 +81,7 @@ impl State {
         }
         while let Some(named) = self.positions.pop() {
             // A consumer that was removed meanwhile would block retention in the copy.
-            if self.core.consumers.get(&named.name).is_none_or(|current| !Arc::ptr_eq(&current, &named)) {
+            if !self.core.consumers.has(&named) {
                 continue;
             }
             // These positions only hold back retention, and may have advanced since the states were read.

@@ -18,7 +18,7 @@ pub use export::{Events, Part, State};
 pub use restore::Restore;
 
 use crate::replica::Batch;
-use crate::{ConsumeError, Stream};
+use crate::{ConsumeError, Error, Stream};
 
 /// The number of bytes of events that are written with one sync.
 const BATCH_BYTES: usize = 4 << 20;
@@ -53,13 +53,22 @@ impl Stream {
             restore.add(&part?)?;
         }
         let letters = Events::dead_letters(self, 0..self.dead_letter_count()?)?;
-        let (events, mut batch) = (Events::of(self, first..self.committed()), Batch::default());
-        for (mut events, are_dead) in [(events, false), (letters, true)] {
-            while events.read(&mut batch, BATCH_BYTES)? {
-                let stored: Vec<_> = (batch.first()..batch.end()).filter_map(|it| batch.get(it)).collect();
-                if are_dead { restore.append_dead_letters(&stored) } else { restore.append(&stored) }?;
-            }
-        }
+        let events = Events::of(self, first..self.committed());
+        copy(events, |stored| restore.append(stored))?;
+        copy(letters, |stored| restore.append_dead_letters(stored))?;
         Ok(restore.finish()?)
     }
+}
+
+/// Passes the stored events to `append`, a batch at a time.
+fn copy(
+    mut events: Events,
+    mut append: impl FnMut(&[&[u8]]) -> Result<(), Error>,
+) -> Result<(), ConsumeError> {
+    let mut batch = Batch::default();
+    while events.read(&mut batch, BATCH_BYTES)? {
+        let stored: Vec<_> = batch.iter().collect();
+        append(&stored)?;
+    }
+    Ok(())
 }

@@ -9,6 +9,7 @@ use disruptor_runtime::Sequence;
 use super::Part;
 use crate::memory::Account;
 use crate::registry::{Consumers, NOTE_PREFIX};
+use crate::stream::append_event;
 use crate::stream::timer::Timers;
 use crate::{Error, dead, files, group};
 
@@ -43,10 +44,7 @@ fn create_journal(stream: &Path, first: Sequence) -> Result<Journal, Error> {
 
 fn append(journal: &mut Journal, events: &[&[u8]]) -> Result<(), Error> {
     for (index, event) in events.iter().enumerate() {
-        journal.append_with(index + 1 == events.len(), |into| {
-            into.put(event);
-            Ok(())
-        })?;
+        append_event(journal, event, false, index + 1 == events.len())?;
     }
     Ok(())
 }
@@ -81,15 +79,18 @@ impl Restore {
             Part::State(state) => {
                 let named = self.consumers.get_or_add(&state.consumer)?;
                 // A group's state that can't be decoded is kept, and the group reports it when it is loaded.
-                let renewed = named.is_group().then(|| group::stored::restored(&state.bytes, state.next));
-                named.save_snapshot(state.next, renewed.flatten().as_ref().unwrap_or(&state.bytes))?;
+                let renewed =
+                    if named.is_group() { group::stored::restored(&state.bytes, state.next) } else { None };
+                named.save_snapshot(state.next, renewed.as_ref().unwrap_or(&state.bytes))?;
                 named.close_files();
                 Ok(())
             }
             Part::Progress(progress) => {
                 let named = self.consumers.get_or_add(&progress.consumer)?;
                 named.import(progress.from, progress.position, &progress.outcomes)?;
-                named.store().map(|()| named.close_files())
+                named.store()?;
+                named.close_files();
+                Ok(())
             }
             Part::Timer(sequence, stored) => {
                 self.timers.copy(*sequence, stored);
@@ -142,7 +143,9 @@ impl Restore {
         self.timers.commit(self.journal.next_sequence());
         self.timers.save()?;
         self.journal.close()?;
-        self.dead.map(Journal::close).transpose()?;
+        if let Some(dead) = self.dead {
+            dead.close()?;
+        }
         files::rename(&self.unfinished.0, &self.directory).map_err(Error::io("create", &self.directory))
     }
 }

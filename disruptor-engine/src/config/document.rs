@@ -94,7 +94,9 @@ impl Document {
     pub fn replace(&mut self, pointer: &str, json: &str) -> Result<(), ConfigError> {
         // The parser expects a table at the top.
         let mut parsed = Self::parse("value.json", format!("{{\"value\": {json}}}").as_bytes())?.root;
-        if let (Some(old), Some(mut new)) = (self.root.get_mut(pointer), parsed.take("/value")) {
+        if let Some(old) = self.root.get_mut(pointer)
+            && let Some(mut new) = parsed.take("/value")
+        {
             new.value.move_to(&old.range);
             *old = new.value;
         }
@@ -175,7 +177,7 @@ impl Document {
 }
 
 fn file(name: &str) -> Option<String> {
-    (!name.is_empty()).then(|| name.to_owned())
+    if name.is_empty() { None } else { Some(name.to_owned()) }
 }
 
 #[cfg(test)]

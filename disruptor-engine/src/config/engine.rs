@@ -180,10 +180,12 @@ impl EngineConfig {
 
     /// Returns an error that lists the problems with their locations, or `Ok` if there are no problems.
     fn located(&self, problems: Vec<Problem>) -> Result<(), ConfigError> {
-        match (&self.source.0, problems) {
-            (_, problems) if problems.is_empty() => Ok(()),
-            (Some(document), problems) => Err(document.locate_all(problems)),
-            (None, problems) => Err(ConfigError { problems }),
+        if problems.is_empty() {
+            return Ok(());
+        }
+        match &self.source.0 {
+            Some(document) => Err(document.locate_all(problems)),
+            None => Err(ConfigError { problems }),
         }
     }
 
@@ -212,7 +214,9 @@ impl EngineConfig {
         for (place, agent) in &agents {
             let attempts = "a message needs at least one attempt".to_owned();
             check(agent.attempts == Some(0), &format!("{place}/attempts"), attempts, "choose 1 or more");
-            if let (Some(shortest), Some(longest)) = (agent.shortest_pause, agent.longest_pause) {
+            if let Some(shortest) = agent.shortest_pause
+                && let Some(longest) = agent.longest_pause
+            {
                 let text = format!("`max_backoff` ({longest}) is shorter than `min_backoff` ({shortest})");
                 check(longest < shortest, &format!("{place}/max_backoff"), text, "swap them");
             }

@@ -87,7 +87,8 @@ impl Node {
 
     /// Takes the entry at a JSON pointer out of its table.
     pub(super) fn take(&mut self, pointer: &str) -> Option<Entry> {
-        let (parent, key) = (pointer.rsplit_once('/')?.0, segments(pointer).last()?);
+        let (parent, _) = pointer.rsplit_once('/')?;
+        let key = segments(pointer).last()?;
         let Value::Table(entries) = &mut self.get_mut(parent)?.value else { return None };
         Some(entries.remove(entries.iter().position(|entry| entry.key == key)?))
     }
@@ -95,9 +96,8 @@ impl Node {
     /// Adds an entry at a JSON pointer, together with any missing tables on the way. Returns false if the
     /// pointer already has a value, or leads through something else than a table.
     pub(super) fn insert(&mut self, pointer: &str, entry: Entry) -> bool {
-        let (Some((parent, _)), Some(key)) = (pointer.rsplit_once('/'), segments(pointer).last()) else {
-            return false;
-        };
+        let Some((parent, _)) = pointer.rsplit_once('/') else { return false };
+        let Some(key) = segments(pointer).last() else { return false };
         if self.get_mut(parent).is_none() {
             let value = Self { range: entry.key_range.clone(), value: Value::Table(Vec::new()) };
             self.insert(parent, Entry { key: String::new(), key_range: entry.key_range.clone(), value });
@@ -115,11 +115,17 @@ impl Node {
     pub(super) fn move_to(&mut self, range: &Range<usize>) {
         self.range = range.clone();
         match &mut self.value {
-            Value::List(items) => items.iter_mut().for_each(|item| item.move_to(range)),
-            Value::Table(entries) => entries.iter_mut().for_each(|entry| {
-                entry.key_range = range.clone();
-                entry.value.move_to(range);
-            }),
+            Value::List(items) => {
+                for item in items {
+                    item.move_to(range);
+                }
+            }
+            Value::Table(entries) => {
+                for entry in entries {
+                    entry.key_range = range.clone();
+                    entry.value.move_to(range);
+                }
+            }
             _ => {}
         }
     }

@@ -21,7 +21,8 @@ pub(super) fn decode(bytes: &[u8]) -> Result<String, ConfigError> {
 }
 
 fn invalid(bytes: &[u8], encoding: &Encoding) -> Problem {
-    let Some(chunk) = bytes.utf8_chunks().next().filter(|_| encoding == UTF_8) else {
+    let chunk = if encoding == UTF_8 { bytes.utf8_chunks().next() } else { None };
+    let Some(chunk) = chunk else {
         return Problem::new("the text is neither UTF-8 nor valid UTF-16");
     };
     let (line, column) = place(chunk.valid(), chunk.valid().len());

@@ -47,7 +47,13 @@ impl Consumer {
         let check = || {
             // Relaxed: the flag guards no other data.
             let is_over = self.core.signal.has_ended() || self.stops.load(Ordering::Relaxed);
-            if is_ready(self.ends()) { Some(true) } else { is_over.then_some(false) }
+            if is_ready(self.ends()) {
+                Some(true)
+            } else if is_over {
+                Some(false)
+            } else {
+                None
+            }
         };
         let mut polls = 0;
         loop {
@@ -55,7 +61,7 @@ impl Consumer {
                 return found;
             }
             if let Idle::Park(_) = wait.idle(polls) {
-                return self.core.signal.wait(None, check).expect("without a deadline there is an answer");
+                return self.core.signal.wait_for(check);
             }
             polls = polls.saturating_add(1);
         }

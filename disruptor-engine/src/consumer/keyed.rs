@@ -29,7 +29,9 @@ impl KeyFilter {
 
     /// Frees the hits. This is necessary whenever the consumer moves back.
     pub(super) fn clear(&mut self) {
-        (self.hits, self.end, self.reader) = Default::default();
+        self.hits = VecDeque::new();
+        self.end = 0;
+        self.reader = HitReader::default();
     }
 
     pub(super) fn held_bytes(&self) -> usize {

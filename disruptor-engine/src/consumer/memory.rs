@@ -29,7 +29,9 @@ impl Consumer {
     pub fn release_memory(&mut self) {
         self.batch = Arc::default();
         self.key.iter_mut().for_each(|key| key.clear());
-        self.follow.iter_mut().for_each(Follow::release_memory);
+        if let Some(follow) = &mut self.follow {
+            follow.release_memory();
+        }
     }
 
     /// Frees the buffers like [`release_memory`](Self::release_memory), and moves back by one event, so that

@@ -16,6 +16,7 @@ use disruptor_journal::Follow;
 use disruptor_runtime::Sequence;
 
 use keyed::KeyFilter;
+pub(crate) use named::LastEvent;
 pub use stopper::Stopper;
 pub(crate) use supervised::Found;
 
@@ -222,7 +223,10 @@ impl Consumer {
     #[doc(hidden)]
     #[inline(always)]
     pub fn next_if<'a, T>(&'a mut self, parse: impl FnOnce(Event<'a>) -> Option<T>) -> Option<T> {
-        let stored = self.batch.get(self.next).filter(|it| self.takes_batches && !Event::is_timer(it))?;
+        let stored = self.batch.get(self.next)?;
+        if !self.takes_batches || Event::is_timer(stored) {
+            return None;
+        }
         let parsed = parse(Event::decode(self.next, stored)?)?;
         self.next += 1;
         Some(parsed)
@@ -345,7 +349,7 @@ impl Consumer {
             return Some(true);
         }
         // Relaxed: the flag guards no other data.
-        (ended || self.stops.load(Ordering::Relaxed)).then_some(false)
+        if ended || self.stops.load(Ordering::Relaxed) { Some(false) } else { None }
     }
 
     pub(crate) fn wait(&mut self, deadline: Option<Instant>) -> bool {
@@ -358,7 +362,8 @@ impl Consumer {
     fn fetch(&mut self) -> Result<bool, ConsumeError> {
         let start = self.next;
         if self.key.is_some() && !self.skip_to_key()? {
-            return self.pass_from(start).map(|()| false);
+            self.pass_from(start)?;
+            return Ok(false);
         }
         self.load()?;
         let sequence = self.next;

@@ -14,6 +14,16 @@ use crate::registry::{Named, Outcome};
 /// The panic message of methods that need a name.
 const NEEDS_NAME: &str = "this consumer has no name: create it with `Stream::named`";
 
+/// Reading the clock takes longer than handling a small event, so it is read only once in this many events.
+const EVENTS_PER_CLOCK_READ: Sequence = 64;
+
+/// The event that a named consumer has received last.
+pub(crate) struct LastEvent<'a> {
+    pub(crate) named: &'a Named,
+    pub(crate) sequence: Sequence,
+    pub(crate) stored: &'a [u8],
+}
+
 impl Consumer {
     /// Calls [`done`](Self::done), unless the user confirms manually.
     pub(super) fn confirm(&mut self) -> Result<(), Error> {
@@ -31,9 +41,7 @@ impl Consumer {
             named.move_to(self.next);
             self.core.has_moved(named, self.next);
         }
-        // Reading the clock takes longer than handling a small event, so the clock is read only for every
-        // 64th event.
-        if self.next % 64 == 0
+        if self.next % EVENTS_PER_CLOCK_READ == 0
             && !self.is_by_hand
             && self.stored.elapsed() >= self.core.options.position_interval
         {
@@ -53,8 +61,7 @@ impl Consumer {
             self.stored = Instant::now();
             let has_many = lock(&named.exceptions).are_many();
             if has_many {
-                let first = self.core.first_sequence()?;
-                self.core.consumers.fence.guard(|| lock(&named.exceptions).forget_before(first))?;
+                self.forget_expired_outcomes(named)?;
             }
             self.core.update_retention();
         }
@@ -71,7 +78,7 @@ impl Consumer {
     /// # Panics
     /// Panics if the consumer has no name, or has not received an event yet.
     pub fn reject(&mut self, reason: impl Into<String>) -> Result<(), Error> {
-        let (named, sequence, _) = self.last();
+        let LastEvent { named, sequence, .. } = self.last();
         let outcome = Outcome::Rejected(cut_reason(&reason.into()).to_owned());
         self.make_room(named, &outcome)?;
         named.add_exception(sequence, outcome)
@@ -83,15 +90,20 @@ impl Consumer {
         if lock(&named.exceptions).make_room(outcome) {
             return Ok(());
         }
-        let first = self.core.first_sequence()?;
-        self.core.consumers.fence.guard(|| lock(&named.exceptions).forget_before(first))?;
-        lock(&named.exceptions).make_room(outcome).then_some(()).ok_or(Error::TooManyOutcomes)
+        self.forget_expired_outcomes(named)?;
+        if lock(&named.exceptions).make_room(outcome) { Ok(()) } else { Err(Error::TooManyOutcomes) }
     }
 
-    /// Returns the consumer's shared state, and its last event with its sequence.
-    pub(crate) fn last(&self) -> (&Named, Sequence, &[u8]) {
+    /// Drops the outcomes of events that retention has removed.
+    fn forget_expired_outcomes(&self, named: &Named) -> Result<(), Error> {
+        let first = self.core.first_sequence()?;
+        self.core.consumers.fence.guard(|| lock(&named.exceptions).forget_before(first))
+    }
+
+    pub(crate) fn last(&self) -> LastEvent<'_> {
+        let named = self.named.as_ref().expect(NEEDS_NAME);
         let sequence = self.next - 1;
-        (self.named.as_ref().expect(NEEDS_NAME), sequence, self.batch.get(sequence).expect(NEEDS_EVENT))
+        LastEvent { named, sequence, stored: self.batch.get(sequence).expect(NEEDS_EVENT) }
     }
 
     /// Applies backpressure: blocks the journal, and so the publishers, whenever this consumer is more than

@@ -46,7 +46,6 @@ impl Stopper {
 
     /// Sleeps for this time, or until [`stop`](Self::stop) is called. Returns whether it was stopped.
     pub fn sleep(&self, time: Duration) -> bool {
-        let check = || self.is_stopped().then_some(());
-        self.core.signal.wait(Some(Instant::now() + time), check).is_some()
+        self.core.signal.wait_until(Some(Instant::now() + time), || self.is_stopped())
     }
 }

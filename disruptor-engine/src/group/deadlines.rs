@@ -14,9 +14,16 @@ pub(super) type Millis = u64;
 /// A list is cleaned once it has this many entries more than four for each event that still has its deadline.
 const MAX_STALE_ENTRIES: usize = 512;
 
-/// For each deadline, the number of events that have it, and a list that includes them.
 #[derive(Debug, Default)]
-pub(super) struct Deadlines(BTreeMap<Millis, (usize, Vec<Sequence>)>);
+pub(super) struct Deadlines(BTreeMap<Millis, Due>);
+
+/// The events with one deadline.
+#[derive(Debug, Default)]
+struct Due {
+    count: usize,
+    /// Includes these events, and maybe some that have moved on.
+    list: Vec<Sequence>,
+}
 
 impl Deadlines {
     pub(super) fn first(&self) -> Option<Millis> {
@@ -24,7 +31,7 @@ impl Deadlines {
     }
 
     pub(super) fn insert(&mut self, until: Millis, sequence: Sequence) {
-        let (count, list) = self.0.entry(until).or_default();
+        let Due { count, list } = self.0.entry(until).or_default();
         *count += 1;
         list.push(sequence);
     }
@@ -32,7 +39,7 @@ impl Deadlines {
     /// Notes that one event no longer has this deadline.
     pub(super) fn remove(&mut self, until: Millis, current: impl Fn(Sequence) -> Option<Millis>) {
         let Entry::Occupied(mut entry) = self.0.entry(until) else { panic!("no event is due at {until}") };
-        let (count, list) = entry.get_mut();
+        let Due { count, list } = entry.get_mut();
         *count -= 1;
         if *count == 0 {
             entry.remove();
@@ -46,10 +53,10 @@ impl Deadlines {
 
     /// Returns the events whose time is up, in order.
     pub(super) fn due(&self, now: Millis, current: impl Fn(Sequence) -> Option<Millis>) -> Vec<Sequence> {
-        let listed =
-            self.0.range(..=now).flat_map(|(until, (_, list))| list.iter().map(move |it| (*until, *it)));
-        let mut due: Vec<_> =
-            listed.filter(|(until, it)| current(*it) == Some(*until)).map(|(_, it)| it).collect();
+        let mut due = Vec::new();
+        for (until, Due { list, .. }) in self.0.range(..=now) {
+            due.extend(list.iter().copied().filter(|sequence| current(*sequence) == Some(*until)));
+        }
         due.sort_unstable();
         due.dedup();
         due
@@ -67,7 +74,7 @@ mod tests {
         for finished in 0..9_999 {
             deadlines.remove(5, |sequence| (sequence > finished).then_some(5));
         }
-        assert!(deadlines.0[&5].1.len() <= 4 + MAX_STALE_ENTRIES);
+        assert!(deadlines.0[&5].list.len() <= 4 + MAX_STALE_ENTRIES);
         deadlines.insert(5, 9_998);
         let current = |sequence| (sequence >= 9_998).then_some(5);
         assert_eq!((deadlines.due(4, current), deadlines.due(5, current)), (vec![], vec![9_998, 9_999]));

@@ -95,6 +95,14 @@ struct Key {
     holder: u64,
 }
 
+/// An event that was given to a worker.
+pub(super) struct Delivery {
+    /// The number of this delivery, which starts at 1.
+    pub(super) attempt: u32,
+    /// The hash of the event's key.
+    pub(super) key: Option<u64>,
+}
+
 /// What a worker reports about an event.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Report<'a> {
@@ -221,10 +229,8 @@ impl Dispatcher {
                 self.ready.remove(first);
             }
             let is_last = queue.back().is_none_or(|last| *last < sequence);
-            queue.insert(
-                if is_last { queue.len() } else { queue.partition_point(|it| *it < sequence) },
-                sequence,
-            );
+            let place = if is_last { queue.len() } else { queue.partition_point(|it| *it < sequence) };
+            queue.insert(place, sequence);
         }
         self.update_indexes(sequence, key, Phase::Waiting, Some(state.phase));
     }
@@ -246,8 +252,12 @@ impl Dispatcher {
     /// Every change of `open` ends with this method, which keeps the indexes consistent.
     #[inline(always)]
     fn update_indexes(&mut self, sequence: Sequence, key: Option<u64>, old: Phase, new: Option<Phase>) {
-        self.tally.of(old).into_iter().for_each(|count| *count -= 1);
-        new.and_then(|new| self.tally.of(new)).into_iter().for_each(|count| *count += 1);
+        if let Some(count) = self.tally.of(old) {
+            *count -= 1;
+        }
+        if let Some(count) = new.and_then(|new| self.tally.of(new)) {
+            *count += 1;
+        }
         if old.deadline() != new.and_then(Phase::deadline) {
             if let Some(until) = old.deadline() {
                 self.deadlines.remove(until, |sequence| deadline_of(&self.open, sequence));
@@ -286,15 +296,15 @@ impl Dispatcher {
         }
     }
 
-    /// Gives a waiting event to a worker. Returns the number of this delivery, and the event's key.
-    pub(super) fn lease(&mut self, sequence: Sequence, lease: u64, until: Millis) -> (u32, Option<u64>) {
+    /// Gives a waiting event to a worker.
+    pub(super) fn lease(&mut self, sequence: Sequence, lease: u64, until: Millis) -> Delivery {
         let Entry { key, state } = self.open.get_mut(&sequence).expect("the event is open");
         let (key, deliveries) = (*key, state.deliveries.saturating_add(1));
         self.counts.redeliveries += u64::from(deliveries > 1);
         let phase = Phase::Leased { lease, until, is_acked: false };
         let old = std::mem::replace(state, State { phase, deliveries, ..*state }).phase;
         self.update_indexes(sequence, key, old, Some(phase));
-        (deliveries, key)
+        Delivery { attempt: deliveries, key }
     }
 
     /// Returns the next event of a key, if this lease holds all earlier events of that key.
@@ -304,11 +314,11 @@ impl Dispatcher {
         // Most keys' events are neighbours, so one search finds both.
         let mut later = self.open.range(last..);
         let is_next = matches!(later.next()?.1.state.phase, Phase::Leased { .. });
-        let entry = later
-            .next()
-            .filter(|(sequence, _)| **sequence == next)
-            .map_or_else(|| &self.open[&next], |it| it.1);
-        (is_next && entry.state.phase == Phase::Waiting).then_some(next)
+        let entry = match later.next() {
+            Some((sequence, entry)) if *sequence == next => entry,
+            _ => &self.open[&next],
+        };
+        if is_next && entry.state.phase == Phase::Waiting { Some(next) } else { None }
     }
 
     /// Undoes [`lease`](Self::lease) for an event that no worker has received. With `is_filtered`, the event
@@ -320,7 +330,7 @@ impl Dispatcher {
             self.counts.redeliveries -= u64::from(state.deliveries > 1);
             self.counts.filtered += u64::from(is_filtered && !is_acked);
             let waiting = State { phase: Phase::Waiting, deliveries: state.deliveries - 1, ..state };
-            self.set(sequence, (!is_filtered && !is_acked).then_some(waiting));
+            self.set(sequence, if is_filtered || is_acked { None } else { Some(waiting) });
         }
     }
 

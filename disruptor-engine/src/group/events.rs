@@ -129,7 +129,9 @@ impl Events {
 
     /// Caches the batches after that of `ahead`, as long as its file is open and the cache has room.
     fn read_ahead(&mut self) {
-        let (wanted, mut bytes) = ((Arc::clone(&self.ahead.batch), self.ahead.next), 0);
+        let wanted_batch = Arc::clone(&self.ahead.batch);
+        let wanted_next = self.ahead.next;
+        let mut bytes = 0;
         while bytes < READ_AHEAD_BYTES && self.ahead.reads_files() && self.is_cached(&self.ahead.batch) {
             let next = self.ahead.batch.end();
             // An error is met again when the group reaches that event.
@@ -139,7 +141,8 @@ impl Events {
             bytes += self.ahead.batch.held_bytes();
             self.keep(Arc::clone(&self.ahead.batch));
         }
-        (self.ahead.batch, self.ahead.next) = wanted;
+        self.ahead.batch = wanted_batch;
+        self.ahead.next = wanted_next;
     }
 
     pub(super) fn is_cached(&self, batch: &Batch) -> bool {

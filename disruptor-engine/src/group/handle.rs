@@ -7,7 +7,7 @@ use disruptor_runtime::Sequence;
 
 use super::dispatcher::Report;
 use super::options::{check_ack_wait, check_delay};
-use super::shared::Shared;
+use super::shared::{Returned, Shared};
 use super::state::Offer;
 use super::{GroupError, GroupInfo, resolve};
 use crate::Start;
@@ -99,6 +99,41 @@ pub enum PullChoice {
     Stop,
 }
 
+/// The events of one round of a pull that the worker doesn't get.
+#[derive(Default)]
+struct Declined {
+    returned: Vec<Returned>,
+    /// The events that become dead letters, each with its reason.
+    failed: Vec<(Sequence, String)>,
+    /// Whether the filter has ended the pull.
+    has_stopped: bool,
+}
+
+/// Asks `choose` about each offer in order, and adds those that the worker gets to `taken`.
+fn choose_among(
+    mut offers: Vec<Offer>,
+    choose: &mut dyn FnMut(&Event<'_>, u32) -> PullChoice,
+    taken: &mut Vec<Offer>,
+) -> Declined {
+    offers.sort_unstable_by_key(|offer| offer.sequence);
+    let mut declined = Declined::default();
+    for offer in offers {
+        let sequence = offer.sequence;
+        let choice =
+            if declined.has_stopped { PullChoice::Stop } else { choose(&offer.event(), offer.attempt) };
+        match choice {
+            PullChoice::Take => taken.push(offer),
+            PullChoice::Fail(reason) => declined.failed.push((sequence, reason)),
+            PullChoice::Skip => declined.returned.push(Returned { sequence, is_filtered: true }),
+            PullChoice::Stop => {
+                declined.has_stopped = true;
+                declined.returned.push(Returned { sequence, is_filtered: false });
+            }
+        }
+    }
+    declined
+}
+
 impl Group {
     /// Returns the group's state. This never waits for the disk.
     #[must_use]
@@ -148,18 +183,7 @@ impl Group {
                 let lease = *lease.get_or_insert_with(|| state.new_lease());
                 state.offer(lease, max - taken.len(), &mut offers)
             });
-            offers.sort_unstable_by_key(|offer| offer.sequence);
-            let (mut returned, mut failed, mut has_stopped) = (Vec::new(), Vec::new(), false);
-            for offer in offers {
-                match if has_stopped { PullChoice::Stop } else { choose(&offer.event(), offer.attempt) } {
-                    PullChoice::Take => taken.push(offer),
-                    PullChoice::Fail(reason) => failed.push((offer.sequence, reason)),
-                    choice => {
-                        has_stopped = choice == PullChoice::Stop;
-                        returned.push((offer.sequence, !has_stopped));
-                    }
-                }
-            }
+            let Declined { returned, failed, has_stopped } = choose_among(offers, choose, &mut taken);
             let wants_more = !has_stopped && (taken.is_empty() || returned.len() + failed.len() > 0);
             self.0.take_back(lease.unwrap_or(0), &returned);
             let offered = offered.and(self.0.fail(lease, &failed));
@@ -182,7 +206,11 @@ impl Group {
 
     /// Makes events available again that were pulled but never reached a worker. This costs no attempt.
     pub fn undo(&self, pulled: &Pulled) {
-        let returned: Vec<_> = pulled.offers.iter().map(|offer| (offer.sequence, false)).collect();
+        let returned: Vec<_> = pulled
+            .offers
+            .iter()
+            .map(|offer| Returned { sequence: offer.sequence, is_filtered: false })
+            .collect();
         self.0.take_back(pulled.lease, &returned);
     }
 
@@ -215,7 +243,9 @@ impl Group {
         lease: Option<u64>,
         ack_wait: Option<Duration>,
     ) -> Result<Vec<Sequence>, GroupError> {
-        ack_wait.map(check_ack_wait).transpose()?;
+        if let Some(ack_wait) = ack_wait {
+            check_ack_wait(ack_wait)?;
+        }
         self.0.change_durably(|state| {
             let until = state.after(ack_wait.unwrap_or(state.options.ack_wait));
             state.report(sequences, lease, Report::Extend { until })

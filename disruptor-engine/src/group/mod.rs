@@ -38,7 +38,7 @@ use stored::{Head, Run};
 
 use crate::dead::DeadLetters;
 use crate::lock::lock;
-use crate::registry::{CHANGES_PREFIX, GROUP_PREFIX, Named};
+use crate::registry::{CHANGES_PREFIX, GROUP_PREFIX, Named, is_portable_name};
 use crate::stream::{LoadedGroups, StreamCore};
 use crate::{ConsumeError, Error, Start, Stream};
 
@@ -76,15 +76,17 @@ fn limit(core: &StreamCore, upstream: Option<&Named>) -> Sequence {
 }
 
 fn check_writable(core: &StreamCore) -> Result<(), GroupError> {
-    match (core.signal.has_ended(), core.is_standby()) {
-        (true, _) => Err(GroupError::Closed),
-        (_, true) => Err(GroupError::Standby),
-        _ => Ok(()),
+    if core.signal.has_ended() {
+        return Err(GroupError::Closed);
     }
+    if core.is_standby() {
+        return Err(GroupError::Standby);
+    }
+    Ok(())
 }
 
 fn wait_for_replicas(core: &StreamCore) -> Result<(), GroupError> {
-    core.wait_for_notes(REPLICATION_TIMEOUT).then_some(()).ok_or(GroupError::Unconfirmed)
+    if core.wait_for_notes(REPLICATION_TIMEOUT) { Ok(()) } else { Err(GroupError::Unconfirmed) }
 }
 
 fn resolve(core: &StreamCore, start: Start) -> Result<Sequence, GroupError> {
@@ -142,7 +144,9 @@ fn load(
     };
     let mut state = GroupState::new(core, name, head, open);
     state.is_inherited = true;
-    seal_at.into_iter().for_each(|end| state.seal(end));
+    if let Some(end) = seal_at {
+        state.seal(end);
+    }
     let shared = Arc::new(Shared::new(core, named, name, state));
     loaded.insert(consumer, Arc::clone(&shared) as _);
     Ok(Some(shared))
@@ -162,8 +166,7 @@ impl Stream {
         start: Start,
     ) -> Result<Group, GroupError> {
         let core = self.core();
-        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
-        if !(1..=MAX_NAME_BYTES).contains(&name.len()) || !name.bytes().all(is_plain) {
+        if !is_portable_name(name, MAX_NAME_BYTES) {
             let help = "use 1 to 90 ASCII letters, digits, `-` and `_`";
             return Err(GroupError::invalid(format!("`{}` can't name a group: {help}", name.escape_debug())));
         }
@@ -235,16 +238,20 @@ impl Stream {
         replace(core, &consumer, || self.remove_consumer(&consumer))?;
         core.notes.announce();
         wait_for_replicas(core)?;
-        exists.then_some(()).ok_or_else(|| GroupError::Unknown { name: name.to_owned() })
+        if exists { Ok(()) } else { Err(GroupError::Unknown { name: name.to_owned() }) }
     }
 
     /// Ends the expired leases of all groups, writes their dead letters, and frees the memory of unused
     /// groups. Pulls and acknowledgements do the same for their own group, so call this about once a second
     /// only if workers may be absent. A failure appears as the group's [problem](GroupInfo::problem).
     pub fn maintain_groups(&self) {
-        if check_writable(self.core()).is_ok() {
-            let groups = self.group_names().into_iter().filter_map(|name| self.group(&name).ok());
-            groups.for_each(|group| _ = group.0.maintain());
+        if check_writable(self.core()).is_err() {
+            return;
+        }
+        for name in self.group_names() {
+            if let Ok(group) = self.group(&name) {
+                let _ = group.0.maintain();
+            }
         }
     }
 }

@@ -71,14 +71,17 @@ impl GroupOptions {
 }
 
 pub(super) fn check_ack_wait(ack_wait: Duration) -> Result<(), GroupError> {
-    let is_valid = (Duration::from_millis(1)..=MAX_WAIT).contains(&ack_wait);
-    let error = || GroupError::invalid("`ack_wait` is out of range: choose from 1 ms to 7 days");
-    is_valid.then_some(()).ok_or_else(error)
+    if !(Duration::from_millis(1)..=MAX_WAIT).contains(&ack_wait) {
+        return Err(GroupError::invalid("`ack_wait` is out of range: choose from 1 ms to 7 days"));
+    }
+    Ok(())
 }
 
 pub(super) fn check_delay(delay: Duration) -> Result<(), GroupError> {
-    let error = || GroupError::invalid("`delay` is too long: choose at most 7 days");
-    (delay <= MAX_WAIT).then_some(()).ok_or_else(error)
+    if delay > MAX_WAIT {
+        return Err(GroupError::invalid("`delay` is too long: choose at most 7 days"));
+    }
+    Ok(())
 }
 
 /// What has happened to a group's events since the group was created. After a rewind, events count again.

@@ -33,12 +33,17 @@ pub(crate) fn load(consumers: &Consumers, named: &Named) -> Result<Option<(Seque
         return Ok(None);
     }
     // The changes are read first. If the group is saved in between, the whole state is then the newer one.
-    let changes = named.is_group().then(|| consumers.get(&named.changes_name())).flatten();
-    let changes = changes.map(|it| it.load_snapshot()).transpose()?.flatten();
-    Ok(named.load_snapshot()?.map(|(next, whole)| {
-        let merged = changes.and_then(|(next, changes)| Some((next, stored::merge(&whole, &changes)?)));
-        merged.unwrap_or((next, whole))
-    }))
+    let changes = match consumers.changes_of(named) {
+        Some(note) => note.load_snapshot()?,
+        None => None,
+    };
+    let Some((next, whole)) = named.load_snapshot()? else { return Ok(None) };
+    if let Some((changes_next, changes)) = changes
+        && let Some(merged) = stored::merge(&whole, &changes)
+    {
+        return Ok(Some((changes_next, merged)));
+    }
+    Ok(Some((next, whole)))
 }
 
 /// Seals the run of a group that isn't loaded, and makes the group forget the events from `end` on.

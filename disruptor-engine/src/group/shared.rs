@@ -55,13 +55,26 @@ struct Saving {
     is_busy: bool,
     /// The version of the state on disk.
     version: u64,
-    /// The run and the frontier of the state that this process last saved, or `None` if the group follows a
-    /// consumer.
-    saved: Option<(u64, Sequence)>,
+    /// The state that this process last saved, or `None` if the group follows a consumer.
+    saved: Option<SavedFrontier>,
     /// The same for the last state that the replicas have confirmed.
-    confirmed: Option<(u64, Sequence)>,
+    confirmed: Option<SavedFrontier>,
     /// The stored position, and when it was stored.
     position: Option<(Sequence, Instant)>,
+}
+
+/// How far a saved state has read, and in which run.
+#[derive(Clone, Copy, Debug)]
+struct SavedFrontier {
+    run: u64,
+    frontier: Sequence,
+}
+
+/// An event that a pull has leased, but that no worker has received.
+pub(super) struct Returned {
+    pub(super) sequence: Sequence,
+    /// Whether the pull's filter has skipped the event, which finishes it.
+    pub(super) is_filtered: bool,
 }
 
 /// Counts a worker as waiting.
@@ -117,17 +130,17 @@ impl Shared {
         change: impl FnOnce(&mut GroupState) -> Result<T, GroupError>,
     ) -> Result<T, GroupError> {
         let result = self.change(change)?;
-        self.commit().map(|()| result)
+        self.commit()?;
+        Ok(result)
     }
 
-    /// Takes back events that no worker has received. Each event comes with a flag that says whether it was
-    /// filtered.
-    pub(super) fn take_back(&self, lease: u64, events: &[(Sequence, bool)]) {
+    /// Takes back events that no worker has received.
+    pub(super) fn take_back(&self, lease: u64, events: &[Returned]) {
         if !events.is_empty() {
             let mut state = lock(&self.state);
-            events.iter().for_each(|(sequence, is_filtered)| {
-                state.dispatcher.take_back(*sequence, lease, *is_filtered)
-            });
+            for event in events {
+                state.dispatcher.take_back(event.sequence, lease, event.is_filtered);
+            }
             state.version += 1;
             self.summarize(&state, None);
         }
@@ -156,8 +169,8 @@ impl Shared {
         let (has_room, next_due) = (state.has_room(), state.next_due());
 
         let mut summary = lock(&self.summary);
-        let must_wake = has_ready & !summary.has_ready
-            || has_room & !summary.has_room
+        let must_wake = (has_ready && !summary.has_ready)
+            || (has_room && !summary.has_room)
             || next_due.is_some_and(|new| summary.next_due.is_none_or(|old| new < old))
             || dispatcher.frontier < summary.frontier
             || state.options != summary.info.options;
@@ -189,8 +202,11 @@ impl Shared {
 
     /// Returns the sequence below which the group may read, or `None` if its upstream consumer is missing.
     fn limit(&self, summary: &Summary) -> Option<Sequence> {
-        let upstream = summary.info.options.after.as_ref().map(|after| self.core.consumers.get(after));
-        upstream.map_or(Some(None), |found| found.map(Some)).map(|it| limit(&self.core, it.as_deref()))
+        let upstream = match &summary.info.options.after {
+            Some(after) => Some(self.core.consumers.get(after)?),
+            None => None,
+        };
+        Some(limit(&self.core, upstream.as_deref()))
     }
 
     pub(super) fn info(&self) -> GroupInfo {
@@ -227,21 +243,21 @@ impl Shared {
         (Waiting(self), summary.next_due)
     }
 
-    /// Returns a value if a worker that sleeps until `due` must wake up.
-    fn has_news(&self, due: Option<Instant>) -> Option<()> {
+    /// Whether a worker that sleeps until `due` must wake up.
+    fn has_news(&self, due: Option<Instant>) -> bool {
         let next_due = lock(&self.summary).next_due;
-        (self.is_ready() || next_due.is_some_and(|new| due.is_none_or(|old| new < old))).then_some(())
+        self.is_ready() || next_due.is_some_and(|new| due.is_none_or(|old| new < old))
     }
 
     pub(super) fn wait(&self, deadline: Option<Instant>) {
         let (_waiting, due) = self.begin_waiting();
-        self.core.signal.wait(deadline.into_iter().chain(due).min(), || self.has_news(due));
+        self.core.signal.wait_until(deadline.into_iter().chain(due).min(), || self.has_news(due));
     }
 
     pub(super) async fn wait_async(&self) {
         let (_waiting, due) = self.begin_waiting();
         let mut timer = due.map(|due| Delay::new(due.saturating_duration_since(Instant::now())));
-        let mut news = pin!(self.core.signal.wait_async(|| self.has_news(due)));
+        let mut news = pin!(self.core.signal.wait_async(|| self.has_news(due).then_some(())));
         poll_fn(|context| match news.as_mut().poll(context) {
             Poll::Pending => timer.as_mut().map_or(Poll::Pending, |timer| Pin::new(timer).poll(context)),
             ready => ready,
@@ -252,12 +268,15 @@ impl Shared {
     /// Replaces a pull's lease with a [range lease](lease), so that its events can be delivered before they
     /// are saved. Returns `None` if no such lease can describe the pull.
     pub(super) fn lease_range(&self, counted: u64, offers: &[Offer]) -> Option<u64> {
-        let (run, frontier) = lock(&self.saving).confirmed?;
+        let SavedFrontier { run, frontier } = lock(&self.saving).confirmed?;
         let first = offers.first()?.sequence;
         let events = first..first + offers.len() as Sequence;
         let is_range = offers.iter().zip(events.clone()).all(|(it, own)| it.is_plain && it.sequence == own);
         let is_near = lease::run_of(counted) == run && events.end <= frontier + MAX_UNRECORDED_EVENTS;
-        let range = lease::of_range(run, events.clone()).filter(|_| is_range && is_near)?;
+        if !is_range || !is_near {
+            return None;
+        }
+        let range = lease::of_range(run, events.clone())?;
         let mut state = lock(&self.state);
         state.dispatcher.replace_lease(events, counted, range);
         state.version += 1;
@@ -289,7 +308,10 @@ impl Shared {
         // After a failure, the disk may have either state, so the next save can't build on one.
         let written = self.write().inspect_err(|_| lock(&self.state).dispatcher.changes = None);
         let mut saving = lock(&self.saving);
-        (saving.is_busy, saving.version) = (false, *written.as_ref().unwrap_or(&saving.version));
+        saving.is_busy = false;
+        if let Ok(version) = written {
+            saving.version = version;
+        }
         let is_due = saving.position.is_none_or(|(_, stored)| stored.elapsed() >= POSITION_INTERVAL);
         drop(saving);
         self.saved.notify_all();
@@ -308,7 +330,11 @@ impl Shared {
         let mut state = lock(&self.state);
         self.check()?;
         let (version, position, end) = (state.version, state.position(), state.dispatcher.frontier);
-        let (save, saved) = (state.encode(), state.options.after.is_none().then_some((state.run.id, end)));
+        let save = state.encode();
+        let saved = match state.options.after {
+            None => Some(SavedFrontier { run: state.run.id, frontier: end }),
+            Some(_) => None,
+        };
         drop(state);
         if self.named.position().is_none_or(|old| position < old) {
             // After a rewind, retention must keep the earlier events before the state refers to them.

@@ -9,9 +9,9 @@ use disruptor_runtime::Sequence;
 use super::dispatcher::{Dispatcher, Millis, Report, State};
 use super::events::Events;
 use super::saved::Save;
-use super::stored::{self, Head, Run};
+use super::stored::{self, Head, Run, SealedRun};
 use super::{GROUP_STAGE_PREFIX, GroupError, GroupOptions, lease};
-use crate::dead::{DeadLetter, DeadLetters};
+use crate::dead::{DeadLetter, DeadLetters, Failed};
 use crate::envelope::Event;
 use crate::memory::{Reservation, Use};
 use crate::registry::Named;
@@ -58,6 +58,26 @@ impl Offer {
     }
 }
 
+/// An event that the group has just read from the stream.
+struct NewEvent {
+    /// The hash of its key.
+    key: Option<u64>,
+    payload_bytes: usize,
+}
+
+/// A failed event, copied for its dead letter.
+struct Letter {
+    sequence: Sequence,
+    reason: String,
+    stored: Vec<u8>,
+}
+
+impl Letter {
+    fn as_failed(&self) -> Failed<'_> {
+        Failed { sequence: self.sequence, reason: &self.reason, stored: &self.stored }
+    }
+}
+
 #[inline(always)]
 fn decode(batch: &Batch, sequence: Sequence) -> Result<Event<'_>, ConsumeError> {
     let event = batch.get(sequence).and_then(|stored| Event::decode(sequence, stored));
@@ -73,15 +93,17 @@ pub(super) struct GroupState {
     pub(super) dispatcher: Dispatcher,
     pub(super) run: Run,
     /// See [`Head::sealed`].
-    sealed: Vec<(u64, Sequence)>,
+    sealed: Vec<SealedRun>,
     /// Whether the run was loaded from the files. Its leases are then unknown, so it must hand out no more.
     pub(super) is_inherited: bool,
     /// Stored open events that aren't in the dispatcher yet, the newest first. Keys aren't stored, so these
     /// events must be read again. A standby never does that.
     pub(super) unresolved: Vec<(Sequence, State)>,
-    /// The hash of the state that was last saved as a whole, and how many bytes of changes may still be
-    /// saved. Once the changes have cost as much as the whole state, it is saved again.
-    base: (u64, usize),
+    /// The hash of the state that was last saved as a whole.
+    base_hash: u64,
+    /// How many bytes of changes may still be saved. Once the changes have cost as much as the whole state, it
+    /// is saved again.
+    change_bytes_left: usize,
     /// Increases with every change that must be saved.
     pub(super) version: u64,
     /// The time at which the dispatcher's clock showed 0.
@@ -111,7 +133,8 @@ impl GroupState {
             sealed: head.sealed,
             is_inherited: false,
             unresolved: open,
-            base: (0, 0),
+            base_hash: 0,
+            change_bytes_left: 0,
             version: 0,
             origin: Instant::now(),
             last_lease: 0,
@@ -146,7 +169,7 @@ impl GroupState {
     }
 
     fn sealed_end(&self, run: u64) -> Option<Sequence> {
-        self.sealed.iter().find(|(id, _)| *id == run).map(|(_, end)| *end)
+        self.sealed.iter().find(|sealed| sealed.id == run).map(|sealed| sealed.end)
     }
 
     /// Seals the run of a [mirrored](crate::replica::Mirror) group. All machines compute the same events, so
@@ -227,32 +250,18 @@ impl GroupState {
             }
             Ok(())
         })?;
-        self.version += u64::from(self.dispatcher.expire(self.now()));
+        if self.dispatcher.expire(self.now()) {
+            self.version += 1;
+        }
         self.write_dead_letters()
     }
 
     fn write_dead_letters(&mut self) -> Result<(), GroupError> {
         self.reading(|this| {
             while !this.dispatcher.failed.is_empty() {
-                let (mut letters, mut bytes) = (Vec::new(), 0);
-                for (sequence, reason) in &this.dispatcher.failed {
-                    let batch = this.events.batch(*sequence, false)?;
-                    let stored = batch.get(*sequence).expect("the batch has the event").to_vec();
-                    bytes += stored.len() + reason.len();
-                    // Equal dead letters are stored only once, but a failure in a retry or a rerun is new.
-                    let retry_of = this.dispatcher.state(*sequence).and_then(|state| state.retry_of);
-                    let reason = match (retry_of, this.run) {
-                        (Some(letter), _) => format!("in the retry of dead letter {letter}: {reason}"),
-                        (None, Run { is_rerun: true, id }) => format!("in rerun {id:06x}: {reason}"),
-                        (None, Run { is_rerun: false, .. }) => reason.clone(),
-                    };
-                    letters.push((*sequence, reason, stored));
-                    if bytes >= MAX_ROUND_BYTES {
-                        break;
-                    }
-                }
-                let all = letters.iter().map(|(sequence, reason, stored)| (*sequence, &**reason, &**stored));
-                let written = DeadLetters::of(&this.core).and_then(|it| it.add_all(&this.stage, all));
+                let letters = this.next_letters()?;
+                let all = letters.iter().map(Letter::as_failed);
+                let written = DeadLetters::of(&this.core).and_then(|it| it.add(&this.stage, all));
                 if matches!(written, Err(Error::Io { .. } | Error::Journal(_))) {
                     // The disk may be full. Only acknowledgements let retention free it, so the group goes
                     // on.
@@ -268,8 +277,30 @@ impl GroupState {
         })
     }
 
-    /// Reads the event at the frontier into the dispatcher. Returns the event's key and size.
-    fn read_next(&mut self, upstream: Option<&Named>) -> Result<(Option<u64>, usize), GroupError> {
+    /// Copies the first failed events, as many as one round may hold in memory.
+    fn next_letters(&mut self) -> Result<Vec<Letter>, GroupError> {
+        let (mut letters, mut bytes) = (Vec::new(), 0);
+        for (sequence, reason) in &self.dispatcher.failed {
+            let batch = self.events.batch(*sequence, false)?;
+            let stored = batch.get(*sequence).expect("the batch has the event").to_vec();
+            bytes += stored.len() + reason.len();
+            // Equal dead letters are stored only once, but a failure in a retry or a rerun is new.
+            let retry_of = self.dispatcher.state(*sequence).and_then(|state| state.retry_of);
+            let reason = match (retry_of, self.run) {
+                (Some(letter), _) => format!("in the retry of dead letter {letter}: {reason}"),
+                (None, Run { is_rerun: true, id }) => format!("in rerun {id:06x}: {reason}"),
+                (None, Run { is_rerun: false, .. }) => reason.clone(),
+            };
+            letters.push(Letter { sequence: *sequence, reason, stored });
+            if bytes >= MAX_ROUND_BYTES {
+                break;
+            }
+        }
+        Ok(letters)
+    }
+
+    /// Reads the event at the frontier into the dispatcher.
+    fn read_next(&mut self, upstream: Option<&Named>) -> Result<NewEvent, GroupError> {
         let sequence = self.dispatcher.frontier;
         let batch = self.events.batch(sequence, true)?;
         let is_withheld = batch.get(sequence).is_some_and(Event::is_timer)
@@ -283,7 +314,7 @@ impl GroupState {
         }
         self.dispatcher.frontier += 1;
         self.version += 1;
-        Ok((key, event.payload().len()))
+        Ok(NewEvent { key, payload_bytes: event.payload().len() })
     }
 
     /// Leases up to `max` events, and appends them to `offers`. A key's queued events follow its first event,
@@ -306,26 +337,28 @@ impl GroupState {
                     let batch = Arc::clone(this.events.batch(sequence, false)?);
                     let is_same = offers.last().is_some_and(|last| Arc::ptr_eq(&last.batch, &batch));
                     // An offer keeps its whole batch allocated, and the budget counts only cached batches.
-                    offered_bytes += match is_same || this.events.is_cached(&batch) {
-                        true => batch.get(sequence).map_or(0, <[u8]>::len),
-                        false => batch.size(),
+                    offered_bytes += if is_same || this.events.is_cached(&batch) {
+                        batch.get(sequence).map_or(0, <[u8]>::len)
+                    } else {
+                        batch.size()
                     };
                     let is_plain = match just_read.take() {
                         Some(read) if read == sequence => key.is_none(),
                         _ => this.dispatcher.is_new_without_key(sequence),
                     };
-                    let attempt;
-                    (attempt, key) = this.dispatcher.lease(sequence, lease, until);
-                    offers.push(Offer { sequence, attempt, is_plain, batch });
+                    let delivery = this.dispatcher.lease(sequence, lease, until);
+                    key = delivery.key;
+                    offers.push(Offer { sequence, attempt: delivery.attempt, is_plain, batch });
                     this.version += 1;
                 } else if this.dispatcher.frontier >= limit {
                     this.events.follow();
                     break;
                 } else if events < MAX_ROUND_EVENTS && bytes < 4 * MAX_ROUND_BYTES && this.make_room() {
                     just_read = Some(this.dispatcher.frontier);
-                    let size;
-                    (key, size) = this.read_next(upstream.as_deref())?;
-                    (events, bytes) = (events + 1, bytes + size);
+                    let read = this.read_next(upstream.as_deref())?;
+                    key = read.key;
+                    events += 1;
+                    bytes += read.payload_bytes;
                 } else {
                     break;
                 }
@@ -352,7 +385,10 @@ impl GroupState {
             sealed_end.unwrap_or(if run.is_none_or(|run| run == self.run.id) { Sequence::MAX } else { 0 });
         let mut ignored = Vec::new();
         for &sequence in sequences {
-            if let Some(lease) = lease.filter(|_| sealed_end.is_some() && sequence < end) {
+            if let Some(lease) = lease
+                && sealed_end.is_some()
+                && sequence < end
+            {
                 self.record_delivery(sequence, lease)?;
             }
             if sequence < end && self.dispatcher.report(sequence, lease, report) {
@@ -404,12 +440,10 @@ impl GroupState {
             return Ok(());
         }
         if sequence >= self.dispatcher.frontier {
-            return match self.run.is_rerun {
-                true => Ok(()),
-                false => {
-                    refuse("has an event that the group will deliver again anyway: let a worker pull it")
-                }
-            };
+            if self.run.is_rerun {
+                return Ok(());
+            }
+            return refuse("has an event that the group will deliver again anyway: let a worker pull it");
         }
         if self.dispatcher.open_events() >= self.options.max_pending as usize + MAX_RETRIED_EVENTS {
             return refuse("must wait, because the group has too many retries: let workers finish them");
@@ -448,7 +482,9 @@ impl GroupState {
 
     /// Encodes the state, or only its changes. If the result isn't written, clear [`Dispatcher::changes`].
     pub(super) fn encode(&mut self) -> Save {
-        let (dispatcher, clocks) = (&self.dispatcher, (self.now(), SystemTime::now()));
+        let dispatcher = &self.dispatcher;
+        let now = self.now();
+        let time = SystemTime::now();
         let (options, sealed) = (self.options.clone(), self.sealed.clone());
         let head =
             Head { options, counts: dispatcher.counts, run: self.run, sealed, frontier: dispatcher.frontier };
@@ -457,18 +493,23 @@ impl GroupState {
             dispatcher.changes.as_ref().filter(|changes| dispatcher.position() < changes.frontier)
             && !self.core.notes.saves_whole_groups()
         {
-            let changed = stored::encode(&head, dispatcher.changed_states(changes), clocks);
-            let bytes = stored::encode_changes(self.base.0, &changes.sequences, &changed);
-            if let Some(left) = self.base.1.checked_sub(bytes.len()) {
-                self.base.1 = left;
+            let changed = stored::encode(&head, dispatcher.changed_states(changes), now, time);
+            let bytes = stored::encode_changes(self.base_hash, &changes.sequences, &changed);
+            if let Some(left) = self.change_bytes_left.checked_sub(bytes.len()) {
+                self.change_bytes_left = left;
                 return Save::Changes(bytes);
             }
         }
-        let bytes =
-            stored::encode(&head, dispatcher.states().chain(self.unresolved.iter().rev().copied()), clocks);
+        let bytes = stored::encode(
+            &head,
+            dispatcher.states().chain(self.unresolved.iter().rev().copied()),
+            now,
+            time,
+        );
         self.dispatcher.changes = None;
         if bytes.len() > MAX_SMALL_STATE_BYTES && self.unresolved.is_empty() {
-            self.base = (stored::hash(&bytes), bytes.len());
+            self.base_hash = stored::hash(&bytes);
+            self.change_bytes_left = bytes.len();
             self.dispatcher.track_changes();
         }
         Save::Whole(bytes)

@@ -35,32 +35,42 @@ impl Run {
     }
 }
 
+/// A run that has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct SealedRun {
+    pub(super) id: u64,
+    /// From this sequence on, the run may have delivered other events than the stream has now.
+    pub(super) end: Sequence,
+}
+
 /// The fields of a group's state, except for the open events.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Head {
     pub(super) options: GroupOptions,
     pub(super) counts: GroupCounts,
     pub(super) run: Run,
-    /// The runs whose leases still count, the oldest first. Each has its id, and the sequence from which it
-    /// may have delivered other events than the stream has now.
-    pub(super) sealed: Vec<(u64, Sequence)>,
+    /// The runs whose leases still count, the oldest first.
+    pub(super) sealed: Vec<SealedRun>,
     pub(super) frontier: Sequence,
 }
 
 /// Ends a run, and limits the leases of all runs to the events below `end`.
-pub(super) fn seal(sealed: &mut Vec<(u64, Sequence)>, run: Run, end: Sequence) {
-    if !sealed.iter().any(|(id, _)| *id == run.id) {
+pub(super) fn seal(sealed: &mut Vec<SealedRun>, run: Run, end: Sequence) {
+    if !sealed.iter().any(|known| known.id == run.id) {
         sealed.drain(..sealed.len().saturating_sub(MAX_SEALED_RUNS - 1));
-        sealed.push((run.id, end));
+        sealed.push(SealedRun { id: run.id, end });
     }
-    sealed.iter_mut().for_each(|(_, own)| *own = end.min(*own));
+    for known in sealed {
+        known.end = known.end.min(end);
+    }
 }
 
 /// Encodes a state. The dispatcher's clock shows `now`, and the system clock shows `time`.
 pub(super) fn encode(
     head: &Head,
     open: impl Iterator<Item = (Sequence, State)>,
-    (now, time): (Millis, SystemTime),
+    now: Millis,
+    time: SystemTime,
 ) -> Vec<u8> {
     let (Head { options, counts, .. }, mut bytes) = (head, Vec::with_capacity(256));
     let after = options.after.as_deref().unwrap_or_default();
@@ -71,7 +81,7 @@ pub(super) fn encode(
     put(&mut bytes, [counts.skipped, counts.expired, head.run.id, head.run.is_rerun.into()]);
     put(&mut bytes, [head.frontier.unsigned_abs()]);
     let (mut open, mut end, mut states) = (open.peekable(), 0, 0);
-    for (id, end) in &head.sealed {
+    for SealedRun { id, end } in &head.sealed {
         put(&mut bytes, [0, 0, states, 0, *id, end.unsigned_abs(), SEALED_RUN, 0]);
         states += 1;
     }
@@ -138,7 +148,7 @@ pub(super) fn decode(
             let [phase, lease, left, deliveries, failures] = take(rest)?;
             if length == 0 {
                 match deliveries {
-                    SEALED_RUN => head.sealed.push((lease, left.try_into().ok()?)),
+                    SEALED_RUN => head.sealed.push(SealedRun { id: lease, end: left.try_into().ok()? }),
                     RETRY => retry_of = Some(lease.try_into().ok()?),
                     _ => {}
                 }
@@ -174,14 +184,20 @@ pub(super) fn hash(state: &[u8]) -> u64 {
 pub(super) fn encode_changes(hash: u64, changed: &BTreeSet<Sequence>, state: &[u8]) -> Vec<u8> {
     let (mut bytes, mut last) = (Vec::with_capacity(16 + changed.len() + state.len()), 0);
     put(&mut bytes, [hash, changed.len() as u64]);
-    changed.iter().for_each(|it| put(&mut bytes, [it.abs_diff(std::mem::replace(&mut last, *it))]));
+    for &sequence in changed {
+        put(&mut bytes, [sequence.abs_diff(last)]);
+        last = sequence;
+    }
     bytes.extend(state);
     bytes
 }
 
 /// Applies encoded changes to an encoded state. Returns `None` if they belong to another state.
 pub(super) fn merge(state: &[u8], mut changes: &[u8]) -> Option<Vec<u8>> {
-    let [_, count] = take(&mut changes).filter(|[own, _]| *own == hash(state))?;
+    let [base_hash, count] = take(&mut changes)?;
+    if base_hash != hash(state) {
+        return None;
+    }
     let (mut changed, mut last) = (Vec::new(), 0_i64);
     for _ in 0..count {
         let [gap] = take(&mut changes)?;
@@ -192,9 +208,10 @@ pub(super) fn merge(state: &[u8], mut changes: &[u8]) -> Option<Vec<u8>> {
     let [_, saved_at] = take(&mut &*changes)?;
     let time = UNIX_EPOCH.checked_add(Duration::from_millis(saved_at))?;
     let (head, new) = decode(changes, Sequence::MAX, time)?;
-    let old = decode(state, head.frontier, time)?.1.into_iter();
-    let open: BTreeMap<_, _> = old.filter(|(it, _)| changed.binary_search(it).is_err()).chain(new).collect();
-    Some(encode(&head, open.into_iter(), (0, time)))
+    let (_, old) = decode(state, head.frontier, time)?;
+    let unchanged = old.into_iter().filter(|(sequence, _)| changed.binary_search(sequence).is_err());
+    let open: BTreeMap<_, _> = unchanged.chain(new).collect();
+    Some(encode(&head, open.into_iter(), 0, time))
 }
 
 /// Returns the state without the events from `end` on, and with its run [sealed](seal). `next` is the
@@ -204,7 +221,10 @@ pub(super) fn sealed(bytes: &[u8], next: Sequence, end: Sequence) -> Option<Vec<
     let (mut head, open) = decode(bytes, next.min(end), time)?;
     let before = head.sealed.clone();
     seal(&mut head.sealed, head.run, end);
-    (next > end || head.sealed != before).then(|| encode(&head, open.into_iter(), (0, time)))
+    if next <= end && head.sealed == before {
+        return None;
+    }
+    Some(encode(&head, open.into_iter(), 0, time))
 }
 
 /// Returns the state for a group in a restored stream. The restored stream reuses sequences, so the group
@@ -221,7 +241,7 @@ pub(crate) fn restored(bytes: &[u8], end: Sequence) -> Option<Vec<u8>> {
         _ => (sequence, state),
     };
     let head = Head { run: Run::new(head.run.is_rerun), sealed: Vec::new(), ..head };
-    Some(encode(&head, open.into_iter().map(release), (0, time)))
+    Some(encode(&head, open.into_iter().map(release), 0, time))
 }
 
 fn unix_millis(time: SystemTime) -> u64 {
@@ -254,7 +274,10 @@ mod tests {
 
     #[test]
     fn a_state_survives_with_the_time_that_its_leases_have_left_and_without_events_that_were_cut() {
-        let (options, sealed) = (GroupOptions::default().after("check"), vec![(8, 3), (9, 350)]);
+        let (options, sealed) = (
+            GroupOptions::default().after("check"),
+            vec![SealedRun { id: 8, end: 3 }, SealedRun { id: 9, end: 350 }],
+        );
         let head = Head { options, sealed, frontier: 400, ..Head::default() };
         let leased = |until| State {
             phase: Phase::Leased { lease: 1 << 50, until, is_acked: true },
@@ -265,7 +288,7 @@ mod tests {
         let open =
             |until| [(5, leased(until)), (6, leased(until)), (7, State::default()), (300, leased(until))];
         let at = |seconds| UNIX_EPOCH + Duration::from_secs(seconds);
-        let bytes = encode(&head, open(9_000).into_iter(), (1_000, at(100)));
+        let bytes = encode(&head, open(9_000).into_iter(), 1_000, at(100));
         assert_eq!(decode(&bytes, 400, at(103)), Some((head.clone(), open(5_000).to_vec())));
         assert_eq!(decode(&bytes, 400, at(3)), Some((head.clone(), open(8_000).to_vec())));
         assert_eq!(decode(&bytes, 6, at(200)), Some((Head { frontier: 6, ..head }, open(0)[..1].to_vec())));

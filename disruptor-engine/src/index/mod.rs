@@ -89,8 +89,11 @@ fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {
 
 /// Removes the runs that have only events below `first`. A run that can't be removed is just never used.
 pub(crate) fn remove_before(directory: &Path, first: Sequence) {
-    let is_obsolete = |path: &PathBuf| Run::end_of(path).is_some_and(|end| end <= first);
-    list(directory).into_iter().flatten().filter(is_obsolete).for_each(|path| _ = fs::remove_file(path));
+    for path in list(directory).unwrap_or_default() {
+        if Run::end_of(&path).is_some_and(|end| end <= first) {
+            let _ = fs::remove_file(path);
+        }
+    }
 }
 
 fn frame_checksum(tail: &Tail, run: &Run) -> Result<Option<u32>, Error> {
@@ -129,8 +132,16 @@ impl Index {
         later.reverse();
         let (buffer, reservation) =
             (Run { first, end: first, ..Run::default() }, memory.empty(Use::Pipelines));
-        let (runs, entries, blocks) = Default::default();
-        let mut index = Self { directory, first, runs, later, buffer, entries, blocks, reservation };
+        let mut index = Self {
+            directory,
+            first,
+            runs: Vec::new(),
+            later,
+            buffer,
+            entries: Vec::new(),
+            blocks: Vec::new(),
+            reservation,
+        };
         index.adopt_later_runs();
         Ok(index)
     }
@@ -218,8 +229,13 @@ impl Index {
             let run = Run { frame_checksum, entries, blocks, ..self.buffer };
             self.entries.sort_unstable_by_key(Entry::order);
             run.write(&self.directory, &mut |writer| {
-                self.entries.iter().try_for_each(|entry| writer.add_entry(*entry))?;
-                self.blocks.iter().try_for_each(|block| writer.add_block(*block))
+                for entry in &self.entries {
+                    writer.add_entry(*entry)?;
+                }
+                for block in &self.blocks {
+                    writer.add_block(*block)?;
+                }
+                Ok(())
             })?;
             self.entries.clear();
             self.blocks.clear();
@@ -248,7 +264,8 @@ impl Index {
             let is_part =
                 |run: &&Run| run.segment == last.segment && (ends_segment || tier(run) <= tier(last));
             let count = self.runs.iter().rev().take_while(is_part).count();
-            if count < if ends_segment { 2 } else { MERGE_FACTOR as usize } {
+            let min_runs = if ends_segment { 2 } else { MERGE_FACTOR as usize };
+            if count < min_runs {
                 break;
             }
             let start = self.runs.len() - count;

@@ -86,6 +86,15 @@ pub(super) struct Run {
     pub(super) blocks: u32,
 }
 
+/// The next entry of a run that is being merged.
+#[derive(Clone, Copy)]
+struct Cursor {
+    entry: Entry,
+    run: usize,
+    /// The entry's index in its run.
+    index: u32,
+}
+
 fn damaged() -> io::Error {
     io::Error::new(ErrorKind::InvalidData, "its checksum is wrong")
 }
@@ -177,21 +186,25 @@ impl Run {
         let shift = |reader: &RunReader| (reader.run.first - merged.first) as u32;
         let mut readers = runs.iter().map(|run| run.open(directory)).collect::<io::Result<Vec<_>>>()?;
         let entry = |reader: &mut RunReader, index: u32| -> io::Result<Option<Entry>> {
-            let entry = (index < reader.run.entries).then(|| reader.entry(index)).transpose()?;
-            Ok(entry.map(|entry| Entry { number: entry.number + shift(reader), ..entry }))
+            if index >= reader.run.entries {
+                return Ok(None);
+            }
+            let entry = reader.entry(index)?;
+            Ok(Some(Entry { number: entry.number + shift(reader), ..entry }))
         };
         merged.write(directory, &mut |writer| {
-            // For each run that has more entries: the next entry, the run, and the entry's index.
-            let mut heads = Vec::new();
+            let mut cursors = Vec::new();
             for (run, reader) in readers.iter_mut().enumerate() {
-                heads.extend(entry(reader, 0)?.map(|entry| (entry, run, 0)));
+                if let Some(entry) = entry(reader, 0)? {
+                    cursors.push(Cursor { entry, run, index: 0 });
+                }
             }
-            while let Some(least) = (0..heads.len()).min_by_key(|head| heads[*head].0.order()) {
-                let (next, run, index) = heads[least];
+            while let Some(least) = (0..cursors.len()).min_by_key(|at| cursors[*at].entry.order()) {
+                let Cursor { entry: next, run, index } = cursors[least];
                 writer.add_entry(next)?;
                 match entry(&mut readers[run], index + 1)? {
-                    Some(entry) => heads[least] = (entry, run, index + 1),
-                    None => _ = heads.swap_remove(least),
+                    Some(entry) => cursors[least] = Cursor { entry, run, index: index + 1 },
+                    None => _ = cursors.swap_remove(least),
                 }
             }
             let mut max_time = 0;
@@ -306,7 +319,10 @@ impl RunReader {
 
     /// Returns the number of entries that sort before this hash and number.
     pub(super) fn entries_before(&mut self, hash: u32, number: u32) -> io::Result<u32> {
-        self.search(0, self.run.entries, &|record| (record[0], record[1]) >= (hash, number))
+        self.search(0, self.run.entries, &|record| {
+            let entry = Entry::from_record(record);
+            (entry.hash, entry.number) >= (hash, number)
+        })
     }
 
     /// Returns the first block with an event at or after this time. The run must have such an event.

@@ -25,6 +25,14 @@ pub(crate) struct Hit {
     entry: Entry,
 }
 
+/// Where the journal has the first event of a block.
+pub(crate) struct BlockStart {
+    pub(crate) first: Sequence,
+    pub(crate) segment: u64,
+    /// The offset of the event's frame.
+    pub(crate) frame: u32,
+}
+
 impl Index {
     /// Returns up to `max_hits` events in this range that may have this key.
     pub(crate) fn find_key(
@@ -73,14 +81,17 @@ impl Index {
         Ok(hits)
     }
 
-    /// Returns the first block with an event at or after this time, as its first sequence, its segment and
-    /// the offset of its first frame.
-    pub(crate) fn find_time(&self, time: u64) -> io::Result<Option<(Sequence, u64, u32)>> {
+    /// Returns the first block with an event at or after this time.
+    pub(crate) fn find_time(&self, time: u64) -> io::Result<Option<BlockStart>> {
         let (run, block) = match self.runs.iter().find(|run| run.max_time >= time) {
             Some(run) => (run, Some(run.open(&self.directory)?.block_at(time)?)),
             None => (&self.buffer, self.blocks.iter().copied().find(|block| block.max_time >= time)),
         };
-        Ok(block.map(|block| (run.first + Sequence::from(block.number), run.segment, block.frame)))
+        Ok(block.map(|block| BlockStart {
+            first: run.first + Sequence::from(block.number),
+            segment: run.segment,
+            frame: block.frame,
+        }))
     }
 }
 

@@ -39,22 +39,28 @@ pub enum Use {
     Replication,
 }
 
-/// Every purpose in the order of its declaration, with its name and its share of the budget in sixteenths.
-const USES: [(Use, &str, usize); 14] = [
-    (Use::Connections, "connections", 13),
-    (Use::Buffers, "buffers", 1),
-    (Use::SmallRequests, "small_requests", 2),
-    (Use::Requests, "requests", 8),
-    (Use::Inputs, "inputs", 4),
-    (Use::Pipelines, "pipelines", 8),
-    (Use::Rings, "rings", 4),
-    (Use::Windows, "windows", 2),
-    (Use::Ids, "ids", 8),
-    (Use::Readers, "readers", 2),
-    (Use::Stages, "stages", 4),
-    (Use::Filters, "filters", 4),
-    (Use::Outcomes, "outcomes", 4),
-    (Use::Replication, "replication", 2),
+struct Share {
+    purpose: Use,
+    name: &'static str,
+    sixteenths: usize,
+}
+
+/// Every purpose in the order of its declaration, with its share of the budget.
+const USES: [Share; 14] = [
+    Share { purpose: Use::Connections, name: "connections", sixteenths: 13 },
+    Share { purpose: Use::Buffers, name: "buffers", sixteenths: 1 },
+    Share { purpose: Use::SmallRequests, name: "small_requests", sixteenths: 2 },
+    Share { purpose: Use::Requests, name: "requests", sixteenths: 8 },
+    Share { purpose: Use::Inputs, name: "inputs", sixteenths: 4 },
+    Share { purpose: Use::Pipelines, name: "pipelines", sixteenths: 8 },
+    Share { purpose: Use::Rings, name: "rings", sixteenths: 4 },
+    Share { purpose: Use::Windows, name: "windows", sixteenths: 2 },
+    Share { purpose: Use::Ids, name: "ids", sixteenths: 8 },
+    Share { purpose: Use::Readers, name: "readers", sixteenths: 2 },
+    Share { purpose: Use::Stages, name: "stages", sixteenths: 4 },
+    Share { purpose: Use::Filters, name: "filters", sixteenths: 4 },
+    Share { purpose: Use::Outcomes, name: "outcomes", sixteenths: 4 },
+    Share { purpose: Use::Replication, name: "replication", sixteenths: 2 },
 ];
 
 /// Each purpose is guaranteed `limit / GUARANTEE_DIVISOR` bytes, even if other purposes have reserved the
@@ -70,7 +76,7 @@ impl Use {
     /// Returns the name that metrics use.
     #[must_use]
     pub fn name(self) -> &'static str {
-        USES[self as usize].1
+        USES[self as usize].name
     }
 }
 
@@ -135,7 +141,7 @@ impl Accounting {
     pub(super) fn usage(&self) -> Usage {
         Usage {
             limit_bytes: self.limit,
-            used_bytes: USES.iter().map(|it| it.0).zip(self.used).collect(),
+            used_bytes: USES.iter().map(|share| share.purpose).zip(self.used).collect(),
             waiting: self.waiters.iter().map(BTreeMap::len).sum(),
         }
     }
@@ -149,7 +155,7 @@ impl Accounting {
     }
 
     pub(super) fn share(&self, purpose: Use) -> usize {
-        self.limit / 16 * USES[purpose as usize].2
+        self.limit / 16 * USES[purpose as usize].sixteenths
     }
 
     pub(super) fn used(&self, purpose: Use) -> usize {
@@ -243,7 +249,9 @@ impl Accounting {
 
     /// Whether a ticket is still queued. If so, `waker` replaces the ticket's waker.
     pub(super) fn is_queued(&mut self, purpose: Use, ticket: u64, waker: &Waker) -> bool {
-        self.waiters[purpose as usize].get_mut(&ticket).map(|waiter| waiter.1.clone_from(waker)).is_some()
+        let Some((_, known)) = self.waiters[purpose as usize].get_mut(&ticket) else { return false };
+        known.clone_from(waker);
+        true
     }
 
     /// Removes a ticket from the queue. Returns false if its resize has already been granted.

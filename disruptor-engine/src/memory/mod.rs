@@ -80,7 +80,9 @@ impl Budget {
         let result = change(&mut accounting);
         let granted = accounting.take_granted();
         drop(accounting);
-        granted.into_iter().for_each(std::task::Waker::wake);
+        for waker in granted {
+            waker.wake();
+        }
         Some(result)
     }
 }

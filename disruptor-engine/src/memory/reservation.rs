@@ -56,11 +56,15 @@ impl Reservation {
             return true;
         }
         let resize = self.to(bytes);
-        let granted = self
-            .account
-            .budget
-            .change(|accounting| accounting.has_room(resize).then(|| accounting.apply(resize)));
-        let is_granted = granted.is_none_or(|granted| granted.is_some());
+        let granted = self.account.budget.change(|accounting| {
+            let has_room = accounting.has_room(resize);
+            if has_room {
+                accounting.apply(resize);
+            }
+            has_room
+        });
+        // An unlimited budget grants everything.
+        let is_granted = granted.unwrap_or(true);
         if is_granted {
             self.bytes = bytes;
         }
@@ -97,8 +101,8 @@ impl Drop for Reservation {
     }
 }
 
-/// A future that waits in the accounting's queue. The new size counts against the budget as soon as the accounting
-/// grants the ticket.
+/// A future that waits in the accounting's queue. The new size counts against the budget as soon as the
+/// accounting grants the ticket.
 struct Growth<'a> {
     reservation: &'a mut Reservation,
     bytes: usize,
@@ -130,10 +134,10 @@ impl Future for Growth<'_> {
 
 impl Drop for Growth<'_> {
     fn drop(&mut self) {
-        let (Some(ticket), purpose) = (self.ticket, self.reservation.purpose) else { return };
-        if self.reservation.account.budget.change(|accounting| accounting.cancel(purpose, ticket))
-            == Some(false)
-        {
+        let Some(ticket) = self.ticket else { return };
+        let Reservation { account, purpose, .. } = &*self.reservation;
+        let is_cancelled = account.budget.change(|accounting| accounting.cancel(*purpose, ticket));
+        if is_cancelled == Some(false) {
             self.reservation.bytes = self.bytes;
         }
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 
 use disruptor_runtime::Sequence;
 
@@ -12,6 +12,7 @@ use super::fence::Fence;
 use super::layout::{HOLD_PREFIX, check_name, remove_directory};
 use super::{Named, Outcome, order};
 use crate::damage::Findings;
+use crate::lock::lock;
 use crate::memory::Account;
 use crate::{Error, files};
 
@@ -56,18 +57,16 @@ impl Consumers {
         let directory = stream.join("consumers");
         files::create_directories(&directory).map_err(Error::io("create", &directory))?;
         let fence = Arc::new(Fence::take_over(stream));
-        let (all, mut by_name) = (
-            Self {
-                directory,
-                fence,
-                memory,
-                findings,
-                by_name: RwLock::default(),
-                changing: Mutex::default(),
-                rolled_back: Mutex::default(),
-            },
-            ByName::new(),
-        );
+        let all = Self {
+            directory,
+            fence,
+            memory,
+            findings,
+            by_name: RwLock::default(),
+            changing: Mutex::default(),
+            rolled_back: Mutex::default(),
+        };
+        let mut by_name = ByName::new();
         let directory = &all.directory;
         // The order lists each consumer after its upstream consumers.
         for (name, before) in order.map_or(Ok(Vec::new()), order::read)? {
@@ -107,8 +106,12 @@ impl Consumers {
         self.find_or_add(&self.lock_changes(), name)
     }
 
+    fn read(&self) -> RwLockReadGuard<'_, ByName> {
+        self.by_name.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn lock_changes(&self) -> MutexGuard<'_, ()> {
-        self.changing.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.changing)
     }
 
     fn find_or_add(&self, _changing: &MutexGuard<'_, ()>, name: &str) -> Result<Arc<Named>, Error> {
@@ -123,11 +126,36 @@ impl Consumers {
     }
 
     pub(crate) fn get(&self, name: &str) -> Option<Arc<Named>> {
-        self.by_name.read().unwrap_or_else(PoisonError::into_inner).get(name).cloned()
+        self.read().get(name).cloned()
+    }
+
+    /// Returns the note with a group's changes. Other consumers have none.
+    pub(crate) fn changes_of(&self, named: &Named) -> Option<Arc<Named>> {
+        if named.is_group() { self.get(&named.changes_name()) } else { None }
+    }
+
+    /// Whether this consumer still exists, and hasn't been replaced by another one with its name.
+    pub(crate) fn has(&self, named: &Arc<Named>) -> bool {
+        self.get(&named.name).is_some_and(|current| Arc::ptr_eq(&current, named))
+    }
+
+    /// Stores the positions that have moved. The first failure ends the attempt.
+    pub(crate) fn store_moved(&self) -> Result<(), Error> {
+        for consumer in self.all() {
+            consumer.store_if_moved()?;
+        }
+        Ok(())
+    }
+
+    /// Closes the files of all consumers until their next write.
+    pub(crate) fn close_files(&self) {
+        for consumer in self.all() {
+            consumer.close_files();
+        }
     }
 
     pub(crate) fn list(&self, committed: Sequence) -> Vec<ConsumerInfo> {
-        let by_name = self.by_name.read().unwrap_or_else(PoisonError::into_inner);
+        let by_name = self.read();
         let info = |consumer: &Arc<Named>| {
             let position = consumer.position().unwrap_or(0);
             ConsumerInfo {
@@ -143,14 +171,15 @@ impl Consumers {
 
     /// Returns the first event that any consumer may need, now or after a restart.
     pub(crate) fn needed(&self, released: Sequence) -> Option<Sequence> {
-        let by_name = self.by_name.read().unwrap_or_else(PoisonError::into_inner);
+        let by_name = self.read();
         by_name.values().filter_map(|consumer| consumer.needed(released)).min()
     }
 
     /// Whether a consumer is so far behind that the journal must wait for it.
     pub(crate) fn must_wait(&self, next: Sequence) -> bool {
-        let by_name = self.by_name.read().unwrap_or_else(PoisonError::into_inner);
+        let by_name = self.read();
         by_name.values().any(|consumer| {
+            // Relaxed: a new limit takes effect at one of the next batches.
             let most = consumer.max_lag.load(Ordering::Relaxed);
             most < Sequence::MAX && next - consumer.position().unwrap_or(0) > most
         })
@@ -163,7 +192,7 @@ impl Consumers {
 
     /// Returns all named consumers.
     pub(crate) fn all(&self) -> Vec<Arc<Named>> {
-        self.by_name.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
+        self.read().values().cloned().collect()
     }
 
     pub(crate) fn remove(&self, name: &str) -> Result<(), Error> {
@@ -172,17 +201,22 @@ impl Consumers {
         if consumer.is_read() {
             return Err(Error::Taken { name: name.to_owned() });
         }
+        self.remove_files(name)?;
         // A group's changes go last, because the group would lose acknowledgements without them.
-        let changes = consumer.is_group().then(|| consumer.changes_name());
-        for name in [name].into_iter().chain(changes.as_deref()) {
-            let Some(removed) = self.get(name) else { continue };
-            let outcome = self.fence.guard(|| remove_directory(&removed.directory));
-            // The disk may have failed after the rename. A consumer without its files would count as damaged.
-            if outcome.is_ok() || removed.directory.try_exists().is_ok_and(|exists| !exists) {
-                self.by_name.write().unwrap_or_else(PoisonError::into_inner).remove(name);
-            }
-            outcome?;
+        if consumer.is_group() {
+            self.remove_files(&consumer.changes_name())?;
         }
         Ok(())
+    }
+
+    /// Removes a consumer's directory, and forgets the consumer once that is gone.
+    fn remove_files(&self, name: &str) -> Result<(), Error> {
+        let Some(removed) = self.get(name) else { return Ok(()) };
+        let outcome = self.fence.guard(|| remove_directory(&removed.directory));
+        // The disk may have failed after the rename. A consumer without its files would count as damaged.
+        if outcome.is_ok() || removed.directory.try_exists().is_ok_and(|exists| !exists) {
+            self.by_name.write().unwrap_or_else(PoisonError::into_inner).remove(name);
+        }
+        outcome
     }
 }

@@ -41,8 +41,10 @@ impl LazyFile {
 
     /// Replaces the file atomically and durably.
     pub(super) fn replace(&mut self, contents: &[u8]) -> Result<(), Error> {
-        let replaced = files::replace(&self.path, contents).map_err(Error::io("write", &self.path));
-        replaced.map(|()| (self.file, self.is_dirty) = (None, false))
+        files::replace(&self.path, contents).map_err(Error::io("write", &self.path))?;
+        self.file = None;
+        self.is_dirty = false;
+        Ok(())
     }
 
     /// Closes the file unless it has unsynced writes. A sync through a new descriptor could miss a write

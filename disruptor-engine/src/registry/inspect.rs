@@ -65,7 +65,9 @@ impl ConsumerFiles {
         let directory = consumer_directory(directory, consumer)?;
         let found = Self::read_some(&directory, &FILES)?;
         let snapshot = directory.join(SNAPSHOT);
-        found.get(SNAPSHOT).map_or(Ok(()), |bytes| files::check(&snapshot, bytes))?;
+        if let Some(bytes) = found.get(SNAPSHOT) {
+            files::check(&snapshot, bytes)?;
+        }
         match found.find_flaw(&directory) {
             None => Ok(found),
             Some(Flaw::Torn(path)) => Err(Error::Damaged { path, reason: "one of its copies is unreadable" }),
@@ -125,7 +127,7 @@ impl ConsumerFiles {
         };
         // The file of the position is created first.
         let Some(position) = self.get(POSITION) else {
-            return self.get(OUTCOMES).and_then(|_| lost(POSITION, "is missing"));
+            return if self.get(OUTCOMES).is_some() { lost(POSITION, "is missing") } else { None };
         };
         match (record::last_outcome(position), self.get(OUTCOMES)) {
             (Some(_), None) => return lost(OUTCOMES, "is missing"),
@@ -145,7 +147,7 @@ impl ConsumerFiles {
             }
             return Some(Flaw::State(Error::Damaged { path, reason: "its checksum is wrong" }));
         }
-        record::lacks_record(position).then(|| Flaw::Torn(directory.join(POSITION)))
+        if record::lacks_record(position) { Some(Flaw::Torn(directory.join(POSITION))) } else { None }
     }
 }
 

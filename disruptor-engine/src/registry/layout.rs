@@ -18,6 +18,8 @@ pub(crate) const CHANGES_PREFIX: &str = "_note-_g-";
 /// events. These positions are expected to lag, so they aren't listed as consumers.
 pub const HOLD_PREFIX: &str = "_hold-";
 
+const MAX_NAME_BYTES: usize = 100;
+
 /// The files of a consumer.
 pub(super) const POSITION: &str = "position";
 pub(super) const OUTCOMES: &str = "outcomes";
@@ -33,12 +35,13 @@ pub(super) fn remove_directory(directory: &Path) -> Result<(), Error> {
     fs::remove_dir_all(&renamed).map_err(Error::io("remove", &renamed))
 }
 
-/// A consumer's name is also the name of its directory, so it must be valid on every OS.
-pub(super) fn check_name(name: &str) -> Result<(), Error> {
+/// Whether a name has at most this length, and is valid for a directory on every OS.
+pub(crate) fn is_portable_name(name: &str, max_bytes: usize) -> bool {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
-    if (1..=100).contains(&name.len()) && name.bytes().all(is_plain) {
-        Ok(())
-    } else {
-        Err(Error::Name { name: name.to_owned() })
-    }
+    (1..=max_bytes).contains(&name.len()) && name.bytes().all(is_plain)
+}
+
+/// A consumer's name is also the name of its directory.
+pub(super) fn check_name(name: &str) -> Result<(), Error> {
+    if is_portable_name(name, MAX_NAME_BYTES) { Ok(()) } else { Err(Error::Name { name: name.to_owned() }) }
 }

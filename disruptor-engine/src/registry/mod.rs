@@ -25,7 +25,7 @@ pub use consumers::ConsumerInfo;
 pub(crate) use consumers::Consumers;
 pub use counts::Counts;
 pub use layout::HOLD_PREFIX;
-pub(crate) use layout::{CHANGES_PREFIX, GROUP_PREFIX, NOTE_PREFIX};
+pub(crate) use layout::{CHANGES_PREFIX, GROUP_PREFIX, NOTE_PREFIX, is_portable_name};
 pub(crate) use named::Named;
 pub use outcome::Outcome;
 pub(crate) use stored::{read_note, read_positions};

@@ -1,7 +1,7 @@
 //! One named consumer: its position, its outcomes and its saved state.
 
 use std::ops::Range;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -66,7 +66,9 @@ impl Named {
     ) -> Result<Self, Error> {
         files::create_directories(&directory).map_err(Error::io("create", &directory))?;
         let flaw = inspect::inspect(&directory)?;
-        flaw.iter().filter_map(Flaw::damage).for_each(|damage| findings.report(damage));
+        if let Some(damage) = flaw.as_ref().and_then(Flaw::damage) {
+            findings.report(damage);
+        }
         let torn = match flaw {
             Some(Flaw::Lost(error)) => return Err(error),
             Some(Flaw::Torn(path)) => Some(path),
@@ -78,23 +80,9 @@ impl Named {
         let last_outcome = stored.stored().and_then(|it| it.last_outcome);
         let exceptions = Exceptions::open(&directory.join(OUTCOMES), last_outcome, memory)?;
         let has_slots = name.starts_with(GROUP_PREFIX) || name.starts_with(CHANGES_PREFIX);
-        let slots = has_slots.then(|| Slots::open(&directory)).transpose()?;
-        // Damage is reported when the group is loaded, so that it doesn't keep the stream from opening.
-        let in_slots = slots.as_ref().and_then(|slots| slots.read().ok()??.first_chunk().copied());
-        let snapshot = match in_slots {
-            Some(next) => Some(Sequence::from_le_bytes(next)),
-            None => {
-                // An earlier release may have saved it.
-                let path = directory.join(SNAPSHOT);
-                files::read_sequence(&path)?.inspect(|_| files::add_witness(&path))
-            }
-        };
-        let mut upstream: Vec<Arc<Self>> = Vec::new();
-        for consumer in before.iter().flat_map(|direct| [direct].into_iter().chain(&direct.upstream)) {
-            if !upstream.iter().any(|known| Arc::ptr_eq(known, consumer)) {
-                upstream.push(Arc::clone(consumer));
-            }
-        }
+        let slots = if has_slots { Some(Slots::open(&directory)?) } else { None };
+        let snapshot = read_snapshot_sequence(&directory, slots.as_ref())?;
+        let upstream = all_upstream(&before);
         Ok(Self {
             name: name.to_owned(),
             directory,
@@ -259,9 +247,10 @@ impl Named {
     pub(crate) fn load_snapshot(&self) -> Result<Option<(Sequence, Vec<u8>)>, Error> {
         // A replica that ran an earlier version has stored a group's state in the usual file.
         let has_slots = self.is_group() || self.is_changes();
-        let in_slots = has_slots.then(|| lock(&self.saving).as_ref().map(Slots::read)).flatten();
+        let in_slots =
+            if has_slots { lock(&self.saving).as_ref().map_or(Ok(None), Slots::read) } else { Ok(None) };
         let path = self.snapshot_path();
-        let loaded = in_slots.transpose().and_then(|contents| match contents.flatten() {
+        let loaded = in_slots.and_then(|contents| match contents {
             Some(contents) => split_snapshot(path.clone(), contents),
             None => load_snapshot(path.clone()),
         });
@@ -319,17 +308,19 @@ impl Named {
     /// truncated event, the state is moved aside and the consumer starts over. A group must be sealed first.
     pub(crate) fn cut(&self, events: Range<Sequence>) -> Result<(), Error> {
         let has_lost_state = !self.is_group() && self.snapshot() > Some(events.end);
-        let moved = self.counts().and_then(|(position, Counts { expired, .. })| {
+        let mut has_moved = false;
+        if let Some((position, Counts { expired, .. })) = self.counts() {
             let start = events.start.max(expired.cast_signed());
             let to = if has_lost_state { start.min(events.end) } else { events.end };
-            // The counts can't be rolled back. Only `expired` stays, because a replay begins there.
-            (to < position)
-                .then(|| (to, Counts { expired: expired.min(to.unsigned_abs()), ..Counts::default() }))
-        });
-        moved.into_iter().for_each(|(to, counts)| self.advance(to, counts));
+            if to < position {
+                // The counts can't be rolled back. Only `expired` stays, because a replay begins there.
+                self.advance(to, Counts { expired: expired.min(to.unsigned_abs()), ..Counts::default() });
+                has_moved = true;
+            }
+        }
         lock(&self.exceptions).forget_from(events.end)?;
         // The position is stored first. After a crash, the state then still shows that the cut is incomplete.
-        if moved.is_some() {
+        if has_moved {
             self.store()?;
         }
         // Relaxed: the stream is closed, and only this thread uses it.
@@ -352,6 +343,35 @@ impl Named {
         }
         Some(self.withheld_by(sequence).map_or(Outcome::Handled, |by| Outcome::Withheld { by }))
     }
+}
+
+/// Returns the first event that a consumer's saved state doesn't include, if there is a state.
+fn read_snapshot_sequence(directory: &Path, slots: Option<&Slots>) -> Result<Option<Sequence>, Error> {
+    // Damage is reported when the group is loaded, so that it doesn't keep the stream from opening.
+    if let Some(slots) = slots
+        && let Ok(Some(contents)) = slots.read()
+        && let Some(next) = contents.first_chunk()
+    {
+        return Ok(Some(Sequence::from_le_bytes(*next)));
+    }
+    // An earlier release may have saved a group's state in this file, too.
+    let path = directory.join(SNAPSHOT);
+    let next = files::read_sequence(&path)?;
+    if next.is_some() {
+        files::add_witness(&path);
+    }
+    Ok(next)
+}
+
+/// Returns these consumers and all their upstream consumers, each of them once.
+fn all_upstream(before: &[Arc<Named>]) -> Vec<Arc<Named>> {
+    let mut upstream: Vec<Arc<Named>> = Vec::new();
+    for consumer in before.iter().flat_map(|direct| [direct].into_iter().chain(&direct.upstream)) {
+        if !upstream.iter().any(|known| Arc::ptr_eq(known, consumer)) {
+            upstream.push(Arc::clone(consumer));
+        }
+    }
+    upstream
 }
 
 pub(super) fn load_snapshot(path: PathBuf) -> Result<Option<(Sequence, Vec<u8>)>, Error> {

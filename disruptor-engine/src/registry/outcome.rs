@@ -57,7 +57,7 @@ pub(crate) struct Exceptions {
     /// The exception that the stored position names. It stays in the file, so that its absence proves damage.
     witnessed: Option<Sequence>,
     /// When the number of exceptions reaches this threshold, the exceptions of removed events are pruned.
-    clean_from: usize,
+    prune_from: usize,
     /// The memory that `known` takes up.
     held_bytes: usize,
     reservation: Reservation,
@@ -77,7 +77,7 @@ fn held_bytes(outcome: &Outcome) -> usize {
 }
 
 /// The minimum threshold for pruning.
-const CLEAN_FROM: usize = 10_000;
+const MIN_PRUNED_EXCEPTIONS: usize = 10_000;
 
 impl Exceptions {
     pub(super) fn open(path: &Path, witnessed: Option<Sequence>, account: &Account) -> Result<Self, Error> {
@@ -88,8 +88,15 @@ impl Exceptions {
         }
         let end = (bytes.len() - rest.len()) as u64;
         let reservation = account.empty(Use::Outcomes);
-        let mut exceptions =
-            Self { known, file, end, witnessed, clean_from: CLEAN_FROM, held_bytes: 0, reservation };
+        let mut exceptions = Self {
+            known,
+            file,
+            end,
+            witnessed,
+            prune_from: MIN_PRUNED_EXCEPTIONS,
+            held_bytes: 0,
+            reservation,
+        };
         exceptions.recount();
         Ok(exceptions)
     }
@@ -122,14 +129,14 @@ impl Exceptions {
 
     /// Whether it is time to prune the exceptions of events that retention has removed.
     pub(crate) fn are_many(&self) -> bool {
-        self.known.len() >= self.clean_from
+        self.known.len() >= self.prune_from
     }
 
     /// Prunes the exceptions of events that retention has removed.
     pub(crate) fn forget_before(&mut self, first: Sequence) -> Result<(), Error> {
         let before = self.known.len();
         self.known.retain(|sequence, _| *sequence >= first || Some(*sequence) == self.witnessed);
-        self.clean_from = (2 * self.known.len()).max(CLEAN_FROM);
+        self.prune_from = (2 * self.known.len()).max(MIN_PRUNED_EXCEPTIONS);
         if self.known.len() < before { self.rewrite() } else { Ok(()) }
     }
 
@@ -177,9 +184,10 @@ impl Exceptions {
                 self.add(sequence, outcome)?;
             }
         }
-        Ok(unframe(records)
-            .filter(|(_, kind, ..)| *kind == COUNTS)
-            .and_then(|(_, _, body, _)| Counts::decode(body)))
+        match unframe(&mut records) {
+            Some(Frame { kind: COUNTS, body, .. }) => Ok(Counts::decode(body)),
+            _ => Ok(None),
+        }
     }
 
     /// Syncs all exceptions to the disk. This must happen before a position above them is stored.
@@ -244,8 +252,15 @@ pub(crate) fn first_beyond(records: &[u8], bytes: usize) -> Option<(usize, Seque
     }
 }
 
-/// Returns the sequence, kind and body of the first record, and what follows it.
-fn unframe(bytes: &[u8]) -> Option<(Sequence, u8, &[u8], &[u8])> {
+/// A record whose checksum is right.
+struct Frame<'a> {
+    sequence: Sequence,
+    kind: u8,
+    body: &'a [u8],
+}
+
+/// Reads the first record, and moves `bytes` past it.
+fn unframe<'a>(bytes: &mut &'a [u8]) -> Option<Frame<'a>> {
     let (length, rest) = bytes.split_first_chunk()?;
     let (checksum, rest) = rest.split_first_chunk()?;
     let (record, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
@@ -254,13 +269,15 @@ fn unframe(bytes: &[u8]) -> Option<(Sequence, u8, &[u8], &[u8])> {
     }
     let (sequence, record) = record.split_first_chunk()?;
     let (kind, body) = record.split_first()?;
-    Some((Sequence::from_le_bytes(*sequence), *kind, body, rest))
+    *bytes = rest;
+    Some(Frame { sequence: Sequence::from_le_bytes(*sequence), kind: *kind, body })
 }
 
 /// Reads the first exception. Returns `None` at the end of the input, or if a crash has truncated the record.
 fn decode(bytes: &mut &[u8]) -> Option<(Sequence, Outcome)> {
-    let (sequence, kind, reason, rest) = unframe(bytes)?;
-    let reason = String::from_utf8_lossy(reason).into_owned();
+    let mut rest = *bytes;
+    let Frame { sequence, kind, body } = unframe(&mut rest)?;
+    let reason = String::from_utf8_lossy(body).into_owned();
     let outcome = match kind {
         REJECTED => Outcome::Rejected(reason),
         DEAD => Outcome::Dead(reason),

@@ -19,7 +19,7 @@ use super::Counts;
 use super::file::LazyFile;
 use crate::Error;
 
-const BLOCK: u64 = 4096;
+const BLOCK_BYTES: u64 = 4096;
 
 const RECORD_BYTES: u64 = 24;
 
@@ -49,7 +49,8 @@ impl Record {
         let (file, bytes) = LazyFile::read(path)?;
         let (writes, sequence) = current(&bytes);
         let read_counts = |block: u64| {
-            let stored = bytes.get((block % 2 * BLOCK + RECORD_BYTES) as usize..)?.get(..Counts::BYTES)?;
+            let stored =
+                bytes.get((block % 2 * BLOCK_BYTES + RECORD_BYTES) as usize..)?.get(..Counts::BYTES)?;
             Counts::decode(stored).filter(|counts| counts.total() <= sequence.unwrap_or(0).unsigned_abs())
         };
         let counts = read_counts(writes).or_else(|| read_counts(writes + 1)).unwrap_or_default();
@@ -67,7 +68,7 @@ impl Record {
         let mut bytes = Vec::new();
         if let Some(stored) = self.stored {
             bytes = stored.encode(2);
-            bytes.resize(BLOCK as usize, 0);
+            bytes.resize(BLOCK_BYTES as usize, 0);
             bytes.extend(stored.encode(1));
         }
         self.file.replace(&bytes)?;
@@ -86,7 +87,7 @@ impl Record {
         // and a consumer can advance on a full disk.
         let last = (self.writes + 1).max(2);
         for writes in self.writes + 1..=last {
-            self.file.write_at(&stored.encode(writes), writes % 2 * BLOCK)?;
+            self.file.write_at(&stored.encode(writes), writes % 2 * BLOCK_BYTES)?;
         }
         (self.writes, self.stored) = (last, Some(stored));
         self.file.sync()
@@ -108,7 +109,7 @@ fn encode_outcome(writes: u64, sequence: Sequence) -> Vec<u8> {
 /// Returns [`Stored::last_outcome`] of a file's current record.
 pub(super) fn last_outcome(bytes: &[u8]) -> Option<Sequence> {
     let (writes, _) = current(bytes);
-    let stored = bytes.get((writes % 2 * BLOCK + RECORD_BYTES) as usize + Counts::BYTES..)?;
+    let stored = bytes.get((writes % 2 * BLOCK_BYTES + RECORD_BYTES) as usize + Counts::BYTES..)?;
     let sequence = Sequence::from_le_bytes(*stored.first_chunk()?);
     (sequence >= 0 && stored.starts_with(&encode_outcome(writes, sequence))).then_some(sequence)
 }
@@ -116,7 +117,7 @@ pub(super) fn last_outcome(bytes: &[u8]) -> Option<Sequence> {
 /// Whether a file lacks a record that was written, which may have been the current one.
 pub(super) fn lacks_record(bytes: &[u8]) -> bool {
     let read = |offset: u64| decode(bytes.get(offset as usize..)?.first_chunk()?);
-    match (read(0), read(BLOCK)) {
+    match (read(0), read(BLOCK_BYTES)) {
         (Some(_), Some(_)) => false,
         (Some((writes, _)), None) | (None, Some((writes, _))) => writes > 1,
         // The position may only have been written without a sync.
@@ -127,14 +128,14 @@ pub(super) fn lacks_record(bytes: &[u8]) -> bool {
 /// Returns the counter and the sequence of a file's current record.
 pub(super) fn current(bytes: &[u8]) -> (u64, Option<Sequence>) {
     let read = |offset: u64| decode(bytes.get(offset as usize..)?.first_chunk()?);
-    let synced = [0, BLOCK].into_iter().filter_map(read).max();
+    let synced = [0, BLOCK_BYTES].into_iter().filter_map(read).max();
     let writes = synced.map_or(0, |(writes, _)| writes);
     let unsynced = read(unsynced_offset(writes)).filter(|(after, _)| *after == writes);
     (writes, unsynced.or(synced).map(|(_, sequence)| sequence))
 }
 
 fn unsynced_offset(writes: u64) -> u64 {
-    (writes + 1) % 2 * BLOCK + UNSYNCED_OFFSET_BYTES
+    (writes + 1) % 2 * BLOCK_BYTES + UNSYNCED_OFFSET_BYTES
 }
 
 fn encode(writes: u64, sequence: Sequence) -> [u8; 24] {
@@ -149,7 +150,8 @@ fn encode(writes: u64, sequence: Sequence) -> [u8; 24] {
 fn decode(bytes: &[u8; 24]) -> Option<(u64, Sequence)> {
     let number = |at: usize| bytes[at..at + 8].try_into().map(u64::from_le_bytes).expect("eight bytes");
     let is_whole = bytes[16..20] == crc32c::crc32c(&bytes[..16]).to_le_bytes();
-    (is_whole && number(0) > 0).then(|| (number(0), number(8) as Sequence))
+    let writes = number(0);
+    if is_whole && writes > 0 { Some((writes, number(8) as Sequence)) } else { None }
 }
 
 #[cfg(test)]
@@ -186,7 +188,7 @@ mod tests {
         let counts = Counts { passed: 3, dead: 2, ..Counts::default() };
         record.store(at(5, counts)).expect("stored");
         assert_eq!(read(&path).expect("stored").counts, counts);
-        record.file.write_at(&encode(3, 9), BLOCK).expect("written");
+        record.file.write_at(&encode(3, 9), BLOCK_BYTES).expect("written");
         let found = read(&path).expect("stored");
         assert_eq!((found.sequence, found.counts.fit(9)), (9, Counts { uncounted: 4, ..counts }));
     }

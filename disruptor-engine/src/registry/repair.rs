@@ -48,8 +48,8 @@ impl Consumers {
     pub(crate) fn scrub(&self, name: &str) -> Result<u64, Error> {
         let Some(named) = self.get(name) else { return Ok(0) };
         let checked = self.scrub_named(&named);
-        let is_removed = self.get(name).is_none_or(|current| !std::sync::Arc::ptr_eq(&current, &named));
-        if is_removed { Ok(0) } else { checked }
+        // The files of a consumer that was removed meanwhile look damaged.
+        if self.has(&named) { checked } else { Ok(0) }
     }
 
     fn scrub_named(&self, named: &Named) -> Result<u64, Error> {
@@ -61,7 +61,11 @@ impl Consumers {
         }
         if let Some(Damage { path, .. }) = flaw.as_ref().and_then(Flaw::damage) {
             let is_slot = SLOTS.iter().any(|slot| path.ends_with(slot));
-            if is_slot { named.rewrite_slot() } else { named.rewrite() }?;
+            if is_slot {
+                named.rewrite_slot()?;
+            } else {
+                named.rewrite()?;
+            }
             self.findings.add_repair(format!("{} was damaged, and is rewritten", path.display()));
         }
         files::verify(&named.snapshot_path())

@@ -56,7 +56,8 @@ impl Slots {
         let file = &mut self.files[writes as usize % 2];
         file.write_at(&bytes, 0)?;
         // The file is opened for each save, because a stream may have a thousand groups.
-        file.sync().map(|()| file.close())?;
+        file.sync()?;
+        file.close();
         // After a failure, the next save overwrites the same file, so the last complete save stays intact.
         self.writes = writes;
         // Allocate the other file too, so that workers can let retention free a full disk.
@@ -67,10 +68,10 @@ impl Slots {
 /// Returns the file that lacks a save, which may have been the last one.
 pub(super) fn find_lost(files: [&[u8]; 2]) -> Option<usize> {
     match files.map(|bytes| decode(bytes).map(|(writes, _)| writes)) {
-        [Some(writes), None] => (writes > 1).then_some(1),
-        [None, Some(writes)] => (writes > 1).then_some(0),
-        [None, None] => (!files[0].is_empty()).then_some(0),
-        [Some(_), Some(_)] => None,
+        [Some(writes), None] if writes > 1 => Some(1),
+        [None, Some(writes)] if writes > 1 => Some(0),
+        [None, None] if !files[0].is_empty() => Some(0),
+        _ => None,
     }
 }
 
@@ -88,7 +89,10 @@ fn decode(bytes: &[u8]) -> Option<(u64, &[u8])> {
     let (length, rest) = rest.split_first_chunk()?;
     let end = HEAD_BYTES + u32::from_le_bytes(*length) as usize;
     let is_whole = crc32c::crc32c(bytes.get(4..end)?) == u32::from_le_bytes(*checksum);
-    is_whole.then_some((u64::from_le_bytes(*rest.first_chunk()?), &bytes[HEAD_BYTES..end]))
+    if !is_whole {
+        return None;
+    }
+    Some((u64::from_le_bytes(*rest.first_chunk()?), &bytes[HEAD_BYTES..end]))
 }
 
 #[cfg(test)]

@@ -25,7 +25,9 @@ pub(crate) fn read_positions(stream: &Path, prefix: &str) -> Result<Vec<(String,
         let (name, path) = (entry.file_name().into_string(), entry.path().join(POSITION));
         if let Some(name) = name.ok().filter(|name| name.starts_with(prefix) && path.is_file()) {
             let bytes = fs::read(&path).map_err(Error::io("read", &path))?;
-            positions.extend(record::current(&bytes).1.map(|position| (name, position)));
+            if let (_, Some(position)) = record::current(&bytes) {
+                positions.push((name, position));
+            }
         }
     }
     Ok(positions)

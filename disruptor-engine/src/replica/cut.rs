@@ -1,14 +1,17 @@
 //! Truncates the tail of a stream.
+//!
+//! A crash may interrupt a cut at any step, and the cut is then repeated. So everything that refers to the
+//! removed events is rolled back before the journal is truncated: a consumer that is behind its events only gets
+//! some of them again, whereas one that is ahead would skip the events that take their place.
 
 use std::path::Path;
 
-use disruptor_journal::Encoder;
 use disruptor_journal::tools::Truncation;
 use disruptor_runtime::Sequence;
 
 use crate::registry::Consumers;
-use crate::stream::open_journal;
 use crate::stream::timer::Timers;
+use crate::stream::{append_event, open_journal};
 use crate::{ConsumeError, Error, Options, files, history};
 
 /// Removes the events starting at `to`, because another machine has assigned their sequences to other events.
@@ -20,8 +23,6 @@ use crate::{ConsumeError, Error, Options, files, history};
 pub fn cut(directory: &Path, options: &Options, to: Sequence) -> Result<(), ConsumeError> {
     let directory = std::path::absolute(directory).map_err(Error::io("find", directory))?;
     let path = directory.join("journal");
-    // Roll back the consumers' positions first, so that an interrupted truncation causes redelivery instead
-    // of skipped events.
     let first = disruptor_journal::Reader::open(&path)?.first_sequence();
     let consumers =
         Consumers::open(&directory, options.order.as_deref(), options.memory.clone(), Default::default())?;
@@ -51,14 +52,10 @@ pub fn cut(directory: &Path, options: &Options, to: Sequence) -> Result<(), Cons
     plan.apply()?;
     files::point("cut.journal");
     let mut journal = open_journal(options, &directory)?;
-    let last = kept.len().saturating_sub(1);
     for (index, event) in kept.iter().enumerate() {
-        let encode = |into: &mut Encoder<'_>| {
-            into.put(event);
-            Ok(())
-        };
+        let is_last = index + 1 == kept.len();
         // The events share a frame again, because they may include a conditional append.
-        if index == last { journal.append_with(true, encode) } else { journal.append_joined_with(encode) }?;
+        append_event(&mut journal, event, !is_last, is_last)?;
     }
     journal.close()?;
     Ok(())

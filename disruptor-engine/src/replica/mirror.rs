@@ -52,8 +52,8 @@ impl Mirror {
         all.retain(|named| !named.name.starts_with(HOLD_PREFIX) && !named.is_group());
         let slowest = all.iter().filter_map(|named| named.position()).min().unwrap_or(0);
         let export = |named: &Arc<Named>| {
-            let is_short = named.export(0, Sequence::MAX, MAX_OUTCOME_BYTES)?.0.len() <= MAX_OUTCOME_BYTES;
-            let from = if is_short { 0 } else { slowest };
+            let (first_outcomes, _) = named.export(0, Sequence::MAX, MAX_OUTCOME_BYTES)?;
+            let from = if first_outcomes.len() <= MAX_OUTCOME_BYTES { 0 } else { slowest };
             let (outcomes, position) = named.export(from, Sequence::MAX, usize::MAX)?;
             Some(Progress { consumer: named.name.clone(), from, position, outcomes })
         };

@@ -1,4 +1,12 @@
-//! Reads the events of the leader's stream.
+//! Reads the events of the leader's stream, and what its consumers have done with them.
+//!
+//! A source is a named consumer, so retention keeps the events that aren't replicated yet. Its position moves
+//! only with [`Source::confirm`]. If the stream commits after it, that call is what acknowledges the events.
+//!
+//! A replica that catches up needs more than events: the progress and the saved states of the consumers, the
+//! dead letters, and the timers whose events retention has removed. The source remembers what it has told of
+//! each consumer, so that it returns only changes. That memory isn't stored. A new source tells everything
+//! again unless its user says what the replicas have, which is safe, because applying it twice does no harm.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -16,7 +24,7 @@ use crate::stream::StreamCore;
 use crate::{ConsumeError, Error, Stream};
 
 /// The interval at which the position is stored.
-const INTERVAL: Duration = Duration::from_secs(1);
+const STORE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A named consumer that reads stored events with their envelopes, to replicate them.
 ///
@@ -42,8 +50,13 @@ impl Source {
     pub fn new(stream: &Stream, name: &str) -> Result<Self, Error> {
         let mut consumer = stream.named(name, Start::First)?;
         consumer.confirm_by_hand();
-        let (told, told_states, known) = Default::default();
-        Ok(Self { consumer, stored: Instant::now(), told, told_states, known })
+        Ok(Self {
+            consumer,
+            stored: Instant::now(),
+            told: HashMap::new(),
+            told_states: HashMap::new(),
+            known: HashMap::new(),
+        })
     }
 
     /// Returns the sequence of the next event.
@@ -207,7 +220,7 @@ impl Source {
             named.move_to(next);
             self.consumer.core.has_moved(named, next);
         }
-        if self.stored.elapsed() >= INTERVAL {
+        if self.stored.elapsed() >= STORE_INTERVAL {
             self.stored = Instant::now();
             self.consumer.store()?;
         }
@@ -233,7 +246,10 @@ impl Source {
         let own = self.consumer.named.as_ref().expect("a source has a name");
         let mut changes = Vec::new();
         for named in self.consumer.core.consumers.all() {
-            let Some(actual) = named.position().filter(|_| named.name != own.name) else { continue };
+            if named.name == own.name {
+                continue;
+            }
+            let Some(actual) = named.position() else { continue };
             let (position, told) = (actual.min(limit), self.told.get(&named.name).copied());
             let is_rewound = told.is_some_and(|told| actual < told);
             if !is_rewound && told.is_some_and(|told| position <= told) {
@@ -386,6 +402,7 @@ fn read_units(
             consumer.next += 1;
         }
     }
+    assert_eq!(into.end(), consumer.next, "the next read continues where this batch ends");
     Ok(())
 }
 

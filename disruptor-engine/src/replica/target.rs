@@ -1,4 +1,11 @@
 //! Writes replicated events to a standby.
+//!
+//! A standby stores the leader's bytes under the leader's sequences, so a batch must begin exactly where the
+//! last one ended. Batches come from another machine, so one that doesn't is refused with an error.
+//!
+//! The events take the same queue as a publisher's, or go to the write-ahead log's batches. A replica is tied
+//! to the queue that it has joined. After a failure of the journal it therefore can't append behind a gap, and
+//! its user creates a new one, which continues after the events that are really stored.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -75,22 +82,23 @@ impl Replica {
             return Err(PublishError::Unavailable { reason });
         }
         let Some(queue) = &self.queue else {
-            return self.core.append_committed(&Arc::new(batch.clone())).map(|()| self.next = batch.end());
+            self.core.append_committed(&Arc::new(batch.clone()))?;
+            self.next = batch.end();
+            return Ok(());
         };
         let events = Encoded::new(batch.bytes(), batch.ends());
-        let appended = match is_atomic {
-            true => self.core.append_copy(queue, events, true).map(drop),
-            false => self.core.append_in_parts(queue, events).map(drop),
+        let is_appended = if is_atomic {
+            self.core.append_copy(queue, events, true).is_ok()
+        } else {
+            self.core.append_in_parts(queue, events).is_ok()
         };
-        appended.map_err(|_| {
-            let reason = "the stream is closed, or its journal has failed";
-            let reason = if let State::Unavailable(reason) = &*self.core.state() {
-                reason.clone()
-            } else {
-                reason.to_owned()
+        if !is_appended {
+            let reason = match &*self.core.state() {
+                State::Unavailable(reason) => reason.clone(),
+                _ => "the stream is closed, or its journal has failed".to_owned(),
             };
-            PublishError::Unavailable { reason }
-        })?;
+            return Err(PublishError::Unavailable { reason });
+        }
         self.next = batch.end();
         let mut ids = None;
         for sequence in first..self.next {
@@ -116,11 +124,13 @@ impl Replica {
                 Some(Ok(()))
             } else if self.queue.as_ref().is_some_and(|queue| may_be_lost(queue)) {
                 Some(Err(CommitError::Lost))
+            } else if self.core.signal.has_ended() {
+                Some(Err(CommitError::Closed))
             } else {
-                self.core.signal.has_ended().then_some(Err(CommitError::Closed))
+                None
             }
         };
-        self.core.signal.wait(None, check).expect("without a deadline there is an answer")
+        self.core.signal.wait_for(check)
     }
 
     /// Returns the sequence below which every event is on the disk.
@@ -148,7 +158,7 @@ impl Replica {
         group::replace(&self.core, &named.name, || named.save_snapshot(state.next, &state.bytes))?;
         if named.name == RETENTION_NOTE {
             // A position holds retention back until it is stored. The next call tries again after a failure.
-            let _ = self.core.consumers.all().iter().try_for_each(|consumer| consumer.store_if_moved());
+            let _ = self.core.consumers.store_moved();
             self.core.load_retention(true);
         }
         Ok(())
@@ -182,7 +192,7 @@ impl Replica {
     /// state.
     #[must_use]
     pub fn saved_up_to(&self, consumer: &str) -> Option<Sequence> {
-        self.core.consumers.all().iter().find(|named| named.name == consumer)?.snapshot()
+        self.core.consumers.get(consumer)?.snapshot()
     }
 
     /// Adds the leader's [old timers](super::Source::old_timers). Call this before appending later events,
@@ -202,7 +212,9 @@ impl Replica {
     /// # Errors
     /// Returns [`Error::Io`] if they can't be stored.
     pub fn store(&self) -> Result<(), Error> {
-        self.core.consumers.all().iter().try_for_each(|consumer| consumer.store())?;
+        for consumer in self.core.consumers.all() {
+            consumer.store()?;
+        }
         self.core.update_retention();
         Ok(())
     }
@@ -216,6 +228,6 @@ impl Replica {
     /// Waits for at most this time, or until the stream is closed.
     pub fn pause(&self, time: Duration) {
         let deadline = std::time::Instant::now() + time;
-        self.core.signal.wait(Some(deadline), || self.core.signal.has_ended().then_some(()));
+        self.core.signal.wait_until(Some(deadline), || self.core.signal.has_ended());
     }
 }

@@ -49,7 +49,7 @@ pub struct Batch {
 
 impl PartialEq for Batch {
     fn eq(&self, other: &Self) -> bool {
-        (self.first, &self.bytes, &self.ends) == (other.first, &other.bytes, &other.ends)
+        self.first == other.first && self.bytes == other.bytes && self.ends == other.ends
     }
 }
 
@@ -81,14 +81,17 @@ impl Batch {
         let is_valid = ends.last() == Some(&bytes.len())
             && first >= 0
             && first.checked_add(ends.len() as Sequence).is_some();
-        let mut batch = is_valid.then(|| Self { first, bytes: bytes.to_vec(), ends, joined: Vec::new() })?;
+        if !is_valid {
+            return None;
+        }
+        let mut batch = Self { first, bytes: bytes.to_vec(), ends, joined: Vec::new() };
         batch.join(first..batch.end());
         Some(batch)
     }
 
     /// Returns an empty batch for about this many bytes and events. It reuses an old batch, unless that has
     /// much more room, which the window would hold on to.
-    pub(super) fn recycle(old: Option<Self>, (bytes, events): (usize, usize)) -> Self {
+    pub(super) fn recycle(old: Option<Self>, bytes: usize, events: usize) -> Self {
         let fits = |old: &Self| old.bytes.capacity() <= 4 * bytes && old.ends.capacity() <= 4 * (events + 1);
         let mut batch = old.filter(fits).unwrap_or_default();
         batch.bytes.clear();
@@ -144,7 +147,9 @@ impl Batch {
         &mut self,
         encode: impl FnOnce(&mut Vec<u8>) -> Result<usize, E>,
     ) -> Result<(), E> {
-        encode(&mut self.bytes).map(|end| self.ends.push(end))
+        let end = encode(&mut self.bytes)?;
+        self.ends.push(end);
+        Ok(())
     }
 
     #[inline]

@@ -1,4 +1,26 @@
-//! The commit path.
+//! The commit path: how an event gets from a publisher to the disk, and when others may learn of it.
+//!
+//! ```text
+//! publisher -> queue -> writer -> journal -> synced -> confirmer -> committed -> receipts and consumers
+//! ```
+//!
+//! Three sequences divide a stream's events:
+//!
+//! | sequence | the events below it | moved by |
+//! |---|---|---|
+//! | next | have a sequence, but a failure of the journal may still lose them | publishers, in `queue` |
+//! | synced | are on this machine's disk | `writer`, or the log in `write_ahead` |
+//! | committed | are final, so they are acknowledged and consumers get them | the sync, or the confirmer |
+//!
+//! The *confirmer* is the consumer that replicates the stream. Without one, an event is committed as soon as
+//! it is synced. With one, the commit follows the confirmer's position.
+//!
+//! A sequence is announced only once everything that its reader may look for is in place. The batch is in the
+//! window or the journal before it counts as synced, and its timers are active before it counts as committed.
+//!
+//! A failure of the journal loses the events that weren't synced, and later events get their sequences. A
+//! receipt therefore names its event by the sequence and the *epoch*, which counts these failures. `recovery`
+//! explains how publishers learn of a loss.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -9,8 +31,8 @@ use super::StreamCore;
 use crate::registry::Named;
 
 impl StreamCore {
-    /// Returns the sequence below which every event is on the disk. With a confirmer, these events
-    /// may not be committed yet.
+    /// Returns the sequence below which every event is on the disk. With a confirmer, these events may not
+    /// be committed yet.
     pub(crate) fn synced(&self) -> Sequence {
         // Acquire: pairs with the Release in `sync_to`, so this thread finds the batch in the window.
         self.synced.load(Ordering::Acquire)
@@ -29,9 +51,11 @@ impl StreamCore {
         // Release: pairs with the Acquire in `has_written`.
         self.has_written.store(true, Ordering::Release);
         self.signal.wake_readers();
-        if let Some(confirmer) = self.confirmer.as_ref().filter(|_| self.unwritten.is_none()) {
+        if let Some(confirmer) = &self.confirmer
+            && self.unwritten.is_none()
+        {
             let has_all = || self.signal.committed() >= self.synced() || !confirmer.is_read();
-            self.signal.wait(None, || has_all().then_some(()));
+            self.signal.wait_until(None, has_all);
         }
         self.signal.end();
     }

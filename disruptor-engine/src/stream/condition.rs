@@ -2,8 +2,8 @@
 //!
 //! A check has two steps. First it finds the last committed event in the index, without blocking other
 //! publishers. Then it locks the queue, and appends its events unless an
-//! [uncommitted event](super::in_flight) affects the condition. In that case the check is repeated after the commit, so
-//! a conflict always names a committed event.
+//! [uncommitted event](super::in_flight) affects the condition. In that case the check is repeated after the
+//! commit, so a conflict always names a committed event.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use disruptor_runtime::Sequence;
 
 use super::StreamCore;
 use super::batch::Encoded;
-use super::inlet::Inlet;
+use super::inlet::{Inlet, Sent};
 use super::queue::Queue;
 use crate::PublishError;
 
@@ -85,8 +85,9 @@ impl<'a> Check<'a> {
         let mut check = Self { core, queue, condition, committed, actual, first: 0, has_untracked };
         if let Some(key) = condition.key {
             let found = core.find_last(key, committed, 1);
-            (check.actual, check.first) =
-                found.map_err(|error| PublishError::Unavailable { reason: error.to_string() })?;
+            let found = found.map_err(|error| PublishError::Unavailable { reason: error.to_string() })?;
+            check.actual = found.sequence;
+            check.first = found.first_retained;
         }
         Ok(check)
     }
@@ -97,13 +98,8 @@ impl<'a> Check<'a> {
         self
     }
 
-    /// Appends encoded events if the condition holds. Returns the queue's epoch, and the sequence
-    /// of the first event.
-    pub(super) fn send(
-        self,
-        stored: &mut Vec<u8>,
-        ends: &[usize],
-    ) -> Result<(usize, Option<Sequence>), PublishError> {
+    /// Appends encoded events if the condition holds.
+    pub(super) fn send(self, stored: &mut Vec<u8>, ends: &[usize]) -> Result<Sent, PublishError> {
         // In the frame, each event also has its length.
         let bytes = stored.len() + ends.len() * size_of::<u32>();
         if bytes > MAX_APPEND_BYTES {
@@ -134,10 +130,10 @@ impl<'a> Check<'a> {
             return Err(PublishError::Full);
         }
         if ends.is_empty() {
-            return Ok((queue.epoch, None));
+            return Ok(Sent { epoch: queue.epoch, first: None });
         }
-        core.fill(&mut appender, queue.epoch, (stored, ends), true);
-        Ok((queue.epoch, Some(appender.finish(ends.len(), Duration::ZERO))))
+        core.fill(&mut appender, queue.epoch, stored, ends, true);
+        Ok(Sent { epoch: queue.epoch, first: Some(appender.finish(ends.len(), Duration::ZERO)) })
     }
 }
 
@@ -150,7 +146,6 @@ impl Drop for Check<'_> {
 impl StreamCore {
     /// Waits briefly for a commit beyond this sequence.
     pub(super) fn wait_to_check_again(&self, committed: Sequence) {
-        let has_moved = || (self.signal.committed() > committed).then_some(());
-        self.signal.wait(Some(Instant::now() + RETRY_INTERVAL), has_moved);
+        self.signal.wait_until(Some(Instant::now() + RETRY_INTERVAL), || self.signal.committed() > committed);
     }
 }

@@ -5,7 +5,8 @@
 //! ```
 //!
 //! Each transition locks the stream's state, and the stream's own thread does the I/O between transitions.
-//! Going idle loses no events: the queue closes only while it is empty. A rejected publisher rejoins the stream, which wakes the stream.
+//! Going idle loses no events: the queue closes only while it is empty. A rejected publisher rejoins the
+//! stream, which wakes the stream.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -70,8 +71,10 @@ pub(super) struct Activity {
     awaits_event: bool,
     /// The stream's next sequence at the time when the stream woke.
     first: Sequence,
-    /// The stream's next sequence at the last check, and the time at which that value was first seen.
-    last: (Sequence, Instant),
+    /// The stream's next sequence at the last check.
+    next: Sequence,
+    /// When a check first saw `next`.
+    quiet_since: Instant,
     /// The time at which the stream stops counting as waking. `None` once that has happened.
     settles_at: Option<Instant>,
 }
@@ -84,7 +87,7 @@ impl Activity {
 
     fn timeout(&self) -> Duration {
         let timeout = self.permit.timeout();
-        match (self.last.0 == self.first, self.awaits_event) {
+        match (self.next == self.first, self.awaits_event) {
             (true, true) => timeout.max(FIRST_EVENT_TIMEOUT),
             (true, false) => timeout.min(CROWDED_TIMEOUT),
             (false, _) => timeout,
@@ -103,10 +106,11 @@ impl Activity {
         if self.settles_at.is_some_and(|settles_at| settles_at <= now) {
             self.settle();
         }
-        if next != self.last.0 {
-            self.last = (next, now);
+        if next != self.next {
+            self.next = next;
+            self.quiet_since = now;
         }
-        now - self.last.1 >= self.timeout()
+        now - self.quiet_since >= self.timeout()
     }
 }
 
@@ -166,7 +170,10 @@ impl StreamCore {
         if self.timers.next_due().is_some_and(|due| time_until(due) <= activity.timeout()) {
             return None;
         }
-        let timers = self.timers.try_pause().filter(|_| !journal.is_preparing())?;
+        let timers = self.timers.try_pause()?;
+        if journal.is_preparing() {
+            return None;
+        }
         let mut state = self.state();
         let State::Open(queue) = &*state else { return None };
         if Arc::strong_count(&self.idleness.holds) > 1 || !queue.close_at(next) {
@@ -189,12 +196,15 @@ impl StreamCore {
         self.update_retention();
         self.window.clear();
         self.in_flight.release_memory();
-        self.consumers.all().iter().for_each(|consumer| consumer.close_files());
-        lock(&self.idleness.hook).iter().for_each(|hook| hook());
+        self.consumers.close_files();
+        if let Some(hook) = &*lock(&self.idleness.hook) {
+            hook();
+        }
         let state = self.state();
         if matches!(*state, State::Closed) {
             return Ok(Stopped::Closed);
         }
+        assert!(matches!(*state, State::Suspending(_)), "only closing interrupts a stream that goes idle");
         self.timers.retire_thread();
         // This detaches the threads. A thread that has exited keeps its stack until it is joined or detached.
         lock(&self.threads).clear();
@@ -241,8 +251,14 @@ impl StreamCore {
             let first = journal.next_sequence();
             let started = journal.reopen().map(|journal| core.open_queue(journal, epoch));
             let now = Instant::now();
-            let (last, settles_at) = ((first, now), Some(now + SETTLING_TIME));
-            let activity = Activity { permit, awaits_event: is_for_publisher, first, last, settles_at };
+            let activity = Activity {
+                permit,
+                awaits_event: is_for_publisher,
+                first,
+                next: first,
+                quiet_since: now,
+                settles_at: Some(now + SETTLING_TIME),
+            };
             core.supervise(started.map_err(|error| error.to_string()), epoch, Some(activity), None);
         });
         spawned.map_err(|error| PublishError::Unavailable { reason: system::explain(&error) })?;
@@ -257,7 +273,7 @@ impl StreamCore {
     /// Waits briefly for the stream to wake.
     pub(super) fn wait_for_queue(&self) {
         let is_over = || !matches!(*self.state(), State::Suspending(_) | State::Idle(_) | State::Waking);
-        self.signal.wait(Some(Instant::now() + PUBLISHER_RETRY_INTERVAL), || is_over().then_some(()));
+        self.signal.wait_until(Some(Instant::now() + PUBLISHER_RETRY_INTERVAL), is_over);
     }
 
     /// Returns the time until the next timer or retention is due.

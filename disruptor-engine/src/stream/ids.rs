@@ -66,6 +66,14 @@ struct Known {
     next: Next,
 }
 
+/// The first events of a request, which an earlier attempt has stored.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct StoredPrefix {
+    pub(crate) events: usize,
+    /// The sequence of the last of them.
+    pub(crate) last: Option<Sequence>,
+}
+
 impl Entry {
     fn first(&self) -> &Known {
         self.events.front().expect("an entry has events")
@@ -90,8 +98,8 @@ impl Entry {
         }
         let fits = match last.next {
             Next::Unknown => true,
-            Next::Event => position.0 == last.position.0,
-            Next::Part => position.0 > last.position.0,
+            Next::Event => position.part == last.position.part,
+            Next::Part => position.part > last.position.part,
             Next::End => false,
         };
         if fits && position > last.position {
@@ -148,38 +156,44 @@ impl Ids {
         self.keys.get(id).map(|entry| entry.first().sequence)
     }
 
-    /// Compares events with the events stored under their key. Returns the length of the prefix that is
-    /// already stored, and the sequence of the last event in that prefix. If all events are stored, this also
-    /// records whether more events follow.
+    /// Compares events with the events stored under their key. If all events are stored, this also records
+    /// whether more events follow.
     pub(crate) fn compare(
         &mut self,
         key: IdempotencyKey<'_>,
         digests: &[u64],
-    ) -> Result<(usize, Option<Sequence>), PublishError> {
+    ) -> Result<StoredPrefix, PublishError> {
         let entry = self.keys.get(key.key).filter(|entry| entry.origin != Origin::PlainInBatch);
         // Earlier releases stored each part of a request as a separate key, `KEY-PART`. Look for that format
         // too.
-        let is_marked = entry.is_some_and(|it| it.origin == Origin::Key && it.first().position == (0, 0));
+        let is_marked =
+            entry.is_some_and(|it| it.origin == Origin::Key && it.first().position == Position::FIRST);
         let find_part = |part: u32| {
             self.keys.get(format!("{}-{part}", key.key).as_str()).filter(|it| it.origin == Origin::Plain)
         };
-        let plain_part = key.part.filter(|_| !is_marked).and_then(find_part);
-        if let Some(entry) = entry.filter(|_| digests.is_empty() && key.position() == (0, 0)) {
+        let plain_part = if is_marked { None } else { key.part.and_then(find_part) };
+        if let Some(entry) = entry
+            && digests.is_empty()
+            && key.position() == Position::FIRST
+        {
             return Err(PublishError::KeyReused { sequence: entry.first().sequence });
         }
         let mut last = None;
         for (index, digest) in digests.iter().enumerate() {
             let event = key.of_event(index, digests.len());
-            let known = plain_part.and_then(|part| part.at((0, event.first)));
+            let known = plain_part.and_then(|part| part.at(Position::in_first_part(event.first)));
             let Some(known) = known.or_else(|| entry?.at(event.position())) else {
                 // This event isn't stored. But if the next part exists in the old format, the stored part was
                 // complete without this event. The request therefore differs from the original request.
-                if let Some(next) = plain_part.and(key.part).and_then(|part| find_part(part.checked_add(1)?))
+                if plain_part.is_some()
+                    && let Some(next) = key.part.and_then(|part| find_part(part.checked_add(1)?))
                 {
                     return Err(PublishError::KeyReused { sequence: next.first().sequence });
                 }
-                entry.map_or(Ok(()), |entry| entry.check_new(event.position()))?;
-                return Ok((index, last));
+                if let Some(entry) = entry {
+                    entry.check_new(event.position())?;
+                }
+                return Ok(StoredPrefix { events: index, last });
             };
             let ends_alike = known.next == event.next || [known.next, event.next].contains(&Next::Unknown);
             if known.digest != *digest || !ends_alike {
@@ -190,14 +204,15 @@ impl Ids {
         if let Some(index) = digests.len().checked_sub(1) {
             self.set_next(key.of_event(index, digests.len()));
         }
-        Ok((digests.len(), last))
+        Ok(StoredPrefix { events: digests.len(), last })
     }
 
     /// Records whether more events follow this event. That wasn't known when the event was stored.
     fn set_next(&mut self, event: IdempotencyKey<'_>) {
         let entry = self.keys.get_mut(event.key).filter(|entry| entry.origin == Origin::Key);
         if let Some(last) = entry.and_then(|entry| entry.events.back_mut())
-            && (last.position, last.next) == (event.position(), Next::Unknown)
+            && last.position == event.position()
+            && last.next == Next::Unknown
         {
             last.next = event.next;
         }
@@ -205,7 +220,11 @@ impl Ids {
 
     /// Adds a plain id.
     pub(crate) fn add(&mut self, id: &str, sequence: Sequence, digest: u64) {
-        self.insert(id, Origin::Plain, [Known { position: (0, 0), sequence, digest, next: Next::Unknown }]);
+        self.insert(
+            id,
+            Origin::Plain,
+            [Known { position: Position::FIRST, sequence, digest, next: Next::Unknown }],
+        );
     }
 
     /// Adds events with consecutive sequences to their key.
@@ -222,7 +241,7 @@ impl Ids {
         let entry = self.keys.get_mut(key.key).filter(|entry| entry.origin != Origin::PlainInBatch);
         match entry.and_then(|entry| entry.events.back_mut()) {
             Some(last) if last.position < key.position() => {
-                last.next = if last.position.0 == key.position().0 { Next::Event } else { Next::Part };
+                last.next = if last.position.part == key.position().part { Next::Event } else { Next::Part };
                 self.extend(key.key, events);
             }
             // The key is new, or was used again after it had expired.
@@ -238,7 +257,7 @@ impl Ids {
         if let Some(key) = event.idempotency_key() {
             return self.add_to_key(key, sequence, &[digest]);
         }
-        let known = Known { position: (0, 0), sequence, digest, next: Next::Unknown };
+        let known = Known { position: Position::FIRST, sequence, digest, next: Next::Unknown };
         let is_same_call = self.last_plain.replace((sequence, time)) == Some((sequence - 1, time));
         let mut origin = Origin::Plain;
         // This event has no `Mark`, so its id `KEY/N` is ambiguous: it may be an independent id, or event `N`
@@ -246,12 +265,13 @@ impl Ids {
         // publish call share.
         if let Some((key, index @ 1..)) = split_number(id, '/')
             && let Some(entry) = self.keys.get_mut(key).filter(|entry| entry.origin == Origin::Plain)
-            && let Some(last) = entry.events.back_mut().filter(|last| last.position == (0, index - 1))
+            && let Some(last) =
+                entry.events.back_mut().filter(|last| last.position == Position::in_first_part(index - 1))
         {
             if is_same_call && last.sequence == sequence - 1 {
                 (last.next, origin) = (Next::Event, Origin::PlainInBatch);
             }
-            self.extend(key, [Known { position: (0, index), ..known }]);
+            self.extend(key, [Known { position: Position::in_first_part(index), ..known }]);
         }
         self.insert(id, origin, [known]);
     }
@@ -325,6 +345,10 @@ mod tests {
 
     const KEY: fn(&'static str) -> IdempotencyKey<'static> = IdempotencyKey::new;
 
+    fn prefix(events: usize, last: Option<Sequence>) -> Result<StoredPrefix, PublishError> {
+        Ok(StoredPrefix { events, last })
+    }
+
     fn reused<T>(sequence: Sequence) -> Result<T, PublishError> {
         Err(PublishError::KeyReused { sequence })
     }
@@ -367,7 +391,7 @@ mod tests {
         ids.forget_from(2);
         assert_eq!(ids.compare(KEY("a"), &[1, 2]), reused(1));
         assert_eq!(ids.compare(KEY("a"), &[1, 7, 3]), reused(1));
-        assert_eq!(ids.compare(KEY("a"), &[1, 2, 3]), Ok((2, Some(1))));
+        assert_eq!(ids.compare(KEY("a"), &[1, 2, 3]), prefix(2, Some(1)));
         ids.add("b", 11, 0);
         assert_eq!((ids.find("a"), ids.events), (None, 1), "it still expires");
     }
@@ -379,11 +403,11 @@ mod tests {
         for number in 0..20 {
             ids.add_to_key(part(number), number.into(), &[number.into()]);
         }
-        assert_eq!(ids.compare(part(0), &[0]), Ok((1, Some(0))));
+        assert_eq!(ids.compare(part(0), &[0]), prefix(1, Some(0)));
         assert_eq!(ids.compare(part(0), &[7]), reused(0));
         ids.add_to_key(KEY("a").part(20), 20, &[20]);
         assert_eq!(ids.compare(part(0), &[0]), Err(PublishError::KeyExpired { last: 20, is_complete: true }));
-        assert_eq!(ids.compare(KEY("a").part(20), &[20]), Ok((1, Some(20))));
+        assert_eq!(ids.compare(KEY("a").part(20), &[20]), prefix(1, Some(20)));
     }
 
     #[test]
@@ -400,14 +424,14 @@ mod tests {
         let mut compare = |key, data: &[&str]| {
             ids.compare(key, &data.iter().map(|data| Message::new(data).digest()).collect::<Vec<_>>())
         };
-        assert_eq!(compare(KEY("a"), &["a", "a/1"]), Ok((2, Some(1))));
+        assert_eq!(compare(KEY("a"), &["a", "a/1"]), prefix(2, Some(1)));
         assert_eq!(compare(KEY("a"), &["a"]), reused(0));
-        assert_eq!(compare(KEY("a/1"), &["new"]), Ok((0, None)));
-        assert_eq!(compare(KEY("b"), &["b"]), Ok((1, Some(2))));
-        assert_eq!(compare(KEY("b/1"), &["b/1"]), Ok((1, Some(3))));
+        assert_eq!(compare(KEY("a/1"), &["new"]), prefix(0, None));
+        assert_eq!(compare(KEY("b"), &["b"]), prefix(1, Some(2)));
+        assert_eq!(compare(KEY("b/1"), &["b/1"]), prefix(1, Some(3)));
         assert_eq!(compare(KEY("b/1"), &["other"]), reused(3));
-        assert_eq!(compare(KEY("c").part(0).followed_by(Next::Part), &["c-0", "c-0/1"]), Ok((2, Some(5))));
+        assert_eq!(compare(KEY("c").part(0).followed_by(Next::Part), &["c-0", "c-0/1"]), prefix(2, Some(5)));
         assert_eq!(compare(KEY("c").part(0), &["c-0", "c-0/1", "c-1"]), reused(6));
-        assert_eq!(compare(KEY("c").part(1), &["c-1", "rest"]), Ok((1, Some(6))));
+        assert_eq!(compare(KEY("c").part(1), &["c-1", "rest"]), prefix(1, Some(6)));
     }
 }

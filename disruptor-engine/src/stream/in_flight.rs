@@ -47,26 +47,33 @@ impl InFlight {
 
     /// Records the keys of events that begin at this sequence of this epoch. The queue must be locked.
     #[inline]
-    pub(super) fn add(&self, events: Encoded<'_>, (epoch, first): (usize, Sequence), signal: &Signal) {
+    pub(super) fn add(&self, events: Encoded<'_>, epoch: usize, first: Sequence, signal: &Signal) {
         // Relaxed: the queue's lock orders this load and the store in `track`.
         if self.is_tracking.load(Ordering::Relaxed) {
-            let (mut records, end, mut last) = (self.records(), first + events.ends.len() as Sequence, None);
+            let mut records = self.records();
             records.forget_below(signal.committed());
-            let keys = events.iter().filter_map(Event::key_of).filter(|key| last.replace(*key) != Some(*key));
-            records.published.extend(keys.map(|key| Published { hash: hash(key), epoch, end }));
+            let end = first + events.ends.len() as Sequence;
+            let mut last_key = None;
+            for key in events.iter().filter_map(Event::key_of) {
+                // Consecutive events with one key need only one record.
+                if last_key != Some(key) {
+                    records.published.push_back(Published { hash: hash(key), epoch, end });
+                    last_key = Some(key);
+                }
+            }
         }
     }
 
     /// Begins tracking, and returns the sequence from which all keys are tracked. `next_sequence` must take
     /// the queue's lock.
     pub(super) fn track(&self, next_sequence: impl FnOnce() -> Sequence) -> Sequence {
-        let known = self.records().tracked_from;
-        known.unwrap_or_else(|| {
-            // Relaxed: as in `add`.
-            self.is_tracking.store(true, Ordering::Relaxed);
-            let next = next_sequence();
-            *self.records().tracked_from.get_or_insert(next)
-        })
+        if let Some(known) = self.records().tracked_from {
+            return known;
+        }
+        // Relaxed: as in `add`.
+        self.is_tracking.store(true, Ordering::Relaxed);
+        let next = next_sequence();
+        *self.records().tracked_from.get_or_insert(next)
     }
 
     /// Frees the records of a stream that goes idle. All its events are committed.

@@ -22,6 +22,14 @@ pub(super) struct Inlet {
     pub(super) linger: Duration,
 }
 
+/// Where a call's events were appended.
+pub(super) struct Sent<T = Option<Sequence>> {
+    /// The epoch of the queue.
+    pub(super) epoch: usize,
+    /// The sequence of the first event, if there is one.
+    pub(super) first: T,
+}
+
 impl Inlet {
     pub(super) fn leave(&mut self) {
         self.queue = None;
@@ -44,15 +52,16 @@ impl Inlet {
         Ok(self.queue.as_ref().expect("it has just joined"))
     }
 
-    /// Calls `append` with the current queue, and again with the next one if that queue has closed. Returns
-    /// the queue's epoch too.
+    /// Calls `append` with the current queue, and again with the next one if that queue has closed. `append`
+    /// returns the sequence of its first event.
     #[inline]
     pub(super) fn with_queue<T>(
         &mut self,
         core: &StreamCore,
-        (waits, previous): (bool, Option<&Receipt>),
+        waits: bool,
+        previous: Option<&Receipt>,
         mut append: impl FnMut(&Queue) -> Result<T, Refusal>,
-    ) -> Result<(usize, T), PublishError> {
+    ) -> Result<Sent<T>, PublishError> {
         loop {
             let queue = self.queue(core, waits)?;
             // A loss is recorded before the next queue is created. So if an event was lost before this queue
@@ -62,35 +71,36 @@ impl Inlet {
                 return Err(PublishError::Unavailable { reason });
             }
             match append(queue) {
-                Ok(appended) => return Ok((queue.epoch, appended)),
+                Ok(first) => return Ok(Sent { epoch: queue.epoch, first }),
                 Err(Refusal::Full) => return Err(PublishError::Full),
                 Err(Refusal::Closed) => self.leave(),
             }
         }
     }
 
-    /// Appends encoded events. Returns the queue's epoch, and the sequence of the first event.
+    /// Appends encoded events.
     #[inline]
     pub(super) fn send(
         &mut self,
         core: &StreamCore,
-        (stored, ends): (&mut Vec<u8>, &[usize]),
+        stored: &mut Vec<u8>,
+        ends: &[usize],
         waits: bool,
         previous: Option<&Receipt>,
-    ) -> Result<(usize, Option<Sequence>), PublishError> {
+    ) -> Result<Sent, PublishError> {
         let (linger, capacity) = (self.linger, core.options.ring);
         if ends.len() > capacity && waits {
             // The stream must not go idle between the parts.
             let _held = core.hold_active();
             let append = |queue: &Queue| core.append_in_parts(queue, Encoded::new(stored, ends));
-            return self.with_queue(core, (waits, previous), append);
+            return self.with_queue(core, waits, previous, append);
         }
-        self.with_queue(core, (waits, previous), |queue| {
+        self.with_queue(core, waits, previous, |queue| {
             if ends.is_empty() {
                 return queue.try_append(0).map(|_| None);
             }
             let mut appender = core.make_room_for(queue, Encoded::new(stored, ends), waits)?;
-            core.fill(&mut appender, queue.epoch, (stored, ends), false);
+            core.fill(&mut appender, queue.epoch, stored, ends, false);
             Ok(Some(core.finish(appender, ends.len(), linger)))
         })
     }
@@ -136,10 +146,10 @@ impl StreamCore {
         let reservation = self.reserve(queue, events, waits)?;
         // A publisher that waits may exceed the capacity. Otherwise, smaller publishers could starve it.
         let mut appender = match queue.try_append(if waits { 1 } else { events.ends.len() }) {
-            Err(Refusal::Full) if waits => {
-                let attempt = || Some(queue.try_append(1)).filter(|it| !matches!(it, Err(Refusal::Full)));
-                self.signal.wait(None, attempt).expect("without a deadline there is an answer")?
-            }
+            Err(Refusal::Full) if waits => self.signal.wait_for(|| match queue.try_append(1) {
+                Err(Refusal::Full) => None,
+                attempt => Some(attempt),
+            })?,
             attempt => attempt?,
         };
         appender.reservation = reservation;
@@ -181,11 +191,12 @@ impl StreamCore {
         &self,
         appender: &mut Appender<'_>,
         epoch: usize,
-        (stored, ends): (&mut Vec<u8>, &[usize]),
+        stored: &mut Vec<u8>,
+        ends: &[usize],
         is_atomic: bool,
     ) {
         let first = appender.next_sequence();
-        self.in_flight.add(Encoded::new(stored, ends), (epoch, first), &self.signal);
+        self.in_flight.add(Encoded::new(stored, ends), epoch, first, &self.signal);
         let batch = if stored.len() >= FULL_BATCH_BYTES {
             stored.shrink_to_fit();
             appender.adopt(std::mem::take(stored), ends)
@@ -218,7 +229,8 @@ impl StreamCore {
     ) -> Result<Option<Sequence>, Refusal> {
         let mut first = None;
         for part in events.parts(self.options.ring) {
-            first = first.or(Some(self.append_copy(queue, part, false)?));
+            let sequence = self.append_copy(queue, part, false)?;
+            first.get_or_insert(sequence);
         }
         Ok(first)
     }
@@ -232,7 +244,7 @@ impl StreamCore {
     ) -> Result<Sequence, Refusal> {
         let mut appender = self.make_room_for(queue, events, true)?;
         let first = appender.next_sequence();
-        self.in_flight.add(events, (queue.epoch, first), &self.signal);
+        self.in_flight.add(events, queue.epoch, first, &self.signal);
         let batch = appender.batch();
         batch.extend(events);
         if is_atomic {

@@ -1,8 +1,8 @@
-//! Opens a stream's journal with the stream's options.
+//! Opens a stream's journal with the stream's options, and appends stored events to it.
 
 use std::path::Path;
 
-use disruptor_journal::{Journal, Suspended};
+use disruptor_journal::{Encoder, Journal, Suspended};
 
 use crate::{Error, Options};
 
@@ -30,4 +30,20 @@ pub(super) fn journal_options(options: &Options) -> disruptor_journal::Options {
         // journal is open.
         .keep_from(0)
         .check(disruptor_journal::Check::Tail)
+}
+
+/// Appends an event. It shares its frame with the next one if `is_joined`, and is otherwise synced if
+/// `is_last`.
+#[inline]
+pub(crate) fn append_event(
+    journal: &mut Journal,
+    event: &[u8],
+    is_joined: bool,
+    is_last: bool,
+) -> Result<(), disruptor_journal::Error> {
+    let encode = |into: &mut Encoder<'_>| {
+        into.put(event);
+        Ok(())
+    };
+    if is_joined { journal.append_joined_with(encode) } else { journal.append_with(is_last, encode) }
 }

@@ -20,7 +20,8 @@ pub(super) struct Latencies(OnceLock<Box<Mutex<Measured>>>);
 
 #[derive(Debug, Default)]
 struct Measured {
-    histograms: [LatencyHistogram; 2],
+    until_sync: LatencyHistogram,
+    until_commit: LatencyHistogram,
     /// The batches that wait for their commit, each with the time of its sync.
     uncommitted: VecDeque<(Range<Sequence>, Instant)>,
 }
@@ -30,7 +31,7 @@ impl Latencies {
     pub(super) fn sync(&self, events: Range<Sequence>, since: Instant, awaits_commit: bool) {
         let Some(measured) = self.0.get() else { return };
         let (mut measured, now) = (lock(measured), Instant::now());
-        measured.histograms[0].record(now - since, events.end.abs_diff(events.start));
+        measured.until_sync.record(now - since, events.end.abs_diff(events.start));
         if awaits_commit && measured.uncommitted.len() < MAX_UNCOMMITTED_BATCHES {
             measured.uncommitted.push_back((events, now));
         }
@@ -38,10 +39,10 @@ impl Latencies {
 
     pub(super) fn commit(&self, next: Sequence) {
         let Some(measured) = self.0.get() else { return };
-        let Measured { histograms, uncommitted } = &mut *lock(measured);
+        let Measured { until_commit, uncommitted, .. } = &mut *lock(measured);
         let count = uncommitted.partition_point(|(events, _)| events.end <= next);
         for (events, synced) in uncommitted.drain(..count) {
-            histograms[1].record(synced.elapsed(), events.end.abs_diff(events.start));
+            until_commit.record(synced.elapsed(), events.end.abs_diff(events.start));
         }
     }
 }
@@ -52,6 +53,7 @@ impl Stream {
     /// [replication](crate::Options::commit_after). Measuring begins with the first call.
     #[must_use]
     pub fn latencies(&self) -> [LatencyHistogram; 2] {
-        lock(self.core.latencies.0.get_or_init(Box::default)).histograms.clone()
+        let measured = lock(self.core.latencies.0.get_or_init(Box::default));
+        [measured.until_sync.clone(), measured.until_commit.clone()]
     }
 }

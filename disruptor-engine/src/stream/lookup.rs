@@ -75,6 +75,14 @@ pub(crate) struct Lookup<T> {
     pub(crate) indexed: Range<Sequence>,
 }
 
+/// Where the last events of a key begin.
+pub(super) struct LastOfKey {
+    /// The oldest of these events, or `None` if the key has no retained event.
+    pub(super) sequence: Option<Sequence>,
+    /// The stream's oldest retained event at the time of the search.
+    pub(super) first_retained: Sequence,
+}
+
 /// The progress of an index towards a sequence.
 enum Progress {
     Behind,
@@ -169,8 +177,11 @@ impl StreamCore {
             return Ok(Progress::Failed);
         }
         let extended = self.consumers.fence.guard(|| {
-            if slot.as_ref().map(|index| index.is_outdated(tail)).transpose()? == Some(true) {
-                slot.take().iter_mut().for_each(|index| index.save(tail));
+            if let Some(index) = slot
+                && index.is_outdated(tail)?
+            {
+                index.save(tail);
+                *slot = None;
             }
             let directory = || self.directory.join(index::DIRECTORY);
             let index = match &mut *slot {
@@ -210,7 +221,9 @@ impl StreamCore {
             let (tail, mut slot) = (self.tail(), lock(&self.indexer.index));
             let is_behind = matches!(self.extend_index(&mut slot, &tail, target)?, Progress::Behind);
             let Some(index) = slot.as_ref() else {
-                failures += usize::from(!is_behind);
+                if !is_behind {
+                    failures += 1;
+                }
                 continue;
             };
             if is_behind && is_early.is_none() {
@@ -243,14 +256,8 @@ impl StreamCore {
         Ok(lookup)
     }
 
-    /// Returns the oldest of the last `count` retained events with this key below `end`, and the oldest
-    /// retained sequence.
-    pub(super) fn find_last(
-        &self,
-        key: &str,
-        end: Sequence,
-        count: u64,
-    ) -> Result<(Option<Sequence>, Sequence), ConsumeError> {
+    /// Finds the last `count` retained events with this key below `end`.
+    pub(super) fn find_last(&self, key: &str, end: Sequence, count: u64) -> Result<LastOfKey, ConsumeError> {
         loop {
             match self.try_find_last(key, end, count) {
                 // Retention has removed an event during the search.
@@ -260,12 +267,7 @@ impl StreamCore {
         }
     }
 
-    fn try_find_last(
-        &self,
-        key: &str,
-        mut end: Sequence,
-        mut left: u64,
-    ) -> Result<(Option<Sequence>, Sequence), ConsumeError> {
+    fn try_find_last(&self, key: &str, mut end: Sequence, mut left: u64) -> Result<LastOfKey, ConsumeError> {
         end = self.write_through(end);
         let (tail, mut reader, mut oldest) = (self.tail(), HitReader::default(), None);
         loop {
@@ -274,7 +276,7 @@ impl StreamCore {
             let Lookup { found: hits, indexed } = self.look_up(end, &find, None)?;
             if indexed.end < end {
                 let found = scan_for_last(&tail, key, indexed.start..end, left)?;
-                return Ok((found.or(oldest), indexed.start));
+                return Ok(LastOfKey { sequence: found.or(oldest), first_retained: indexed.start });
             }
             for hit in &hits {
                 if Event::key_of(reader.read(&tail, hit)?) == Some(key.as_bytes()) {
@@ -283,7 +285,7 @@ impl StreamCore {
                 end = hit.sequence;
             }
             if left == 0 || hits.len() < max_hits {
-                return Ok((oldest, indexed.start));
+                return Ok(LastOfKey { sequence: oldest, first_retained: indexed.start });
             }
         }
     }
@@ -291,7 +293,7 @@ impl StreamCore {
     fn find_time(&self, time: u64, end: Sequence) -> Result<Sequence, Error> {
         let lookup = self.look_up(end, &|index| index.find_time(time), Some(Option::is_some))?;
         let mut events = match lookup.found {
-            Some((first, segment, frame)) => self.tail().follow_near(first, segment, frame)?,
+            Some(block) => self.tail().follow_near(block.first, block.segment, block.frame)?,
             None if lookup.indexed.end >= end => return Ok(end),
             None => self.tail().follow(lookup.indexed.end)?,
         };
@@ -324,7 +326,11 @@ fn scan_for_last(
         Ok::<_, ConsumeError>((found, last))
     };
     let (found, last) = scan(u64::MAX)?;
-    Ok(if count > 1 { scan(found.saturating_sub(count) + 1)?.1 } else { last })
+    if count <= 1 {
+        return Ok(last);
+    }
+    let (_, oldest) = scan(found.saturating_sub(count) + 1)?;
+    Ok(oldest)
 }
 
 impl Stream {
@@ -352,7 +358,7 @@ impl Stream {
     /// # Errors
     /// Returns a [`ConsumeError`] if the journal can't be read.
     pub fn last_of_key(&self, key: &str, count: u64) -> Result<Option<Sequence>, ConsumeError> {
-        if count == 0 { Ok(None) } else { Ok(self.core.find_last(key, self.committed(), count)?.0) }
+        if count == 0 { Ok(None) } else { Ok(self.core.find_last(key, self.committed(), count)?.sequence) }
     }
 
     /// Indexes all committed events now. Lookups do this themselves, so call it only to move that work to

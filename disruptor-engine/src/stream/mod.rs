@@ -48,13 +48,13 @@ use disruptor_runtime::Sequence;
 
 pub use condition::Condition;
 pub(crate) use ids::Ids;
-pub(crate) use journal::open_journal;
+pub(crate) use journal::{append_event, open_journal};
 use notes::Notes;
 pub use position::Position;
 pub use publisher::Publisher;
 pub use queue::{Cork, corked};
 pub use receipt::Receipt;
-pub(crate) use signal::{Signal, wait};
+pub(crate) use signal::{Signal, wait, wait_until};
 pub(crate) use state::State;
 use timer::Timers;
 use window::Window;
@@ -184,8 +184,7 @@ impl StreamCore {
     /// Waits while a consumer is further behind than its [`hold`](crate::Consumer::hold) allows. Returns false
     /// if the deadline passes first.
     fn wait_for_consumers(&self, next: Sequence, deadline: Option<Instant>) -> bool {
-        let may_write = || (!self.consumers.must_wait(next) || self.is_closed()).then_some(());
-        self.signal.wait(deadline, may_write).is_some()
+        self.signal.wait_until(deadline, || !self.consumers.must_wait(next) || self.is_closed())
     }
 
     /// Whether any consumer reads new batches from memory.

@@ -140,7 +140,7 @@ impl StreamCore {
             {
                 return Some(true);
             }
-            self.is_closed().then_some(false)
+            if self.is_closed() { Some(false) } else { None }
         };
         wait(&notes.changed, Instant::now().checked_add(limit), check).unwrap_or(false)
     }

@@ -1,4 +1,14 @@
 //! Opens and closes a stream, and starts its threads.
+//!
+//! The journal is the truth, and everything else is brought into line with it before the stream takes an event:
+//!
+//! 1. The journal is opened first, because its lock makes this process the only owner of the directory. It
+//!    keeps all events for now, because the positions that limit retention aren't known yet.
+//! 2. The ids, and the timers that their file lacks, are rebuilt from the recent events.
+//! 3. The consumers are loaded. With a confirmer, its position shows which events are committed. With a
+//!    write-ahead log, all of them are, because the journal gets no others.
+//! 4. Whatever is ahead of the events is rolled back, as `history` explains.
+//! 5. Only then does retention learn which events it may remove.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize};
@@ -13,8 +23,9 @@ use super::journal::{journal_options, open_journal, open_suspended};
 use super::state::State;
 use super::window::Window;
 use super::write_ahead::Unwritten;
-use super::{Ids, Notes, STACK_BYTES, Signal, StreamCore, Timers, lock, timer};
+use super::{Ids, Notes, STACK_BYTES, Signal, StreamCore, Timers, timer};
 use crate::envelope::Event;
+use crate::lock::lock;
 use crate::registry::Consumers;
 use crate::{Error, Options};
 
@@ -58,7 +69,9 @@ fn load(options: Options, directory: PathBuf, tail: Tail) -> Result<Arc<StreamCo
     restore(&tail, &mut ids, &timers)?;
     let consumers = Consumers::open(&directory, options.order.as_deref(), options.memory.clone(), findings)?;
     let confirmer = options.commit_after.as_deref().map(|name| consumers.get_or_add(name)).transpose()?;
-    if let Some(confirmer) = confirmer.as_ref().filter(|_| options.has_write_ahead) {
+    if let Some(confirmer) = &confirmer
+        && options.has_write_ahead
+    {
         confirmer.move_to(next);
     }
     let committed = confirmer.as_ref().map_or(next, |it| it.position().unwrap_or(0).min(next));
@@ -77,7 +90,7 @@ fn load(options: Options, directory: PathBuf, tail: Tail) -> Result<Arc<StreamCo
         refusal: Mutex::default(),
         has_refusal: AtomicBool::new(false),
         confirmer,
-        unwritten: options.has_write_ahead.then(|| Unwritten::new(next)),
+        unwritten: if options.has_write_ahead { Some(Unwritten::new(next)) } else { None },
         synced: next.into(),
         has_written: AtomicBool::new(false),
         is_standby: AtomicBool::new(options.is_standby),
@@ -124,14 +137,16 @@ impl StreamCore {
         self: &Arc<Self>,
         work: impl FnOnce(&Arc<Self>) + Send + 'static,
     ) -> Result<(), Error> {
-        let named = |name: &str| {
-            (thread::Builder::new().name(name.to_owned()).stack_size(STACK_BYTES), Arc::clone(self))
-        };
-        let ((thread, core), generation) = (named("stream-timers"), self.timers.generation());
-        let timers =
-            background::spawn(thread, move || timer::run(&core, generation)).map_err(Error::Thread)?;
-        let (thread, core) = named("stream");
-        let own = background::spawn(thread, move || work(&core)).inspect_err(|_| self.timers.retire_thread());
+        let thread = |name: &str| thread::Builder::new().name(name.to_owned()).stack_size(STACK_BYTES);
+        let core = Arc::clone(self);
+        let generation = self.timers.generation();
+        let timers = background::spawn(thread("stream-timers"), move || timer::run(&core, generation));
+        let timers = timers.map_err(Error::Thread)?;
+        let core = Arc::clone(self);
+        let own = background::spawn(thread("stream"), move || work(&core));
+        if own.is_err() {
+            self.timers.retire_thread();
+        }
         *lock(&self.threads) = vec![own.map_err(Error::Thread)?, timers];
         Ok(())
     }
@@ -148,6 +163,8 @@ impl StreamCore {
         self.signal.wake();
         self.timers.wake();
         self.notes.wake();
-        self.unwritten.iter().for_each(Unwritten::wake);
+        if let Some(unwritten) = &self.unwritten {
+            unwritten.wake();
+        }
     }
 }

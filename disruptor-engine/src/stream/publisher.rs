@@ -9,7 +9,8 @@ use disruptor_runtime::Sequence;
 
 use super::batch::Encoded;
 use super::condition::{Check, Condition};
-use super::inlet::Inlet;
+use super::ids::StoredPrefix;
+use super::inlet::{Inlet, Sent};
 use super::queue::{FULL_BATCH_BYTES, Queue};
 use super::waits::Room;
 use super::{Receipt, StreamCore};
@@ -32,6 +33,14 @@ pub struct Publisher {
     ends: Vec<usize>,
     /// The digest of each event of the current call, if the call has an idempotency key.
     digests: Vec<u64>,
+}
+
+/// An id that the stream doesn't know yet.
+struct NewId<'a> {
+    id: &'a str,
+    /// The index of its event among those that the call publishes.
+    index: usize,
+    digest: u64,
 }
 
 impl Clone for Publisher {
@@ -69,7 +78,9 @@ impl Publisher {
     /// Frees this publisher's buffers, for a stream that goes [idle](crate::Options::idle).
     pub fn detach(&mut self) {
         self.inlet.leave();
-        (self.stored, self.ends, self.digests) = Default::default();
+        self.stored = Vec::new();
+        self.ends = Vec::new();
+        self.digests = Vec::new();
     }
 
     /// Keeps retention from removing the next events for this long, or an hour at most, while their ids are in
@@ -234,7 +245,7 @@ impl Publisher {
         let Self { core, inlet, .. } = self;
         let (max_bytes, events) = (core.admit()?, messages.len());
         assert!(events > 0, "an empty batch has no first event");
-        let (epoch, first) = inlet.with_queue(core, (false, previous), |queue: &Queue| {
+        let sent = inlet.with_queue(core, false, previous, |queue: &Queue| {
             let mut appender = queue.try_append(events)?;
             let (first, batch) = (appender.next_sequence(), appender.batch());
             let (begin, known) = (batch.size(), batch.ends().len());
@@ -245,7 +256,7 @@ impl Publisher {
             let new = Encoded { stored: batch.bytes(), begin, ends: &batch.ends()[known..] };
             match encoded.and_then(|()| core.reserve(queue, new, false).map_err(|_| PublishError::Full)) {
                 Ok(reservation) => {
-                    core.in_flight.add(new, (queue.epoch, first), &core.signal);
+                    core.in_flight.add(new, queue.epoch, first, &core.signal);
                     appender.reservation = reservation;
                     appender.leave_unstamped(events);
                     Ok(Ok(appender.finish(events, Duration::ZERO)))
@@ -256,8 +267,9 @@ impl Publisher {
                 }
             }
         })?;
-        Receipt::replace(receipt, core, (epoch, *first.as_ref().map_err(Clone::clone)?), events);
-        first
+        let first = sent.first?;
+        Receipt::replace(receipt, core, sent.epoch, first, events);
+        Ok(first)
     }
 
     /// Publishes events only if a condition holds. No other event of the condition's key, or of the stream,
@@ -328,7 +340,7 @@ impl Publisher {
         key: IdempotencyKey<'_>,
         messages: impl Iterator<Item = Message<'a>> + Clone,
         previous: Option<&Receipt>,
-        check: Option<Check<'_>>,
+        mut check: Option<Check<'_>>,
     ) -> Result<Receipt, PublishError> {
         let Self { core, inlet, stored, ends, digests } = self;
         stored.clear();
@@ -338,7 +350,7 @@ impl Publisher {
         let (now, max_bytes) = (nanos(SystemTime::now()), core.admit()?);
         // Held until the events are in the queue, so that only one of two racing requests gets the key.
         let mut ids = lock(&core.ids);
-        let (known, last_known) = ids.compare(key, digests)?;
+        let StoredPrefix { events: known, last: last_known } = ids.compare(key, digests)?;
         if known < digests.len() {
             ids.make_room(|| core.end_of_id_window())?;
         }
@@ -348,9 +360,13 @@ impl Publisher {
             let (id, version) = (Some(event.id(&mut buffer)), Some(event.mark().to_version()));
             ends.push(append(&Message { id, version, ..message }, now, max_bytes, stored)?);
         }
-        let (epoch, first) = match check.filter(|_| known == 0 || !ends.is_empty()) {
+        if known > 0 && ends.is_empty() {
+            // All events are duplicates, so the condition isn't checked.
+            check = None;
+        }
+        let Sent { epoch, first } = match check {
             Some(check) => check.continuing(last_known).send(stored, ends)?,
-            None => inlet.send(core, (stored, ends), false, previous)?,
+            None => inlet.send(core, stored, ends, false, previous)?,
         };
         if let Some(first) = first {
             ids.add_to_key(key.of_event(known, 0), first, &digests[known..]);
@@ -400,7 +416,7 @@ impl Publisher {
         messages: impl IntoIterator<Item = Message<'a>>,
         waits: bool,
         previous: Option<&Receipt>,
-        check: Option<Check<'_>>,
+        mut check: Option<Check<'_>>,
     ) -> Result<Receipt, PublishError> {
         let Self { core, inlet, stored, ends, .. } = self;
         stored.clear();
@@ -409,30 +425,38 @@ impl Publisher {
         // The lock is taken at the first message that has an id. It prevents another publisher from adding
         // the same id before this event is published.
         let mut ids = None;
-        let mut new_ids: Vec<(&str, usize, u64)> = Vec::new();
+        let mut new_ids: Vec<NewId<'_>> = Vec::new();
         let mut known = None;
         let max_bytes = core.admit()?;
         for mut message in messages {
             if let Some(id) = message.id {
                 let found = ids.get_or_insert_with(|| lock(&core.ids)).find(id);
                 known = found.or(known);
-                if found.is_some() || new_ids.iter().any(|(new, ..)| *new == id) {
+                if found.is_some() || new_ids.iter().any(|new| new.id == id) {
                     continue;
                 }
-                new_ids.push((id, ends.len(), message.digest()));
+                new_ids.push(NewId { id, index: ends.len(), digest: message.digest() });
                 message = message.without_mark();
             }
             ends.push(append(&message, now, max_bytes, stored)?);
         }
-        if let Some(ids) = ids.as_mut().filter(|_| !new_ids.is_empty()) {
+        if let Some(ids) = &mut ids
+            && !new_ids.is_empty()
+        {
             ids.make_room(|| core.end_of_id_window())?;
         }
-        let (epoch, first) = match check.filter(|_| known.is_none() || !ends.is_empty()) {
+        if known.is_some() && ends.is_empty() {
+            // All events are duplicates, so the condition isn't checked.
+            check = None;
+        }
+        let Sent { epoch, first } = match check {
             Some(check) => check.send(stored, ends)?,
-            None => inlet.send(core, (stored, ends), waits, previous)?,
+            None => inlet.send(core, stored, ends, waits, previous)?,
         };
-        if let (Some(mut ids), Some(first)) = (ids, first) {
-            for (id, index, digest) in new_ids {
+        if let Some(mut ids) = ids
+            && let Some(first) = first
+        {
+            for NewId { id, index, digest } in new_ids {
                 ids.add(id, first + index as Sequence, digest);
             }
         }

@@ -51,7 +51,8 @@ impl Receipt {
     pub(super) fn replace(
         old: &mut Option<Self>,
         core: &Arc<StreamCore>,
-        (epoch, first): (usize, Sequence),
+        epoch: usize,
+        first: Sequence,
         events: usize,
     ) {
         match old {
@@ -121,7 +122,7 @@ impl Receipt {
     /// Returns a [`CommitError`] if the event won't be committed.
     pub fn wait(&self) -> Result<Sequence, CommitError> {
         let Some(core) = &self.core else { return Ok(self.sequence) };
-        core.signal.wait(None, || self.result(core)).expect("without a deadline there is an answer")
+        core.signal.wait_for(|| self.result(core))
     }
 
     /// Like [`wait`](Self::wait), but doesn't wait for a broken disk to be repaired.
@@ -130,8 +131,7 @@ impl Receipt {
     /// Fails like [`committed_unless_broken`](Self::committed_unless_broken).
     pub fn wait_unless_broken(&self) -> Result<Sequence, CommitError> {
         let Some(core) = &self.core else { return Ok(self.sequence) };
-        let result = core.signal.wait(None, || self.result_unless_broken(core));
-        result.expect("without a deadline there is an answer")
+        core.signal.wait_for(|| self.result_unless_broken(core))
     }
 
     /// Waits until the event is committed, for at most `limit`.
@@ -150,7 +150,9 @@ impl Receipt {
     #[must_use]
     pub fn outcome(&self, consumer: &str, limit: Duration) -> Option<Outcome> {
         let deadline = Instant::now().checked_add(limit);
-        self.wait_within(limit).ok()?;
+        if self.wait_within(limit).is_err() {
+            return None;
+        }
         let core = self.core.as_ref()?;
         core.signal.wait(deadline, || core.consumers.outcome(consumer, self.sequence))
     }
@@ -184,16 +186,19 @@ impl Receipt {
     pub async fn outcome_async(&self, consumer: &str) -> Result<Outcome, CommitError> {
         let core = self.core.as_ref().ok_or(CommitError::Closed)?;
         self.committed().await?;
-        let handled = || {
-            let outcome = core.consumers.outcome(consumer, self.sequence).map(Ok);
-            outcome.or_else(|| core.signal.has_ended().then_some(Err(CommitError::Closed)))
+        let handled = || match core.consumers.outcome(consumer, self.sequence) {
+            Some(outcome) => Some(Ok(outcome)),
+            None if core.signal.has_ended() => Some(Err(CommitError::Closed)),
+            None => None,
         };
         core.signal.wait_async(handled).await
     }
 
     fn result_unless_broken(&self, core: &StreamCore) -> Option<Result<Sequence, CommitError>> {
-        let doubt = || core.signal.is_in_doubt().then_some(Err(CommitError::Timeout));
-        self.result(core).or_else(doubt)
+        match self.result(core) {
+            None if core.signal.is_in_doubt() => Some(Err(CommitError::Timeout)),
+            result => result,
+        }
     }
 
     fn result(&self, core: &StreamCore) -> Option<Result<Sequence, CommitError>> {
@@ -207,7 +212,7 @@ impl Receipt {
             return Some(Ok(self.sequence));
         }
         core.hurry();
-        ended.then_some(Err(CommitError::Closed))
+        if ended { Some(Err(CommitError::Closed)) } else { None }
     }
 }
 

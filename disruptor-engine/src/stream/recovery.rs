@@ -3,6 +3,16 @@
 //! The journal is first opened without a writer, which needs no free space. That shows which events were
 //! stored, so publishers get their answers at once. While the disk is full, the journal stays in this state:
 //! it is locked, consumers read it, and retention removes what they have finished.
+//!
+//! Each failure ends an *epoch*. The next one begins after these steps, which are repeated until all succeed:
+//!
+//! 1. `settle` reads the journal's end. It commits the events that turn out to be stored, forgets the ids and
+//!    the timers of the others, and records their loss. It refuses a journal that lacks synced events.
+//! 2. `make_room` applies retention, which is how a full disk gets free space.
+//! 3. `resume` opens the writer and a new queue, whose events get the lost sequences.
+//!
+//! The order matters: no sequence is used again before its loss is recorded. While the journal can't even be
+//! read, nobody knows which events are stored. They are then *in doubt*, and aren't reported as lost.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -42,7 +52,9 @@ impl StreamCore {
             };
             // Stop counting this stream as waking. Only a limited number of streams may be waking at a time,
             // so a stream that keeps failing would otherwise block the others.
-            activity.iter_mut().for_each(Activity::settle);
+            if let Some(activity) = &mut activity {
+                activity.settle();
+            }
             match self.recover(epoch, reason, journal.take()) {
                 Some(again) => started = Ok(again),
                 None => break,
@@ -54,6 +66,7 @@ impl StreamCore {
     /// Tries to start the writer of this epoch until that succeeds. Returns `None` if the stream is closed
     /// first. `journal` is given if the stream has never had a writer.
     fn recover(self: &Arc<Self>, epoch: usize, reason: String, journal: Option<Suspended>) -> Option<Writer> {
+        assert!(journal.is_none() || epoch == 1, "a writer that fails leaves no journal open");
         self.set_unavailable(&reason);
         if journal.is_some() {
             self.signal.record_loss(epoch - 1, self.synced());
@@ -64,7 +77,7 @@ impl StreamCore {
         loop {
             let pause = backoff.next_delay();
             let pause = if needs_room { pause.min(MAX_PAUSE_FOR_ROOM) } else { pause };
-            if self.signal.wait(Some(Instant::now() + pause), || self.is_closed().then_some(())).is_some() {
+            if self.signal.wait_until(Some(Instant::now() + pause), || self.is_closed()) {
                 return None;
             }
             let settled = journal.take().map_or_else(|| self.settle(epoch), Ok);
@@ -105,8 +118,11 @@ impl StreamCore {
         // otherwise reuse the sequences of acknowledged events.
         let path = self.directory.join("journal");
         let exists = path.try_exists().unwrap_or(true);
-        let journal = exists.then(|| open_suspended(&self.options, &self.directory)).transpose();
-        let journal = journal.map_err(|error| self.noticed(error))?;
+        let journal = if exists {
+            Some(open_suspended(&self.options, &self.directory).map_err(|error| self.noticed(error))?)
+        } else {
+            None
+        };
         // A write-ahead log keeps all events that it has taken.
         let logged = self.unwritten.as_ref().map(Unwritten::end);
         let Some(journal) = journal.filter(|journal| journal.next_sequence() >= self.written()) else {

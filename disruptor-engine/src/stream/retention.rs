@@ -1,8 +1,19 @@
 //! Decides which events retention may remove.
 //!
-//! With [`Options::share_retention`](crate::Options::share_retention), only the leader looks at ages and sizes.
-//! It proposes the first event to keep in a note. Once that is replicated, each replica removes the segments
-//! before it. Replicas have different segments, so each also hides what is left of the earlier events.
+//! The journal removes whole segments by age or size. This module tells it which events must stay anyway: those
+//! that a consumer needs now or after a restart, those that the file of timers doesn't cover, and those that a
+//! publisher holds for their ids. Keeping too much is always safe, so a step that fails only removes less.
+//!
+//! With [`Options::share_retention`](crate::Options::share_retention), only the leader looks at ages and
+//! sizes, so that a failover never changes which events exist. The first event to keep passes three steps:
+//!
+//! 1. The leader hides the earlier events from readers, so that no new consumer begins among them.
+//! 2. It *proposes* the sequence, by saving it in a note.
+//! 3. Once that note is replicated, the sequence is *decided*, and each replica removes the segments before
+//!    it. Replicas have different segments, so each also hides what is left of the earlier events.
+//!
+//! A proposal rests on what the consumers needed a moment ago. A group that moves back, or a change of role,
+//! can make that wrong. Each of them begins a new *round*, and a proposal of an earlier round is dropped.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -66,6 +77,7 @@ pub(crate) struct RetentionPause<'a> {
 impl Drop for RetentionPause<'_> {
     fn drop(&mut self) {
         let mut state = lock(&self.core.retention.state);
+        assert!(state.pauses > 0, "each pause is counted until it ends");
         state.pauses -= 1;
         state.round += 1;
     }
@@ -75,7 +87,7 @@ impl StreamCore {
     pub(crate) fn pause_retention(&self) -> RetentionPause<'_> {
         lock(&self.retention.state).pauses += 1;
         let decides = self.retention_period().is_some() && !self.options.shares_retention;
-        RetentionPause { core: self, _oldest: decides.then(|| self.follow_oldest()).flatten() }
+        RetentionPause { core: self, _oldest: if decides { self.follow_oldest() } else { None } }
     }
 
     /// Returns `None` if the journal can't be read, which the caller's next step reports.
@@ -97,7 +109,9 @@ impl StreamCore {
         }
         let (until, mut holds) = (Instant::now() + time, lock(&self.retention.holds));
         if holds.back().is_none_or(|last| last.until < until) {
-            holds.push_back(Hold { first: self.signal.committed(), until: until + HOLD_SLACK });
+            let first = self.signal.committed();
+            assert!(holds.back().is_none_or(|last| last.first <= first), "the oldest hold keeps the most");
+            holds.push_back(Hold { first, until: until + HOLD_SLACK });
             drop(holds);
             self.update_retention();
         }

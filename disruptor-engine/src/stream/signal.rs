@@ -1,4 +1,13 @@
 //! The committed sequence, and a way to sleep until something changes.
+//!
+//! Whoever changes something stores the change first, and then notifies. Whoever waits registers first, and
+//! then checks once more. So either the check sees the change, or the notification finds the waiter. A
+//! notification says nothing about what has changed, and each waiter checks its own condition again.
+//!
+//! The committed sequence alone doesn't tell a publisher that its event is stored, because a later event may
+//! have got the sequence of a lost one. The signal therefore also keeps the losses. A loss is recorded before
+//! any of its sequences is used again, so a waiter that reads the committed sequence first and the losses
+//! last never takes another event's commit for its own.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -8,7 +17,7 @@ use std::time::Instant;
 use disruptor_runtime::Sequence;
 use event_listener::{Event, EventListener, Listener};
 
-use super::lock;
+use crate::lock::lock;
 
 /// The committed sequence, which never decreases. Threads and tasks can wait for it to advance, or for any
 /// other change that is announced with [`wake`](Self::wake).
@@ -75,6 +84,7 @@ impl Signal {
         // Replace any earlier entry for this epoch. There is one if the journal was reopened but then failed
         // again before it had a queue.
         losses.truncate(epoch);
+        assert_eq!(losses.len(), epoch, "an epoch begins only once the loss of the one before is recorded");
         losses.push(next);
         // Relaxed: whatever must follow the loss, such as the next queue or a commit, is ordered after this.
         self.has_losses.store(true, Ordering::Relaxed);
@@ -100,7 +110,10 @@ impl Signal {
     #[inline]
     pub(crate) fn lost_from(&self, epoch: usize) -> Option<Sequence> {
         // Relaxed: as in `record_loss`.
-        self.has_losses.load(Ordering::Relaxed).then(|| lock(&self.losses).get(epoch).copied())?
+        if !self.has_losses.load(Ordering::Relaxed) {
+            return None;
+        }
+        lock(&self.losses).get(epoch).copied()
     }
 
     /// Whether a failure lost the event that was published as `sequence` in this epoch.
@@ -154,10 +167,10 @@ impl Signal {
                 return Poll::Ready(found);
             }
             let mut commits = lock(&self.commits);
-            let is_in = entered
+            let is_registered = entered
                 .as_ref()
                 .is_some_and(|(round, waker)| *round == commits.round && waker.will_wake(context.waker()));
-            if !is_in {
+            if !is_registered {
                 commits.waiting.push((sequence, context.waker().clone()));
                 entered = Some((commits.round, context.waker().clone()));
             }
@@ -172,6 +185,16 @@ impl Signal {
     /// Waits until `check` returns a value, or until the deadline.
     pub(crate) fn wait<T>(&self, deadline: Option<Instant>, check: impl FnMut() -> Option<T>) -> Option<T> {
         wait(&self.moved, deadline, check)
+    }
+
+    /// Waits until `check` returns a value.
+    pub(crate) fn wait_for<T>(&self, check: impl FnMut() -> Option<T>) -> T {
+        self.wait(None, check).expect("without a deadline there is an answer")
+    }
+
+    /// Waits until a condition holds. Returns false if the deadline passes first.
+    pub(crate) fn wait_until(&self, deadline: Option<Instant>, holds: impl FnMut() -> bool) -> bool {
+        wait_until(&self.moved, deadline, holds)
     }
 
     /// Returns a future that completes at the next change.
@@ -192,6 +215,11 @@ impl Signal {
             listener.await;
         }
     }
+}
+
+/// Like [`wait`], for a condition. Returns false if the deadline passes first.
+pub(crate) fn wait_until(event: &Event, deadline: Option<Instant>, mut holds: impl FnMut() -> bool) -> bool {
+    wait(event, deadline, || holds().then_some(())).is_some()
 }
 
 /// Waits until `check` returns a value, or until the deadline. `event` is notified when the checked condition

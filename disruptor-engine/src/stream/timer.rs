@@ -18,13 +18,14 @@ use disruptor_runtime::Sequence;
 use self::schedule::Schedule;
 use crate::damage::Findings;
 use crate::envelope::Event;
+use crate::fields::{Fields, put_bytes};
 use crate::lock::lock;
-use crate::stream::{StreamCore, wait};
+use crate::stream::{StreamCore, wait_until};
 use crate::{Error, Message, Publisher, files};
 
 /// The timer file is rewritten after this many events, but at most once per [`MIN_SAVE_DELAY`]. As a result,
 /// opening the stream only has to scan about this many events for timers.
-const SAVE_INTERVAL: Sequence = 100_000;
+const SAVE_INTERVAL_EVENTS: Sequence = 100_000;
 
 /// The minimum time between two writes of the timer file. Each write needs two syncs, which slow down the
 /// journal's own syncs.
@@ -35,6 +36,9 @@ const TIMERS_PER_FIRING: usize = 4;
 
 /// The delay before a retry when the stream was unavailable.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// The system clock may be adjusted, so the timer thread rereads it at least once per this interval.
+const MAX_WAIT: Duration = Duration::from_secs(3600);
 
 const FILE: &str = "timers";
 
@@ -57,7 +61,7 @@ struct Pending {
     /// The number of timers that have fired since the file was written.
     fired: usize,
     /// Timers whose own event isn't committed yet.
-    new: Vec<(Sequence, SystemTime, Box<[u8]>)>,
+    new: Vec<NewTimer>,
     /// The file includes all timers below this sequence that hadn't fired when it was written.
     saved: Sequence,
     /// Whether the file contains timers. They may have fired since it was written.
@@ -68,6 +72,13 @@ struct Pending {
     generation: u64,
 }
 
+#[derive(Debug)]
+struct NewTimer {
+    sequence: Sequence,
+    due: SystemTime,
+    stored: Box<[u8]>,
+}
+
 impl Pending {
     /// Returns the time at which the next timer is due.
     fn next(&self) -> Option<SystemTime> {
@@ -76,7 +87,7 @@ impl Pending {
 
     /// Whether enough events were committed to justify rewriting the file.
     fn has_many(&self) -> bool {
-        self.committed - self.saved >= SAVE_INTERVAL.max(self.set.len() as Sequence)
+        self.committed - self.saved >= SAVE_INTERVAL_EVENTS.max(self.set.len() as Sequence)
     }
 }
 
@@ -87,16 +98,14 @@ impl Timers {
         if let Some(bytes) = files::read(&path)? {
             let damaged =
                 || Error::Damaged { path: path.clone(), reason: "the file contains an incomplete timer" };
-            let mut rest = &bytes[..];
-            pending.saved = number(&mut rest).ok_or_else(damaged)?;
-            while !rest.is_empty() {
-                let sequence = number(&mut rest).ok_or_else(damaged)?;
-                let length = number(&mut rest).ok_or_else(damaged)? as usize;
-                let (stored, after) = rest.split_at_checked(length).ok_or_else(damaged)?;
+            let mut fields = Fields(&bytes);
+            pending.saved = fields.i64().ok_or_else(damaged)?;
+            while !fields.0.is_empty() {
+                let sequence = fields.i64().ok_or_else(damaged)?;
+                let stored = fields.bytes().ok_or_else(damaged)?;
                 let due =
                     Event::decode(sequence, stored).and_then(|event| event.due()).ok_or_else(damaged)?;
                 pending.set.insert(sequence, due, stored.into());
-                rest = after;
             }
             pending.file_has_timers = !pending.set.is_empty();
             pending.committed = pending.saved;
@@ -163,7 +172,10 @@ impl Timers {
         let mut pending = lock(&self.pending);
         if let Some(due) = event.due() {
             pending.set.insert(event.sequence, due, stored.into());
-        } else if let Some(fired) = event.id().filter(|_| event.idempotency_key().is_none()).and_then(fired) {
+        } else if let Some(id) = event.id()
+            && event.idempotency_key().is_none()
+            && let Some(fired) = fired(id)
+        {
             pending.set.remove(fired);
         }
     }
@@ -171,7 +183,7 @@ impl Timers {
     /// Adds a timer whose own event isn't committed yet.
     pub(crate) fn add(&self, sequence: Sequence, stored: &[u8]) {
         if let Some(due) = Event::decode(sequence, stored).and_then(|event| event.due()) {
-            lock(&self.pending).new.push((sequence, due, stored.into()));
+            lock(&self.pending).new.push(NewTimer { sequence, due, stored: stored.into() });
         }
     }
 
@@ -204,7 +216,7 @@ impl Timers {
     /// Drops the new timers starting at this sequence, because their events were lost before reaching the
     /// disk.
     pub(crate) fn forget_from(&self, next: Sequence) {
-        lock(&self.pending).new.retain(|(sequence, ..)| *sequence < next);
+        lock(&self.pending).new.retain(|timer| timer.sequence < next);
     }
 
     /// Activates the new timers below this sequence, because their events are now committed.
@@ -212,9 +224,9 @@ impl Timers {
         let mut pending = lock(&self.pending);
         let had_many = pending.has_many();
         pending.committed = pending.committed.max(committed);
-        let new: Vec<_> = pending.new.extract_if(.., |(sequence, ..)| *sequence < committed).collect();
+        let new: Vec<_> = pending.new.extract_if(.., |timer| timer.sequence < committed).collect();
         let is_changed = !new.is_empty() || pending.has_many() != had_many;
-        new.into_iter().for_each(|(sequence, due, stored)| pending.set.insert(sequence, due, stored));
+        new.into_iter().for_each(|timer| pending.set.insert(timer.sequence, timer.due, timer.stored));
         drop(pending);
         if is_changed {
             self.wake();
@@ -261,16 +273,15 @@ impl Timers {
     /// Rewrites the timer file.
     pub(crate) fn save(&self) -> Result<(), Error> {
         let _one_at_a_time = lock(&self.saving);
-        let (committed, has_timers, bytes) = {
-            let pending = lock(&self.pending);
-            let mut bytes = pending.committed.to_le_bytes().to_vec();
-            for (sequence, stored) in pending.set.iter() {
-                bytes.extend(sequence.to_le_bytes());
-                bytes.extend((stored.len() as u64).to_le_bytes());
-                bytes.extend_from_slice(stored);
-            }
-            (pending.committed, !pending.set.is_empty(), bytes)
-        };
+        let pending = lock(&self.pending);
+        let committed = pending.committed;
+        let has_timers = !pending.set.is_empty();
+        let mut bytes = committed.to_le_bytes().to_vec();
+        for (sequence, stored) in pending.set.iter() {
+            bytes.extend(sequence.to_le_bytes());
+            put_bytes(&mut bytes, stored);
+        }
+        drop(pending);
         files::replace_checksummed(&self.path, &bytes)?;
         if has_timers {
             files::add_witness(&self.path);
@@ -295,10 +306,30 @@ fn fired(id: &str) -> Option<Sequence> {
     id.strip_prefix("timer/")?.parse().ok()
 }
 
-fn number(bytes: &mut &[u8]) -> Option<Sequence> {
-    let (number, rest) = bytes.split_first_chunk()?;
-    *bytes = rest;
-    Some(Sequence::from_le_bytes(*number))
+/// What the timer thread has to do.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Work {
+    next_due: Option<SystemTime>,
+    must_save: bool,
+}
+
+impl Work {
+    fn of(core: &StreamCore) -> Self {
+        let pending = lock(&core.timers.pending);
+        // A standby ignores due times, because only the leader fires timers.
+        let next_due = if core.is_standby() { None } else { pending.next() };
+        Self { next_due, must_save: pending.has_many() }
+    }
+
+    /// Returns the time until there is something to do, if the file was last saved at `saved_at`.
+    fn time_left(self, saved_at: Instant) -> Option<Duration> {
+        let until_timer = self.next_due.map(|due| due.duration_since(SystemTime::now()).unwrap_or_default());
+        if !self.must_save {
+            return until_timer;
+        }
+        let until_save = MIN_SAVE_DELAY.saturating_sub(saved_at.elapsed());
+        Some(until_timer.map_or(until_save, |until_timer| until_timer.min(until_save)))
+    }
 }
 
 /// Publishes timers when they are due. Exits when the stream is closed, or when a newer `generation` replaces
@@ -307,23 +338,14 @@ pub(crate) fn run(core: &Arc<StreamCore>, generation: u64) {
     let is_retired = || core.timers.generation() != generation;
     let mut publisher = Publisher::new(Arc::clone(core));
     let mut saved_at = Instant::now();
-    // A standby ignores due times, because only the leader fires timers.
-    let check = || {
-        let pending = lock(&core.timers.pending);
-        (pending.next().filter(|_| !core.is_standby()), pending.has_many())
-    };
     while !core.is_closed() && !is_retired() {
         core.update_retention();
-        let (next, is_to_save) = check();
-        let until_timer = next.map(|next| next.duration_since(SystemTime::now()).unwrap_or_default());
-        let until_save = is_to_save.then(|| MIN_SAVE_DELAY.saturating_sub(saved_at.elapsed()));
-        let left = until_timer.into_iter().chain(until_save).min();
+        let work = Work::of(core);
+        let left = work.time_left(saved_at);
         if left != Some(Duration::ZERO) {
-            // The system clock may be adjusted, so wait for at most an hour at a time.
-            let deadline = left.map(|left| Instant::now() + left.min(Duration::from_secs(3600)));
-            wait(&core.timers.changed, deadline, || {
-                (check() != (next, is_to_save) || core.is_closed() || is_retired()).then_some(())
-            });
+            let deadline = left.map(|left| Instant::now() + left.min(MAX_WAIT));
+            let has_changed = || Work::of(core) != work || core.is_closed() || is_retired();
+            wait_until(&core.timers.changed, deadline, has_changed);
             continue;
         }
         let _firing = lock(&core.timers.firing);
@@ -331,9 +353,10 @@ pub(crate) fn run(core: &Arc<StreamCore>, generation: u64) {
             return;
         }
         saved_at = Instant::now();
-        if !core.is_standby() && !fire(core, &mut publisher) || core.timers.save_if_outdated().is_err() {
+        let has_failed = !core.is_standby() && !fire(core, &mut publisher);
+        if has_failed || core.timers.save_if_outdated().is_err() {
             let deadline = Some(Instant::now() + RETRY_DELAY);
-            wait(&core.timers.changed, deadline, || core.is_closed().then_some(()));
+            wait_until(&core.timers.changed, deadline, || core.is_closed());
         }
     }
     if !is_retired() {

@@ -86,7 +86,11 @@ impl Stream {
     /// disk, or the journal has failed.
     pub fn flush(&self) -> impl Future<Output = ()> + Send + use<> {
         self.core.hurry();
-        let waiting = self.core.may_linger.get().then(|| (Arc::clone(&self.core), self.next_sequence()));
+        let waiting = if self.core.may_linger.get() {
+            Some((Arc::clone(&self.core), self.next_sequence()))
+        } else {
+            None
+        };
         async move {
             let Some((core, end)) = waiting else { return };
             let is_over = || core.synced() >= end.min(core.next_sequence()) || core.is_unavailable();

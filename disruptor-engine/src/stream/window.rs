@@ -1,4 +1,11 @@
 //! Recent batches in memory, for live consumers.
+//!
+//! The window is only a cache. It gets a batch after the journal has synced it, so a consumer that misses a
+//! batch here finds it in the files. That lets the window drop any batch at any time, and keep none while no
+//! consumer is live. Its batches never have a gap between them, so a binary search finds an event.
+//!
+//! With a confirmer, the window also has events that aren't committed yet. Each consumer checks its own limit
+//! before it reads an event.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -19,7 +26,8 @@ const MIN_KEPT_BYTES: usize = 2 << 20;
 #[derive(Debug)]
 pub(crate) struct Window {
     batches: RwLock<Batches>,
-    most: usize,
+    /// The size of the events, beyond which the oldest batches are evicted.
+    max_bytes: usize,
     /// Batches larger than this aren't kept.
     max_batch_bytes: usize,
 }
@@ -66,11 +74,11 @@ impl Batches {
 }
 
 impl Window {
-    pub(crate) fn new(most: usize, account: &Account) -> Self {
+    pub(crate) fn new(max_bytes: usize, account: &Account) -> Self {
         let reservation = account.empty(Use::Windows);
         let batches = Batches { list: VecDeque::new(), bytes: 0, held_bytes: 0, reservation };
         let max_batch_bytes = (account.share(Use::Windows) / 4).max(MIN_KEPT_BYTES);
-        Self { batches: RwLock::new(batches), most, max_batch_bytes }
+        Self { batches: RwLock::new(batches), max_bytes, max_batch_bytes }
     }
 
     /// Adds a batch, and evicts the oldest batches if the window exceeds its size or the memory budget. A
@@ -91,7 +99,7 @@ impl Window {
         batches.held_bytes += batch.held_bytes();
         batches.list.push_back(batch);
         let mut evicted = None;
-        while batches.bytes > self.most && batches.list.len() > 1 {
+        while batches.bytes > self.max_bytes && batches.list.len() > 1 {
             evicted = batches.evict_oldest();
         }
         batches.reserve();

@@ -7,6 +7,13 @@
 //!
 //! The journal gets only committed events, so it is never truncated. Until it has them, readers find the
 //! events here. After a crash, the log commits them again.
+//!
+//! The log's task takes the place of the journal's thread at the queue. A taken batch stays in [`Unwritten`]
+//! until the journal has synced it, so a reader that looks there first, and then in the window and the files,
+//! can't miss it. A failure of the journal loses no taken event: the next queue continues after them.
+//!
+//! A standby has no publishers. It adds the leader's committed batches at the same end, and moves its empty
+//! queue past them, so that it can begin to lead at any time.
 
 use std::collections::VecDeque;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -20,7 +27,7 @@ use disruptor_runtime::Sequence;
 
 use super::batch::Batch;
 use super::queue::{FULL_BATCH_BYTES, Queue, Taken, Waiting};
-use super::{Stream, StreamCore, wait};
+use super::{Stream, StreamCore, wait, wait_until};
 use crate::envelope::Event;
 use crate::lock::lock;
 use crate::{Error, PublishError};
@@ -47,8 +54,7 @@ struct Inner {
     wanted: Sequence,
     /// See [`WriteAhead::release_before`].
     released: Sequence,
-    /// The events that the log hasn't synced, with the time at which the first of them was published.
-    unsynced: VecDeque<(Range<Sequence>, Instant)>,
+    unsynced: VecDeque<Unsynced>,
     /// See [`WriteAhead::checked`].
     checked: Range<Sequence>,
     /// The stream's latest queue, whose next sequence is never below `end`.
@@ -57,6 +63,13 @@ struct Inner {
     taker: Option<Waker>,
     /// Whether a [`WriteAhead`] may still commit events.
     is_attached: bool,
+}
+
+/// Events that the log has taken together, and hasn't synced.
+struct Unsynced {
+    events: Range<Sequence>,
+    /// When the first of them was published.
+    since: Instant,
 }
 
 impl std::fmt::Debug for Inner {
@@ -75,6 +88,13 @@ impl Inner {
         self.batches.push_back(batch);
     }
 
+    fn wake_taker(&mut self) {
+        if let Some(taker) = self.taker.take() {
+            taker.wake();
+        }
+    }
+
+    /// Whether the journal should write the committed events now.
     fn is_due(&self) -> bool {
         self.wanted > self.written || self.bytes >= FULL_BATCH_BYTES
     }
@@ -82,19 +102,17 @@ impl Inner {
 
 impl Unwritten {
     pub(super) fn new(next: Sequence) -> Self {
-        let (batches, unsynced, queue, taker) = Default::default();
-        let (end, written, wanted) = (next, next, next);
         let inner = Inner {
-            batches,
+            batches: VecDeque::new(),
             bytes: 0,
-            end,
-            written,
-            wanted,
+            end: next,
+            written: next,
+            wanted: next,
             released: 0,
-            unsynced,
+            unsynced: VecDeque::new(),
             checked: 0..0,
-            queue,
-            taker,
+            queue: None,
+            taker: None,
             is_attached: false,
         };
         Self { inner: Mutex::new(inner), changed: event_listener::Event::new() }
@@ -109,13 +127,13 @@ impl Unwritten {
         let mut inner = self.lock();
         let queue = create(inner.end);
         inner.queue = Some(Arc::clone(&queue));
-        inner.taker.take().into_iter().for_each(Waker::wake);
+        inner.wake_taker();
         queue
     }
 
     /// Wakes the journal's thread and the log's task, because the stream is closed.
     pub(super) fn wake(&self) {
-        self.lock().taker.take().into_iter().for_each(Waker::wake);
+        self.lock().wake_taker();
         self.changed.notify(usize::MAX);
     }
 
@@ -157,7 +175,7 @@ impl Unwritten {
             }
             let is_drained = |queue: &Arc<Queue>| !queue.is_open() && queue.next_sequence() <= committed;
             let is_over = !inner.is_attached || inner.queue.as_ref().is_none_or(is_drained);
-            (is_closed && is_over).then_some(Taken::End)
+            if is_closed && is_over { Some(Taken::End) } else { None }
         };
         wait(&self.changed, deadline, check).unwrap_or(Taken::Nothing)
     }
@@ -184,8 +202,8 @@ impl StreamCore {
     pub(super) fn write_through(&self, end: Sequence) -> Sequence {
         let Some(unwritten) = &self.unwritten else { return end };
         let end = end.min(self.signal.committed());
-        let is_written = || (unwritten.lock().written >= end).then_some(());
-        while is_written().is_none() {
+        let is_written = || unwritten.lock().written >= end;
+        while !is_written() {
             let mut inner = unwritten.lock();
             inner.wanted = inner.wanted.max(end);
             drop(inner);
@@ -195,7 +213,7 @@ impl StreamCore {
                 Err(PublishError::Closed) if !self.has_written() => {}
                 Err(_) => return self.written().min(end),
             }
-            wait(&unwritten.changed, Some(Instant::now() + FLUSH_POLL_INTERVAL), is_written);
+            wait_until(&unwritten.changed, Some(Instant::now() + FLUSH_POLL_INTERVAL), is_written);
         }
         end
     }
@@ -216,15 +234,10 @@ impl StreamCore {
             let new =
                 if batch.first() == inner.end { Arc::clone(batch) } else { Arc::new(batch.rest(inner.end)) };
             inner.push(Arc::clone(&new));
-            inner.queue.iter().for_each(|queue| queue.skip_to(new.end()));
-            let mut ids = None;
-            let events = (new.first()..).zip(new.iter());
-            for (sequence, stored) in events.filter(|(_, stored)| Event::is_timer_or_has_id(stored)) {
-                if let Some(event) = Event::decode(sequence, stored) {
-                    self.timers.replay(&event, stored);
-                    ids.get_or_insert_with(|| lock(&self.ids)).add_stored(&event);
-                }
+            if let Some(queue) = &inner.queue {
+                queue.skip_to(new.end());
             }
+            self.remember_ids_and_timers(&new);
         }
         if batch.end() <= self.signal.committed() {
             return Ok(());
@@ -246,9 +259,26 @@ impl StreamCore {
         Ok(())
     }
 
+    /// Lets a standby know the ids and the timers of the leader's events, which it needs once it leads.
+    fn remember_ids_and_timers(&self, batch: &Batch) {
+        let mut ids = None;
+        for (sequence, stored) in (batch.first()..).zip(batch.iter()) {
+            if Event::is_timer_or_has_id(stored)
+                && let Some(event) = Event::decode(sequence, stored)
+            {
+                self.timers.replay(&event, stored);
+                ids.get_or_insert_with(|| lock(&self.ids)).add_stored(&event);
+            }
+        }
+    }
+
     fn set_synced(&self, inner: &mut Inner, end: Sequence) {
-        let count = inner.unsynced.partition_point(|(events, _)| events.end <= end);
-        inner.unsynced.drain(..count).for_each(|(events, since)| self.latencies.sync(events, since, true));
+        assert!(end <= inner.end, "readers can find every synced event");
+        let count = inner.unsynced.partition_point(|unsynced| unsynced.events.end <= end);
+        inner
+            .unsynced
+            .drain(..count)
+            .for_each(|Unsynced { events, since }| self.latencies.sync(events, since, true));
         // Release: pairs with the Acquire in `synced`.
         self.synced.fetch_max(end, Ordering::Release);
     }
@@ -306,14 +336,17 @@ impl WriteAhead {
         let batches: Vec<_> =
             waiting.batches.drain(..).filter(|it| !it.ends().is_empty()).map(Arc::new).collect();
         for batch in &batches {
-            for (sequence, event) in (batch.first()..).zip(batch.iter()).filter(|(_, it)| Event::is_timer(it))
-            {
-                core.timers.add(sequence, event);
+            for (sequence, event) in (batch.first()..).zip(batch.iter()) {
+                if Event::is_timer(event) {
+                    core.timers.add(sequence, event);
+                }
             }
             inner.push(Arc::clone(batch));
         }
         let events = first..inner.end;
-        inner.unsynced.extend(waiting.since.map(|since| (events, since)));
+        if let Some(since) = waiting.since {
+            inner.unsynced.push_back(Unsynced { events, since });
+        }
         Poll::Ready(Some(batches))
     }
 
@@ -374,7 +407,7 @@ impl WriteAhead {
     /// # Errors
     /// Returns [`Error::Io`] if they can't be stored.
     pub fn store_positions(&self) -> Result<(), Error> {
-        self.0.consumers.all().iter().try_for_each(|consumer| consumer.store_if_moved())?;
+        self.0.consumers.store_moved()?;
         self.close_files_if_idle();
         self.0.update_retention();
         Ok(())
@@ -383,7 +416,7 @@ impl WriteAhead {
     /// Closes the consumers' files if the stream is idle, so that thousands of streams fit into a process.
     pub fn close_files_if_idle(&self) {
         if self.0.is_idle() {
-            self.0.consumers.all().iter().for_each(|consumer| consumer.close_files());
+            self.0.consumers.close_files();
         }
     }
 
@@ -412,7 +445,7 @@ impl WriteAhead {
 
     /// Waits until a stream that is closing has written its last events, and has released its journal.
     pub fn wait_until_closed(&self) {
-        self.0.signal.wait(None, || self.0.signal.has_ended().then_some(()));
+        self.0.signal.wait_until(None, || self.0.signal.has_ended());
     }
 
     /// Lets the stream close without its uncommitted events. Dropping the handle does the same.

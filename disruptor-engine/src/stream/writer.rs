@@ -1,14 +1,22 @@
 //! The stream's own thread while the journal is open. It writes the queue's batches, applies retention, and
 //! notices when the stream can go idle.
+//!
+//! The thread takes all waiting events, and writes them with one sync. Further events gather meanwhile, so a
+//! slower disk makes larger batches rather than more syncs. Only this thread uses the journal's writer, so
+//! retention and going idle happen between two writes.
+//!
+//! A failed write is never retried here, because the disk may have any part of it. The writer abandons its
+//! queue and ends, and `recovery` reads from the disk which events are stored.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use disruptor_journal::{Encoder, Journal, Retention, Tail};
+use disruptor_journal::{Journal, Retention, Tail};
 
 use super::batch::Batch;
 use super::idle::{Activity, Stopped};
+use super::journal::append_event;
 use super::lookup::UpdateTrigger;
 use super::queue::{FULL_BATCH_BYTES, Queue, Taken, Waiting};
 use super::write_ahead::Unwritten;
@@ -49,8 +57,14 @@ impl StreamCore {
             state => *state = State::Open(Arc::clone(&queue)),
         }
         self.signal.wake();
-        let (waiting, index_trigger) = Default::default();
-        Writer { core: Arc::clone(self), queue, journal: Box::new(journal), waiting, index_trigger, _memory }
+        Writer {
+            core: Arc::clone(self),
+            queue,
+            journal: Box::new(journal),
+            waiting: Waiting::default(),
+            index_trigger: UpdateTrigger::default(),
+            _memory,
+        }
     }
 
     /// Returns how often retention is applied, if it removes anything.
@@ -80,24 +94,18 @@ impl Writer {
         // Retention runs at once, because that may be why the stream was woken, or the disk may be full.
         let mut retention_at = period.map(|_| Instant::now());
         let mut check_at = activity.as_deref().map(Activity::next_check);
-        let shared = core.options.shares_retention.then(|| self.journal.tail());
+        let shared = if core.options.shares_retention { Some(self.journal.tail()) } else { None };
         let mut expirable = 0;
         loop {
             let deadline = retention_at.into_iter().chain(check_at).min();
-            let taken = match &core.unwritten {
-                Some(unwritten) => self.write_committed(unwritten, deadline),
-                None if core.wait_for_consumers(self.journal.next_sequence(), deadline) => {
-                    match self.queue.take(&mut self.waiting, core.options.wait, deadline) {
-                        Taken::Events => self.write().map(|()| Taken::Events),
-                        other => Ok(other),
-                    }
-                }
-                None => Ok(Taken::Nothing),
-            };
-            if matches!(taken.inspect_err(|_| self.queue.close())?, Taken::End) {
+            let taken = self.write_next(&core, deadline).inspect_err(|_| self.queue.close())?;
+            if matches!(taken, Taken::End) {
                 return Ok(Stopped::Closed);
             }
-            let Some(now) = deadline.map(|_| Instant::now()) else { continue };
+            if deadline.is_none() {
+                continue;
+            }
+            let now = Instant::now();
             // A full segment makes the journal look at its size, too.
             let has_surplus = shared.as_ref().is_some_and(|tail| tail.expirable() > expirable);
             if has_surplus || retention_at.is_some_and(|at| at <= now) {
@@ -110,15 +118,34 @@ impl Writer {
                 core.remove_expired_runs();
                 retention_at = period.map(|period| Instant::now() + period);
             }
-            if let Some(activity) = activity.as_deref_mut().filter(|_| check_at.is_some_and(|at| at <= now)) {
+            if let Some(activity) = activity.as_deref_mut()
+                && check_at.is_some_and(|at| at <= now)
+            {
                 if let Some(paused) = core.begin_suspension(activity, &self.journal) {
                     let Self { journal, queue, waiting, _memory, .. } = self;
-                    drop((waiting, _memory, shared));
+                    drop(waiting);
+                    drop(_memory);
+                    drop(shared);
                     return core.suspend(paused, *journal, queue.epoch);
                 }
                 check_at = Some(activity.next_check());
             }
         }
+    }
+
+    /// Waits until the deadline for events, and writes them.
+    fn write_next(&mut self, core: &StreamCore, deadline: Option<Instant>) -> Result<Taken, String> {
+        if let Some(unwritten) = &core.unwritten {
+            return self.write_committed(unwritten, deadline);
+        }
+        if !core.wait_for_consumers(self.journal.next_sequence(), deadline) {
+            return Ok(Taken::Nothing);
+        }
+        let taken = self.queue.take(&mut self.waiting, core.options.wait, deadline);
+        if matches!(taken, Taken::Events) {
+            self.write()?;
+        }
+        Ok(taken)
     }
 
     /// Writes the waiting events with one sync, and hands their batches to the readers.
@@ -136,25 +163,30 @@ impl Writer {
                 if !is_standby && Event::is_timer(event) {
                     core.timers.add(sequence, event);
                 }
-                append(journal, event, batch.is_joined(sequence), sequence + 1 == end)?;
+                append_event(journal, event, batch.is_joined(sequence), sequence + 1 == end)
+                    .map_err(|error| error.to_string())?;
                 if is_standby {
                     core.timers.copy(sequence, event);
                 }
                 index_trigger.add(event);
             }
         }
+        assert_eq!(journal.next_sequence(), end, "the journal has every event that is announced as synced");
         reservations.clear();
-        let last = batches.last().map_or((0, 0), |batch| (batch.size(), batch.ends().len()));
+        // The next batch is likely as large as the last one.
+        let last_bytes = batches.last().map_or(0, Batch::size);
+        let last_events = batches.last().map_or(0, |batch| batch.ends().len());
         let mut unused = None;
         for batch in batches.drain(..) {
-            unused = if core.has_live_consumers() { core.window.push(batch) } else { Some(batch) }.or(unused);
+            let freed = if core.has_live_consumers() { core.window.push(batch) } else { Some(batch) };
+            unused = freed.or(unused);
         }
         core.latencies.sync(first..end, since.take().expect("events are waiting"), core.has_confirmer());
         // Release first, so that a publisher that sees the sync finds the room.
         queue.release(end);
         core.sync_to(end);
-        if last.0 < FULL_BATCH_BYTES {
-            batches.push(Batch::recycle(unused, last));
+        if last_bytes < FULL_BATCH_BYTES {
+            batches.push(Batch::recycle(unused, last_bytes, last_events));
         }
         index_trigger.end_batch(core);
         Ok(())
@@ -170,7 +202,8 @@ impl Writer {
             // A journal that failed may have stored a part of the first batch.
             let stored = usize::try_from(journal.next_sequence() - batch.first()).expect("there is no gap");
             for (sequence, event) in (batch.first()..).zip(batch.iter()).skip(stored) {
-                append(journal, event, batch.is_joined(sequence), sequence + 1 == end)?;
+                append_event(journal, event, batch.is_joined(sequence), sequence + 1 == end)
+                    .map_err(|error| error.to_string())?;
                 index_trigger.add(event);
             }
         }
@@ -181,16 +214,4 @@ impl Writer {
         index_trigger.end_batch(core);
         Ok(taken)
     }
-}
-
-/// Appends an event, which shares its frame with the next one if `is_joined`.
-#[inline]
-fn append(journal: &mut Journal, event: &[u8], is_joined: bool, is_last: bool) -> Result<(), String> {
-    let encode = |into: &mut Encoder<'_>| {
-        into.put(event);
-        Ok(())
-    };
-    let written =
-        if is_joined { journal.append_joined_with(encode) } else { journal.append_with(is_last, encode) };
-    written.map_err(|error| error.to_string())
 }

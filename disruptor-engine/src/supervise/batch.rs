@@ -9,23 +9,38 @@ use super::state::{Mark, Suspect};
 use super::{Failure, Supervisor, Taken, Task};
 use crate::consumer::Found;
 use crate::error::ConsumeError;
-use crate::registry::Outcome;
+use crate::registry::{Counts, Outcome};
 
 /// The maximum number of events that a batch reads, including skipped events. It is limited because
 /// downstream consumers wait for the end of the batch.
 pub(super) const MAX_READ_EVENTS: Sequence = 4_096;
 
+/// The outcomes of a batch so far. They count only once the whole batch has succeeded.
+struct Tally {
+    /// The counts up to the last event that was read.
+    counts: Counts,
+    /// The number of the batch's events that the task itself has filtered out or rejected.
+    withheld: u64,
+    /// The last event that the task has taken.
+    last_taken: Sequence,
+}
+
+impl Tally {
+    #[inline]
+    fn count_rejected(&mut self) {
+        self.counts.rejected += 1;
+        self.withheld += 1;
+    }
+}
+
 impl<T: Task> Supervisor<T> {
     /// Handles the next events. Returns false if there are none.
     pub(super) fn handle_batch(&mut self, max_events: usize, now: Instant) -> Result<bool, Failure> {
-        let Mark { position, mut counts } = self.handled;
-        let (begin, has_state) = (self.batch.begin, self.has_state == Some(true));
+        let begin = self.batch.begin;
         let max_events = if self.isolated.contains(&begin) { 1 } else { max_events };
-        // End the batch where the replay ends, and where the events begin that are retried one at a time
-        // (`isolated`).
-        let borders = [position, self.isolated.start].into_iter().filter(|border| *border > begin);
-        let end = borders.fold(begin + MAX_READ_EVENTS, Sequence::min);
-        let (mut last_taken, mut withheld, mut is_deferred) = (begin, 0, false);
+        let end = self.end_of_batch();
+        let mut tally = Tally { counts: self.handled.counts, withheld: 0, last_taken: begin };
+        let mut is_deferred = false;
         while self.consumer.next < end {
             let sequence = self.consumer.next;
             let found = match self.consumer.read_next(&self.named) {
@@ -41,60 +56,98 @@ impl<T: Task> Supervisor<T> {
                 self.progress.begin_batch(now);
             }
             match found {
-                Found::Withheld => counts.filtered += 1,
-                Found::Dead => counts.dead += 1,
-                Found::Rejected => {
-                    // The task has already rejected this event, and it stays rejected. A stateful task still
-                    // replays it, because handling it may have changed the state.
-                    match if has_state { self.take(sequence, true)? } else { Taken::Skipped } {
-                        Taken::Skipped => {}
-                        Taken::Deferred => {
-                            (self.consumer.next, is_deferred) = (sequence, true);
-                            break;
-                        }
-                        _ => self.batch.taken += 1,
-                    }
-                    (counts.rejected, withheld) = (counts.rejected + 1, withheld + 1);
-                }
-                Found::Event => {
-                    let taken = self.take(sequence, sequence < position)?;
-                    if !matches!(taken, Taken::Skipped | Taken::Deferred) {
-                        (self.batch.taken, last_taken) = (self.batch.taken + 1, sequence);
-                    }
-                    match taken {
-                        Taken::Passed => counts.passed += 1,
-                        Taken::Skipped => counts.filtered += 1,
-                        Taken::Filtered => (counts.filtered, withheld) = (counts.filtered + 1, withheld + 1),
-                        // Ignore a rejection during a replay. The event passed the first time, so downstream
-                        // consumers may already have received it.
-                        Taken::Rejected(_) if sequence < position => {}
-                        Taken::Rejected(reason) => {
-                            self.consumer.reject(reason).map_err(wait)?;
-                            (counts.rejected, withheld) = (counts.rejected + 1, withheld + 1);
-                        }
-                        Taken::Deferred => (self.consumer.next, is_deferred) = (sequence, true),
-                    }
-                }
+                Found::Withheld => tally.counts.filtered += 1,
+                Found::Dead => tally.counts.dead += 1,
+                Found::Rejected => is_deferred = self.offer_rejected(sequence, &mut tally)?,
+                Found::Event => is_deferred = self.offer(sequence, &mut tally)?,
+            }
+            if is_deferred {
+                self.consumer.next = sequence;
+                break;
             }
             // If the batch has taken nothing yet, end it after a dead letter, so that the position moves past
             // the dead letter. Otherwise, when many consecutive events fail, each batch would reread all
             // earlier dead letters.
             let has_passed_dead_letter = found == Found::Dead && self.batch.taken == 0;
-            if is_deferred || has_passed_dead_letter || self.batch.taken >= max_events || self.task.is_full()
-            {
+            if has_passed_dead_letter || self.batch.taken >= max_events || self.task.is_full() {
                 break;
             }
         }
-        let next = self.consumer.next;
-        if next == begin {
-            if is_deferred {
-                self.progress.end_batch();
-            }
-            return Ok(is_deferred);
+        if self.consumer.next != begin {
+            self.finish_batch(tally)?;
+        } else if !is_deferred {
+            return Ok(false);
         }
+        self.progress.end_batch();
+        Ok(true)
+    }
+
+    /// Returns the sequence before which the batch must end. It ends where a replay ends, and where the events
+    /// begin that are retried one at a time.
+    #[inline]
+    fn end_of_batch(&self) -> Sequence {
+        let begin = self.batch.begin;
+        let mut end = begin + MAX_READ_EVENTS;
+        for border in [self.handled.position, self.isolated.start] {
+            if border > begin {
+                end = end.min(border);
+            }
+        }
+        end
+    }
+
+    /// Offers an event to the task, and counts the outcome. Returns true if the task defers the event.
+    #[inline]
+    fn offer(&mut self, sequence: Sequence, tally: &mut Tally) -> Result<bool, Failure> {
+        let is_replay = sequence < self.handled.position;
+        let taken = self.take(sequence, is_replay)?;
+        if !matches!(taken, Taken::Skipped | Taken::Deferred) {
+            self.batch.taken += 1;
+            tally.last_taken = sequence;
+        }
+        match taken {
+            Taken::Passed => tally.counts.passed += 1,
+            Taken::Skipped => tally.counts.filtered += 1,
+            Taken::Filtered => {
+                tally.counts.filtered += 1;
+                tally.withheld += 1;
+            }
+            // Ignore a rejection during a replay. The event passed the first time, so downstream consumers may
+            // already have received it.
+            Taken::Rejected(_) if is_replay => {}
+            Taken::Rejected(reason) => {
+                self.consumer.reject(reason).map_err(wait)?;
+                tally.count_rejected();
+            }
+            Taken::Deferred => return Ok(true),
+        }
+        Ok(false)
+    }
+
+    /// Like [`offer`](Self::offer), for an event that the task has already rejected, and that stays rejected.
+    /// A stateful task still replays it, because handling it may have changed the state.
+    #[inline]
+    fn offer_rejected(&mut self, sequence: Sequence, tally: &mut Tally) -> Result<bool, Failure> {
+        if self.has_state == Some(true) {
+            match self.take(sequence, true)? {
+                Taken::Skipped => {}
+                Taken::Deferred => return Ok(true),
+                _ => self.batch.taken += 1,
+            }
+        }
+        tally.count_rejected();
+        Ok(false)
+    }
+
+    /// Lets the task complete the batch, and moves the position past it, unless it is a replay.
+    #[inline]
+    fn finish_batch(&mut self, mut tally: Tally) -> Result<(), Failure> {
+        let position = self.handled.position;
+        let begin = self.batch.begin;
+        let next = self.consumer.next;
         self.batch.suspect = match self.batch.taken {
             0 => Suspect::None,
-            1 => Suspect::Event(last_taken),
+            1 => Suspect::Event(tally.last_taken),
             _ => Suspect::Among(begin..next),
         };
         let refused = self.task.finish()?;
@@ -103,25 +156,31 @@ impl<T: Task> Supervisor<T> {
             match &outcome {
                 Outcome::Dead(reason) => {
                     self.progress.set_error(reason.clone());
-                    counts.dead += 1;
+                    tally.counts.dead += 1;
                 }
-                Outcome::Rejected(_) => (counts.rejected, withheld) = (counts.rejected + 1, withheld + 1),
+                Outcome::Rejected(_) => tally.count_rejected(),
                 Outcome::Handled | Outcome::Withheld { .. } => continue,
             }
-            counts.passed -= 1;
+            tally.counts.passed -= 1;
             self.refuse(sequence, outcome)?;
         }
         self.snapshots.count(self.batch.taken);
         if begin < position {
+            assert!(next <= position, "a batch of a replay has no new events");
             self.progress.set_replaying(position - next);
         } else {
-            // Updated before the position, so that a reader that sees the position also sees these counters.
-            self.progress.add(counts.passed - self.handled.counts.passed, withheld);
-            self.advance(Mark { position: next, counts });
-            self.retry.reset();
+            self.pass_to(Mark { position: next, counts: tally.counts }, tally.withheld);
         }
-        self.progress.end_batch();
-        Ok(true)
+        Ok(())
+    }
+
+    /// Moves the position past events that are finished. The task itself has withheld so many of them.
+    #[inline]
+    pub(super) fn pass_to(&mut self, mark: Mark, withheld: u64) {
+        // Updated before the position, so that a reader that sees the position also sees these counters.
+        self.progress.add(mark.counts.passed - self.handled.counts.passed, withheld);
+        self.advance(mark);
+        self.retry.reset();
     }
 
     /// Passes the most recently read event to the task.

@@ -3,6 +3,17 @@
 //! A snapshot records its sequence, which is at most the stored position. The events between the snapshot and
 //! the position are replayed. A replay doesn't move the position back, so these events aren't counted or
 //! passed downstream a second time.
+//!
+//! A checkpoint has three steps, and a crash may follow any of them:
+//!
+//! 1. The task syncs its effects. A crash now only delivers the events again.
+//! 2. The position is stored with its counts. A crash now replays more events, from the older snapshot.
+//! 3. The snapshot is saved. Only then may retention remove the events that it includes.
+//!
+//! The exception is the first snapshot of a task that seemed stateless, which is saved before its position. A
+//! restart that finds a snapshot ahead of the position therefore moves the position up to it.
+//!
+//! A state that can't be restored halts the task, because going on without it would give wrong results.
 
 use std::io;
 use std::time::Instant;
@@ -30,7 +41,7 @@ impl<T: Task> Supervisor<T> {
         let has_state = self.task.start(self.handled.position)?;
         let restored = self.restore(has_state)?;
         self.consumer.next = restored.unwrap_or(self.handled.position);
-        (self.snapshots.next, self.snapshots.taken) = (self.consumer.next, 0);
+        self.snapshots.restart_at(self.consumer.next);
         self.has_state = Some(restored.is_some());
         self.progress.set_starting(false);
         Ok(())
@@ -58,7 +69,8 @@ impl<T: Task> Supervisor<T> {
             }
             // There is no snapshot yet, so save the empty state. That snapshot keeps retention from removing
             // the events that a replay needs.
-            return self.save_snapshot(next).map(|()| Some(next));
+            self.save_snapshot(next)?;
+            return Ok(Some(next));
         };
         let is_unsupported = |error: &BoxError| {
             error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == io::ErrorKind::Unsupported)
@@ -126,7 +138,11 @@ impl<T: Task> Supervisor<T> {
     /// Returns when the position must be stored, if it has moved.
     pub(super) fn store_deadline(&self) -> Option<Instant> {
         let interval = self.consumer.core.options.position_interval;
-        (self.handled.position != self.stored.position).then(|| self.stored_at.checked_add(interval))?
+        if self.handled.position == self.stored.position {
+            None
+        } else {
+            self.stored_at.checked_add(interval)
+        }
     }
 
     #[inline]
@@ -150,7 +166,8 @@ impl<T: Task> Supervisor<T> {
             let next = self.consumer.next;
             self.task.sync()?;
             self.save_snapshot(next)?;
-            (self.has_state, self.snapshots.next, self.snapshots.taken) = (Some(true), next, 0);
+            self.has_state = Some(true);
+            self.snapshots.restart_at(next);
             self.store()?;
         }
         Ok(())
@@ -162,8 +179,11 @@ impl<T: Task> Supervisor<T> {
         self.store()?;
         let next = self.consumer.next;
         if self.has_state == Some(true) && next != self.snapshots.next {
+            // Only a window has events beyond the position between two batches.
+            let is_covered = next <= self.stored.position || !self.window.is_empty();
+            assert!(is_covered, "a snapshot is saved only after its position");
             self.save_snapshot(next)?;
-            (self.snapshots.next, self.snapshots.taken) = (next, 0);
+            self.snapshots.restart_at(next);
         }
         Ok(())
     }
@@ -177,8 +197,8 @@ impl<T: Task> Supervisor<T> {
 
     /// Stores the position, once the task's effects up to that position are durable.
     pub(super) fn store(&mut self) -> Result<(), Failure> {
-        if self.handled.position != self.stored.position || self.has_state.is_some() && self.task.must_store()
-        {
+        let has_moved = self.handled.position != self.stored.position;
+        if has_moved || (self.has_state.is_some() && self.task.must_store()) {
             self.task.sync()?;
             self.consumer.store().map_err(wait)?;
             (self.stored, self.stored_at) = (self.handled, Instant::now());

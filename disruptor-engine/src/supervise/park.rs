@@ -38,7 +38,10 @@ impl<T: Task> Supervisor<T> {
             self.run();
             return Poll::Ready(());
         };
-        let earliest = Instant::now() + parking.wake_ups.take().map_or(Duration::ZERO, |_| MIN_THREAD_TIME);
+        let mut earliest = Instant::now();
+        if parking.wake_ups.take().is_some() {
+            earliest += MIN_THREAD_TIME;
+        }
         loop {
             let step = parking.step.take().unwrap_or_else(|| self.step());
             let (deadline, is_backoff) = match step {
@@ -53,15 +56,20 @@ impl<T: Task> Supervisor<T> {
             let is_over = || if is_backoff { self.stopper.is_stopped() } else { self.has_work() };
             let is_due = || deadline.is_some_and(|deadline| deadline <= Instant::now());
             let core = &self.consumer.core;
-            let is_idle = core
-                .signal
-                .wait(deadline, || if is_over() { Some(false) } else { core.is_idle().then_some(true) });
-            if is_idle != Some(true) {
+            let may_park = core.signal.wait(deadline, || {
+                if is_over() {
+                    Some(false)
+                } else if core.is_idle() {
+                    Some(true)
+                } else {
+                    None
+                }
+            });
+            if may_park != Some(true) {
                 continue;
             }
             let parks_at = self.parks_at(parking, &policy).max(earliest);
-            core.signal
-                .wait(Some(deadline.map_or(parks_at, |it| it.min(parks_at))), || is_over().then_some(()));
+            core.signal.wait_until(Some(deadline.map_or(parks_at, |it| it.min(parks_at))), is_over);
             let mut listener = core.signal.listen();
             // Check again after registering the listener, so that a change that happened just before isn't
             // missed.

@@ -30,8 +30,7 @@ pub struct Progress {
     life: Mutex<Life>,
     /// Signals changes of `life`, and of any other condition that its waiters check.
     changed: Condvar,
-    /// The histogram of all latencies, and the most recent latency.
-    latencies: Mutex<(LatencyHistogram, Option<Duration>)>,
+    latencies: Mutex<Latencies>,
     rate: Mutex<Rate>,
 }
 
@@ -44,6 +43,12 @@ struct Life {
     errors: u64,
     restarts: u64,
     last_error: Option<String>,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Latencies {
+    all: LatencyHistogram,
+    last: Option<Duration>,
 }
 
 /// The rate in events per second, and the baseline from which it is measured.
@@ -160,8 +165,8 @@ impl Progress {
     /// Records this latency for a number of events.
     pub fn measure(&self, latency: Duration, events: u64) {
         let mut latencies = lock(&self.latencies);
-        latencies.0.record(latency, events);
-        latencies.1 = Some(latency);
+        latencies.all.record(latency, events);
+        latencies.last = Some(latency);
     }
 
     /// Sets the last error without counting a failure.
@@ -227,10 +232,13 @@ impl Progress {
     /// Returns the status for this position. `end` is the exclusive end of the log.
     pub(crate) fn status_at(&self, position: Sequence, end: Sequence) -> Status {
         let since = |nanos: u64| {
-            (nanos > 0).then(|| self.started.elapsed().saturating_sub(Duration::from_nanos(nanos)))
+            if nanos == 0 {
+                return None;
+            }
+            Some(self.started.elapsed().saturating_sub(Duration::from_nanos(nanos)))
         };
         let (message, handled) = (self.message(), self.handled());
-        let (histogram, last_latency) = lock(&self.latencies).clone();
+        let Latencies { all: histogram, last: last_latency } = lock(&self.latencies).clone();
         let latency = histogram.summary();
         let life = lock(&self.life);
         Status {
@@ -249,7 +257,7 @@ impl Progress {
             restarts: life.restarts,
             dead: self.dead(),
             last_error: life.last_error.clone(),
-            halted: life.last_error.clone().filter(|_| life.is_halted),
+            halted: if life.is_halted { life.last_error.clone() } else { None },
             outbox: 0,
             dropped: 0,
             latency,

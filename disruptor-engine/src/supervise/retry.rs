@@ -97,8 +97,10 @@ pub(crate) fn catch<T>(run: impl FnOnce() -> Result<T, BoxError>) -> Result<T, S
 pub struct Retry {
     attempts: u32,
     backoff: Backoff,
-    /// The event that failed last, and its number of failures.
-    failing: (Sequence, u32),
+    /// The event that failed last.
+    failing: Sequence,
+    /// How often that event has failed.
+    failures: u32,
 }
 
 impl Retry {
@@ -106,7 +108,7 @@ impl Retry {
     /// success and each dead letter.
     #[must_use]
     pub fn new(attempts: u32, backoff: Backoff) -> Self {
-        Self { attempts, backoff, failing: (-1, 0) }
+        Self { attempts, backoff, failing: -1, failures: 0 }
     }
 
     /// Counts a failure at an event. Returns whether the event becomes a dead letter.
@@ -114,9 +116,10 @@ impl Retry {
         if !failure.blames_event() {
             return false;
         }
-        let before = if self.failing.0 == event { self.failing.1 } else { 0 };
-        self.failing = (event, before.saturating_add(1));
-        failure.is_permanent() || self.failing.1 >= self.attempts
+        let before = if self.failing == event { self.failures } else { 0 };
+        self.failing = event;
+        self.failures = before.saturating_add(1);
+        failure.is_permanent() || self.failures >= self.attempts
     }
 
     /// Returns how long to wait before the next attempt.

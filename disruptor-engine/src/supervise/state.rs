@@ -40,6 +40,12 @@ impl Snapshots {
         self.taken += taken as u64;
     }
 
+    /// Begins to count from a snapshot of the events below `next`.
+    pub(super) fn restart_at(&mut self, next: Sequence) {
+        self.next = next;
+        self.taken = 0;
+    }
+
     pub(super) fn is_due(&self, next: Sequence) -> bool {
         self.taken.max(next.abs_diff(self.next) / MAX_SKIPPED_INTERVALS) >= self.interval_events
     }

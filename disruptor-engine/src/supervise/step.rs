@@ -39,7 +39,7 @@ impl<T: Task> Supervisor<T> {
 
     fn wait(&mut self, deadline: Option<Instant>) {
         self.go_live();
-        self.consumer.core.signal.wait(deadline, || self.has_work().then_some(()));
+        self.consumer.core.signal.wait_until(deadline, || self.has_work());
     }
 
     /// Asks the stream to keep new batches in memory, unless the task is paused.
@@ -137,7 +137,8 @@ impl<T: Task> Supervisor<T> {
 
     fn end(&mut self) -> Result<Step, Failure> {
         self.drain_window()?;
-        self.checkpoint().map(|()| Step::Done)
+        self.checkpoint()?;
+        Ok(Step::Done)
     }
 
     /// Decides how to handle a failure, and rewinds to the start of the batch.
@@ -149,15 +150,13 @@ impl<T: Task> Supervisor<T> {
             _ => -1,
         };
         // If the failed batch has changed the state, a retry without a restart would apply its events twice.
-        if self.task.needs_restart()
-            || self.has_state == Some(true)
-                && (batch.taken > 0 || matches!(failure.cause(), Failure::Attempt(_)))
-        {
+        let may_have_changed = batch.taken > 0 || matches!(failure.cause(), Failure::Attempt(_));
+        if self.task.needs_restart() || (self.has_state == Some(true) && may_have_changed) {
             self.has_state = None;
         }
         let mut halts = matches!(failure.cause(), Failure::Halt(_));
-        let (mut reason, mut waits) = (failure.reason().to_owned(), true);
-        let mut dead = false;
+        let mut reason = failure.reason().to_owned();
+        let mut waits = true;
         match batch.suspect {
             Suspect::Among(events) if failure.blames_event() => {
                 self.isolated = events;
@@ -171,20 +170,13 @@ impl<T: Task> Supervisor<T> {
                 } else if let Err(error) = self.refuse(sequence, Outcome::Dead(reason.clone())) {
                     reason = format!("{reason}; it can't become a dead letter: {}", error.reason());
                 } else {
-                    (dead, waits) = (true, false);
+                    waits = false;
+                    self.note_dead_letter(&reason);
                 }
             }
             _ => {}
         }
-        if dead {
-            self.retry.reset();
-            // A panic in the hook must not block the next events.
-            let _ = catch(|| {
-                self.task.gave_up(&reason);
-                Ok(())
-            });
-        }
-        self.halted_at = halts.then_some(failed_at);
+        self.halted_at = if halts { Some(failed_at) } else { None };
         self.progress.fail(reason, halts);
         self.is_retrying = true;
         self.consumer.next = batch.begin;
@@ -194,5 +186,14 @@ impl<T: Task> Supervisor<T> {
         }
         let delay = if waits { self.retry.delay(failure) } else { failure.min_delay() };
         if delay.is_zero() { Step::Busy } else { Step::Backoff(Instant::now() + delay) }
+    }
+
+    fn note_dead_letter(&mut self, reason: &str) {
+        self.retry.reset();
+        // A panic in the hook must not block the next events.
+        let _ = catch(|| {
+            self.task.gave_up(reason);
+            Ok(())
+        });
     }
 }

@@ -18,7 +18,8 @@ use crate::registry::Outcome;
 impl<T: Task> Supervisor<T> {
     /// Takes new events, and moves the position past finished events. Returns false if nothing has changed.
     pub(super) fn slide_window(&mut self, max_events: usize, now: Instant) -> Result<bool, Failure> {
-        let before = (self.handled.position, self.consumer.next);
+        let old_position = self.handled.position;
+        let old_next = self.consumer.next;
         self.progress.begin_batch(now);
         // Poll first as well, so that an event that can't be read doesn't hold up the events before it.
         let mut has_reports = self.poll_task()?;
@@ -29,13 +30,15 @@ impl<T: Task> Supervisor<T> {
         self.progress.end_batch();
         // With an empty window, no report will end the wait, so a deferred event is offered again at once.
         let must_retry = is_deferred && self.window.is_empty();
-        Ok(has_reports || must_retry || before != (self.handled.position, self.consumer.next))
+        let has_moved = self.handled.position != old_position || self.consumer.next != old_next;
+        Ok(has_reports || must_retry || has_moved)
     }
 
     fn poll_task(&mut self) -> Result<bool, Failure> {
         self.window.reports.extend(self.task.poll());
         let has_reports = !self.window.reports.is_empty();
-        self.apply_reports().map(|()| has_reports)
+        self.apply_reports()?;
+        Ok(has_reports)
     }
 
     /// Returns true if the task has deferred an event.
@@ -56,7 +59,8 @@ impl<T: Task> Supervisor<T> {
                     Taken::Skipped => Slot::Skipped,
                     Taken::Filtered => Slot::Filtered,
                     Taken::Rejected(reason) => {
-                        self.consumer.reject(reason).map(|()| Slot::Rejected).map_err(wait)?
+                        self.consumer.reject(reason).map_err(wait)?;
+                        Slot::Rejected
                     }
                     Taken::Deferred => {
                         (self.consumer.next, is_deferred) = (sequence, true);
@@ -95,7 +99,14 @@ impl<T: Task> Supervisor<T> {
             }
             self.window.reports.pop_front();
         }
-        let (Mark { mut position, mut counts }, mut withheld) = (self.handled, 0);
+        self.pass_finished();
+        Ok(())
+    }
+
+    /// Moves the position past the finished events at the front.
+    fn pass_finished(&mut self) {
+        let Mark { mut position, mut counts } = self.handled;
+        let mut withheld = 0;
         while let Some(slot) = self.window.slots.front() {
             match slot {
                 Slot::Unfinished => break,
@@ -109,11 +120,8 @@ impl<T: Task> Supervisor<T> {
             position += 1;
         }
         if position > self.handled.position {
-            self.progress.add(counts.passed - self.handled.counts.passed, withheld);
-            self.advance(Mark { position, counts });
-            self.retry.reset();
+            self.pass_to(Mark { position, counts }, withheld);
         }
-        Ok(())
     }
 
     /// Applies the last reports, and rewinds to the first unfinished event.

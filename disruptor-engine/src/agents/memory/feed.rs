@@ -19,7 +19,7 @@ use crate::agents::shared::Shared;
 use crate::supervise::{Progress, catch};
 
 /// The maximum number of messages that an agent handles before it reports its progress.
-const BATCH: usize = 1_024;
+const MAX_BATCH_MESSAGES: usize = 1_024;
 
 /// The timeout of the wait for a message. The ring wakes the agent when it closes.
 const LONGEST_WAIT: Duration = Duration::from_secs(1);
@@ -90,7 +90,7 @@ pub(crate) fn handle_messages<M: MessageType, A: Agent<M>>(
             handled: Handled { name: &shared.name, progress: &shared.progress, count: 0 },
         };
         batch.handle_urgent(poller)?;
-        let polled = poller.take(BATCH).poll(batch.deliver(is_simple));
+        let polled = poller.take(MAX_BATCH_MESSAGES).poll(batch.deliver(is_simple));
         let control = batch.control;
         drop(batch);
         if !has_state && polled.is_ok() {
@@ -101,7 +101,7 @@ pub(crate) fn handle_messages<M: MessageType, A: Agent<M>>(
         }
         match polled {
             Ok(Poll::Handled(messages)) => {
-                if messages < BATCH {
+                if messages < MAX_BATCH_MESSAGES {
                     poller.rest(&mut rests, messages, is_busy);
                 }
                 is_busy = true;

@@ -27,10 +27,14 @@ pub(crate) fn run<M: MessageType>(
         let (message, failure) = (progress.message(), place.output.fail(reason));
         let reason = failure.reason().to_owned();
         progress.fail(reason.clone(), false);
-        if let (Some(overtaking), Some(message)) = (&mut place.overtaking, message) {
+        if let Some(overtaking) = &mut place.overtaking
+            && let Some(message) = message
+        {
             overtaking.note_failure(message);
         }
-        if let Some(message) = message.filter(|message| retry.gives_up(&failure, *message)) {
+        if let Some(message) = message
+            && retry.gives_up(&failure, message)
+        {
             shared.give_up(message, place.ring);
             place.dead = Some((message, reason));
             retry.reset();

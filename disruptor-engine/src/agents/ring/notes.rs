@@ -27,17 +27,23 @@ pub(crate) struct Notes {
     /// The messages of urgent publishers that may still be in the ring.
     urgent: Mutex<BTreeSet<Sequence>>,
     last_urgent: AtomicI64,
-    /// One pair for each slot of the ring: the sequence of the last message in that slot that an agent
-    /// published, and the sequence of that message's root. The root is the first message in a chain of
-    /// causes.
-    roots: Box<[(AtomicI64, AtomicI64)]>,
+    /// One entry for each slot of the ring.
+    roots: Box<[Caused]>,
     /// The number of messages that were caused by another message.
     followers: AtomicU64,
 }
 
+/// The last message in a slot that an agent has published.
+#[derive(Debug)]
+struct Caused {
+    sequence: AtomicI64,
+    /// The first message in its chain of causes.
+    root: AtomicI64,
+}
+
 impl Notes {
     pub(crate) fn new(slots: usize) -> Self {
-        let no_root = || (AtomicI64::new(-1), AtomicI64::new(-1));
+        let no_root = || Caused { sequence: AtomicI64::new(-1), root: AtomicI64::new(-1) };
         Self {
             started: Instant::now(),
             samples: Mutex::default(),
@@ -93,9 +99,9 @@ impl Notes {
     }
 
     pub(crate) fn add_root(&self, sequence: Sequence, root: Sequence) {
-        let (own, noted) = &self.roots[sequence as usize % self.roots.len()];
-        noted.store(root, Ordering::Relaxed);
-        own.store(sequence, Ordering::Relaxed);
+        let caused = &self.roots[sequence as usize % self.roots.len()];
+        caused.root.store(root, Ordering::Relaxed);
+        caused.sequence.store(sequence, Ordering::Relaxed);
         self.followers.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -138,7 +144,7 @@ impl Notes {
         if self.followers.load(Ordering::Relaxed) == 0 {
             return sequence;
         }
-        let (own, root) = &self.roots[sequence as usize % self.roots.len()];
+        let Caused { sequence: own, root } = &self.roots[sequence as usize % self.roots.len()];
         if own.load(Ordering::Relaxed) == sequence { root.load(Ordering::Relaxed) } else { sequence }
     }
 }

@@ -16,10 +16,10 @@ use crate::{PublishError, Receipt};
 const SAMPLE_PAUSE: Duration = Duration::from_millis(1);
 
 /// The maximum number of messages from one sample to the next.
-const LONGEST_INTERVAL: u32 = 1 << 14;
+const MAX_INTERVAL_MESSAGES: u32 = 1 << 14;
 
 /// Larger batches are published in parts of this size.
-const LARGEST_BATCH: usize = 1_024;
+const MAX_BATCH_MESSAGES: usize = 1_024;
 
 /// Publishes to the ring of an in-memory engine.
 pub(crate) struct MemoryPublisher<M: MessageType> {
@@ -56,7 +56,7 @@ impl<M: MessageType> MemoryPublisher<M> {
         &mut self,
         messages: impl Iterator<Item = M>,
     ) -> Result<Option<Receipt>, PublishError> {
-        let most = LARGEST_BATCH.min(self.producer.ring_size());
+        let most = MAX_BATCH_MESSAGES.min(self.producer.ring_size());
         let mut messages = messages.fuse();
         if let (least, Some(length)) = messages.size_hint()
             && least == length
@@ -95,11 +95,13 @@ impl<M: MessageType> MemoryPublisher<M> {
             // If this panics, nothing is published.
             *slot = messages.next().expect("the iterator has as many messages as its `size_hint` says");
         }
-        if let (Some(time), false) = (time, claim.is_empty()) {
+        if let Some(time) = time
+            && !claim.is_empty()
+        {
             self.notes.add_sample(claim.sequences().start, time);
         }
         let sequences = claim.publish();
-        Ok((!sequences.is_empty()).then(|| Receipt::in_memory(sequences.end - 1)))
+        Ok(if sequences.is_empty() { None } else { Some(Receipt::in_memory(sequences.end - 1)) })
     }
 
     /// Consumes the message only if it is published. `root` is set if the message was caused by another
@@ -151,8 +153,8 @@ impl<M: MessageType> MemoryPublisher<M> {
     fn begin_sample(&mut self) -> Duration {
         let now = self.notes.started.elapsed();
         let is_dense = now.saturating_sub(self.last_sample) < SAMPLE_PAUSE;
-        self.interval =
-            if is_dense { self.interval * 2 } else { self.interval / 2 }.clamp(1, LONGEST_INTERVAL);
+        let interval = if is_dense { self.interval * 2 } else { self.interval / 2 };
+        self.interval = interval.clamp(1, MAX_INTERVAL_MESSAGES);
         (self.until_sample, self.last_sample) = (self.interval - 1, now);
         now
     }

@@ -3,6 +3,15 @@
 //! Publishers append to the open batch under one short lock. The journal's thread takes everything as soon as
 //! the disk is free, and the same batches then go to the readers. No thread waits or calls the user's code
 //! while it holds the lock.
+//!
+//! The lock decides the order of the events: each gets its sequence there, so the batches have no gaps. An
+//! event counts against the capacity until it is *released*, which is after its sync. A slow disk therefore
+//! slows the publishers down, instead of filling the memory.
+//!
+//! Waiting events are taken once they are *urgent*. They usually are at once, unless a publisher lets them
+//! linger, or a [cork](Cork) holds them back, so that more events share their sync.
+//!
+//! A queue never opens again once it is closed. A publisher that finds it closed joins the stream's next queue.
 
 mod appender;
 mod cork;
@@ -213,8 +222,11 @@ impl Queue {
     /// Closes the queue, unless it has an event with this sequence. Returns true if it did.
     pub(super) fn close_at(&self, next: Sequence) -> bool {
         let mut inner = lock(&self.inner);
-        inner.is_open &= inner.next != next;
-        inner.next == next
+        if inner.next != next {
+            return false;
+        }
+        inner.is_open = false;
+        true
     }
 
     /// Closes the queue after a failure of the journal, and frees the events that it will never write.
@@ -222,7 +234,9 @@ impl Queue {
         let mut inner = lock(&self.inner);
         inner.is_open = false;
         let lost = std::mem::take(&mut inner.waiting);
-        drop((inner, lost));
+        // Freeing the events takes the lock of the memory budget, so unlock first.
+        drop(inner);
+        drop(lost);
     }
 
     /// Makes the journal's thread take what is waiting.
@@ -297,9 +311,11 @@ impl Queue {
         if inner.waiting.since.is_some() && self.is_urgent.swap(!inner.is_open, Ordering::Relaxed) {
             std::mem::swap(&mut inner.waiting, empty);
             // The next batch is likely as large, and shouldn't grow under the lock.
-            let last = empty.batches.last().map(|batch| (batch.size(), batch.ends().len()));
-            let last = last.filter(|(bytes, _)| *bytes < FULL_BATCH_BYTES);
-            inner.waiting.batches.extend(last.map(|last| Batch::recycle(None, last)));
+            if let Some(last) = empty.batches.last()
+                && last.size() < FULL_BATCH_BYTES
+            {
+                inner.waiting.batches.push(Batch::recycle(None, last.size(), last.ends().len()));
+            }
             return Taken::Events;
         }
         inner.taker = Some(taker.clone());
@@ -316,6 +332,7 @@ impl Queue {
     /// Makes room, because the events below this sequence are on the disk.
     pub(super) fn release(&self, next: Sequence) {
         let mut inner = lock(&self.inner);
+        assert!(next <= inner.next, "only published events can be on the disk");
         inner.released = next;
         inner.taken_bytes = 0;
     }
