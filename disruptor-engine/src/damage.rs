@@ -14,7 +14,8 @@ pub struct Damage {
     pub path: PathBuf,
     /// Names the file, the cause and the fix.
     pub message: String,
-    /// Whether a crash could have caused it, too. The file is one of two copies, and the stream uses the other.
+    /// Whether a crash could have caused it, too. The file is one of two copies, and the stream uses the
+    /// other.
     pub may_be_torn: bool,
 }
 

@@ -142,7 +142,8 @@ impl DeadLetters {
     ) -> Result<(), Error> {
         // A server keeps an index of the dead letters in memory, and charges it to the same purpose.
         drop(self.stream.memory().try_reserve(Use::Outcomes, 1).ok_or(Error::TooManyOutcomes)?);
-        let (mut publisher, mut receipts) = (self.stream.publisher(), Vec::new());
+        let mut publisher = self.stream.publisher();
+        let mut receipts = Vec::new();
         for Failed { sequence, reason, stored } in letters {
             let reason = cut_reason(reason);
             let mut payload = sequence.to_le_bytes().to_vec();
@@ -173,7 +174,8 @@ impl DeadLetters {
 
     /// Returns the dead letters starting at number `from`, in their stored format, up to about `max_bytes`.
     pub(crate) fn stored(&self, from: Sequence, max_bytes: usize) -> Result<Vec<Vec<u8>>, ConsumeError> {
-        let (mut letters, mut bytes) = (Vec::new(), 0);
+        let mut letters = Vec::new();
+        let mut bytes = 0;
         let mut consumer = self.stream.consumer(Start::At(from));
         while bytes < max_bytes && consumer.try_next()?.is_some() {
             let stored = consumer.batch.get(consumer.next - 1).expect("it was just read");
@@ -199,7 +201,8 @@ impl DeadLetters {
         self.wait(&receipt)
     }
 
-    /// A damaged journal is repaired only after the stream has closed, which a waiting consumer would prevent.
+    /// A damaged journal is repaired only after the stream has closed, which a waiting consumer would
+    /// prevent.
     fn wait(&self, receipt: &Receipt) -> Result<Sequence, Error> {
         receipt.wait_unless_broken().map_err(|error| match self.stream.unavailable() {
             Some(reason) => self.failed(&std::io::Error::other(reason)),

@@ -293,7 +293,8 @@ impl<'a> Event<'a> {
         if self.stored[1] & flag == 0 { None } else { Some(self.message()) }
     }
 
-    /// Returns one text field. It only steps over the earlier ones, because checking UTF-8 is most of the cost.
+    /// Returns one text field. It only steps over the earlier ones, because checking UTF-8 is most of the
+    /// cost.
     #[inline]
     fn text(&self, flag: u8) -> Option<&'a str> {
         let flags = self.stored[1];
@@ -507,10 +508,13 @@ impl<'a> Fields<'a> {
         }
         let nanos = self.u64()?;
         let mut text = |flag| if flags & flag == 0 { Some(None) } else { self.text().map(Some) };
-        let (key, id, kind) = (text(KEY)?, text(ID)?, text(KIND)?);
+        let key = text(KEY)?;
+        let id = text(ID)?;
+        let kind = text(KIND)?;
         let version = if flags & EVENT_VERSION == 0 { None } else { Some(self.u32()?) };
         let mut text = |flag| if flags & flag == 0 { Some(None) } else { self.text().map(Some) };
-        let (correlation, causation) = (text(CORRELATION)?, text(CAUSATION)?);
+        let correlation = text(CORRELATION)?;
+        let causation = text(CAUSATION)?;
         let (attributes, correlation) = correlation.map_or((None, None), attributes::split);
         let due = if flags & DUE == 0 { None } else { Some(time(self.array()?)) };
         Some(Message {

@@ -199,9 +199,11 @@ pub(crate) fn verify(path: &Path) -> Result<u64, Error> {
         Err(error) if error.kind() == ErrorKind::NotFound => return check_not_lost(path).map(|()| 0),
         opened => opened.map_err(Error::io("open", path))?,
     };
-    let (mut reader, mut stored) = (BufReader::with_capacity(READ_BYTES, file), Vec::new());
+    let mut reader = BufReader::with_capacity(READ_BYTES, file);
+    let mut stored = Vec::new();
     (&mut reader).take(4).read_to_end(&mut stored).map_err(Error::io("read", path))?;
-    let (mut checksum, mut size) = (0, 0);
+    let mut checksum = 0;
+    let mut size = 0;
     loop {
         let bytes = reader.fill_buf().map_err(Error::io("read", path))?;
         let count = bytes.len();

@@ -220,14 +220,19 @@ impl Tracker {
             if self.stalled_since.is_some_and(|since| now - since >= LONG_STALL) {
                 // The consumer has recovered from a long stall. Its failed retries were already reported as
                 // that stall, so don't count them toward the limit on errors.
-                self.samples.iter_mut().for_each(|sample| sample.reading.errors = reading.errors);
+                for sample in &mut self.samples {
+                    sample.reading.errors = reading.errors;
+                }
             }
-            (self.stalled_since, self.furthest, self.errors_before) = (None, None, reading.errors);
+            self.stalled_since = None;
+            self.furthest = None;
+            self.errors_before = reading.errors;
         }
         // During a long batch or a replay, the current event advances but the position doesn't. The current
         // event also changes during retries, but that isn't progress.
         if reading.current > self.furthest && reading.errors == self.errors_before {
-            (self.stalled_since, self.furthest) = (None, reading.current);
+            self.stalled_since = None;
+            self.furthest = reading.current;
         }
         self.stalled_since = if reading.waiting > 0 { self.stalled_since.or(Some(now)) } else { None };
         self.last = Sample { time: now, reading };
@@ -242,7 +247,8 @@ impl Tracker {
     /// Returns the limits that the last reading exceeds, the worst first.
     #[must_use]
     pub fn violations(&self, limits: &AlertLimits) -> Vec<Violation> {
-        let (Sample { time, reading }, first) = (self.last, self.samples[0].reading);
+        let Sample { time, reading } = self.last;
+        let first = self.samples[0].reading;
         if reading.is_halted {
             return vec![Violation { reason: AlertReason::Halted, is_critical: true, duration: None }];
         }

@@ -12,8 +12,9 @@
 //! | a group | it is rolled back, and the run that gave out its leases is sealed at the end |
 //! | a worker's lease | it names its run, and counts only for the events before that run's end |
 //!
-//! A consumer that stays ahead would skip the new events, so the stream doesn't open if such a consumer can't be
-//! rolled back. A standby doesn't adopt its history: its missing events come back from the leader unchanged.
+//! A consumer that stays ahead would skip the new events, so the stream doesn't open if such a consumer can't
+//! be rolled back. A standby doesn't adopt its history: its missing events come back from the leader
+//! unchanged.
 //!
 //! Whatever outlives a lost event names the event by more than its sequence: readers, routes and resent dead
 //! letters by its time, and dead letters, backups and the index by a checksum.
@@ -65,7 +66,8 @@ impl StreamCore {
     /// Rolls all consumers back to `end`, and seals all groups. A failure doesn't stop the other consumers
     /// from being rolled back.
     pub(crate) fn adopt_history(self: &Arc<Self>, end: Sequence) -> Result<(), Error> {
-        let (consumers, mut result) = (&self.consumers, Ok(()));
+        let consumers = &self.consumers;
+        let mut result = Ok(());
         consumers.accept_torn_files();
         for named in consumers.all() {
             if named.is_read() {

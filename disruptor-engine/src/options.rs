@@ -189,9 +189,10 @@ impl Options {
         Self { is_standby: true, ..self }
     }
 
-    /// Opens the stream as a [standby](Self::standby) whose events a log outside it makes durable and commits,
-    /// through a [`WriteAhead`](crate::replica::WriteAhead). The position of the named consumer shows the
-    /// commit. The journal gets the events later, so a [`Reader`](crate::Reader) sees them later, too.
+    /// Opens the stream as a [standby](Self::standby) whose events a log outside it makes durable and
+    /// commits, through a [`WriteAhead`](crate::replica::WriteAhead). The position of the named consumer
+    /// shows the commit. The journal gets the events later, so a [`Reader`](crate::Reader) sees them later,
+    /// too.
     pub fn write_ahead(self, consumer: impl Into<String>) -> Self {
         Self { has_write_ahead: true, ..self.standby().commit_after(consumer).fallocate_in_bulk() }
     }

@@ -102,8 +102,8 @@ impl Scrub {
     /// was found before this pass.
     ///
     /// # Errors
-    /// Returns the first damage, which [`Stream::damage`] then has, too, or any other failure to read. Returns
-    /// [`Error::Fenced`] once the stream is closed.
+    /// Returns the first damage, which [`Stream::damage`] then has, too, or any other failure to read.
+    /// Returns [`Error::Fenced`] once the stream is closed.
     pub fn step(&mut self) -> Result<Option<Scrubbed>, Error> {
         let core = self.core.upgrade().filter(|core| !core.is_closed()).ok_or(Error::Fenced)?;
         let stepped = self.read(&core);
@@ -195,10 +195,13 @@ impl Stream {
         if events.end > self.committed() {
             return Ok(None);
         }
-        let (mut stored, mut batch) = (backup::Events::of(self, events), Batch::default());
+        let mut stored = backup::Events::of(self, events);
+        let mut batch = Batch::default();
         let mut scrubbed = Scrubbed::default();
         while stored.read(&mut batch, 64 << 10)? {
-            batch.iter().for_each(|event| scrubbed.add(event));
+            for event in batch.iter() {
+                scrubbed.add(event);
+            }
         }
         Ok(Some(scrubbed.checksum))
     }

@@ -107,7 +107,8 @@ impl LimitUse {
 #[must_use]
 pub fn advice_for(message: &str) -> Option<String> {
     let has = |number| message.contains(&io::Error::from_raw_os_error(number).to_string());
-    let (threads, mappings) = (Limit::Threads.advice(), Limit::Mappings.advice());
+    let threads = Limit::Threads.advice();
+    let mappings = Limit::Mappings.advice();
     if has(EMFILE) {
         Some(format!("the process has reached its limit of open files: {}", Limit::Files.advice()))
     } else if has(ENFILE) {

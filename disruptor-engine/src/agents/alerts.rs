@@ -78,8 +78,8 @@ impl Probe {
         let lags: Vec<_> = statuses.iter().map(|status| status.lag).collect();
         let read = |(index, status): (usize, AgentStatus)| {
             let held_back = self.upstream[index].iter().map(|upstream| lags[*upstream]).max().unwrap_or(0);
-            let (waiting, latency) =
-                (status.lag.saturating_sub(held_back), self.agents[index].recent_latency(&status.histogram));
+            let waiting = status.lag.saturating_sub(held_back);
+            let latency = self.agents[index].recent_latency(&status.histogram);
             let reading = Reading { waiting, latency: latency.map(|it| it.p99), ..Reading::from(&status) };
             Probed { status, reading, recent_latency: latency }
         };
@@ -91,7 +91,8 @@ impl Probe {
         let mut trackers = vec![Tracker::new(Reading::default(), Instant::now()); self.agents.len()];
         let mut reported = BTreeSet::new();
         while stops.recv_timeout(READ_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-            let (before, now) = (std::mem::take(&mut reported), Instant::now());
+            let before = std::mem::take(&mut reported);
+            let now = Instant::now();
             for (index, probed) in self.read().into_iter().enumerate() {
                 trackers[index].record(probed.reading, now);
                 for reason in trackers[index].violations(&limits).into_iter().map(|it| it.reason) {

@@ -35,7 +35,8 @@ pub(super) struct Setup<M: MessageType> {
 
 /// Runs one agent until the engine stops.
 pub(super) fn run<M: MessageType>(setup: Setup<M>, consumer: Consumer) {
-    let (settings, progress) = (Arc::clone(&setup.settings), Arc::clone(&setup.shared.progress));
+    let settings = Arc::clone(&setup.settings);
+    let progress = Arc::clone(&setup.shared.progress);
     // The user's factory is dropped only after the agent counts as stopped, because dropping it may block.
     let _factory = Arc::clone(&setup.factory);
     let stream = Arc::clone(&consumer.core);
@@ -95,7 +96,9 @@ impl<M: MessageType> Durable<M> {
 
 impl<M: MessageType> Task for Durable<M> {
     fn start(&mut self, position: Sequence) -> Result<bool, Failure> {
-        (self.agent, self.plan, self.pause) = (None, None, None);
+        self.agent = None;
+        self.plan = None;
+        self.pause = None;
         self.setup.output.restart(&self.stream, position)?;
         let has_state = self.agent.insert(self.setup.factory.make()).save().is_some();
         self.setup.route.check(has_state).map_err(|error| Failure::Wait(error.to_string()))?;
@@ -120,7 +123,10 @@ impl<M: MessageType> Task for Durable<M> {
         while let Some((pause, later)) = &mut self.pause {
             match later.try_next().map_err(|error| Failure::Wait(error.to_string()))? {
                 Some(event) if control_for(&event, &self.setup.settings.name) != Some(Control::Resume) => {}
-                Some(_) => (self.resumed, self.pause) = (Some(*pause), None),
+                Some(_) => {
+                    self.resumed = Some(*pause);
+                    self.pause = None;
+                }
                 None => return Ok(Plan::Pause(later.next_sequence())),
             }
         }

@@ -258,7 +258,9 @@ impl<M: MessageType> Engine<M> {
     }
 
     fn tell_to_stop(&self) {
-        self.agents.iter().for_each(|agent| agent.stop());
+        for agent in &self.agents {
+            agent.stop();
+        }
         if let Backend::Memory(ring) = &self.backend {
             ring.monitor.halt();
         }

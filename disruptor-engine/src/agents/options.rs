@@ -89,9 +89,9 @@ impl<M: MessageType> AgentOptions<M> {
     /// Makes the agent handle the messages of [urgent](super::TypedPublisher::urgent) publishers before its
     /// backlog. After eight of them in a row, it handles one message of the backlog.
     ///
-    /// Urgent messages keep their order among themselves. They overtake neither a control message for this agent,
-    /// nor a message that is being retried. With [`after`](Self::after), they wait until those agents have passed
-    /// all earlier messages. A durable engine refuses this option, and so does
+    /// Urgent messages keep their order among themselves. They overtake neither a control message for this
+    /// agent, nor a message that is being retried. With [`after`](Self::after), they wait until those agents
+    /// have passed all earlier messages. A durable engine refuses this option, and so does
     /// [`workers_by_load`](Self::workers_by_load).
     pub fn urgent_first(mut self) -> Self {
         self.settings.is_urgent_first = true;

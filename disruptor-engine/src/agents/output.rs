@@ -90,7 +90,8 @@ impl<M: MessageType> Output<M> {
     /// Prepares for the next message of a stream.
     #[inline]
     pub(super) fn begin(&mut self, is_replay: bool) {
-        (self.is_replay, self.is_excused) = (is_replay, false);
+        self.is_replay = is_replay;
+        self.is_excused = false;
     }
 
     /// Records how many outputs the agent published for a failed message, so that the retry doesn't publish
@@ -127,7 +128,8 @@ impl<M: MessageType> Output<M> {
             return Ok(());
         }
         if cause != self.cause {
-            (self.cause, self.index) = (cause, 0);
+            self.cause = cause;
+            self.index = 0;
         }
         let index = self.index;
         let is_in_log = self.in_log.as_ref().is_some_and(|outputs| outputs.contains(&(cause, index)));
@@ -259,13 +261,14 @@ impl<M: MessageType> Output<M> {
         stream: &StreamCore,
         position: Sequence,
     ) -> Result<BTreeSet<(Sequence, usize)>, disruptor_journal::Error> {
-        let (journal, prefix) = (stream.tail(), format!("agent/{}/", self.agent));
+        let journal = stream.tail();
+        let prefix = format!("agent/{}/", self.agent);
         let output = |event: Event<'_>| {
             let (cause, index) = event.id()?.strip_prefix(&prefix)?.split_once('/')?;
             Some((cause.parse().ok().filter(|cause| *cause >= position)?, index.parse().ok()?))
         };
-        let (mut events, mut found) =
-            (journal.follow(position.max(journal.first_sequence()?))?, BTreeSet::new());
+        let mut events = journal.follow(position.max(journal.first_sequence()?))?;
+        let mut found = BTreeSet::new();
         // Read the end of the log only once, because publishers may be faster than this loop. Messages that
         // are added later can't be outputs of an earlier run.
         let end = stream.next_sequence();

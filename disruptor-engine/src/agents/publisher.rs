@@ -169,7 +169,8 @@ impl<M: MessageType> TypedPublisher<M> {
             Target::Memory(memory) => memory.try_publish(message, Some(&origin.root)),
             Target::Durable(stream) => {
                 let Origin { agent, cause, index, root, due } = origin;
-                let (id, causation) = (format!("agent/{agent}/{cause}/{index}"), cause.to_string());
+                let id = format!("agent/{agent}/{cause}/{index}");
+                let causation = cause.to_string();
                 let envelope = Message {
                     id: Some(&id),
                     correlation: Some(&root.text()),
@@ -287,7 +288,8 @@ impl<M> StreamPublisher<M> {
     }
 
     fn publish_batch(&mut self, messages: impl Iterator<Item = M>) -> Result<Option<Receipt>, PublishError> {
-        let (mut bytes, mut ends) = (Vec::new(), Vec::new());
+        let mut bytes = Vec::new();
+        let mut ends = Vec::new();
         for message in messages {
             bytes.extend_from_slice((self.codec.encode)(&mut self.buffer, &message).map_err(not_encoded)?);
             ends.push(bytes.len());

@@ -138,7 +138,11 @@ impl<M: MessageType> EngineBuilder<M> {
                     notes: Arc::clone(&notes),
                     state: None,
                     dead: None,
-                    overtaking: settings.is_urgent_first.then(memory::Overtaking::default),
+                    overtaking: if settings.is_urgent_first {
+                        Some(memory::Overtaking::default())
+                    } else {
+                        None
+                    },
                 };
                 let poller = pollers.take(name).expect("each worker has one");
                 let factory = Arc::clone(&factory);

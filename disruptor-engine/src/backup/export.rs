@@ -48,7 +48,8 @@ impl State {
     /// Fails like [`Stream::first_sequence`].
     pub fn of(stream: &Stream) -> Result<Self, Error> {
         // Read this before any position. Retention has then kept every event that the positions need.
-        let (first, core) = (stream.first_sequence()?, Arc::clone(stream.core()));
+        let first = stream.first_sequence()?;
+        let core = Arc::clone(stream.core());
         let mut states = core.consumers.all();
         states.retain(|named| !core.is_confirmer(named) && named.name != RETENTION_NOTE);
         let positions = upstream_first(states.clone());
@@ -76,7 +77,8 @@ impl State {
                 let reason = "it includes events that the stream hasn't committed";
                 return Err(Error::Damaged { path: named.snapshot_path(), reason });
             }
-            let (consumer, next) = (named.name.clone(), next.min(committed));
+            let consumer = named.name.clone();
+            let next = next.min(committed);
             return Ok(Some(Part::State(SavedState { consumer, next, bytes })));
         }
         while let Some(named) = self.positions.pop() {
@@ -92,7 +94,8 @@ impl State {
                 None => Sequence::MAX,
             };
             let Some((outcomes, position)) = named.export(self.first, limit, usize::MAX) else { continue };
-            let (consumer, position) = (named.name.clone(), position.min(self.core.signal.committed()));
+            let consumer = named.name.clone();
+            let position = position.min(self.core.signal.committed());
             return Ok(Some(Part::Progress(Progress { consumer, from: self.first, position, outcomes })));
         }
         Ok(None)

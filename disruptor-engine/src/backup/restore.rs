@@ -118,7 +118,9 @@ impl Restore {
     /// # Errors
     /// Returns [`Error::Journal`] if the events can't be written.
     pub fn append(&mut self, events: &[&[u8]]) -> Result<(), Error> {
-        (self.next_sequence()..).zip(events).for_each(|(sequence, event)| self.timers.copy(sequence, event));
+        for (sequence, event) in (self.next_sequence()..).zip(events) {
+            self.timers.copy(sequence, event);
+        }
         append(&mut self.journal, events)
     }
 

@@ -129,7 +129,8 @@ impl Document {
                 let mut problem = self.place(fault.into_problem(self.absent));
                 if let Some(range) = range {
                     let (line, column) = place(&self.text, range.start);
-                    (problem.line, problem.column) = (Some(line), Some(column));
+                    problem.line = Some(line);
+                    problem.column = Some(column);
                 }
                 problem
             };

@@ -31,7 +31,8 @@ pub(super) fn read<T: DeserializeOwned>(root: &Node, source: Source<'_>) -> Resu
         Ok(value) => return Ok(value),
         Err(fault) => fault,
     };
-    let (mut faults, mut left) = (Vec::new(), root.clone());
+    let mut faults = Vec::new();
+    let mut left = root.clone();
     loop {
         let pointer = fault.0.pointer.clone();
         // An earlier round may have removed an invalid value from this table. Serde then reports that key as
@@ -167,7 +168,8 @@ impl Error for Fault {
 
     fn unknown_field(field: &str, expected: &'static [&'static str]) -> Self {
         let mut fault = Self::new(format!("there is no key `{field}`"), None);
-        (fault.0.code, fault.0.unknown_key) = (Code::UnknownKey, Some((field.to_owned(), expected)));
+        fault.0.code = Code::UnknownKey;
+        fault.0.unknown_key = Some((field.to_owned(), expected));
         fault
     }
 

@@ -72,7 +72,8 @@ pub(super) fn find_byte(source: &str, value: &str, byte: usize) -> usize {
 
 /// Removes the whitespace from a string, and returns the original offset of each remaining byte.
 fn without_spaces(text: &str) -> (String, Vec<usize>) {
-    let (mut dense, mut places) = (String::new(), Vec::new());
+    let mut dense = String::new();
+    let mut places = Vec::new();
     for (at, letter) in text.char_indices().filter(|(_, letter)| !letter.is_whitespace()) {
         dense.push(letter);
         places.extend(at..at + letter.len_utf8());

@@ -15,7 +15,8 @@ impl Consumer {
     /// an event before it is [committed](Self::ends).
     pub fn read_ahead(&mut self) {
         assert!(self.named.is_none() && self.after.is_none() && self.key.is_none(), "it reads all events");
-        (self.reads_uncommitted, self.takes_batches) = (true, true);
+        self.reads_uncommitted = true;
+        self.takes_batches = true;
     }
 
     /// Returns the sequences below which events are committed, and below which they are on the disk.
@@ -33,7 +34,9 @@ impl Consumer {
 
     /// Sets [`checked`](Self::checked) on a leader.
     pub fn set_checked(&self, events: Range<Sequence>) {
-        self.core.unwritten.iter().for_each(|unwritten| unwritten.set_checked(events.clone()));
+        if let Some(unwritten) = &self.core.unwritten {
+            unwritten.set_checked(events);
+        }
     }
 
     /// Waits until `is_ready` accepts the [`ends`](Self::ends). Returns false if the consumer is stopped or

@@ -76,7 +76,9 @@ impl Consumer {
                 filter.scans_until = limit;
                 return Ok(true);
             }
-            (filter.hits, filter.end, self.follow) = (lookup.found.into(), lookup.indexed.end, None);
+            filter.hits = lookup.found.into();
+            filter.end = lookup.indexed.end;
+            self.follow = None;
         }
         let Some(hit) = filter.hits.front().copied() else {
             self.next = filter.end;
@@ -93,7 +95,8 @@ impl Consumer {
         batch.begin(hit.sequence);
         batch.push(stored);
         filter.hits.pop_front();
-        (self.batch, self.next) = (Arc::new(batch), hit.sequence);
+        self.batch = Arc::new(batch);
+        self.next = hit.sequence;
         Ok(true)
     }
 }

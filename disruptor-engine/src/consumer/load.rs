@@ -36,7 +36,8 @@ impl Consumer {
         // A batch moves from the unwritten ones to the window and the journal, so look in that order.
         let unwritten = self.core.unwritten.as_ref().and_then(|unwritten| unwritten.find(sequence));
         if let Some(batch) = unwritten.or_else(|| self.core.window.find(sequence)) {
-            (self.batch, self.follow) = (batch, None);
+            self.batch = batch;
+            self.follow = None;
             return Ok(());
         }
         let mut read = self.read();

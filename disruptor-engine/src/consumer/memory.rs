@@ -28,7 +28,9 @@ impl Consumer {
     /// next event again when it needs it. Retention still keeps the segment that the consumer is reading.
     pub fn release_memory(&mut self) {
         self.batch = Arc::default();
-        self.key.iter_mut().for_each(|key| key.clear());
+        if let Some(key) = &mut self.key {
+            key.clear();
+        }
         if let Some(follow) = &mut self.follow {
             follow.release_memory();
         }

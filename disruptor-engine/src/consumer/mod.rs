@@ -148,7 +148,8 @@ impl Consumer {
         let named = core.consumers.join(name)?;
         let start = named.position().map_or(start, Start::At);
         let mut consumer = Self::new(core, start);
-        (consumer.named, consumer.takes_batches) = (Some(named), false);
+        consumer.named = Some(named);
+        consumer.takes_batches = false;
         consumer.begin()?;
         let named = consumer.named.as_ref().expect("it has a name");
         if named.position().is_none() {
@@ -166,7 +167,8 @@ impl Consumer {
     pub(crate) fn after(core: Arc<StreamCore>, stage: &str, start: Start) -> Result<Self, Error> {
         let after = core.consumers.get(stage).ok_or_else(|| Error::Unknown { name: stage.to_owned() })?;
         let mut consumer = Self::new(core, start);
-        (consumer.after, consumer.takes_batches) = (Some(after), false);
+        consumer.after = Some(after);
+        consumer.takes_batches = false;
         Ok(consumer)
     }
 

@@ -55,7 +55,9 @@ impl Consumer {
         if self.batch.get(self.next).is_none() {
             self.batch = Default::default();
         }
-        self.named.iter().for_each(|named| named.close_files());
+        if let Some(named) = &self.named {
+            named.close_files();
+        }
     }
 
     /// Whether the stream is closed and this consumer has read all of it.

@@ -283,7 +283,10 @@ impl Dispatcher {
         }
         key.leased -= usize::from(matches!(old, Phase::Leased { .. }));
         match new {
-            Some(Phase::Leased { lease, .. }) => (key.leased, key.holder) = (key.leased + 1, lease),
+            Some(Phase::Leased { lease, .. }) => {
+                key.leased += 1;
+                key.holder = lease;
+            }
             Some(_) => {}
             None => _ = key.queue.remove(key.queue.partition_point(|open| *open < sequence)),
         }
@@ -299,7 +302,8 @@ impl Dispatcher {
     /// Gives a waiting event to a worker.
     pub(super) fn lease(&mut self, sequence: Sequence, lease: u64, until: Millis) -> Delivery {
         let Entry { key, state } = self.open.get_mut(&sequence).expect("the event is open");
-        let (key, deliveries) = (*key, state.deliveries.saturating_add(1));
+        let key = *key;
+        let deliveries = state.deliveries.saturating_add(1);
         self.counts.redeliveries += u64::from(deliveries > 1);
         let phase = Phase::Leased { lease, until, is_acked: false };
         let old = std::mem::replace(state, State { phase, deliveries, ..*state }).phase;
@@ -310,7 +314,8 @@ impl Dispatcher {
     /// Returns the next event of a key, if this lease holds all earlier events of that key.
     pub(super) fn follower(&self, key: u64, lease: u64) -> Option<Sequence> {
         let key = self.keys.get(&key).filter(|key| key.leased > 0 && key.holder == lease)?;
-        let (last, next) = (key.queue[key.leased - 1], *key.queue.get(key.leased)?);
+        let last = key.queue[key.leased - 1];
+        let next = *key.queue.get(key.leased)?;
         // Most keys' events are neighbours, so one search finds both.
         let mut later = self.open.range(last..);
         let is_next = matches!(later.next()?.1.state.phase, Phase::Leased { .. });

@@ -108,7 +108,8 @@ impl Events {
         let cached = self.cache.range(sequence + 1..).next().filter(|(_, batch)| batch.first() <= sequence);
         if let Some(end) = cached.map(|(end, _)| *end) {
             if is_new {
-                (self.ahead.batch, self.ahead.next) = (Arc::clone(&self.cache[&end]), sequence);
+                self.ahead.batch = Arc::clone(&self.cache[&end]);
+                self.ahead.next = sequence;
             }
             return Ok(&self.cache[&end]);
         }
@@ -195,7 +196,8 @@ impl Events {
         self.ahead.release_memory();
         self.behind.release_memory();
         self.letters = Letters { stage: std::mem::take(&mut self.letters.stage), ..Letters::default() };
-        (self.cache, self.cached_bytes) = (BTreeMap::new(), 0);
+        self.cache = BTreeMap::new();
+        self.cached_bytes = 0;
         self.memory.resize(0);
     }
 }

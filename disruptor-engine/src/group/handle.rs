@@ -176,7 +176,9 @@ impl Group {
         max: usize,
         choose: &mut dyn FnMut(&Event<'_>, u32) -> PullChoice,
     ) -> Result<Pulled, GroupError> {
-        let (began, mut lease, mut taken) = (Instant::now(), None, Vec::new());
+        let began = Instant::now();
+        let mut lease = None;
+        let mut taken = Vec::new();
         let result = loop {
             let mut offers = Vec::new();
             let offered = self.0.change(|state| {
@@ -289,7 +291,8 @@ impl Group {
         delay: Option<Duration>,
         reason: &str,
     ) -> Result<Vec<Sequence>, GroupError> {
-        let (delay, reason) = (delay.map(|it| it.as_nanos().div_ceil(1_000_000) as u64), cut_reason(reason));
+        let delay = delay.map(|it| it.as_nanos().div_ceil(1_000_000) as u64);
+        let reason = cut_reason(reason);
         self.0.change_durably(|state| {
             let now = state.after(Duration::ZERO);
             state.report(sequences, lease, Report::Nack { now, delay, reason })

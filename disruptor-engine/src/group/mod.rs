@@ -90,7 +90,8 @@ fn wait_for_replicas(core: &StreamCore) -> Result<(), GroupError> {
 }
 
 fn resolve(core: &StreamCore, start: Start) -> Result<Sequence, GroupError> {
-    let (first, end) = (core.first_sequence()?, core.signal.committed());
+    let first = core.first_sequence()?;
+    let end = core.signal.committed();
     match start {
         Start::First => Ok(first.min(end)),
         Start::Live => Ok(end),
@@ -183,10 +184,11 @@ impl Stream {
                 return Err(GroupError::invalid("the stream has 1000 groups, the maximum: delete one first"));
             }
             None => {
-                let (frontier, run) = (resolve(core, start)?, Run::new(has_dead_letters(core, name)?));
+                let frontier = resolve(core, start)?;
+                let run = Run::new(has_dead_letters(core, name)?);
                 let head = Head { options: options.clone(), frontier, run, ..Head::default() };
-                let (consumer, mut state) =
-                    (format!("{GROUP_PREFIX}{name}"), GroupState::new(core, name, head, Vec::new()));
+                let consumer = format!("{GROUP_PREFIX}{name}");
+                let mut state = GroupState::new(core, name, head, Vec::new());
                 state.version += 1;
                 let shared = Arc::new(Shared::new(core, core.consumers.get_or_add(&consumer)?, name, state));
                 loaded.insert(consumer, Arc::clone(&shared) as _);
@@ -232,7 +234,8 @@ impl Stream {
     /// # Errors
     /// Returns [`GroupError::Unknown`] if there is no such group. Otherwise fails like [`Group::ack`].
     pub fn remove_group(&self, name: &str) -> Result<(), GroupError> {
-        let (core, consumer) = (self.core(), format!("{GROUP_PREFIX}{name}"));
+        let core = self.core();
+        let consumer = format!("{GROUP_PREFIX}{name}");
         check_writable(core)?;
         let exists = core.consumers.get(&consumer).is_some();
         replace(core, &consumer, || self.remove_consumer(&consumer))?;

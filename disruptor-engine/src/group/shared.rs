@@ -161,12 +161,14 @@ impl Shared {
 
     /// Updates the summary, and wakes the waiting workers if they have something to do.
     fn summarize(&self, state: &GroupState, error: Option<&GroupError>) {
-        let (dispatcher, mut tally) = (&state.dispatcher, state.dispatcher.tally());
+        let dispatcher = &state.dispatcher;
+        let mut tally = state.dispatcher.tally();
         let is_leased = |phase| matches!(phase, Phase::Leased { is_acked: false, .. });
         tally.leased += state.unresolved.iter().filter(|(_, state)| is_leased(state.phase)).count() as u64;
         let open = (dispatcher.open_events() + state.unresolved.len()) as u64 - tally.acked;
         let has_ready = dispatcher.first_ready().is_some() || !state.unresolved.is_empty();
-        let (has_room, next_due) = (state.has_room(), state.next_due());
+        let has_room = state.has_room();
+        let next_due = state.next_due();
 
         let mut summary = lock(&self.summary);
         let must_wake = (has_ready && !summary.has_ready)
@@ -183,16 +185,22 @@ impl Shared {
             summary.info.problem = None;
         }
         if summary.version != state.version {
-            (summary.version, summary.changed) = (state.version, Some(Instant::now()));
+            summary.version = state.version;
+            summary.changed = Some(Instant::now());
         }
-        (summary.frontier, summary.has_ready) = (dispatcher.frontier, has_ready);
-        (summary.has_room, summary.next_due) = (has_room, next_due);
+        summary.frontier = dispatcher.frontier;
+        summary.has_ready = has_ready;
+        summary.has_room = has_room;
+        summary.next_due = next_due;
         let info = &mut summary.info;
-        (info.position, info.counts, info.pending) = (state.position(), dispatcher.counts, tally.leased);
+        info.position = state.position();
+        info.counts = dispatcher.counts;
+        info.pending = tally.leased;
         // Events may be queued behind a delayed event, so no open event counts as waiting until the delay
         // ends.
         let is_paused = tally.delayed > 0 && !has_ready;
-        (info.lag, info.waiting) = (open, if is_paused { 0 } else { open - tally.delayed - tally.leased });
+        info.lag = open;
+        info.waiting = if is_paused { 0 } else { open - tally.delayed - tally.leased };
         let has_workers = info.waiting_workers > 0;
         drop(summary);
         if must_wake && has_workers {
@@ -257,7 +265,7 @@ impl Shared {
     pub(super) async fn wait_async(&self) {
         let (_waiting, due) = self.begin_waiting();
         let mut timer = due.map(|due| Delay::new(due.saturating_duration_since(Instant::now())));
-        let mut news = pin!(self.core.signal.wait_async(|| self.has_news(due).then_some(())));
+        let mut news = pin!(self.core.signal.wait_until_async(|| self.has_news(due)));
         poll_fn(|context| match news.as_mut().poll(context) {
             Poll::Pending => timer.as_mut().map_or(Poll::Pending, |timer| Pin::new(timer).poll(context)),
             ready => ready,
@@ -329,7 +337,9 @@ impl Shared {
     fn write(&self) -> Result<u64, GroupError> {
         let mut state = lock(&self.state);
         self.check()?;
-        let (version, position, end) = (state.version, state.position(), state.dispatcher.frontier);
+        let version = state.version;
+        let position = state.position();
+        let end = state.dispatcher.frontier;
         let save = state.encode();
         let saved = match state.options.after {
             None => Some(SavedFrontier { run: state.run.id, frontier: end }),

@@ -101,8 +101,8 @@ pub(super) struct GroupState {
     pub(super) unresolved: Vec<(Sequence, State)>,
     /// The hash of the state that was last saved as a whole.
     base_hash: u64,
-    /// How many bytes of changes may still be saved. Once the changes have cost as much as the whole state, it
-    /// is saved again.
+    /// How many bytes of changes may still be saved. Once the changes have cost as much as the whole state,
+    /// it is saved again.
     change_bytes_left: usize,
     /// Increases with every change that must be saved.
     pub(super) version: u64,
@@ -184,7 +184,8 @@ impl GroupState {
             while self.sealed_end(self.run.id).is_some() {
                 self.run = Run::new(self.run.is_rerun);
             }
-            (self.is_inherited, self.version) = (false, self.version + 1);
+            self.is_inherited = false;
+            self.version += 1;
         }
         self.last_lease += 1;
         lease::counted(self.run.id, self.last_lease)
@@ -279,7 +280,8 @@ impl GroupState {
 
     /// Copies the first failed events, as many as one round may hold in memory.
     fn next_letters(&mut self) -> Result<Vec<Letter>, GroupError> {
-        let (mut letters, mut bytes) = (Vec::new(), 0);
+        let mut letters = Vec::new();
+        let mut bytes = 0;
         for (sequence, reason) in &self.dispatcher.failed {
             let batch = self.events.batch(*sequence, false)?;
             let stored = batch.get(*sequence).expect("the batch has the event").to_vec();
@@ -326,11 +328,15 @@ impl GroupState {
         offers: &mut Vec<Offer>,
     ) -> Result<(), GroupError> {
         self.refresh()?;
-        let (upstream, until) = (self.upstream()?, self.after(self.options.ack_wait));
+        let upstream = self.upstream()?;
+        let until = self.after(self.options.ack_wait);
         let limit = super::limit(&self.core, upstream.as_deref());
-        let (mut events, mut bytes, mut offered_bytes) = (0, 0, 0);
+        let mut events = 0;
+        let mut bytes = 0;
+        let mut offered_bytes = 0;
         self.reading(|this| {
-            let (mut key, mut just_read) = (None, None);
+            let mut key = None;
+            let mut just_read = None;
             while offers.len() < max && offered_bytes < MAX_ROUND_BYTES {
                 let follower = key.and_then(|key| this.dispatcher.follower(key, lease));
                 if let Some(sequence) = follower.or_else(|| this.dispatcher.first_ready()) {
@@ -422,7 +428,8 @@ impl GroupState {
 
     /// Opens the event of one of the group's dead letters again, unless the group will deliver it anyway.
     pub(super) fn retry(&mut self, letter: &DeadLetter<'_>) -> Result<(), GroupError> {
-        let (number, sequence) = (letter.number, letter.event.sequence);
+        let number = letter.number;
+        let sequence = letter.event.sequence;
         let refuse = |reason: &str| Err(GroupError::invalid(format!("dead letter {number} {reason}")));
         if letter.consumer != self.stage {
             return refuse(&format!("belongs to `{}`, not to `{}`", letter.consumer, self.stage));
@@ -456,7 +463,8 @@ impl GroupState {
 
     pub(super) fn configure(&mut self, options: &GroupOptions) {
         if self.options != *options {
-            (self.options, self.dispatcher.attempts) = (options.clone(), options.attempts);
+            self.options = options.clone();
+            self.dispatcher.attempts = options.attempts;
             self.version += 1;
         }
     }
@@ -465,7 +473,9 @@ impl GroupState {
         let passed = self.unresolved.drain(..).filter(|(sequence, _)| *sequence < to).count();
         self.dispatcher.counts.skipped += passed as u64;
         self.dispatcher.rewind(to);
-        (self.run, self.sealed, self.is_inherited) = (Run::new(true), Vec::new(), false);
+        self.run = Run::new(true);
+        self.sealed = Vec::new();
+        self.is_inherited = false;
         self.version += 1;
         self.release();
     }
@@ -485,7 +495,8 @@ impl GroupState {
         let dispatcher = &self.dispatcher;
         let now = self.now();
         let time = SystemTime::now();
-        let (options, sealed) = (self.options.clone(), self.sealed.clone());
+        let options = self.options.clone();
+        let sealed = self.sealed.clone();
         let head =
             Head { options, counts: dispatcher.counts, run: self.run, sealed, frontier: dispatcher.frontier };
         // Once all events of the whole state are finished, that state would only hold back retention.

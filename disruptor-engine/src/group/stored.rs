@@ -72,7 +72,8 @@ pub(super) fn encode(
     now: Millis,
     time: SystemTime,
 ) -> Vec<u8> {
-    let (Head { options, counts, .. }, mut bytes) = (head, Vec::with_capacity(256));
+    let Head { options, counts, .. } = head;
+    let mut bytes = Vec::with_capacity(256);
     let after = options.after.as_deref().unwrap_or_default();
     put(&mut bytes, [FORMAT, unix_millis(time), options.ack_wait.as_nanos() as u64]);
     put(&mut bytes, [options.attempts.into(), options.max_pending.into(), after.len() as u64]);
@@ -80,12 +81,15 @@ pub(super) fn encode(
     put(&mut bytes, [counts.acknowledged, counts.redeliveries, counts.dead, counts.filtered]);
     put(&mut bytes, [counts.skipped, counts.expired, head.run.id, head.run.is_rerun.into()]);
     put(&mut bytes, [head.frontier.unsigned_abs()]);
-    let (mut open, mut end, mut states) = (open.peekable(), 0, 0);
+    let mut open = open.peekable();
+    let mut end = 0;
+    let mut states = 0;
     for SealedRun { id, end } in &head.sealed {
         put(&mut bytes, [0, 0, states, 0, *id, end.unsigned_abs(), SEALED_RUN, 0]);
         states += 1;
     }
-    let (mut known, mut last) = (HashMap::new(), None);
+    let mut known = HashMap::new();
+    let mut last = None;
     while let Some((first, state)) = open.next() {
         let mut length = 1;
         while open.next_if_eq(&(first + length, state)).is_some() {
@@ -110,10 +114,12 @@ pub(super) fn encode(
                 Phase::Delayed { until } => (1, 0, until),
                 Phase::Leased { lease, until, is_acked } => (2 + u64::from(is_acked), lease, until),
             };
-            let (deliveries, failures) = (state.deliveries.into(), state.failures.into());
+            let deliveries = state.deliveries.into();
+            let failures = state.failures.into();
             put(&mut bytes, [phase, lease, until.saturating_sub(now), deliveries, failures]);
         }
-        (end, last) = (first + length, Some((state, index)));
+        end = first + length;
+        last = Some((state, index));
     }
     bytes
 }
@@ -141,7 +147,10 @@ pub(super) fn decode(
         Head { options, counts, run, sealed: Vec::new(), frontier: end.min(frontier.try_into().ok()?) };
     // If the system clock has been set back, a lease lasts no longer than the time that it had left.
     let elapsed = unix_millis(time).saturating_sub(saved_at);
-    let (mut open, mut known, mut next, mut retry_of) = (Vec::new(), Vec::new(), 0_u64, None);
+    let mut open = Vec::new();
+    let mut known = Vec::new();
+    let mut next = 0_u64;
+    let mut retry_of = None;
     while !rest.is_empty() {
         let [gap, length, index] = take(rest)?;
         if index == known.len() as u64 {
@@ -162,10 +171,12 @@ pub(super) fn decode(
                 2 | 3 => Phase::Leased { lease, until, is_acked: phase == 3 },
                 _ => return None,
             };
-            let (deliveries, failures) = (deliveries.try_into().ok()?, failures.try_into().ok()?);
+            let deliveries = deliveries.try_into().ok()?;
+            let failures = failures.try_into().ok()?;
             known.push(State { phase, deliveries, failures, retry_of: retry_of.take() });
         }
-        let (first, state) = (next.checked_add(gap)?, *known.get(usize::try_from(index).ok()?)?);
+        let first = next.checked_add(gap)?;
+        let state = *known.get(usize::try_from(index).ok()?)?;
         next = first.checked_add(length).filter(|next| *next <= frontier)?;
         open.extend(
             (first as Sequence..head.frontier.min(next as Sequence)).map(|sequence| (sequence, state)),
@@ -182,7 +193,8 @@ pub(super) fn hash(state: &[u8]) -> u64 {
 /// Encodes the changes since the state with this hash. `changed` lists the events whose entries in that state
 /// are outdated. `state` is an encoded state with only the new entries.
 pub(super) fn encode_changes(hash: u64, changed: &BTreeSet<Sequence>, state: &[u8]) -> Vec<u8> {
-    let (mut bytes, mut last) = (Vec::with_capacity(16 + changed.len() + state.len()), 0);
+    let mut bytes = Vec::with_capacity(16 + changed.len() + state.len());
+    let mut last = 0;
     put(&mut bytes, [hash, changed.len() as u64]);
     for &sequence in changed {
         put(&mut bytes, [sequence.abs_diff(last)]);
@@ -198,7 +210,8 @@ pub(super) fn merge(state: &[u8], mut changes: &[u8]) -> Option<Vec<u8>> {
     if base_hash != hash(state) {
         return None;
     }
-    let (mut changed, mut last) = (Vec::new(), 0_i64);
+    let mut changed = Vec::new();
+    let mut last = 0_i64;
     for _ in 0..count {
         let [gap] = take(&mut changes)?;
         last = last.checked_add_unsigned(gap)?;

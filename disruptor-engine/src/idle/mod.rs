@@ -90,7 +90,8 @@ impl IdlePolicy {
     /// [`PublishError::Unavailable`] with this `reason`.
     pub fn limit_active(&self, streams: usize, reason: impl Into<String>) {
         let mut admission = lock(&self.0.admission);
-        (admission.max_active, admission.reason) = (streams, reason.into());
+        admission.max_active = streams;
+        admission.reason = reason.into();
     }
 
     /// Returns the number of streams that aren't idle.

@@ -104,7 +104,8 @@ impl Index {
     /// Loads the runs that match the journal, and removes all other files. Files that can't be read are
     /// ignored.
     pub(crate) fn load(directory: PathBuf, tail: &Tail, memory: &Account) -> Result<Self, Error> {
-        let (first, mut found) = (tail.first_sequence()?, Vec::new());
+        let first = tail.first_sequence()?;
+        let mut found = Vec::new();
         for path in list(&directory).unwrap_or_default() {
             match Run::read(&path) {
                 Ok(Some(run))
@@ -130,8 +131,8 @@ impl Index {
             }
         }
         later.reverse();
-        let (buffer, reservation) =
-            (Run { first, end: first, ..Run::default() }, memory.empty(Use::Pipelines));
+        let buffer = Run { first, end: first, ..Run::default() };
+        let reservation = memory.empty(Use::Pipelines);
         let mut index = Self {
             directory,
             first,
@@ -170,7 +171,9 @@ impl Index {
     /// The outer error comes from the journal. The inner error means that the index can't be written.
     pub(crate) fn extend(&mut self, tail: &Tail, limit: Sequence) -> Result<io::Result<()>, Error> {
         let gap_end = self.later.last().map_or(Sequence::MAX, |run| run.first);
-        let (limit, mut bytes, mut ends_segment) = (limit.min(gap_end), 0, false);
+        let limit = limit.min(gap_end);
+        let mut bytes = 0;
+        let mut ends_segment = false;
         let mut events = tail.follow_near(self.end(), self.buffer.segment, self.buffer.last_frame)?;
         while self.end() < limit && bytes < STEP_BYTES && !self.is_full() {
             let Some((event, location)) = events.next_located()? else { break };
@@ -201,7 +204,8 @@ impl Index {
         let EventLocation { segment, frame, offset, .. } = location;
         let number = (self.buffer.end - self.buffer.first) as u32;
         if let Some(key) = Event::key_of(event) {
-            let (hash, length) = (hash(key) as u32, event.len() as u32);
+            let hash = hash(key) as u32;
+            let length = event.len() as u32;
             self.entries.push(Entry { hash, number, offset, length, checksum: checksum(event) });
         }
         let max_time = self.buffer.max_time.max(Event::time_of(event).unwrap_or(0));
@@ -224,7 +228,8 @@ impl Index {
     fn flush(&mut self, tail: &Tail) -> io::Result<()> {
         if !self.blocks.is_empty() {
             let checksum = frame_checksum(tail, &self.buffer).map_err(io::Error::other)?;
-            let (entries, blocks) = (self.entries.len() as u32, self.blocks.len() as u32);
+            let entries = self.entries.len() as u32;
+            let blocks = self.blocks.len() as u32;
             let frame_checksum = checksum.ok_or(ErrorKind::NotFound)?;
             let run = Run { frame_checksum, entries, blocks, ..self.buffer };
             self.entries.sort_unstable_by_key(Entry::order);

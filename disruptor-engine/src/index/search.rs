@@ -42,13 +42,15 @@ impl Index {
         direction: Direction,
         max_hits: usize,
     ) -> io::Result<Vec<Hit>> {
-        let (hash, mut hits) = (hash(key.as_bytes()) as u32, Vec::new());
+        let hash = hash(key.as_bytes()) as u32;
+        let mut hits = Vec::new();
         let is_reversed = direction == Direction::NewestFirst;
         for step in 0..=self.runs.len() {
             let stored = self.runs.get(if is_reversed { self.runs.len() - step } else { step });
             let run: &Run = stored.unwrap_or(&self.buffer);
             let number = |sequence: Sequence| (sequence.clamp(run.first, run.end) - run.first) as u32;
-            let (numbers, wanted) = (number(range.start)..number(range.end), max_hits - hits.len());
+            let numbers = number(range.start)..number(range.end);
+            let wanted = max_hits - hits.len();
             if numbers.is_empty() || wanted == 0 || stored.is_some_and(|run| run.entries == 0) {
                 continue;
             }
@@ -113,7 +115,8 @@ impl HitReader {
             self.segment.as_ref().is_some_and(|it| it.read_at(&mut self.bytes, hit.entry.offset).is_ok());
         if !is_read || checksum(&self.bytes) != hit.entry.checksum {
             // The event was removed or is damaged. An ordinary read of the journal reports the exact error.
-            let (sequence, mut events) = (hit.sequence, tail.follow(hit.sequence)?);
+            let sequence = hit.sequence;
+            let mut events = tail.follow(hit.sequence)?;
             self.bytes = events.next_event()?.ok_or(ConsumeError::Closed { sequence })?.bytes.to_vec();
         }
         Ok(&self.bytes)

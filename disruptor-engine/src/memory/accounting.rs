@@ -172,7 +172,8 @@ impl Accounting {
     /// already reserved, plus half of the bytes that the client has already reserved. A single client on a
     /// single pipeline can therefore use at most about half of a share, and the rest stays free for others.
     pub(super) fn has_room(&self, Resize { owners, purpose, from, to }: Resize) -> bool {
-        let (share, used) = (self.share(purpose), self.used(purpose));
+        let share = self.share(purpose);
+        let used = self.used(purpose);
         // New connections compete only with long-lived reservations. Otherwise a burst of requests or readers
         // could use up the budget and lock out new connections, such as health checks.
         let taken = match purpose {
@@ -181,7 +182,8 @@ impl Accounting {
         };
         let room = self.limit.saturating_sub(taken).min(share).max(self.limit / GUARANTEE_DIVISOR);
         let held = |owner: &u64| self.held.get(&(*owner, purpose)).map_or(0, |bytes| bytes - from);
-        let (others, held) = (used - from, owners.iter().flatten().map(held).sum::<usize>());
+        let others = used - from;
+        let held = owners.iter().flatten().map(held).sum::<usize>();
         // Some work can't be split, so one large reservation may exceed the share. Such a reservation is
         // granted only if half of the share is free, so two of them can't exist at the same time.
         let needed = match purpose {
@@ -221,7 +223,8 @@ impl Accounting {
     /// because it may be blocked only by the memory that its own pipeline holds.
     fn grant_waiters(&mut self) {
         for index in 0..USES.len() {
-            let (mut from, mut skipped) = (0, 0);
+            let mut from = 0;
+            let mut skipped = 0;
             while skipped < MAX_SKIPPED_WAITERS
                 && let Some((&ticket, &(resize, _))) = self.waiters[index].range(from..).next()
             {

@@ -119,7 +119,7 @@ impl Account {
     #[must_use]
     pub fn try_reserve(&self, purpose: Use, bytes: usize) -> Option<Reservation> {
         let mut reservation = self.empty(purpose);
-        reservation.try_resize(bytes).then_some(reservation)
+        if reservation.try_resize(bytes) { Some(reservation) } else { None }
     }
 
     /// Counts memory that is already allocated, even if the budget has no room for it.

@@ -78,7 +78,8 @@ impl Reservation {
         if self.try_resize(bytes) {
             return true;
         }
-        let (started, waker) = (Instant::now(), Waker::from(Arc::new(Unpark(thread::current()))));
+        let started = Instant::now();
+        let waker = Waker::from(Arc::new(Unpark(thread::current())));
         let mut growth = Growth { reservation: self, bytes, ticket: None };
         while Pin::new(&mut growth).poll(&mut Context::from_waker(&waker)).is_pending() {
             let Some(left) = timeout.checked_sub(started.elapsed()) else { break };
@@ -118,7 +119,8 @@ impl Future for Growth<'_> {
             reservation.resize(*bytes);
             return Poll::Ready(());
         }
-        let (resize, waker) = (reservation.to(*bytes), context.waker());
+        let resize = reservation.to(*bytes);
+        let waker = context.waker();
         let queued = reservation.account.budget.change(|accounting| match *ticket {
             None => accounting.grant_or_queue(resize, waker),
             Some(ticket) => accounting.is_queued(resize.purpose, ticket, waker).then_some(ticket),

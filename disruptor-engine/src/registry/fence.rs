@@ -47,7 +47,8 @@ impl Drop for Locked {
 impl Fence {
     /// Takes over from the previous owner, after waiting for any write that it has in progress.
     pub(super) fn take_over(stream: &Path) -> Self {
-        let (path, token) = (stream.join("owner"), fastrand::u64(..).to_le_bytes());
+        let path = stream.join("owner");
+        let token = fastrand::u64(..).to_le_bytes();
         // A full disk must not prevent the stream from opening. If the token can't be written, consumers
         // write nothing after the stream is closed.
         let written = Locked::open(&path, true).and_then(|file| file.0.write_all_at(&token, 0));

@@ -82,7 +82,8 @@ const MIN_PRUNED_EXCEPTIONS: usize = 10_000;
 impl Exceptions {
     pub(super) fn open(path: &Path, witnessed: Option<Sequence>, account: &Account) -> Result<Self, Error> {
         let (file, bytes) = LazyFile::read(path)?;
-        let (mut known, mut rest) = (BTreeMap::new(), &bytes[..]);
+        let mut known = BTreeMap::new();
+        let mut rest = &bytes[..];
         while let Some((sequence, outcome)) = decode(&mut rest) {
             known.insert(sequence, outcome);
         }

@@ -4,8 +4,8 @@
 //! checksum of both. The record with the higher counter is the current one. If a write is torn, the other
 //! record is still intact.
 //!
-//! Each record is followed by the [`Counts`] for its position, and by the sequence of the last outcome below it
-//! (8 bytes) with a checksum of the counter and that sequence (4 bytes). Older versions know neither.
+//! Each record is followed by the [`Counts`] for its position, and by the sequence of the last outcome below
+//! it (8 bytes) with a checksum of the counter and that sequence (4 bytes). Older versions know neither.
 //!
 //! The older record may be followed by a third record, which has the same counter as the newer record. The
 //! third record holds a later position that wasn't synced. It survives a process crash, but may not survive a
@@ -89,7 +89,8 @@ impl Record {
         for writes in self.writes + 1..=last {
             self.file.write_at(&stored.encode(writes), writes % 2 * BLOCK_BYTES)?;
         }
-        (self.writes, self.stored) = (last, Some(stored));
+        self.writes = last;
+        self.stored = Some(stored);
         self.file.sync()
     }
 }

@@ -22,7 +22,8 @@ impl Named {
 
     /// Like [`inspect`], but no write can be under way.
     fn inspect_at_rest(&self) -> Result<Option<Flaw>, Error> {
-        let (_stored, _saving) = (lock(&self.stored), lock(&self.saving));
+        let _stored = lock(&self.stored);
+        let _saving = lock(&self.saving);
         let _exceptions = lock(&self.exceptions);
         inspect(&self.directory)
     }

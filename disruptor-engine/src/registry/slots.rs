@@ -1,8 +1,8 @@
 //! A saved state that changes so often that replacing a file for each save would be too slow.
 //!
-//! Saves overwrite the files `snapshot.0` and `snapshot.1` in turn, with one write and one sync. If a write is
-//! torn, the other file still has the previous state. A file holds a checksum, the length of the contents, a
-//! counter, and the contents. The file with the higher counter is the current one.
+//! Saves overwrite the files `snapshot.0` and `snapshot.1` in turn, with one write and one sync. If a write
+//! is torn, the other file still has the previous state. A file holds a checksum, the length of the contents,
+//! a counter, and the contents. The file with the higher counter is the current one.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};

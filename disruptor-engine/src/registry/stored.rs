@@ -19,10 +19,12 @@ pub(crate) fn read_note(stream: &Path, name: &str) -> Result<Option<Vec<u8>>, Er
 
 /// Reads the positions whose names begin with `prefix`, without opening their stream.
 pub(crate) fn read_positions(stream: &Path, prefix: &str) -> Result<Vec<(String, Sequence)>, Error> {
-    let (directory, mut positions) = (&stream.join("consumers"), Vec::new());
+    let directory = &stream.join("consumers");
+    let mut positions = Vec::new();
     for entry in fs::read_dir(directory).map_err(Error::io("list", directory))? {
         let entry = entry.map_err(Error::io("list", directory))?;
-        let (name, path) = (entry.file_name().into_string(), entry.path().join(POSITION));
+        let name = entry.file_name().into_string();
+        let path = entry.path().join(POSITION);
         if let Some(name) = name.ok().filter(|name| name.starts_with(prefix) && path.is_file()) {
             let bytes = fs::read(&path).map_err(Error::io("read", &path))?;
             if let (_, Some(position)) = record::current(&bytes) {

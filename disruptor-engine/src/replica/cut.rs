@@ -1,8 +1,8 @@
 //! Truncates the tail of a stream.
 //!
 //! A crash may interrupt a cut at any step, and the cut is then repeated. So everything that refers to the
-//! removed events is rolled back before the journal is truncated: a consumer that is behind its events only gets
-//! some of them again, whereas one that is ahead would skip the events that take their place.
+//! removed events is rolled back before the journal is truncated: a consumer that is behind its events only
+//! gets some of them again, whereas one that is ahead would skip the events that take their place.
 
 use std::path::Path;
 

@@ -166,7 +166,8 @@ impl Mirror {
         self.0.lead_retention(leads);
     }
 
-    /// Returns a number for [`confirm_notes`](Self::confirm_notes). Call this before [`states`](Self::states).
+    /// Returns a number for [`confirm_notes`](Self::confirm_notes). Call this before
+    /// [`states`](Self::states).
     #[must_use]
     pub fn saved_notes(&self) -> u64 {
         self.0.notes.saved()

@@ -22,11 +22,14 @@ impl Progress {
     /// Splits the progress into consecutive chunks, each with up to about `most` bytes of outcomes.
     #[must_use]
     pub fn split(self, most: usize) -> Vec<Self> {
-        let (mut parts, mut from, mut rest) = (Vec::new(), self.from, &self.outcomes[..]);
+        let mut parts = Vec::new();
+        let mut from = self.from;
+        let mut rest = &self.outcomes[..];
         while let Some((bytes, position)) = outcome::first_beyond(rest, most) {
             let (outcomes, later) = rest.split_at(bytes);
             parts.push(Self { consumer: self.consumer.clone(), from, position, outcomes: outcomes.to_vec() });
-            (from, rest) = (position, later);
+            from = position;
+            rest = later;
         }
         parts.push(Self { from, outcomes: rest.to_vec(), ..self });
         parts

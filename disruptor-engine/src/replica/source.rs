@@ -250,7 +250,8 @@ impl Source {
                 continue;
             }
             let Some(actual) = named.position() else { continue };
-            let (position, told) = (actual.min(limit), self.told.get(&named.name).copied());
+            let position = actual.min(limit);
+            let told = self.told.get(&named.name).copied();
             let is_rewound = told.is_some_and(|told| actual < told);
             if !is_rewound && told.is_some_and(|told| position <= told) {
                 continue;
@@ -327,7 +328,8 @@ impl Source {
     /// # Errors
     /// Fails like [`Consumer::load_snapshot`].
     pub fn new_states(&mut self) -> Result<Vec<SavedState>, Error> {
-        let (mut states, mut told) = (Vec::new(), Vec::new());
+        let mut states = Vec::new();
+        let mut told = Vec::new();
         // A group's changes sort after its state. Read them before that state, and return them after it, so
         // that a replica never gets the changes of a state that it lacks.
         for named in self.consumer.core.consumers.all().into_iter().rev() {
@@ -383,7 +385,8 @@ fn read_units(
     most: usize,
     is_joined: impl Fn(&Batch, Sequence) -> bool,
 ) -> Result<(), ConsumeError> {
-    let (limit, mut unit) = (consumer.limit().min(end), consumer.next);
+    let limit = consumer.limit().min(end);
+    let mut unit = consumer.next;
     into.begin(consumer.next);
     while consumer.next < limit {
         consumer.load()?;

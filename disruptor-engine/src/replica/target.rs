@@ -4,8 +4,8 @@
 //! last one ended. Batches come from another machine, so one that doesn't is refused with an error.
 //!
 //! The events take the same queue as a publisher's, or go to the write-ahead log's batches. A replica is tied
-//! to the queue that it has joined. After a failure of the journal it therefore can't append behind a gap, and
-//! its user creates a new one, which continues after the events that are really stored.
+//! to the queue that it has joined. After a failure of the journal it therefore can't append behind a gap,
+//! and its user creates a new one, which continues after the events that are really stored.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,7 +45,7 @@ impl Replica {
     /// Returns a [`PublishError`] if the stream is closed, or its journal can't be written now.
     pub fn new(stream: &Stream) -> Result<Self, PublishError> {
         let core = Arc::clone(stream.core());
-        let queue = core.unwritten.is_none().then(|| core.join_any()).transpose()?;
+        let queue = if core.unwritten.is_none() { Some(core.join_any()?) } else { None };
         Ok(Self { next: stream.next_sequence(), core, queue })
     }
 

@@ -129,7 +129,9 @@ impl Batch {
     pub(super) fn rest(&self, first: Sequence) -> Self {
         let mut rest = Self::default();
         rest.begin(first);
-        self.iter().skip((first - self.first) as usize).for_each(|event| rest.push(event));
+        for event in self.iter().skip((first - self.first) as usize) {
+            rest.push(event);
+        }
         rest.join(first..rest.end());
         rest
     }

@@ -15,8 +15,9 @@
 //! The *confirmer* is the consumer that replicates the stream. Without one, an event is committed as soon as
 //! it is synced. With one, the commit follows the confirmer's position.
 //!
-//! A sequence is announced only once everything that its reader may look for is in place. The batch is in the
-//! window or the journal before it counts as synced, and its timers are active before it counts as committed.
+//! A sequence is announced only once everything that its reader may look for is in place. The batch is in
+//! memory or in the journal before it counts as synced, and its timers are active before it counts as
+//! committed.
 //!
 //! A failure of the journal loses the events that weren't synced, and later events get their sequences. A
 //! receipt therefore names its event by the sequence and the *epoch*, which counts these failures. `recovery`

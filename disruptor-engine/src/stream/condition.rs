@@ -105,7 +105,8 @@ impl<'a> Check<'a> {
         if bytes > MAX_APPEND_BYTES {
             return Err(PublishError::TooLarge { bytes, most: MAX_APPEND_BYTES });
         }
-        let (core, queue) = (self.core, &*self.queue);
+        let core = self.core;
+        let queue = &*self.queue;
         let Condition { key, last, ignores_removed } = self.condition;
         if last.is_some_and(|last| (self.committed..queue.next_sequence()).contains(&last)) {
             // The expected event isn't committed yet.

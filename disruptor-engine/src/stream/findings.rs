@@ -21,8 +21,8 @@ impl StreamCore {
 }
 
 impl Stream {
-    /// Returns the damage that a reader or a [`Scrub`](crate::Scrub) has found in the stream's files, or in its
-    /// dead letters. This never waits for the disk.
+    /// Returns the damage that a reader or a [`Scrub`](crate::Scrub) has found in the stream's files, or in
+    /// its dead letters. This never waits for the disk.
     #[must_use]
     pub fn damage(&self) -> Option<Damage> {
         self.core().findings().damage()

@@ -253,7 +253,8 @@ impl Ids {
     pub(crate) fn add_stored(&mut self, event: &Event<'_>) {
         let message = event.message();
         let Message { id: Some(id), time: Some(time), .. } = message else { return };
-        let (sequence, digest) = (event.sequence, message.digest());
+        let sequence = event.sequence;
+        let digest = message.digest();
         if let Some(key) = event.idempotency_key() {
             return self.add_to_key(key, sequence, &[digest]);
         }
@@ -269,7 +270,8 @@ impl Ids {
                 entry.events.back_mut().filter(|last| last.position == Position::in_first_part(index - 1))
         {
             if is_same_call && last.sequence == sequence - 1 {
-                (last.next, origin) = (Next::Event, Origin::PlainInBatch);
+                last.next = Next::Event;
+                origin = Origin::PlainInBatch;
             }
             self.extend(key, [Known { position: Position::in_first_part(index), ..known }]);
         }
@@ -280,7 +282,8 @@ impl Ids {
         let events = events.into_iter();
         let mut entry = Entry { events: VecDeque::with_capacity(events.size_hint().0), origin };
         entry.events.extend(events);
-        let (key, last) = (Arc::<str>::from(key), entry.last().sequence);
+        let key = Arc::<str>::from(key);
+        let last = entry.last().sequence;
         self.events += entry.events.len();
         self.events -= self.keys.insert(Arc::clone(&key), entry).map_or(0, |old| old.events.len());
         self.renew(key, last);
@@ -318,7 +321,8 @@ impl Ids {
         }
         // Correct the reservation if it is far off. That happens after a large batch, after a restart and on
         // a standby, where ids are added without a matching call of `make_room`.
-        let (held, reserved) = (self.held_bytes(), self.reservation.bytes());
+        let held = self.held_bytes();
+        let reserved = self.reservation.bytes();
         if held.abs_diff(reserved) > RESERVATION_STEP_BYTES {
             self.reservation.resize(held);
         }

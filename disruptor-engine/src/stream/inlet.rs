@@ -88,7 +88,8 @@ impl Inlet {
         waits: bool,
         previous: Option<&Receipt>,
     ) -> Result<Sent, PublishError> {
-        let (linger, capacity) = (self.linger, core.options.ring);
+        let linger = self.linger;
+        let capacity = core.options.ring;
         if ends.len() > capacity && waits {
             // The stream must not go idle between the parts.
             let _held = core.hold_active();

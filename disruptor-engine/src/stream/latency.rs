@@ -30,7 +30,8 @@ impl Latencies {
     /// Records the sync of a batch whose first event was published at `since`.
     pub(super) fn sync(&self, events: Range<Sequence>, since: Instant, awaits_commit: bool) {
         let Some(measured) = self.0.get() else { return };
-        let (mut measured, now) = (lock(measured), Instant::now());
+        let mut measured = lock(measured);
+        let now = Instant::now();
         measured.until_sync.record(now - since, events.end.abs_diff(events.start));
         if awaits_commit && measured.uncommitted.len() < MAX_UNCOMMITTED_BATCHES {
             measured.uncommitted.push_back((events, now));

@@ -95,7 +95,8 @@ impl StreamCore {
     fn start_indexing(self: &Arc<Self>) {
         let mut running = lock(&self.indexer.thread);
         if running.as_ref().is_none_or(JoinHandle::is_finished) {
-            let (core, thread) = (Arc::clone(self), thread::Builder::new().name("stream-index".to_owned()));
+            let core = Arc::clone(self);
+            let thread = thread::Builder::new().name("stream-index".to_owned());
             // If the thread can't start, the next lookup does its work.
             *running =
                 background::spawn(thread.stack_size(STACK_BYTES), move || core.index_in_background()).ok();
@@ -106,7 +107,8 @@ impl StreamCore {
         let readable = || self.signal.committed().min(self.written());
         let mut target = readable();
         loop {
-            let (started, before) = (Instant::now(), self.next_sequence());
+            let started = Instant::now();
+            let before = self.next_sequence();
             let progress = self.extend_index(&mut lock(&self.indexer.index), &self.tail(), target);
             if self.next_sequence() != before {
                 thread::park_timeout((started.elapsed() * PAUSE_FACTOR).min(MAX_PAUSE));
@@ -216,9 +218,11 @@ impl StreamCore {
         find: &dyn Fn(&Index) -> io::Result<T>,
         is_early: Option<fn(&T) -> bool>,
     ) -> Result<Lookup<T>, Error> {
-        let (target, mut failures) = (self.write_through(target), 0);
+        let target = self.write_through(target);
+        let mut failures = 0;
         while failures < MAX_REBUILDS {
-            let (tail, mut slot) = (self.tail(), lock(&self.indexer.index));
+            let tail = self.tail();
+            let mut slot = lock(&self.indexer.index);
             let is_behind = matches!(self.extend_index(&mut slot, &tail, target)?, Progress::Behind);
             let Some(index) = slot.as_ref() else {
                 if !is_behind {
@@ -238,7 +242,10 @@ impl StreamCore {
                     return Ok(Lookup { found, indexed });
                 }
                 Ok(_) => {}
-                Err(_) => (*slot, failures) = (None, failures + 1),
+                Err(_) => {
+                    *slot = None;
+                    failures += 1;
+                }
             }
         }
         let first = self.tail().first_sequence()?;
@@ -269,7 +276,9 @@ impl StreamCore {
 
     fn try_find_last(&self, key: &str, mut end: Sequence, mut left: u64) -> Result<LastOfKey, ConsumeError> {
         end = self.write_through(end);
-        let (tail, mut reader, mut oldest) = (self.tail(), HitReader::default(), None);
+        let tail = self.tail();
+        let mut reader = HitReader::default();
+        let mut oldest = None;
         loop {
             let max_hits = left.min(MAX_HITS as u64) as usize;
             let find = |index: &Index| index.find_key(key, 0..end, Direction::NewestFirst, max_hits);
@@ -280,7 +289,8 @@ impl StreamCore {
             }
             for hit in &hits {
                 if Event::key_of(reader.read(&tail, hit)?) == Some(key.as_bytes()) {
-                    (oldest, left) = (Some(hit.sequence), left - 1);
+                    oldest = Some(hit.sequence);
+                    left -= 1;
                 }
                 end = hit.sequence;
             }
@@ -315,12 +325,15 @@ fn scan_for_last(
     count: u64,
 ) -> Result<Option<Sequence>, ConsumeError> {
     let scan = |max_events: u64| {
-        let (mut events, mut found, mut last) = (tail.follow(range.start)?, 0_u64, None);
+        let mut events = tail.follow(range.start)?;
+        let mut found = 0_u64;
+        let mut last = None;
         while found < max_events
             && let Some(event) = events.next_event()?.filter(|event| event.sequence < range.end)
         {
             if Event::key_of(event.bytes) == Some(key.as_bytes()) {
-                (found, last) = (found + 1, Some(event.sequence));
+                found += 1;
+                last = Some(event.sequence);
             }
         }
         Ok::<_, ConsumeError>((found, last))

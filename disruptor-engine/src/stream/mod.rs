@@ -3,7 +3,7 @@
 //! | job | modules |
 //! |---|---|
 //! | publishing | `publisher`, `ids`, `condition`, `in_flight`, `inlet`, `receipt`, `waits` |
-//! | the commit path, which `commit` explains | `batch`, `queue`, `writer`, `write_ahead`, `window`, `signal` |
+//! | the commit path | `commit`, `batch`, `queue`, `writer`, `write_ahead`, `window`, `signal` |
 //! | opening, failing and going idle | `state`, `journal`, `open`, `recovery`, `idle` |
 //! | what is stored beside the events | `notes`, `position`, `timer`, `lookup`, `retention` |
 //! | reports | `findings`, `latency` |
@@ -181,8 +181,8 @@ impl StreamCore {
         matches!(*self.state(), State::Closed)
     }
 
-    /// Waits while a consumer is further behind than its [`hold`](crate::Consumer::hold) allows. Returns false
-    /// if the deadline passes first.
+    /// Waits while a consumer is further behind than its [`hold`](crate::Consumer::hold) allows. Returns
+    /// false if the deadline passes first.
     fn wait_for_consumers(&self, next: Sequence, deadline: Option<Instant>) -> bool {
         self.signal.wait_until(deadline, || !self.consumers.must_wait(next) || self.is_closed())
     }

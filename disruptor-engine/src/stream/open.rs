@@ -1,6 +1,7 @@
 //! Opens and closes a stream, and starts its threads.
 //!
-//! The journal is the truth, and everything else is brought into line with it before the stream takes an event:
+//! The journal is the truth, and everything else is brought into line with it before the stream takes an
+//! event:
 //!
 //! 1. The journal is opened first, because its lock makes this process the only owner of the directory. It
 //!    keeps all events for now, because the positions that limit retention aren't known yet.
@@ -46,7 +47,8 @@ pub(super) fn start(options: Options, directory: &Path) -> Result<Arc<StreamCore
         Err(Error::Journal(error)) if error.is_disk_full() => {
             // The stream opens anyway, so that consumers and retention can make room.
             let journal = open_suspended(&options, &directory)?;
-            let (core, reason) = (load(options, directory, journal.tail())?, error.to_string());
+            let core = load(options, directory, journal.tail())?;
+            let reason = error.to_string();
             core.set_unavailable(&reason);
             let recover = |core: &Arc<StreamCore>| core.supervise(Err(reason), 0, None, Some(journal));
             core.spawn_threads(recover).inspect_err(|_| core.close())?;

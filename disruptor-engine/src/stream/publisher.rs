@@ -83,9 +83,9 @@ impl Publisher {
         self.digests = Vec::new();
     }
 
-    /// Keeps retention from removing the next events for this long, or an hour at most, while their ids are in
-    /// the window. A stream reads its ids from its events when it opens. So call this before you publish events
-    /// that you would publish again after a crash.
+    /// Keeps retention from removing the next events for this long, or an hour at most, while their ids are
+    /// in the window. A stream reads its ids from its events when it opens. So call this before you publish
+    /// events that you would publish again after a crash.
     pub fn hold_retention(&self, time: Duration) {
         self.core.hold_retention(time.min(MAX_HOLD));
     }
@@ -229,8 +229,8 @@ impl Publisher {
     /// time at which that batch goes to the disk. The iterator runs under the batch's lock, so it must be
     /// quick and not panic. There must be at least one message, and none may have an id or a time.
     ///
-    /// It works like [`try_publish_after`](Self::try_publish_after), but updates `receipt` instead of returning
-    /// a new one. Returns the sequence of the first event.
+    /// It works like [`try_publish_after`](Self::try_publish_after), but updates `receipt` instead of
+    /// returning a new one. Returns the sequence of the first event.
     ///
     /// # Errors
     /// Returns a [`PublishError`] and publishes nothing.
@@ -243,12 +243,15 @@ impl Publisher {
         receipt: &mut Option<Receipt>,
     ) -> Result<Sequence, PublishError> {
         let Self { core, inlet, .. } = self;
-        let (max_bytes, events) = (core.admit()?, messages.len());
+        let max_bytes = core.admit()?;
+        let events = messages.len();
         assert!(events > 0, "an empty batch has no first event");
         let sent = inlet.with_queue(core, false, previous, |queue: &Queue| {
             let mut appender = queue.try_append(events)?;
-            let (first, batch) = (appender.next_sequence(), appender.batch());
-            let (begin, known) = (batch.size(), batch.ends().len());
+            let first = appender.next_sequence();
+            let batch = appender.batch();
+            let begin = batch.size();
+            let known = batch.ends().len();
             let encoded = messages.clone().try_for_each(|message| {
                 debug_assert!(message.id.is_none() && message.time.is_none());
                 batch.push_with(|stored| append(&message, 0, max_bytes, stored))
@@ -322,7 +325,8 @@ impl Publisher {
         key: Option<IdempotencyKey<'_>>,
         messages: &[Message<'_>],
     ) -> Result<Receipt, PublishError> {
-        let (core, most) = (Arc::clone(&self.core), self.core.options.ring);
+        let core = Arc::clone(&self.core);
+        let most = self.core.options.ring;
         if messages.len() > most {
             return Err(PublishError::TooManyEvents { events: messages.len(), most });
         }
@@ -347,7 +351,8 @@ impl Publisher {
         ends.clear();
         digests.clear();
         digests.extend(messages.clone().map(|message| message.digest()));
-        let (now, max_bytes) = (nanos(SystemTime::now()), core.admit()?);
+        let now = nanos(SystemTime::now());
+        let max_bytes = core.admit()?;
         // Held until the events are in the queue, so that only one of two racing requests gets the key.
         let mut ids = lock(&core.ids);
         let StoredPrefix { events: known, last: last_known } = ids.compare(key, digests)?;
@@ -357,7 +362,8 @@ impl Publisher {
         let mut buffer = String::new();
         for (index, message) in messages.enumerate().skip(known) {
             let event = key.of_event(index, digests.len());
-            let (id, version) = (Some(event.id(&mut buffer)), Some(event.mark().to_version()));
+            let id = Some(event.id(&mut buffer));
+            let version = Some(event.mark().to_version());
             ends.push(append(&Message { id, version, ..message }, now, max_bytes, stored)?);
         }
         if known > 0 && ends.is_empty() {

@@ -57,7 +57,9 @@ impl Receipt {
     ) {
         match old {
             Some(old) if old.core.as_ref().is_some_and(|known| Arc::ptr_eq(known, core)) => {
-                (old.epoch, old.sequence, old.events) = (epoch, first + events as Sequence - 1, events);
+                old.epoch = epoch;
+                old.sequence = first + events as Sequence - 1;
+                old.events = events;
             }
             _ => *old = Some(Self::new(core, epoch, Some(first), events, None)),
         }

@@ -73,7 +73,8 @@ impl StreamCore {
         }
         // The loop reports lasting errors.
         let mut journal = journal.or_else(|| self.settle(epoch).ok());
-        let (mut backoff, mut needs_room) = (REOPEN_BACKOFF, false);
+        let mut backoff = REOPEN_BACKOFF;
+        let mut needs_room = false;
         loop {
             let pause = backoff.next_delay();
             let pause = if needs_room { pause.min(MAX_PAUSE_FOR_ROOM) } else { pause };

@@ -1,8 +1,9 @@
 //! Decides which events retention may remove.
 //!
-//! The journal removes whole segments by age or size. This module tells it which events must stay anyway: those
-//! that a consumer needs now or after a restart, those that the file of timers doesn't cover, and those that a
-//! publisher holds for their ids. Keeping too much is always safe, so a step that fails only removes less.
+//! The journal removes whole segments by age or size. This module tells it which events must stay anyway:
+//! those that a consumer needs now or after a restart, those that the file of timers doesn't cover, and those
+//! that a publisher holds for their ids. Keeping too much is always safe, so a step that fails only removes
+//! less.
 //!
 //! With [`Options::share_retention`](crate::Options::share_retention), only the leader looks at ages and
 //! sizes, so that a failover never changes which events exist. The first event to keep passes three steps:
@@ -62,7 +63,8 @@ struct State {
     first: Sequence,
     /// The number of [`RetentionPause`]s that exist.
     pauses: u32,
-    /// Rises when a pause ends, or the role changes. A proposal counts only in the round in which it was begun.
+    /// Rises when a pause ends, or the role changes. A proposal counts only in the round in which it was
+    /// begun.
     round: u64,
 }
 
@@ -107,7 +109,8 @@ impl StreamCore {
         if self.retention_period().is_none() {
             return;
         }
-        let (until, mut holds) = (Instant::now() + time, lock(&self.retention.holds));
+        let until = Instant::now() + time;
+        let mut holds = lock(&self.retention.holds);
         if holds.back().is_none_or(|last| last.until < until) {
             let first = self.signal.committed();
             assert!(holds.back().is_none_or(|last| last.first <= first), "the oldest hold keeps the most");
@@ -179,7 +182,8 @@ impl StreamCore {
         let note = self.consumers.get(RETENTION_NOTE).and_then(|note| note.load_snapshot().ok()?);
         let proposed = note.and_then(|(_, bytes)| bytes.try_into().ok()).map_or(0, Sequence::from_le_bytes);
         let mut state = lock(&self.retention.state);
-        (state.proposed, state.decided) = (proposed, if is_decided { proposed } else { 0 });
+        state.proposed = proposed;
+        state.decided = if is_decided { proposed } else { 0 };
         drop(state);
         self.update_retention();
     }
@@ -199,8 +203,8 @@ impl StreamCore {
             state.notes = if state.proposed > state.decided { self.notes.announce() } else { 0 };
         }
         drop(state);
-        // Under an earlier release, this replica's retention may have removed more than the others'. Without a
-        // retention, a late start is a loss, which must not spread.
+        // Under an earlier release, this replica's retention may have removed more than the others'. Without
+        // a retention, a late start is a loss, which must not spread.
         if self.options.retention != Retention::All {
             self.propose_retention(self.tail().first_sequence().unwrap_or(0), self.retention_round());
         }
@@ -230,7 +234,10 @@ impl StreamCore {
         let saved = note.and_then(|note| note.save_snapshot(self.signal.committed(), &first.to_le_bytes()));
         let mut state = lock(&self.retention.state);
         match saved {
-            Ok(()) => (state.proposed, state.notes) = (first, self.notes.announce()),
+            Ok(()) => {
+                state.proposed = first;
+                state.notes = self.notes.announce();
+            }
             Err(_) => state.first = before,
         }
     }

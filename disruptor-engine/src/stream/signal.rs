@@ -73,7 +73,9 @@ impl Signal {
         self.committed.fetch_max(next, Ordering::Release);
         let woken: Vec<_> =
             lock(&self.commits).waiting.extract_if(.., |(sequence, _)| *sequence < next).collect();
-        woken.into_iter().for_each(|(_, waker)| waker.wake());
+        for (_, waker) in woken {
+            waker.wake();
+        }
         self.moved.notify(usize::MAX);
     }
 
@@ -144,7 +146,9 @@ impl Signal {
             commits.round += 1;
             let woken = std::mem::take(&mut commits.waiting);
             drop(commits);
-            woken.into_iter().for_each(|(_, waker)| waker.wake());
+            for (_, waker) in woken {
+                waker.wake();
+            }
         }
     }
 
@@ -200,6 +204,11 @@ impl Signal {
     /// Returns a future that completes at the next change.
     pub(crate) fn listen(&self) -> EventListener {
         self.moved.listen()
+    }
+
+    /// Waits in a task until a condition holds.
+    pub(crate) async fn wait_until_async(&self, mut holds: impl FnMut() -> bool) {
+        self.wait_async(|| holds().then_some(())).await;
     }
 
     /// Waits in a task until `check` returns a value.

@@ -119,8 +119,8 @@ impl Timers {
         })
     }
 
-    /// Like [`open`](Self::open), for a journal that begins at `first`. One that has all events can do without
-    /// a damaged file.
+    /// Like [`open`](Self::open), for a journal that begins at `first`. One that has all events can do
+    /// without a damaged file.
     pub(crate) fn open_or_rebuild(
         stream: &Path,
         first: Sequence,
@@ -226,7 +226,9 @@ impl Timers {
         pending.committed = pending.committed.max(committed);
         let new: Vec<_> = pending.new.extract_if(.., |timer| timer.sequence < committed).collect();
         let is_changed = !new.is_empty() || pending.has_many() != had_many;
-        new.into_iter().for_each(|timer| pending.set.insert(timer.sequence, timer.due, timer.stored));
+        for timer in new {
+            pending.set.insert(timer.sequence, timer.due, timer.stored);
+        }
         drop(pending);
         if is_changed {
             self.wake();
@@ -261,7 +263,8 @@ impl Timers {
     /// Rewrites the timer file if doing so lets retention remove events, or makes the stream much faster to
     /// open next time.
     pub(crate) fn save_if_useful(&self) {
-        let (needed, pending) = (self.needed(), lock(&self.pending));
+        let needed = self.needed();
+        let pending = lock(&self.pending);
         let is_useful = needed < pending.committed || pending.has_many();
         drop(pending);
         if is_useful {
@@ -287,7 +290,9 @@ impl Timers {
             files::add_witness(&self.path);
         }
         let mut pending = lock(&self.pending);
-        (pending.saved, pending.file_has_timers, pending.fired) = (committed, has_timers, 0);
+        pending.saved = committed;
+        pending.file_has_timers = has_timers;
+        pending.fired = 0;
         Ok(())
     }
 
@@ -383,6 +388,8 @@ fn fire(core: &StreamCore, publisher: &mut Publisher) -> bool {
     }
     let mut pending = lock(&core.timers.pending);
     pending.fired += due.len();
-    due.into_iter().for_each(|(sequence, _)| pending.set.remove(sequence));
+    for (sequence, _) in due {
+        pending.set.remove(sequence);
+    }
     true
 }

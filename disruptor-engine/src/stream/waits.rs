@@ -94,7 +94,7 @@ impl Stream {
         async move {
             let Some((core, end)) = waiting else { return };
             let is_over = || core.synced() >= end.min(core.next_sequence()) || core.is_unavailable();
-            core.signal.wait_async(|| is_over().then_some(())).await;
+            core.signal.wait_until_async(is_over).await;
         }
     }
 }

@@ -52,7 +52,9 @@ impl Batches {
     }
 
     fn clear(&mut self) {
-        (self.list, self.bytes, self.held_bytes) = (VecDeque::new(), 0, 0);
+        self.list = VecDeque::new();
+        self.bytes = 0;
+        self.held_bytes = 0;
     }
 
     /// Evicts batches until the remaining batches fit into the memory budget.

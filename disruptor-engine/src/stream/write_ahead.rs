@@ -84,7 +84,8 @@ impl std::fmt::Debug for Inner {
 impl Inner {
     fn push(&mut self, batch: Arc<Batch>) {
         assert_eq!(batch.first(), self.end, "the events have no gaps");
-        (self.end, self.bytes) = (batch.end(), self.bytes + batch.size());
+        self.end = batch.end();
+        self.bytes += batch.size();
         self.batches.push_back(batch);
     }
 
@@ -167,7 +168,8 @@ impl Unwritten {
         deadline: Option<Instant>,
     ) -> Taken {
         let check = || {
-            let (is_closed, inner) = (core.is_closed(), self.lock());
+            let is_closed = core.is_closed();
+            let inner = self.lock();
             let committed = core.signal.committed();
             if committed > inner.written && (is_closed || inner.is_due()) {
                 batches.extend(inner.batches.iter().take_while(|it| it.end() <= committed).cloned());
@@ -185,7 +187,8 @@ impl Unwritten {
         let mut inner = self.lock();
         let count = inner.batches.partition_point(|batch| batch.end() <= written);
         let freed: usize = inner.batches.drain(..count).map(|batch| batch.size()).sum();
-        (inner.written, inner.bytes) = (written, inner.bytes - freed);
+        inner.written = written;
+        inner.bytes -= freed;
         drop(inner);
         self.changed.notify(usize::MAX);
     }
@@ -243,10 +246,14 @@ impl StreamCore {
             return Ok(());
         }
         self.set_synced(&mut inner, batch.end());
-        inner.queue.iter().for_each(|queue| queue.release(batch.end()));
+        if let Some(queue) = &inner.queue {
+            queue.release(batch.end());
+        }
         let is_due = inner.is_due();
         drop(inner);
-        self.confirmer.iter().for_each(|confirmer| confirmer.move_to(batch.end()));
+        if let Some(confirmer) = &self.confirmer {
+            confirmer.move_to(batch.end());
+        }
         self.latencies.commit(batch.end());
         self.commit(batch.end());
         if is_due && self.is_idle() {
@@ -275,10 +282,9 @@ impl StreamCore {
     fn set_synced(&self, inner: &mut Inner, end: Sequence) {
         assert!(end <= inner.end, "readers can find every synced event");
         let count = inner.unsynced.partition_point(|unsynced| unsynced.events.end <= end);
-        inner
-            .unsynced
-            .drain(..count)
-            .for_each(|Unsynced { events, since }| self.latencies.sync(events, since, true));
+        for Unsynced { events, since } in inner.unsynced.drain(..count) {
+            self.latencies.sync(events, since, true);
+        }
         // Release: pairs with the Acquire in `synced`.
         self.synced.fetch_max(end, Ordering::Release);
     }
@@ -316,14 +322,14 @@ impl WriteAhead {
     /// and has no more. Cancelling the future loses nothing.
     pub async fn take(&self) -> Option<Vec<Arc<Batch>>> {
         let core = &self.0;
-        let may_take =
-            || (!core.consumers.must_wait(self.unwritten().end()) || core.is_closed()).then_some(());
-        core.signal.wait_async(may_take).await;
+        let may_take = || !core.consumers.must_wait(self.unwritten().end()) || core.is_closed();
+        core.signal.wait_until_async(may_take).await;
         std::future::poll_fn(|context| self.poll_take(context)).await
     }
 
     fn poll_take(&self, context: &Context<'_>) -> Poll<Option<Vec<Arc<Batch>>>> {
-        let (core, mut inner) = (&self.0, self.unwritten().lock());
+        let core = &self.0;
+        let mut inner = self.unwritten().lock();
         inner.taker = Some(context.waker().clone());
         let mut waiting = Waiting::default();
         match inner.queue.as_ref().map_or(Taken::End, |queue| queue.try_take(&mut waiting, context.waker())) {

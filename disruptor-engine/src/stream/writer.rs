@@ -153,7 +153,8 @@ impl Writer {
         let Self { core, queue, journal, waiting, index_trigger, .. } = self;
         waiting.stamp();
         let Waiting { batches, reservations, since, .. } = waiting;
-        let (first, is_standby) = (journal.next_sequence(), core.is_standby());
+        let first = journal.next_sequence();
+        let is_standby = core.is_standby();
         let end = batches.last().map_or(first, Batch::end);
         for batch in batches.iter() {
             assert_eq!(batch.first(), journal.next_sequence(), "the queue has no gaps");
@@ -208,7 +209,9 @@ impl Writer {
             }
         }
         if core.has_live_consumers() {
-            batches.into_iter().for_each(|batch| drop(core.window.push(batch)));
+            for batch in batches {
+                core.window.push(batch);
+            }
         }
         unwritten.set_written(end);
         index_trigger.end_batch(core);

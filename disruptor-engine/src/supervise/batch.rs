@@ -82,8 +82,8 @@ impl<T: Task> Supervisor<T> {
         Ok(true)
     }
 
-    /// Returns the sequence before which the batch must end. It ends where a replay ends, and where the events
-    /// begin that are retried one at a time.
+    /// Returns the sequence before which the batch must end. It ends where a replay ends, and where the
+    /// events begin that are retried one at a time.
     #[inline]
     fn end_of_batch(&self) -> Sequence {
         let begin = self.batch.begin;
@@ -112,8 +112,8 @@ impl<T: Task> Supervisor<T> {
                 tally.counts.filtered += 1;
                 tally.withheld += 1;
             }
-            // Ignore a rejection during a replay. The event passed the first time, so downstream consumers may
-            // already have received it.
+            // Ignore a rejection during a replay. The event passed the first time, so downstream consumers
+            // may already have received it.
             Taken::Rejected(_) if is_replay => {}
             Taken::Rejected(reason) => {
                 self.consumer.reject(reason).map_err(wait)?;

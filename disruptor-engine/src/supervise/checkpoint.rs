@@ -101,7 +101,8 @@ impl<T: Task> Supervisor<T> {
     }
 
     fn snapshot_error(&self, reason: &str, replays: bool) -> Failure {
-        let (path, next) = (self.named.snapshot_path(), self.named.snapshot().unwrap_or(0));
+        let path = self.named.snapshot_path();
+        let next = self.named.snapshot().unwrap_or(0);
         let otherwise = if replays && self.first_event().is_ok_and(|first| first <= self.origin()) {
             format!("move {} away to rebuild the state from the log", path.display())
         } else {
@@ -201,7 +202,8 @@ impl<T: Task> Supervisor<T> {
         if has_moved || (self.has_state.is_some() && self.task.must_store()) {
             self.task.sync()?;
             self.consumer.store().map_err(wait)?;
-            (self.stored, self.stored_at) = (self.handled, Instant::now());
+            self.stored = self.handled;
+            self.stored_at = Instant::now();
             self.task.stored(self.stored.position);
         }
         Ok(())

@@ -88,7 +88,8 @@ impl<T: Task> Supervisor<T> {
     /// Returns the time at which the supervisor may park. A supervisor with a backlog keeps its thread until
     /// it has made no progress for a while, because the next event or retry may be imminent.
     fn parks_at(&self, parking: &mut Parking, policy: &IdlePolicy) -> Instant {
-        let (now, position) = (Instant::now(), self.handled.position);
+        let now = Instant::now();
+        let position = self.handled.position;
         if position >= self.consumer.core.signal.committed() {
             return now;
         }

@@ -177,19 +177,23 @@ impl Progress {
     /// Counts a failure that doesn't interrupt the task.
     pub(super) fn count_error(&self, reason: String) {
         let mut life = lock(&self.life);
-        (life.errors, life.last_error) = (life.errors + 1, Some(reason));
+        life.errors += 1;
+        life.last_error = Some(reason);
     }
 
     pub(crate) fn fail(&self, reason: String, halts: bool) {
         self.end_batch();
         let mut life = lock(&self.life);
-        (life.state, life.is_halted, life.last_error) = (AgentState::Restarting, halts, Some(reason));
+        life.state = AgentState::Restarting;
+        life.is_halted = halts;
+        life.last_error = Some(reason);
         life.errors += 1;
     }
 
     pub(crate) fn restart(&self) {
         let mut life = lock(&self.life);
-        (life.state, life.is_halted) = (AgentState::Running, false);
+        life.state = AgentState::Running;
+        life.is_halted = false;
         life.restarts += 1;
     }
 
@@ -237,7 +241,8 @@ impl Progress {
             }
             Some(self.started.elapsed().saturating_sub(Duration::from_nanos(nanos)))
         };
-        let (message, handled) = (self.message(), self.handled());
+        let message = self.message();
+        let handled = self.handled();
         let Latencies { all: histogram, last: last_latency } = lock(&self.latencies).clone();
         let latency = histogram.summary();
         let life = lock(&self.life);

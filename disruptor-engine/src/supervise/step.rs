@@ -166,7 +166,8 @@ impl<T: Task> Supervisor<T> {
                 if sequence < self.handled.position {
                     // The event has failed in a replay. It can't become a dead letter, because it passed the
                     // first time and downstream consumers have already received it. Halt instead.
-                    (halts, reason) = (true, self.replay_error(sequence, &reason));
+                    halts = true;
+                    reason = self.replay_error(sequence, &reason);
                 } else if let Err(error) = self.refuse(sequence, Outcome::Dead(reason.clone())) {
                     reason = format!("{reason}; it can't become a dead letter: {}", error.reason());
                 } else {

@@ -63,7 +63,8 @@ impl<T: Task> Supervisor<T> {
                         Slot::Rejected
                     }
                     Taken::Deferred => {
-                        (self.consumer.next, is_deferred) = (sequence, true);
+                        self.consumer.next = sequence;
+                        is_deferred = true;
                         continue;
                     }
                 },
@@ -112,8 +113,14 @@ impl<T: Task> Supervisor<T> {
                 Slot::Unfinished => break,
                 Slot::Passed => counts.passed += 1,
                 Slot::Skipped => counts.filtered += 1,
-                Slot::Filtered => (counts.filtered, withheld) = (counts.filtered + 1, withheld + 1),
-                Slot::Rejected => (counts.rejected, withheld) = (counts.rejected + 1, withheld + 1),
+                Slot::Filtered => {
+                    counts.filtered += 1;
+                    withheld += 1;
+                }
+                Slot::Rejected => {
+                    counts.rejected += 1;
+                    withheld += 1;
+                }
                 Slot::Dead => counts.dead += 1,
             }
             self.window.slots.pop_front();
@@ -131,7 +138,8 @@ impl<T: Task> Supervisor<T> {
         }
         self.window.reports.extend(self.task.drain());
         let applied = self.apply_reports();
-        (self.window, self.consumer.next) = (Window::default(), self.handled.position);
+        self.window = Window::default();
+        self.consumer.next = self.handled.position;
         self.batch = Batch::at(self.consumer.next);
         applied
     }

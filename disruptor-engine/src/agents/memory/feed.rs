@@ -74,7 +74,8 @@ pub(crate) fn handle_messages<M: MessageType, A: Agent<M>>(
     }
     let gets_all = place.before.is_empty() && place.route.takes_all() && place.overtaking.is_none();
     let mut since_saved = 0;
-    let (mut rests, mut is_busy) = (poller.rests(), false);
+    let mut rests = poller.rests();
+    let mut is_busy = false;
     while !place.shared.stops() {
         let limit = if place.output.flush()? { LONGEST_WAIT } else { OUTBOX_PAUSE };
         let shared = Arc::clone(&place.shared);

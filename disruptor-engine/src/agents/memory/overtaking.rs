@@ -1,7 +1,7 @@
 //! Decides when an agent handles an urgent message before its backlog.
 //!
-//! An urgent message stays in its slot, so its sequence is the same for all agents. The agent reads it from there,
-//! and passes the slot when it arrives at it.
+//! An urgent message stays in its slot, so its sequence is the same for all agents. The agent reads it from
+//! there, and passes the slot when it arrives at it.
 
 use std::collections::VecDeque;
 

@@ -16,7 +16,8 @@ pub(crate) fn run<M: MessageType>(
     feed: impl Fn(&mut Place<M>, &mut AgentPoller<M>) -> Result<End, BoxError>,
 ) {
     let shared = Arc::clone(&place.shared);
-    let (progress, mut retry) = (&shared.progress, place.settings.retry());
+    let progress = &shared.progress;
+    let mut retry = place.settings.retry();
     while !shared.stops() {
         let handled = progress.handled();
         let reason = match catch(|| feed(&mut place, &mut poller)) {
@@ -24,7 +25,8 @@ pub(crate) fn run<M: MessageType>(
             Ok(End::Reload) => continue,
             Err(reason) => reason,
         };
-        let (message, failure) = (progress.message(), place.output.fail(reason));
+        let message = progress.message();
+        let failure = place.output.fail(reason);
         let reason = failure.reason().to_owned();
         progress.fail(reason.clone(), false);
         if let Some(overtaking) = &mut place.overtaking

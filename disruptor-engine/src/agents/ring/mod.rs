@@ -47,7 +47,9 @@ pub(super) fn open<M: MessageType>(
     }
     let mut builder = Builder::multi(slots, M::default);
     builder.name("engine").room_for(workers.len());
-    configure.iter().for_each(|configure| configure(&mut builder));
+    for configure in configure {
+        configure(&mut builder);
+    }
     builder.chains(order, workers.into_iter().map(|worker| Stage::poller(worker, OnDrop::Release)));
     let built = builder.build().map_err(|error| Error::Engine { problems: error.to_string() })?;
     let started = built.spawn_with_pollers();

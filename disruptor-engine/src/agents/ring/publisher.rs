@@ -155,7 +155,8 @@ impl<M: MessageType> MemoryPublisher<M> {
         let is_dense = now.saturating_sub(self.last_sample) < SAMPLE_PAUSE;
         let interval = if is_dense { self.interval * 2 } else { self.interval / 2 };
         self.interval = interval.clamp(1, MAX_INTERVAL_MESSAGES);
-        (self.until_sample, self.last_sample) = (self.interval - 1, now);
+        self.until_sample = self.interval - 1;
+        self.last_sample = now;
         now
     }
 }

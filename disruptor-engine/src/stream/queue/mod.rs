@@ -11,7 +11,8 @@
 //! Waiting events are taken once they are *urgent*. They usually are at once, unless a publisher lets them
 //! linger, or a [cork](Cork) holds them back, so that more events share their sync.
 //!
-//! A queue never opens again once it is closed. A publisher that finds it closed joins the stream's next queue.
+//! A queue never opens again once it is closed. A publisher that finds it closed joins the stream's next
+//! queue.
 
 mod appender;
 mod cork;
@@ -66,8 +67,8 @@ pub(crate) struct Queue {
     pub(crate) epoch: usize,
     /// The sequence of the queue's first event.
     pub(super) base: Sequence,
-    /// The maximum number of events that aren't on the disk. Lingering events may exceed it, as long as they fit
-    /// into the memory of that many slots.
+    /// The maximum number of events that aren't on the disk. Lingering events may exceed it, as long as they
+    /// fit into the memory of that many slots.
     capacity: Sequence,
     inner: Mutex<Inner>,
     /// Whether the journal's thread must take the batches now. It changes only under the lock.
@@ -159,8 +160,10 @@ impl Queue {
             is_lingering: false,
             taken_bytes: 0,
         };
-        let (capacity, is_urgent) = (capacity as Sequence, AtomicBool::new(false));
-        let (inner, changed) = (Mutex::new(inner), Condvar::new());
+        let capacity = capacity as Sequence;
+        let is_urgent = AtomicBool::new(false);
+        let inner = Mutex::new(inner);
+        let changed = Condvar::new();
         Arc::new_cyclic(|this| Self { epoch, base, capacity, inner, is_urgent, changed, this: this.clone() })
     }
 
@@ -326,7 +329,8 @@ impl Queue {
     pub(super) fn skip_to(&self, next: Sequence) {
         let mut inner = lock(&self.inner);
         assert!(inner.waiting.since.is_none(), "a standby has no publishers");
-        (inner.next, inner.released) = (next, next);
+        inner.next = next;
+        inner.released = next;
     }
 
     /// Makes room, because the events below this sequence are on the disk.
