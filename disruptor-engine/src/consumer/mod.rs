@@ -295,10 +295,9 @@ impl Consumer {
     /// # Errors
     /// Returns [`Error::Io`] if the position of a named consumer can't be stored.
     pub fn seek(&mut self, start: Start) -> Result<(), Error> {
-        self.start = Some(start);
         self.follow = None;
         self.release_memory();
-        self.begin()?;
+        self.begin_at(start)?;
         if let Some(named) = &self.named {
             named.move_to(self.next);
             // Downstream consumers may be waiting for the events that this one has just skipped.
@@ -312,12 +311,18 @@ impl Consumer {
 
     /// Works out the first sequence from `start`.
     fn begin(&mut self) -> Result<(), Error> {
-        match self.start.take() {
-            None => return Ok(()),
-            Some(Start::First) => self.next = self.core.first_sequence()?,
-            Some(Start::Live) => self.next = self.core.signal.committed(),
-            Some(Start::At(sequence)) => self.next = sequence,
-        }
+        let Some(start) = self.start else { return Ok(()) };
+        self.begin_at(start)
+    }
+
+    /// A failure changes nothing, so that the next read still knows where to start.
+    fn begin_at(&mut self, start: Start) -> Result<(), Error> {
+        self.next = match start {
+            Start::First => self.core.first_sequence()?,
+            Start::Live => self.core.signal.committed(),
+            Start::At(sequence) => sequence,
+        };
+        self.start = None;
         Ok(())
     }
 
@@ -430,5 +435,29 @@ impl Drop for Consumer {
             named.is_reading.store(false, Ordering::Release);
             self.core.signal.wake();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{IdlePolicy, Options};
+
+    #[test]
+    fn a_consumer_keeps_its_start_if_the_first_read_fails() {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let options = || Options::new().first_sequence(7);
+        drop(options().open(scratch.path()).expect("created"));
+        // An idle stream opens its journal's directory for each read, so moving that away makes reads fail.
+        let policy = IdlePolicy::new(Duration::from_secs(3600)).expect("started");
+        let stream = options().idle(policy).open(scratch.path()).expect("opened");
+        let mut consumer = stream.consumer(Start::First);
+        let journal = scratch.path().join("journal");
+        let elsewhere = scratch.path().join("elsewhere");
+        std::fs::rename(&journal, &elsewhere).expect("moved");
+        assert!(consumer.try_next().is_err());
+        std::fs::rename(&elsewhere, &journal).expect("moved back");
+        assert!(consumer.try_next().expect("readable").is_none());
+        assert_eq!(consumer.next_sequence(), 7);
     }
 }
