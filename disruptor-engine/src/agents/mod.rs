@@ -230,7 +230,7 @@ impl<M: MessageType> Engine<M> {
     /// Returns a [`StopError`] that lists the agents that are still busy. You can call `stop` again. If you
     /// drop the engine instead, those agents can no longer write anything.
     pub fn stop(&mut self, limit: Duration) -> Result<(), StopError> {
-        let deadline = Instant::now() + limit;
+        let deadline = Instant::now().checked_add(limit);
         self.lanes.close();
         if let Backend::Memory(ring) = &self.backend
             && !ring.drain(&self.agents, deadline)

@@ -164,8 +164,8 @@ impl Shared {
     }
 
     /// Waits until the agent has stopped. Returns false if the deadline passes first.
-    pub(super) fn wait_for_end(&self, deadline: Instant) -> bool {
-        let limit = deadline.saturating_duration_since(Instant::now());
+    pub(super) fn wait_for_end(&self, deadline: Option<Instant>) -> bool {
+        let limit = deadline.map_or(Duration::MAX, |it| it.saturating_duration_since(Instant::now()));
         self.progress.wait(limit, |state| state == AgentState::Stopped)
     }
 

@@ -208,8 +208,8 @@ impl Consumer {
     /// # Errors
     /// Fails like [`next`](Self::next).
     pub fn next_within(&mut self, limit: Duration) -> Result<Option<Event<'_>>, ConsumeError> {
-        let deadline = Instant::now() + limit;
-        self.take(|consumer| consumer.wait(Some(deadline)))
+        let deadline = Instant::now().checked_add(limit);
+        self.take(|consumer| consumer.wait(deadline))
     }
 
     /// Returns the next event if one is available, without waiting.
@@ -459,5 +459,16 @@ mod tests {
         std::fs::rename(&elsewhere, &journal).expect("moved back");
         assert!(consumer.try_next().expect("readable").is_none());
         assert_eq!(consumer.next_sequence(), 7);
+    }
+
+    #[test]
+    fn a_wait_may_have_the_longest_duration() {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let stream = Stream::open(scratch.path()).expect("opened");
+        let mut consumer = stream.consumer(Start::First);
+        let stopper = consumer.stopper();
+        stopper.stop();
+        assert!(stopper.sleep(Duration::MAX));
+        assert!(consumer.next_within(Duration::MAX).expect("readable").is_none());
     }
 }

@@ -46,6 +46,6 @@ impl Stopper {
 
     /// Sleeps for this time, or until [`stop`](Self::stop) is called. Returns whether it was stopped.
     pub fn sleep(&self, time: Duration) -> bool {
-        self.core.signal.wait_until(Some(Instant::now() + time), || self.is_stopped())
+        self.core.signal.wait_until(Instant::now().checked_add(time), || self.is_stopped())
     }
 }

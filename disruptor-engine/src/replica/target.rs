@@ -227,7 +227,7 @@ impl Replica {
 
     /// Waits for at most this time, or until the stream is closed.
     pub fn pause(&self, time: Duration) {
-        let deadline = std::time::Instant::now() + time;
-        self.core.signal.wait_until(Some(deadline), || self.core.signal.has_ended());
+        let deadline = std::time::Instant::now().checked_add(time);
+        self.core.signal.wait_until(deadline, || self.core.signal.has_ended());
     }
 }

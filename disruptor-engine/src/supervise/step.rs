@@ -131,7 +131,7 @@ impl<T: Task> Supervisor<T> {
             }
             Plan::End => return self.end(),
         }
-        let wake = self.task.wake_within().map(|time| now + time);
+        let wake = self.task.wake_within().and_then(|time| now.checked_add(time));
         Ok(Step::Idle(wake.into_iter().chain(self.store_deadline()).min()))
     }
 

@@ -73,10 +73,10 @@ impl<M: MessageType> Ring<M> {
 
     /// Waits until the agents have handled all messages, including those that they publish themselves, and
     /// then closes the ring. Returns false if the deadline passes first.
-    pub(super) fn drain(&self, agents: &[Arc<Shared>], deadline: Instant) -> bool {
+    pub(super) fn drain(&self, agents: &[Arc<Shared>], deadline: Option<Instant>) -> bool {
         const PAUSE: Duration = Duration::from_millis(1);
         while !self.is_idle(agents) {
-            if Instant::now() >= deadline {
+            if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
                 return false;
             }
             std::thread::sleep(PAUSE);
