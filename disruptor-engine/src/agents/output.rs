@@ -186,6 +186,7 @@ impl<M: MessageType> Output<M> {
                 Ok(receipt) => self.remember(receipt),
                 Err(error) => {
                     self.outbox.push_front(waiting);
+                    self.shared.set_outbox(self.outbox.len());
                     return if error == PublishError::Full { Ok(false) } else { Err(self.excuse(error)) };
                 }
             }
@@ -300,5 +301,30 @@ impl<M: MessageType> Output<M> {
             _ => false,
         };
         error
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Instant;
+
+    use super::*;
+    use crate::agents::publisher::Target;
+    use crate::agents::ring;
+
+    #[test]
+    fn the_reported_size_follows_a_partial_flush() {
+        // The poller reads nothing, so the ring takes four messages.
+        let (ring, _pollers) = ring::open::<u64>(4, &[], "< risk >", vec!["risk".to_owned()]).expect("built");
+        let publisher = TypedPublisher::new(Target::Memory(ring.publisher()), Arc::default());
+        let shared = Arc::new(Shared::new("risk", "risk", Instant::now(), None));
+        let mut output = Output::new(&Settings::new("risk".to_owned()), publisher, Arc::clone(&shared));
+        for index in 0..6 {
+            let root = Root::Sequence(0);
+            output.outbox.push_back(Waiting { message: Some(1), cause: 0, index, root, due: None });
+        }
+        shared.set_outbox(6);
+        assert_eq!(output.flush(), Ok(false));
+        assert_eq!(shared.outbox(), 2);
     }
 }
