@@ -21,7 +21,7 @@ pub(crate) struct Notes {
     /// `started`. Messages that have left the ring are removed.
     samples: Mutex<VecDeque<(Sequence, u64)>>,
     last_sample: AtomicI64,
-    /// The control messages. Their slots in the ring hold no user message.
+    /// The control messages that may still be in the ring. Their slots hold no user message.
     controls: Mutex<BTreeMap<Sequence, (String, Control)>>,
     last_control: AtomicI64,
     /// The messages of urgent publishers that may still be in the ring.
@@ -70,7 +70,13 @@ impl Notes {
     }
 
     pub(crate) fn add_control(&self, sequence: Sequence, agent: &str, control: Control) {
-        lock(&self.controls).insert(sequence, (agent.to_owned(), control));
+        let mut controls = lock(&self.controls);
+        controls.insert(sequence, (agent.to_owned(), control));
+        // This slot is claimed, so every agent has passed the messages that are a whole ring earlier.
+        let slots = self.roots.len() as Sequence;
+        while controls.first_key_value().is_some_and(|(first, _)| first + slots <= sequence) {
+            controls.pop_first();
+        }
         self.last_control.fetch_max(sequence, Ordering::Relaxed);
     }
 
@@ -171,5 +177,14 @@ mod tests {
         );
         assert_eq!(notes.control(6), Some(("risk".to_owned(), Control::Pause)));
         assert_eq!((notes.control(7), notes.root(5), notes.root(1), notes.root(9)), (None, 2, 1, 9));
+    }
+
+    #[test]
+    fn control_messages_that_have_left_the_ring_are_forgotten() {
+        let notes = Notes::new(4);
+        for sequence in [0, 1, 4] {
+            notes.add_control(sequence, "risk", Control::Reload);
+        }
+        assert_eq!([0, 1, 4].map(|sequence| notes.control(sequence).is_some()), [false, true, true]);
     }
 }
