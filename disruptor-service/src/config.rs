@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use disruptor_journal::Sequence;
 
-use crate::context::Context;
-use crate::contract::Contract;
-use crate::placement::Placement;
-use crate::session::SessionEvent;
+use crate::base::session::SessionEvent;
+use crate::handler::context::Context;
+use crate::ring::placement::Placement;
+use crate::stored::contract::Contract;
 
 /// Also applies to the sessions that a build without sessions inherits.
 pub(crate) const DEFAULT_GRACE: Duration = Duration::from_secs(10);
@@ -75,13 +75,13 @@ pub(crate) struct Config {
     pub(crate) directory: Option<PathBuf>,
     /// The queries that this process answers for another process.
     #[cfg(all(feature = "processes", target_os = "linux"))]
-    pub(crate) queries: Vec<(String, crate::link::message::RunQuery)>,
+    pub(crate) queries: Vec<(String, crate::ring::link::message::RunQuery)>,
     pub(crate) accepted_divergences: Vec<Sequence>,
 }
 
 impl Config {
     pub(crate) fn grace_nanos(&self) -> u64 {
-        crate::sync::duration_nanos(self.grace.unwrap_or(DEFAULT_GRACE))
+        crate::base::sync::duration_nanos(self.grace.unwrap_or(DEFAULT_GRACE))
     }
 }
 

@@ -4,130 +4,83 @@
 //! the service loads its latest snapshot and replays the rest of the log. The guide is
 //! `docs/library/services.md`.
 //!
-//! | modules | contents |
+//! Each module uses only those below it in this table.
+//!
+//! | module | contents |
 //! |---|---|
-//! | `builder`, `service`, `request`, `pending`, `status` | what programs call |
-//! | `state`, `context`, `timers`, `follow_up` | what stateful stages and effects implement and use |
-//! | `declaration`, `expansion`, `wiring`, `slot`, `stages`, `ports` | how the declared stages connect to the service |
-//! | `entry`, `cursor`, `sequencer`, `decisions`, `snapshot` | what is stored, and how it becomes slots and states |
-//! | `manifest`, `source`, `startup`, `plan`, `watch`, `reshard` | whether a build may run on the stored data, and how it changes that data |
-//! | `queries` | how queries reach the states |
-//! | `codec` | the stored formats, and the check that a value reads back the same |
-//! | `gate`, `callers` | admit calls to the log, and remember who waits for each reply |
-//! | `clients` | numbered calls over a connection, and the replies that their clients haven't acknowledged |
-//! | `identity`, `session`, `sessions`, `local_session` | who calls, and the sessions with their private messages |
-//! | `channels`, `position`, `couriers`, `connect` | messages between services |
-//! | `contract`, `schemas` | the schemas of the types, and whether a build can read the stored ones |
-//! | `retry` | recognises a retry whose bytes differ from those of the first call |
-//! | `collector`, `replies`, `hashes`, `outputs` | the last stage, which delivers replies and outputs |
-//! | `run`, `shared`, `side_run`, `threads` | the threads that recover, feed and supervise the ring |
-//! | `isolation`, `abort` | handlers that crash the process |
-//! | [`simulation`], `replay`, `machine` | the same stages on one thread, for tests and for checking a stored log |
-//! | `places`, `link`, `processes` | stages in other processes, with the feature `processes` |
+//! | [`simulation`] | tests a service on one thread, with virtual time |
+//! | `processes` | stages in other processes, with the feature `processes` |
+//! | `setup` | the builder, and how services are connected |
+//! | `service` | the handle of a running service |
+//! | `requests` | the ways in: calls, queries, connections |
+//! | `replay` | checks a stored log against this build |
+//! | `run` | the threads that recover, feed and supervise the ring, and that write snapshots |
+//! | `recovery` | whether a build may run on the stored data, and from which snapshot |
+//! | `expansion` | what the code from [`disruptor!`] calls |
+//! | `stages` | the wrappers of the user's handlers, and the collector |
+//! | `config` | the builder's settings |
+//! | `ring` | how entries become slots, and what the stages share with the service's threads |
+//! | `calls` | the gate to the log, and who waits for each reply |
+//! | `snapshot` | the format and the store of snapshots |
+//! | `channels` | messages between services |
+//! | `sessions` | sessions, and their private messages |
+//! | `handler` | what stateful stages and effects implement and use |
+//! | `stored` | the formats of entries, values, outputs and notes |
+//! | `base` | declarations, errors, the status and identities |
 
-mod abort;
-mod builder;
-mod callers;
+mod base;
+mod calls;
 mod channels;
-mod clients;
-mod codec;
-mod collector;
 mod config;
-mod connect;
-mod connection;
-mod context;
-mod contract;
-mod couriers;
-mod cursor;
-mod decisions;
-mod declaration;
-mod effect_names;
-mod entry;
-mod error;
 mod expansion;
-mod failure;
-mod follow_up;
-mod gate;
-mod hashes;
-mod identity;
-mod isolation;
-mod limits;
-#[cfg(all(feature = "processes", target_os = "linux"))]
-mod link;
-mod local_session;
-mod machine;
-mod manifest;
-mod on_timer;
-mod outputs;
-mod pending;
-mod placement;
-mod places;
-mod plan;
-mod ports;
-mod position;
+mod handler;
 #[cfg(all(feature = "processes", target_os = "linux"))]
 mod processes;
-mod queries;
+mod recovery;
 mod replay;
-mod replies;
-mod request;
-mod reshard;
-mod retry;
+mod requests;
+mod ring;
 mod run;
-mod schemas;
-mod sequencer;
 mod service;
-mod session;
 mod sessions;
-mod shared;
-mod side_run;
+mod setup;
 pub mod simulation;
-mod slot;
 mod snapshot;
-mod source;
 mod stages;
-mod startup;
-mod state;
-mod status;
-mod stopwatch;
-mod sync;
-mod threads;
-mod timers;
-mod watch;
-mod wiring;
+mod stored;
 
-pub use builder::Builder;
+pub use base::declaration::{Declaration, Keeps, StageInfo, StageKind, Target};
+pub use base::error::{CallError, Error};
+pub use base::failure::{Failure, FailureKind};
+pub use base::identity::Caller;
+pub use base::session::{CloseReason, Session, SessionEvent};
+pub use base::skip::Skip;
+pub use base::status::{
+    ChannelState, ChannelStatus, EffectStatus, HandlerStatus, Phase, SnapshotStatus, Status, Warning,
+};
+pub use calls::pending::{Answer, Pending};
 pub use channels::{Receiver, To};
-pub use connect::Channels;
-pub use context::Context;
-pub use contract::StoredSchema;
-pub use decisions::Skip;
-pub use declaration::{Declaration, Keeps, StageInfo, StageKind, Target};
 pub use disruptor_engine::{Options, Retention, Start, Stream, WaitStrategy};
 pub use disruptor_journal::{BoxError, Decode, Encode, Encoder, FromBytes, Sequence};
 pub use disruptor_pipeline::Elsewhere;
-pub use entry::is_internal;
-pub use error::{CallError, Error};
-pub use failure::{Failure, FailureKind};
-pub use follow_up::FollowUp;
-pub use identity::Caller;
-pub use isolation::Isolation;
-pub use local_session::{Delivery, LocalSession};
-pub use pending::{Answer, Pending};
+pub use handler::context::Context;
+pub use handler::follow_up::FollowUp;
+pub use handler::isolation::Isolation;
+pub use handler::state::State;
 #[cfg(all(feature = "processes", target_os = "linux"))]
 pub use processes::Query;
 pub use replay::{Difference, Replay, StateAt, Verification};
-pub use request::Request;
-pub use reshard::Workers;
+pub use requests::local_session::{Delivery, LocalSession};
+pub use requests::request::Request;
 pub use service::Service;
-pub use session::{CloseReason, Session, SessionEvent};
 pub use sessions::Ending;
+pub use setup::builder::Builder;
+pub use setup::connect::Channels;
+pub use setup::reshard::Workers;
 pub use simulation::Simulation;
 pub use snapshot::{first_output, first_output_for};
-pub use state::State;
-pub use status::{
-    ChannelState, ChannelStatus, EffectStatus, HandlerStatus, Phase, SnapshotStatus, Status, Warning,
-};
+pub use stored::contract::StoredSchema;
+pub use stored::entry::is_internal;
 
 // The expansion of a named pipeline finds this in the crate whose macro was called.
 #[doc(hidden)]
@@ -146,12 +99,12 @@ macro_rules! disruptor {
 pub mod __private {
     pub use disruptor_pipeline::__private::*;
 
+    pub use crate::calls::clients::LastReply;
+    pub use crate::calls::retry::{Body, RepeatedInput};
     pub use crate::channels::Relay;
-    pub use crate::clients::LastReply;
-    pub use crate::connection::{Connection, Hello};
-    pub use crate::contract::{Contract, SchemaFn, WriteJson};
-    pub use crate::retry::{Body, RepeatedInput};
+    pub use crate::requests::connection::{Connection, Hello};
     pub use crate::sessions::{Fate, Message, Resume};
+    pub use crate::stored::contract::{Contract, SchemaFn, WriteJson};
 
     #[cfg(all(feature = "processes", target_os = "linux"))]
     pub use crate::__disruptor_with_services as if_processes;
@@ -164,18 +117,21 @@ pub mod __private {
         pub use disruptor_journal::EncodeBuffer;
         pub use schemars::JsonSchema;
 
-        pub use crate::codec::{Binary, Format, Json, Trace, encode, encode_unchecked, save};
-        pub use crate::contract::{Direction, Layout, StoredType};
+        pub use crate::stored::codec::{Binary, Format, Json, Trace, encode, encode_unchecked, save};
+        pub use crate::stored::contract::{Direction, Layout, StoredType};
 
         /// Finds a state's `on_timer`.
         pub mod timer {
-            pub use crate::on_timer::*;
+            pub use crate::handler::on_timer::*;
         }
     }
 
     /// What the expansion of a service needs.
     pub mod service {
+        pub use crate::Builder;
         pub use crate::expansion::*;
+        #[cfg(all(feature = "processes", target_os = "linux"))]
+        pub use crate::processes::{NotShareable, Starter};
     }
 }
 

@@ -12,26 +12,26 @@ use disruptor_journal::Sequence;
 use disruptor_pipeline::__private::background;
 use disruptor_pipeline::Monitor;
 
+use crate::base::declaration::{Declaration, Keeps};
+use crate::base::error::{CallError, Error};
+use crate::base::failure::{Failure, FailureKind};
+use crate::base::identity::Caller;
+use crate::base::status::{Phase, SnapshotStatus, Status};
+use crate::base::sync::lock;
+use crate::calls::pending::{Answer, Pending};
 use crate::channels::Receiver;
-use crate::connection::{Connection, Hello};
-use crate::contract::Contract;
-use crate::couriers;
-use crate::declaration::{Declaration, Keeps};
-use crate::entry::Entry;
-use crate::error::{CallError, Error};
-use crate::failure::{Failure, FailureKind};
-use crate::identity::Caller;
-use crate::isolation::Isolation;
-use crate::local_session::LocalSession;
-use crate::pending::{Answer, Pending};
-use crate::placement::Placement;
+use crate::handler::isolation::Isolation;
+use crate::handler::state::State;
 use crate::replay::Replay;
-use crate::request::Request;
+use crate::requests::connection::{Connection, Hello};
+use crate::requests::local_session::LocalSession;
+use crate::requests::request::Request;
+use crate::ring::placement::Placement;
 use crate::run;
-use crate::shared::{Commands, Shared, Stop, Streams};
-use crate::state::State;
-use crate::status::{Phase, SnapshotStatus, Status};
-use crate::sync::lock;
+use crate::run::couriers;
+use crate::run::shared::{Commands, Shared, Stop, Streams};
+use crate::stored::contract::Contract;
+use crate::stored::entry::Entry;
 
 /// A service. Threads and tasks can share a handle or clone it. Dropping the last handle
 /// [stops](Self::stop) the service.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use disruptor_engine::fields::{Fields, put_bytes};
 
-use crate::position::Position;
+use crate::stored::position::Position;
 
 /// A batch ends at one of these limits, which keep it below the default size of a message in NATS.
 const MAX_BATCH_MESSAGES: usize = 4_096;

@@ -4,10 +4,10 @@
 use serde::{Deserialize, Serialize};
 
 use super::outbox::Message;
-use crate::codec::InputChecker;
-use crate::declaration::Declaration;
-use crate::entry::{Entry, Origin};
-use crate::position::Position;
+use crate::base::declaration::Declaration;
+use crate::stored::codec::InputChecker;
+use crate::stored::entry::{Entry, Origin};
+use crate::stored::position::Position;
 
 pub(crate) type Answer = Result<Position, String>;
 

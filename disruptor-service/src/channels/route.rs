@@ -2,8 +2,8 @@
 
 use std::sync::{Arc, Weak};
 
-use crate::declaration::{InputType, Target};
-use crate::identity::Caller;
+use crate::base::declaration::{InputType, Target};
+use crate::base::identity::Caller;
 
 /// Brings a request to the leader of the named service in another process, and returns the answer.
 #[doc(hidden)]

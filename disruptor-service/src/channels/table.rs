@@ -9,11 +9,11 @@ use disruptor_engine::fields::{Fields, put_bytes};
 use event_listener::Event;
 
 use super::outbox::Outbox;
-use crate::declaration::Target;
-use crate::error::CallError;
-use crate::position::Position;
-use crate::status::{ChannelState, ChannelStatus};
-use crate::sync::lock;
+use crate::base::declaration::Target;
+use crate::base::error::CallError;
+use crate::base::status::{ChannelState, ChannelStatus};
+use crate::base::sync::lock;
+use crate::stored::position::Position;
 
 /// A channel that holds this much is full, however few its messages are.
 const MAX_BACKLOG_BYTES: usize = 64 << 20;

@@ -5,9 +5,9 @@ use std::marker::PhantomData;
 
 use disruptor_journal::EncodeBuffer;
 
-use crate::codec::encode_input;
-use crate::context::Context;
-use crate::declaration::{Declaration, InputType, Target};
+use crate::base::declaration::{Declaration, InputType, Target};
+use crate::handler::context::Context;
+use crate::stored::codec::encode_input;
 
 /// A type to which a stage can send: the alias that [`disruptor!`](crate::disruptor) defines for a service.
 #[diagnostic::on_unimplemented(

@@ -4,7 +4,7 @@ use std::marker::PhantomData;
 
 use disruptor_journal::{Decode, Encode, FromBytes};
 
-use crate::state::State;
+use crate::handler::state::State;
 
 /// The type `T`, if the expression for `CHECK` compiles. Otherwise rustc reports the error in that
 /// expression, and no further errors wherever the type is used.

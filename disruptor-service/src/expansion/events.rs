@@ -3,7 +3,7 @@
 use disruptor_pipeline::__private::{Kind, ReadTogether, kind};
 use disruptor_pipeline::HandlerResult;
 
-use crate::declaration::Declaration;
+use crate::base::declaration::Declaration;
 
 /// An event that needs no initial value in the declaration.
 #[diagnostic::on_unimplemented(

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use twox_hash::XxHash64;
 
-use crate::slot::Header;
+use crate::base::slot::Header;
 
 /// The key of a shard in a service.
 ///

@@ -1,4 +1,11 @@
 //! What the expansion of a service calls. `docs/internals/expansion.md` describes that code.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `steps`, `wrappers` | turn the handlers into stages |
+//! | `events`, `values` | create, reset and decode the user's types |
+//! | `keys` | assigns calls to the workers of a shard |
+//! | `checks` | traits that only improve rustc's errors |
 
 mod checks;
 mod events;
@@ -13,16 +20,14 @@ pub use std::result::Result::Ok;
 
 pub use disruptor_pipeline::HandlerResult;
 
+pub use crate::base::slot::{Header, Slot};
 pub use crate::channels::{sender, target};
-pub use crate::collector::Collector;
-pub use crate::places::Places;
-#[cfg(all(feature = "processes", target_os = "linux"))]
-pub use crate::processes::{NotShareable, Starter};
-pub use crate::slot::{Header, Slot};
+pub use crate::stages::collector::Collector;
+pub use crate::stages::places::Places;
+pub use crate::stages::threads::{Layout, default_wait, launch};
+pub use crate::stages::wiring::{Inline, Launched, Recipe, Wiring};
 pub use crate::stages::{Effect, Plain, Returns, Stateful};
-pub use crate::threads::{Layout, default_wait, launch};
-pub use crate::wiring::{Inline, Launched, Recipe, Wiring};
-pub use crate::{Builder, Context, Declaration, Failure, FollowUp, Keeps, StageInfo, StageKind, Target};
+pub use crate::{Context, Declaration, Failure, FollowUp, Keeps, StageInfo, StageKind, Target};
 pub use checks::{
     Checked, CopiedToCaller, DeclaredState, HasInitialValue, MovesToStage, Stored, may_handle_timers,
 };

@@ -10,10 +10,10 @@ use disruptor_pipeline::__private::{
 };
 use disruptor_pipeline::HandlerResult;
 
-use crate::declaration::Declaration;
-use crate::failure::Failure;
-use crate::slot::Slot;
-use crate::wiring::Wiring;
+use crate::base::declaration::Declaration;
+use crate::base::failure::Failure;
+use crate::base::slot::Slot;
+use crate::stages::wiring::Wiring;
 
 /// A stage's handler, and the closure that calls the handler for a slot. The closure's last parameter is true
 /// at the end of the ring's batch.

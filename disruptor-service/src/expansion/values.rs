@@ -5,7 +5,7 @@ use std::marker::PhantomData;
 use disruptor_journal::{BoxError, Decode};
 
 use super::checks::{DecodesAlone, Stored};
-use crate::declaration::Declaration;
+use crate::base::declaration::Declaration;
 
 /// The result of decoding.
 pub type Decoded<T> = Result<T, BoxError>;

@@ -2,12 +2,12 @@
 
 use disruptor_pipeline::Elsewhere;
 
-use crate::collector::Collector;
-use crate::declaration::Declaration;
-use crate::failure::Failure;
+use crate::base::declaration::Declaration;
+use crate::base::failure::Failure;
+use crate::handler::state::State;
+use crate::stages::collector::Collector;
+use crate::stages::wiring::Wiring;
 use crate::stages::{Effect, Plain, Stateful};
-use crate::state::State;
-use crate::wiring::Wiring;
 
 /// What the field of a stateful stage accepts: the initial state, or [`Elsewhere`]. `Place` only keeps
 /// the two implementations apart.

@@ -1,4 +1,4 @@
-//! Runs the stages of a service in several processes. [`link`](crate::link) connects the processes.
+//! Runs the stages of a service in several processes. [`link`](crate::ring::link) connects the processes.
 //!
 //! Every run has a new ring and new connections. If any process dies, the run ends in all processes, and the
 //! next run starts from the last snapshot. So no state ever has to be repaired.

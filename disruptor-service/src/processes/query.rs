@@ -9,19 +9,19 @@ use std::time::Instant;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::builder::Builder;
+use crate::base::declaration::{Declaration, Keeps};
+use crate::base::error::CallError;
+use crate::base::sync::catch;
+use crate::calls::pending::{Answer, Pending, promise};
 use crate::config::Config;
-use crate::declaration::{Declaration, Keeps};
-use crate::error::CallError;
-use crate::link::downlink::Links;
-use crate::link::message::{QueryError, Up};
-use crate::link::uplink::Uplink;
-use crate::pending::{Answer, Pending, promise};
-use crate::ports::Ports;
-use crate::request::{Request, combine};
+use crate::handler::state::State;
+use crate::requests::request::{Request, combine};
+use crate::ring::link::downlink::Links;
+use crate::ring::link::message::{QueryError, Up};
+use crate::ring::link::uplink::Uplink;
+use crate::ring::ports::Ports;
 use crate::service::Service;
-use crate::state::State;
-use crate::sync::catch;
+use crate::setup::builder::Builder;
 
 /// A query that works no matter which process holds the state. Send it with [`Service::ask`]. In the process
 /// that holds the state, register it with [`Builder::answers`].

@@ -11,14 +11,14 @@ use disruptor_pipeline::__private::{Pipeline, Single, StageSet, Wait};
 use disruptor_pipeline::producers::Producer;
 use disruptor_pipeline::{Batch, Topology};
 
-use crate::declaration::Declaration;
-use crate::failure::{Failure, FailureKind};
-use crate::link::downlink::{Link, Links, lost, status};
-use crate::link::message::{Down, Start};
-use crate::link::{Role, STOP_POLL_INTERVAL, stopping};
-use crate::slot::{Header, Slot};
-use crate::threads::MemoryOf;
-use crate::wiring::{Feed, Launched, Wiring};
+use crate::base::declaration::Declaration;
+use crate::base::failure::{Failure, FailureKind};
+use crate::base::slot::{Header, Slot};
+use crate::ring::link::downlink::{Link, Links, lost, status};
+use crate::ring::link::message::{Down, Start};
+use crate::ring::link::{Role, STOP_POLL_INTERVAL, stopping};
+use crate::stages::threads::MemoryOf;
+use crate::stages::wiring::{Feed, Launched, Wiring};
 
 // SAFETY: the header contains only numbers, and the rest of the slot is the event, which is `Shareable`.
 unsafe impl<E: Shareable> Shareable for Slot<E> {

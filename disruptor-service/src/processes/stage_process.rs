@@ -10,20 +10,20 @@ use std::thread;
 use std::time::Duration;
 
 use super::query::queue;
-use crate::builder::Builder;
+use crate::base::declaration::{Declaration, StageKind};
+use crate::base::error::Error;
+use crate::base::failure::{Failure, FailureKind};
+use crate::base::sync::catch;
 use crate::config::Config;
-use crate::declaration::{Declaration, StageKind};
-use crate::error::Error;
-use crate::failure::{Failure, FailureKind};
-use crate::link::Role;
-use crate::link::message::{self, Down, Hello, Start, Status, Up};
-use crate::link::socket::connect;
-use crate::link::uplink::Uplink;
-use crate::ports::{EffectPort, FrozenState, Part, Peers, Ports};
-use crate::side_run::STUCK_HALT_TIMEOUT;
+use crate::ring::link::Role;
+use crate::ring::link::message::{self, Down, Hello, Start, Status, Up};
+use crate::ring::link::socket::connect;
+use crate::ring::link::uplink::Uplink;
+use crate::ring::ports::{EffectPort, FrozenState, Part, Peers, Ports};
+use crate::ring::side_run::STUCK_HALT_TIMEOUT;
+use crate::setup::builder::Builder;
 use crate::snapshot::Saved;
-use crate::sync::catch;
-use crate::wiring::Wiring;
+use crate::stages::wiring::Wiring;
 
 /// How often a stage process retries connecting to the main process.
 const CONNECT_INTERVAL: Duration = Duration::from_millis(25);

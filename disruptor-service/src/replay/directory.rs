@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use disruptor_engine::{Error, Event, Reader};
 use disruptor_journal::Sequence;
 
-use crate::effect_names::EFFECT_PREFIX;
-use crate::entry::Entry;
-use crate::failure::{Failure, FailureKind};
-use crate::outputs::parse_causation;
-use crate::source::Source;
+use crate::base::failure::{Failure, FailureKind};
+use crate::stored::effect_names::EFFECT_PREFIX;
+use crate::stored::entry::Entry;
+use crate::stored::outputs::parse_causation;
+use crate::stored::source::Source;
 
 pub(super) struct LogDirectory {
     path: PathBuf,

@@ -13,19 +13,19 @@ use directory::{LogDirectory, recorded_outputs, unreadable};
 use disruptor_journal::Sequence;
 use pass::{Compared, Pass};
 
-use crate::decisions::Decisions;
-use crate::declaration::{Declaration, Keeps};
-use crate::failure::{Failure, FailureKind};
-use crate::limits::Limits;
-use crate::machine::{Machine, show, show_all};
-use crate::manifest::Manifest;
-use crate::plan::Plan;
+use crate::base::declaration::{Declaration, Keeps};
+use crate::base::failure::{Failure, FailureKind};
+use crate::base::sync::lock;
+use crate::handler::state::State;
+use crate::recovery::{Survey, judge, survey};
+use crate::ring::plan::Plan;
 use crate::run::checks::{effect_beyond, is_handled_in_log};
-use crate::shared::Shared;
+use crate::run::shared::Shared;
 use crate::snapshot::{Snapshot, WorkerState};
-use crate::startup::{Survey, judge, survey};
-use crate::state::State;
-use crate::sync::lock;
+use crate::stages::machine::{Machine, show, show_all};
+use crate::stored::decisions::Decisions;
+use crate::stored::limits::Limits;
+use crate::stored::manifest::Manifest;
 
 /// Replays a service's log through this build. A replay runs no effects and writes no files, so it is safe
 /// while the service is running. To get one, call [`Builder::replay`](crate::Builder::replay).

@@ -8,11 +8,11 @@ use disruptor_journal::Sequence;
 
 use super::directory::{recorded_outputs, unreadable};
 use super::{Difference, Verification};
-use crate::declaration::Declaration;
-use crate::entry::{Entry, SnapshotHash};
-use crate::failure::{Failure, FailureKind};
-use crate::hashes::{Hashes, SnapshotHashes};
-use crate::machine::{Machine, Results};
+use crate::base::declaration::Declaration;
+use crate::base::failure::{Failure, FailureKind};
+use crate::stages::machine::{Machine, Results};
+use crate::stored::entry::{Entry, SnapshotHash};
+use crate::stored::hashes::{Hashes, SnapshotHashes};
 
 /// A replay that is in progress.
 pub(super) struct Pass<D: Declaration> {

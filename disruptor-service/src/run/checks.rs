@@ -2,16 +2,16 @@
 
 use disruptor_journal::Sequence;
 
-use crate::decisions::Decisions;
-use crate::effect_names::position_name;
-use crate::entry::{ChannelEntry, Entry};
-use crate::failure::{Failure, FailureKind};
-use crate::hashes;
-use crate::manifest::Manifest;
-use crate::outputs::Written;
-use crate::shared::Streams;
+use super::shared::Streams;
+use crate::base::failure::{Failure, FailureKind};
 use crate::snapshot::newest_snapshot;
-use crate::source::Source;
+use crate::stored::decisions::Decisions;
+use crate::stored::effect_names::position_name;
+use crate::stored::entry::{ChannelEntry, Entry};
+use crate::stored::hashes;
+use crate::stored::manifest::Manifest;
+use crate::stored::outputs::Written;
+use crate::stored::source::Source;
 
 /// Returns the name of an effect that has acted on the call with this sequence. Before the strict rules, an
 /// effect could get ahead of a failing stage, and such a call must remain skippable.

@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 use disruptor_engine::Stream;
 use disruptor_journal::Sequence;
 
-use crate::declaration::{Declaration, StageKind};
-use crate::effect_names::{NOTE, position_name};
-use crate::failure::Failure;
-use crate::gate::Gate;
-use crate::manifest::Manifest;
-use crate::ports::{EffectPort, Ports};
-use crate::source::Source;
+use crate::base::declaration::{Declaration, StageKind};
+use crate::base::failure::Failure;
+use crate::calls::gate::Gate;
+use crate::ring::ports::{EffectPort, Ports};
+use crate::stored::effect_names::{NOTE, position_name};
+use crate::stored::manifest::Manifest;
+use crate::stored::source::Source;
 
 /// How long a stop waits for effects that make no progress. What they call may be stopping, too.
 const MAX_STALL_AT_STOP: Duration = Duration::from_secs(5);

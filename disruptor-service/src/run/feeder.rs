@@ -15,16 +15,16 @@ use disruptor_pipeline::__private::Guests;
 use disruptor_pipeline::Batch;
 
 use super::pace::{Pace, Role};
-use crate::declaration::Declaration;
-use crate::entry::{Entry, Origin};
-use crate::failure::{Failure, FailureKind};
-use crate::hashes::SnapshotHashes;
-use crate::ports::Part;
-use crate::sequencer::Sequencer;
-use crate::shared::{Requests, RunHandle, Shared};
-use crate::slot::{Header, Slot};
-use crate::sync::lock;
-use crate::wiring::Feed;
+use super::shared::{Requests, RunHandle, Shared};
+use crate::base::declaration::Declaration;
+use crate::base::failure::{Failure, FailureKind};
+use crate::base::slot::{Header, Slot};
+use crate::base::sync::lock;
+use crate::ring::ports::Part;
+use crate::ring::sequencer::Sequencer;
+use crate::stages::wiring::Feed;
+use crate::stored::entry::{Entry, Origin};
+use crate::stored::hashes::SnapshotHashes;
 
 /// How often a feeder that waits for the stages checks whether the run is ending.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);

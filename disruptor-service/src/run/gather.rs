@@ -6,16 +6,16 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::shared::Shared;
+use crate::base::declaration::Declaration;
+use crate::base::failure::Failure;
+use crate::base::sync::lock;
 use crate::config::Config;
-use crate::declaration::Declaration;
-use crate::failure::Failure;
-use crate::link::downlink::Link;
-use crate::link::message::{self, Down, Hello};
-use crate::link::socket::{Listener, ring_name};
-use crate::link::{Role, STOP_POLL_INTERVAL, stopping};
-use crate::shared::Shared;
-use crate::sync::lock;
-use crate::wiring::Wiring;
+use crate::ring::link::downlink::Link;
+use crate::ring::link::message::{self, Down, Hello};
+use crate::ring::link::socket::{Listener, ring_name};
+use crate::ring::link::{Role, STOP_POLL_INTERVAL, stopping};
+use crate::stages::wiring::Wiring;
 
 /// How long the main process waits for the first message of a connection, or for room in a socket.
 const SOCKET_TIMEOUT: Duration = Duration::from_secs(5);

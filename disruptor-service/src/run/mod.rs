@@ -13,17 +13,17 @@
 //! | to-NAME | on the leader, brings the messages of one channel to their receiver |
 
 pub(crate) mod checks;
-mod deliveries;
+pub(crate) mod couriers;
 mod effects;
 mod feeder;
 #[cfg(all(feature = "processes", target_os = "linux"))]
 mod gather;
+mod leader;
 mod live;
-mod own_calls;
 mod pace;
 mod recover;
 mod replayed_states;
-mod sessions;
+pub(crate) mod shared;
 mod snapshots;
 mod threads;
 
@@ -34,14 +34,14 @@ use disruptor_engine::Stream;
 use disruptor_engine::supervise::Backoff;
 use disruptor_journal::Sequence;
 
-use crate::decisions::Decisions;
-use crate::declaration::Declaration;
-use crate::failure::{Failure, FailureKind};
-use crate::manifest;
-use crate::shared::{Shared, Streams};
+use crate::base::declaration::Declaration;
+use crate::base::failure::{Failure, FailureKind};
+use crate::base::status::Phase;
+use crate::base::sync::lock;
 use crate::snapshot::NOTES;
-use crate::status::Phase;
-use crate::sync::lock;
+use crate::stored::decisions::Decisions;
+use crate::stored::manifest;
+use shared::{Shared, Streams};
 
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
 

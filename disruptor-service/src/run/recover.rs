@@ -12,33 +12,33 @@ use super::effects;
 use super::feeder::{Feeder, Replicate};
 use super::live::{Preconditions, Run};
 use super::replayed_states::{Baseline, Replayer};
+use super::shared::{RunHandle, Shared, Streams};
 use super::snapshots::SnapshotWriter;
 use super::threads::Threads;
-use crate::clients::Clients;
-use crate::collector::Setup;
-use crate::cursor::Cursor;
-use crate::decisions::Decisions;
-use crate::declaration::Declaration;
-use crate::effect_names::origin_of;
-use crate::failure::{Failure, FailureKind};
-use crate::hashes::Digest;
-use crate::limits::Limits;
-use crate::manifest;
-use crate::outputs::{self, OutputWriter, Produced, Written};
-use crate::placement::pin;
-use crate::plan::{Basis, Plan};
-use crate::ports::{EffectPort, Ports};
-use crate::replies::Replies;
-use crate::sequencer::Sequencer;
-use crate::shared::{RunHandle, Shared, Streams};
+use crate::base::declaration::Declaration;
+use crate::base::failure::{Failure, FailureKind};
+use crate::base::status::SnapshotStatus;
+use crate::base::sync::{catch, lock, time};
+use crate::calls::clients::Clients;
+use crate::recovery::watch::Watch;
+use crate::recovery::{judge, survey};
+use crate::ring::placement::pin;
+use crate::ring::plan::{Basis, Plan};
+use crate::ring::ports::{EffectPort, Ports};
+use crate::ring::sequencer::Sequencer;
 use crate::snapshot::{CloneCost, Snapshot, Store};
-use crate::startup::{judge, survey};
-use crate::status::SnapshotStatus;
-use crate::sync::{catch, lock, time};
-use crate::watch::Watch;
-use crate::wiring::{Launched, Wiring};
+use crate::stages::collector::Setup;
+use crate::stages::wiring::{Launched, Wiring};
+use crate::stored::cursor::Cursor;
+use crate::stored::decisions::Decisions;
+use crate::stored::effect_names::origin_of;
+use crate::stored::hashes::Digest;
+use crate::stored::limits::Limits;
+use crate::stored::manifest;
+use crate::stored::outputs::{self, OutputWriter, Produced, Written};
+use crate::stored::replies::Replies;
 
-/// `side_effects` are the ports of a [side run](crate::side_run), which then runs the effects.
+/// `side_effects` are the ports of a [side run](crate::ring::side_run), which then runs the effects.
 pub(super) fn start<D: Declaration>(
     shared: &Arc<Shared<D>>,
     streams: &Streams,

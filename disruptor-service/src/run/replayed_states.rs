@@ -10,18 +10,18 @@ use std::time::Duration;
 use disruptor_engine::{Start, Stream};
 use disruptor_journal::Sequence;
 
-use crate::decisions::Decisions;
-use crate::declaration::Declaration;
-use crate::entry::Entry;
-use crate::failure::Failure;
-use crate::hashes::Digest;
-use crate::limits::Limits;
-use crate::machine::Machine;
-use crate::plan::Basis;
-use crate::ports::FrozenState;
-use crate::shared::{RunHandle, Shared};
+use super::shared::{RunHandle, Shared};
+use crate::base::declaration::Declaration;
+use crate::base::failure::Failure;
+use crate::base::sync::lock;
+use crate::ring::plan::Basis;
+use crate::ring::ports::FrozenState;
 use crate::snapshot::{NOTES, Snapshot};
-use crate::sync::lock;
+use crate::stages::machine::Machine;
+use crate::stored::decisions::Decisions;
+use crate::stored::entry::Entry;
+use crate::stored::hashes::Digest;
+use crate::stored::limits::Limits;
 
 /// The handlers may need the `stack_size` of their declaration. Pages that they don't touch cost nothing.
 const STACK_BYTES: usize = 64 << 20;

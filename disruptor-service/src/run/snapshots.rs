@@ -8,20 +8,20 @@ use disruptor_engine::{Position, Stream};
 use disruptor_journal::Sequence;
 
 use super::replayed_states::{Baseline, Replayer, Target, Unreplayed};
+use super::shared::{RunHandle, Shared};
+use crate::base::declaration::Declaration;
+use crate::base::failure::Failure;
+use crate::base::status::{SnapshotStatus, Warning};
+use crate::base::sync::{lock, time};
 use crate::channels::{Inboxes, Outboxes, SavedChannels};
-use crate::cursor::Cursor;
-use crate::declaration::Declaration;
-use crate::entry::{Entry, SnapshotHash};
-use crate::failure::Failure;
-use crate::hashes::{Digest, SnapshotHashes};
-use crate::outputs::{self, Produced};
-use crate::ports::{EffectPort, FrozenState, Part};
-use crate::replies::Replies;
-use crate::shared::{RunHandle, Shared};
+use crate::recovery::{recent_inputs, sample};
+use crate::ring::ports::{EffectPort, FrozenState, Part};
 use crate::snapshot::{Sample, Saved, Sizing, Snapshot, Store};
-use crate::startup::{recent_inputs, sample};
-use crate::status::{SnapshotStatus, Warning};
-use crate::sync::{lock, time};
+use crate::stored::cursor::Cursor;
+use crate::stored::entry::{Entry, SnapshotHash};
+use crate::stored::hashes::{Digest, SnapshotHashes};
+use crate::stored::outputs::{self, Produced};
+use crate::stored::replies::Replies;
 
 /// If a replay takes longer than its calls did, each next one takes longer still. From this length on, a clone follows.
 const MAX_LAGGING_REPLAY_TIME: Duration = Duration::from_secs(600);

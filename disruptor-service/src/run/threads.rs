@@ -3,8 +3,8 @@
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use crate::ports::{Part, Ports};
-use crate::shared::RunHandle;
+use super::shared::RunHandle;
+use crate::ring::ports::{Part, Ports};
 
 /// A thread that has panicked has already printed its message, so nothing reports that here.
 pub(super) struct Threads {

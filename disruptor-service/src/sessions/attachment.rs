@@ -8,8 +8,8 @@ use disruptor_journal::Sequence;
 
 use super::presence::{Presence, Verdict};
 use super::{Ending, Message, Resume, Sessions};
-use crate::session::{CloseReason, Session};
-use crate::sync::{lock, nanos};
+use crate::base::session::{CloseReason, Session};
+use crate::base::sync::{lock, nanos};
 
 /// The maximum number of messages that are taken under one lock, which the collector needs too.
 const MAX_TAKEN_MESSAGES: usize = 256;

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use super::table::{Record, Sessions};
-use crate::entry::SessionEntry;
-use crate::identity::Caller;
-use crate::session::{CloseReason, Session};
+use crate::base::identity::Caller;
+use crate::base::session::{CloseReason, Session};
+use crate::stored::entry::SessionEntry;
 
 const MAX_SESSIONS: usize = 100_000;
 const MAX_USER_SESSIONS: usize = 100;

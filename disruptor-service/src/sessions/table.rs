@@ -9,8 +9,8 @@ use disruptor_engine::fields::{Fields, put_bytes};
 use disruptor_journal::Sequence;
 
 use super::presence::{Leader, Presence};
-use crate::identity::Caller;
-use crate::session::{CloseReason, Session};
+use crate::base::identity::Caller;
+use crate::base::session::{CloseReason, Session};
 
 /// What a message counts in addition to its JSON.
 const MESSAGE_OVERHEAD_BYTES: usize = 64;

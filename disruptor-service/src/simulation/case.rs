@@ -6,10 +6,10 @@ use std::str::FromStr;
 use disruptor_journal::EncodeBuffer;
 
 use super::{Counterexample, Fault, Generator, Random};
-use crate::codec;
-use crate::declaration::Declaration;
-use crate::identity::Caller;
-use crate::machine::{parse_shown, show};
+use crate::base::declaration::Declaration;
+use crate::base::identity::Caller;
+use crate::stages::machine::{parse_shown, show};
+use crate::stored::codec;
 
 /// The steps of one simulated history. As text, a case has one step on each line:
 ///

@@ -8,11 +8,11 @@ use disruptor_journal::Sequence;
 
 use super::Fault;
 use super::replica::Found;
-use crate::entry::{ClientCall, Origin};
-use crate::identity::Caller;
-use crate::machine::Results;
-use crate::session::{Session, SessionEvent};
+use crate::base::identity::Caller;
+use crate::base::session::{Session, SessionEvent};
 use crate::sessions::{Attached, Attachment, Resume, Sessions};
+use crate::stages::machine::Results;
+use crate::stored::entry::{ClientCall, Origin};
 
 #[derive(Default)]
 pub(super) struct Clients {

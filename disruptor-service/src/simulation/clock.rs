@@ -10,9 +10,9 @@ use std::time::{Duration, Instant, SystemTime};
 
 use super::Fault;
 use super::replica::{Checks, Disk, Found};
-use crate::declaration::Declaration;
-use crate::machine::{Results, show};
-use crate::sync::nanos;
+use crate::base::declaration::Declaration;
+use crate::base::sync::nanos;
+use crate::stages::machine::{Results, show};
 
 /// The extremes are this far from the real clock: 7,000 days, which keeps the time of day and the weekday.
 const EXTREME_NANOS: i64 = 7_000 * DAY_NANOS;

@@ -25,11 +25,11 @@ use replica::{Checks, Found};
 pub use view::View;
 use world::{Simulated, World};
 
-use crate::builder::Builder;
-use crate::codec::checking_all_types;
-use crate::declaration::{Declaration, InputType, Keeps, Target};
-use crate::identity::Caller;
-use crate::state::State;
+use crate::base::declaration::{Declaration, InputType, Keeps, Target};
+use crate::base::identity::Caller;
+use crate::handler::state::State;
+use crate::setup::builder::Builder;
+use crate::stored::codec::checking_all_types;
 
 /// How many times [`Simulation::replay`] runs a case. A fault that depends on a `HashMap`'s iteration order
 /// doesn't appear in every run.

@@ -9,13 +9,13 @@ use super::case::{Fate, Step};
 use super::replica::Found;
 use super::world::Simulated;
 use super::{Case, Counterexample, Fault, Random, Report};
+use crate::base::declaration::{InputType, Target};
+use crate::base::identity::Caller;
+use crate::base::sync::{catch, lock};
 use crate::channels::{Batch, Message, resolve};
-use crate::declaration::{InputType, Target};
-use crate::identity::Caller;
-use crate::machine::ReadState;
-use crate::position::Position;
-use crate::state::State;
-use crate::sync::{catch, lock};
+use crate::handler::state::State;
+use crate::stages::machine::ReadState;
+use crate::stored::position::Position;
 
 /// How often the end of a case brings all waiting messages, which may cause further ones.
 const MAX_FINAL_ROUNDS: usize = 100;

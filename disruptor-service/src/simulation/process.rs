@@ -14,11 +14,11 @@ use disruptor_journal::Sequence;
 
 use super::Fault;
 use super::replica::{Checks, Disk, Found, Logged, Written};
-use crate::declaration::Declaration;
-use crate::entry::{Entry, Origin};
-use crate::identity::Caller;
-use crate::machine::{Results, show};
-use crate::position::Position;
+use crate::base::declaration::Declaration;
+use crate::base::identity::Caller;
+use crate::stages::machine::{Results, show};
+use crate::stored::entry::{Entry, Origin};
+use crate::stored::position::Position;
 
 /// Set in the second process, to the number of the simulation that it repeats.
 const VARIABLE: &str = "DISRUPTOR_SIMULATION";

@@ -7,19 +7,19 @@ use disruptor_journal::Sequence;
 
 use super::process::SecondProcess;
 use super::{Fault, View};
-use crate::builder::Builder;
-use crate::decisions::Decisions;
-use crate::declaration::Declaration;
-use crate::entry::{ChannelEntry, Entry, Origin, SessionEntry};
-use crate::failure::Failure;
-use crate::identity::Caller;
-use crate::limits::Limits;
-use crate::machine::{Machine, Results, show};
-use crate::manifest;
+use crate::base::declaration::Declaration;
+use crate::base::failure::Failure;
+use crate::base::identity::Caller;
+use crate::base::sync::catch;
+use crate::recovery::{judge, survey};
+use crate::setup::builder::Builder;
 use crate::snapshot::{NOTES, WorkerState};
-use crate::source::Source;
-use crate::startup::{judge, survey};
-use crate::sync::catch;
+use crate::stages::machine::{Machine, Results, show};
+use crate::stored::decisions::Decisions;
+use crate::stored::entry::{ChannelEntry, Entry, Origin, SessionEntry};
+use crate::stored::limits::Limits;
+use crate::stored::manifest;
+use crate::stored::source::Source;
 
 /// The maximum number of characters of a value in a description.
 const MAX_SHOWN_CHARS: usize = 400;

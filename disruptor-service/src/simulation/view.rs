@@ -6,12 +6,12 @@ use std::time::SystemTime;
 use disruptor_journal::{Decode, Sequence};
 use serde::de::DeserializeOwned;
 
-use crate::declaration::{Declaration, Keeps};
-use crate::identity::Caller;
-use crate::machine::{Machine, Results};
-use crate::session::{Session, SessionEvent};
-use crate::state::State;
-use crate::sync::time;
+use crate::base::declaration::{Declaration, Keeps};
+use crate::base::identity::Caller;
+use crate::base::session::{Session, SessionEvent};
+use crate::base::sync::time;
+use crate::handler::state::State;
+use crate::stages::machine::{Machine, Results};
 
 /// A simulated replica just after an entry or a restart.
 pub struct View<'a, D: Declaration> {

@@ -9,15 +9,15 @@ use super::case::Step;
 use super::clients::Clients;
 use super::replica::{Checks, Disk, Found, Logged, Replica, Written};
 use super::{Fault, Report, View, clock};
+use crate::base::declaration::Declaration;
+use crate::base::identity::Caller;
+use crate::base::sync::{catch, lock};
 use crate::channels::{Batch, ChannelPorts};
-use crate::declaration::Declaration;
-use crate::entry::{Entry, MESSAGE_ENVELOPE_BYTES, Origin, SessionEntry};
-use crate::identity::Caller;
-use crate::machine::{Machine, ReadState, Results, show};
-use crate::outputs::Recipient;
-use crate::position::Position;
-use crate::sync::{catch, lock};
-use crate::timers::{Firing, NEVER};
+use crate::stages::machine::{Machine, ReadState, Results, show};
+use crate::stored::entry::{Entry, MESSAGE_ENVELOPE_BYTES, Origin, SessionEntry};
+use crate::stored::outputs::Recipient;
+use crate::stored::position::Position;
+use crate::stored::timers::{Firing, NEVER};
 
 /// The virtual time at the start of a case: 1 January 2030, in nanoseconds since 1970.
 const START_NANOS: u64 = 1_893_456_000_000_000_000;

@@ -3,15 +3,15 @@
 use disruptor_engine::fields::{Fields, put_bytes};
 use disruptor_journal::Sequence;
 
+use crate::base::failure::{Failure, FailureKind};
+use crate::base::identity::{Caller, Identity};
 use crate::channels::SavedChannels;
-use crate::cursor::Cursor;
-use crate::failure::{Failure, FailureKind};
-use crate::hashes;
-use crate::identity::{Caller, Identity};
-use crate::manifest::Manifest;
-use crate::outputs::Produced;
-use crate::replies::Replies;
 use crate::sessions::Sessions;
+use crate::stored::cursor::Cursor;
+use crate::stored::hashes;
+use crate::stored::manifest::Manifest;
+use crate::stored::outputs::Produced;
+use crate::stored::replies::Replies;
 
 const FORMAT: u32 = 1;
 /// A build without channels would ignore a further part, and lose its messages.
@@ -28,7 +28,7 @@ pub(crate) struct Snapshot {
     /// samples.
     pub(crate) manifest: Option<Manifest>,
     pub(crate) samples: Vec<Sample>,
-    /// The encoded [clients](crate::clients::Clients). It is empty if an older build wrote the snapshot.
+    /// The encoded [clients](crate::calls::clients::Clients). It is empty if an older build wrote the snapshot.
     pub(crate) clients: Vec<u8>,
     /// The identity of the next entry, if that continues the calls of a client.
     pub(crate) continued: Identity,
@@ -40,7 +40,7 @@ pub(crate) struct Snapshot {
 /// The ids, timers and state of one worker. A stage's workers are stored in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Saved {
-    /// The stage's [id](crate::manifest::Stage::id).
+    /// The stage's [id](crate::stored::manifest::Stage::id).
     pub(crate) stage: String,
     pub(crate) bytes: Vec<u8>,
 }

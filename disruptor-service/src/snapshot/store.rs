@@ -5,9 +5,9 @@ use disruptor_engine::{Error, HOLD_PREFIX, Position, Stream};
 use disruptor_journal::Sequence;
 
 use super::Snapshot;
-use crate::failure::Failure;
-use crate::manifest::Manifest;
-use crate::outputs::Produced;
+use crate::base::failure::Failure;
+use crate::stored::manifest::Manifest;
+use crate::stored::outputs::Produced;
 
 pub(crate) const NOTES: [&str; 2] = ["snapshot-0", "snapshot-1"];
 

@@ -4,10 +4,10 @@ use disruptor_engine::fields::Fields;
 use disruptor_journal::BoxError;
 use twox_hash::XxHash64;
 
-use crate::codec;
-use crate::state::State;
-use crate::sync::catch;
-use crate::timers::Timers;
+use crate::base::sync::catch;
+use crate::handler::state::State;
+use crate::stored::codec;
+use crate::stored::timers::Timers;
 
 #[derive(Default)]
 pub(crate) struct WorkerState<'a> {

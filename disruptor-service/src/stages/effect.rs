@@ -9,14 +9,14 @@ use disruptor_journal::Sequence;
 use disruptor_pipeline::{Fatal, HandlerResult};
 
 use super::{Returns, stop};
-use crate::declaration::Declaration;
-use crate::failure::{Failure, FailureKind};
-use crate::follow_up::{FollowUp, FollowUpCall};
-use crate::isolation::Guard;
-use crate::ports::{Part, Ports, Signals};
-use crate::slot::Header;
-use crate::stopwatch::Stopwatch;
-use crate::sync::lock;
+use crate::base::declaration::Declaration;
+use crate::base::failure::{Failure, FailureKind};
+use crate::base::slot::Header;
+use crate::base::sync::lock;
+use crate::handler::follow_up::{FollowUp, FollowUpCall};
+use crate::handler::isolation::Guard;
+use crate::handler::stopwatch::Stopwatch;
+use crate::ring::ports::{Part, Ports, Signals};
 
 /// How often an effect on a standby checks the leader's position.
 const STANDBY_POLL_INTERVAL: Duration = Duration::from_millis(2);

@@ -1,7 +1,20 @@
 //! The wrappers in which the user's handlers run. The macro inlines them into the stages' loops.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `stateful`, `effect` | the wrappers of those stages. That of a plain stage is in this file |
+//! | `collector` | the last stage, which delivers replies and outputs |
+//! | `wiring` | creates the wrappers for one run |
+//! | `threads`, `places` | in which threads and in which processes the stages run |
+//! | `machine` | the same stages on the calling thread, for replays and simulations |
 
+pub(crate) mod collector;
 mod effect;
+pub(crate) mod machine;
+pub(crate) mod places;
 mod stateful;
+pub(crate) mod threads;
+pub(crate) mod wiring;
 
 use std::sync::Arc;
 
@@ -13,11 +26,11 @@ pub(crate) use effect::acting_effect;
 pub(crate) use stateful::MAX_DUE_CALLS;
 pub use stateful::Stateful;
 
-use crate::failure::{Failure, FailureKind};
-use crate::isolation::Guard;
-use crate::ports::Ports;
-use crate::slot::Header;
-use crate::stopwatch::Stopwatch;
+use crate::base::failure::{Failure, FailureKind};
+use crate::base::slot::Header;
+use crate::handler::isolation::Guard;
+use crate::handler::stopwatch::Stopwatch;
+use crate::ring::ports::Ports;
 
 /// What a handler of a service can return.
 #[diagnostic::on_unimplemented(

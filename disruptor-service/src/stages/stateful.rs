@@ -8,18 +8,18 @@ use disruptor_journal::{BoxError, Sequence};
 use disruptor_pipeline::HandlerResult;
 
 use super::{Returns, describe, stop};
+use crate::base::failure::{Failure, FailureKind};
+use crate::base::slot::Header;
+use crate::base::status::Warning;
+use crate::base::sync::lock;
 use crate::config::SessionHandler;
-use crate::context::{Context, Fault, Firing};
-use crate::failure::{Failure, FailureKind};
-use crate::isolation::Guard;
-use crate::ports::{Frozen, FrozenState, Part, Ports};
-use crate::slot::Header;
+use crate::handler::context::{Context, Fault, Firing};
+use crate::handler::isolation::Guard;
+use crate::handler::state::State;
+use crate::handler::stopwatch::Stopwatch;
+use crate::ring::ports::{Frozen, FrozenState, Part, Ports};
 use crate::snapshot::{WorkerState, check_state, check_unshared, load_state, save_state};
-use crate::state::State;
-use crate::status::Warning;
-use crate::stopwatch::Stopwatch;
-use crate::sync::lock;
-use crate::timers::{DueCall, NEVER, Offer};
+use crate::stored::timers::{DueCall, NEVER, Offer};
 
 /// The maximum number of scheduled calls that a worker offers at once, and their total size.
 pub(crate) const MAX_DUE_CALLS: usize = 1_024;

@@ -1,16 +1,16 @@
-//! Notices stuck effects, and starts and ends the [side run](crate::side_run) that gets a recovery past them.
+//! Notices stuck effects, and starts and ends the [side run](crate::ring::side_run) that gets a recovery past them.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::Run;
-use crate::decisions::Decisions;
-use crate::declaration::Declaration;
-use crate::failure::Failure;
+use crate::base::declaration::Declaration;
+use crate::base::failure::Failure;
+use crate::base::status::Phase;
+use crate::base::sync::lock;
 use crate::run::recover;
-use crate::shared::Stop;
-use crate::status::Phase;
-use crate::sync::lock;
+use crate::run::shared::Stop;
+use crate::stored::decisions::Decisions;
 
 /// How long an effect may hold up a recovery.
 const MAX_STALL_IN_RECOVERY: Duration = Duration::from_millis(500);

@@ -1,0 +1,187 @@
+//! Who has made a call, and how that reaches the stages.
+
+use std::borrow::Cow;
+use std::collections::VecDeque;
+use std::fmt;
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+
+use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use super::session::{Session, SessionEvent};
+use super::sync::lock;
+
+const TOKEN: &str = "token:";
+const USER: &str = "user:";
+const SERVICE: &str = "service:";
+
+/// The pattern of a caller's schema, and that in contracts from before there were channels.
+pub(crate) const PATTERN: &str = "^(token|user|service):";
+pub(crate) const PATTERN_WITHOUT_SERVICES: &str = "^(token|user):";
+
+/// The verified identity of a caller. It is displayed and serialized as `token:NAME`, `user:NAME` or `service:NAME`,
+/// so a user can't pass for a token by choosing its name. Cloning it doesn't allocate.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Caller(Arc<str>);
+
+impl Caller {
+    /// The holder of the server's token with this name.
+    #[must_use]
+    pub fn token(name: &str) -> Self {
+        Self([TOKEN, name].concat().into())
+    }
+
+    /// An end user: the subject of a ticket, or a client that your own gateway has authenticated.
+    #[must_use]
+    pub fn user(name: &str) -> Self {
+        Self([USER, name].concat().into())
+    }
+
+    /// The service with this name, which has sent a [message](crate::To). Only a message has such a caller: a call
+    /// that names one has none.
+    #[must_use]
+    pub fn service(name: &str) -> Self {
+        Self([SERVICE, name].concat().into())
+    }
+
+    /// Returns the name without its prefix. A token, a user and a service can have the same name.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        self.0.split_once(':').expect("a caller has a prefix").1
+    }
+
+    /// Returns true for another service.
+    #[must_use]
+    pub fn is_service(&self) -> bool {
+        self.0.starts_with(SERVICE)
+    }
+
+    /// Returns true for an end user.
+    #[must_use]
+    pub fn is_user(&self) -> bool {
+        self.0.starts_with(USER)
+    }
+
+    /// Returns the name with its prefix.
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    pub(crate) fn is_of_client(text: &str) -> bool {
+        text.starts_with(TOKEN) || text.starts_with(USER)
+    }
+
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        (Self::is_of_client(text) || text.starts_with(SERVICE)).then(|| Self(text.into()))
+    }
+}
+
+impl fmt::Display for Caller {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl fmt::Debug for Caller {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl Serialize for Caller {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&self.0)
+    }
+}
+
+impl<'de> Deserialize<'de> for Caller {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Self::parse(&String::deserialize(deserializer)?)
+            .ok_or_else(|| serde::de::Error::custom("a caller begins with `token:`, `user:` or `service:`"))
+    }
+}
+
+impl JsonSchema for Caller {
+    fn inline_schema() -> bool {
+        true
+    }
+
+    fn schema_name() -> Cow<'static, str> {
+        "Caller".into()
+    }
+
+    fn json_schema(_: &mut SchemaGenerator) -> Schema {
+        json_schema!({"type": "string", "pattern": PATTERN})
+    }
+}
+
+/// Whom an entry of the log concerns.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Identity {
+    pub(crate) caller: Option<Caller>,
+    pub(crate) session: Option<Session>,
+    /// Present if the entry opens or closes the session.
+    pub(crate) event: Option<SessionEvent>,
+}
+
+/// The identities of the slots in the ring. A slot has only an index, so it costs nothing until a stage asks.
+#[derive(Debug)]
+pub(crate) struct Identities {
+    /// Each slot adds at most one identity, so no slot refers to one that is older than a whole ring.
+    capacity: usize,
+    recent: Mutex<Recent>,
+    added: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct Recent {
+    first: u64,
+    identities: VecDeque<Identity>,
+    is_closed: bool,
+    waiters: usize,
+}
+
+impl Identities {
+    pub(crate) fn new(ring_slots: usize) -> Self {
+        Self { capacity: ring_slots + 1, recent: Mutex::default(), added: Condvar::new() }
+    }
+
+    /// Returns the index of the new identity.
+    pub(crate) fn push(&self, identity: Identity) -> u64 {
+        let mut recent = lock(&self.recent);
+        if recent.identities.len() == self.capacity {
+            recent.identities.pop_front();
+            recent.first += 1;
+        }
+        recent.identities.push_back(identity);
+        if recent.waiters > 0 {
+            self.added.notify_all();
+        }
+        recent.first + recent.identities.len() as u64 - 1
+    }
+
+    /// Reads an identity. In a stage process, it may still be in the socket when its slot arrives.
+    ///
+    /// # Panics
+    /// Panics if it will never arrive, so that no handler goes on with a wrong caller.
+    pub(crate) fn read<T>(&self, index: u64, read: impl FnOnce(&Identity) -> T) -> T {
+        let mut recent = lock(&self.recent);
+        loop {
+            let offset = index.checked_sub(recent.first).expect("the slot is in the ring");
+            if let Some(identity) = recent.identities.get(offset as usize) {
+                return read(identity);
+            }
+            assert!(!recent.is_closed, "the process with the log is gone");
+            recent.waiters += 1;
+            recent = self.added.wait(recent).unwrap_or_else(PoisonError::into_inner);
+            recent.waiters -= 1;
+        }
+    }
+
+    #[cfg(all(feature = "processes", target_os = "linux"))]
+    pub(crate) fn close(&self) {
+        lock(&self.recent).is_closed = true;
+        self.added.notify_all();
+    }
+}

@@ -1,0 +1,20 @@
+//! What all other folders share. Nothing here depends on the rest of the crate.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `declaration` | the traits that `disruptor!` implements for a service |
+//! | `failure`, `error` | why a service has stopped, and why a call or a command has failed |
+//! | `status`, `skip` | what a service reports about itself |
+//! | `identity`, `session` | who has made a call, and in which session |
+//! | `slot` | the events of the ring |
+//! | `sync` | locks, wake-ups, panics and clocks |
+
+pub(crate) mod declaration;
+pub(crate) mod error;
+pub(crate) mod failure;
+pub(crate) mod identity;
+pub(crate) mod session;
+pub(crate) mod skip;
+pub(crate) mod slot;
+pub(crate) mod status;
+pub(crate) mod sync;

@@ -1,0 +1,211 @@
+//! Who waits for which replies. A reply finds its caller by its position in the log.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use disruptor_engine::Receipt;
+use disruptor_journal::Sequence;
+
+use super::clients::{Mailbox, Resumed};
+use super::pending::{Deadline, Pending, Promise};
+use crate::base::error::CallError;
+
+/// The maximum number of single calls that share a block. A caller that keeps its handle keeps the block.
+const MAX_BLOCK_CALLS: Sequence = 1_024;
+
+/// Where the replies to calls with consecutive sequences go.
+pub(crate) enum Target<R> {
+    /// Each call has its own handle.
+    Singles(Promise<R>),
+    /// One handle gets all replies at once. It has the replies so far.
+    Batch(Promise<Vec<R>>, Vec<R>),
+    /// A client's connection, and the number of the next call.
+    Connection(Arc<Mailbox<R>>, u64),
+}
+
+/// Calls with consecutive sequences, whose replies have one target.
+struct Caller<R> {
+    /// The sequence of the next call that needs a reply, and the sequence after the last call.
+    next: Sequence,
+    end: Sequence,
+    /// True if a disk failure has lost the calls from `end` on.
+    is_cut: bool,
+    /// The receipt of any of the calls. The same journal took them all.
+    receipt: Receipt,
+    target: Target<R>,
+}
+
+impl<R> Caller<R> {
+    /// Passes on the replies to the next calls.
+    fn answer(&mut self, replies: impl ExactSizeIterator<Item = R>) {
+        let (first, count) = (self.next, replies.len());
+        self.next += count as Sequence;
+        match &mut self.target {
+            Target::Singles(promise) => promise.answer(first, replies),
+            Target::Batch(promise, so_far) => {
+                so_far.extend(replies);
+                if self.next == self.end && !self.is_cut {
+                    promise.answer(self.end - so_far.len() as Sequence, [std::mem::take(so_far)].into_iter());
+                }
+            }
+            Target::Connection(mailbox, number) => {
+                mailbox.add((*number, first), replies);
+                *number += count as u64;
+            }
+        }
+    }
+
+    /// Fails the calls that have no reply.
+    fn fail(self, error: &CallError) {
+        match self.target {
+            Target::Singles(mut promise) => promise.fail(usize::MAX, error.clone()),
+            Target::Batch(promise, _) => promise.complete(Err(error.clone())),
+            Target::Connection(mailbox, _) => mailbox.close(),
+        }
+    }
+}
+
+/// A request that the collector answers once it has seen the entries below `end`.
+pub(crate) struct Waiting<T> {
+    pub(crate) end: Sequence,
+    /// The receipt of the entry before `end`, or of a later one.
+    pub(crate) receipt: Receipt,
+    pub(crate) request: T,
+}
+
+/// A client that connects.
+pub(crate) struct Connect<R> {
+    pub(crate) client: u128,
+    /// It has sent its unanswered calls after it saw this sequence.
+    pub(crate) since: Option<Sequence>,
+    pub(crate) promise: Promise<Resumed<R>>,
+}
+
+/// The callers that are waiting.
+pub(crate) struct Callers<R> {
+    /// The callers of new calls, by ascending sequence.
+    new: VecDeque<Caller<R>>,
+    /// True if the last caller has a block that may take further calls.
+    has_open_block: bool,
+    /// The callers whose id was already in the log.
+    pub(crate) retries: Vec<Waiting<Promise<R>>>,
+    pub(crate) connects: Vec<Waiting<Connect<R>>>,
+}
+
+impl<R> Callers<R> {
+    pub(crate) fn new() -> Self {
+        Self { new: VecDeque::new(), has_open_block: false, retries: Vec::new(), connects: Vec::new() }
+    }
+
+    /// Adds the caller of the calls from `first` up to that of the receipt.
+    pub(crate) fn push(&mut self, first: Sequence, receipt: &Receipt, target: Target<R>) {
+        self.seal();
+        let (end, receipt) = (receipt.sequence() + 1, receipt.clone());
+        self.new.push_back(Caller { next: first, end, is_cut: false, receipt, target });
+    }
+
+    /// Adds the caller of the receipt's call.
+    #[inline]
+    pub(crate) fn push_single(&mut self, receipt: &Receipt, deadline: Deadline) -> Pending<R> {
+        let sequence = receipt.sequence();
+        let continues = |last: &Caller<R>| {
+            last.end == sequence
+                && last.end - last.next < MAX_BLOCK_CALLS
+                && !last.receipt.is_of_other_journal(receipt)
+        };
+        if !self.has_open_block || !self.new.back().is_some_and(continues) {
+            self.push(sequence, receipt, Target::Singles(Promise::new()));
+            self.has_open_block = true;
+        }
+        let Some(Caller { end, target: Target::Singles(promise), .. }) = self.new.back_mut() else {
+            unreachable!("the last caller has an open block")
+        };
+        *end = sequence + 1;
+        promise.add(deadline)
+    }
+
+    /// Ends the open block, which starts the timeouts of its calls.
+    pub(crate) fn seal(&mut self) {
+        if std::mem::take(&mut self.has_open_block)
+            && let Some(Caller { target: Target::Singles(promise), .. }) = self.new.back()
+        {
+            promise.seal();
+        }
+    }
+
+    /// Takes over later callers.
+    pub(crate) fn append(&mut self, later: &mut Self) {
+        later.seal();
+        self.new.append(&mut later.new);
+        self.retries.append(&mut later.retries);
+        self.connects.append(&mut later.connects);
+    }
+
+    /// Fails the callers whose calls were lost in a disk failure. The log reuses those sequences, so this must
+    /// happen before any later reply is passed on.
+    pub(crate) fn fail_lost(&mut self) {
+        if self.new.front().is_some_and(|oldest| oldest.receipt.lost_from().is_some()) {
+            for mut caller in std::mem::take(&mut self.new) {
+                if let Some(lost) = caller.receipt.lost_from().filter(|lost| *lost < caller.end) {
+                    (caller.end, caller.is_cut) = (lost, true);
+                }
+                if caller.next < caller.end {
+                    self.new.push_back(caller)
+                } else {
+                    caller.fail(&CallError::lost())
+                }
+            }
+        }
+        for retry in self.retries.extract_if(.., |it| it.receipt.is_lost()) {
+            retry.request.complete(Err(CallError::lost()));
+        }
+        for connect in self.connects.extract_if(.., |it| it.receipt.is_lost()) {
+            connect.request.promise.complete(Err(CallError::Recovering));
+        }
+    }
+
+    /// Returns the sequence of the first call that needs a reply.
+    pub(crate) fn next(&self) -> Sequence {
+        self.new.front().map_or(Sequence::MAX, |caller| caller.next)
+    }
+
+    /// Passes on the replies to calls with consecutive sequences. Some of these calls may have no caller.
+    pub(crate) fn answer(&mut self, mut sequence: Sequence, replies: &mut impl ExactSizeIterator<Item = R>) {
+        while let Some(caller) =
+            self.new.front_mut().filter(|it| it.next < sequence + replies.len() as Sequence)
+        {
+            // A call without a reply leaves a gap, after which its caller can't be served.
+            if let Ok(unwanted) = usize::try_from(caller.next - sequence) {
+                replies.by_ref().take(unwanted).for_each(drop);
+                caller.answer(replies.by_ref().take((caller.end - caller.next) as usize));
+                sequence = caller.next;
+                if caller.next < caller.end {
+                    return;
+                }
+            }
+            let caller = self.new.pop_front().expect("the queue isn't empty");
+            if caller.is_cut || caller.next < caller.end {
+                caller.fail(&CallError::lost());
+            }
+        }
+    }
+
+    /// Fails all callers. `refused` is the call that the service has skipped by itself.
+    pub(crate) fn interrupt(self, reason: &dyn std::fmt::Display, refused: Option<Sequence>) {
+        let (error, refusal) =
+            (CallError::interrupted(reason), CallError::Invalid { reason: reason.to_string() });
+        for mut caller in self.new {
+            if let Some(refused) = refused.filter(|at| (caller.next..caller.end).contains(at))
+                && let Target::Singles(promise) = &mut caller.target
+            {
+                promise.fail((refused - caller.next) as usize, error.clone());
+                promise.fail(1, refusal.clone());
+            }
+            caller.fail(&error);
+        }
+        for Waiting { end, request, .. } in self.retries {
+            request.complete(Err(if Some(end - 1) == refused { &refusal } else { &error }.clone()));
+        }
+        self.connects.into_iter().for_each(|it| it.request.promise.complete(Err(CallError::Recovering)));
+    }
+}

@@ -1,0 +1,57 @@
+//! Carries replies from the collector to a connection.
+
+use std::sync::Mutex;
+use std::task::{Context, Waker};
+
+use disruptor_journal::Sequence;
+
+use crate::base::sync::lock;
+use crate::calls::pending::Answer;
+
+/// A connection's limit on calls in flight also limits its mailbox, so the collector never waits for a client.
+pub(crate) struct Mailbox<R>(Mutex<Inner<R>>);
+
+struct Inner<R> {
+    /// Each with the number of its call.
+    replies: Vec<(u64, Answer<R>)>,
+    is_closed: bool,
+    waker: Option<Waker>,
+}
+
+impl<R> Mailbox<R> {
+    pub(crate) fn new() -> Self {
+        Self(Mutex::new(Inner { replies: Vec::new(), is_closed: false, waker: None }))
+    }
+
+    /// Adds the replies to calls that begin with this number and this sequence.
+    pub(crate) fn add(&self, (number, sequence): (u64, Sequence), replies: impl Iterator<Item = R>) {
+        let answers = (sequence..).zip(replies).map(|(sequence, reply)| Answer::new(sequence, reply));
+        self.change(|inner| inner.replies.extend(answers.zip(number..).map(|(it, number)| (number, it))));
+    }
+
+    /// Ends the connection. Its client must connect again, and resend its unanswered calls.
+    pub(crate) fn close(&self) {
+        self.change(|inner| inner.is_closed = true);
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        lock(&self.0).is_closed
+    }
+
+    fn change(&self, change: impl FnOnce(&mut Inner<R>)) {
+        let mut inner = lock(&self.0);
+        change(&mut inner);
+        let waker = inner.waker.take();
+        drop(inner);
+        waker.into_iter().for_each(Waker::wake);
+    }
+
+    /// Exchanges the replies with an empty list, and wakes the task at the next change. Returns true if the
+    /// connection is over.
+    pub(crate) fn take(&self, empty: &mut Vec<(u64, Answer<R>)>, context: &Context<'_>) -> bool {
+        let mut inner = lock(&self.0);
+        std::mem::swap(&mut inner.replies, empty);
+        inner.waker.get_or_insert_with(|| context.waker().clone()).clone_from(context.waker());
+        inner.is_closed
+    }
+}

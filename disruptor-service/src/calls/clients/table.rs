@@ -1,0 +1,444 @@
+//! The replies that clients haven't acknowledged. `docs/reference/formats.md` specifies how a snapshot stores
+//! them.
+//!
+//! Replicas may forget different clients. That is safe, because each knows up to where it has forgotten, and
+//! then reports an unknown outcome instead of applying a call again.
+
+use std::collections::{HashMap, VecDeque};
+
+use disruptor_engine::fields::{Fields, put_bytes};
+use disruptor_journal::{BoxError, EncodeBuffer, Sequence};
+
+use crate::base::error::CallError;
+use crate::base::sync::catch;
+use crate::calls::pending::{Answer, Outcome};
+use crate::stored::codec::encode_reply;
+use crate::stored::entry::ClientCall;
+
+/// A client is forgotten this long after its last call, by the log's time.
+const CLIENT_TIMEOUT_NANOS: u64 = 600 * 1_000_000_000;
+
+/// Above these limits, the clients that have been silent for the longest are forgotten early.
+const MAX_CLIENTS: usize = 100_000;
+const MAX_STORED_BYTES: usize = 64 << 20;
+
+/// Above this, a client loses its own oldest replies. In a full table, it keeps only the small share.
+const MAX_CLIENT_BYTES: usize = 16 << 20;
+const SMALL_SHARE_BYTES: usize = 256 << 10;
+
+/// The kinds of stored calls in a snapshot.
+const REPLIED: u32 = 0;
+const SKIPPED: u32 = 1;
+const UNAVAILABLE: u32 = 2;
+
+#[derive(Clone)]
+pub(crate) struct Clients<R> {
+    /// The client of the last call, which is kept apart so that its further calls need no lookup.
+    current: Option<(u128, Client<R>)>,
+    others: HashMap<u128, Client<R>>,
+    /// No forgotten client has a call after this sequence.
+    forgotten: Sequence,
+    stored_bytes: usize,
+    /// The time from which a client may have expired.
+    next_expiry: u64,
+}
+
+#[derive(Clone)]
+struct Client<R> {
+    /// The number of the first call since the client became known, and the number after its last call.
+    first: u64,
+    next: u64,
+    /// The sequence and the time of the last call.
+    last: (Sequence, u64),
+    calls: VecDeque<Stored<R>>,
+    /// The sum of the calls' sizes.
+    bytes: usize,
+}
+
+impl<R> Client<R> {
+    fn new(first: u64, next: u64, last: (Sequence, u64)) -> Self {
+        Self { first, next, last, calls: VecDeque::new(), bytes: 0 }
+    }
+
+    #[inline]
+    fn push(&mut self, call: Stored<R>) {
+        self.bytes += call.bytes;
+        self.calls.push_back(call);
+    }
+
+    /// Drops the oldest replies until the rest has this size, and returns the bytes that were freed. The calls
+    /// stay known, so none is applied again.
+    #[cold]
+    fn shed(&mut self, kept_bytes: usize) -> usize {
+        let before = self.bytes;
+        for call in self.calls.iter_mut().filter(|call| call.reply.is_ok()) {
+            if self.bytes <= kept_bytes {
+                break;
+            }
+            self.bytes -= call.bytes - size_of::<Stored<R>>();
+            (call.bytes, call.reply) = (size_of::<Stored<R>>(), Err(NoReply::Unavailable));
+        }
+        before - self.bytes
+    }
+}
+
+#[derive(Clone)]
+struct Stored<R> {
+    number: u64,
+    sequence: Sequence,
+    /// An estimate of the memory that this takes.
+    bytes: usize,
+    reply: Result<R, NoReply>,
+}
+
+#[derive(Clone, Copy)]
+enum NoReply {
+    Skipped,
+    Unavailable,
+}
+
+/// The latest call of a client that has succeeded.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct LastReply {
+    /// The number that the client gave the call.
+    pub number: u64,
+    /// The sequence in its reply.
+    pub sequence: Sequence,
+}
+
+impl LastReply {
+    /// Names a call.
+    #[must_use]
+    pub fn new(number: u64, sequence: Sequence) -> Self {
+        Self { number, sequence }
+    }
+}
+
+/// What a new connection needs to answer the calls that its client sends again.
+pub(crate) struct Resumed<R> {
+    /// Calls from this number on are new.
+    pub(crate) next: u64,
+    /// Calls below this number may be among those that were forgotten.
+    forgotten_below: u64,
+    /// No forgotten client has a call after this sequence.
+    forgotten: Sequence,
+    /// The sequence after the last entry that the table includes.
+    end: Sequence,
+    calls: VecDeque<Stored<R>>,
+}
+
+impl<R: Clone> Resumed<R> {
+    /// Returns true if it is certain that this history doesn't have a call.
+    pub(crate) fn lacks(&self, call: LastReply) -> bool {
+        let would_remember = call.sequence > self.forgotten;
+        call.sequence >= self.end || (call.number >= self.next && would_remember)
+    }
+
+    /// Returns the sequence of a stored call.
+    pub(crate) fn sequence_of(&self, number: u64) -> Option<Sequence> {
+        let index = self.calls.binary_search_by_key(&number, |call| call.number).ok()?;
+        Some(self.calls[index].sequence)
+    }
+
+    /// Returns the outcome of a call that isn't new.
+    pub(crate) fn outcome(&self, number: u64) -> Outcome<R> {
+        let Ok(index) = self.calls.binary_search_by_key(&number, |call| call.number) else {
+            let reason = "this call was refused or acknowledged before, so it has no effect now".to_owned();
+            return Err(if number < self.forgotten_below {
+                forgotten()
+            } else {
+                CallError::Invalid { reason }
+            });
+        };
+        let Stored { sequence, ref reply, .. } = self.calls[index];
+        reply.clone().map(|reply| Answer::new(sequence, reply)).map_err(|why| match why {
+            NoReply::Skipped => CallError::Skipped { sequence },
+            NoReply::Unavailable => {
+                let reason = "the client's unacknowledged replies took too much memory, or a snapshot couldn't \
+                              keep it";
+                CallError::ReplyUnavailable { sequence, reason: reason.to_owned() }
+            }
+        })
+    }
+
+    /// Returns the sequence of the first stored call from this number on.
+    pub(crate) fn first_sequence(&self, number: u64) -> Option<Sequence> {
+        self.calls.get(self.calls.partition_point(|call| call.number < number)).map(|call| call.sequence)
+    }
+
+    /// Frees the replies below this number.
+    pub(crate) fn acknowledge(&mut self, number: u64) {
+        if self.calls.back().is_some_and(|last| last.number < number) {
+            self.calls = VecDeque::new();
+        }
+    }
+}
+
+fn forgotten() -> CallError {
+    CallError::interrupted(
+        "the service has forgotten this client, and with it the replies to its earlier calls",
+    )
+}
+
+impl<R> Clients<R> {
+    /// Creates an empty table for a log that may have calls of clients up to this sequence.
+    pub(crate) fn new(forgotten: Sequence) -> Self {
+        Self { current: None, others: HashMap::new(), forgotten, stored_bytes: 0, next_expiry: 0 }
+    }
+
+    /// Stores the reply to a client's call, with its encoded size, or `None` if the call was skipped. Without
+    /// `call`, it continues the calls of the previous entry's client.
+    #[inline(always)]
+    pub(crate) fn push(
+        &mut self,
+        call: Option<ClientCall>,
+        (sequence, time): (Sequence, u64),
+        reply: Option<(R, usize)>,
+    ) {
+        if let Some(call) = call {
+            self.switch(call, (sequence, time));
+        }
+        let current = self.current.as_mut().filter(|(_, client)| client.last.0 == sequence - 1);
+        let Some((_, client)) = current else {
+            // The snapshot in the middle of these calls lacked their client.
+            return self.forgotten = sequence;
+        };
+        let bytes = size_of::<Stored<R>>() + reply.as_ref().map_or(0, |(_, bytes)| *bytes);
+        let reply = reply.map(|(reply, _)| reply).ok_or(NoReply::Skipped);
+        client.push(Stored { number: client.next, sequence, bytes, reply });
+        (client.next, client.last) = (client.next.saturating_add(1), (sequence, time));
+        self.stored_bytes += bytes;
+        if client.bytes > MAX_CLIENT_BYTES {
+            self.stored_bytes -= client.shed(MAX_CLIENT_BYTES / 4 * 3);
+        }
+    }
+
+    /// Makes a client the current one, just before its call.
+    #[inline(never)]
+    fn switch(
+        &mut self,
+        ClientCall { client: id, number, acknowledged }: ClientCall,
+        (sequence, time): (Sequence, u64),
+    ) {
+        let current = self.current.take_if(|(current, _)| *current == id).map(|(_, client)| client);
+        let known = current.or_else(|| self.others.remove(&id));
+        self.others.extend(self.current.take());
+        let mut client = known.unwrap_or(Client::new(number, number, (-1, 0)));
+        let count = client.calls.partition_point(|call| call.number < acknowledged);
+        let freed_bytes: usize = client.calls.drain(..count).map(|call| call.bytes).sum();
+        (self.stored_bytes, client.bytes) = (self.stored_bytes - freed_bytes, client.bytes - freed_bytes);
+        if client.calls.capacity() > 64 + 8 * (client.calls.len() + count) {
+            client.calls.shrink_to_fit();
+        }
+        (client.next, client.last.0) = (number, sequence - 1);
+        self.current = Some((id, client));
+        if time >= self.next_expiry
+            || self.others.len() >= MAX_CLIENTS
+            || self.stored_bytes > MAX_STORED_BYTES
+        {
+            self.forget(time);
+        }
+    }
+
+    /// Forgets the clients that have expired, and the oldest of the others if the table is nearly full. This
+    /// visits every client, so it makes room for many.
+    #[cold]
+    pub(crate) fn forget(&mut self, now: u64) {
+        if self.stored_bytes > MAX_STORED_BYTES {
+            // Clients with many large replies must not push out the others.
+            self.stored_bytes -= self.others.values_mut().map(|it| it.shed(SMALL_SHARE_BYTES)).sum::<usize>();
+        }
+        let mut by_age: Vec<_> = self.others.iter().map(|(id, client)| (client.last, *id)).collect();
+        by_age.sort_unstable();
+        for ((sequence, time), id) in by_age {
+            let is_crowded =
+                self.others.len() > MAX_CLIENTS / 10 * 9 || self.stored_bytes > MAX_STORED_BYTES / 10 * 9;
+            if !is_crowded && now.saturating_sub(time) < CLIENT_TIMEOUT_NANOS {
+                break;
+            }
+            self.stored_bytes -= self.others.remove(&id).map_or(0, |client| client.bytes);
+            self.forgotten = self.forgotten.max(sequence);
+        }
+        self.next_expiry = now.saturating_add(CLIENT_TIMEOUT_NANOS / 10);
+    }
+
+    /// Returns what a client needs to resume. All its unanswered calls were sent after it saw the sequence
+    /// `since`, and the table includes the entries below `next`.
+    pub(crate) fn resume(
+        &self,
+        id: u128,
+        since: Option<Sequence>,
+        next: Sequence,
+    ) -> Result<Resumed<R>, CallError>
+    where
+        R: Clone,
+    {
+        // A sequence beyond the log's end belongs to a history that a restore has replaced.
+        let is_in_doubt = since.is_some_and(|since| self.forgotten > if since < next { since } else { -1 });
+        let current = self.current.as_ref().filter(|(current, _)| *current == id);
+        let unknown = Resumed {
+            next: 0,
+            forgotten_below: 0,
+            forgotten: self.forgotten,
+            end: next,
+            calls: VecDeque::new(),
+        };
+        match current.map(|(_, client)| client).or_else(|| self.others.get(&id)) {
+            Some(Client { first, next, calls, .. }) => Ok(Resumed {
+                next: *next,
+                forgotten_below: if is_in_doubt { *first } else { 0 },
+                calls: calls.clone(),
+                ..unknown
+            }),
+            None if is_in_doubt => Err(forgotten()),
+            None => Ok(unknown),
+        }
+    }
+
+    /// A reply that wouldn't read back the same is stored as unavailable.
+    pub(crate) fn encode(&self) -> Vec<u8>
+    where
+        R: disruptor_journal::Encode,
+    {
+        let (mut into, mut buffer) = (self.forgotten.to_le_bytes().to_vec(), EncodeBuffer::new());
+        for (id, client) in self.others.iter().chain(self.current.iter().map(|(id, client)| (id, client))) {
+            into.extend(id.to_le_bytes());
+            let head = [
+                client.first,
+                client.next,
+                client.last.0.cast_unsigned(),
+                client.last.1,
+                client.calls.len() as u64,
+            ];
+            into.extend(head.into_iter().flat_map(u64::to_le_bytes));
+            for call in &client.calls {
+                let (kind, bytes) =
+                    match call.reply.as_ref().map(|reply| encode_reply(&mut buffer, reply, true)) {
+                        Ok(Ok(bytes)) => (REPLIED, bytes),
+                        Err(NoReply::Skipped) => (SKIPPED, &[][..]),
+                        Ok(Err(_)) | Err(NoReply::Unavailable) => (UNAVAILABLE, &[][..]),
+                    };
+                into.extend(call.number.to_le_bytes());
+                into.extend(call.sequence.to_le_bytes());
+                into.extend(kind.to_le_bytes());
+                put_bytes(&mut into, bytes);
+            }
+        }
+        into
+    }
+
+    /// Reverses [`encode`](Self::encode). A reply that this build can't decode becomes unavailable.
+    pub(crate) fn decode(bytes: &[u8], decode_reply: impl Fn(&[u8]) -> Result<R, BoxError>) -> Option<Self> {
+        let mut fields = Fields(bytes);
+        let mut clients = Self::new(fields.i64()?);
+        while !fields.0.is_empty() {
+            let (id, first, next) = (fields.u128()?, fields.u64()?, fields.u64()?);
+            let mut client = Client::new(first, next, (fields.i64()?, fields.u64()?));
+            for _ in 0..fields.u64()? {
+                let (number, sequence, kind, reply) =
+                    (fields.u64()?, fields.i64()?, fields.u32()?, fields.bytes()?);
+                let bytes = size_of::<Stored<R>>() + reply.len();
+                let reply = match kind {
+                    REPLIED => catch(|| decode_reply(reply).ok()).ok().flatten().ok_or(NoReply::Unavailable),
+                    SKIPPED => Err(NoReply::Skipped),
+                    _ => Err(NoReply::Unavailable),
+                };
+                client.push(Stored { number, sequence, bytes, reply });
+                clients.stored_bytes += bytes;
+            }
+            clients.others.extend(clients.current.replace((id, client)));
+        }
+        Some(clients)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn call(client: u128, number: u64, acknowledged: u64) -> Option<ClientCall> {
+        Some(ClientCall { client, number, acknowledged })
+    }
+
+    fn decode(bytes: &[u8]) -> Result<u64, BoxError> {
+        Ok(u64::from_le_bytes(bytes.try_into()?))
+    }
+
+    #[test]
+    fn replies_survive_a_snapshot_until_they_are_acknowledged() {
+        let mut clients = Clients::new(-1);
+        clients.push(call(1, 0, 0), (0, 0), Some((10u64, 8)));
+        clients.push(None, (1, 0), Some((11, 8)));
+        clients.push(call(2, 0, 0), (2, 0), Some((20, 8)));
+        clients.push(call(1, 3, 1), (3, 0), None);
+        let bytes = clients.encode();
+        let mut clients = Clients::decode(&bytes, decode).expect("it decodes");
+        clients.push(None, (4, 0), Some((14, 8)));
+        let resumed = clients.resume(1, Some(-1), 5).expect("it is known");
+        let [acknowledged, kept, refused, skipped, continued] = [0, 1, 2, 3, 4].map(|it| resumed.outcome(it));
+        assert_eq!((resumed.next, kept, continued), (5, Ok(Answer::new(1, 11)), Ok(Answer::new(4, 14))));
+        assert!(matches!(refused, Err(CallError::Invalid { .. })) && acknowledged == refused);
+        assert_eq!(skipped, Err(CallError::Skipped { sequence: 3 }));
+
+        let changed = Clients::<u64>::decode(&bytes, |_| Err("another type".into())).expect("it decodes");
+        let outcome = changed.resume(2, Some(-1), 5).expect("it is known").outcome(0);
+        assert!(matches!(outcome, Err(CallError::ReplyUnavailable { sequence: 2, .. })));
+    }
+
+    #[test]
+    fn a_forgotten_client_never_has_a_call_applied_twice() {
+        let mut clients = Clients::new(-1);
+        clients.push(call(1, 0, 0), (5, 0), Some((10u64, 8)));
+        clients.push(call(2, 0, 0), (6, CLIENT_TIMEOUT_NANOS), Some((20, 8)));
+        let next = |clients: &Clients<u64>, since| clients.resume(1, since, 7).map(|it| it.next);
+        assert_eq!(
+            [4, 5, 99].map(|since| next(&clients, Some(since))),
+            [Err(forgotten()), Ok(0), Err(forgotten())]
+        );
+        assert_eq!(next(&clients, None), Ok(0));
+        // Its connection was still open, so it returns with a later call.
+        clients.push(call(1, 1, 0), (7, CLIENT_TIMEOUT_NANOS), Some((11, 8)));
+        let resumed = clients.resume(1, Some(4), 8).expect("it is known");
+        assert_eq!([0, 1].map(|it| resumed.outcome(it)), [Err(forgotten()), Ok(Answer::new(7, 11))]);
+    }
+
+    #[test]
+    fn a_lost_call_is_noticed_and_a_forgotten_one_is_not_taken_for_lost() {
+        let mut clients = Clients::new(-1);
+        clients.push(call(1, 0, 0), (5, 0), Some((10u64, 8)));
+        clients.push(call(2, 0, 0), (6, CLIENT_TIMEOUT_NANOS), Some((20, 8)));
+        let lacks = |id, number, sequence| {
+            clients.resume(id, None, 10).expect("it has sent nothing").lacks(LastReply { number, sequence })
+        };
+        assert!(!lacks(1, 0, 5), "the client is forgotten");
+        assert!(!lacks(2, 0, 6));
+        assert!(lacks(2, 1, 7), "the client's calls end earlier");
+        assert!(lacks(3, 0, 7), "the client is unknown");
+        assert!(lacks(2, 0, 10), "the log ends earlier");
+    }
+
+    #[test]
+    fn the_oldest_clients_are_forgotten_when_their_replies_take_too_much_memory() {
+        let mut clients = Clients::new(-1);
+        for id in 0..1_000 {
+            clients.push(call(id, 0, 0), (id as Sequence, 0), Some((0u64, 100 << 10)));
+            assert!(clients.stored_bytes < MAX_STORED_BYTES + (1 << 20));
+        }
+        assert!(clients.resume(0, Some(-1), 1_000).is_err() && clients.resume(600, Some(-1), 1_000).is_ok());
+    }
+
+    #[test]
+    fn clients_with_large_replies_lose_only_their_own() {
+        let mut clients = Clients::new(-1);
+        clients.push(call(0, 0, 0), (0, 0), Some((7u64, 8)));
+        for sequence in 1..=1_000 {
+            let (id, number) = ((sequence - 1) / 100 + 1, (sequence - 1) % 100);
+            clients.push(call(id.into(), number, 0), (sequence as Sequence, 0), Some((number, 1 << 20)));
+            assert!(clients.stored_bytes <= MAX_STORED_BYTES + MAX_CLIENT_BYTES);
+        }
+        let outcome = |id, number| clients.resume(id, Some(-1), 1_001).expect("it is known").outcome(number);
+        assert_eq!((outcome(0, 0), outcome(10, 99)), (Ok(Answer::new(0, 7)), Ok(Answer::new(1_000, 99))));
+        assert!(matches!(outcome(10, 0), Err(CallError::ReplyUnavailable { sequence: 901, .. })));
+    }
+}

@@ -1,0 +1,273 @@
+//! Answers, and the handles with which callers wait for them.
+//!
+//! Calls with consecutive sequences share one block of answers. So a call allocates nothing, and the collector
+//! takes one lock for all of them.
+
+use std::fmt;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Waker};
+use std::thread::{self, Thread};
+use std::time::{Duration, Instant};
+
+use disruptor_journal::Sequence;
+use futures_timer::Delay;
+
+use crate::base::error::CallError;
+use crate::base::sync::lock;
+
+/// The answer to a call, a batch of calls, or a query.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Answer<T> {
+    /// For a call, this is its sequence in the log. For a batch, it is the sequence of the first call, and
+    /// the other calls follow without gaps. For a query, it is the last sequence that the state included, or
+    /// -1 if the log was empty.
+    pub sequence: Sequence,
+    /// The reply, the replies, or the result of the query.
+    pub value: T,
+}
+
+impl<T> Answer<T> {
+    pub(crate) fn new(sequence: Sequence, value: T) -> Self {
+        Self { sequence, value }
+    }
+}
+
+pub(crate) type Outcome<T> = Result<Answer<T>, CallError>;
+
+/// When a caller stops waiting.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Deadline {
+    At(Option<Instant>),
+    /// This long after the call, which hasn't read the clock. It counts from the block's
+    /// [seal](Promise::seal), or from the first wait if that is earlier.
+    After(Duration),
+}
+
+struct Block<T> {
+    /// The sequence of the first value.
+    first: Sequence,
+    /// The values that have arrived. Each caller takes its own.
+    values: Vec<Option<T>>,
+    /// The errors of the calls that follow the values. Each has the index after its last call.
+    errors: Vec<(usize, CallError)>,
+    /// Each with the index of its call.
+    waiters: Vec<(usize, Waiter)>,
+    sealed_at: Option<Instant>,
+}
+
+impl<T> Block<T> {
+    fn has_outcome(&self, index: usize) -> bool {
+        index < self.values.len() || self.errors.last().is_some_and(|(end, _)| index < *end)
+    }
+
+    #[inline]
+    fn take(&mut self, index: usize) -> Option<Outcome<T>> {
+        match self.values.get_mut(index) {
+            Some(value) => value.take().map(|value| Ok(Answer::new(self.first + index as Sequence, value))),
+            None => self.errors.iter().find(|(end, _)| index < *end).map(|(_, error)| Err(error.clone())),
+        }
+    }
+}
+
+enum Waiter {
+    Thread(Thread),
+    Task(Waker),
+}
+
+/// A call that is in flight. Use [`wait`](Self::wait) in a thread, or `.await` in a task on any executor.
+/// Dropping this handle doesn't cancel the call.
+#[must_use = "only the answer tells you that the call is durable"]
+pub struct Pending<T> {
+    block: Arc<Mutex<Block<T>>>,
+    index: usize,
+    deadline: Deadline,
+    is_waiting: bool,
+    delay: Option<Delay>,
+}
+
+/// The sending side of a block. If it is dropped, the calls without an answer fail.
+pub(crate) struct Promise<T> {
+    block: Arc<Mutex<Block<T>>>,
+    calls: usize,
+    /// The number of calls that have a value or an error.
+    settled: usize,
+}
+
+/// Returns the two sides of one request.
+pub(crate) fn promise<T>(deadline: Option<Instant>) -> (Promise<T>, Pending<T>) {
+    let mut promise = Promise::new();
+    let pending = promise.add(Deadline::At(deadline));
+    (promise, pending)
+}
+
+impl<T> Promise<T> {
+    pub(crate) fn new() -> Self {
+        let (values, errors, waiters) = Default::default();
+        let block = Block { first: 0, values, errors, waiters, sealed_at: None };
+        Self { block: Arc::new(Mutex::new(block)), calls: 0, settled: 0 }
+    }
+
+    /// Adds a call, whose sequence follows that of the previous one.
+    #[inline]
+    pub(crate) fn add(&mut self, deadline: Deadline) -> Pending<T> {
+        self.calls += 1;
+        Pending {
+            block: Arc::clone(&self.block),
+            index: self.calls - 1,
+            deadline,
+            is_waiting: false,
+            delay: None,
+        }
+    }
+
+    /// Starts the timeouts of the calls. No further call may be added.
+    pub(crate) fn seal(&self) {
+        lock(&self.block).sealed_at.get_or_insert_with(Instant::now);
+    }
+
+    /// Answers the next calls. `first` is the sequence of the first of them.
+    pub(crate) fn answer(&mut self, first: Sequence, values: impl ExactSizeIterator<Item = T>) {
+        let settled = self.settled;
+        self.settle(values.len(), |block| {
+            assert_eq!(block.values.len(), settled, "no value follows an error");
+            block.first = first - settled as Sequence;
+            block.values.extend(values.map(Some));
+        });
+    }
+
+    /// Fails this many of the next calls, or as many as are left.
+    pub(crate) fn fail(&mut self, calls: usize, error: CallError) {
+        let end = self.settled.saturating_add(calls).min(self.calls);
+        self.settle(end - self.settled, |block| block.errors.push((end, error)));
+    }
+
+    /// Answers the only request.
+    pub(crate) fn complete(mut self, outcome: Outcome<T>) {
+        match outcome {
+            Ok(Answer { sequence, value }) => self.answer(sequence, [value].into_iter()),
+            Err(error) => self.fail(1, error),
+        }
+    }
+
+    /// Stores the outcomes of this many calls, and wakes their callers.
+    fn settle(&mut self, calls: usize, store: impl FnOnce(&mut Block<T>)) {
+        if calls == 0 {
+            return;
+        }
+        self.settled += calls;
+        let mut block = lock(&self.block);
+        store(&mut block);
+        let woken = match self.settled == self.calls {
+            true => std::mem::take(&mut block.waiters),
+            false => block.waiters.extract_if(.., |(index, _)| *index < self.settled).collect(),
+        };
+        drop(block);
+        for (_, waiter) in woken {
+            match waiter {
+                Waiter::Thread(thread) => thread.unpark(),
+                Waiter::Task(waker) => waker.wake(),
+            }
+        }
+    }
+}
+
+impl<T> Drop for Promise<T> {
+    fn drop(&mut self) {
+        if self.settled < self.calls {
+            self.fail(usize::MAX, CallError::interrupted("the service stopped"));
+        }
+    }
+}
+
+impl<T> Pending<T> {
+    /// Returns true if the answer has arrived, so that [`wait`](Self::wait) won't block.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        lock(&self.block).has_outcome(self.index)
+    }
+
+    /// Removes the call's deadline, so that you can apply your executor's own timeout, which may be cheaper.
+    pub fn without_deadline(self) -> Self {
+        Self { deadline: Deadline::At(None), delay: None, ..self }
+    }
+
+    /// Blocks until the answer arrives or the call's deadline passes.
+    ///
+    /// # Errors
+    /// Returns a [`CallError`] if there is no answer.
+    #[inline]
+    pub fn wait(mut self) -> Result<Answer<T>, CallError> {
+        loop {
+            let deadline = match self.take_or_register(|| Waiter::Thread(thread::current())) {
+                Ok(outcome) => return outcome,
+                Err(deadline) => deadline,
+            };
+            match deadline.map(|deadline| deadline.checked_duration_since(Instant::now())) {
+                None => thread::park(),
+                Some(Some(left)) => thread::park_timeout(left),
+                Some(None) => return Err(CallError::Timeout),
+            }
+        }
+    }
+
+    /// Returns the outcome, or else the deadline.
+    #[inline]
+    fn take_or_register(&mut self, waiter: impl FnOnce() -> Waiter) -> Result<Outcome<T>, Option<Instant>> {
+        let mut block = lock(&self.block);
+        if let Some(outcome) = block.take(self.index) {
+            return Ok(outcome);
+        }
+        if std::mem::replace(&mut self.is_waiting, true) {
+            block.waiters.retain(|(index, _)| *index != self.index);
+        }
+        block.waiters.push((self.index, waiter()));
+        let deadline = match self.deadline {
+            Deadline::At(deadline) => deadline,
+            Deadline::After(timeout) => block.sealed_at.unwrap_or_else(Instant::now).checked_add(timeout),
+        };
+        self.deadline = Deadline::At(deadline);
+        Err(deadline)
+    }
+}
+
+impl<T> Future for Pending<T> {
+    type Output = Result<Answer<T>, CallError>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let deadline = match self.take_or_register(|| Waiter::Task(context.waker().clone())) {
+            Ok(outcome) => return Poll::Ready(outcome),
+            Err(None) => return Poll::Pending,
+            Err(Some(deadline)) => deadline,
+        };
+        let left = || Delay::new(deadline.saturating_duration_since(Instant::now()));
+        Pin::new(self.delay.get_or_insert_with(left)).poll(context).map(|()| Err(CallError::Timeout))
+    }
+}
+
+impl<T> fmt::Debug for Pending<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Pending").field("is_ready", &self.is_ready()).finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_call_of_a_block_gets_its_own_outcome() {
+        let mut promise = Promise::new();
+        let [first, second, third, fourth] = [(); 4].map(|()| promise.add(Deadline::After(Duration::MAX)));
+        promise.answer(7, ["a"].into_iter());
+        assert!(first.is_ready() && !second.is_ready());
+        promise.answer(8, ["b"].into_iter());
+        promise.fail(1, CallError::Busy);
+        assert!(third.is_ready() && !fourth.is_ready());
+        drop(promise);
+        assert_eq!((second.wait(), first.wait()), (Ok(Answer::new(8, "b")), Ok(Answer::new(7, "a"))));
+        assert_eq!(third.wait(), Err(CallError::Busy));
+        assert_eq!(fourth.wait(), Err(CallError::interrupted("the service stopped")));
+    }
+}

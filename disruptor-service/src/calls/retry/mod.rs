@@ -1,0 +1,130 @@
+//! Recognises a retry whose bytes differ from those of the first call.
+//!
+//! The log compares only bytes. But a `HashMap` is encoded in another order each time, and a new build may
+//! encode or parse the same request differently. So if an id is known with other bytes, the caller waits for
+//! that call's reply like any retry, and gets it only if the call's entry [matches](Claim::matches).
+
+mod body;
+mod reader;
+mod repeats;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use disruptor_engine::{ConsumeError, Start, Stream};
+use disruptor_journal::Sequence;
+
+pub use body::Body;
+pub(crate) use reader::Reader;
+pub use repeats::RepeatedInput;
+pub(crate) use repeats::{Comparison, Repeat};
+
+use crate::base::error::CallError;
+use crate::base::identity::Caller;
+use crate::calls::pending::{Answer, Pending, promise};
+
+/// Stands for a deadline that is too far away to compute.
+const NO_TIMEOUT: Duration = Duration::from_secs(1 << 30);
+
+/// What a call claims to have sent before.
+pub(crate) struct Claim {
+    pub(crate) id: String,
+    pub(crate) caller: Option<Caller>,
+    /// The entry that has this id.
+    pub(crate) sequence: Sequence,
+    /// The encoded input, or why this build can't make an input of the request.
+    pub(crate) input: Result<Vec<u8>, String>,
+    /// The body of the request, if the call came over HTTP.
+    pub(crate) body: Option<Vec<u8>>,
+    /// Returns true if this build decodes two inputs to the same value.
+    pub(crate) is_same_input: fn(&[u8], &[u8]) -> bool,
+}
+
+impl Claim {
+    /// Compares the call with the payload and the body's hash in the first call's entry.
+    fn matches(&self, payload: &[u8], hash: Option<u32>) -> bool {
+        // An earlier release stored no hash. If this build has no input to compare, the payload stands in for
+        // the body: a JSON payload is often the same JSON.
+        let hash = hash.or_else(|| self.input.is_err().then(|| Body::new(payload, true).hash()));
+        self.body.as_ref().zip(hash).is_some_and(|(body, hash)| body::has_hash(body, hash))
+            || self.input.as_ref().is_ok_and(|input| (self.is_same_input)(input, payload))
+    }
+
+    /// Reads the first call's entry, and fails unless it matches. It waits for the entry's commit.
+    fn verify(&self, log: &Stream, timeout: Duration) -> Result<(), CallError> {
+        let sequence = self.sequence;
+        match log.consumer(Start::At(sequence)).next_within(timeout) {
+            // After a disk failure or a failover, the sequence may belong to another call.
+            Ok(Some(entry)) if entry.sequence != sequence || entry.id() != Some(&self.id) => {
+                Err(CallError::interrupted("the log has lost the first call with this id"))
+            }
+            // Only the program itself has no identity, and entries without one may be older than identities.
+            Ok(Some(entry))
+                if entry
+                    .key()
+                    .zip(self.caller.as_ref())
+                    .is_some_and(|(first, own)| first != own.as_str()) =>
+            {
+                Err(CallError::IdReused { sequence })
+            }
+            Ok(Some(entry)) if self.matches(entry.payload(), entry.version()) => Ok(()),
+            Ok(Some(_)) => Err(match &self.input {
+                Ok(_) => CallError::IdReused { sequence },
+                Err(reason) => CallError::Invalid { reason: reason.clone() },
+            }),
+            Ok(None) => Err(CallError::Timeout),
+            Err(ConsumeError::Gone { .. }) => Err(CallError::removed_input(sequence)),
+            Err(error) => Err(CallError::interrupted(format_args!("the first call can't be read: {error}"))),
+        }
+    }
+}
+
+/// A call that the gate has admitted.
+pub(crate) struct Sent<R> {
+    pub(crate) pending: Pending<R>,
+    /// Present if the reply is that of an earlier call, which may turn out to be a different one.
+    pub(crate) doubt: Option<Box<Doubt>>,
+}
+
+/// A claim, and what is needed to verify it.
+pub(crate) struct Doubt {
+    pub(crate) claim: Claim,
+    pub(crate) log: Stream,
+    pub(crate) reader: Arc<Reader>,
+    pub(crate) deadline: Option<Instant>,
+}
+
+impl<R> Sent<R> {
+    /// Verifies the claim on this thread, if there is one.
+    #[inline]
+    pub(crate) fn verified(self) -> Result<Pending<R>, CallError> {
+        if let Some(doubt) = self.doubt {
+            let left = |deadline: Instant| deadline.saturating_duration_since(Instant::now());
+            doubt.claim.verify(&doubt.log, doubt.deadline.map_or(NO_TIMEOUT, left).min(NO_TIMEOUT))?;
+        }
+        Ok(self.pending)
+    }
+
+    /// Waits for the reply, and verifies the claim without blocking the task's thread.
+    pub(crate) async fn answer(self) -> Result<Answer<R>, CallError> {
+        let outcome = self.pending.await;
+        let Some(doubt) = self.doubt else { return outcome };
+        // Only these outcomes come from the first call. They also mean that its entry is committed.
+        if matches!(outcome, Ok(_) | Err(CallError::Skipped { .. } | CallError::ReplyUnavailable { .. })) {
+            let (doubt, (promise, verified)) = {
+                let deadline = doubt.deadline;
+                (Arc::<Doubt>::from(doubt), promise(deadline))
+            };
+            // The queue keeps no input alive for a caller that has given up.
+            let weak = Arc::downgrade(&doubt);
+            doubt.reader.run(move || {
+                let Some(doubt) = weak.upgrade() else { return };
+                let verified = doubt.claim.verify(&doubt.log, Duration::ZERO);
+                drop(doubt);
+                promise.complete(verified.map(|()| Answer::new(-1, ())));
+            });
+            verified.await?;
+        }
+        outcome
+    }
+}

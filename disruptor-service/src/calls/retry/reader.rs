@@ -1,0 +1,49 @@
+//! A thread that reads the log for async callers. It exists only while it has work.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex};
+use std::thread;
+
+use disruptor_pipeline::__private::background;
+
+use crate::base::sync::{catch, lock};
+
+type Job = Box<dyn FnOnce() + Send>;
+
+/// The jobs that are waiting, or `None` while there is no thread.
+#[derive(Default)]
+pub(crate) struct Reader(Mutex<Option<VecDeque<Job>>>);
+
+impl Reader {
+    /// Runs the job after all earlier jobs. If no thread can start, the waiting jobs are dropped.
+    pub(crate) fn run(self: &Arc<Self>, job: impl FnOnce() + Send + 'static) {
+        let mut jobs = lock(&self.0);
+        let has_thread = jobs.is_some();
+        jobs.get_or_insert_default().push_back(Box::new(job));
+        drop(jobs);
+        if !has_thread {
+            let (thread, reader) =
+                (thread::Builder::new().name("service/retries".to_owned()), Arc::clone(self));
+            if background::spawn(thread, move || reader.work()).is_err() {
+                let jobs = lock(&self.0).take();
+                drop(jobs);
+            }
+        }
+    }
+
+    fn work(&self) {
+        while let Some(job) = self.next() {
+            // A job that panics drops its promise, which fails its caller. The other jobs must still run.
+            drop(catch(job));
+        }
+    }
+
+    fn next(&self) -> Option<Job> {
+        let mut jobs = lock(&self.0);
+        let job = jobs.as_mut()?.pop_front();
+        if job.is_none() {
+            *jobs = None;
+        }
+        job
+    }
+}

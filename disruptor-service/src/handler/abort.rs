@@ -1,0 +1,50 @@
+//! Reports the sequence at which a panic occurred, in programs built with `panic = "abort"`. Such a program
+//! can't catch the panic, so a hook prints the sequence before the process aborts. In other programs, this
+//! module does nothing.
+
+use std::cell::Cell;
+use std::io::{self, Write};
+use std::sync::Once;
+
+use disruptor_journal::Sequence;
+
+use crate::base::failure::FailureKind;
+
+thread_local! {
+    static SEQUENCE: Cell<Option<(Sequence, FailureKind)>> = const { Cell::new(None) };
+}
+
+/// Runs the user's code for an input, a timer or an effect at this sequence.
+#[inline(always)]
+pub(crate) fn at<T>(sequence: Sequence, kind: FailureKind, call: impl FnOnce() -> T) -> T {
+    if !cfg!(panic = "abort") {
+        return call();
+    }
+    SEQUENCE.set(Some((sequence, kind)));
+    let result = call();
+    SEQUENCE.set(None);
+    result
+}
+
+pub(crate) fn install_hook() {
+    static INSTALLED: Once = Once::new();
+    if !cfg!(panic = "abort") {
+        return;
+    }
+    INSTALLED.call_once(|| {
+        let previous = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |panic| {
+            previous(panic);
+            if let Some((sequence, kind)) = SEQUENCE.get() {
+                let hint = match kind {
+                    FailureKind::Input => {
+                        format!("deploy a fix, or skip that input with `force_skip({sequence})`")
+                    }
+                    _ => "a timer or an effect panicked; deploy a fix, or skip it in a build that unwinds"
+                        .to_owned(),
+                };
+                drop(writeln!(io::stderr(), "the service stopped at sequence {sequence}: {hint}"));
+            }
+        }));
+    });
+}

@@ -1,0 +1,386 @@
+//! The context, which a stateful stage uses instead of the clock, random numbers and I/O.
+
+use std::any::{Any, type_name};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use disruptor_journal::{Encode, EncodeBuffer, Sequence};
+use serde::Serialize;
+use twox_hash::XxHash64;
+
+use super::follow_up::within_limit;
+use crate::base::declaration::Declaration;
+use crate::base::identity::{Caller, Identities, Identity};
+use crate::base::session::Session;
+use crate::base::slot::Header;
+use crate::base::sync::{duration_nanos, nanos, time};
+use crate::stored::codec;
+use crate::stored::limits::Limits;
+use crate::stored::manifest::Stage;
+use crate::stored::outputs::{Output, Recipient};
+use crate::stored::timers::{NEVER, Timers};
+
+/// The maximum length of an output's key. The stream's envelope sets this limit.
+const MAX_KEY_BYTES: usize = u16::MAX as usize;
+
+/// A larger message is a mistake. Far smaller ones already close their session.
+const MAX_MESSAGE_BYTES: usize = 1 << 30;
+
+/// How many timers may set one another for the same instant. Later ones wait for the next entry, so that a
+/// cycle ends.
+const MAX_CHAINED_TIMERS: u32 = 100;
+
+/// Encodes a value if it is an input of the service.
+type EncodeInput = for<'b> fn(&'b mut EncodeBuffer, &dyn Any) -> Option<Result<&'b [u8], String>>;
+
+/// The name and the encoder of the service's input.
+type InputType = (&'static str, EncodeInput);
+
+pub(crate) fn input_type<D: Declaration>() -> InputType {
+    (type_name::<D::Input>(), |buffer, input| Some(codec::encode_input::<D>(buffer, input.downcast_ref()?)))
+}
+
+/// Why a handler's changes can't be kept.
+#[derive(Debug)]
+pub(crate) enum Fault {
+    /// An output or a scheduled call can't be stored.
+    Unstorable(String),
+    /// The stage has done something that its former workers did differently.
+    Resharded(&'static str),
+    UnhandledTimer,
+}
+
+/// The timer whose handler is running.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Firing {
+    pub(crate) id: u64,
+    pub(crate) due: u64,
+    /// The number of timers that have set one another for this instant.
+    pub(crate) depth: u32,
+}
+
+/// Provides the caller, time, ids, random numbers, timers, outputs and messages to a stage. Every replay and every replica gets the
+/// same values.
+#[derive(Debug)]
+pub struct Context {
+    pub(crate) header: Header,
+    /// The number of ids that this worker has created.
+    pub(crate) ids: u64,
+    pub(crate) timers: Timers,
+    /// The outputs of the current entry.
+    pub(crate) outputs: Vec<u8>,
+    pub(crate) fault: Option<Fault>,
+    pub(crate) firing: Option<Firing>,
+    /// The depths of the timers that were set for the instant at which their setter fired.
+    pub(crate) depths: BTreeMap<u64, u32>,
+    /// True if the current entry has changed the timers or emitted an output.
+    pub(crate) has_changes: bool,
+    /// The sequence at which the last random number was drawn, and the generator's state after that draw.
+    random: (Sequence, u64),
+    pub(crate) seed: u64,
+    pub(crate) random_shift_nanos: i64,
+    worker: u64,
+    workers: u64,
+    resharded_at: Sequence,
+    limits: Limits,
+    input: InputType,
+    buffer: EncodeBuffer,
+    identities: Arc<Identities>,
+    message: Vec<u8>,
+}
+
+impl Context {
+    pub(crate) fn new(
+        stage: &Stage,
+        (worker, workers): (usize, usize),
+        limits: Limits,
+        input: InputType,
+        identities: Arc<Identities>,
+    ) -> Self {
+        Self {
+            header: Header::default(),
+            ids: 0,
+            timers: Timers::default(),
+            outputs: Vec::new(),
+            fault: None,
+            firing: None,
+            depths: BTreeMap::new(),
+            has_changes: false,
+            random: (-1, 0),
+            random_shift_nanos: 0,
+            seed: XxHash64::oneshot(worker as u64, stage.id.as_bytes()),
+            worker: worker as u64,
+            workers: workers as u64,
+            resharded_at: stage.resharded_at,
+            limits,
+            input,
+            buffer: EncodeBuffer::new(),
+            identities,
+            message: Vec::new(),
+        }
+    }
+
+    /// Returns who has made the call, or whose session opens or closes. It is `None` in a timer, in a scheduled
+    /// or a follow-up call, and for a client without an identity, which only a server without tokens admits.
+    #[must_use]
+    pub fn caller(&self) -> Option<Caller> {
+        self.identity(|identity| identity.caller.clone())
+    }
+
+    /// Returns true if a client has made the call, with or without an identity. Use this to refuse clients the
+    /// inputs that only your scheduled calls, follow-up calls and other services may have.
+    #[must_use]
+    pub fn is_from_client(&self) -> bool {
+        self.header.has(Header::FROM_CLIENT) && self.firing.is_none()
+    }
+
+    /// Returns the [session](crate::Builder::sessions) in which the call was made, or which opens or closes.
+    #[must_use]
+    pub fn session(&self) -> Option<Session> {
+        self.identity(|identity| identity.session)
+    }
+
+    #[inline]
+    pub(crate) fn identity<T>(&self, read: impl FnOnce(&Identity) -> Option<T>) -> Option<T> {
+        // A timer fires with the header of a later entry, which isn't its cause.
+        let is_identified = self.header.has(Header::IDENTIFIED) && self.firing.is_none();
+        is_identified.then(|| self.identities.read(self.header.timer, read))?
+    }
+
+    /// Sends a message to the client of one session, as JSON. It arrives once, even across reconnects: after the
+    /// replies to this and all earlier calls, and before later ones. A message to a closed session is counted
+    /// and dropped. One that can't be serialized fails like an [output](Self::emit).
+    pub fn send(&mut self, session: Session, message: &(impl Serialize + ?Sized)) {
+        self.has_changes = true;
+        self.message.clear();
+        let error = match serde_json::to_writer(&mut self.message, message) {
+            Ok(()) if self.message.len() <= MAX_MESSAGE_BYTES => {
+                let (sequence, recipient) = (self.header.sequence, Recipient::Session(session));
+                return Output { sequence, recipient, payload: &self.message }.encode(&mut self.outputs);
+            }
+            Ok(()) => format!("it has {} bytes", self.message.len()),
+            Err(error) => error.to_string(),
+        };
+        self.fail(Fault::Unstorable(format!("a message can't be sent as JSON: {error}")));
+    }
+
+    /// Adds a message for a channel, or the reason why it can't be encoded.
+    pub(crate) fn send_to_service(&mut self, target: &str, encoded: Result<&[u8], String>) {
+        self.has_changes = true;
+        let max_bytes = self.limits.max_message_bytes();
+        let error = match encoded {
+            Ok(payload) if payload.len() <= max_bytes => {
+                let (sequence, recipient) = (self.header.sequence, Recipient::Service(target));
+                return Output { sequence, recipient, payload }.encode(&mut self.outputs);
+            }
+            Ok(payload) => {
+                format!("it has {} bytes, and the log's `max_event` allows {max_bytes}", payload.len())
+            }
+            Err(error) => error,
+        };
+        self.fail(Fault::Unstorable(format!("a message to `{target}` can't be sent: {error}")));
+    }
+
+    /// Returns the sequence of the current entry in the log.
+    #[inline]
+    #[must_use]
+    pub fn sequence(&self) -> Sequence {
+        self.header.sequence
+    }
+
+    /// Returns the time at which the leader wrote the current entry. This time never decreases, even if the
+    /// leader's clock is set back. It doesn't pass the due time of this worker's
+    /// [scheduled call](Self::schedule) before that call has arrived.
+    #[inline]
+    #[must_use]
+    pub fn time(&self) -> SystemTime {
+        time(self.header.time)
+    }
+
+    /// Returns [`time`](Self::time) in nanoseconds since 1970.
+    #[inline]
+    #[must_use]
+    pub fn time_nanos(&self) -> u64 {
+        self.header.time
+    }
+
+    /// Returns the version that the log has been [upgraded](crate::Service::upgrade) to. Use it to switch to
+    /// new behaviour at the same sequence on all replicas.
+    #[inline]
+    #[must_use]
+    pub fn version(&self) -> u32 {
+        self.header.version
+    }
+
+    /// Returns a new id. A stage's ids start at 1 and are unique, even across the workers of a shard.
+    #[inline]
+    pub fn next_id(&mut self) -> u64 {
+        self.check_workers("next_id");
+        self.ids += 1;
+        (self.ids - 1) * self.workers + self.worker + 1
+    }
+
+    /// Returns a pseudorandom number, seeded by the entry's time and sequence. Don't use it for secrets.
+    pub fn random(&mut self) -> u64 {
+        self.check_workers("random");
+        // Stored logs depend on this exact algorithm, so it must never change.
+        let Header { sequence, time, .. } = self.header;
+        let state = match self.random {
+            (drawn_at, state) if drawn_at == sequence => state,
+            _ => XxHash64::oneshot(
+                self.seed ^ time.wrapping_sub_signed(self.random_shift_nanos),
+                &sequence.to_le_bytes(),
+            ),
+        };
+        self.random = (sequence, state.wrapping_add(1));
+        XxHash64::oneshot(self.seed, &state.to_le_bytes())
+    }
+
+    /// Fails the stage if this entry was first handled by other workers, for which `method` gave other
+    /// results.
+    #[inline]
+    fn check_workers(&mut self, method: &'static str) {
+        if self.header.sequence < self.resharded_at {
+            self.fail(Fault::Resharded(method));
+        }
+    }
+
+    #[cold]
+    fn fail(&mut self, fault: Fault) {
+        self.has_changes = true;
+        self.fault.get_or_insert(fault);
+    }
+
+    /// Sets a timer, or replaces the timer with this id. The timer fires at the first later entry whose time
+    /// is at or after `due`: the service calls [`on_timer`](crate::State::on_timer) just before it handles
+    /// that entry. If `on_timer` sets a timer that is overdue, that timer also fires before the entry.
+    pub fn set_timer(&mut self, id: u64, due: SystemTime) {
+        self.set_timer_nanos(id, nanos(due));
+    }
+
+    /// Sets a timer that is due this long after the current [time](Self::time).
+    pub fn set_timer_after(&mut self, id: u64, delay: Duration) {
+        // A timer that repeats without a delay fires once for each entry.
+        let least = u64::from(self.firing.is_some_and(|firing| firing.id == id));
+        self.set_timer_nanos(id, self.header.time.saturating_add(duration_nanos(delay).max(least)));
+    }
+
+    fn set_timer_nanos(&mut self, id: u64, due: u64) {
+        let next_entry = self.header.time.saturating_add(1);
+        self.depths.remove(&id);
+        let due = match self.firing {
+            _ if !self.header.has(Header::STRICT) => due.max(next_entry),
+            Some(firing) if due <= firing.due && (firing.id == id || firing.depth == MAX_CHAINED_TIMERS) => {
+                next_entry
+            }
+            Some(firing) if due <= firing.due => {
+                self.depths.insert(id, firing.depth + 1);
+                firing.due
+            }
+            _ => due,
+        };
+        self.cancel_timer(id);
+        self.timers.set(id, due, None);
+    }
+
+    /// Lets other builds and replicas check that they expect the same scheduled calls in the log.
+    fn note_schedule(&mut self, id: u64, due: u64) {
+        let payload = (u128::from(id) << 64 | u128::from(due)).to_le_bytes();
+        let output =
+            Output { sequence: self.header.sequence, recipient: Recipient::Schedule, payload: &payload };
+        output.encode(&mut self.outputs);
+    }
+
+    /// Sets a timer that calls the service with this input, or replaces the timer with this id. At `due`, the
+    /// call is written to the log, before any call that is made later. It passes through all stages and
+    /// effects, and its reply is dropped.
+    ///
+    /// If the value isn't of the service's input type, or can't be stored, the stage fails when its handler
+    /// returns.
+    pub fn schedule<I: Encode + 'static>(&mut self, id: u64, due: SystemTime, input: &I) {
+        self.check_workers("schedule");
+        let (expected, encode) = self.input;
+        let wrong_type =
+            || format!("it is a `{}`, and the service's input is `{expected}`", type_name::<I>());
+        let encoded = encode(&mut self.buffer, input).unwrap_or_else(|| Err(wrong_type()));
+        // A chain of scheduled calls must advance in time, or it would keep all clients waiting forever.
+        let is_cycle = self.header.has(Header::SCHEDULED) && nanos(due) <= self.timers.arrived;
+        self.timers.clock = self.header.time;
+        let due = if is_cycle { self.header.time.saturating_add(1) } else { nanos(due) };
+        match encoded.and_then(|bytes| within_limit(bytes, self.limits.max_input_bytes)) {
+            Ok(bytes) => {
+                self.timers.set(id, due, Some(bytes));
+                self.note_schedule(id, due);
+            }
+            Err(error) => self.fail(Fault::Unstorable(format!("a scheduled call can't be logged: {error}"))),
+        }
+        self.has_changes = true;
+    }
+
+    /// Cancels a timer or a scheduled call. Returns false if no timer with this id is pending.
+    pub fn cancel_timer(&mut self, id: u64) -> bool {
+        self.has_changes = true;
+        if self.timers.is_call(id) {
+            self.note_schedule(id, NEVER);
+        }
+        self.timers.cancel(id)
+    }
+
+    /// Returns false in a replay of entries at which `state_as_json!` didn't call `on_timer`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_exact_timers(&self) -> bool {
+        self.header.has(Header::STRICT)
+    }
+
+    /// Reports that the state has no handler for the timer that is firing.
+    #[doc(hidden)]
+    pub fn report_unhandled_timer(&mut self) {
+        self.fail(Fault::UnhandledTimer);
+    }
+
+    /// Returns the time at which the timer with this id is due, if the timer is pending.
+    #[must_use]
+    pub fn timer(&self, id: u64) -> Option<SystemTime> {
+        self.timers.due(id).map(time)
+    }
+
+    /// Adds an event to the service's output stream, exactly once. If the event is too large or wouldn't read
+    /// back the same, the service refuses the client's call, and no stage keeps its changes. In a timer or a
+    /// call of the service's own, such an event stops the service.
+    pub fn emit(&mut self, output: &(impl Encode + ?Sized)) {
+        self.emit_any(None, output);
+    }
+
+    /// Like [`emit`](Self::emit), but gives the event a [key](disruptor_engine::Message::key).
+    pub fn emit_with_key(&mut self, key: &str, output: &(impl Encode + ?Sized)) {
+        self.emit_any(Some(key), output);
+    }
+
+    fn emit_any(&mut self, key: Option<&str>, output: &(impl Encode + ?Sized)) {
+        self.has_changes = true;
+        let key_bytes = key.map_or(0, str::len);
+        let (max_bytes, buffer) = (self.limits.max_output_bytes, &mut self.buffer);
+        let encoded = match self.header.has(Header::STRICT) && !self.header.has(Header::CHECKED) {
+            true => codec::checked(|| buffer.encode(output)),
+            false => buffer.encode(output),
+        };
+        let error = match encoded {
+            Err(error) => format!("an output can't be stored: {error}"),
+            Ok(_) if key_bytes > MAX_KEY_BYTES => {
+                format!("an output's key has {key_bytes} bytes, and the maximum is {MAX_KEY_BYTES}")
+            }
+            Ok(payload) if payload.len() + key_bytes > max_bytes => format!(
+                "an output has {} bytes, and the output stream's `max_event` allows {}",
+                payload.len() + key_bytes,
+                max_bytes
+            ),
+            Ok(payload) => {
+                let (sequence, recipient) = (self.header.sequence, Recipient::Stream(key));
+                return Output { sequence, recipient, payload }.encode(&mut self.outputs);
+            }
+        };
+        self.fail(Fault::Unstorable(error));
+    }
+}

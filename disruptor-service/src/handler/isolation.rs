@@ -1,0 +1,91 @@
+//! Lets the program that hosts a service trace a crash of the process to a handler, and keep that handler
+//! from crashing the process again.
+
+use std::fmt;
+use std::sync::Arc;
+
+use disruptor_journal::Sequence;
+
+use super::abort;
+use crate::base::failure::FailureKind;
+use crate::base::sync::catch;
+
+/// Remembers across restarts where a service has crashed the process. The server implements this trait for
+/// the services that it hosts. See [`Service::isolate`](crate::Service::isolate).
+pub trait Isolation: fmt::Debug + Send + Sync {
+    /// The current thread is about to run a handler for the entry with this sequence, or to save a state if
+    /// `sequence` is `None`. `handler` is an id that stays the same across restarts and builds.
+    ///
+    /// # Errors
+    /// Returns why the handler must not run. The service treats the error like a panic of that handler.
+    fn enter(&self, handler: u64, sequence: Option<Sequence>) -> Result<(), String>;
+
+    /// The handler on the current thread has returned or panicked.
+    fn leave(&self);
+
+    /// A recovery is about to start.
+    ///
+    /// # Errors
+    /// Returns why the recovery must not start. The service then fails with [`FailureKind::Crash`].
+    fn begin_recovery(&self) -> Result<(), String>;
+
+    /// The recovery has finished or failed. The service may call this method repeatedly.
+    fn end_recovery(&self);
+
+    /// An operator has restarted the service, so everything may run again.
+    fn allow_all(&self);
+
+    /// An operator has requested a snapshot, so the states may be saved again.
+    fn allow_snapshots(&self);
+}
+
+/// Runs the user's code for one stage.
+#[derive(Clone)]
+pub(crate) struct Guard {
+    isolation: Option<Arc<dyn Isolation>>,
+    /// A hash of the stage's name.
+    stage: u64,
+}
+
+/// One step of the FNV-1a hash. The ids of handlers are stored, so the hash must never change.
+fn mix(hash: u64, value: u64) -> u64 {
+    (hash ^ value).wrapping_mul(0x100_0000_01b3)
+}
+
+impl Guard {
+    pub(crate) fn new(isolation: Option<Arc<dyn Isolation>>, stage: &str) -> Self {
+        let stage = stage.bytes().map(u64::from).fold(0xcbf2_9ce4_8422_2325, mix);
+        Self { isolation, stage }
+    }
+
+    /// Runs a handler for an input, a timer or an effect. Returns an error if the handler panics, or if it
+    /// must not run.
+    #[inline(always)]
+    pub(crate) fn run<T>(
+        &self,
+        sequence: Sequence,
+        kind: FailureKind,
+        call: impl FnOnce() -> T,
+    ) -> Result<T, String> {
+        // Several timers and an input can share a sequence, and an operator can skip each of them separately.
+        let handler = if let FailureKind::Timer(id) = kind { mix(self.stage, id) } else { self.stage };
+        self.isolate(handler, Some(sequence), || abort::at(sequence, kind, call))
+    }
+
+    /// Like [`run`](Self::run), for the code that copies or saves the stage's state.
+    pub(crate) fn save<T>(&self, call: impl FnOnce() -> T) -> Result<T, String> {
+        self.isolate(!self.stage, None, call)
+    }
+
+    #[inline(always)]
+    fn isolate<T>(&self, handler: u64, at: Option<Sequence>, call: impl FnOnce() -> T) -> Result<T, String> {
+        if let Some(isolation) = &self.isolation {
+            isolation.enter(handler, at)?;
+        }
+        let result = catch(call);
+        if let Some(isolation) = &self.isolation {
+            isolation.leave();
+        }
+        result
+    }
+}

@@ -1,0 +1,304 @@
+//! Decides whether a build can run on the stored data, and from which snapshot. It does no I/O.
+
+use disruptor_journal::Sequence;
+
+use super::Survey;
+use super::survey::Candidate;
+use crate::base::declaration::{StageInfo, StageKind};
+use crate::base::failure::{Failure, FailureKind};
+use crate::config::Config;
+use crate::ring::plan::Plan;
+use crate::snapshot::Snapshot;
+use crate::stored::contract::{Rollback, STATE_PREFIX};
+use crate::stored::cursor::check_version;
+use crate::stored::effect_names::{EFFECT_PREFIX, position_name};
+use crate::stored::manifest::{Manifest, Stage, UNRECORDED};
+
+/// Returns how this build starts on the surveyed data, or why it must not.
+pub(crate) fn judge(
+    stages: &[StageInfo],
+    config: &Config,
+    mut survey: Survey,
+    leads: bool,
+) -> Result<Plan, Failure> {
+    let chosen = choose_snapshot(&survey, config)?.map(|index| survey.snapshots.swap_remove(index));
+    let (old, snapshot) = (&survey.manifest, chosen.as_ref().map(|it| &*it.snapshot));
+    snapshot.iter().try_for_each(|it| check_version(it.cursor.version, config.version))?;
+    // Nothing depends on the stages of an empty log.
+    let is_empty = leads && survey.log.end == 0;
+    let declared: Vec<_> = stages.iter().filter(|info| info.kind != StageKind::Plain).collect();
+    let (matched, vanished) = match_stages(&declared, old, config, is_empty)?;
+    let mut new = Manifest { stages: Vec::new(), ..old.clone() };
+    let (mut resharded, mut rebuilds) = (Vec::new(), config.ignores_snapshots);
+    for stage in vanished.iter().filter(|stage| !stage.is_effect) {
+        new.retired.push(stage.id.clone());
+        new.replays_from = UNRECORDED;
+        if stage.sends && !is_empty {
+            new.messages_from = UNRECORDED;
+        }
+    }
+    check_messages(&new, chosen.as_ref())?;
+    for (info, found) in declared.iter().zip(matched) {
+        let mut stage = match found {
+            Some(found) => found.clone(),
+            None => {
+                let is_announced = config.new_stages.iter().any(|name| name == info.name);
+                let is_effect = info.kind == StageKind::Effect;
+                if let Some(snapshot) = snapshot.filter(|_| !is_effect && !is_announced) {
+                    let reason = "the stored data has no such stage; `new_stage` lets a new stage start \
+                                  empty, and `renamed_stage` keeps the state of a renamed stage";
+                    return Err(unloadable(info, snapshot, reason));
+                }
+                rebuilds |= !is_effect && !is_announced && survey.knows_stages;
+                let first = if is_effect || is_announced { UNRECORDED } else { 0 };
+                Stage { id: unused_id(info.name, old), ..Stage::new(info.name, is_effect, first) }
+            }
+        };
+        if stage.name != info.name {
+            stage.former_names.retain(|former| former != info.name);
+            stage.former_names.push(std::mem::replace(&mut stage.name, info.name.to_owned()));
+        }
+        let is_rerouted = survey.rerouted.contains(&info.name);
+        let change = layout_change(&stage, info, config, is_rerouted).filter(|_| !is_empty);
+        if change.is_some() {
+            (stage.resharded_at, new.hashes_from) = (UNRECORDED, UNRECORDED);
+            stage.reshards += 1;
+            rebuilds |= chosen.is_none();
+        }
+        if let Some(chosen) = chosen.as_ref().filter(|_| !stage.is_effect)
+            && must_reshard(&stage, info, config, chosen, change.as_deref())?
+        {
+            resharded.push(info.name.to_owned());
+            new.replays_from = new.replays_from.max(stage.resharded_at);
+        }
+        stage.workers = Some(info.workers);
+        stage.sends |= info.sends;
+        stage.shard_key = info.shard_key.map(str::to_owned);
+        new.stages.push(stage);
+    }
+    judge_types(&mut new, config, is_empty)?;
+    // A stage that starts at the end of the log adds nothing to the earlier hashes.
+    let saved_ids = |it: &Manifest| -> Vec<String> {
+        let is_saved = |stage: &&Stage| !stage.is_effect && old.stages.iter().any(|it| it.id == stage.id);
+        it.stages.iter().filter(is_saved).map(|stage| stage.id.clone()).collect()
+    };
+    if rebuilds || saved_ids(&new) != saved_ids(old) {
+        new.hashes_from = UNRECORDED;
+    }
+    if rebuilds {
+        new.rebuilt_at = UNRECORDED;
+    }
+    if leads {
+        pending_effect(old, &new, &survey.pending_effects, config)?;
+        new = new.recorded_at(survey.log.end);
+    }
+    // A rebuild at the sequence of the last one changes no other field, but it outdates that one's snapshot.
+    new.generation += u64::from(new != *old || rebuilds);
+    if rebuilds {
+        new.rebuilt_in = new.generation;
+    }
+    // A snapshot has a copy of the manifest, so a new one also protects a changed manifest against damage.
+    let stateful = |it: &Manifest| Vec::from_iter(it.stages.iter().filter(|it| !it.is_effect).cloned());
+    let has_changed = old.generation > 0 && stateful(&new) != stateful(old);
+    let needs_snapshot = !is_empty && (rebuilds || has_changed || !resharded.is_empty());
+    Ok(Plan { manifest: new, snapshot: chosen.map(|it| (it.snapshot, it.bytes)), resharded, needs_snapshot })
+}
+
+/// Fails if the recovery would replay a call without a removed stage that may have sent messages for it.
+fn check_messages(manifest: &Manifest, chosen: Option<&Candidate>) -> Result<(), Failure> {
+    let first_replayed = chosen.map_or(Some(0), |it| it.next_change);
+    let Some(sequence) = first_replayed.filter(|sequence| *sequence < manifest.messages_from) else {
+        return Ok(());
+    };
+    let reason = "a removed stage may have sent messages from here on, which this build would lose; start from a \
+                  later snapshot, which the old build writes when it is stopped gracefully";
+    Err(Failure::new(FailureKind::Settings, reason).at(sequence))
+}
+
+/// Adds the build's schemas to the manifest, unless its types can't read the stored data.
+fn judge_types(
+    Manifest { stages, schemas, .. }: &mut Manifest,
+    config: &Config,
+    is_empty: bool,
+) -> Result<(), Failure> {
+    let is_loaded = |id| !config.ignores_snapshots && stages.iter().any(|stage| stage.id == id);
+    schemas.0.retain(|key, _| {
+        !is_empty && key.strip_prefix(STATE_PREFIX).is_none_or(|id| is_loaded(id.to_owned()))
+    });
+    let key_of = |part: &str| {
+        let stage = stages.iter().find(|stage| part.strip_prefix(STATE_PREFIX) == Some(&stage.name));
+        stage.map_or_else(|| part.to_owned(), |stage| format!("{STATE_PREFIX}{}", stage.id))
+    };
+    let admitted = schemas.admit(&config.contract, key_of, Rollback::JudgedByData);
+    admitted.map_err(|reason| Failure::new(FailureKind::Settings, reason))
+}
+
+/// Returns the index of the newest snapshot from which the log and the outputs can continue.
+fn choose_snapshot(survey: &Survey, config: &Config) -> Result<Option<usize>, Failure> {
+    let Survey { log, manifest, written, .. } = survey;
+    let is_outdated = |it: &Snapshot| it.age() < (manifest.rebuilt_at, manifest.rebuilt_in);
+    let snapshots = survey.snapshots.iter().map(|it| &*it.snapshot).enumerate();
+    let usable: Vec<_> = snapshots
+        .filter(|(_, it)| !config.ignores_snapshots && (log.start..=log.end).contains(&it.cursor.next))
+        // An outdated snapshot is better than none, once retention has shortened the log.
+        .filter(|(_, it)| log.start > 0 || !is_outdated(it))
+        .collect();
+    let found = usable.iter().find(|(_, it)| written.is_none_or(|written| written.includes(it.produced)));
+    match (found, usable.last()) {
+        (Some((index, _)), _) => Ok(Some(*index)),
+        _ if log.start == 0 && (manifest.moved_at() == 0 || usable.is_empty()) => Ok(None),
+        (_, Some((_, oldest))) => {
+            let reason = "the output stream ends before the oldest snapshot";
+            Err(Failure::new(FailureKind::OutputsBehind, reason).at(oldest.cursor.next))
+        }
+        (_, None) => {
+            let cause = survey.problem.as_deref().unwrap_or("there is no usable snapshot");
+            let reason = format!("retention has removed the log before this sequence, and {cause}");
+            Err(Failure::new(FailureKind::Snapshot, reason).at(log.start))
+        }
+    }
+}
+
+/// Returns the stored stage that each declared stage continues, and the stored stages that none continues.
+fn match_stages<'a>(
+    declared: &[&StageInfo],
+    old: &'a Manifest,
+    config: &Config,
+    is_empty: bool,
+) -> Result<(Vec<Option<&'a Stage>>, Vec<&'a Stage>), Failure> {
+    let (mut left, mut matched) = (Vec::from_iter(&old.stages), vec![None; declared.len()]);
+    let mut pair = |is_pair: &dyn Fn(&Stage, &StageInfo) -> bool| {
+        for (info, found) in declared.iter().zip(&mut matched).filter(|(_, found)| found.is_none()) {
+            *found = left.iter().position(|stage| is_pair(stage, info)).map(|index| left.remove(index));
+        }
+    };
+    let is_listed = |names: &[String], name: &str| names.iter().any(|listed| listed == name);
+    let is_done = |(from, to): &(String, String)| {
+        old.stages.iter().any(|stage| stage.name == *to && stage.former_names.contains(from))
+    };
+    let renames: Vec<_> = config.renamed_stages.iter().filter(|rename| !is_done(rename)).collect();
+    for (from, to) in &renames {
+        let is_stored = |name: &String| old.stages.iter().any(|stage| stage.name == *name);
+        if is_stored(from) && is_stored(to) && !is_empty {
+            let reason = format!("`{from}` can't be renamed to `{to}`, which is another stored stage");
+            return Err(Failure::new(FailureKind::Settings, reason + "; rename or remove that stage first"));
+        }
+    }
+    pair(&|stage, info| renames.iter().any(|(from, to)| to == info.name && stage.is(from, info)));
+    pair(&|stage, info| stage.is(info.name, info));
+    // The build from before a rename needs no setting, so that it can be deployed again.
+    let is_unannounced = |stage: &Stage, info: &StageInfo| {
+        stage.is(&stage.name, info)
+            && !is_listed(&config.new_stages, info.name)
+            && !is_listed(&config.removed_stages, &stage.name)
+    };
+    pair(&|stage, info| is_unannounced(stage, info) && is_listed(&stage.former_names, info.name));
+
+    let is_lost = |stage: &Stage| !stage.is_effect && !is_listed(&config.removed_stages, &stage.name);
+    let lost: Vec<_> = (0..left.len()).filter(|index| is_lost(left[*index]) && !is_empty).collect();
+    let Some(&first) = lost.first() else { return Ok((matched, left)) };
+    let is_added = |index: &usize| matched[*index].is_none() && is_unannounced(left[first], declared[*index]);
+    let added: Vec<_> = (0..declared.len()).filter(is_added).collect();
+    // `ignore_snapshots` gives up all saved states, so only the seed of a renamed stage is at stake.
+    match (config.ignores_snapshots, &lost[..], &added[..]) {
+        (true, _, []) => {}
+        (true, [_], [index]) => matched[*index] = Some(left.remove(first)),
+        _ => {
+            let name = &left[first].name;
+            let renamed = added.first().map_or("NEW_NAME", |index| declared[*index].name);
+            let reason = format!(
+                "the stored data has a stateful stage `{name}` that this build lacks; call \
+                 `removed_stage({name:?})` to drop its state, or \
+                 `renamed_stage({name:?}, {renamed:?})` to keep it"
+            );
+            return Err(Failure::new(FailureKind::Settings, reason));
+        }
+    }
+    Ok((matched, left))
+}
+
+fn unused_id(name: &str, old: &Manifest) -> String {
+    let is_used = |id: &String| old.retired.contains(id) || old.stages.iter().any(|stage| stage.id == *id);
+    let mut ids = std::iter::once(name.to_owned()).chain((2..).map(|number| format!("{name}#{number}")));
+    ids.find(|id| !is_used(id)).expect("the numbers don't end")
+}
+
+/// Describes why this build would send calls to other workers than the stored stage did.
+fn layout_change(stored: &Stage, info: &StageInfo, config: &Config, is_rerouted: bool) -> Option<String> {
+    if let Some(workers) = stored.workers.filter(|workers| *workers != info.workers) {
+        return Some(format!("the stored stage has {workers} workers, and this build has {}", info.workers));
+    }
+    let is_renamed = |old: &str| config.renamed_shard_keys.iter().any(|it| it.0 == info.name && it.1 == old);
+    match (stored.shard_key.as_deref(), info.shard_key) {
+        _ if info.workers == 1 => None,
+        _ if is_rerouted => Some("this build computes other shard keys for recent calls".to_owned()),
+        (Some(old), Some(new)) if old != new && !is_renamed(old) => Some(format!(
+            "the stored stage has the shard key `{old}`, and this build has `{new}` (if every call keeps its \
+             key, call `renamed_shard_key({:?}, {old:?})`)",
+            info.name
+        )),
+        _ => None,
+    }
+}
+
+/// Returns true if the stage's states in this snapshot belong to other workers, and the build can move them.
+fn must_reshard(
+    stage: &Stage,
+    info: &StageInfo,
+    config: &Config,
+    Candidate { snapshot, next_change, .. }: &Candidate,
+    change: Option<&str>,
+) -> Result<bool, Failure> {
+    let workers = snapshot.states.iter().filter(|saved| saved.stage == stage.id).count();
+    if workers == 0 && stage.first < snapshot.cursor.next {
+        let reason = "the snapshot has no state for this stage";
+        return Err(unloadable(info, snapshot, reason));
+    }
+    // The snapshot may be from before a recorded change, so compare the build with the snapshot as well.
+    let saved = snapshot.manifest.iter().flat_map(|it| &it.stages).find(|saved| saved.id == stage.id);
+    let is_older = workers != info.workers || saved.map_or(0, |it| it.reshards) != stage.reshards;
+    let Some(change) = change.or((workers > 0 && is_older).then_some("the snapshot has other workers"))
+    else {
+        return Ok(false);
+    };
+    let way_out = match next_change {
+        // The stage had handled no call, so the new workers start empty.
+        _ if workers == 0 && next_change.is_none() => return Ok(false),
+        _ if !config.reshards.iter().any(|(name, _)| *name == info.name) => {
+            "call `reshard` to move the state to the new workers"
+        }
+        Some(sequence) if *sequence < stage.resharded_at => {
+            "the old workers have handled calls since their last snapshot, so start the old build and stop \
+             it gracefully first"
+        }
+        _ => return Ok(workers > 0),
+    };
+    Err(unloadable(info, snapshot, &format!("{change}; {way_out}")))
+}
+
+fn unloadable(info: &StageInfo, snapshot: &Snapshot, reason: &str) -> Failure {
+    Failure::new(FailureKind::Snapshot, reason).at(snapshot.cursor.next).in_stage(info.name)
+}
+
+/// Fails if the new manifest drops an effect that still has calls to handle. Only a leader can tell, because
+/// a standby's positions lag.
+pub(crate) fn pending_effect(
+    old: &Manifest,
+    new: &Manifest,
+    pending: &[(String, Sequence)],
+    config: &Config,
+) -> Result<(), Failure> {
+    for (position, call) in pending {
+        let is_its = |stage: &&Stage| position_name(&stage.id) == *position;
+        let name = old.effects().find(is_its).map_or(&position[EFFECT_PREFIX.len()..], |it| &it.name);
+        let is_removed = |removed: &String| removed == name || position_name(removed) == *position;
+        if !new.effects().any(|stage| is_its(&stage)) && !config.removed_stages.iter().any(is_removed) {
+            let reason = format!(
+                "this build lacks the effect `{name}`, which hasn't handled the calls from this sequence on; \
+                 call `removed_stage` to discard the pending effects, or `renamed_stage` to keep them"
+            );
+            return Err(Failure::new(FailureKind::Settings, reason).at(*call));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,123 @@
+//! Notices a build that computes other shard keys, although its declaration names the same field.
+//!
+//! A snapshot holds a few recent inputs, and the worker that each of them reaches. A later build routes the
+//! same inputs. Only plain stages run for this, so it covers the shards that follow no stateful stage.
+
+use disruptor_journal::Sequence;
+
+use crate::base::declaration::{Declaration, StageKind};
+use crate::base::failure::Failure;
+use crate::config::Config;
+use crate::snapshot::{Sample, Snapshot};
+use crate::stages::machine::Machine;
+use crate::stages::wiring::Recipe;
+use crate::stored::entry::Entry;
+use crate::stored::manifest::Manifest;
+use crate::stored::source::Source;
+
+/// The number of entries before a snapshot from which its samples are taken.
+const SAMPLED_ENTRIES: Sequence = 4_096;
+const MAX_SAMPLES: usize = 64;
+const MAX_SAMPLE_BYTES: usize = 16 << 10;
+
+/// Returns the indices of the stages that must run to route a call. It is empty if no shard can be checked.
+fn routing_stages<D: Declaration>() -> Vec<usize> {
+    let (rows, mut needed) = (D::TOPOLOGY.stages, Vec::new());
+    let index =
+        |row: usize| D::STAGES.iter().position(|it| it.name == rows[row].name.trim_start_matches("r#"));
+    for row in 0..rows.len() {
+        let is_shard = |stage: &usize| D::STAGES[*stage].shard_key.is_some() && D::STAGES[*stage].workers > 1;
+        let Some(shard) = index(row).filter(is_shard) else { continue };
+        let (mut upstream, mut unvisited) = (Vec::new(), rows[row].after.to_vec());
+        while let Some(row) = unvisited.pop() {
+            if !upstream.contains(&row) {
+                upstream.push(row);
+                unvisited.extend(rows[row].after);
+            }
+        }
+        let upstream: Vec<_> = upstream.into_iter().filter_map(index).collect();
+        if upstream.iter().all(|stage| D::STAGES[*stage].kind == StageKind::Plain) {
+            needed.extend(upstream.into_iter().chain([shard]));
+        }
+    }
+    needed
+}
+
+/// Returns the inputs to sample for a snapshot that ends at `next`. `skipped` lists the inputs that must not
+/// run.
+pub(crate) fn recent_inputs<D: Declaration>(
+    log: &impl Source,
+    (next, skipped): (Sequence, &[Sequence]),
+    previous: &[Sample],
+) -> Result<Vec<Vec<u8>>, Failure> {
+    let (mut inputs, mut entries) = (Vec::<Vec<u8>>::new(), SAMPLED_ENTRIES);
+    let add = |inputs: &mut Vec<Vec<u8>>, input: &[u8]| {
+        if input.len() <= MAX_SAMPLE_BYTES
+            && inputs.len() < MAX_SAMPLES
+            && !inputs.iter().any(|it| it == input)
+        {
+            inputs.push(input.to_vec());
+        }
+    };
+    // The last entries may all be ticks, so look further back until there is a call.
+    while inputs.is_empty() && !routing_stages::<D>().is_empty() {
+        log.find(next - entries, |sequence, entry| {
+            if let Entry::Call { input, .. } = entry
+                && sequence < next
+                && !skipped.contains(&sequence)
+            {
+                add(&mut inputs, input);
+            }
+            sequence >= next || inputs.len() == MAX_SAMPLES
+        })?;
+        previous.iter().for_each(|sample| add(&mut inputs, &sample.input));
+        if entries >= next {
+            break;
+        }
+        entries = entries.saturating_mul(16);
+    }
+    Ok(inputs)
+}
+
+/// Returns where this build routes these inputs.
+pub(crate) fn sample<D: Declaration>(
+    recipe: &Recipe<D>,
+    manifest: &Manifest,
+    inputs: Vec<Vec<u8>>,
+) -> Vec<Sample> {
+    let Some(mut router) = Machine::router(recipe, &routing_stages::<D>()) else { return Vec::new() };
+    let route = |input: Vec<u8>| {
+        let workers = router.route(&input).into_iter();
+        let workers = workers.map(|(name, worker)| (manifest.stage(name).id.clone(), worker)).collect();
+        Sample { input, workers }
+    };
+    inputs.into_iter().map(route).collect()
+}
+
+/// Returns the shards for which this build sends a sample to another worker.
+pub(super) fn rerouted<D: Declaration>(
+    recipe: &Recipe<D>,
+    snapshot: &Snapshot,
+    manifest: &Manifest,
+    config: &Config,
+) -> Vec<&'static str> {
+    let (stages, mut rerouted) = (routing_stages::<D>(), Vec::new());
+    let Some(mut router) = Machine::router(recipe, &stages) else { return rerouted };
+    // The samples of a snapshot from before a recorded change say nothing about the current workers.
+    let saved = || snapshot.manifest.iter().flat_map(|it| &it.stages);
+    let is_stage = |id: &String, name: &str| {
+        manifest.stages.iter().filter(|stage| stage.id == *id).any(|stage| {
+            let is_renamed = config.renamed_stages.iter().any(|it| it.0 == stage.name && it.1 == name);
+            (stage.name == name || is_renamed || stage.former_names.iter().any(|former| former == name))
+                && saved().any(|saved| saved.id == *id && saved.reshards == stage.reshards)
+        })
+    };
+    for Sample { input, workers } in &snapshot.samples {
+        for (name, worker) in router.route(input) {
+            if workers.iter().any(|(id, stored)| *stored != worker && is_stage(id, name)) {
+                rerouted.push(name);
+            }
+        }
+    }
+    rerouted
+}

@@ -1,0 +1,134 @@
+//! Reads everything that [`judge`](super::judge) needs. It decides nothing, and writes nothing.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use disruptor_engine::Error;
+use disruptor_journal::Sequence;
+
+use super::routes;
+use crate::base::declaration::Declaration;
+use crate::base::failure::{Failure, FailureKind};
+use crate::config::Config;
+use crate::snapshot::{NOTES, Snapshot};
+use crate::stages::wiring::Recipe;
+use crate::stored::decisions::Decisions;
+use crate::stored::entry::Entry;
+use crate::stored::manifest::{self, Manifest, Stage};
+use crate::stored::outputs::Written;
+use crate::stored::source::Source;
+
+/// The stored data, as far as it decides whether a build can run.
+#[derive(Clone)]
+pub(crate) struct Survey {
+    pub(crate) log: Range<Sequence>,
+    /// The newest manifest, or what older data shows instead.
+    pub(crate) manifest: Manifest,
+    /// False if the data has neither a manifest nor a snapshot, so that its stateful stages are unknown.
+    pub(crate) knows_stages: bool,
+    /// The snapshots, the newest first.
+    pub(crate) snapshots: Vec<Candidate>,
+    /// Why a snapshot was left out.
+    pub(crate) problem: Option<String>,
+    /// Which outputs are stored. `None` if the run writes no outputs.
+    pub(crate) written: Option<Written>,
+    /// See [`Source::pending_effects`].
+    pub(crate) pending_effects: Vec<(String, Sequence)>,
+    /// The shards for which this build sends a recent call to another worker than the stored build did.
+    pub(crate) rerouted: Vec<&'static str>,
+}
+
+impl Survey {
+    /// Returns the data as it would be if this manifest were recorded, and this snapshot were the only one.
+    pub(crate) fn with_only(&self, snapshot: Option<&Candidate>, manifest: &Manifest) -> Self {
+        let (problem, written, pending_effects, rerouted) = Default::default();
+        let (log, manifest, snapshots) =
+            (self.log.clone(), manifest.clone(), Vec::from_iter(snapshot.cloned()));
+        Self { log, manifest, knows_stages: true, snapshots, problem, written, pending_effects, rerouted }
+    }
+}
+
+/// A stored snapshot.
+#[derive(Clone)]
+pub(crate) struct Candidate {
+    pub(crate) snapshot: Arc<Snapshot>,
+    pub(crate) bytes: usize,
+    /// The first later entry that can change a state.
+    pub(crate) next_change: Option<Sequence>,
+}
+
+pub(crate) fn survey<D: Declaration>(
+    log: &impl Source,
+    (recipe, config): (&Recipe<D>, &Config),
+    decisions: &Decisions,
+    written: Option<Written>,
+) -> Result<Survey, Failure> {
+    let (sequences, mut snapshots, mut problem) = (log.sequences()?, Vec::new(), None);
+    for name in NOTES {
+        let bytes = match log.note(name) {
+            Ok(Some(bytes)) => bytes,
+            Ok(None) => continue,
+            Err(error @ Error::Damaged { .. }) => {
+                problem = Some(format!("recovery ignored a damaged snapshot: {error}"));
+                continue;
+            }
+            Err(error) => return Err(Failure::storage(error)),
+        };
+        let snapshot = match Snapshot::decode(&bytes) {
+            Err(failure) if failure.kind == FailureKind::Version && config.ignores_snapshots => continue,
+            decoded => decoded?,
+        };
+        let changes =
+            |_, entry: Entry<'_>| matches!(entry, Entry::Call { .. } | Entry::Tick | Entry::Session(..));
+        let next = snapshot.cursor.next;
+        let next_change = if next < sequences.end { log.find(next, changes)? } else { None };
+        snapshots.push(Candidate { snapshot: snapshot.into(), bytes: bytes.len(), next_change });
+    }
+    snapshots.sort_by_key(|it| std::cmp::Reverse(it.snapshot.age()));
+    let newest = snapshots.first().map(|it| &*it.snapshot);
+    // A snapshot's copy is the newer one if a shorter history has taken the note with it.
+    let copies = snapshots.iter().filter_map(|it| it.snapshot.manifest.clone());
+    let note = match log.note(manifest::NOTE) {
+        Err(error @ Error::Damaged { .. }) if copies.clone().next().is_some() => {
+            problem = Some(format!("recovery took the manifest from a snapshot: {error}"));
+            None
+        }
+        note => note.map_err(Failure::storage)?.map(|note| Manifest::decode(&note)).transpose()?,
+    };
+    let recorded = copies.chain(note).max_by_key(|it| it.generation);
+    let knows_stages = recorded.is_some() || newest.is_some();
+    let manifest = recorded.unwrap_or_else(|| {
+        infer(newest, decisions, &log.listed_effects().ok().flatten().unwrap_or_default())
+    });
+    let pending_effects = log.pending_effects()?;
+    let rerouted = newest.map_or_else(Vec::new, |it| routes::rerouted(recipe, it, &manifest, config));
+    Ok(Survey {
+        log: sequences,
+        manifest,
+        knows_stages,
+        snapshots,
+        problem,
+        written,
+        pending_effects,
+        rerouted,
+    })
+}
+
+/// Returns what data without a manifest shows about its stages.
+fn infer(snapshot: Option<&Snapshot>, decisions: &Decisions, effects: &[String]) -> Manifest {
+    let (mut stages, mut retired) = (Vec::new(), Vec::new());
+    let saved = snapshot.map_or(&[][..], |it| &it.states);
+    for workers in saved.chunk_by(|one, other| one.stage == other.stage) {
+        let first = decisions.new_stages.get(&workers[0].stage).copied().unwrap_or(0);
+        stages.push(Stage { workers: Some(workers.len()), ..Stage::new(&workers[0].stage, false, first) });
+    }
+    for (name, &first) in &decisions.new_stages {
+        match snapshot {
+            _ if saved.iter().any(|saved| saved.stage == *name) => {}
+            Some(snapshot) if snapshot.cursor.next > first => retired.push(name.clone()),
+            _ => stages.push(Stage::new(name, false, first)),
+        }
+    }
+    stages.extend(effects.iter().map(|name| Stage::new(name, true, 0)));
+    Manifest::unrecorded(stages, retired)
+}

@@ -1,0 +1,93 @@
+//! Keeps a run that isn't live in step with the manifest and the skips, and records the manifest when the run goes live.
+
+use disruptor_engine::Stream;
+use disruptor_journal::Sequence;
+
+use crate::base::failure::Failure;
+use crate::base::skip::Skip;
+use crate::ring::ports::Ports;
+use crate::stored::decisions::{self, Decisions};
+use crate::stored::manifest::{self, Manifest, UNRECORDED};
+
+/// The manifest of a run.
+pub(crate) struct Watch {
+    /// The manifest under which the stages run.
+    pub(crate) planned: Manifest,
+    /// The stored manifest from which the plan was made.
+    pub(crate) stored: Manifest,
+    /// Changes whenever the manifest's note is written or replicated.
+    pub(crate) note_version: u64,
+    /// The end of the log at which a leader has made the plan. `None` if a standby has made it.
+    pub(crate) planned_at: Option<Sequence>,
+    /// The skips with which the run has started, and the last version of their note that had the same.
+    pub(crate) skips: (Vec<Skip>, Option<u64>),
+    /// The first entry that the run has read.
+    pub(crate) first: Sequence,
+}
+
+impl Watch {
+    /// Adopts a manifest that the leader has recorded since. It reaches a standby before the entries to which
+    /// it applies. `next` is the first entry that the run hasn't read.
+    pub(crate) fn follow(&mut self, log: &Stream, ports: &Ports, next: Sequence) -> Result<(), Failure> {
+        // This replica's build may get past the skipped call, so it can't wait for its own failure.
+        let version = Some(log.note_version(decisions::NOTE));
+        if std::mem::replace(&mut self.skips.1, version) != version
+            && Decisions::load(log)?.skips != self.skips.0
+        {
+            return Err(Failure::replan());
+        }
+        let version = log.note_version(manifest::NOTE);
+        if std::mem::replace(&mut self.note_version, version) == version {
+            return Ok(());
+        }
+        let Some(stored) = Manifest::load(log)?.filter(|it| *it != self.stored) else { return Ok(()) };
+        let is_late = stored.strict_from.min(next) != self.planned.strict_from.min(next);
+        if is_late || !self.planned.runs_like(&stored) {
+            return Err(Failure::replan());
+        }
+        ports.strict_from.set(stored.strict_from);
+        (self.planned, self.stored) = (stored.clone(), stored);
+        Ok(())
+    }
+
+    /// Returns true if the stages depend on where the log ends, and that wasn't known when they started.
+    pub(crate) fn is_premature(&self, end: Sequence) -> bool {
+        let mut stateful = self.planned.stages.iter().filter(|stage| !stage.is_effect);
+        let is_placed = stateful.all(|stage| stage.first.max(stage.resharded_at) <= end);
+        let has_moved = self.planned_at.is_some_and(|at| at != end && self.planned != self.stored);
+        !is_placed
+            || has_moved
+            || self.planned.messages_from == UNRECORDED
+            || self.planned.rebuilt_at == UNRECORDED
+    }
+
+    pub(crate) fn compares_snapshots_from(&self) -> Sequence {
+        self.planned.compares_snapshots_from(self.first)
+    }
+
+    /// Returns the sequence after which the leader's next snapshot must replace this standby's states, if it must.
+    pub(crate) fn adopts_snapshot_after(&self, build: u32) -> Option<Sequence> {
+        let must_adopt = self.stored.build == build && !self.stored.shares_states(self.first);
+        must_adopt.then_some(self.stored.build_from)
+    }
+
+    /// Stores the manifest, with its changes at the end of the log.
+    pub(crate) fn record(&mut self, log: &Stream, ports: &Ports, build: u32) -> Result<(), Failure> {
+        let mut recorded = self.planned.clone().recorded_at(log.next_sequence());
+        // Earlier releases don't record the build, but it had at least the log's version.
+        let last_build = i64::from(recorded.build).max(ports.version.get());
+        if last_build != i64::from(build) || !recorded.shares_states(self.first) {
+            recorded.build = build;
+            recorded.build_from = log.next_sequence();
+        }
+        if recorded != self.stored {
+            recorded.generation = self.stored.generation + 1;
+        }
+        if Manifest::load(log).ok().flatten().as_ref() != Some(&recorded) {
+            recorded.save(log)?;
+        }
+        ports.strict_from.set(recorded.strict_from);
+        (self.planned, self.stored) = (recorded.clone(), recorded);
+        Ok(())
+    }
+}

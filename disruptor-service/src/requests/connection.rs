@@ -1,0 +1,405 @@
+//! The service's side of a client's connection. The server owns the socket and the protocol.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant, SystemTime};
+
+use disruptor_engine::Receipt;
+use disruptor_journal::{EncodeBuffer, Sequence};
+
+use crate::base::declaration::Declaration;
+use crate::base::error::CallError;
+use crate::base::identity::Caller;
+use crate::base::session::Session;
+use crate::base::sync::{lock, nanos};
+use crate::calls::callers::Connect;
+use crate::calls::clients::{LastReply, Mailbox, Resumed};
+use crate::calls::pending::{Answer, Outcome, promise};
+use crate::calls::retry::{Comparison, Repeat, RepeatedInput};
+use crate::run::shared::Shared;
+use crate::sessions::{Attached, Attachment, Ending, Fate, Hold, Message, Resume};
+use crate::stored::codec::InputChecker;
+use crate::stored::entry::{ClientCall, ENVELOPE_BYTES, Entry, SessionEntry};
+
+/// The maximum number of calls of one client that aren't acknowledged.
+const MAX_CALLS: usize = 4_096;
+
+/// What a client says when it connects.
+#[derive(Clone, Debug, Default)]
+#[doc(hidden)]
+pub struct Hello {
+    /// Identifies the client. No other caller may be able to choose the same id.
+    pub client: u128,
+    /// A sequence that the client had seen before it first sent its oldest unanswered call, or `None` if it has
+    /// sent no such call.
+    pub since: Option<Sequence>,
+    /// Who the client is.
+    pub caller: Option<Caller>,
+    /// Present if the client wants a session.
+    pub session: Option<Resume>,
+    /// A call that the log must have.
+    pub last_reply: Option<LastReply>,
+}
+
+/// Logs the calls of one client, and receives their replies and the messages of its session.
+pub struct Connection<D: Declaration> {
+    registration: Registration<D>,
+    resumed: Resumed<D::Reply>,
+    sequence: Sequence,
+    max_calls: usize,
+    max_input_bytes: usize,
+    /// The next call must have at least this number.
+    next: u64,
+    /// The receipt of the last call. No call may follow one that was lost.
+    previous: Receipt,
+    /// The numbers of the calls that the client has sent again, and that still need their outcomes.
+    retries: Vec<u64>,
+    /// The retries that wait to be compared with the log, and the comparison of earlier ones.
+    repeats: Vec<Repeat>,
+    comparison: Option<Comparison>,
+    /// What the retries that differ from the log get instead of the stored reply.
+    mismatches: HashMap<u64, CallError>,
+    replies: Vec<(u64, Answer<D::Reply>)>,
+    checker: InputChecker<D>,
+    buffer: EncodeBuffer,
+    causation: String,
+    caller: Option<Caller>,
+    attachment: Option<Attachment>,
+    /// Present if the client's session was closed before it connected.
+    ending: Option<Ending>,
+    acknowledged: u64,
+    /// The replies that precede the messages of the entries below this sequence have been passed on.
+    messages_end: Sequence,
+}
+
+impl<D: Declaration> Drop for Connection<D> {
+    fn drop(&mut self) {
+        self.attachment.iter().for_each(|attachment| attachment.detach(nanos(SystemTime::now())));
+    }
+}
+
+/// Removes the connection from the gate when it is dropped.
+struct Registration<D: Declaration> {
+    shared: Arc<Shared<D>>,
+    client: u128,
+    mailbox: Arc<Mailbox<D::Reply>>,
+}
+
+impl<D: Declaration> Drop for Registration<D> {
+    fn drop(&mut self) {
+        self.shared.gate.remove_connection(self.client, &self.mailbox);
+    }
+}
+
+impl<D: Declaration> Registration<D> {
+    /// Waits until the service has processed the client's earlier calls, and the entry `opening` after them.
+    async fn catch_up(
+        &self,
+        since: Option<Sequence>,
+        opening: Option<Entry<'_>>,
+    ) -> Result<(Receipt, Answer<Resumed<D::Reply>>), CallError> {
+        let (Self { shared, client, mailbox }, opening) =
+            (self, opening.map(|entry| (entry, Instant::now())));
+        let (previous, resumed) = loop {
+            let (changed, (promise, resumed)) = (shared.gate.changed(), promise(None));
+            match shared.gate.add_connection(mailbox, Connect { client: *client, since, promise }, opening) {
+                Ok(previous) => break (previous, resumed),
+                Err(CallError::Busy) => changed.await,
+                Err(error) => return Err(shared.explain(error)),
+            }
+        };
+        shared.send_marker();
+        Ok((previous, resumed.await?))
+    }
+
+    /// Looks for the client's session, after [`catch_up`](Self::catch_up).
+    fn attach(&self, resume: Resume, caller: Option<&Caller>) -> Result<Attached, CallError> {
+        let run = lock(&self.shared.current).run.clone();
+        // The end of a run closes the mailbox before the next run begins.
+        let run = run.filter(|_| !self.mailbox.is_closed()).ok_or(CallError::Recovering)?;
+        match Attachment::attach(&run.ports.sessions, self.client, resume) {
+            Attached::Missing => match lock(&run.ports.sessions).exceeded_limit(caller) {
+                Some(limit) => Err(CallError::TooManySessions { limit }),
+                None => Ok(Attached::Missing),
+            },
+            Attached::Closing => {
+                self.shared.signals.supervisor.wake();
+                Err(CallError::Recovering)
+            }
+            attached => Ok(attached),
+        }
+    }
+}
+
+impl<D: Declaration> Connection<D> {
+    /// See [`Service::connect`](crate::Service::connect).
+    pub(crate) async fn open(
+        shared: &Arc<Shared<D>>,
+        Hello { client, since, caller, session, last_reply }: Hello,
+    ) -> Result<Self, CallError> {
+        let registration =
+            Registration { shared: Arc::clone(shared), client, mailbox: Arc::new(Mailbox::new()) };
+        let limits =
+            lock(&shared.current).streams.as_ref().map(|it| (it.log.ring_size(), it.log.max_event_bytes()));
+        let (ring_slots, max_event_bytes) = limits.ok_or(CallError::Closed)?;
+        let run = session.and_then(|_| lock(&shared.current).run.clone());
+        let _hold = run.and_then(|run| Hold::new(&run.ports.sessions, client));
+        let (mut opening, caller_text) = (None, caller.as_ref().map(Caller::as_str));
+        let (previous, Answer { sequence, value: resumed }, attached) = loop {
+            let (previous, resumed) = registration.catch_up(since, opening).await?;
+            if let Some(lost) = last_reply.filter(|call| resumed.value.lacks(*call)) {
+                return Err(CallError::HistoryLost { sequence: lost.sequence });
+            }
+            // A build without sessions still serves those that it has inherited.
+            let resume = session.filter(|it| it.session.is_some() || shared.config.grace.is_some());
+            match resume.map(|resume| registration.attach(resume, caller.as_ref())).transpose()? {
+                Some(Attached::Missing) => {
+                    opening = Some(Entry::Session(SessionEntry::Open { client }, caller_text))
+                }
+                attached => break (previous, resumed, attached),
+            }
+        };
+        let (attachment, ending) = match attached {
+            Some(Attached::Open(attachment)) => (Some(attachment), None),
+            Some(Attached::Closed(ending)) => (None, Some(ending)),
+            _ => (None, None),
+        };
+        Ok(Self {
+            registration,
+            resumed,
+            sequence,
+            // Leave room for other clients.
+            max_calls: (ring_slots / 2).clamp(1, MAX_CALLS),
+            max_input_bytes: max_event_bytes.saturating_sub(ENVELOPE_BYTES + caller_text.map_or(0, str::len)),
+            next: 0,
+            previous,
+            retries: Vec::new(),
+            repeats: Vec::new(),
+            comparison: None,
+            mismatches: HashMap::new(),
+            replies: Vec::new(),
+            checker: InputChecker::new(),
+            buffer: EncodeBuffer::new(),
+            causation: String::new(),
+            caller,
+            attachment,
+            ending,
+            acknowledged: 0,
+            messages_end: 0,
+        })
+    }
+
+    /// Returns the client's open session, and its grace period.
+    #[must_use]
+    pub fn session(&self) -> Option<(Session, Duration)> {
+        let grace = Duration::from_nanos(self.registration.shared.config.grace_nanos());
+        self.attachment.as_ref().map(|attachment| (attachment.session, grace))
+    }
+
+    /// Returns how the client's session has ended. The connection then answers only retries.
+    #[must_use]
+    pub fn ending(&self) -> Option<Ending> {
+        self.ending
+    }
+
+    /// Returns what has become of the session that this connection had.
+    #[must_use]
+    pub fn fate(&self) -> Option<Fate> {
+        self.attachment.as_ref().map(Attachment::fate)
+    }
+
+    /// Notes that the client needs no more replies below this number, so that no message waits for them.
+    pub fn acknowledge(&mut self, below: u64) {
+        self.acknowledged = below;
+    }
+
+    /// Drops the messages below this number.
+    pub fn acknowledge_messages(&self, below: u64) {
+        self.attachment.iter().for_each(|attachment| attachment.acknowledge(below));
+    }
+
+    /// Closes the session soon, which ends the connection.
+    pub fn leave(&self) {
+        self.attachment.iter().for_each(Attachment::leave);
+        self.registration.shared.signals.supervisor.wake();
+    }
+
+    /// Returns true if a message is due before the reply with this sequence. `None` stands for the end of the
+    /// replies that were [polled](Self::poll_replies).
+    #[inline]
+    #[must_use]
+    pub fn has_messages(&self, before: Option<Sequence>) -> bool {
+        self.attachment.as_ref().is_some_and(|it| it.next_sequence < before.unwrap_or(self.messages_end))
+    }
+
+    /// Passes some of [those messages](Self::has_messages) to `each` with their numbers, until it returns false.
+    pub fn read_messages(&mut self, before: Option<Sequence>, each: impl FnMut(u64, &Message) -> bool) {
+        if let Some(attachment) = &mut self.attachment {
+            attachment.read(before.unwrap_or(self.messages_end), each);
+        }
+    }
+
+    /// Returns a sequence that is below those of all new calls on this connection.
+    #[must_use]
+    pub fn sequence(&self) -> Sequence {
+        self.sequence
+    }
+
+    /// Returns the sequence of the last entry that the service has processed.
+    #[must_use]
+    pub fn processed(&self) -> Sequence {
+        self.registration.shared.gate.processed() - 1
+    }
+
+    /// Returns the credit: each call's number must be below the acknowledged number plus this.
+    #[must_use]
+    pub fn max_calls(&self) -> usize {
+        self.max_calls
+    }
+
+    /// Returns the maximum size of an encoded input.
+    #[must_use]
+    pub fn max_input_bytes(&self) -> usize {
+        self.max_input_bytes
+    }
+
+    /// Encodes an input.
+    ///
+    /// # Errors
+    /// Returns [`CallError::Invalid`] if the input wouldn't read back the same.
+    pub fn encode(&mut self, input: &D::Input) -> Result<&[u8], CallError> {
+        self.checker.encode(&mut self.buffer, input).map_err(|reason| CallError::Invalid { reason })
+    }
+
+    /// Checks an input that is already encoded.
+    ///
+    /// # Errors
+    /// Returns [`CallError::Invalid`] if it can't be decoded.
+    pub fn check(&mut self, encoded: &[u8]) -> Result<(), CallError> {
+        self.checker.check(encoded).map_err(|reason| CallError::Invalid { reason })
+    }
+
+    /// Returns true if the service may already have this call. [`try_send`](Self::try_send) then ignores its input.
+    #[must_use]
+    pub fn is_retry(&self, number: u64) -> bool {
+        number < self.resumed.next
+    }
+
+    /// Lets a retry have the stored reply only if it has the logged input. Call
+    /// [`try_compare`](Self::try_compare) before you send it.
+    pub fn expect_input(&mut self, number: u64, input: RepeatedInput) {
+        if let Some(sequence) = self.resumed.sequence_of(number) {
+            self.repeats.push(Repeat { number, sequence, input });
+        }
+    }
+
+    /// Compares the [expected inputs](Self::expect_input) with the log.
+    ///
+    /// # Errors
+    /// Fails like [`try_send`](Self::try_send).
+    pub fn try_compare(&mut self) -> Result<(), CallError> {
+        if let Some(comparison) = &self.comparison {
+            let mismatches = comparison.result().ok_or(CallError::Busy)??;
+            self.mismatches.extend(mismatches.into_iter().map(|it| (it.number, it.error)));
+            self.comparison = None;
+        }
+        if self.repeats.is_empty() {
+            return Ok(());
+        }
+        let shared = &self.registration.shared;
+        let log = lock(&shared.current).streams.as_ref().map(|streams| streams.log.clone());
+        let log = log.ok_or(CallError::Closed)?;
+        let (gate, repeats) = (Arc::clone(&shared.gate), std::mem::take(&mut self.repeats));
+        let announce = move || _ = gate.changed.notify(usize::MAX);
+        self.comparison = Some(Comparison::start::<D>(&shared.gate.reader, log, repeats, announce));
+        Err(CallError::Busy)
+    }
+
+    /// Logs calls with the numbers from `first` on, except the [retries](Self::is_retry) among them. The client
+    /// needs no more replies below `acknowledged`. Call [`poll_replies`](Self::poll_replies) afterwards.
+    ///
+    /// # Errors
+    /// After [`CallError::Busy`], nothing has happened: wait until the service has
+    /// [changed](crate::Service::changed), and try again. Any other error ends the connection.
+    pub fn try_send<'a>(
+        &mut self,
+        first: u64,
+        acknowledged: u64,
+        arrived: Instant,
+        inputs: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
+    ) -> Result<(), CallError> {
+        let max_calls = self.max_calls as u64;
+        let end = first.checked_add(inputs.len() as u64);
+        let Some(end) = end.filter(|end| first >= self.next && end.saturating_sub(acknowledged) <= max_calls)
+        else {
+            let reason = format!(
+                "call {first} is out of turn: numbers must ascend, and stay within {max_calls} of the acknowledged \
+                 number {acknowledged}"
+            );
+            return Err(CallError::Invalid { reason });
+        };
+        let number = self.resumed.next.clamp(first, end);
+        if number < end && self.ending.is_some() {
+            return Err(CallError::SessionClosed);
+        } else if number < end {
+            let Registration { shared, client, mailbox } = &self.registration;
+            let call = ClientCall { client: *client, number, acknowledged: acknowledged.min(first) };
+            self.causation.clear();
+            call.encode(&mut self.causation);
+            let inputs = inputs.skip((number - first) as usize);
+            let admitted = shared.gate.admit_from_connection(
+                (mailbox, number),
+                (&self.causation, self.caller.as_ref().map(Caller::as_str)),
+                arrived,
+                inputs,
+                &mut self.previous,
+            );
+            admitted.map_err(|error| shared.explain(error))?;
+        }
+        self.retries.extend(first..number);
+        if self.retries.is_empty() {
+            self.resumed.acknowledge(acknowledged);
+        }
+        self.next = end;
+        Ok(())
+    }
+
+    /// Passes the outcomes that have arrived to `each`, with the numbers of their calls. An error among them is
+    /// final for its call.
+    ///
+    /// # Errors
+    /// Fails once the connection is over. The client must then connect again, and resend its unanswered calls.
+    pub fn poll_replies(
+        &mut self,
+        context: &mut Context<'_>,
+        mut each: impl FnMut(u64, Outcome<D::Reply>),
+    ) -> Poll<Result<(), CallError>> {
+        // The collector adds an entry's messages, then its reply, and then releases the messages. Reading in the
+        // opposite order finds everything that must come first.
+        let released = self.attachment.as_ref().map(|attachment| attachment.released(context.waker()));
+        let is_over = self.registration.mailbox.take(&mut self.replies, context);
+        if let Some((attachment, released)) = self.attachment.as_mut().zip(released) {
+            attachment.read(-1, |_, _| false);
+            let awaited = self.resumed.first_sequence(self.next.max(self.acknowledged));
+            self.messages_end = awaited.map_or(released, |sequence| sequence.min(released));
+        }
+        if self.retries.is_empty() && self.replies.is_empty() {
+            return if is_over { Poll::Ready(Err(CallError::Recovering)) } else { Poll::Pending };
+        }
+        for number in self.retries.drain(..) {
+            match self.mismatches.remove(&number) {
+                Some(error) => each(number, Err(error)),
+                None => each(number, self.resumed.outcome(number)),
+            }
+        }
+        self.replies.drain(..).for_each(|(number, answer)| each(number, Ok(answer)));
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<D: Declaration> std::fmt::Debug for Connection<D> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Connection").field("next", &self.next).finish_non_exhaustive()
+    }
+}

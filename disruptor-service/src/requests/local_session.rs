@@ -1,0 +1,224 @@
+//! A session for a gateway that runs in the service's own process.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::hash::{BuildHasher, RandomState};
+use std::pin::pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use disruptor_engine::PublishError;
+
+use super::connection::{Connection, Hello};
+use super::request::Request;
+use crate::base::declaration::Declaration;
+use crate::base::error::CallError;
+use crate::base::identity::Caller;
+use crate::base::session::Session;
+use crate::base::sync::{block_on, lock};
+use crate::calls::pending::Answer;
+use crate::run::shared::Shared;
+use crate::sessions::{Ending, Resume};
+
+/// What a [`LocalSession`] receives.
+#[derive(Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Delivery<R> {
+    /// The outcome of the oldest call that had none yet.
+    Reply(Result<Answer<R>, CallError>),
+    /// A [private message](crate::Context::send), as JSON.
+    Message(String),
+}
+
+/// A [session](crate::Builder::sessions) of one client of your own gateway. One thread can send while another
+/// receives. Keep one waiting in [`receive`](Self::receive), which resumes the session after a recovery of the
+/// service. Dropping it closes the session.
+pub struct LocalSession<D: Declaration> {
+    shared: Arc<Shared<D>>,
+    session: Session,
+    inner: Mutex<Inner<D>>,
+}
+
+struct Inner<D: Declaration> {
+    hello: Hello,
+    /// `None` after a recovery has ended it.
+    connection: Option<Connection<D>>,
+    /// The encoded inputs of the calls from the number `first` on, of which the connection has `sent`.
+    unanswered: VecDeque<Vec<u8>>,
+    first: u64,
+    sent: usize,
+    replies: VecDeque<Result<Answer<D::Reply>, CallError>>,
+    /// True once the gateway has closed the session. Every new connection then leaves too.
+    is_closing: bool,
+}
+
+impl<D: Declaration> Inner<D> {
+    /// Connects if necessary, and sends the calls that the connection lacks.
+    fn flush(&mut self, shared: &Arc<Shared<D>>) -> Result<&mut Connection<D>, CallError> {
+        if self.connection.is_none() {
+            self.hello.since = self.hello.since.filter(|_| !self.unanswered.is_empty());
+            let mut opening = pin!(Connection::open(shared, self.hello.clone()));
+            let deadline = Instant::now().checked_add(shared.config.timeout);
+            let opened = block_on(deadline, |context| opening.as_mut().poll(context));
+            (self.connection, self.sent) = (Some(opened.ok_or(CallError::Recovering)??), 0);
+            self.replies.clear();
+        }
+        let connection = self.connection.as_mut().expect("it is connected");
+        for input in self.unanswered.range(self.sent..) {
+            let number = self.first + self.sent as u64;
+            match connection.try_send(number, self.first, Instant::now(), std::iter::once(&input[..])) {
+                Ok(()) => self.sent += 1,
+                Err(CallError::SessionClosed) => break,
+                Err(CallError::Busy) => return Err(CallError::Busy),
+                Err(error) => {
+                    self.connection = None;
+                    return Err(error);
+                }
+            }
+        }
+        if self.is_closing {
+            connection.leave();
+        }
+        Ok(self.connection.as_mut().expect("it is connected"))
+    }
+
+    fn try_send(&mut self, shared: &Arc<Shared<D>>, input: &D::Input) -> Result<(), CallError> {
+        if self.is_closing {
+            return Err(CallError::SessionClosed);
+        }
+        let (number, waiting) = (self.first + self.unanswered.len() as u64, self.unanswered.len());
+        let (first, connection) = (self.first, self.flush(shared)?);
+        let since = connection.processed();
+        let (most, input) = (connection.max_input_bytes(), connection.encode(input)?.to_vec());
+        if input.len() > most {
+            return Err(CallError::Publish(PublishError::TooLarge { bytes: input.len(), most }));
+        } else if waiting >= connection.max_calls() {
+            return Err(CallError::Busy);
+        }
+        let sent = connection.try_send(number, first, Instant::now(), std::iter::once(&input[..]));
+        if sent == Err(CallError::Recovering) {
+            self.connection = None;
+        }
+        sent?;
+        self.hello.since = self.hello.since.filter(|_| waiting > 0).or(Some(since));
+        self.unanswered.push_back(input);
+        self.sent += 1;
+        Ok(())
+    }
+
+    fn poll_receive(
+        &mut self,
+        shared: &Arc<Shared<D>>,
+        context: &mut Context<'_>,
+    ) -> Poll<Result<Delivery<D::Reply>, CallError>> {
+        let flushed = self.flush(shared).map(drop);
+        let Some(connection) = &mut self.connection else { return Poll::Ready(Err(flushed.unwrap_err())) };
+        let resume = self.hello.session.as_mut().expect("it has asked for a session");
+        connection.acknowledge(self.first);
+        connection.acknowledge_messages(resume.received);
+        let polled = connection.poll_replies(context, |_, outcome| self.replies.push_back(outcome));
+        let (mut message, before) =
+            (None, self.replies.front().map(|it| it.as_ref().map_or(-1, |it| it.sequence)));
+        connection.read_messages(before, |number, found| {
+            (resume.received, resume.time) = (number + 1, found.time);
+            message = Some(String::from_utf8_lossy(&found.json).into_owned());
+            false
+        });
+        if let Some(message) = message {
+            return Poll::Ready(Ok(Delivery::Message(message)));
+        } else if let Some(outcome) = self.replies.pop_front() {
+            // The later calls may have been sent before this reply was seen, but the log has them after it.
+            self.hello.since = outcome.as_ref().map_or(self.hello.since, |answer| Some(answer.sequence));
+            (self.first, self.sent) = (self.first + 1, self.sent - 1);
+            if self.unanswered.len() >= connection.max_calls() {
+                // A sender waits for this room.
+                shared.gate.changed.notify(usize::MAX);
+            }
+            self.unanswered.pop_front();
+            return Poll::Ready(Ok(Delivery::Reply(outcome)));
+        } else if connection.ending().is_some() {
+            return Poll::Ready(Err(CallError::SessionClosed));
+        } else if let Poll::Ready(Err(error)) = polled {
+            self.connection = None;
+            return Poll::Ready(Err(error));
+        }
+        flushed.map_or_else(|error| Poll::Ready(Err(error)), |()| Poll::Pending)
+    }
+}
+
+impl<D: Declaration> LocalSession<D> {
+    pub(crate) fn open(shared: &Arc<Shared<D>>, caller: Option<Caller>) -> Result<Self, CallError> {
+        // The id gives access to the session, so it can't come from a generator that the program may seed.
+        let random = RandomState::new();
+        let client = u128::from(random.hash_one(0)) << 64 | u128::from(random.hash_one(1));
+        let hello = Hello { client, caller, session: Some(Resume::default()), ..Hello::default() };
+        let (unanswered, replies) = Default::default();
+        let mut inner =
+            Inner { hello, connection: None, unanswered, first: 0, sent: 0, replies, is_closing: false };
+        let opened = Request::new(shared).retry(|_| inner.flush(shared).map(|it| it.session()))?;
+        let reason = "the service has no sessions: call `sessions` or `on_session` on its builder".to_owned();
+        let (session, _) = opened.ok_or(CallError::Invalid { reason })?;
+        inner.hello.session = Some(Resume { session: Some(session), ..Resume::default() });
+        Ok(Self { shared: Arc::clone(shared), session, inner: Mutex::new(inner) })
+    }
+
+    /// Returns what [`Context::session`](crate::Context::session) returns for the calls.
+    #[must_use]
+    pub fn id(&self) -> Session {
+        self.session
+    }
+
+    /// Starts a call. The calls are applied once and in order, and [`receive`](Self::receive) returns their
+    /// replies in that order. It waits while too many replies haven't been received.
+    ///
+    /// # Errors
+    /// After an error, the call has no effect and gets no reply.
+    pub fn send(&self, input: &D::Input) -> Result<(), CallError> {
+        Request::new(&self.shared).retry(|_| lock(&self.inner).try_send(&self.shared, input))
+    }
+
+    /// Waits for the next reply or message. Returns `None` after the timeout.
+    ///
+    /// # Errors
+    /// Returns [`CallError::SessionClosed`] once the session is over. The calls that still lack a reply then had
+    /// no effect. Other errors mean that the service has stopped or doesn't lead.
+    pub fn receive(&self, timeout: Duration) -> Result<Option<Delivery<D::Reply>>, CallError> {
+        let receive = |deadline| {
+            block_on(deadline, |context| lock(&self.inner).poll_receive(&self.shared, context)).transpose()
+        };
+        match Request::new(&self.shared).timeout(timeout).retry(receive) {
+            Err(CallError::Busy | CallError::Recovering) => Ok(None),
+            received => received,
+        }
+    }
+
+    /// Returns why the session is over and how many messages it has missed, once [`receive`](Self::receive) has
+    /// returned [`CallError::SessionClosed`].
+    #[must_use]
+    pub fn ending(&self) -> Option<Ending> {
+        lock(&self.inner).connection.as_ref()?.ending()
+    }
+
+    /// Closes the session after the calls that were sent. If the service is recovering, the next `receive`
+    /// does that, or else the session expires. Messages that haven't been received are dropped.
+    pub fn close(&self) {
+        let mut inner = lock(&self.inner);
+        inner.is_closing = true;
+        // An error means that the service is recovering or has stopped.
+        drop(inner.flush(&self.shared));
+        self.shared.gate.changed.notify(usize::MAX);
+    }
+}
+
+impl<D: Declaration> Drop for LocalSession<D> {
+    fn drop(&mut self) {
+        self.close();
+    }
+}
+
+impl<D: Declaration> fmt::Debug for LocalSession<D> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LocalSession").field("id", &self.session).finish_non_exhaustive()
+    }
+}

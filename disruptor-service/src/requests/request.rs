@@ -1,0 +1,470 @@
+//! Calls and queries.
+
+use std::borrow::Cow;
+use std::cell::RefCell;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use disruptor_journal::{EncodeBuffer, Sequence};
+use event_listener::Listener;
+use futures_timer::Delay;
+
+use crate::base::declaration::{Declaration, Keeps};
+use crate::base::error::CallError;
+use crate::base::identity::Caller;
+use crate::base::sync::{catch, lock};
+use crate::calls::gate::{Admission, Changed};
+use crate::calls::pending::{Answer, Deadline, Pending, promise};
+use crate::calls::retry::{Body, Claim, Doubt, Sent};
+use crate::handler::state::State;
+use crate::ring::ports::Ports;
+use crate::run::shared::Shared;
+use crate::stages::acting_effect;
+use crate::stored::codec::{InputChecker, encode_input, is_same_input};
+
+/// How often an effect that waits for its own service checks whether it is what holds the service up.
+const EFFECT_CHECK_INTERVAL: Duration = Duration::from_millis(2);
+
+thread_local! {
+    static BUFFER: RefCell<EncodeBuffer> = RefCell::new(EncodeBuffer::new());
+}
+
+/// A call or a query with options: `service.request().id("order-7").timeout(second).call(&input)`.
+///
+/// If the service is recovering or has too many calls in flight, a request waits until its deadline. Every
+/// method returns a [`CallError`] if there is no answer.
+#[must_use = "a request does nothing until you call `call`, `send` or `query`"]
+pub struct Request<'a, D: Declaration> {
+    shared: &'a Shared<D>,
+    id: Option<&'a str>,
+    caller: Option<&'a Caller>,
+    timeout: Duration,
+    after: Sequence,
+    arrived: Option<Instant>,
+}
+
+/// The encoded inputs of a batch.
+struct Inputs {
+    bytes: Vec<u8>,
+    /// A zero, and then the end of each input in `bytes`.
+    ends: Vec<usize>,
+}
+
+impl<'a, D: Declaration> Request<'a, D> {
+    pub(crate) fn new(shared: &'a Shared<D>) -> Self {
+        Self { shared, id: None, caller: None, timeout: shared.config.timeout, after: -1, arrived: None }
+    }
+
+    /// Makes a single call safe to retry. A later call with the same id and input gets the same answer and
+    /// changes nothing, even after a crash or a failover. Inputs are the same if they decode to the same
+    /// value, in any order of their maps and hash sets. The log remembers the ids of its last
+    /// [`id_window`](crate::Options::id_window) entries.
+    pub fn id(self, id: &'a str) -> Self {
+        Self { id: Some(id), ..self }
+    }
+
+    /// Says who makes the call, which your program must have verified. Stages get it from
+    /// [`Context::caller`](crate::Context::caller). Each user has ids of its own. Tokens share theirs, and a
+    /// token that repeats another one's id gets [`CallError::IdReused`].
+    pub fn caller(self, caller: &'a Caller) -> Self {
+        Self { caller: Some(caller), ..self }
+    }
+
+    #[inline]
+    fn caller_text(&self) -> Option<&'a str> {
+        self.caller.map(Caller::as_str)
+    }
+
+    /// Returns the id as the log stores it. An `Idempotency-Key` has no space, so it can't name a user's id.
+    fn logged_id(&self) -> Option<Cow<'a, str>> {
+        let of_user =
+            |id| self.caller.filter(|it| it.is_user()).map(|it| format!("{} {it} {id}", it.name().len()));
+        self.id.map(|id| of_user(id).map_or(Cow::Borrowed(id), Cow::Owned))
+    }
+
+    /// Sets how long the request may take, instead of the service's [default](crate::Builder::timeout).
+    pub fn timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
+    }
+
+    /// Makes a query wait until this replica has processed the entry with this sequence. Pass the sequence of
+    /// your last call to read your own writes on a standby.
+    pub fn after(self, sequence: Sequence) -> Self {
+        Self { after: sequence, ..self }
+    }
+
+    /// Sets when the call was first tried. It then waits only for the scheduled calls that were due by then.
+    #[doc(hidden)]
+    pub fn arrived(self, at: Instant) -> Self {
+        Self { arrived: Some(at), ..self }
+    }
+
+    /// Calls the service, and waits for the reply. The reply arrives only after the input is durable.
+    pub fn call(self, input: &D::Input) -> Result<Answer<D::Reply>, CallError> {
+        self.check_own_effect()?;
+        self.send(input)?.wait()
+    }
+
+    /// Starts a call without waiting for the reply. The calls of one thread are applied in order.
+    pub fn send(self, input: &D::Input) -> Result<Pending<D::Reply>, CallError> {
+        BUFFER.with_borrow_mut(|buffer| {
+            let input = encode_input::<D>(buffer, input).map_err(invalid)?;
+            // The first attempt reads no clock. The next one finds the reason if it fails.
+            if self.id.is_none()
+                && let Ok(pending) = self.shared.gate.admit(
+                    (input, self.caller_text()),
+                    self.arrived,
+                    Deadline::After(self.timeout),
+                )
+            {
+                return Ok(pending);
+            }
+            self.retry(|deadline| self.try_send(Ok(input), None, deadline))?.verified()
+        })
+    }
+
+    /// Like [`call`](Self::call), for a task on any executor.
+    pub async fn call_async(self, input: &D::Input) -> Result<Answer<D::Reply>, CallError> {
+        let input = BUFFER.with_borrow_mut(|buffer| encode_input::<D>(buffer, input).map(<[u8]>::to_vec));
+        self.call_checked_async(&input.map_err(invalid)?).await
+    }
+
+    /// Like [`call_async`](Self::call_async), for an input that is already encoded.
+    pub async fn call_encoded_async(self, input: &[u8]) -> Result<Answer<D::Reply>, CallError> {
+        InputChecker::<D>::new().check(input).map_err(invalid)?;
+        self.call_checked_async(input).await
+    }
+
+    async fn call_checked_async(self, input: &[u8]) -> Result<Answer<D::Reply>, CallError> {
+        self.check_own_effect()?;
+        self.retry_async(|deadline| self.try_send(Ok(input), None, deadline)).await?.answer().await
+    }
+
+    /// Tries once to send the input that a server has parsed from a body, without blocking. The returned
+    /// future has no timeout. If the body is invalid, the call can still be a retry.
+    #[doc(hidden)]
+    pub fn send_parsed(
+        self,
+        body: Body<'_>,
+        input: Result<&D::Input, &str>,
+    ) -> Result<impl Future<Output = Result<Answer<D::Reply>, CallError>> + Send + use<D>, CallError> {
+        let sent = BUFFER.with_borrow_mut(|buffer| {
+            let input = input.map_err(str::to_owned).and_then(|input| encode_input::<D>(buffer, input));
+            self.try_send(input.as_deref().map_err(String::as_str), Some(body), None)
+        });
+        sent.map(Sent::answer)
+    }
+
+    /// Makes several calls with consecutive sequences, and waits for all replies. A batch isn't a
+    /// transaction: after a crash, the log may hold only its first calls.
+    pub fn call_batch(self, inputs: &[D::Input]) -> Result<Answer<Vec<D::Reply>>, CallError> {
+        self.check_own_effect()?;
+        self.send_batch(inputs)?.wait()
+    }
+
+    /// Starts a batch of calls without waiting for the replies. This is the fastest way to call a service.
+    pub fn send_batch(self, inputs: &[D::Input]) -> Result<Pending<Vec<D::Reply>>, CallError> {
+        let inputs = self.encode_batch(inputs)?;
+        self.retry(|deadline| self.try_send_batch(&inputs, deadline))
+    }
+
+    /// Like [`call_batch`](Self::call_batch), for a task on any executor.
+    pub async fn call_batch_async(self, inputs: &[D::Input]) -> Result<Answer<Vec<D::Reply>>, CallError> {
+        let inputs = self.encode_batch(inputs)?;
+        self.check_own_effect()?;
+        self.retry_async(|deadline| self.try_send_batch(&inputs, deadline)).await?.await
+    }
+
+    /// Reads a stage's state between two calls. The query isn't written to the log. On the leader, the
+    /// query sees every call that was answered before the query was sent. Calls wait while the query runs, so
+    /// keep it short.
+    pub fn query<S: State, T: Send + 'static, const STAGE: usize>(
+        self,
+        read: impl FnOnce(&S) -> T + Send + 'static,
+    ) -> Result<Answer<T>, CallError>
+    where
+        D: Keeps<S, STAGE>,
+    {
+        const { assert!(D::STAGES[STAGE].workers == 1, "this stage is a shard: use `query_workers`") };
+        let mut read = Some(read);
+        self.retry(|deadline| self.try_query((STAGE, 0), &mut read, deadline))?.wait()
+    }
+
+    /// Like [`query`](Self::query), for a task on any executor.
+    pub async fn query_async<S: State, T: Send + 'static, const STAGE: usize>(
+        self,
+        read: impl FnOnce(&S) -> T + Send + 'static,
+    ) -> Result<Answer<T>, CallError>
+    where
+        D: Keeps<S, STAGE>,
+    {
+        const { assert!(D::STAGES[STAGE].workers == 1, "this stage is a shard: use `query_workers_async`") };
+        let mut read = Some(read);
+        self.retry_async(|deadline| self.try_query((STAGE, 0), &mut read, deadline)).await?.await
+    }
+
+    /// Runs a [query](Self::query) on every worker of a shard, and returns the results in worker order. The
+    /// workers may be at different sequences. The answer reports the lowest of these sequences.
+    pub fn query_workers<S: State, T: Send + 'static, const STAGE: usize>(
+        self,
+        read: impl Fn(&S) -> T + Send + Sync + 'static,
+    ) -> Result<Answer<Vec<T>>, CallError>
+    where
+        D: Keeps<S, STAGE>,
+    {
+        let read = Arc::new(read);
+        let pending = self.retry(|deadline| self.try_query_workers(STAGE, &read, deadline))?;
+        pending.into_iter().map(Pending::wait).collect::<Result<_, _>>().map(combine)
+    }
+
+    /// Like [`query_workers`](Self::query_workers), for a task on any executor.
+    pub async fn query_workers_async<S: State, T: Send + 'static, const STAGE: usize>(
+        self,
+        read: impl Fn(&S) -> T + Send + Sync + 'static,
+    ) -> Result<Answer<Vec<T>>, CallError>
+    where
+        D: Keeps<S, STAGE>,
+    {
+        let (read, mut answers) = (Arc::new(read), Vec::new());
+        for pending in self.retry_async(|deadline| self.try_query_workers(STAGE, &read, deadline)).await? {
+            answers.push(pending.await?);
+        }
+        Ok(combine(answers))
+    }
+
+    fn encode_batch(&self, inputs: &[D::Input]) -> Result<Inputs, CallError> {
+        if self.id.is_some() {
+            let reason = "an id belongs to one call: use `send` with an id for each call".to_owned();
+            return Err(CallError::Invalid { reason });
+        }
+        let mut encoded = Inputs { bytes: Vec::new(), ends: Vec::with_capacity(inputs.len() + 1) };
+        encoded.ends.push(0);
+        let mut checker = InputChecker::<D>::new();
+        BUFFER.with_borrow_mut(|buffer| {
+            for input in inputs {
+                let input = checker.encode(buffer, input).map_err(invalid)?;
+                if encoded.bytes.is_empty() {
+                    // Use the size of the first input to estimate the size of the other inputs.
+                    encoded.bytes.reserve(input.len().min(256) * inputs.len());
+                }
+                encoded.bytes.extend_from_slice(input);
+                encoded.ends.push(encoded.bytes.len());
+            }
+            Ok(encoded)
+        })
+    }
+
+    /// `input` is the encoded input, or the reason why there is none.
+    fn try_send(
+        &self,
+        input: Result<&[u8], &str>,
+        body: Option<Body<'_>>,
+        deadline: Option<Instant>,
+    ) -> Result<Sent<D::Reply>, CallError> {
+        if self.id == Some("") {
+            return Err(invalid("the id is empty: use a unique id, or none".to_owned()));
+        }
+        let (gate, arrived) = (&self.shared.gate, self.arrival(deadline));
+        let refusal = match input {
+            Ok(input) => {
+                let input = (input, self.caller_text());
+                let admitted = match self.logged_id() {
+                    None => gate.admit(input, arrived, Deadline::At(deadline)).map(|it| (it, Admission::New)),
+                    Some(id) => gate.admit_once((&id, body.map(Body::hash)), input, arrived, deadline),
+                };
+                match admitted {
+                    Ok((pending, admission)) => {
+                        if let Admission::Retry = admission {
+                            self.shared.send_marker();
+                        }
+                        return Ok(Sent { pending, doubt: None });
+                    }
+                    // If the log forgets the id before the next step, the next attempt is a new call.
+                    Err(CallError::IdReused { .. }) => CallError::Busy,
+                    Err(error) => return Err(self.shared.explain(error)),
+                }
+            }
+            Err(reason) => invalid(reason.to_owned()),
+        };
+        self.try_send_again(input, body, deadline)?.ok_or(refusal)
+    }
+
+    /// Admits a call as a possible retry. Returns `None` unless the log knows its id.
+    #[cold]
+    fn try_send_again(
+        &self,
+        input: Result<&[u8], &str>,
+        body: Option<Body<'_>>,
+        deadline: Option<Instant>,
+    ) -> Result<Option<Sent<D::Reply>>, CallError> {
+        let (Some(id), (promise, pending)) = (self.logged_id(), promise(deadline)) else { return Ok(None) };
+        let (gate, refusal) = (&self.shared.gate, || self.shared.refusal());
+        let admitted = gate.admit_retry(&id, promise).map_err(|error| self.shared.explain(error))?;
+        let Some(sequence) = admitted else { return Ok(None) };
+        self.shared.send_marker();
+        let log = lock(&self.shared.current).streams.as_ref().map(|streams| streams.log.clone());
+        let claim = Claim {
+            id: id.into_owned(),
+            caller: self.caller.cloned(),
+            sequence,
+            input: input.map(<[u8]>::to_vec).map_err(str::to_owned),
+            body: body.map(|body| body.bytes().to_vec()),
+            is_same_input: is_same_input::<D>,
+        };
+        let doubt =
+            Doubt { claim, log: log.ok_or_else(refusal)?, reader: Arc::clone(&gate.reader), deadline };
+        Ok(Some(Sent { pending, doubt: Some(Box::new(doubt)) }))
+    }
+
+    fn try_send_batch(
+        &self,
+        Inputs { bytes, ends }: &Inputs,
+        deadline: Option<Instant>,
+    ) -> Result<Pending<Vec<D::Reply>>, CallError> {
+        let (gate, inputs) = (&self.shared.gate, ends.windows(2).map(|ends| &bytes[ends[0]..ends[1]]));
+        if inputs.len() == 0 {
+            let (promise, pending) = promise(deadline);
+            promise.complete(Ok(Answer::new(gate.processed(), Vec::new())));
+            return Ok(pending);
+        }
+        gate.admit_batch(inputs, self.caller_text(), self.arrival(deadline), deadline)
+            .map_err(|error| self.shared.explain(error))
+    }
+
+    /// Returns when the request was first tried.
+    fn arrival(&self, deadline: Option<Instant>) -> Option<Instant> {
+        self.arrived.or_else(|| deadline?.checked_sub(self.timeout))
+    }
+
+    /// Fails if this thread runs an effect of the service, and the ring may be too full for the service to
+    /// reach a new call before that effect returns.
+    fn check_own_effect(&self) -> Result<(), CallError> {
+        let Some(held_from) = acting_effect(&self.shared.signals) else { return Ok(()) };
+        let current = lock(&self.shared.current);
+        let backlog = current.streams.as_ref().map_or(0, |streams| streams.log.next_sequence() - held_from);
+        // The feeder waits until up to half of the ring is free.
+        if current.run.as_ref().is_none_or(|run| backlog < (run.monitor.ring_size() / 2) as Sequence) {
+            return Ok(());
+        }
+        Err(invalid(
+            "an effect can't wait for its own service while calls wait for the effect: use `follow_up`"
+                .into(),
+        ))
+    }
+
+    /// Returns the ports of states that are recent enough for this request.
+    pub(crate) fn queried_ports(&self) -> Result<Arc<Ports>, CallError> {
+        self.shared.queried_ports(self.after)
+    }
+
+    /// Takes the closure out of `read` only if the query is sent.
+    pub(crate) fn try_query<S: State, T: Send + 'static>(
+        &self,
+        (stage, worker): (usize, usize),
+        read: &mut Option<impl FnOnce(&S) -> T + Send + 'static>,
+        deadline: Option<Instant>,
+    ) -> Result<Pending<T>, CallError> {
+        let ports = self.queried_ports()?;
+        if ports.peers.get().is_some_and(|peers| peers.runs(stage)) {
+            let name = D::STAGES[stage].name;
+            let reason = format!("a closure can't be sent to the process that runs `{name}`: use `ask`");
+            return Err(CallError::Invalid { reason });
+        }
+        let (read, (promise, pending)) = (read.take().expect("a query is sent once"), promise(deadline));
+        ports.workers[ports.worker(stage, worker)].desk.push(Box::new(|state, sequence| {
+            let state = state.downcast_ref().expect("the declaration names this type");
+            let value = catch(|| read(state)).map_err(|reason| CallError::QueryPanicked { reason });
+            promise.complete(value.map(|value| Answer::new(sequence, value)));
+        }));
+        ports.queries.wake();
+        Ok(pending)
+    }
+
+    fn try_query_workers<S: State, T: Send + 'static>(
+        &self,
+        stage: usize,
+        read: &Arc<impl Fn(&S) -> T + Send + Sync + 'static>,
+        deadline: Option<Instant>,
+    ) -> Result<Vec<Pending<T>>, CallError> {
+        let send = |worker| {
+            let read = Arc::clone(read);
+            self.try_query((stage, worker), &mut Some(move |state: &S| read(state)), deadline)
+        };
+        (0..D::STAGES[stage].workers).map(send).collect()
+    }
+
+    /// Retries until the service accepts the request, or until the deadline.
+    pub(crate) fn retry<T>(
+        &self,
+        mut attempt: impl FnMut(Option<Instant>) -> Result<T, CallError>,
+    ) -> Result<T, CallError> {
+        let deadline = Instant::now().checked_add(self.timeout);
+        let mut attempt = |deadline| {
+            // Read this first, because the start may come between the attempt and its verdict.
+            let is_expected = self.shared.signals.is_expected.get();
+            match attempt(deadline) {
+                Err(CallError::Closed | CallError::NotLeader) if is_expected => Err(CallError::Recovering),
+                result => result,
+            }
+        };
+        let mut result = attempt(deadline);
+        while must_wait(&result, deadline) {
+            if matches!(result, Err(CallError::Busy)) {
+                self.check_own_effect()?;
+            }
+            let changed = self.shared.gate.changed.listen();
+            result = attempt(deadline);
+            if must_wait(&result, deadline) {
+                let effect_check = acting_effect(&self.shared.signals).map(|_| EFFECT_CHECK_INTERVAL);
+                let retry_at =
+                    self.shared.gate.retry_interval().or(effect_check).map(|it| Instant::now() + it);
+                match retry_at.into_iter().chain(deadline).min() {
+                    Some(time) => drop(changed.wait_deadline(time)),
+                    None => changed.wait(),
+                }
+                result = attempt(deadline);
+            }
+        }
+        result
+    }
+
+    pub(crate) async fn retry_async<T>(
+        &self,
+        mut attempt: impl FnMut(Option<Instant>) -> Result<T, CallError>,
+    ) -> Result<T, CallError> {
+        let deadline = Instant::now().checked_add(self.timeout);
+        let (mut changed, mut timeout) = (None::<Changed<D::Reply>>, None::<Delay>);
+        loop {
+            match attempt(deadline) {
+                result if !must_wait(&result, deadline) => return result,
+                _ => {}
+            }
+            // Listening costs an allocation, so it begins only after the first refusal.
+            if let Some(mut changed) = changed.take() {
+                let left = |deadline: Instant| Delay::new(deadline.saturating_duration_since(Instant::now()));
+                timeout = timeout.or_else(|| deadline.map(left));
+                std::future::poll_fn(|context| match timeout.as_mut().map(|it| Pin::new(it).poll(context)) {
+                    Some(ready @ std::task::Poll::Ready(())) => ready,
+                    _ => Pin::new(&mut changed).poll(context),
+                })
+                .await;
+            }
+            changed = Some(self.shared.gate.changed());
+        }
+    }
+}
+
+fn must_wait<T>(result: &Result<T, CallError>, deadline: Option<Instant>) -> bool {
+    matches!(result, Err(CallError::Busy | CallError::Recovering))
+        && deadline.is_none_or(|it| Instant::now() < it)
+}
+
+fn invalid(reason: String) -> CallError {
+    CallError::Invalid { reason }
+}
+
+pub(crate) fn combine<T>(answers: Vec<Answer<T>>) -> Answer<Vec<T>> {
+    let sequence = answers.iter().map(|answer| answer.sequence).min().unwrap_or(-1);
+    Answer::new(sequence, answers.into_iter().map(|answer| answer.value).collect())
+}

@@ -1,0 +1,252 @@
+//! The main process's end of the connection to a stage process.
+
+use std::collections::HashMap;
+use std::fmt::Display;
+use std::io::{self, Read};
+use std::net::Shutdown;
+use std::os::unix::net::UnixStream;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use disruptor_journal::Sequence;
+
+use super::message::{self, Down, QueryError, Status, Up};
+use super::socket::is_readable;
+use crate::base::failure::{Failure, FailureKind};
+use crate::base::identity::Identity;
+use crate::base::sync::lock;
+use crate::ring::ports::{Flag, FrozenState, Part, Peers, Ports};
+
+/// How often a replica that isn't live sends the effects' positions to the stage process, if the positions
+/// have changed.
+const STATUS_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Takes a query's outcome, and its encoded result.
+pub(crate) type Complete = Box<dyn FnOnce(Result<Sequence, QueryError>, &[u8]) + Send>;
+
+/// The links to all stage processes of a run.
+pub(crate) struct Links(pub(crate) Vec<Arc<Link>>);
+
+impl Links {
+    /// Returns the link to the process that runs this stage.
+    pub(crate) fn of(&self, stage: usize) -> Option<&Arc<Link>> {
+        self.0.iter().find(|link| link.stages.contains(&stage))
+    }
+}
+
+impl Peers for Links {
+    fn is_stage_process(&self) -> bool {
+        false
+    }
+
+    fn receive(&self, ports: &Ports) {
+        self.0.iter().for_each(|link| link.receive(ports));
+    }
+
+    fn share(&self, identity: &Identity) {
+        // A send error closes the connection, and the link's thread then ends the run.
+        self.0.iter().for_each(|link| drop(link.send(&Down::Identity(identity.clone()), &[])));
+    }
+
+    fn runs(&self, stage: usize) -> bool {
+        self.of(stage).is_some()
+    }
+
+    fn is_death(&self, failure: &disruptor_pipeline::Failure) -> bool {
+        disruptor_ipc::Died::of(failure).is_some()
+    }
+}
+
+/// The link to one stage process.
+pub(crate) struct Link {
+    /// The stages that the process runs.
+    pub(crate) stages: Vec<usize>,
+    /// The names of those stages, for messages.
+    names: String,
+    stream: UnixStream,
+    /// Held while a frame is written.
+    writing: Mutex<()>,
+    /// Held from the start of a read until the messages have been added to the ports. So if a thread holds
+    /// this lock and finds the socket empty, everything that was sent is already in the ports.
+    inbox: Mutex<Inbox>,
+    /// The next id and the open queries, or `None` once the link is closed.
+    queries: Mutex<Option<(u64, HashMap<u64, Complete>)>>,
+    pub(crate) is_ready: Flag,
+    /// True once a message couldn't be sent.
+    is_broken: Flag,
+}
+
+#[derive(Default)]
+struct Inbox {
+    /// The start of a frame that hasn't arrived completely.
+    bytes: Vec<u8>,
+    /// The chunks of each worker's state that have arrived.
+    states: HashMap<usize, Vec<u8>>,
+}
+
+/// Returns the failure of a run that has lost a process.
+pub(crate) fn lost(link: &Link, reason: &dyn Display) -> Failure {
+    Failure::new(FailureKind::Process, format!("the process that runs `{}` is gone ({reason})", link.names))
+}
+
+pub(crate) fn status(ports: &Ports) -> Status {
+    Status {
+        leads: ports.signals.leads.get(),
+        is_live: ports.is_live.get(),
+        is_stopping: ports.is_stopping.get(),
+        is_aside: ports.side_run.is_aside(),
+        has_side_run: ports.has_side_run.get(),
+        effects: ports.effects.iter().map(|it| (it.next(), it.is_unknown_to_leader.get())).collect(),
+    }
+}
+
+impl Link {
+    pub(crate) fn new(stream: UnixStream, stages: Vec<usize>, names: String) -> Self {
+        let (writing, inbox, queries) =
+            (Mutex::default(), Mutex::default(), Mutex::new(Some(Default::default())));
+        Self {
+            stages,
+            names,
+            stream,
+            writing,
+            inbox,
+            queries,
+            is_ready: Flag::default(),
+            is_broken: Flag::default(),
+        }
+    }
+
+    /// Sends a message. After an error the frame may be incomplete, so the connection is closed.
+    pub(crate) fn send(&self, message: &Down, payload: &[u8]) -> io::Result<()> {
+        let _writing = lock(&self.writing);
+        message::write(&self.stream, message, payload).inspect_err(|_| {
+            self.is_broken.set(true);
+            drop(self.stream.shutdown(Shutdown::Both));
+        })
+    }
+
+    /// Sends a query. If the link closes first, `complete` is dropped.
+    pub(crate) fn ask(&self, worker: usize, name: &str, query: &[u8], complete: Complete) {
+        let id = lock(&self.queries).as_mut().map(|(id, open)| {
+            *id += 1;
+            open.insert(*id, complete);
+            *id
+        });
+        // Ignore a send error. It closes the connection, and the link's thread then ends the run.
+        if let Some(id) = id {
+            drop(self.send(&Down::Ask { id, worker, name: name.to_owned() }, query));
+        }
+    }
+
+    /// The link's thread. It returns when either process closes the connection.
+    pub(crate) fn run(&self, ports: &Ports) {
+        let mut sent = Status::default();
+        loop {
+            // Stop sending updates once the replica is live, because its status then stays the same until the
+            // run ends.
+            if !sent.is_live
+                && let now = status(ports)
+                && now != sent
+            {
+                drop(self.send(&Down::Status(now.clone()), &[]));
+                sent = now;
+            }
+            is_readable(&self.stream, (!sent.is_live).then_some(STATUS_INTERVAL));
+            let mut inbox = lock(&self.inbox);
+            // Poll again under the lock, because another thread may have read the bytes in the meantime. A
+            // socket that is still readable but returns no bytes has been closed.
+            let is_readable = is_readable(&self.stream, Some(Duration::ZERO));
+            match self.read(&mut inbox, ports) {
+                Ok(0) if is_readable => return self.fail(ports, &"its connection was closed"),
+                Ok(_) => {}
+                Err(error) => return self.fail(ports, &error),
+            }
+        }
+    }
+
+    /// Adds all messages that have arrived to the ports, without waiting for more.
+    fn receive(&self, ports: &Ports) {
+        match self.read(&mut lock(&self.inbox), ports) {
+            Ok(_) if self.is_broken.get() => self.fail(ports, &"it doesn't read its messages"),
+            Ok(_) => {}
+            Err(error) => self.fail(ports, &error),
+        }
+    }
+
+    fn fail(&self, ports: &Ports, reason: &dyn Display) {
+        if !ports.is_stopping.get() {
+            ports.fail(lost(self, reason));
+        }
+    }
+
+    /// Closes the connection, which makes the stage process drop its stages. Open queries fail.
+    pub(crate) fn close(&self) {
+        drop(self.stream.shutdown(Shutdown::Both));
+        let queries = lock(&self.queries).take();
+        drop(queries);
+    }
+
+    /// Handles the bytes that are in the socket, and returns their number.
+    fn read(&self, Inbox { bytes, states }: &mut Inbox, ports: &Ports) -> io::Result<usize> {
+        let (start, available) = (bytes.len(), rustix::io::ioctl_fionread(&self.stream)? as usize);
+        bytes.resize(start + available, 0);
+        (&self.stream).read_exact(&mut bytes[start..]).inspect_err(|_| bytes.truncate(start))?;
+        let (mut rest, mut handled) = (&bytes[..], Ok(available));
+        while let Some((message, payload)) = message::take(&mut rest) {
+            match serde_json::from_slice(message) {
+                Ok(message) => self.handle(message, payload, states, ports),
+                Err(error) => handled = Err(error.into()),
+            }
+        }
+        let used = bytes.len() - rest.len();
+        bytes.drain(..used);
+        handled
+    }
+
+    fn handle(&self, message: Up, payload: &[u8], states: &mut HashMap<usize, Vec<u8>>, ports: &Ports) {
+        match message {
+            Up::Ready => {
+                self.is_ready.set(true);
+                ports.signals.supervisor.wake();
+            }
+            Up::Failed(failure) => ports.fail(failure),
+            Up::Outputs { worker } => lock(&ports.workers[worker].outputs).extend_from_slice(payload),
+            Up::Timers { worker, due, first_timer, count } => {
+                ports.workers[worker].first_timer.set(first_timer);
+                ports.set_timers(worker, due, count);
+            }
+            Up::Offer { worker, offer } => {
+                *lock(&ports.workers[worker].offer) = Some(offer);
+                ports.signals.supervisor.wake();
+            }
+            Up::Warning(warning) => ports.warn(warning),
+            Up::Position { effect, next, follow_ups } => {
+                let (port, has_follow_ups) = (&ports.effects[effect], !follow_ups.is_empty());
+                // Only the leader writes the position to disk. A standby receives it through replication.
+                if next > port.next() || has_follow_ups {
+                    port.update_outbox(next, |outbox| outbox.calls.extend(follow_ups));
+                    if has_follow_ups {
+                        ports.signals.supervisor.wake();
+                    }
+                    if let Some(position) = port.position.as_ref().filter(|_| ports.signals.leads.get()) {
+                        position.write().unwrap_or_else(|error| ports.fail(Failure::storage(error)));
+                    }
+                }
+            }
+            Up::EffectError { effect, failure } => *lock(&ports.effects[effect].error) = Some(failure),
+            Up::StateChunk { worker } => states.entry(worker).or_default().extend_from_slice(payload),
+            Up::State { worker, pause, error } => {
+                let bytes = states.remove(&worker).unwrap_or_default();
+                let frozen = Box::new(|| error.map_or(Ok(bytes), Err));
+                ports.contribute(Part::State(FrozenState { worker, frozen, pause }));
+            }
+            Up::Effect { effect, is_in_batch } => ports.contribute(Part::Effect { effect, is_in_batch }),
+            Up::Answer { id, outcome } => {
+                let complete = lock(&self.queries).as_mut().and_then(|(_, open)| open.remove(&id));
+                if let Some(complete) = complete {
+                    complete(outcome, payload);
+                }
+            }
+        }
+    }
+}

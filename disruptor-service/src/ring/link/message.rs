@@ -1,0 +1,203 @@
+//! The messages between the main process and a stage process.
+//!
+//! A frame has two lengths of 8 bytes each, a message in JSON, and a payload. Nothing here is stored.
+
+use std::any::Any;
+use std::io::{self, Read, Write};
+use std::time::Duration;
+
+use disruptor_engine::fields::Fields;
+use disruptor_journal::Sequence;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::base::declaration::{Declaration, StageInfo};
+use crate::base::failure::{Failure, FailureKind};
+use crate::base::identity::Identity;
+use crate::base::status::Warning;
+use crate::handler::follow_up::FollowUpCall;
+use crate::ring::plan::Basis;
+use crate::stored::timers::{Due, Offer};
+
+/// Changes whenever a message or the header of a slot changes.
+const PROTOCOL: u32 = 4;
+
+const LENGTHS_BYTES: usize = 16;
+
+/// The first message of a stage process.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Hello {
+    /// See [`build`].
+    pub(crate) build: String,
+    /// The stages that the process can run.
+    pub(crate) stages: Vec<usize>,
+}
+
+/// Describes what all processes must agree on. `disruptor-ipc` compares the graph and the event's layout.
+pub(crate) fn build<D: Declaration>(version: u32) -> String {
+    let key = |stage: &StageInfo| stage.shard_key.map_or(String::new(), |key| format!(", by {key}"));
+    let stages: Vec<_> =
+        D::STAGES.iter().map(|it| format!("{} ({:?}{})", it.name, it.kind, key(it))).collect();
+    format!("`{}` version {version} with the stages {} (protocol {PROTOCOL})", D::NAME, stages.join(", "))
+}
+
+/// A message from the main process.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Down {
+    /// The stage process runs a different build from the main process.
+    Refused {
+        build: String,
+    },
+    /// The payload is a worker's part of the snapshot.
+    Saved {
+        stage: String,
+    },
+    /// The ring exists, and all parts of the snapshot have been sent.
+    Start(Box<Start>),
+    Status(Status),
+    Identity(Identity),
+    /// The payload is an encoded query.
+    Ask {
+        id: u64,
+        worker: usize,
+        name: String,
+    },
+}
+
+/// What a stage process needs to create its stages.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Start {
+    pub(crate) ring: String,
+    pub(crate) stages: Vec<usize>,
+    pub(crate) basis: Basis,
+    pub(crate) status: Status,
+}
+
+/// What effects need to know about the main process.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Status {
+    pub(crate) leads: bool,
+    pub(crate) is_live: bool,
+    pub(crate) is_stopping: bool,
+    /// True once this run is a [side run](crate::ring::side_run). The process must then join the other run, too.
+    pub(crate) is_aside: bool,
+    pub(crate) has_side_run: bool,
+    /// For each effect: its position, and whether the effect is missing from the leader's build.
+    pub(crate) effects: Vec<(Sequence, bool)>,
+}
+
+/// A message from a stage process. `worker` and `effect` are indices in the [`Ports`](crate::ring::ports::Ports).
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Up {
+    /// The stages have loaded their states, and wait for slots.
+    Ready,
+    Failed(#[serde(with = "FailureFields")] Failure),
+    /// The payload has encoded outputs.
+    Outputs {
+        worker: usize,
+    },
+    Timers {
+        worker: usize,
+        due: Due,
+        first_timer: i64,
+        count: usize,
+    },
+    Offer {
+        worker: usize,
+        offer: Offer,
+    },
+    Warning(Warning),
+    /// The effect has run for the calls below `next`, and has made these follow-up calls.
+    Position {
+        effect: usize,
+        next: Sequence,
+        follow_ups: Vec<FollowUpCall>,
+    },
+    EffectError {
+        effect: usize,
+        #[serde(with = "FailureFields")]
+        failure: Failure,
+    },
+    /// The payload is the next chunk of the worker's part of the snapshot.
+    StateChunk {
+        worker: usize,
+    },
+    /// The worker's part of the snapshot is complete, or can't be saved.
+    State {
+        worker: usize,
+        pause: Duration,
+        error: Option<String>,
+    },
+    /// An effect has seen every call before the snapshot.
+    Effect {
+        effect: usize,
+        is_in_batch: bool,
+    },
+    /// The payload is the query's encoded result.
+    Answer {
+        id: u64,
+        outcome: Result<Sequence, QueryError>,
+    },
+}
+
+/// Decodes a query, runs it on a state, and encodes its result.
+pub(crate) type RunQuery = fn(&dyn Any, &[u8]) -> Result<Vec<u8>, QueryError>;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum QueryError {
+    Invalid(String),
+    Panicked(String),
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "Failure")]
+struct FailureFields {
+    kind: FailureKind,
+    stage: Option<String>,
+    sequence: Option<Sequence>,
+    reason: String,
+    is_refusal: bool,
+    is_answered: bool,
+}
+
+/// Appends a frame.
+pub(crate) fn put(into: &mut Vec<u8>, message: &impl Serialize, payload: &[u8]) {
+    let start = into.len();
+    into.extend([0; 8]);
+    into.extend((payload.len() as u64).to_le_bytes());
+    serde_json::to_writer(&mut *into, message).expect("a message has no map and no float");
+    let length = (into.len() - start - LENGTHS_BYTES) as u64;
+    into[start..start + 8].copy_from_slice(&length.to_le_bytes());
+    into.extend_from_slice(payload);
+}
+
+/// Writes a frame.
+pub(crate) fn write(mut to: impl Write, message: &impl Serialize, payload: &[u8]) -> io::Result<()> {
+    let mut frame = Vec::new();
+    put(&mut frame, message, payload);
+    to.write_all(&frame)
+}
+
+/// Reads a frame, and blocks until it is complete.
+pub(crate) fn read<M: DeserializeOwned>(mut from: impl Read) -> io::Result<(M, Vec<u8>)> {
+    // A corrupt length must not cause a large allocation, so the buffer grows only as bytes arrive.
+    let mut take = |length: u64| {
+        let mut bytes = Vec::new();
+        let is_whole = from.by_ref().take(length).read_to_end(&mut bytes)? as u64 == length;
+        if is_whole { Ok(bytes) } else { Err(io::Error::from(io::ErrorKind::UnexpectedEof)) }
+    };
+    let lengths = take(LENGTHS_BYTES as u64)?;
+    let mut lengths = Fields(&lengths);
+    let message = take(lengths.u64().unwrap_or(0))?;
+    let payload = take(lengths.u64().unwrap_or(0))?;
+    Ok((serde_json::from_slice(&message)?, payload))
+}
+
+/// Takes the JSON and the payload of the first frame, if the frame is complete.
+pub(crate) fn take<'a>(bytes: &mut &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
+    let mut fields = Fields(bytes);
+    let (message, payload) = (usize::try_from(fields.u64()?).ok()?, usize::try_from(fields.u64()?).ok()?);
+    let frame = (fields.take(message)?, fields.take(payload)?);
+    *bytes = fields.0;
+    Some(frame)
+}

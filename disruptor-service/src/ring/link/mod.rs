@@ -1,0 +1,32 @@
+//! The connection between the processes of a service.
+//!
+//! The *main process* owns the log, and runs the feeder and the collector. A *stage process* runs some of the
+//! stages. All processes share the ring. Everything else that a stage needs is sent over a Unix socket, which
+//! keeps the [`Ports`](crate::ring::ports::Ports) of a stage process in sync with the main process's ports.
+
+pub(crate) mod downlink;
+pub(crate) mod message;
+pub(crate) mod socket;
+pub(crate) mod uplink;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::base::failure::{Failure, FailureKind};
+use downlink::Link;
+
+/// While a supervisor waits for other processes, it checks for a stop request at this interval.
+pub(crate) const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// This process's role in a run with several processes.
+pub(crate) enum Role {
+    /// The main process, which creates the ring.
+    Main { ring: String, links: Vec<Arc<Link>>, is_stopping: Box<dyn Fn() -> bool> },
+    /// A stage process, which attaches to the ring.
+    Stages { ring: String },
+}
+
+/// Returns the failure that ends the wait for other processes.
+pub(crate) fn stopping() -> Failure {
+    Failure::new(FailureKind::Process, "the service was stopped before all stages had started")
+}

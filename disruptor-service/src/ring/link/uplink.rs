@@ -1,0 +1,100 @@
+//! A stage process's end of the connection to the main process.
+
+use std::io::{self, Write};
+use std::os::unix::net::UnixStream;
+use std::sync::Mutex;
+
+use disruptor_journal::Sequence;
+use disruptor_pipeline::{Fatal, HandlerResult};
+
+use super::message::{Up, put};
+use crate::base::sync::lock;
+use crate::ring::ports::{Peers, Ports};
+use crate::stored::timers::Due;
+
+pub(crate) struct Uplink(Mutex<Writer>);
+
+/// The connection, and the values that were last sent to the main process.
+struct Writer {
+    stream: UnixStream,
+    frames: Vec<u8>,
+    /// For each worker: the first due times, the number of timers, and the first scheduled call.
+    timers: Vec<((Due, usize), i64)>,
+    /// For each effect: its position.
+    positions: Vec<Sequence>,
+}
+
+impl Uplink {
+    pub(crate) fn new(stream: UnixStream, ports: &Ports) -> Self {
+        let (timers, positions) =
+            (vec![((Due::NEVER, 0), 0); ports.workers.len()], vec![0; ports.effects.len()]);
+        Self(Mutex::new(Writer { stream, frames: Vec::new(), timers, positions }))
+    }
+
+    /// Sends any changes to the ports, followed by this message.
+    pub(crate) fn tell(&self, ports: &Ports, message: &Up, payload: &[u8]) {
+        let mut writer = lock(&self.0);
+        writer.put_changes(ports);
+        put(&mut writer.frames, message, payload);
+        // An error means that the connection is closed. The thread that reads from it then ends the run.
+        drop(writer.flush());
+    }
+}
+
+impl Peers for Uplink {
+    fn is_stage_process(&self) -> bool {
+        true
+    }
+
+    /// Sends the stages' outputs and other changes to the main process. If this fails, the stage must stop,
+    /// or its slots would reach the collector without their outputs.
+    fn send(&self, ports: &Ports) -> HandlerResult {
+        let mut writer = lock(&self.0);
+        writer.put_changes(ports);
+        writer.flush().map_err(|error| Fatal::new(error).into())
+    }
+}
+
+impl Writer {
+    fn put_changes(&mut self, ports: &Ports) {
+        for (worker, (port, sent)) in ports.workers.iter().zip(&mut self.timers).enumerate() {
+            let mut outputs = lock(&port.outputs);
+            if !outputs.is_empty() {
+                put(&mut self.frames, &Up::Outputs { worker }, &outputs);
+                outputs.clear();
+            }
+            let now @ ((due, count), first_timer) = (port.timers(), port.first_timer.get());
+            if std::mem::replace(sent, now) != now {
+                put(&mut self.frames, &Up::Timers { worker, due, first_timer, count }, &[]);
+            }
+            if let Some(offer) = lock(&port.offer).take() {
+                put(&mut self.frames, &Up::Offer { worker, offer }, &[]);
+            }
+        }
+        for (effect, (port, sent)) in ports.effects.iter().zip(&mut self.positions).enumerate() {
+            // The position never passes the cause of a follow-up that is still in the outbox.
+            let follow_ups = Vec::from(port.update_outbox(0, |outbox| std::mem::take(&mut outbox.calls)));
+            let next = port.next();
+            if next > *sent || !follow_ups.is_empty() {
+                *sent = next;
+                put(&mut self.frames, &Up::Position { effect, next, follow_ups }, &[]);
+            }
+            if let Some(failure) = lock(&port.error).take() {
+                put(&mut self.frames, &Up::EffectError { effect, failure }, &[]);
+            }
+        }
+        for warning in lock(&ports.warnings).drain(..) {
+            put(&mut self.frames, &Up::Warning(warning), &[]);
+        }
+        // The main process keeps the failure with the lowest sequence, so repeating a failure does no harm.
+        if let Some(failure) = ports.failure() {
+            put(&mut self.frames, &Up::Failed(failure), &[]);
+        }
+    }
+
+    /// Writes the buffered frames. After an error they stay in the buffer, so that every later call fails
+    /// too.
+    fn flush(&mut self) -> io::Result<()> {
+        self.stream.write_all(&self.frames).map(|()| self.frames.clear())
+    }
+}

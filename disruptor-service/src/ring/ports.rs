@@ -1,0 +1,511 @@
+//! The data that the stages of one run share with the service's own threads.
+
+use std::any::Any;
+use std::collections::VecDeque;
+use std::io::{self, Write};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::sync::mpsc::Sender;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
+
+use disruptor_engine::{Position, Receipt};
+use disruptor_journal::Sequence;
+use disruptor_pipeline::HandlerResult;
+
+use super::queries::Desk;
+use super::side_run::SideRun;
+use crate::base::declaration::{Declaration, StageKind};
+use crate::base::failure::Failure;
+use crate::base::identity::{Identities, Identity};
+use crate::base::status::Warning;
+use crate::base::sync::{Waker, lock};
+use crate::channels::{ChannelPorts, Inboxes, Outboxes};
+use crate::handler::follow_up::FollowUpCall;
+use crate::handler::isolation::{Guard, Isolation};
+use crate::handler::stopwatch::HandlerTime;
+use crate::sessions::Sessions;
+use crate::snapshot::{CloneCost, Usage};
+use crate::stored::cursor::Cursor;
+use crate::stored::entry::{ClientCall, Entry, Origin};
+use crate::stored::hashes::Digest;
+use crate::stored::outputs::Produced;
+use crate::stored::replies::Replies;
+use crate::stored::timers::{self, Due, NEVER, Offer};
+
+/// Encodes a frozen copy of a state.
+pub(crate) type Frozen = Box<dyn FnOnce() -> Result<Vec<u8>, String> + Send>;
+
+/// A worker's copy of its state.
+pub(crate) struct FrozenState {
+    /// The index in [`Ports::workers`].
+    pub(crate) worker: usize,
+    pub(crate) frozen: Frozen,
+    /// How long the copy took.
+    pub(crate) pause: Duration,
+}
+
+/// A message to the thread that writes snapshots. Only one snapshot is in progress at a time.
+pub(crate) enum Part {
+    /// A snapshot starts. If `is_logged`, the other replicas take a snapshot at the same sequence.
+    Begin { cursor: Cursor, continued: Identity, inboxes: Inboxes, is_logged: bool },
+    /// If the snapshot [is replayed](Ports::is_snapshot_replayed), it only checks that the worker allows that.
+    State(FrozenState),
+    /// The effect with this index in [`Ports::effects`] has seen every call before the snapshot.
+    Effect { effect: usize, is_in_batch: bool },
+    /// The collector's state, and the receipt of the last output before the snapshot.
+    Collector {
+        replies: Replies,
+        clients: Frozen,
+        sessions: Box<Sessions>,
+        outboxes: Outboxes,
+        produced: Produced,
+        receipt: Option<Receipt>,
+        digest: Digest,
+    },
+    /// The run is over.
+    End,
+}
+
+/// Connects one worker of a stage with state.
+pub(crate) struct Port {
+    /// The stage's index in the declaration.
+    pub(crate) stage: usize,
+    pub(crate) worker: usize,
+    /// Encoded outputs that the collector hasn't taken yet. The worker adds an entry's outputs before it
+    /// releases the entry's slot to downstream stages.
+    pub(crate) outputs: Mutex<Vec<u8>>,
+    pub(crate) desk: Desk,
+    /// The worker's answer to the last marker that asked for scheduled calls.
+    pub(crate) offer: Mutex<Option<Offer>>,
+    /// The timer of the worker's first scheduled call. It is written before the worker releases a slot.
+    pub(crate) first_timer: Number,
+    /// Set by a worker that gets a call before its stage has started.
+    pub(crate) has_ignored_call: Flag,
+    /// The time that the worker has spent in its batches.
+    pub(crate) busy_nanos: Number,
+    /// The due times of the worker's first plain timer, and of its first scheduled call.
+    due: [AtomicU64; 2],
+    timers: AtomicUsize,
+}
+
+impl Port {
+    /// Returns when the worker's first timers are due, and the number of its timers.
+    pub(crate) fn timers(&self) -> (Due, usize) {
+        // SeqCst: pairs with `set_timers`.
+        let [plain, call] = self.due.each_ref().map(|due| due.load(Ordering::SeqCst));
+        // Relaxed: the count guards no other data.
+        (Due { plain, call }, self.timers.load(Ordering::Relaxed))
+    }
+}
+
+/// The follow-up calls of an effect that aren't committed yet.
+#[derive(Default)]
+pub(crate) struct Outbox {
+    pub(crate) calls: VecDeque<FollowUpCall>,
+    /// The effect has run for every call below this sequence.
+    finished: Sequence,
+    /// The cause of the last follow-up that the log has. Earlier ones come from a repeated effect.
+    pub(crate) logged: Option<(Sequence, u32)>,
+}
+
+/// Connects a stage with an effect.
+pub(crate) struct EffectPort {
+    pub(crate) stage: usize,
+    /// The effect has handled every entry below this position.
+    pub(crate) position: Option<Position>,
+    /// Replaces the stored position in a simulation, or in a process that doesn't own the log.
+    unstored: AtomicI64,
+    /// True on a standby while the leader runs a build without this effect.
+    pub(crate) is_unknown_to_leader: Flag,
+    /// The effect's last error. The error stops the service only if the stage's `on_error` policy says so.
+    pub(crate) error: Mutex<Option<Failure>>,
+    pub(crate) outbox: Mutex<Outbox>,
+}
+
+impl EffectPort {
+    pub(crate) fn new(stage: usize, position: Option<Position>) -> Self {
+        let (unstored, is_unknown_to_leader, error, outbox) = Default::default();
+        Self { stage, position, unstored, is_unknown_to_leader, error, outbox }
+    }
+
+    /// Returns the sequence below which the effect has handled every entry.
+    pub(crate) fn next(&self) -> Sequence {
+        // Relaxed: the position guards no other data.
+        self.position.as_ref().map_or_else(|| self.unstored.load(Ordering::Relaxed), Position::get)
+    }
+
+    /// Changes the outbox, and moves the position as far as the outbox allows. The position stops at the
+    /// cause of the first follow-up that isn't committed, so that a crash repeats the effect instead of
+    /// losing it.
+    pub(crate) fn update_outbox<T>(&self, finished: Sequence, change: impl FnOnce(&mut Outbox) -> T) -> T {
+        let mut outbox = lock(&self.outbox);
+        let result = change(&mut outbox);
+        outbox.finished = outbox.finished.max(finished);
+        self.advance(outbox.calls.front().map_or(outbox.finished, |call| call.cause.0));
+        result
+    }
+
+    /// Moves the position forward, in memory only.
+    #[inline]
+    pub(crate) fn advance(&self, next: Sequence) {
+        match &self.position {
+            Some(position) => position.advance(next),
+            // Relaxed: the position guards no other data.
+            None => _ = self.unstored.fetch_max(next, Ordering::Relaxed),
+        }
+    }
+}
+
+/// The other processes of a run. Each process has its own ports, and this trait copies data between the
+/// processes' ports.
+pub(crate) trait Peers: Any + Send + Sync {
+    /// Returns true in a process that only runs stages, and false in the process with the log.
+    fn is_stage_process(&self) -> bool;
+
+    /// In a stage process, sends the data that the stages have added to `ports`. A stage calls this before it
+    /// releases its slots, so a slot's outputs are available to the main process by the time it sees the
+    /// slot.
+    fn send(&self, _ports: &Ports) -> HandlerResult {
+        Ok(())
+    }
+
+    /// In the main process, adds everything that the stage processes have sent so far to `ports`.
+    fn receive(&self, _ports: &Ports) {}
+
+    /// In the main process, sends the stage processes an identity, before its slot is published.
+    fn share(&self, _identity: &Identity) {}
+
+    /// In the main process, returns true if a stage process runs this stage.
+    fn runs(&self, _stage: usize) -> bool {
+        false
+    }
+
+    /// In the main process, returns true if the ring has stopped because a process died.
+    fn is_death(&self, _failure: &disruptor_pipeline::Failure) -> bool {
+        false
+    }
+}
+
+/// The values that exist once for each service, rather than once for each run.
+#[derive(Debug, Default)]
+pub(crate) struct Signals {
+    /// Wakes the supervisor.
+    pub(crate) supervisor: Waker,
+    pub(crate) leads: Flag,
+    /// True once the server accepts no more connections, so that no session may expire.
+    pub(crate) is_unreachable: Flag,
+    /// True while a server is about to start the service for the first time.
+    pub(crate) is_expected: Flag,
+    pub(crate) isolation: Mutex<Option<Arc<dyn Isolation>>>,
+}
+
+impl Signals {
+    /// Returns the guard of a stage. The decoder of the inputs has an empty name.
+    pub(crate) fn guard(&self, stage: &str) -> Guard {
+        Guard::new(lock(&self.isolation).clone(), stage)
+    }
+
+    /// Calls a method of the service's isolation, if the service has one.
+    pub(crate) fn with_isolation<T>(&self, call: impl FnOnce(&dyn Isolation) -> T) -> Option<T> {
+        let isolation = lock(&self.isolation).clone();
+        isolation.map(|isolation| call(&*isolation))
+    }
+}
+
+/// A flag that guards no other data. A thread that needs to see a change promptly is woken separately.
+#[derive(Debug, Default)]
+pub(crate) struct Flag(AtomicBool);
+
+impl Flag {
+    #[inline]
+    pub(crate) fn get(&self) -> bool {
+        // Relaxed: the flag guards no other data.
+        self.0.load(Ordering::Relaxed)
+    }
+
+    /// Sets the flag, and returns its previous value.
+    pub(crate) fn set(&self, value: bool) -> bool {
+        // Relaxed: the flag guards no other data.
+        self.0.swap(value, Ordering::Relaxed)
+    }
+}
+
+/// A number that guards no other data.
+#[derive(Debug, Default)]
+pub(crate) struct Number(AtomicI64);
+
+impl Number {
+    #[inline]
+    pub(crate) fn get(&self) -> i64 {
+        // Relaxed: the number guards no other data.
+        self.0.load(Ordering::Relaxed)
+    }
+
+    #[inline]
+    pub(crate) fn set(&self, value: i64) {
+        // Relaxed: the number guards no other data.
+        self.0.store(value, Ordering::Relaxed);
+    }
+}
+
+pub(crate) struct Ports {
+    pub(crate) signals: Arc<Signals>,
+    pub(crate) workers: Vec<Port>,
+    pub(crate) effects: Arc<[EffectPort]>,
+    /// For each stage of the declaration.
+    pub(crate) handler_times: Vec<Arc<HandlerTime>>,
+    pub(crate) side_run: SideRun,
+    /// True if a [side run](crate::ring::side_run) runs the effects instead of this run.
+    pub(crate) has_side_run: Flag,
+    /// Set if the run has several processes.
+    pub(crate) peers: OnceLock<Arc<dyn Peers>>,
+    pub(crate) parts: Sender<Part>,
+    /// The fields of the hash records whose slots haven't reached the collector yet.
+    pub(crate) hash_records: Mutex<VecDeque<(Vec<u8>, Option<u32>)>>,
+    /// The same for the calls that name their client.
+    pub(crate) client_calls: Mutex<VecDeque<ClientCall>>,
+    pub(crate) identities: Arc<Identities>,
+    pub(crate) sessions: Arc<Mutex<Sessions>>,
+    pub(crate) channels: ChannelPorts,
+    /// The receipt of the last published output.
+    pub(crate) last_output: Mutex<Option<Receipt>>,
+    /// True once this replica is the leader and has replayed its log.
+    pub(crate) is_live: Flag,
+    pub(crate) is_stopping: Flag,
+    /// True once the run no longer waits for its stages, so that another run may have begun.
+    pub(crate) has_ended: Flag,
+    pub(crate) is_snapshotting: Flag,
+    /// True if a replay computes the states of the snapshot in progress. It is set before that slot is published.
+    pub(crate) is_snapshot_replayed: Flag,
+    pub(crate) is_replaying: Flag,
+    /// The number of entries that this run's replays have handled.
+    pub(crate) replayed_entries: Number,
+    /// True in such a replay. A snapshot takes its states, so that no third copy is needed.
+    pub(crate) gives_up_states: Flag,
+    pub(crate) clone_cost: Mutex<CloneCost>,
+    /// Asks the collector to write its hashes to the log.
+    pub(crate) wants_hashes: Flag,
+    /// The number of calls and ticks that the collector has seen in this run.
+    pub(crate) work: Number,
+    pub(crate) outputs: Number,
+    /// The first entry whose outputs differ from the stored outputs, among the entries that have no hash in
+    /// the log.
+    pub(crate) mismatch: Number,
+    /// See [`Manifest::strict_from`](crate::stored::manifest::Manifest::strict_from). It is set before that entry
+    /// reaches the log.
+    pub(crate) strict_from: Number,
+    /// The number of tentative calls that didn't count.
+    pub(crate) void_calls: Number,
+    /// Wakes the thread that runs queries.
+    pub(crate) queries: Waker,
+    pub(crate) warnings: Mutex<Vec<Warning>>,
+    /// The version that applies to the latest entry.
+    pub(crate) version: Number,
+    /// The collector wakes the supervisor once it has processed the log up to this sequence.
+    pub(crate) wake_at_sequence: Number,
+    /// The collector wakes the supervisor once `work` reaches this number.
+    pub(crate) wake_at_work: Number,
+    /// The time until which the supervisor sleeps. A timer that is due earlier wakes it.
+    sleeps_until: AtomicU64,
+    failure: Mutex<Option<Failure>>,
+}
+
+impl Ports {
+    pub(crate) fn new<D: Declaration>(
+        effects: Arc<[EffectPort]>,
+        sessions: Sessions,
+        signals: Arc<Signals>,
+        parts: Sender<Part>,
+    ) -> Self {
+        let stateful = D::STAGES.iter().enumerate().filter(|(_, info)| info.kind == StageKind::State);
+        let workers = stateful.flat_map(|(stage, info)| {
+            (0..info.workers).map(move |worker| Port {
+                stage,
+                worker,
+                outputs: Mutex::default(),
+                desk: Desk::default(),
+                offer: Mutex::default(),
+                first_timer: Number::default(),
+                has_ignored_call: Flag::default(),
+                busy_nanos: Number::default(),
+                due: [NEVER; 2].map(AtomicU64::new),
+                timers: AtomicUsize::new(0),
+            })
+        });
+        Self {
+            signals,
+            workers: workers.collect(),
+            effects,
+            handler_times: D::STAGES.iter().map(|_| Arc::default()).collect(),
+            side_run: SideRun::default(),
+            has_side_run: Flag::default(),
+            peers: OnceLock::new(),
+            parts,
+            hash_records: Mutex::default(),
+            client_calls: Mutex::default(),
+            identities: Arc::new(Identities::new(D::TOPOLOGY.ring)),
+            sessions: Arc::new(Mutex::new(sessions)),
+            channels: ChannelPorts::default(),
+            last_output: Mutex::default(),
+            is_live: Flag::default(),
+            is_stopping: Flag::default(),
+            has_ended: Flag::default(),
+            is_snapshotting: Flag::default(),
+            is_snapshot_replayed: Flag::default(),
+            is_replaying: Flag::default(),
+            replayed_entries: Number::default(),
+            gives_up_states: Flag::default(),
+            clone_cost: Mutex::default(),
+            wants_hashes: Flag::default(),
+            work: Number::default(),
+            outputs: Number::default(),
+            mismatch: Number(Sequence::MAX.into()),
+            strict_from: Number(Sequence::MAX.into()),
+            void_calls: Number::default(),
+            queries: Waker::default(),
+            warnings: Mutex::default(),
+            version: Number::default(),
+            wake_at_sequence: Number(Sequence::MAX.into()),
+            wake_at_work: Number(i64::MAX.into()),
+            sleeps_until: AtomicU64::new(0),
+            failure: Mutex::default(),
+        }
+    }
+
+    /// Adds everything that stages in other processes have sent so far.
+    pub(crate) fn receive(&self) {
+        if let Some(peers) = self.peers.get() {
+            peers.receive(self);
+        }
+    }
+
+    /// Returns the index by which slots refer to the identity, in all processes.
+    pub(crate) fn add_identity(&self, identity: Identity) -> u64 {
+        self.peers.get().inspect(|peers| peers.share(&identity));
+        self.identities.push(identity)
+    }
+
+    pub(crate) fn is_stage_process(&self) -> bool {
+        self.peers.get().is_some_and(|peers| peers.is_stage_process())
+    }
+
+    /// Returns the index in [`workers`](Self::workers) of a stage's worker.
+    pub(crate) fn worker(&self, stage: usize, worker: usize) -> usize {
+        let port = self.workers.iter().position(|port| (port.stage, port.worker) == (stage, worker));
+        port.expect("the declaration lists this worker")
+    }
+
+    /// Stops the run. If several stages fail, the failure with the lowest sequence is reported.
+    #[cold]
+    pub(crate) fn fail(&self, failure: Failure) {
+        let order = |failure: &Failure| failure.sequence.unwrap_or(Sequence::MAX);
+        let mut first = lock(&self.failure);
+        if first.as_ref().is_none_or(|first| order(&failure) < order(first)) {
+            *first = Some(failure);
+        }
+        self.signals.supervisor.wake();
+    }
+
+    pub(crate) fn failure(&self) -> Option<Failure> {
+        lock(&self.failure).clone()
+    }
+
+    /// The thread that runs queries while their workers are idle. It returns when the run ends.
+    pub(crate) fn serve_queries(&self) {
+        while !self.is_stopping.get() {
+            self.workers.iter().for_each(|port| port.desk.serve());
+            self.queries.wait(Duration::MAX);
+        }
+    }
+
+    /// Counts a fault that doesn't stop the service. Only the first reason of each stage is kept and printed.
+    #[cold]
+    pub(crate) fn warn(&self, warning: Warning) {
+        let mut warnings = lock(&self.warnings);
+        if let Some(known) = warnings.iter_mut().find(|known| known.stage == warning.stage) {
+            known.count += warning.count;
+            return;
+        }
+        if !self.is_stage_process() {
+            // Don't panic if stderr is closed.
+            drop(writeln!(io::stderr(), "warning: {}", warning.reason));
+        }
+        warnings.push(warning);
+    }
+
+    pub(crate) fn usage(&self) -> Usage {
+        let busy_nanos = self.workers.iter().map(|port| port.busy_nanos.get().unsigned_abs()).sum();
+        Usage::now(Duration::from_nanos(busy_nanos))
+    }
+
+    /// Sends a part of a snapshot. If the run has ended, the part is discarded.
+    pub(crate) fn contribute(&self, part: Part) {
+        let _ = self.parts.send(part);
+    }
+
+    /// Publishes the number of a worker's timers, and when the first ones are due.
+    pub(crate) fn set_timers(&self, worker: usize, due: Due, count: usize) {
+        let port = &self.workers[worker];
+        // Relaxed: the count is only for the status.
+        port.timers.store(count, Ordering::Relaxed);
+        if port.timers().0 == due {
+            return;
+        }
+        // SeqCst: pairs with `sleep_until` and `Port::timers`. Either the supervisor sees these due times, or
+        // this worker sees that the supervisor would sleep past them.
+        port.due.iter().zip([due.plain, due.call]).for_each(|(it, due)| it.store(due, Ordering::SeqCst));
+        if due.first() < self.sleeps_until.load(Ordering::SeqCst) {
+            self.signals.supervisor.wake();
+        }
+    }
+
+    /// From now on, setting a timer that is due before this time wakes the supervisor.
+    pub(crate) fn sleep_until(&self, time: u64) {
+        // SeqCst: pairs with `set_timers`.
+        self.sleeps_until.store(time, Ordering::SeqCst);
+    }
+
+    /// Returns when the first timers of all workers are due.
+    pub(crate) fn due(&self) -> Due {
+        self.workers.iter().map(|port| port.timers().0).fold(Due::NEVER, Due::earliest)
+    }
+
+    /// Returns the entries for the scheduled calls that are due by `until`, once every worker that has such
+    /// calls has offered them, after it handled the entries below `next`.
+    pub(crate) fn take_due_calls(
+        &self,
+        (until, next): (u64, Sequence),
+        max_calls: usize,
+    ) -> Option<Vec<(Origin, u64, Vec<u8>)>> {
+        let has_due_calls = |port: &&Port| port.timers().0.call <= until;
+        let has_offered =
+            |port: &Port| lock(&port.offer).as_ref().is_some_and(|it| it.until == until && it.next >= next);
+        self.workers.iter().filter(has_due_calls).all(has_offered).then_some(())?;
+        let (mut calls, mut others) = (Vec::new(), self.due().plain);
+        for port in &self.workers {
+            let offer = lock(&port.offer).take().filter(|_| has_due_calls(&port));
+            others = others.min(offer.as_ref().map_or(port.timers().0.call, |offer| offer.later));
+            calls.extend(offer.into_iter().flat_map(|offer| offer.calls));
+        }
+        Some(timers::entries(calls, others, (until, max_calls))).filter(|entries| !entries.is_empty())
+    }
+
+    /// Turns a tentative call into a tick unless its timer is the first of all. The stages must have handled
+    /// every earlier entry, so that every replica decides the same.
+    #[inline]
+    pub(crate) fn confirm<'a>(&self, entry: Entry<'a>) -> Entry<'a> {
+        let Some(timer) = entry.tentative_timer() else { return entry };
+        let first = self.due().first();
+        let is_first =
+            |port: &Port| port.timers().0.call == first && port.first_timer.get() == timer.cast_signed();
+        if first != NEVER && self.workers.iter().any(is_first) {
+            return entry;
+        }
+        self.void_calls.set(self.void_calls.get() + 1);
+        Entry::Tick
+    }
+
+    pub(crate) fn timers(&self) -> usize {
+        self.workers.iter().map(|port| port.timers().1).sum()
+    }
+}

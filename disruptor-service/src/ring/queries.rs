@@ -1,0 +1,59 @@
+//! Runs queries on a worker's state between two of its batches. Queries take no slots of the ring, so they go
+//! on while an effect holds the ring up.
+
+use std::any::Any;
+use std::sync::Mutex;
+
+use disruptor_journal::Sequence;
+
+use crate::base::sync::lock;
+
+/// A query, which takes the state and the last sequence that the state includes.
+pub(crate) type Query = Box<dyn FnOnce(&dyn Any, Sequence) + Send>;
+
+type Parked = Option<(Box<dyn Any + Send>, Sequence)>;
+
+/// Where a worker leaves its state after each batch, and where queries wait for that state.
+#[derive(Default)]
+pub(crate) struct Desk {
+    /// Locked while queries run. A worker that fails keeps its state, so no query sees half a call.
+    parked: Mutex<Parked>,
+    queries: Mutex<Vec<Query>>,
+}
+
+impl Desk {
+    /// Queues a query. It runs when the worker parks its state, or when someone calls [`serve`](Self::serve).
+    pub(crate) fn push(&self, query: Query) {
+        lock(&self.queries).push(query);
+    }
+
+    /// Runs the queued queries, unless the worker has its state. The worker then runs them itself.
+    pub(crate) fn serve(&self) {
+        if !lock(&self.queries).is_empty() {
+            self.run(&lock(&self.parked));
+        }
+    }
+
+    pub(crate) fn park(&self, state: Box<dyn Any + Send>, sequence: Sequence) {
+        let mut parked = lock(&self.parked);
+        *parked = Some((state, sequence));
+        self.run(&parked);
+    }
+
+    /// Takes the state back. It waits for the queries that are running.
+    pub(crate) fn unpark(&self) -> Option<Box<dyn Any + Send>> {
+        lock(&self.parked).take().map(|(state, _)| state)
+    }
+
+    fn run(&self, parked: &Parked) {
+        let Some((state, sequence)) = parked else { return };
+        let queries = std::mem::take(&mut *lock(&self.queries));
+        queries.into_iter().for_each(|query| query(&**state, *sequence));
+    }
+
+    /// Fails the queued queries, and drops the state unless a query is still reading it.
+    pub(crate) fn close(&self) {
+        let queries = std::mem::take(&mut *lock(&self.queries));
+        drop((queries, self.parked.try_lock().ok().and_then(|mut parked| parked.take())));
+    }
+}

@@ -1,0 +1,242 @@
+//! Converts log entries to slots. The result depends only on the log and the operator's decisions.
+
+use std::collections::HashMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use disruptor_journal::{BoxError, Sequence};
+
+use super::ports::Ports;
+use crate::base::declaration::Declaration;
+use crate::base::failure::{Failure, FailureKind};
+use crate::base::identity::{Caller, Identity};
+use crate::base::session::{Session, SessionEvent};
+use crate::base::slot::{Header, Slot};
+use crate::base::sync::lock;
+use crate::handler::isolation::Guard;
+use crate::sessions::Change;
+use crate::stored::codec::ignored_field;
+use crate::stored::cursor::{Cursor, check_version};
+use crate::stored::entry::{ChannelEntry, Entry, Origin, SessionEntry};
+use crate::stored::manifest::UNRECORDED;
+
+pub(crate) struct Sequencer<D: Declaration> {
+    pub(crate) cursor: Cursor,
+    /// See [`Manifest::strict_from`](crate::stored::manifest::Manifest::strict_from).
+    pub(crate) strict_from: Sequence,
+    /// The entries that get [`Header::CHECKED`]: those that the leader names, and those whose outputs are stored.
+    pub(crate) checked: Range<Sequence>,
+    pub(crate) handled_below: Sequence,
+    /// See [`History::has_later_input`](crate::stored::contract::History::has_later_input).
+    pub(crate) has_later_input: bool,
+    /// The highest version that this build implements.
+    build: u32,
+    /// The skipped inputs, in ascending order.
+    skipped: Vec<Sequence>,
+    /// An event that no stage has seen.
+    initial: D::Event,
+    /// Runs the code that decodes the inputs.
+    guard: Guard,
+    ports: Arc<Ports>,
+    /// The open session of each client.
+    sessions: HashMap<u128, Session>,
+    /// The identity that was last added to the ports, and its index.
+    latest: (Identity, u64),
+    /// [`Header::IDENTIFIED`] if the last call that named its client has the latest identity, and otherwise 0.
+    continued_flag: u32,
+}
+
+impl<D: Declaration> Sequencer<D> {
+    /// `continued` is what [`continued`](Self::continued) has returned at this cursor.
+    pub(crate) fn new(
+        (cursor, continued): (Cursor, Identity),
+        build: u32,
+        skipped: Vec<Sequence>,
+        ports: &Arc<Ports>,
+    ) -> Self {
+        let mut sequencer = Self {
+            cursor,
+            strict_from: UNRECORDED,
+            checked: 0..0,
+            handled_below: 0,
+            has_later_input: false,
+            build,
+            skipped,
+            initial: D::event(),
+            guard: ports.signals.guard(""),
+            ports: Arc::clone(ports),
+            sessions: lock(&ports.sessions).open(),
+            latest: (Identity::default(), 0),
+            continued_flag: 0,
+        };
+        sequencer.continued_flag =
+            sequencer.identify(continued.caller.as_ref().map(Caller::as_str), continued.session, None);
+        sequencer
+    }
+
+    /// Returns the identity of the next entry, if that continues the calls of a client.
+    pub(crate) fn continued(&self) -> Identity {
+        if self.continued_flag == 0 {
+            Identity::default()
+        } else {
+            Identity { event: None, ..self.latest.0.clone() }
+        }
+    }
+
+    /// Makes an identity the latest one, unless it is empty. Returns the flag for its slot.
+    #[inline(never)]
+    fn identify(
+        &mut self,
+        caller: Option<&str>,
+        session: Option<Session>,
+        event: Option<SessionEvent>,
+    ) -> u32 {
+        if caller.is_none() && session.is_none() {
+            return 0;
+        }
+        let latest = &self.latest.0;
+        if (latest.caller.as_ref().map(Caller::as_str), latest.session, latest.event)
+            != (caller, session, event)
+        {
+            let identity = Identity { caller: caller.and_then(Caller::parse), session, event };
+            self.latest = (identity.clone(), self.ports.add_identity(identity));
+        }
+        Header::IDENTIFIED
+    }
+
+    /// Returns the flags of the entry's slot. An entry that would open or close a session again does nothing.
+    #[cold]
+    fn change_session(&mut self, sequence: Sequence, entry: SessionEntry, caller: Option<&str>) -> u32 {
+        let (session, event, change) = match entry {
+            SessionEntry::Open { client } if !self.sessions.contains_key(&client) => {
+                let session = Session(sequence.cast_unsigned());
+                self.sessions.insert(client, session);
+                (session, SessionEvent::Opened(session), Change::Open(client, caller.and_then(Caller::parse)))
+            }
+            SessionEntry::Close { client, session, reason }
+                if self.sessions.get(&client) == Some(&session) =>
+            {
+                self.sessions.remove(&client);
+                (session, SessionEvent::Closed(session, reason), Change::Close(session, reason))
+            }
+            _ => return Header::TICK,
+        };
+        lock(&self.ports.sessions).queue(change);
+        let told = if self.skipped.binary_search(&sequence).is_ok() { 0 } else { Header::SESSION_EVENT };
+        self.identify(caller, Some(session), Some(event)) | told | Header::CHANGES_SESSIONS | Header::TICK
+    }
+
+    /// Returns the flags of the entry's slot.
+    #[inline(never)]
+    fn change_channel(&self, entry: ChannelEntry<'_>) -> u32 {
+        let channels = &self.ports.channels;
+        match entry {
+            ChannelEntry::Delivered { target, count, .. } => {
+                channels.queue_delivery(target, count);
+                Header::DELIVERY
+            }
+            ChannelEntry::Resume { sender, from, to } => {
+                channels.move_inbox(sender, to, |at| at == from);
+                0
+            }
+        }
+    }
+
+    /// Returns the header of a slot that isn't in the log.
+    pub(crate) fn marker(&self) -> Header {
+        let Cursor { next, time, version } = self.cursor;
+        Header { sequence: next - 1, time, timer: 0, version, flags: 0 }
+    }
+
+    /// Fills a slot with the entry that was written at `time`. After an error, the slot's header is stale.
+    #[inline(always)]
+    pub(crate) fn fill(
+        &mut self,
+        slot: &mut Slot<D::Event>,
+        (sequence, time): (Sequence, u64),
+        entry: Entry<'_>,
+    ) -> Result<(), Failure> {
+        let entry = match entry {
+            Entry::Call { input, origin: Origin::Message(end), caller: Some(sender), .. }
+                // A message is logged again if a disk failure has hidden its first copy from the courier.
+                if !self.ports.channels.accept(sender, end, input) =>
+            {
+                Entry::Tick
+            }
+            entry => entry,
+        };
+        let flags = match entry {
+            Entry::Call { input, has_id, .. } if self.skipped.binary_search(&sequence).is_err() => {
+                let decoded = self.guard.run(sequence, FailureKind::Input, || {
+                    // In a replay, the call may land in a different slot, so no data from the slot's previous
+                    // call may remain.
+                    D::reset(&mut slot.event, &self.initial);
+                    if self.has_later_input && !self.ports.is_live.get() {
+                        check_fields::<D>(input)?;
+                    }
+                    D::decode_input(&mut slot.event, input)
+                });
+                match decoded {
+                    Ok(Ok(())) if has_id => Header::CALL | Header::FROM_CLIENT | Header::HAS_ID,
+                    Ok(Ok(())) if entry.is_from_client() => Header::CALL | Header::FROM_CLIENT,
+                    Ok(Ok(())) => Header::CALL,
+                    Ok(Err(error)) => return Err(undecodable(sequence, &error)),
+                    Err(panic) => return Err(undecodable(sequence, &panic)),
+                }
+            }
+            Entry::Call { .. } | Entry::Tick => Header::TICK,
+            Entry::Version(version) => {
+                check_version(version, self.build).map_err(|failure| failure.at(sequence))?;
+                self.cursor.version = self.cursor.version.max(version);
+                0
+            }
+            Entry::Session(change, caller) => self.change_session(sequence, change, caller),
+            Entry::Received(pairs) => {
+                lock(&self.ports.sessions).queue(Change::Received(pairs.to_vec()));
+                Header::CHANGES_SESSIONS
+            }
+            Entry::Channel(entry) => self.change_channel(entry),
+            Entry::Hashes(_) | Entry::Snapshot | Entry::SnapshotHash(_) => 0,
+        };
+        self.cursor.next = sequence + 1;
+        self.cursor.time = self.cursor.time.max(time);
+        let rules = match self.strict_from {
+            0 => Header::STRICT | Header::ALL_STRICT,
+            from if sequence >= from => Header::STRICT,
+            _ => 0,
+        };
+        let is_checked = sequence < self.handled_below || self.checked.contains(&sequence);
+        let checked = if is_checked { Header::CHECKED } else { 0 };
+        let (origin, timer) = match entry {
+            Entry::Call { origin: Origin::Timer { timer, .. }, .. } => (Header::SCHEDULED, Some(timer)),
+            Entry::Call { origin: Origin::Connection(call), caller, .. } => {
+                if let Some(call) = call {
+                    self.continued_flag =
+                        self.identify(caller, self.sessions.get(&call.client).copied(), None);
+                }
+                (Header::FROM_CONNECTION | self.continued_flag, None)
+            }
+            Entry::Call { caller: caller @ Some(_), .. } => (self.identify(caller, None, None), None),
+            _ => (0, None),
+        };
+        let (flags, timer) =
+            (flags | origin | rules | checked | Header::ENTRY, timer.unwrap_or(self.latest.1));
+        slot.header = Header { flags, timer, ..self.marker() };
+        Ok(())
+    }
+}
+
+#[cold]
+fn check_fields<D: Declaration>(input: &[u8]) -> Result<(), BoxError> {
+    match ignored_field::<D>(input) {
+        Some(field) => {
+            Err(format!("this build would ignore `{field}`, which a later build has added").into())
+        }
+        None => Ok(()),
+    }
+}
+
+#[cold]
+fn undecodable(sequence: Sequence, error: &dyn std::fmt::Display) -> Failure {
+    Failure::new(FailureKind::Input, format!("the input can't be decoded: {error}")).at(sequence)
+}

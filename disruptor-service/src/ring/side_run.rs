@@ -1,0 +1,70 @@
+//! Lets a recovery end although an effect is stuck.
+//!
+//! A stuck effect fills its ring, so the stages can't reach the end of the log. The supervisor then *sets that run
+//! aside*, and starts another one, whose effects do nothing. The new run answers calls, and writes outputs and
+//! snapshots. The *side run* follows it through the log with its own copy of the states, and runs the effects. Both
+//! share the effects' ports, so positions and follow-up calls work as usual. Once the effects have caught up, both
+//! runs end, and an ordinary one starts from a fresh snapshot. A stage process serves both runs, each on its own ring.
+
+use std::sync::Mutex;
+use std::time::Duration;
+
+use disruptor_journal::Sequence;
+
+use crate::base::sync::lock;
+
+/// How long the stages of a side run get to end, if it is known that an effect won't.
+pub(crate) const STUCK_HALT_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// Whether a run is a side run. That changes only between two batches of its collector, so that two collectors never
+/// write outputs or answer calls.
+#[derive(Default)]
+pub(crate) struct SideRun(Mutex<Stand>);
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Stand {
+    #[default]
+    BetweenBatches,
+    InBatch,
+    /// The gate shows the progress of the other run.
+    Aside {
+        processed: Sequence,
+    },
+}
+
+impl SideRun {
+    /// Returns false, and changes nothing, if the collector is in a batch.
+    pub(crate) fn set_aside(&self, processed: impl FnOnce() -> Sequence) -> bool {
+        let mut stand = lock(&self.0);
+        if *stand != Stand::BetweenBatches {
+            return false;
+        }
+        *stand = Stand::Aside { processed: processed() };
+        true
+    }
+
+    pub(crate) fn is_aside(&self) -> bool {
+        self.processed().is_some()
+    }
+
+    /// In a side run, returns the sequence below which every entry has passed its collector.
+    pub(crate) fn processed(&self) -> Option<Sequence> {
+        if let Stand::Aside { processed } = *lock(&self.0) { Some(processed) } else { None }
+    }
+
+    /// Returns true in a side run.
+    pub(crate) fn begin_batch(&self) -> bool {
+        let mut stand = lock(&self.0);
+        if *stand == Stand::BetweenBatches {
+            *stand = Stand::InBatch;
+        }
+        *stand != Stand::InBatch
+    }
+
+    pub(crate) fn end_batch(&self, next: Sequence) {
+        match &mut *lock(&self.0) {
+            Stand::Aside { processed } => *processed = next,
+            stand => *stand = Stand::BetweenBatches,
+        }
+    }
+}

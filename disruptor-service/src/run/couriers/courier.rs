@@ -1,0 +1,190 @@
+//! The sender's leader has a thread for each channel, which brings one batch at a time to the receiver.
+
+use std::io;
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use disruptor_engine::supervise::Backoff;
+use event_listener::Listener;
+
+use super::receiver::Writer;
+use crate::base::declaration::Declaration;
+use crate::base::error::Error;
+use crate::base::status::ChannelState;
+use crate::base::sync::lock;
+use crate::channels::outbox::{Mismatch, Outbox};
+use crate::channels::request::{Action, Answer, Batch, Request, encode};
+use crate::channels::route::is_same_name;
+use crate::channels::table::{Problem, Progress, is_full, is_in_use};
+use crate::ring::ports::Ports;
+use crate::run::shared::Shared;
+use crate::stored::position::Position;
+
+/// How often an idle or halted channel asks for the receiver's position, to notice a restore.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(250));
+
+/// Starts the couriers of a run that has gone live. Nobody joins them, because a peer may take long to answer.
+pub(crate) fn start<D: Declaration>(shared: &Arc<Shared<D>>, ports: &Arc<Ports>) -> io::Result<()> {
+    let outboxes = lock(&ports.channels.outboxes);
+    for (target, _) in outboxes.iter().filter(|(name, outbox)| is_in_use(name, outbox, D::TARGETS)) {
+        let thread = thread::Builder::new().name(format!("{}/to-{target}", D::NAME));
+        let (shared, ports, target) = (Arc::clone(shared), Arc::clone(ports), target.clone());
+        thread.spawn(move || Courier { shared: &shared, ports: &ports, target: &target }.run())?;
+    }
+    Ok(())
+}
+
+/// Lets a halted channel go on with the messages that the receiver hasn't applied.
+pub(crate) fn resume<D: Declaration>(shared: &Shared<D>, target: &str) -> Result<(), Error> {
+    let rejected = |reason| Error::Rejected { reason };
+    let ports = Writer::new(shared)?.ports;
+    let names: Vec<_> = lock(&ports.channels.outboxes).keys().cloned().collect();
+    let Some(target) = names.iter().find(|name| is_same_name(name, target)) else {
+        return Err(rejected(format!("the service has no channel to `{}`", target.escape_debug())));
+    };
+    let courier = Courier { shared, ports: &ports, target };
+    let from = courier.confirm().map_err(rejected)?;
+    if courier.outbox(|outbox| outbox.find(from)).is_ok() {
+        return Err(rejected(format!("the channel to `{target}` hasn't halted")));
+    }
+    let to = courier.outbox(|outbox| outbox.resume_at(from));
+    let receiver = courier.ask(Action::Resume { from, to }).map_err(rejected)?;
+    if let Err(mismatch) = courier.outbox(|outbox| outbox.find(receiver)) {
+        return Err(rejected(format!("the receiver has changed meanwhile, so try again: {mismatch}")));
+    }
+    courier.note_delivery(receiver);
+    ports.channels.changed.notify(usize::MAX);
+    Ok(())
+}
+
+struct Courier<'a, D: Declaration> {
+    shared: &'a Shared<D>,
+    ports: &'a Ports,
+    target: &'a str,
+}
+
+impl<D: Declaration> Courier<'_, D> {
+    fn run(&self) {
+        let mut backoff = RETRY_BACKOFF;
+        let mut receiver = None;
+        // The position at which the channel has halted.
+        let mut halted_at = None;
+        while !self.ports.is_stopping.get()
+            && self.outbox(|outbox| is_in_use(self.target, outbox, D::TARGETS))
+        {
+            let answer = self.deliver(receiver.take()).and_then(|position| {
+                // A leader that was replaced has an old position or an old outbox, so ask both ends for proof.
+                let is_doubtful = self.find(position).is_err() && halted_at != Some(position);
+                if is_doubtful { self.confirm() } else { Ok(position) }
+            });
+            let position = match answer {
+                Ok(position) => position,
+                Err(reason) => {
+                    if halted_at.is_none() {
+                        self.note_problem(ChannelState::Waiting, reason);
+                    }
+                    self.sleep(backoff.next_delay(), || false);
+                    continue;
+                }
+            };
+            backoff.reset();
+            match self.find(position) {
+                Ok(()) => {
+                    receiver = Some(position);
+                    halted_at = None;
+                    self.note_delivery(position);
+                    self.sleep(IDLE_INTERVAL, || self.outbox(Outbox::end) != position);
+                }
+                Err(mismatch) => {
+                    halted_at = Some(position);
+                    self.note_problem(ChannelState::Halted, self.explain(mismatch, position));
+                    self.sleep(IDLE_INTERVAL, || self.progress(|it| it.problem.is_none()));
+                }
+            }
+        }
+    }
+
+    fn explain(&self, mismatch: Mismatch, receiver: Position) -> String {
+        match self.outbox(|outbox| outbox.resume_at(receiver).next - outbox.start().next) {
+            0 => mismatch.to_string(),
+            applied => format!("{mismatch}; a resume drops {applied} waiting messages, which it has applied"),
+        }
+    }
+
+    /// Sends the next batch, or only asks for the receiver's position if that isn't known.
+    fn deliver(&self, receiver: Option<Position>) -> Answer {
+        let start = match receiver {
+            Some(position) => position,
+            None => self.ask(Action::Deliver(Batch::default()))?,
+        };
+        let messages = self.outbox(|outbox| outbox.batch(start));
+        if messages.is_empty() && receiver.is_none() {
+            return Ok(start);
+        }
+        self.ask(Action::Deliver(Batch::new(start, &messages)))
+    }
+
+    /// Returns the receiver's position, at a moment at which both ends have led.
+    fn confirm(&self) -> Answer {
+        let position = self.ask(Action::Confirm)?;
+        let confirmed = Writer::new(self.shared).and_then(|writer| writer.confirm_lead());
+        confirmed.map_err(|error| format!("the sender can't confirm that it leads: {error}"))?;
+        Ok(position)
+    }
+
+    fn ask(&self, action: Action<'_>) -> Answer {
+        let route = lock(&self.shared.route).clone();
+        let route = route.ok_or("the service isn't connected: add it and its targets to `Channels`")?;
+        let answer =
+            route.deliver(self.target, &encode(&Request { sender: route.sender.as_str(), action }))?;
+        postcard::from_bytes(&answer).map_err(|_| {
+            "the receiver's answer is unreadable; run the same build on all servers".to_owned()
+        })?
+    }
+
+    fn outbox<T>(&self, read: impl FnOnce(&Outbox) -> T) -> T {
+        read(&lock(&self.ports.channels.outboxes)[self.target])
+    }
+
+    fn find(&self, receiver: Position) -> Result<(), Mismatch> {
+        self.outbox(|outbox| outbox.find(receiver)).map(drop)
+    }
+
+    fn progress<T>(&self, change: impl FnOnce(&mut Progress) -> T) -> T {
+        change(lock(&self.ports.channels.progress).entry(self.target.to_owned()).or_default())
+    }
+
+    fn note_delivery(&self, receiver: Position) {
+        self.progress(|progress| *progress = Progress { confirmed: receiver.next, problem: None });
+        self.wake_if_full();
+    }
+
+    fn note_problem(&self, state: ChannelState, reason: String) {
+        self.progress(|progress| {
+            let since = progress.problem.as_ref().map_or_else(Instant::now, |known| known.since);
+            progress.problem = Some(Problem { state, reason, since });
+        });
+        self.wake_if_full();
+    }
+
+    /// Clients depend on what the supervisor then does.
+    fn wake_if_full(&self) {
+        if self.outbox(|outbox| is_full(outbox, self.shared.config.max_backlog)) {
+            self.ports.signals.supervisor.wake();
+        }
+    }
+
+    fn sleep(&self, limit: Duration, has_work: impl Fn() -> bool) {
+        let deadline = Instant::now() + limit;
+        loop {
+            let changed = self.ports.channels.changed.listen();
+            if has_work() || self.ports.is_stopping.get() || Instant::now() >= deadline {
+                return;
+            }
+            changed.wait_deadline(deadline);
+        }
+    }
+}

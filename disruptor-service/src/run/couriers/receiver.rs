@@ -1,0 +1,139 @@
+//! The receiver's leader logs what couriers bring. A backup can make it wait.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use disruptor_engine::{Receipt, Stream};
+use disruptor_journal::Sequence;
+
+use crate::base::declaration::Declaration;
+use crate::base::error::CallError;
+use crate::base::failure::Failure;
+use crate::base::sync::lock;
+use crate::channels::request::{Action, Answer, Request, encode};
+use crate::ring::ports::Ports;
+use crate::run::shared::Shared;
+use crate::stored::entry::{ChannelEntry, Entry, MESSAGE_ENVELOPE_BYTES};
+use crate::stored::source::Source;
+
+/// How long a request may wait for the log and the stages. It is shorter than a server's timeout for its peers.
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A loss of entries, or the end of a backup's hold, wakes nobody.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// How long a backup that has died holds the channels.
+const MAX_HOLD: Duration = Duration::from_secs(2);
+
+/// Answers an encoded [`Request`].
+pub(crate) fn receive<D: Declaration>(shared: &Shared<D>, request: &[u8]) -> Vec<u8> {
+    let answer = match postcard::from_bytes(request) {
+        Ok(request) => answer(shared, &request),
+        Err(_) => Err("the receiver can't read the request; run the same build on all servers".to_owned()),
+    };
+    encode(&answer)
+}
+
+fn answer<D: Declaration>(shared: &Shared<D>, Request { sender, action }: &Request<'_>) -> Answer {
+    let unavailable = |error: CallError| format!("the receiver takes no messages: {error}");
+    let writer = Writer::new(shared).map_err(unavailable)?;
+    let channels = &writer.ports.channels;
+    // Otherwise each attempt of a courier would log its batch again while the stages are stuck.
+    let earlier = lock(&channels.received).get(*sender).cloned();
+    if let Some(earlier) = earlier.filter(|receipt| !receipt.is_lost()) {
+        writer.wait_for(&earlier).map_err(unavailable)?;
+    }
+    let mut entries = match *action {
+        Action::Deliver(ref batch) => {
+            batch.entries::<D>(sender, channels.inbox(sender), writer.max_input_bytes)?
+        }
+        Action::Confirm => vec![Entry::Channel(ChannelEntry::NOTHING)],
+        Action::Resume { from, to } => vec![Entry::Channel(ChannelEntry::Resume { sender, from, to })],
+    };
+    entries.truncate(writer.max_entries);
+    if !entries.is_empty() {
+        let receipt = writer.append(&entries).map_err(unavailable)?;
+        lock(&channels.received).insert((*sender).to_owned(), receipt.clone());
+        writer.wait_for(&receipt).map_err(unavailable)?;
+    }
+    Ok(channels.inbox(sender))
+}
+
+/// Writes the entries of channels to the log of a live run.
+pub(super) struct Writer<'a, D: Declaration> {
+    shared: &'a Shared<D>,
+    pub(super) ports: Arc<Ports>,
+    arrived: Instant,
+    max_entries: usize,
+    max_input_bytes: usize,
+}
+
+impl<'a, D: Declaration> Writer<'a, D> {
+    pub(super) fn new(shared: &'a Shared<D>) -> Result<Self, CallError> {
+        let current = lock(&shared.current);
+        let live = current.run.as_ref().filter(|run| run.ports.is_live.get());
+        let (Some(run), Some(streams)) = (live, &current.streams) else {
+            drop(current);
+            return Err(shared.refusal());
+        };
+        Ok(Self {
+            shared,
+            ports: Arc::clone(&run.ports),
+            arrived: Instant::now(),
+            max_entries: streams.log.ring_size(),
+            max_input_bytes: streams.log.max_event_bytes().saturating_sub(MESSAGE_ENVELOPE_BYTES),
+        })
+    }
+
+    /// Fails unless this replica still leads, and so has all of its service's history.
+    pub(super) fn confirm_lead(&self) -> Result<(), CallError> {
+        self.wait_for(&self.append(&[Entry::Channel(ChannelEntry::NOTHING)])?)
+    }
+
+    fn append(&self, entries: &[Entry<'_>]) -> Result<Receipt, CallError> {
+        self.poll(|| match self.shared.gate.append_for_channel(entries, self.arrived) {
+            Err(CallError::Busy) => None,
+            appended => Some(appended),
+        })
+    }
+
+    fn wait_for(&self, receipt: &Receipt) -> Result<(), CallError> {
+        self.poll(|| {
+            if receipt.is_lost() {
+                return Some(Err(CallError::lost()));
+            }
+            (self.shared.gate.processed() > receipt.sequence()).then_some(Ok(()))
+        })
+    }
+
+    /// `attempt` runs under no lock of the service.
+    fn poll<T>(&self, mut attempt: impl FnMut() -> Option<Result<T, CallError>>) -> Result<T, CallError> {
+        while !self.ports.is_stopping.get() {
+            if let Some(result) = self.shared.wait(Some(Instant::now() + POLL_INTERVAL), &mut attempt) {
+                return result.map_err(|error| self.shared.explain(error));
+            }
+            if self.arrived.elapsed() >= TIMEOUT {
+                return Err(CallError::Busy);
+            }
+        }
+        Err(self.shared.refusal())
+    }
+}
+
+/// Makes the service log nothing for its channels for a moment, and waits for its earlier entries.
+///
+/// A backup holds all services, and then reads where each log ends. If no log has such an entry in between, the
+/// copies fit together: each message or delivery in one copy was committed before the end of any other was read,
+/// and so was its cause.
+pub(crate) fn hold<D: Declaration>(shared: &Shared<D>, log: &Stream) {
+    shared.gate.hold_channels(Some(Instant::now() + MAX_HOLD));
+    let end = log.next_sequence();
+    shared.wait(Some(Instant::now() + MAX_HOLD / 2), || (shared.gate.processed() >= end).then_some(()));
+}
+
+/// Returns true if the log has no entry of a channel in this range.
+pub(crate) fn is_quiet(log: &impl Source, range: Range<Sequence>) -> Result<bool, Failure> {
+    let found = log.find(range.start, |sequence, entry| sequence >= range.end || entry.concerns_channel())?;
+    Ok(found.is_none_or(|sequence| sequence >= range.end))
+}

@@ -1,0 +1,48 @@
+//! The leader's work for the channels on which it sends: it logs their deliveries, and limits their backlogs.
+
+use std::time::{Duration, Instant};
+
+use disruptor_engine::Receipt;
+use disruptor_journal::Sequence;
+
+use crate::calls::gate::Gate;
+use crate::ring::ports::Ports;
+use crate::stored::entry::{ChannelEntry, Entry};
+
+/// How often deliveries are logged. Until then, all replicas keep the messages.
+const DELIVERED_INTERVAL: Duration = Duration::from_millis(100);
+
+#[derive(Default)]
+pub(crate) struct DeliveryWriter {
+    /// When the last entries were written, and their receipt until they are processed or lost.
+    written_at: Option<Instant>,
+    in_flight: Option<Receipt>,
+}
+
+impl DeliveryWriter {
+    pub(crate) fn write<R>(&mut self, gate: &Gate<R>, ports: &Ports, max_backlog: usize) {
+        let refusal = ports.channels.refusal(max_backlog);
+        let is_due = refusal.is_some() || self.written_at.is_none_or(|at| at.elapsed() >= DELIVERED_INTERVAL);
+        gate.refuse_clients(refusal);
+        self.in_flight.take_if(|receipt| receipt.sequence() < gate.processed() || receipt.is_lost());
+        if is_due && self.in_flight.is_none() {
+            self.write_now(gate, ports);
+        }
+    }
+
+    /// Returns the end of the entries, if there were any. If the log has no room, the next round tries again.
+    pub(crate) fn write_now<R>(&mut self, gate: &Gate<R>, ports: &Ports) -> Option<Sequence> {
+        let confirmations = ports.channels.confirmations();
+        if confirmations.is_empty() {
+            return None;
+        }
+        let handled = gate.processed();
+        let mut entries = Vec::new();
+        for (target, count) in &confirmations {
+            entries.push(Entry::Channel(ChannelEntry::Delivered { target, count: *count, handled }));
+        }
+        self.in_flight = gate.append_for_channel(&entries, Instant::now()).ok();
+        self.written_at = Some(Instant::now());
+        self.in_flight.as_ref().map(|receipt| receipt.sequence() + 1)
+    }
+}

@@ -1,0 +1,223 @@
+//! What a service's handles share with its threads. These values outlive a run.
+
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use disruptor_engine::{Stopper, Stream};
+use disruptor_journal::Sequence;
+use disruptor_pipeline::Monitor;
+use event_listener::Listener;
+
+use crate::base::declaration::Declaration;
+use crate::base::error::CallError;
+use crate::base::status::{EffectStatus, HandlerStatus, Phase, Status};
+use crate::base::sync::lock;
+use crate::calls::gate::Gate;
+use crate::channels::Route;
+use crate::config::Config;
+use crate::recovery::watch::Watch;
+use crate::ring::placement::Placement;
+use crate::ring::ports::{Ports, Signals};
+use crate::stages::wiring::Recipe;
+use crate::stored::manifest::Manifest;
+
+pub(crate) struct Shared<D: Declaration> {
+    pub(crate) config: Config,
+    pub(crate) recipe: Mutex<Recipe<D>>,
+    pub(crate) gate: Arc<Gate<D::Reply>>,
+    pub(crate) signals: Arc<Signals>,
+    pub(crate) placement: Mutex<Placement>,
+    pub(crate) commands: Mutex<Commands>,
+    pub(crate) current: Mutex<Current>,
+    /// Present once the service is connected to others.
+    pub(crate) route: Mutex<Option<Route>>,
+}
+
+/// The log and the output stream.
+#[derive(Clone, Debug)]
+pub(crate) struct Streams {
+    pub(crate) log: Stream,
+    pub(crate) outputs: Stream,
+}
+
+#[derive(Default)]
+pub(crate) struct Current {
+    pub(crate) status: Status,
+    pub(crate) streams: Option<Streams>,
+    pub(crate) run: Option<Arc<RunHandle>>,
+    /// The manifest with which the latest run started.
+    pub(crate) manifest: Option<Manifest>,
+    /// The end of the log when this replica went live as its leader. No other replica has answered a later call.
+    pub(crate) live_from: Option<Sequence>,
+    /// The end of the last snapshot from which this standby has started again, to get the states of its leader.
+    pub(crate) adopted_snapshot: Sequence,
+}
+
+/// What the handles have asked the supervisor to do.
+#[derive(Debug, Default)]
+pub(crate) struct Commands {
+    pub(crate) stop: Option<Stop>,
+    pub(crate) restart: bool,
+    pub(crate) snapshot: bool,
+    /// The sequences at which a failure may be skipped.
+    pub(crate) skips: Vec<Sequence>,
+    /// The sequences at which a divergence may be accepted.
+    pub(crate) accepted_divergences: Vec<Sequence>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Stop {
+    /// Answer the calls that are committed.
+    Detach,
+    /// Answer all calls in flight, and write a snapshot.
+    Graceful,
+}
+
+/// The parts of a run that other threads use.
+pub(crate) struct RunHandle {
+    pub(crate) ports: Arc<Ports>,
+    pub(crate) monitor: Monitor,
+    pub(crate) stopper: Stopper,
+    pub(crate) requests: Mutex<Requests>,
+    pub(crate) watch: Mutex<Watch>,
+    /// For each effect that has work: its position, and since when it has been there.
+    pub(crate) stalls: Mutex<Vec<Option<(Sequence, Instant)>>>,
+}
+
+/// What the feeder has been asked to do.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Requests {
+    /// Send a marker through the ring, so that the collector runs and answers retries.
+    pub(crate) marker: bool,
+    /// Send a marker that asks for the scheduled calls that are due by this time.
+    pub(crate) due_calls: Option<u64>,
+    /// Take a snapshot that isn't in the log.
+    pub(crate) snapshot: bool,
+    pub(crate) stop: bool,
+}
+
+impl RunHandle {
+    pub(crate) fn ask(&self, request: impl FnOnce(&mut Requests)) {
+        request(&mut lock(&self.requests));
+        self.stopper.stop();
+    }
+
+    pub(crate) fn send_marker(&self) {
+        self.ask(|requests| requests.marker = true);
+    }
+}
+
+impl<D: Declaration> Shared<D> {
+    pub(crate) fn new(config: Config, recipe: Recipe<D>) -> Self {
+        let (skips, accepted_divergences) = (config.skips.clone(), config.accepted_divergences.clone());
+        let status = Status { build_version: config.version, ..Status::default() };
+        Self {
+            placement: Mutex::new(config.placement.clone()),
+            config,
+            recipe: Mutex::new(recipe),
+            gate: Arc::new(Gate::new()),
+            signals: Arc::default(),
+            route: Mutex::default(),
+            commands: Mutex::new(Commands { skips, accepted_divergences, ..Commands::default() }),
+            current: Mutex::new(Current { status, ..Current::default() }),
+        }
+    }
+
+    /// Changes the current state, and wakes all waiters.
+    pub(crate) fn update(&self, change: impl FnOnce(&mut Current)) {
+        change(&mut lock(&self.current));
+        self.gate.changed.notify(usize::MAX);
+    }
+
+    pub(crate) fn command(&self, add: impl FnOnce(&mut Commands)) {
+        add(&mut lock(&self.commands));
+        self.signals.supervisor.wake();
+    }
+
+    pub(crate) fn status(&self) -> Status {
+        let current = lock(&self.current);
+        let mut status = current.status.clone();
+        (status.leads, status.processed) = (self.signals.leads.get(), self.gate.processed());
+        status.committed = current.streams.as_ref().map_or(status.processed, |it| it.log.committed());
+        if let Some(run) = &current.run {
+            status.version = run.ports.version.get() as u32;
+            (status.timers, status.outputs) = (run.ports.timers(), run.ports.outputs.get() as u64);
+            let sessions = lock(&run.ports.sessions);
+            (status.sessions, status.dropped_messages) = (sessions.len(), sessions.dropped());
+            drop(sessions);
+            status.warnings.clone_from(&lock(&run.ports.warnings));
+            for (stage, time) in D::STAGES.iter().zip(&run.ports.handler_times) {
+                status.handlers.extend(time.get().map(|time| HandlerStatus { stage: stage.name, time }));
+            }
+            let stalls = lock(&run.stalls);
+            let effects = run.ports.effects.iter().zip(&*stalls).map(|(port, stall)| {
+                let stall = stall.filter(|(next, _)| *next == port.next());
+                let stalled = stall.map_or(Duration::ZERO, |(_, since)| since.elapsed());
+                EffectStatus { stage: D::STAGES[port.stage].name, next: port.next(), stalled }
+            });
+            status.effects = effects.collect();
+            status.channels = run.ports.channels.status(D::TARGETS, self.config.max_backlog);
+        }
+        status
+    }
+
+    /// Returns the current run if its state is recent enough for queries.
+    pub(crate) fn readable_run(&self) -> Result<Arc<RunHandle>, CallError> {
+        let current = lock(&self.current);
+        match (current.status.phase, &current.run) {
+            (Phase::Live, Some(run)) => Ok(Arc::clone(run)),
+            // A new leader must not answer queries until it has applied every call that the old leader
+            // answered.
+            (Phase::Standby, Some(run)) if !self.signals.leads.get() => Ok(Arc::clone(run)),
+            (Phase::Detached, _) => Err(CallError::Closed),
+            _ => Err(current.status.failure.clone().map_or(CallError::Recovering, CallError::Failed)),
+        }
+    }
+
+    /// Returns the ports in which a query finds states that include the entry with the sequence `after`.
+    pub(crate) fn queried_ports(&self, after: Sequence) -> Result<Arc<Ports>, CallError> {
+        let run = self.readable_run()?;
+        if self.gate.processed() > after { Ok(Arc::clone(&run.ports)) } else { Err(CallError::Recovering) }
+    }
+
+    /// Makes the collector run, so that it answers retries and new connections.
+    pub(crate) fn send_marker(&self) {
+        lock(&self.current).run.iter().for_each(|run| run.send_marker());
+    }
+
+    /// Replaces the error of a closed gate with its reason.
+    #[cold]
+    pub(crate) fn explain(&self, error: CallError) -> CallError {
+        if error == CallError::Closed { self.refusal() } else { error }
+    }
+
+    /// Returns the reason why the gate doesn't accept calls.
+    pub(crate) fn refusal(&self) -> CallError {
+        match self.readable_run() {
+            Err(error @ (CallError::Closed | CallError::Failed(_))) => error,
+            _ if !self.signals.leads.get() => CallError::NotLeader,
+            _ if lock(&self.commands).stop.is_some() => CallError::Closed,
+            _ => CallError::Recovering,
+        }
+    }
+
+    /// Waits until `check` returns a value, or until the deadline. `check` runs again whenever the status or
+    /// the processed sequence changes.
+    pub(crate) fn wait<T>(
+        &self,
+        deadline: Option<Instant>,
+        mut check: impl FnMut() -> Option<T>,
+    ) -> Option<T> {
+        loop {
+            let listener = self.gate.changed.listen();
+            if let Some(found) = check() {
+                return Some(found);
+            }
+            match deadline {
+                None => listener.wait(),
+                Some(deadline) if Instant::now() < deadline => drop(listener.wait_deadline(deadline)),
+                Some(_) => return None,
+            }
+        }
+    }
+}

@@ -1,0 +1,251 @@
+//! Configures and starts a service.
+
+use std::any::Any;
+use std::fmt;
+use std::panic::AssertUnwindSafe;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use disruptor_engine::{Options, WaitStrategy};
+use disruptor_journal::Sequence;
+
+use crate::base::declaration::{Declaration, Keeps};
+use crate::base::error::Error;
+use crate::base::session::SessionEvent;
+use crate::config::{Config, DEFAULT_GRACE, SessionHandler};
+use crate::handler::context::Context;
+use crate::handler::state::State;
+use crate::replay::Replay;
+use crate::run::shared::Shared;
+use crate::service::Service;
+use crate::snapshot::first_output;
+use crate::stages::wiring::Recipe;
+
+/// A service that hasn't started yet. To get one, call `service()` on a declared struct.
+#[must_use = "a service does nothing until you call `start`"]
+pub struct Builder<D: Declaration> {
+    pub(crate) recipe: Recipe<D>,
+    pub(crate) config: Config,
+    pub(crate) log: Options,
+    pub(crate) outputs: Options,
+}
+
+impl<D: Declaration> Builder<D> {
+    #[doc(hidden)]
+    pub fn new(recipe: Recipe<D>) -> Self {
+        Self { recipe, config: Config::default(), log: Options::new(), outputs: Options::new() }
+    }
+
+    /// Takes a snapshot after this many calls. The default is 10 million.
+    pub fn snapshot_every(mut self, calls: u64) -> Self {
+        self.config.snapshot_calls = calls.max(1);
+        self
+    }
+
+    /// Takes a snapshot when this much time has passed since the previous snapshot, provided that there have
+    /// been calls. The default is 5 minutes.
+    pub fn snapshot_interval(mut self, interval: Duration) -> Self {
+        self.config.snapshot_interval = interval;
+        self
+    }
+
+    /// Makes every snapshot clone the live states, however long that pauses calls. By default, a replay of the log
+    /// computes a large state, so every handler but the effects runs twice. Use this if `clone` is cheap.
+    pub fn always_clone_states(mut self) -> Self {
+        self.config.always_clones_states = true;
+        self
+    }
+
+    /// Sets the default timeout of calls, queries, commands and [`stop`](Service::stop). The default is 30 s.
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.config.timeout = timeout;
+        self
+    }
+
+    /// Sets how many messages may wait in a [channel](crate::To) before the service takes no more calls of clients.
+    /// The default is 100,000. A channel that holds 64 MiB is full, too.
+    pub fn max_backlog(mut self, messages: usize) -> Self {
+        self.config.max_backlog = messages.max(1);
+        self
+    }
+
+    /// Pins the service's threads. The first core is for the feeder, which decodes the log. If there is a
+    /// further core for each declared thread, these threads get them. Otherwise the feeder runs all stages
+    /// except effects itself. Cores in the declaration take precedence.
+    pub fn cores(mut self, cores: impl IntoIterator<Item = usize>) -> Self {
+        self.config.placement.cores = cores.into_iter().collect();
+        self
+    }
+
+    /// Sets how the feeder waits, and the stages whose declaration has no wait strategy. By default, an idle
+    /// service uses no CPU time.
+    pub fn wait(mut self, wait: WaitStrategy) -> Self {
+        self.config.placement.wait = Some(wait);
+        self
+    }
+
+    /// Sets the highest version that this build implements. The default is 1. A new log starts with this
+    /// version, and an existing log keeps its version until you call [`upgrade`](Service::upgrade).
+    pub fn version(mut self, version: u32) -> Self {
+        self.config.version = version.max(1);
+        self
+    }
+
+    /// Gives a [session](Context::session) to each client that asks for one. A client keeps its session if it
+    /// reconnects within `grace`. After a restart or a failover, every client gets the whole period again.
+    pub fn sessions(mut self, grace: Duration) -> Self {
+        self.config.grace = Some(grace);
+        self
+    }
+
+    /// Runs `handler` in the stage that keeps an `S` whenever a session opens or closes, on every worker if
+    /// the stage is a shard. It must be as deterministic as the stage. This turns [sessions](Self::sessions)
+    /// on, by default with a grace period of 10 s.
+    pub fn on_session<S: State, const STAGE: usize>(
+        mut self,
+        handler: impl Fn(&mut S, SessionEvent, &mut Context) + Send + Sync + 'static,
+    ) -> Self
+    where
+        D: Keeps<S, STAGE>,
+    {
+        let erased = move |state: &mut dyn Any, event, context: &mut Context| {
+            handler(state.downcast_mut().expect("the declaration names this type"), event, context);
+        };
+        self.config.grace.get_or_insert(DEFAULT_GRACE);
+        self.config
+            .session_handlers
+            .push((STAGE, SessionHandler(Arc::new(AssertUnwindSafe(Box::new(erased))))));
+        self
+    }
+
+    /// Sets the options of the log that [`start`](Self::start) opens. Retention never removes an entry that
+    /// is needed by an effect or by either of the last two snapshots. The log's `ring` option is the maximum
+    /// number of calls in flight.
+    pub fn log(self, log: Options) -> Self {
+        Self { log, ..self }
+    }
+
+    /// Sets the options of the output stream that [`start`](Self::start) opens.
+    pub fn outputs(self, outputs: Options) -> Self {
+        Self { outputs, ..self }
+    }
+
+    /// If the service fails at this sequence, [skips](Service::skip) the input, timer or effect that caused
+    /// the failure. Otherwise this setting has no effect.
+    pub fn skip(mut self, sequence: Sequence) -> Self {
+        self.config.skips.push(sequence);
+        self
+    }
+
+    /// Skips the input with this sequence without trying it first. Use this for an input that crashes the
+    /// process or never finishes. The skip is permanent. The service refuses to start if the sequence isn't
+    /// in the log, or if the stored data shows that the input was already handled.
+    pub fn force_skip(mut self, sequence: Sequence) -> Self {
+        self.config.forced_skips.push(sequence);
+        self
+    }
+
+    /// If the replay diverges at this sequence, [accepts](Service::accept_divergence) the divergence.
+    pub fn accept_divergence(mut self, sequence: Sequence) -> Self {
+        self.config.accepted_divergences.push(sequence);
+        self
+    }
+
+    /// Rebuilds the states from the whole log instead of loading a snapshot. Effects and outputs aren't
+    /// repeated. Later starts keep the rebuilt states.
+    pub fn ignore_snapshots(mut self) -> Self {
+        self.config.ignores_snapshots = true;
+        self
+    }
+
+    /// Confirms that a stateful stage has been added to an existing service. The stage starts with its
+    /// initial state at the end of the log, and every later replay starts it at the same sequence. Without
+    /// this setting the service stops, because it can't tell a new stage from a renamed stage.
+    pub fn new_stage(mut self, stage: impl Into<String>) -> Self {
+        self.config.new_stages.push(stage.into());
+        self
+    }
+
+    /// Confirms that a stage has been removed from this build, so that the service may drop the stage's state
+    /// or its pending effects. Without this setting the service stops.
+    pub fn removed_stage(mut self, stage: impl Into<String>) -> Self {
+        self.config.removed_stages.push(stage.into());
+        self
+    }
+
+    /// Confirms that a stateful stage or an effect has a new name. It keeps its state, its timers, its ids
+    /// and its random numbers, or its position. Later builds don't need this setting, and neither does a
+    /// build that has the old name.
+    pub fn renamed_stage(mut self, old: impl Into<String>, new: impl Into<String>) -> Self {
+        self.config.renamed_stages.push((old.into(), new.into()));
+        self
+    }
+
+    /// Confirms that every call to this shard keeps its key, although the option `shard` no longer reads
+    /// `old`. The refusal of such a build quotes that text. If the keys do change, call
+    /// [`reshard`](Self::reshard).
+    pub fn renamed_shard_key(mut self, stage: impl Into<String>, old: impl Into<String>) -> Self {
+        self.config.renamed_shard_keys.push((stage.into(), old.into()));
+        self
+    }
+
+    /// Opens the service's directory, or creates it, and returns once the recovery has finished.
+    ///
+    /// # Errors
+    /// Returns [`Error::Stream`] if the directory can't be opened, and [`Error::Failed`] if the recovery
+    /// fails.
+    pub fn start(self, directory: impl AsRef<Path>) -> Result<Service<D>, Error> {
+        let service = self.spawn(directory)?;
+        service.wait_until_recovered(Duration::MAX)?;
+        Ok(service)
+    }
+
+    /// Like [`start`](Self::start), but doesn't wait for the recovery to finish. The
+    /// [status](Service::status) shows the recovery's progress.
+    ///
+    /// # Errors
+    /// Returns [`Error::Stream`] if the directory can't be opened.
+    pub fn spawn(mut self, directory: impl AsRef<Path>) -> Result<Service<D>, Error> {
+        let directory = directory.as_ref();
+        self.config.directory.get_or_insert_with(|| directory.to_owned());
+        // `keep_at_most` would let retention remove entries that the snapshots need.
+        let log = self.log.clone().keep_at_most(u64::MAX).open(directory.join("log"))?;
+        let outputs = self.outputs.clone().fallocate_in_bulk().first_sequence(first_output(&log)?);
+        let outputs = outputs.open(directory.join("outputs"))?;
+        let service = self.detached();
+        service.lead();
+        service.attach(log, outputs)?;
+        Ok(service)
+    }
+
+    /// Returns a tool that replays the log in a service's directory through this build.
+    #[must_use]
+    pub fn replay(self, directory: impl AsRef<Path>) -> Replay<D> {
+        let directory = directory.as_ref();
+        self.detached().replay(directory.join("log"), directory.join("outputs"))
+    }
+
+    /// Returns a service without streams. Use this if your program opens the streams itself and calls
+    /// [`Service::attach`].
+    #[must_use]
+    pub fn detached(self) -> Service<D> {
+        Service::new(Shared::new(self.config, self.recipe))
+    }
+}
+
+/// Equivalent to [`Builder::detached`].
+impl<D: Declaration> From<Builder<D>> for Service<D> {
+    fn from(builder: Builder<D>) -> Self {
+        builder.detached()
+    }
+}
+
+impl<D: Declaration> fmt::Debug for Builder<D> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Builder")
+            .field("name", &D::NAME)
+            .field("config", &self.config)
+            .finish_non_exhaustive()
+    }
+}

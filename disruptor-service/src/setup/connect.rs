@@ -1,0 +1,108 @@
+//! Connects the channels of a program's services.
+
+use std::fmt;
+use std::sync::Arc;
+
+use crate::base::declaration::{Declaration, InputType};
+use crate::base::error::Error;
+use crate::base::identity::Caller;
+use crate::base::sync::lock;
+use crate::channels::route::{Endpoint, Member, Relay, Route, resolve};
+use crate::run::couriers::receive;
+use crate::run::shared::Shared;
+use crate::service::Service;
+
+/// The limit of a server's services, which keeps the envelope of a message small.
+const MAX_NAME_BYTES: usize = 100;
+
+impl<D: Declaration> Endpoint for Shared<D> {
+    fn leads(&self) -> bool {
+        self.signals.leads.get()
+    }
+
+    fn receive(&self, request: &[u8]) -> Vec<u8> {
+        receive(self, request)
+    }
+
+    fn set_route(&self, route: Route) {
+        *lock(&self.route) = Some(route);
+    }
+}
+
+/// Connects services that send messages [to](crate::To) each other, in a program without a server:
+/// `Channels::new().service("orders", &orders).service("wallet", &wallet).connect()`. Until then, their messages
+/// wait.
+#[derive(Default)]
+#[must_use = "nothing is connected until you call `connect`"]
+pub struct Channels {
+    members: Vec<Member>,
+    relay: Option<Relay>,
+}
+
+impl Channels {
+    /// Starts without services.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Adds a service. Its receivers know it by this name, so the name must stay the same.
+    pub fn service<D: Declaration>(mut self, name: impl Into<String>, service: &Service<D>) -> Self {
+        let endpoint = Arc::<Shared<D>>::downgrade(service.shared());
+        self.members.push(Member {
+            name: name.into(),
+            input: InputType::of::<D>(),
+            targets: D::TARGETS,
+            endpoint,
+        });
+        self
+    }
+
+    /// Sets the way to the services that another process leads.
+    #[doc(hidden)]
+    pub fn relay(self, relay: Option<Relay>) -> Self {
+        Self { relay, ..self }
+    }
+
+    /// Lets the messages flow.
+    ///
+    /// # Errors
+    /// Returns [`Error::Rejected`] if a name is invalid or used twice, or if a target is missing or has another
+    /// input.
+    pub fn connect(self) -> Result<(), Error> {
+        self.check().map_err(|reason| Error::Rejected { reason })?;
+        let members: Arc<[Member]> = self.members.into();
+        for member in members.iter() {
+            if let Some(endpoint) = member.endpoint.upgrade() {
+                let sender = Caller::service(&member.name);
+                endpoint.set_route(Route {
+                    sender,
+                    members: Arc::clone(&members),
+                    relay: self.relay.clone(),
+                });
+            }
+        }
+        Ok(())
+    }
+
+    fn check(&self) -> Result<(), String> {
+        let names: Vec<_> = self.members.iter().map(|member| member.name.as_str()).collect();
+        for (index, Member { name, targets, .. }) in self.members.iter().enumerate() {
+            if !(1..=MAX_NAME_BYTES).contains(&name.len()) || names[..index].contains(&name.as_str()) {
+                let name = name.escape_debug();
+                return Err(format!(
+                    "`{name}` can't name a service: give each its own 1 to {MAX_NAME_BYTES} bytes"
+                ));
+            }
+            for target in *targets {
+                resolve(name, target, &names, |index| self.members[index].input)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Debug for Channels {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.members.iter().map(|member| &member.name)).finish()
+    }
+}

@@ -1,0 +1,117 @@
+//! Moves the saved states of a shard to other workers. No call runs again, so no id and no random number
+//! changes.
+
+use std::any::Any;
+use std::fmt;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+
+use super::builder::Builder;
+use crate::base::declaration::{Declaration, Keeps};
+use crate::base::sync::catch;
+use crate::config::Reshard;
+use crate::expansion::{ShardKey, worker_of};
+use crate::handler::state::State;
+use crate::snapshot::{WorkerState, load_state, save_state};
+use crate::stored::timers::Timers;
+
+/// The new workers of a shard, while [`Builder::reshard`] moves the state of one old worker to them.
+pub struct Workers<S> {
+    new: Vec<(S, Timers)>,
+    /// The old worker's timers that haven't been moved.
+    timers: Timers,
+    /// A timer that was moved to a worker which already had a timer with its id.
+    collision: Option<u64>,
+}
+
+impl<S> Workers<S> {
+    /// Returns the state of the worker that gets the calls with this key. It begins as the initial state.
+    pub fn of(&mut self, key: &impl ShardKey) -> &mut S {
+        let worker = worker_of(key, self.new.len());
+        &mut self.new[worker].0
+    }
+
+    /// Returns the ids of the old worker's timers that you haven't moved yet. Every timer must be moved.
+    #[must_use]
+    pub fn timers(&self) -> Vec<u64> {
+        self.timers.ids()
+    }
+
+    /// Moves the old worker's timer with this id, if it has one, to the worker of this key.
+    pub fn move_timer(&mut self, id: u64, key: &impl ShardKey) {
+        let worker = worker_of(key, self.new.len());
+        let new = &mut self.new[worker].1;
+        if self.timers.due(id).and(new.due(id)).is_some() {
+            self.collision = Some(id);
+        }
+        self.timers.copy_to(id, new);
+        self.timers.cancel(id);
+    }
+
+    /// Gives every new worker the old worker's timer with this id. Use this for a timer that each worker has,
+    /// such as a periodic sweep. The earliest due time among the old workers applies.
+    pub fn share_timer(&mut self, id: u64) {
+        self.new.iter_mut().for_each(|(_, new)| self.timers.copy_to(id, new));
+        self.timers.cancel(id);
+    }
+}
+
+impl<S> fmt::Debug for Workers<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Workers").field("workers", &self.new.len()).finish_non_exhaustive()
+    }
+}
+
+impl<D: Declaration> Builder<D> {
+    /// Lets the stage that keeps an `S` change its shard key or its number of workers. `divide` gets the
+    /// state of each old worker, and moves every part and every timer to the worker of its key. The old build
+    /// must have stopped gracefully. Ids continue after the highest id so far.
+    ///
+    /// This setting has no effect while the key and the number of workers are the stored ones.
+    pub fn reshard<S: State, const STAGE: usize>(
+        mut self,
+        divide: impl Fn(S, &mut Workers<S>) + Send + Sync + 'static,
+    ) -> Self
+    where
+        D: Keeps<S, STAGE>,
+    {
+        let convert = move |initial: &dyn Any, saved: &[Vec<u8>]| {
+            let initial = initial.downcast_ref().expect("the declaration names this type");
+            convert(initial, saved, D::STAGES[STAGE].workers, &divide)
+        };
+        self.config
+            .reshards
+            .push((D::STAGES[STAGE].name, Reshard(Arc::new(AssertUnwindSafe(Box::new(convert))))));
+        self
+    }
+}
+
+fn convert<S: State>(
+    initial: &S,
+    saved: &[Vec<u8>],
+    count: usize,
+    divide: &dyn Fn(S, &mut Workers<S>),
+) -> Result<Vec<Vec<u8>>, String> {
+    let new = vec![(initial.clone(), Timers::default()); count];
+    let (mut workers, mut highest_id) = (Workers { new, timers: Timers::default(), collision: None }, 0);
+    for bytes in saved {
+        let WorkerState { ids, timers, state } = WorkerState::decode(bytes)?;
+        let mut old = initial.clone();
+        load_state(&mut old, state)?;
+        (workers.timers, highest_id) = (timers, highest_id.max(ids * saved.len() as u64));
+        catch(|| divide(old, &mut workers)).map_err(|panic| format!("`reshard` {panic}"))?;
+        if let Some(id) = workers.collision {
+            return Err(format!(
+                "`reshard` has moved two timers with the id {id} to the same worker: use `share_timer`"
+            ));
+        }
+        if let Some(id) = workers.timers().first() {
+            return Err(format!(
+                "`reshard` has left the timer {id} behind: call `move_timer` for each timer"
+            ));
+        }
+    }
+    let ids = highest_id.div_ceil(count as u64);
+    let encode = |(state, timers)| Ok(WorkerState { ids, timers, state: &save_state(&state)? }.encode());
+    workers.new.into_iter().map(encode).collect()
+}

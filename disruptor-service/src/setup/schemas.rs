@@ -1,0 +1,123 @@
+//! What a program says about its contract, and the test against a file.
+
+use std::io::ErrorKind;
+use std::path::Path;
+use std::{env, fs};
+
+use schemars::{JsonSchema, SchemaGenerator};
+
+use super::builder::Builder;
+use crate::base::declaration::{Declaration, Keeps};
+use crate::handler::state::State;
+use crate::stored::contract::{
+    Direction, History, INPUT, RAW_INPUT, Rollback, STATE_PREFIX, StoredSchema, StoredType,
+};
+
+fn as_json<T: JsonSchema>(direction: Direction) -> StoredType {
+    StoredType::of::<T>(None, direction)
+}
+
+/// The contract. A server publishes these schemas as OpenAPI. They are also stored with the data, and a later
+/// build doesn't start unless its types can read what all earlier ones have written.
+impl<D: Declaration> Builder<D> {
+    /// Adds the input and the reply to the contract.
+    pub fn schemas(mut self) -> Self
+    where
+        D::Input: StoredSchema,
+        D::Reply: StoredSchema,
+    {
+        let contract = &mut self.config.contract;
+        contract.input = Some(SchemaGenerator::subschema_for::<D::Input>);
+        contract.reply = Some(SchemaGenerator::subschema_for::<D::Reply>);
+        contract.add(INPUT, D::Input::stored_type);
+        contract.add("reply", D::Reply::stored_type);
+        self
+    }
+
+    /// Says that an input of bytes or text holds this type as JSON, for a service whose stage parses it.
+    pub fn raw_input_schema<T: JsonSchema>(mut self) -> Self
+    where
+        D::Input: AsRef<[u8]>,
+    {
+        self.config.contract.raw_input = Some(SchemaGenerator::subschema_for::<T>);
+        // Clients have written these bytes, so they may be anything that the type accepts.
+        self.config.contract.add(RAW_INPUT, |_| as_json::<T>(Direction::Read));
+        self
+    }
+
+    /// Adds the type of the [outputs](crate::Context::emit) to the contract. For several types, use an enum.
+    pub fn output_schema<T: StoredSchema>(mut self) -> Self {
+        self.config.contract.output = Some(SchemaGenerator::subschema_for::<T>);
+        let is_json = matches!(T::stored_type(Direction::Written), StoredType::Json(_));
+        self.config.contract.output_as_json = (!is_json).then_some(T::write_json);
+        self.config.contract.add("output", T::stored_type);
+        self
+    }
+
+    /// Adds the type of the [messages](crate::Context::send) to the contract. For several types, use an enum.
+    pub fn message_schema<T: JsonSchema>(mut self) -> Self {
+        self.config.contract.message = Some(SchemaGenerator::subschema_for::<T>);
+        self.config.contract.add("message", as_json::<T>);
+        self
+    }
+
+    /// Adds a stage's state to the contract, as in `state_schema::<Lots, _>()`. It isn't published.
+    pub fn state_schema<S: State + JsonSchema, const STAGE: usize>(mut self) -> Self
+    where
+        D: Keeps<S, STAGE>,
+    {
+        let name = format!("{STATE_PREFIX}{}", D::STAGES[STAGE].name);
+        self.config.contract.add(&name, |direction| StoredType::of::<S>(S::layout(), direction));
+        self
+    }
+
+    /// Confirms a change that the contract refuses, with the path that the refusal quotes. Use it if the build
+    /// does read the old data, as with `#[serde(alias)]`, or if no such data is stored. Later builds don't need
+    /// this setting.
+    pub fn accept_type_change(mut self, path: impl Into<String>) -> Self {
+        self.config.contract.accepted_paths.push(path.into());
+        self
+    }
+
+    /// Checks in a test that this build's types can read those in a file, which you keep in version control. It
+    /// creates the file, and adds each compatible change. If the environment variable `CI` is set, a missing or
+    /// outdated file fails instead.
+    ///
+    /// # Panics
+    /// Panics with the path of each field that can't be read.
+    #[track_caller]
+    pub fn assert_contract(self, file: impl AsRef<Path>) {
+        let may_write = env::var_os("CI").is_none_or(|value| value.is_empty() || value == "false");
+        if let Err(reason) = self.check_contract(file.as_ref(), may_write) {
+            panic!("{}: {reason}", file.as_ref().display());
+        }
+    }
+
+    fn check_contract(&self, file: &Path, may_write: bool) -> Result<(), String> {
+        if self.config.contract.parts.is_empty() {
+            return Err("the service has no contract: call `schemas` on its builder".to_owned());
+        }
+        let damaged = |error: &dyn std::fmt::Display| {
+            format!("this isn't a contract in UTF-8 ({error}): restore the file from version control")
+        };
+        let stored = match fs::read_to_string(file) {
+            Ok(text) => {
+                serde_json::from_str(text.trim_start_matches('\u{feff}')).map_err(|it| damaged(&it))?
+            }
+            Err(error) if error.kind() == ErrorKind::NotFound => History::default(),
+            Err(error) if error.kind() == ErrorKind::InvalidData => return Err(damaged(&error)),
+            Err(error) => return Err(format!("the file can't be read: {error}")),
+        };
+        let mut history = stored.clone();
+        history.admit(&self.config.contract, str::to_owned, Rollback::JudgedByTypes)?;
+        if history == stored {
+            return Ok(());
+        } else if !may_write {
+            return Err(
+                "the file lacks this build's types: run this test without `CI`, and commit the file".into()
+            );
+        }
+        let text = serde_json::to_string_pretty(&history).expect("its keys are strings") + "\n";
+        fs::write(file, text).map_err(|error| format!("the file can't be written: {error}"))
+    }
+}

@@ -1,0 +1,410 @@
+//! The last stage of a service. It runs after every stage that isn't an effect, so it only sees entries that
+//! all those stages have handled. It answers callers, writes outputs, and compares hashes.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::task::Waker;
+use std::time::SystemTime;
+
+use disruptor_journal::{EncodeBuffer, Sequence};
+use disruptor_pipeline::HandlerResult;
+
+use super::stop;
+use crate::base::declaration::Declaration;
+use crate::base::error::CallError;
+use crate::base::failure::{Failure, FailureKind};
+use crate::base::slot::Header;
+use crate::base::status::Warning;
+use crate::base::sync::{catch, lock};
+use crate::calls::callers::{Callers, Connect, Waiting};
+use crate::calls::clients::Clients;
+use crate::calls::gate::Gate;
+use crate::calls::pending::{Answer, Outcome};
+use crate::ring::ports::{Part, Ports};
+use crate::stored::codec::encode_reply;
+use crate::stored::entry::Entry;
+use crate::stored::entry::Record;
+use crate::stored::hashes::{self, Hashes, MAX_RECORD_ENTRIES};
+use crate::stored::outputs::{Output, OutputWriter, Recipient};
+use crate::stored::replies::Replies;
+
+/// What a collector starts with.
+pub(crate) struct Setup<R> {
+    pub(crate) gate: Arc<Gate<R>>,
+    /// The first sequence that the run reads.
+    pub(crate) first: Sequence,
+    pub(crate) replies: Replies,
+    pub(crate) clients: Clients<R>,
+    /// A reply is stored until this many later entries have been processed.
+    pub(crate) reply_window: Sequence,
+    pub(crate) writer: OutputWriter,
+    pub(crate) skipped: Vec<Sequence>,
+    pub(crate) accepted_below: Sequence,
+    /// The maximum size of an entry of the log.
+    pub(crate) max_entry_bytes: usize,
+    /// See [`Manifest::replays_from`](crate::stored::manifest::Manifest::replays_from).
+    pub(crate) replays_from: Sequence,
+    pub(crate) max_backlog: usize,
+}
+
+/// Answers callers, writes outputs, and compares hashes.
+pub struct Collector<D: Declaration> {
+    setup: Setup<D::Reply>,
+    ports: Arc<Ports>,
+    callers: Callers<D::Reply>,
+    /// The replies of this batch that callers may wait for, and their sequences.
+    answers: Vec<D::Reply>,
+    answered: Vec<Range<Sequence>>,
+    /// No caller waits for a call below this sequence.
+    first_wanted: Sequence,
+    hashes: Hashes,
+    /// For each worker, its encoded outputs, and the offset of the first output that hasn't been collected.
+    inboxes: Vec<(Vec<u8>, usize)>,
+    /// The lowest sequence among the outputs in `inboxes`.
+    next_output: Sequence,
+    is_in_batch: bool,
+    /// True in a [side run](crate::ring::side_run), which answers no calls and writes no outputs.
+    is_aside: bool,
+    /// True if this batch has sent a message or changed a session.
+    has_touched_sessions: bool,
+    /// True if this batch has sent a message to a service.
+    has_sent: bool,
+    work: i64,
+    buffer: EncodeBuffer,
+}
+
+impl<D: Declaration> Collector<D> {
+    pub(crate) fn new(setup: Setup<D::Reply>, ports: Arc<Ports>) -> Self {
+        Self {
+            callers: Callers::new(),
+            answers: Vec::new(),
+            answered: Vec::new(),
+            first_wanted: Sequence::MAX,
+            hashes: Hashes::new(setup.first, setup.replays_from),
+            inboxes: vec![(Vec::new(), 0); ports.workers.len()],
+            next_output: Sequence::MAX,
+            is_in_batch: false,
+            is_aside: false,
+            has_touched_sessions: false,
+            has_sent: false,
+            work: 0,
+            buffer: EncodeBuffer::new(),
+            setup,
+            ports,
+        }
+    }
+
+    /// Handles a slot. `reply` is read only if the slot holds a call.
+    #[inline(always)]
+    pub fn handle(&mut self, header: &Header, reply: Option<&D::Reply>, end_of_batch: bool) -> HandlerResult {
+        if !self.is_in_batch {
+            self.begin_batch();
+        }
+        if header.is_call() {
+            self.call(header, reply);
+        } else {
+            self.other(header).map_err(|failure| stop(&self.ports, failure))?;
+        }
+        if end_of_batch {
+            self.end_batch(header).map_err(|failure| stop(&self.ports, failure))?;
+        }
+        Ok(())
+    }
+
+    /// Takes the pending callers and outputs. The callers and outputs of every slot in the batch were added
+    /// before the batch began.
+    #[inline(never)]
+    fn begin_batch(&mut self) {
+        self.is_in_batch = true;
+        self.ports.receive();
+        self.is_aside = !self.ports.is_live.get() && self.ports.side_run.begin_batch();
+        if self.is_aside {
+            self.setup.writer.retire();
+        } else {
+            self.setup.gate.take_callers(&mut self.callers, self.ports.due().call);
+        }
+        self.callers.fail_lost();
+        self.first_wanted = self.callers.next();
+        self.next_output = Sequence::MAX;
+        for ((bytes, offset), port) in self.inboxes.iter_mut().zip(&self.ports.workers) {
+            bytes.drain(..std::mem::take(offset));
+            let mut new = lock(&port.outputs);
+            if bytes.is_empty() {
+                std::mem::swap(bytes, &mut new)
+            } else {
+                bytes.append(&mut new)
+            }
+            if let Some((output, _)) = Output::decode(bytes) {
+                self.next_output = self.next_output.min(output.sequence);
+            }
+        }
+    }
+
+    #[inline(always)]
+    fn call(&mut self, header: &Header, reply: Option<&D::Reply>) {
+        let (hash, bytes) = reply.map_or((0, 0), |reply| self.store_reply(header, reply));
+        self.finish_entry(header, hash);
+        self.work += 1;
+        if header.has(Header::FROM_CONNECTION) {
+            self.store_for_client(header, reply.map(|reply| (reply, bytes)));
+        }
+        if let Some(reply) = reply.filter(|_| header.sequence >= self.first_wanted) {
+            match self.answered.last_mut() {
+                Some(last) if last.end == header.sequence => last.end += 1,
+                _ => self.answered.push(header.sequence..header.sequence + 1),
+            }
+            self.answers.push(reply.clone());
+        }
+    }
+
+    #[inline(always)]
+    fn store_for_client(&mut self, header: &Header, reply: Option<(&D::Reply, usize)>) {
+        let call = header.has(Header::NAMES_CLIENT).then(|| lock(&self.ports.client_calls).pop_front());
+        let reply = reply.map(|(reply, bytes)| (reply.clone(), bytes));
+        self.setup.clients.push(call.flatten(), (header.sequence, header.time), reply);
+    }
+
+    /// Passes the collected replies to their callers.
+    #[inline(never)]
+    fn answer(&mut self) {
+        let mut answers = self.answers.drain(..);
+        for Range { start, end } in self.answered.drain(..) {
+            let mut replies = answers.by_ref().take((end - start) as usize);
+            self.callers.answer(start, &mut replies);
+            replies.for_each(drop);
+        }
+    }
+
+    /// Stores the reply if a retry may need it, and returns its hash and its size. The call has changed the states
+    /// already, so a reply that can't be stored only makes its retries fail.
+    #[inline(always)]
+    fn store_reply(&mut self, header: &Header, reply: &D::Reply) -> (u64, usize) {
+        let has_id = header.has(Header::HAS_ID);
+        match encode_reply(&mut self.buffer, reply, has_id) {
+            Ok(bytes) => {
+                if has_id {
+                    self.setup.replies.push(header.sequence, bytes);
+                }
+                (hashes::add(0, bytes), bytes.len())
+            }
+            Err(error) => {
+                let reason = format!("the reply at sequence {} can't be stored: {error}", header.sequence);
+                self.ports.warn(Warning { stage: None, reason, count: 1 });
+                encode_reply(&mut self.buffer, reply, false)
+                    .map_or((0, 0), |bytes| (hashes::add(0, bytes), bytes.len()))
+            }
+        }
+    }
+
+    /// Collects an entry's outputs, and stores the entry's hash.
+    #[inline(always)]
+    fn finish_entry(&mut self, &Header { sequence, time, .. }: &Header, hash: u64) {
+        let hash =
+            if self.next_output <= sequence { self.collect_outputs(sequence, time, hash) } else { hash };
+        self.hashes.push(sequence, hash);
+    }
+
+    /// Takes outputs in the order of the workers, so that every replay writes them in the same order.
+    #[inline(never)]
+    fn collect_outputs(&mut self, sequence: Sequence, time: u64, mut hash: u64) -> u64 {
+        self.next_output = Sequence::MAX;
+        for (bytes, offset) in &mut self.inboxes {
+            while let Some((output, length)) = Output::decode(&bytes[*offset..]) {
+                if output.sequence > sequence {
+                    self.next_output = self.next_output.min(output.sequence);
+                    break;
+                }
+                if output.recipient != Recipient::Schedule {
+                    hash = hashes::add(hash, &bytes[*offset..*offset + length]);
+                }
+                match output.recipient {
+                    Recipient::Stream(key) => self.setup.writer.add(output, key, time),
+                    Recipient::Session(session) => {
+                        lock(&self.ports.sessions).push(session, (sequence, time), output.payload);
+                        self.has_touched_sessions = true;
+                    }
+                    Recipient::Service(target) => {
+                        if self.ports.channels.send(target, time, output.payload, self.setup.max_backlog) {
+                            self.ports.signals.supervisor.wake();
+                        }
+                        self.has_sent = true;
+                    }
+                    Recipient::Schedule => self.hashes.push_schedule(sequence, output.payload),
+                }
+                *offset += length;
+            }
+        }
+        hash
+    }
+
+    #[inline(never)]
+    fn other(&mut self, header: &Header) -> Result<(), Failure> {
+        if header.has(Header::CHANGES_SESSIONS) {
+            lock(&self.ports.sessions).apply((header.sequence, header.time));
+            self.has_touched_sessions = true;
+        }
+        if header.has(Header::ENTRY) {
+            self.finish_entry(header, 0);
+            self.work += i64::from(header.has(Header::TICK));
+        }
+        if header.has(Header::DELIVERY) {
+            self.ports.channels.apply_delivery();
+            // A full channel may now have room.
+            self.ports.signals.supervisor.wake();
+        }
+        if header.has(Header::FROM_CONNECTION) {
+            self.store_for_client(header, None);
+        }
+        if header.has(Header::HASHES) {
+            let (bytes, scheduled) = lock(&self.ports.hash_records).pop_front().unwrap_or_default();
+            let verified = self.hashes.verify(header.sequence, Record { bytes: &bytes, scheduled });
+            // These entries have now been checked against the leader's hashes. Those hashes are
+            // authoritative, so ignore any mismatch with this replica's own stored outputs.
+            let mismatches = self.setup.writer.forget_mismatches_before(self.hashes.first());
+            let Setup { first, skipped, accepted_below, .. } = &self.setup;
+            if header.sequence >= *accepted_below {
+                verified?;
+            }
+            // A replica that has handled a skipped call heard of the skip before any hash could stop it.
+            let skip = skipped.iter().find(|skip| *skip >= first.max(accepted_below));
+            if let Some(sequence) = skip.and_then(|skip| mismatches.range(skip..).next()) {
+                let reason =
+                    "this replica has stored outputs that result from a call that the leader has skipped";
+                return Err(Failure::new(FailureKind::Diverged, reason).at(*sequence));
+            }
+        }
+        if header.has(Header::SNAPSHOT) {
+            self.flush_outputs()?;
+            if header.has(Header::ENTRY) && self.ports.is_live.get() {
+                // A replica that starts from the snapshot can fully check only the records that begin after it.
+                self.ports.wants_hashes.set(true);
+                self.record_hashes();
+            }
+            let outboxes = lock(&self.ports.channels.outboxes).clone();
+            let Setup { replies, clients, writer, .. } = &mut self.setup;
+            clients.forget(header.time);
+            let clients = clients.clone();
+            let clients = Box::new(move || Ok(clients.encode()));
+            let (replies, produced, receipt) = (replies.clone(), writer.produced, writer.receipt.clone());
+            let sessions = Box::new(lock(&self.ports.sessions).clone());
+            self.ports.contribute(Part::Collector {
+                replies,
+                clients,
+                sessions,
+                outboxes,
+                produced,
+                receipt,
+                digest: self.hashes.digest,
+            });
+        }
+        Ok(())
+    }
+
+    #[inline(never)]
+    fn end_batch(&mut self, last: &Header) -> Result<(), Failure> {
+        let next = last.sequence + 1;
+        self.is_in_batch = false;
+        self.flush_outputs()?;
+        for Waiting { end, request, .. } in self.callers.retries.extract_if(.., |it| it.end <= next) {
+            request.complete(stored_reply::<D>(&self.setup, end - 1));
+        }
+        for Waiting { request, .. } in self.callers.connects.extract_if(.., |it| it.end <= next) {
+            let Connect { client, since, promise } = request;
+            promise
+                .complete(self.setup.clients.resume(client, since, next).map(|it| Answer::new(next - 1, it)));
+        }
+        self.setup.replies.forget_before(next - self.setup.reply_window);
+        if self.ports.is_live.get() {
+            self.record_hashes();
+        }
+        let ports = &self.ports;
+        ports.mismatch.set(self.setup.writer.first_mismatch(next).unwrap_or(Sequence::MAX));
+        ports.work.set(self.work);
+        ports.outputs.set(self.setup.writer.produced.count as i64);
+        ports.version.set(last.version.into());
+        if !self.is_aside {
+            self.setup.gate.set_processed(next);
+        }
+        if !ports.is_live.get() {
+            ports.side_run.end_batch(next);
+        }
+        if self.is_aside {
+            self.setup.gate.changed.notify(usize::MAX);
+        }
+        if next >= ports.wake_at_sequence.get() || self.work >= ports.wake_at_work.get() {
+            ports.signals.supervisor.wake();
+        }
+        // This comes last, so that a caller finds the status and the outputs of its call.
+        self.answer();
+        if std::mem::take(&mut self.has_touched_sessions) {
+            self.release_messages(next);
+        }
+        if std::mem::take(&mut self.has_sent) {
+            self.ports.channels.changed.notify(usize::MAX);
+        }
+        Ok(())
+    }
+
+    /// Lets the messages follow the replies that were just passed on.
+    #[inline(never)]
+    fn release_messages(&self, next: Sequence) {
+        let mut sessions = lock(&self.ports.sessions);
+        let (woken, must_close) = (sessions.release(next), sessions.next_deadline() == Some(0));
+        drop(sessions);
+        woken.into_iter().for_each(Waker::wake);
+        if must_close {
+            self.ports.signals.supervisor.wake();
+        }
+    }
+
+    fn flush_outputs(&mut self) -> Result<(), Failure> {
+        if self.setup.writer.flush()? {
+            lock(&self.ports.last_output).clone_from(&self.setup.writer.receipt);
+        }
+        Ok(())
+    }
+
+    /// Writes every full record of hashes to the log. Also writes a partial record if the supervisor has
+    /// requested one. If the log has no room, this is retried after the next batch.
+    fn record_hashes(&mut self) {
+        let (gate, is_wanted) = (&self.setup.gate, self.ports.wants_hashes.get());
+        // A record needs two bytes per entry. Fill only half of the maximum entry size, to leave room for the
+        // envelope.
+        let entries = (self.setup.max_entry_bytes / 4).clamp(1, MAX_RECORD_ENTRIES);
+        while self.hashes.unrecorded() >= if is_wanted { 1 } else { entries } {
+            if !self.hashes.record(entries, |it| gate.append(Entry::Hashes(it), SystemTime::now()).is_ok()) {
+                return;
+            }
+        }
+        if is_wanted {
+            self.ports.wants_hashes.set(false);
+        }
+    }
+}
+
+fn stored_reply<D: Declaration>(setup: &Setup<D::Reply>, sequence: Sequence) -> Outcome<D::Reply> {
+    let reason = match setup.replies.get(sequence).map(|bytes| catch(|| D::decode_reply(&bytes))) {
+        Some(Ok(Ok(reply))) => return Ok(Answer::new(sequence, reply)),
+        Some(Ok(Err(error))) => format!("this build can't decode it: {error}"),
+        Some(Err(panic)) => format!("its decoder {panic}"),
+        None if setup.skipped.contains(&sequence) => return Err(CallError::Skipped { sequence }),
+        None => {
+            "it couldn't be stored, as the service's warnings say, or the call is older than the `id_window`"
+                .to_owned()
+        }
+    };
+    Err(CallError::ReplyUnavailable { sequence, reason })
+}
+
+impl<D: Declaration> Drop for Collector<D> {
+    fn drop(&mut self) {
+        // Record the hashes of the calls that were answered before a failure, so that a fixed build can be
+        // checked against them.
+        if self.ports.is_live.get() && self.work > 0 && self.ports.failure().is_some() {
+            self.ports.wants_hashes.set(true);
+            self.record_hashes();
+        }
+        self.answer();
+        self.setup.gate.abandon(&mut self.callers);
+    }
+}

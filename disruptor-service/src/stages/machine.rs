@@ -1,0 +1,366 @@
+//! Runs a service's stages on the calling thread, without a ring, a disk or a clock. The simulator and the
+//! replay tool use the same stage wrappers and snapshots as a running service.
+
+use std::any::Any;
+use std::sync::mpsc::{Receiver, channel};
+use std::sync::{Arc, Mutex};
+
+use disruptor_journal::{EncodeBuffer, Sequence};
+
+use super::wiring::{Inline, Recipe, Wiring};
+use crate::base::declaration::{Declaration, StageKind};
+use crate::base::failure::{Failure, FailureKind};
+use crate::base::identity::Identity;
+use crate::base::slot::{Header, Slot};
+use crate::base::sync::{catch, lock};
+use crate::channels::ChannelPorts;
+use crate::config::Config;
+use crate::handler::state::State;
+use crate::ring::plan::{Basis, Plan};
+use crate::ring::ports::{EffectPort, FrozenState, Part, Ports};
+use crate::ring::sequencer::Sequencer;
+use crate::sessions::Sessions;
+use crate::snapshot::{Saved, Snapshot};
+use crate::stored::codec::encode_reply;
+use crate::stored::cursor::Cursor;
+use crate::stored::decisions::Decisions;
+use crate::stored::effect_names::origin_of;
+use crate::stored::entry::{Entry, Origin};
+use crate::stored::hashes;
+use crate::stored::limits::Limits;
+use crate::stored::manifest::Manifest;
+use crate::stored::outputs::{Output, Produced, Recipient};
+use crate::stored::replies::Replies;
+use crate::stored::timers::Due;
+
+pub(crate) type ReadState = Arc<dyn Fn(&dyn Any) + Send + Sync>;
+
+/// What an entry has produced.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Results {
+    /// The encoded reply, if the entry is a call whose reply can be encoded.
+    pub(crate) reply: Option<Vec<u8>>,
+    /// The outputs and the messages, one after another, as [`Output::encode`] writes them.
+    outputs: Vec<u8>,
+}
+
+impl Results {
+    pub(crate) fn outputs(&self) -> impl Iterator<Item = (Output<'_>, &[u8])> {
+        let mut rest = &self.outputs[..];
+        std::iter::from_fn(move || {
+            let (output, length) = Output::decode(rest)?;
+            Some((output, rest.split_off(..length)?))
+        })
+    }
+
+    /// Returns the payloads of the outputs, without the messages.
+    pub(crate) fn payloads(&self) -> Vec<Vec<u8>> {
+        self.outputs().filter(|(it, _)| it.is_event()).map(|(it, _)| it.payload.to_vec()).collect()
+    }
+
+    /// Shows the outputs and the messages.
+    pub(crate) fn show_outputs(&self) -> String {
+        let to = |output: &Output<'_>| match output.recipient {
+            Recipient::Session(session) => format!(" to session {session}"),
+            Recipient::Service(target) => format!(" to `{target}`"),
+            Recipient::Stream(_) | Recipient::Schedule => String::new(),
+        };
+        format!(
+            "[{}]",
+            self.outputs().map(|(it, _)| show(it.payload) + &to(&it)).collect::<Vec<_>>().join(", ")
+        )
+    }
+
+    /// Returns the hash that the collector computes for the entry.
+    pub(crate) fn hash(&self) -> u64 {
+        let reply = self.reply.as_ref().map_or(0, |reply| hashes::add(0, reply));
+        self.outputs().fold(reply, |hash, (_, encoded)| hashes::add(hash, encoded))
+    }
+}
+
+pub(crate) struct Machine<D: Declaration> {
+    ports: Arc<Ports>,
+    parts: Receiver<Part>,
+    inline: Inline<D>,
+    slot: Slot<D::Event>,
+    sequencer: Sequencer<D>,
+    buffer: EncodeBuffer,
+    pub(crate) manifest: Manifest,
+    /// How the last entry has changed the scheduled calls.
+    pub(crate) schedule_changes: Vec<Vec<u8>>,
+}
+
+impl<D: Declaration> Machine<D> {
+    /// Creates fresh stages, and loads the snapshot. Effects don't run until [`lead`](Self::lead) is called.
+    pub(crate) fn new(
+        (recipe, config): (&Recipe<D>, &Config),
+        Plan { manifest, snapshot, resharded, .. }: Plan,
+        decisions: Decisions,
+        limits: Limits,
+    ) -> Result<Self, Failure> {
+        let snapshot = snapshot.map(|(snapshot, _)| Arc::unwrap_or_clone(snapshot));
+        let first = snapshot.as_ref().map_or(0, |it| it.cursor.next);
+        Self::wire(
+            (recipe, config),
+            snapshot,
+            Basis { first, manifest, resharded, decisions, limits },
+            Vec::new(),
+        )
+    }
+
+    /// Returns a machine that repeats a live run from the entry after `snapshot`. It has no effects, and makes
+    /// none of the checks that the run has made below the sequence `end`. [`freeze`](Self::freeze) ends it.
+    pub(crate) fn repeating(
+        (recipe, config): (&Recipe<D>, &Config),
+        snapshot: Option<Snapshot>,
+        basis: Basis,
+        end: Sequence,
+    ) -> Result<Self, Failure> {
+        let effects = (0..D::STAGES.len()).filter(|stage| D::STAGES[*stage].kind == StageKind::Effect);
+        let mut machine = Self::wire((recipe, config), snapshot, basis, effects.collect())?;
+        machine.sequencer.handled_below = end;
+        machine.sequencer.has_later_input = false;
+        machine.ports.gives_up_states.set(true);
+        Ok(machine)
+    }
+
+    /// Returns a machine that only [routes](Self::route) calls, with these stages. Returns `None` if there
+    /// are none, or if another process has one of them.
+    pub(crate) fn router(recipe: &Recipe<D>, stages: &[usize]) -> Option<Self> {
+        stages.first()?;
+        let (manifest, decisions) = (Manifest::unstarted(D::STAGES), Decisions::default());
+        let basis = Basis { first: 0, manifest, resharded: Vec::new(), decisions, limits: Limits::NONE };
+        let others = (0..D::STAGES.len()).filter(|stage| !stages.contains(stage)).collect();
+        catch(|| Self::wire((recipe, &Config::default()), None, basis, others)).ok()?.ok()
+    }
+
+    fn wire(
+        (recipe, config): (&Recipe<D>, &Config),
+        mut snapshot: Option<Snapshot>,
+        basis: Basis,
+        left_out: Vec<usize>,
+    ) -> Result<Self, Failure> {
+        let effects = D::STAGES.iter().enumerate().filter(|(_, info)| info.kind == StageKind::Effect);
+        let effects = effects.map(|(stage, _)| EffectPort::new(stage, None)).collect();
+        let (sender, parts) = channel();
+        let sessions = snapshot.as_ref().map(Snapshot::sessions).transpose()?.unwrap_or_default();
+        let channels = snapshot.as_mut().map(|it| std::mem::take(&mut it.channels)).unwrap_or_default();
+        let (start, states) = snapshot.map_or(((Cursor::START, Identity::default()), Vec::new()), |it| {
+            ((it.cursor, it.continued), it.states)
+        });
+        let ports = Arc::new(Ports::new::<D>(effects, sessions, Arc::default(), sender));
+        ports.channels.restore(channels, D::TARGETS);
+        let (skipped, manifest) = (basis.decisions.skipped_inputs(), basis.manifest.clone());
+        let mut sequencer = Sequencer::new(start, config.version, skipped, &ports);
+        sequencer.has_later_input = manifest.schemas.has_later_input(&config.contract);
+        sequencer.strict_from = manifest.strict_from;
+        let mut wiring = Wiring::new(Arc::clone(&ports), basis, states, config);
+        wiring.elsewhere = left_out;
+        let (inline, slot) = (recipe.inline(&mut wiring)?, Slot::new(D::event()));
+        let buffer = EncodeBuffer::new();
+        Ok(Self { ports, parts, inline, slot, sequencer, buffer, manifest, schedule_changes: Vec::new() })
+    }
+
+    /// Returns the name and the worker of each shard that this input reaches, unless a stage fails.
+    pub(crate) fn route(&mut self, input: &[u8]) -> Vec<(&'static str, u32)> {
+        let call = Entry::Call { input, has_id: false, origin: Origin::Client, caller: None };
+        let is_routed = self.sequencer.fill(&mut self.slot, (0, 0), call).is_ok() && self.run_slot().is_ok();
+        let reached = self.ports.workers.iter().filter(|port| port.has_ignored_call.set(false) && is_routed);
+        reached.map(|port| (D::STAGES[port.stage].name, port.worker as u32)).collect()
+    }
+
+    /// Returns the sequence of the next entry.
+    pub(crate) fn next(&self) -> Sequence {
+        self.sequencer.cursor.next
+    }
+
+    /// Returns the time of the last entry, in nanoseconds since 1970.
+    pub(crate) fn time(&self) -> u64 {
+        self.sequencer.cursor.time
+    }
+
+    /// Makes the effects run for all later calls.
+    pub(crate) fn lead(&self) {
+        self.ports.signals.leads.set(true);
+    }
+
+    pub(crate) fn sessions(&self) -> &Arc<Mutex<Sessions>> {
+        &self.ports.sessions
+    }
+
+    pub(crate) fn channels(&self) -> &ChannelPorts {
+        &self.ports.channels
+    }
+
+    /// Returns whom the last entry concerns.
+    pub(crate) fn identity(&self) -> Identity {
+        let header = Some(&self.slot.header).filter(|header| header.has(Header::IDENTIFIED));
+        header.map(|header| self.ports.identities.read(header.timer, Identity::clone)).unwrap_or_default()
+    }
+
+    /// Returns when the first timers are due.
+    pub(crate) fn due(&self) -> Due {
+        self.ports.due()
+    }
+
+    /// Returns the origin, the time and the input of the entries for the scheduled calls that are due.
+    pub(crate) fn due_calls(
+        &mut self,
+        now: u64,
+        max_calls: usize,
+    ) -> Result<Vec<(Origin, u64, Vec<u8>)>, Failure> {
+        self.slot.header = Header { timer: now, flags: Header::ASKS_FOR_CALLS, ..self.sequencer.marker() };
+        self.run_slot().map(|()| self.ports.take_due_calls((now, self.next()), max_calls).unwrap_or_default())
+    }
+
+    /// Takes the effects' follow-up calls.
+    pub(crate) fn take_follow_ups(&self) -> Vec<(Origin, Vec<u8>)> {
+        let mut calls = Vec::new();
+        for (port, effect) in self.ports.effects.iter().zip(self.manifest.effects()) {
+            let taken = port.update_outbox(0, |outbox| std::mem::take(&mut outbox.calls));
+            calls.extend(
+                taken.into_iter().map(|it| (Origin::Effect(origin_of(&effect.id), it.cause), it.input)),
+            );
+        }
+        calls
+    }
+
+    /// Returns why the reply of the last call wouldn't read back, if it wouldn't.
+    pub(crate) fn check_reply(&mut self) -> Result<(), String> {
+        let reply = D::written_reply(&mut self.slot.event).filter(|_| self.slot.header.is_call());
+        reply.map_or(Ok(()), |reply| encode_reply(&mut self.buffer, reply, true).map(drop))
+    }
+
+    /// Runs an entry, with its sequence and time, through all stages. After an error, the machine is
+    /// unusable.
+    pub(crate) fn apply(&mut self, at: (Sequence, u64), entry: Entry<'_>) -> Result<Results, Failure> {
+        self.sequencer.fill(&mut self.slot, at, self.ports.confirm(entry))?;
+        self.slot.header.flags |= Header::ENDS_BATCH;
+        self.run_slot()?;
+        let mut results = Results::default();
+        if let Some(reply) = D::written_reply(&mut self.slot.event).filter(|_| self.slot.header.is_call()) {
+            results.reply = encode_reply(&mut self.buffer, reply, false).ok().map(<[u8]>::to_vec);
+        }
+        let mut all = Results::default();
+        self.ports.workers.iter().for_each(|port| all.outputs.append(&mut lock(&port.outputs)));
+        let (header, mut sessions) = (&self.slot.header, lock(&self.ports.sessions));
+        if header.has(Header::CHANGES_SESSIONS) {
+            sessions.apply((header.sequence, header.time));
+        }
+        if header.has(Header::DELIVERY) {
+            self.ports.channels.apply_delivery();
+        }
+        self.schedule_changes.clear();
+        for (Output { recipient, payload, .. }, encoded) in all.outputs() {
+            match recipient {
+                Recipient::Stream(_) => {}
+                Recipient::Session(session) => {
+                    sessions.push(session, (header.sequence, header.time), payload)
+                }
+                Recipient::Service(target) => {
+                    _ = self.ports.channels.send(target, header.time, payload, usize::MAX)
+                }
+                Recipient::Schedule => {
+                    self.schedule_changes.push(payload.to_vec());
+                    continue;
+                }
+            }
+            results.outputs.extend_from_slice(encoded);
+        }
+        sessions.release(header.sequence + 1);
+        Ok(results)
+    }
+
+    fn run_slot(&mut self) -> Result<(), Failure> {
+        (self.inline.handle)(&mut self.slot).map_err(|error| {
+            let effect = || self.ports.effects.iter().find_map(|effect| lock(&effect.error).take());
+            self.ports.failure().or_else(effect).unwrap_or_else(|| Failure::new(FailureKind::Input, error))
+        })
+    }
+
+    /// Copies the states, in the order of the workers.
+    pub(crate) fn freeze(&mut self) -> Result<Vec<FrozenState>, Failure> {
+        self.slot.header = Header { flags: Header::SNAPSHOT, ..self.sequencer.marker() };
+        self.run_slot()?;
+        let mut states = Vec::new();
+        for part in self.parts.try_iter() {
+            if let Part::State(state) = part {
+                states.push(state);
+            }
+        }
+        states.sort_by_key(|state| state.worker);
+        Ok(states)
+    }
+
+    /// Saves the states. The snapshot has neither stored replies nor a count of outputs.
+    pub(crate) fn snapshot(&mut self) -> Result<Snapshot, Failure> {
+        let states = self.freeze()?.into_iter().map(|FrozenState { worker, frozen, .. }| {
+            let stage = self.manifest.stage(D::STAGES[self.ports.workers[worker].stage].name).id.clone();
+            Ok(Saved {
+                stage,
+                bytes: frozen().map_err(|reason| Failure::new(FailureKind::Snapshot, reason))?,
+            })
+        });
+        let states = states.collect::<Result<_, Failure>>()?;
+        let snapshot = Snapshot::new(
+            self.sequencer.cursor,
+            (Produced::NONE, Replies::default()),
+            states,
+            &self.manifest,
+        );
+        Ok(Snapshot {
+            continued: self.sequencer.continued(),
+            sessions: lock(self.sessions()).encode(),
+            channels: self.ports.channels.save(),
+            ..snapshot
+        })
+    }
+
+    /// Returns a clone of the state of each worker of a stage.
+    pub(crate) fn states<S: State>(&self, stage: usize) -> Vec<S> {
+        let (sender, states) = channel();
+        for port in self.ports.workers.iter().filter(|port| port.stage == stage) {
+            let sender = sender.clone();
+            port.desk.push(Box::new(move |state, _| {
+                let state: &S = state.downcast_ref().expect("the declaration names this type");
+                drop(sender.send(state.clone()));
+            }));
+            port.desk.serve();
+        }
+        states.try_iter().collect()
+    }
+
+    /// Shows `read` the state of each worker of all stages.
+    pub(crate) fn read_states(&self, read: &ReadState) {
+        for port in &self.ports.workers {
+            let read = Arc::clone(read);
+            port.desk.push(Box::new(move |state, _| read(state)));
+            port.desk.serve();
+        }
+    }
+
+    /// Returns the name of the stage with this id.
+    pub(crate) fn name_of<'a>(&'a self, id: &'a str) -> &'a str {
+        self.manifest.stages.iter().find(|stage| stage.id == id).map_or(id, |stage| &stage.name)
+    }
+}
+
+/// Shows bytes as text if they are text, and otherwise in hexadecimal with the prefix `0x`.
+pub(crate) fn show(bytes: &[u8]) -> String {
+    match str::from_utf8(bytes) {
+        Ok(text) if !text.starts_with("0x") && text.trim() == text && !text.contains(char::is_control) => {
+            text.into()
+        }
+        _ => bytes.iter().fold("0x".to_owned(), |text, byte| text + &format!("{byte:02x}")),
+    }
+}
+
+/// Reads what [`show`] has written.
+pub(crate) fn parse_shown(text: &str) -> Option<Vec<u8>> {
+    let Some(digits) = text.strip_prefix("0x") else { return Some(text.into()) };
+    (0..digits.len()).step_by(2).map(|at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok()).collect()
+}
+
+pub(crate) fn show_all(values: &[Vec<u8>]) -> String {
+    format!("[{}]", values.iter().map(|bytes| show(bytes)).collect::<Vec<_>>().join(", "))
+}

@@ -1,0 +1,280 @@
+//! Connects the stages of a declaration to one run of a service.
+
+use std::sync::mpsc::Sender;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use disruptor_journal::Sequence;
+use disruptor_pipeline::__private::HostWork;
+use disruptor_pipeline::producers::{Producer, ProducerTypes};
+use disruptor_pipeline::{Batch, HandlerResult, JoinError, Monitor, Running, SpawnError};
+
+use super::collector::{Collector, Setup};
+use super::places::Places;
+use super::{Effect, Plain, Stateful};
+use crate::base::declaration::Declaration;
+use crate::base::failure::{Failure, FailureKind};
+use crate::base::slot::Slot;
+use crate::base::sync::lock;
+use crate::config::{Config, Reshard};
+use crate::handler::context::{Context, input_type};
+use crate::handler::follow_up::FollowUp;
+use crate::handler::state::State;
+use crate::handler::stopwatch::Stopwatch;
+use crate::ring::placement::Placement;
+use crate::ring::plan::Basis;
+use crate::ring::ports::Ports;
+use crate::snapshot::{Saved, fingerprint, save_unchecked};
+use crate::stored::codec;
+
+/// A live worker watches its initial state for changes only up to this size, because it pauses to save that state.
+const MAX_WATCHED_BYTES: usize = 64 << 10;
+
+type Launch<D> = dyn Fn(&mut Wiring<D>) -> Result<Launched<D>, Failure> + Send;
+type MakeInline<D> = dyn Fn(&mut Wiring<D>) -> Result<Inline<D>, Failure> + Send;
+
+/// Creates the stages of a declaration from fresh clones of the user's handlers.
+pub struct Recipe<D: Declaration> {
+    pub(crate) launch: Box<Launch<D>>,
+    inline: Box<MakeInline<D>>,
+    pub(crate) places: Places,
+}
+
+impl<D: Declaration> Recipe<D> {
+    /// `launch` starts the stages on their threads. `inline` creates the same stages for one thread.
+    pub fn new(
+        launch: impl Fn(&mut Wiring<D>) -> Result<Launched<D>, Failure> + Send + 'static,
+        inline: impl Fn(&mut Wiring<D>) -> Result<Inline<D>, Failure> + Send + 'static,
+        places: Places,
+    ) -> Self {
+        Self { launch: Box::new(launch), inline: Box::new(inline), places }
+    }
+
+    /// Creates the stages for one thread.
+    pub(crate) fn inline(&self, wiring: &mut Wiring<D>) -> Result<Inline<D>, Failure> {
+        (self.inline)(wiring)
+    }
+}
+
+/// Creates the wrappers of a run's stages.
+pub struct Wiring<D: Declaration> {
+    pub(crate) ports: Arc<Ports>,
+    pub(crate) basis: Basis,
+    /// The states in the snapshot. A stage without one starts from its initial state.
+    pub(crate) states: Vec<Saved>,
+    config: Config,
+    pub(crate) placement: Placement,
+    pub(crate) collector: Option<Setup<D::Reply>>,
+    /// The stages that other processes run.
+    pub(crate) elsewhere: Vec<usize>,
+    /// This process's part, if the run has several processes.
+    #[cfg(all(feature = "processes", target_os = "linux"))]
+    pub(crate) role: Option<crate::ring::link::Role>,
+}
+
+impl<D: Declaration> Wiring<D> {
+    pub(crate) fn new(ports: Arc<Ports>, basis: Basis, states: Vec<Saved>, config: &Config) -> Self {
+        crate::handler::abort::install_hook();
+        Self {
+            ports,
+            basis,
+            states,
+            placement: config.placement.clone(),
+            config: config.clone(),
+            collector: None,
+            elsewhere: Vec::new(),
+            #[cfg(all(feature = "processes", target_os = "linux"))]
+            role: None,
+        }
+    }
+
+    /// Returns true if some stages run in other processes.
+    #[cfg(all(feature = "processes", target_os = "linux"))]
+    #[must_use]
+    pub fn is_shared(&self) -> bool {
+        self.role.is_some()
+    }
+
+    /// Creates the wrapper of a plain stage. `stage` is an index into [`Declaration::STAGES`].
+    pub fn plain(&mut self, stage: usize) -> Plain {
+        let name = D::STAGES[stage].name;
+        Plain {
+            name,
+            guard: self.ports.signals.guard(name),
+            stopwatch: Stopwatch::new(&self.ports.handler_times[stage]),
+            ports: Arc::clone(&self.ports),
+        }
+    }
+
+    /// Creates a worker of a stage with state, and loads the worker's part of the snapshot.
+    pub fn state<S: State>(&mut self, stage: usize, worker: usize, state: S) -> Result<Stateful<S>, Failure> {
+        let (name, workers) = (D::STAGES[stage].name, D::STAGES[stage].workers);
+        let (recorded, first) = (self.basis.manifest.stage(name).clone(), self.basis.first);
+        let unloadable = |reason| {
+            let reason = format!("the snapshot can't be loaded: {reason}");
+            Failure::new(FailureKind::Snapshot, reason).at(first).in_stage(name)
+        };
+        let guard = self.ports.signals.guard(name);
+        let saved = guard.save(|| save_unchecked(&state)).flatten().ok();
+        let is_watched =
+            self.collector.is_some() && saved.as_ref().is_some_and(|it| it.len() <= MAX_WATCHED_BYTES);
+        let pristine = saved.map(|saved| fingerprint(&saved));
+        if pristine.is_none() {
+            lock(&self.ports.clone_cost).forbid_replays();
+        }
+        if worker == 0 && self.basis.resharded.iter().any(|resharded| resharded == name) {
+            self.reshard(name, &recorded.id, &state).map_err(unloadable)?;
+        }
+        let started = Instant::now();
+        let initial = Arc::new(Mutex::new(state.clone()));
+        lock(&self.ports.clone_cost).note_initial_clone(started.elapsed());
+        let mut stateful = Stateful {
+            name,
+            guard,
+            stopwatch: Stopwatch::new(&self.ports.handler_times[stage]),
+            unparked_at: Instant::now(),
+            first: recorded.first,
+            initial,
+            pristine,
+            watched_batches: is_watched.then_some(0),
+            state: Some(Box::new(state)),
+            context: Context::new(
+                &recorded,
+                (worker, workers),
+                self.basis.limits,
+                input_type::<D>(),
+                Arc::clone(&self.ports.identities),
+            ),
+            ports: Arc::clone(&self.ports),
+            port: self.ports.worker(stage, worker),
+            skips: self.basis.decisions.of_stage(&recorded.id),
+            session_handlers: (self.config.session_handlers.iter())
+                .filter(|(of, _)| *of == stage)
+                .map(|(_, handler)| handler.clone())
+                .collect(),
+        };
+        stateful.context.random_shift_nanos = self.config.random_shift_nanos;
+        if let Some(saved) = self.states.iter_mut().filter(|saved| saved.stage == recorded.id).nth(worker) {
+            stateful.restore(&std::mem::take(&mut saved.bytes)).map_err(unloadable)?;
+        }
+        // Otherwise, such a call would stop the service only when it is due.
+        let mut checker = codec::InputChecker::<D>::new();
+        for (_, id, input) in stateful.context.timers.calls() {
+            checker
+                .check(input)
+                .map_err(|reason| unloadable(format!("in its scheduled call {id}, {reason}")))?;
+        }
+        stateful.park(first - 1);
+        Ok(stateful)
+    }
+
+    /// Replaces a stage's saved states with those of its new workers.
+    fn reshard<S: State>(&mut self, name: &str, id: &str, initial: &S) -> Result<(), String> {
+        let found = self.config.reshards.iter().rfind(|(stage, _)| *stage == name);
+        let (_, Reshard(convert)) =
+            found.ok_or("the process that runs this stage must call `reshard` too")?;
+        let old: Vec<_> = self.states.extract_if(.., |saved| saved.stage == id).map(|it| it.bytes).collect();
+        let new = (convert.0)(initial, &old)?;
+        self.states.extend(new.into_iter().map(|bytes| Saved { stage: id.to_owned(), bytes }));
+        Ok(())
+    }
+
+    /// Creates the wrapper of a stage with an effect.
+    pub fn effect(&mut self, stage: usize, takes_end_of_batch: bool) -> Effect<D> {
+        let (name, Basis { first, manifest, decisions, limits, .. }) = (D::STAGES[stage].name, &self.basis);
+        let port = self.ports.effects.iter().position(|port| port.stage == stage);
+        Effect {
+            name,
+            guard: self.ports.signals.guard(name),
+            stopwatch: Stopwatch::new(&self.ports.handler_times[stage]),
+            ports: Arc::clone(&self.ports),
+            port: port.expect("the declaration lists this effect"),
+            next: if self.ports.has_side_run.get() { Sequence::MAX } else { *first },
+            released: *first,
+            works_in_batches: takes_end_of_batch,
+            is_in_batch: false,
+            leads: false,
+            skips: decisions.of_stage(&manifest.stage(name).id),
+            follow_up: FollowUp::new(codec::encode_input::<D>, limits.max_input_bytes),
+            has_followed_up: false,
+        }
+    }
+
+    /// Creates the last stage.
+    ///
+    /// # Panics
+    /// Panics if the run already has a collector.
+    pub fn collector(&mut self) -> Collector<D> {
+        Collector::new(self.collector.take().expect("a ring has one collector"), Arc::clone(&self.ports))
+    }
+}
+
+/// The producer of a service's ring. The feeder makes one dynamic call for each batch.
+pub(crate) trait Feed<E>: Send {
+    /// Returns false if the ring is closed.
+    fn publish(&mut self, count: usize, fill: &mut dyn FnMut(Batch<'_, Slot<E>>)) -> bool;
+}
+
+impl<E, T: ProducerTypes<Event = Slot<E>>> Feed<E> for Producer<T>
+where
+    Self: Send,
+{
+    fn publish(&mut self, count: usize, fill: &mut dyn FnMut(Batch<'_, Slot<E>>)) -> bool {
+        self.publish_batch(count, fill).is_ok()
+    }
+}
+
+/// A running ring.
+pub struct Launched<D: Declaration> {
+    pub(crate) feed: Box<dyn Feed<D::Event>>,
+    pub(crate) monitor: Monitor,
+    /// Waits for the stages to finish, and drops them. After the timeout, it halts the stages instead.
+    pub(crate) join: Box<dyn FnOnce(Duration)>,
+    /// Gives the feeder to the ring's thread that waits for it, if the feeder runs any stage.
+    pub(crate) host: Option<Sender<HostWork>>,
+    /// The progress word of the stage `replicate`.
+    pub(crate) replicate: Option<usize>,
+}
+
+impl<D: Declaration> Launched<D> {
+    /// Takes the result of `Pipeline::spawn`.
+    pub fn new<T, H>(spawned: Result<(Producer<T>, Running<H>), SpawnError>) -> Result<Self, Failure>
+    where
+        T: ProducerTypes<Event = Slot<D::Event>> + 'static,
+        Producer<T>: Send,
+        H: 'static,
+    {
+        let (producer, running) = spawned.map_err(Failure::storage)?;
+        let monitor = running.monitor();
+        let join = Box::new(move |timeout| {
+            // Ignore stage failures here, because the monitor reports them. If a handler never returns, its
+            // thread is abandoned.
+            if let Err(JoinError::Overdue(overdue)) = running.may_be_idle().drain_within(timeout) {
+                drop(overdue.running.halt_within(timeout));
+            }
+        });
+        Ok(Self { feed: Box::new(producer), monitor, join, host: None, replicate: None })
+    }
+}
+
+/// Runs a slot through all stages.
+type Handle<E> = dyn FnMut(&mut Slot<E>) -> HandlerResult;
+
+/// The stages of a declaration in topological order, for one thread. There is no collector.
+#[non_exhaustive]
+pub struct Inline<D: Declaration> {
+    /// Creates the event of a slot.
+    pub event: Box<dyn FnMut() -> D::Event>,
+    /// Runs a slot through all stages.
+    pub handle: Box<Handle<D::Event>>,
+}
+
+impl<D: Declaration> Inline<D> {
+    /// Creates the inline stages from the two functions.
+    pub fn new(
+        event: impl FnMut() -> D::Event + 'static,
+        handle: impl FnMut(&mut Slot<D::Event>) -> HandlerResult + 'static,
+    ) -> Self {
+        Self { event: Box::new(event), handle: Box::new(handle) }
+    }
+}

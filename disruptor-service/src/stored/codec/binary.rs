@@ -1,0 +1,175 @@
+//! Postcard as a stored format.
+
+use std::any::type_name;
+use std::cell::Cell;
+use std::io::Write;
+
+use disruptor_journal::{BoxError, Encode, EncodeBuffer};
+use postcard::de_flavors::{Flavor, Slice};
+use postcard::{Deserializer, Error};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::counted::Counted;
+use super::fingerprint::Refusal;
+use super::trace::describe;
+use super::{Format, HAS_WRITTEN_JSON, LAST_UNCHECKED_BINARY, MODE, Mode, Trace, checked, encode_reply};
+use crate::base::sync::catch;
+
+const FIX: &str = "the binary format stores no names or types, so remove serde's `tag`, `untagged`, \
+                   `flatten` and `skip_serializing_if` and any `serde_json::Value`, or use JSON";
+
+/// How much stack the check may use below the first byte that it reads. Rust's threads have 2 MiB.
+const MAX_STACK_BYTES: usize = 1 << 20;
+
+/// How many elements and fields a client's input may have. Only those without any data can exceed this.
+const MAX_ELEMENTS_PER_BYTE: usize = 128;
+const MIN_ELEMENTS: usize = 1 << 16;
+
+/// The format of `stored_as_binary!` and `state_as_binary!`.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Binary;
+
+impl Binary {
+    /// Like [`Format::read`], for bytes from a client, which may be nested deeply enough to overflow the stack, or
+    /// may claim an endless sequence.
+    ///
+    /// # Errors
+    /// Fails unless the bytes are exactly one value.
+    pub fn read_untrusted<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, BoxError> {
+        let left = Cell::new(bytes.len().saturating_mul(MAX_ELEMENTS_PER_BYTE).max(MIN_ELEMENTS));
+        let read = read_with(bytes, MAX_STACK_BYTES, |from| T::deserialize(Counted::new(from, &left)));
+        if left.get() == 0 { Err("a sequence has too many elements without data".into()) } else { read }
+    }
+
+    /// Runs `encode`, which must check a value with its codec.
+    ///
+    /// # Errors
+    /// Fails if that codec writes JSON. Nothing then shows that the value reads back the same from postcard, which
+    /// even confuses the variants of an enum if one has `#[serde(skip)]`.
+    #[inline]
+    pub fn refusing_json<T>(encode: impl FnOnce() -> T) -> Result<T, &'static str> {
+        HAS_WRITTEN_JSON.set(false);
+        let encoded = encode();
+        if HAS_WRITTEN_JSON.get() {
+            return Err(
+                "its type has `stored_as_json!`: call without `binary()`, or use `stored_as_binary!`",
+            );
+        }
+        Ok(encoded)
+    }
+
+    /// Returns true if the value's own type has `stored_as_binary!(unchecked: …)`. The bytes from which it was parsed
+    /// are then a stored form of it.
+    pub fn is_stored_unchecked<T: Encode>(value: &T) -> bool {
+        LAST_UNCHECKED_BINARY.set("");
+        // Only the call of the generated `encode` matters here, and not its result.
+        let _ = catch(|| checked(|| EncodeBuffer::new().encode(value).is_ok()));
+        LAST_UNCHECKED_BINARY.get() == type_name::<T>()
+    }
+
+    /// Checks a reply before it travels in this format.
+    ///
+    /// # Errors
+    /// Fails if it wouldn't read back the same, or as [`refusing_json`](Self::refusing_json) does.
+    #[inline]
+    pub fn check_reply(buffer: &mut EncodeBuffer, reply: &impl Encode) -> Result<(), BoxError> {
+        Self::refusing_json(|| encode_reply(buffer, reply, true))??;
+        Ok(())
+    }
+}
+
+#[inline]
+fn read_with<T>(
+    bytes: &[u8],
+    max_stack_bytes: usize,
+    read: impl for<'a> FnOnce(&mut Deserializer<'a, Shallow<'a>>) -> postcard::Result<T>,
+) -> Result<T, BoxError> {
+    let mut is_too_deep = false;
+    let source =
+        Shallow { bytes: Slice::new(bytes), base: None, max_stack_bytes, is_too_deep: &mut is_too_deep };
+    let mut deserializer = Deserializer::from_flavor(source);
+    let value = read(&mut deserializer);
+    match (deserializer.finalize()?.len(), value) {
+        _ if is_too_deep => Err(Refusal::TooDeep.into()),
+        (_, Err(error)) => Err(error.into()),
+        (0, Ok(value)) => Ok(value),
+        (rest, Ok(_)) => Err(format!("{rest} bytes follow the value").into()),
+    }
+}
+
+impl Format for Binary {
+    const IS_HUMAN_READABLE: bool = false;
+
+    fn write<T: Serialize>(value: &T, into: impl Write) -> Result<(), BoxError> {
+        postcard::to_io(value, into).map(drop).map_err(|error| match error {
+            Error::SerializeSeqLengthUnknown => {
+                format!("a map or sequence has no known length: {FIX}").into()
+            }
+            error => error.into(),
+        })
+    }
+
+    fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, BoxError> {
+        // What is already stored has passed the check, and must load in a build with larger stack frames too.
+        let max_stack_bytes = if MODE.get() == Mode::Checked { MAX_STACK_BYTES } else { usize::MAX };
+        read_with(bytes, max_stack_bytes, |from| T::deserialize(from))
+    }
+
+    fn layout<T: DeserializeOwned>() -> Option<crate::stored::contract::Layout> {
+        Some(crate::stored::contract::Layout::of::<T>())
+    }
+
+    fn explain(written: &Trace, read: Result<&Trace, &str>) -> String {
+        match read {
+            Ok(read) => {
+                format!(
+                    "{} would read back as a different value: {FIX}",
+                    describe(written.difference(read).0)
+                )
+            }
+            Err(error) => format!("it wouldn't read back ({error}): {FIX}"),
+        }
+    }
+}
+
+/// Ends the input before deeply nested bytes overflow the stack, because postcard has no depth limit. Every
+/// level of a recursive type pops a byte: a variant, a length or an option's tag.
+struct Shallow<'a> {
+    bytes: Slice<'a>,
+    /// The stack's address at the first byte.
+    base: Option<usize>,
+    max_stack_bytes: usize,
+    is_too_deep: &'a mut bool,
+}
+
+impl<'a> Flavor<'a> for Shallow<'a> {
+    type Remainder = &'a [u8];
+    type Source = &'a [u8];
+
+    #[inline]
+    fn pop(&mut self) -> postcard::Result<u8> {
+        let local = 0_u8;
+        let here = (&raw const local).addr();
+        if self.base.get_or_insert(here).abs_diff(here) > self.max_stack_bytes {
+            *self.is_too_deep = true;
+            return Err(Error::DeserializeUnexpectedEnd);
+        }
+        self.bytes.pop()
+    }
+
+    #[inline]
+    fn size_hint(&self) -> Option<usize> {
+        self.bytes.size_hint()
+    }
+
+    #[inline]
+    fn try_take_n(&mut self, count: usize) -> postcard::Result<&'a [u8]> {
+        self.bytes.try_take_n(count)
+    }
+
+    fn finalize(self) -> postcard::Result<&'a [u8]> {
+        self.bytes.finalize()
+    }
+}

@@ -1,0 +1,119 @@
+//! Checks an input before it is logged. In the log, an input that can't be decoded would stop the service for
+//! all callers, and again at every start.
+
+use std::any::{TypeId, type_name};
+use std::collections::BTreeSet;
+use std::fmt::Display;
+
+use disruptor_journal::{BoxError, EncodeBuffer};
+use serde_json::Value;
+
+use super::{LAST_CHECKED, Mode, checked, in_mode};
+use crate::base::declaration::Declaration;
+use crate::base::sync::catch;
+
+/// Encodes an input, or says why it can't be stored.
+pub(crate) fn encode_input<'b, D: Declaration>(
+    buffer: &'b mut EncodeBuffer,
+    input: &D::Input,
+) -> Result<&'b [u8], String> {
+    InputChecker::<D>::new().encode(buffer, input)
+}
+
+/// Returns true if this build decodes both to the same input, apart from the order in maps and hash sets.
+pub(crate) fn is_same_input<D: Declaration>(one: &[u8], other: &[u8]) -> bool {
+    let fingerprint = |bytes| {
+        let (mut checker, mut buffer) = (InputChecker::<D>::new(), EncodeBuffer::new());
+        let input = checked(|| checker.decode(bytes)).ok()?;
+        in_mode(Mode::Fingerprint, || buffer.encode(input).map(<[u8]>::to_vec)).ok()
+    };
+    one == other || catch(|| fingerprint(one).is_some_and(|one| Some(one) == fingerprint(other))) == Ok(true)
+}
+
+/// Returns a field of a JSON input that has a value, and that this build ignores.
+pub(crate) fn ignored_field<D: Declaration>(logged: &[u8]) -> Option<String> {
+    let (mut checker, mut buffer) = (InputChecker::<D>::new(), EncodeBuffer::new());
+    let kept = buffer.encode(checker.decode(logged).ok()?).ok()?;
+    let fields = |json| {
+        let mut paths = BTreeSet::new();
+        collect_fields(&serde_json::from_slice(json).ok()?, "input", &mut paths);
+        Some(paths)
+    };
+    fields(logged)?.difference(&fields(kept)?).next().cloned()
+}
+
+/// Leaves out the values that a field usually has by default, and the indices of arrays, because a set has no order.
+fn collect_fields(value: &Value, path: &str, paths: &mut BTreeSet<String>) {
+    match value {
+        Value::Object(fields) => {
+            fields.iter().for_each(|(name, value)| collect_fields(value, &format!("{path}.{name}"), paths));
+        }
+        Value::Array(items) => items.iter().for_each(|item| collect_fields(item, path, paths)),
+        _ if value.is_null() || *value == false || value.as_f64() == Some(0.0) || *value == "" => {}
+        _ => _ = paths.insert(path.to_owned()),
+    }
+}
+
+/// Checks any number of inputs with at most one scratch event.
+pub(crate) struct InputChecker<D: Declaration> {
+    scratch: Option<D::Event>,
+}
+
+impl<D: Declaration> InputChecker<D> {
+    pub(crate) fn new() -> Self {
+        Self { scratch: None }
+    }
+
+    /// Like [`encode_input`].
+    #[inline]
+    pub(crate) fn encode<'b>(
+        &mut self,
+        buffer: &'b mut EncodeBuffer,
+        input: &D::Input,
+    ) -> Result<&'b [u8], String> {
+        if always_reads_back::<D::Input>() {
+            return buffer.encode(input).map_err(refuse);
+        }
+        LAST_CHECKED.set("");
+        let encoded = catch(|| checked(|| buffer.encode(input)));
+        let bytes = encoded.map_err(|panic| refuse(format_args!("its encoder {panic}")))?.map_err(refuse)?;
+        // A generated `encode` has already decoded its bytes. That isn't enough if it only wrote a part.
+        if LAST_CHECKED.get() != type_name::<D::Input>() {
+            self.check(bytes)?;
+        }
+        Ok(bytes)
+    }
+
+    /// Checks that the bytes decode as an input.
+    pub(crate) fn check(&mut self, bytes: &[u8]) -> Result<(), String> {
+        if TypeId::of::<D::Input>() == TypeId::of::<Vec<u8>>() {
+            return Ok(());
+        }
+        match catch(|| checked(|| self.decode(bytes).map(drop))) {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(error)) => Err(refuse(format_args!("its `Decode` rejects its bytes: {error}"))),
+            Err(panic) => Err(refuse(format_args!("its decoder {panic}"))),
+        }
+    }
+
+    fn decode(&mut self, bytes: &[u8]) -> Result<&D::Input, BoxError> {
+        let event = self.scratch.get_or_insert_with(D::event);
+        D::decode_input(event, bytes)?;
+        Ok(D::input(event))
+    }
+}
+
+/// Returns true for the journal's own types.
+#[inline]
+fn always_reads_back<T: 'static>() -> bool {
+    macro_rules! is_one_of {
+        ($($type:ty),*) => { $(TypeId::of::<T>() == TypeId::of::<$type>())||* };
+    }
+    is_one_of!(Vec<u8>, String, u8, u16, u32, u64, u128, i8, i16, i32, i64, i128, f32, f64)
+        || type_name::<T>().starts_with("[u8; ")
+}
+
+#[cold]
+fn refuse(reason: impl Display) -> String {
+    format!("the input can't be stored: {reason}")
+}

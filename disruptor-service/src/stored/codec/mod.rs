@@ -1,0 +1,211 @@
+//! The stored formats of inputs, replies, outputs and states, and the check that a value reads back the same.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `macros` | what users write |
+//! | `json`, `binary` | the two formats |
+//! | `fingerprint`, `trace` | compares two values, and finds the field in which they differ |
+//! | `input` | checks an input before it is logged, and compares two inputs |
+
+mod binary;
+mod counted;
+mod fingerprint;
+mod input;
+mod json;
+mod macros;
+mod trace;
+
+use std::any::type_name;
+use std::cell::Cell;
+use std::io::Write;
+
+use disruptor_journal::{BoxError, Encoder};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+pub use binary::Binary;
+use fingerprint::Walk;
+pub(crate) use input::{InputChecker, encode_input, ignored_field, is_same_input};
+pub use json::Json;
+pub use trace::Trace;
+
+use crate::base::sync::catch;
+
+/// A thread keeps a buffer of up to this size for its next check.
+const MAX_KEPT_BUFFER_BYTES: usize = 64 << 10;
+
+/// A stored format for types that implement serde's traits.
+pub trait Format {
+    /// What the format's serializer returns from `is_human_readable`.
+    const IS_HUMAN_READABLE: bool;
+
+    /// Appends the value's bytes.
+    fn write<T: Serialize>(value: &T, into: impl Write) -> Result<(), BoxError>;
+
+    /// Decodes exactly one value.
+    fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, BoxError>;
+
+    /// Returns what the format depends on beyond a type's JSON Schema.
+    #[must_use]
+    fn layout<T: DeserializeOwned>() -> Option<crate::stored::contract::Layout> {
+        None
+    }
+
+    /// Says why a value doesn't read back, and how to fix that. `read` is the result of decoding it.
+    fn explain(written: &Trace, read: Result<&Trace, &str>) -> String;
+}
+
+/// What the generated `Encode` and `State::save` implementations do on this thread.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Mode {
+    Plain,
+    Checked,
+    /// `encode` writes a fingerprint instead of the value, so that equal values give equal bytes.
+    Fingerprint,
+}
+
+thread_local! {
+    static MODE: Cell<Mode> = const { Cell::new(Mode::Plain) };
+    /// The name of the type whose `encode` has most recently passed the check.
+    static LAST_CHECKED: Cell<&'static str> = const { Cell::new("") };
+    /// The name of the type with `stored_as_binary!(unchecked: …)` that has most recently skipped the check.
+    static LAST_UNCHECKED_BINARY: Cell<&'static str> = const { Cell::new("") };
+    /// Set by each generated `encode` that writes JSON.
+    static HAS_WRITTEN_JSON: Cell<bool> = const { Cell::new(false) };
+    /// True while a simulation runs, which also checks the types that have opted out.
+    static CHECKS_ALL_TYPES: Cell<bool> = const { Cell::new(false) };
+    static BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+}
+
+/// While `encode` runs, the `Encode` and `State::save` implementations that this crate's macros generate
+/// return an error for a value that wouldn't read back the same. They write the same bytes as otherwise.
+#[inline]
+pub(crate) fn checked<T>(encode: impl FnOnce() -> T) -> T {
+    in_mode(Mode::Checked, encode)
+}
+
+#[inline]
+fn in_mode<T>(mode: Mode, run: impl FnOnce() -> T) -> T {
+    struct Restore(Mode);
+
+    impl Drop for Restore {
+        #[inline]
+        fn drop(&mut self) {
+            MODE.set(self.0);
+        }
+    }
+
+    let _restore = Restore(MODE.replace(mode));
+    run()
+}
+
+/// While `simulate` runs, [`checked`] also applies to the types that have opted out.
+pub(crate) fn checking_all_types<T>(simulate: impl FnOnce() -> T) -> T {
+    struct Restore(bool);
+
+    impl Drop for Restore {
+        fn drop(&mut self) {
+            CHECKS_ALL_TYPES.set(self.0);
+        }
+    }
+
+    let _restore = Restore(CHECKS_ALL_TYPES.replace(true));
+    simulate()
+}
+
+#[inline]
+fn note_format<F: Format>() {
+    if F::IS_HUMAN_READABLE {
+        HAS_WRITTEN_JSON.set(true);
+    }
+}
+
+/// Implements `Encode::encode` for a type that has opted out of the check.
+#[inline]
+pub fn encode_unchecked<F: Format, T: Serialize + DeserializeOwned>(
+    value: &T,
+    into: &mut Encoder<'_>,
+) -> Result<(), BoxError> {
+    if MODE.get() == Mode::Checked && !CHECKS_ALL_TYPES.get() {
+        note_format::<F>();
+        if !F::IS_HUMAN_READABLE {
+            LAST_UNCHECKED_BINARY.set(type_name::<T>());
+        }
+        return F::write(value, into);
+    }
+    encode::<F, T>(value, into)
+}
+
+/// Implements `Encode::encode`.
+#[inline]
+pub fn encode<F: Format, T: Serialize + DeserializeOwned>(
+    value: &T,
+    into: &mut Encoder<'_>,
+) -> Result<(), BoxError> {
+    match MODE.get() {
+        Mode::Plain => F::write(value, into),
+        Mode::Checked => {
+            note_format::<F>();
+            // An `Encoder` can't be read, so the bytes pass through a buffer.
+            let mut buffer = BUFFER.take();
+            buffer.clear();
+            write_checked::<F, T>(value, &mut buffer)?;
+            into.put(&buffer);
+            if buffer.capacity() <= MAX_KEPT_BUFFER_BYTES {
+                BUFFER.set(buffer);
+            }
+            LAST_CHECKED.set(type_name::<T>());
+            Ok(())
+        }
+        Mode::Fingerprint => {
+            into.put(&Walk::new(F::IS_HUMAN_READABLE).keeping_order().fingerprint(value)?.to_le_bytes());
+            Ok(())
+        }
+    }
+}
+
+/// Encodes a reply. If `is_checked`, it fails unless the reply would read back the same.
+#[inline(always)]
+pub(crate) fn encode_reply<'b>(
+    buffer: &'b mut disruptor_journal::EncodeBuffer,
+    reply: &impl disruptor_journal::Encode,
+    is_checked: bool,
+) -> Result<&'b [u8], String> {
+    let encoded = crate::base::sync::catch(move || {
+        if is_checked { checked(|| buffer.encode(reply)) } else { buffer.encode(reply) }
+    });
+    encoded?.map_err(|error| error.to_string())
+}
+
+/// Implements `State::save`.
+pub fn save<F: Format, T: Serialize + DeserializeOwned>(
+    value: &T,
+    into: &mut Vec<u8>,
+) -> Result<(), BoxError> {
+    if MODE.get() == Mode::Checked { write_checked::<F, T>(value, into) } else { F::write(value, into) }
+}
+
+fn write_checked<F: Format, T: Serialize + DeserializeOwned>(
+    value: &T,
+    into: &mut Vec<u8>,
+) -> Result<(), BoxError> {
+    // The fingerprint comes first, because its depth limit protects the stack in the later passes.
+    let fingerprint = Walk::new(F::IS_HUMAN_READABLE).fingerprint(value)?;
+    let start = into.len();
+    F::write(value, &mut *into)?;
+    let read = catch(|| F::read::<T>(&into[start..])).map_err(|panic| format!("its decoder {panic}"))?;
+    match &read {
+        Ok(read) if Walk::new(F::IS_HUMAN_READABLE).fingerprint(read)? == fingerprint => Ok(()),
+        _ => Err(explain::<F, T>(value, read)),
+    }
+}
+
+#[cold]
+fn explain<F: Format, T: Serialize>(written: &T, read: Result<T, BoxError>) -> BoxError {
+    let trace = |value| Walk::new(F::IS_HUMAN_READABLE).trace(value);
+    let read = read.as_ref().map(trace).map_err(ToString::to_string);
+    F::explain(&trace(written), read.as_ref().map_err(String::as_str)).into()
+}
+
+#[cfg(test)]
+mod tests;

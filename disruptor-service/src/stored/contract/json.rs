@@ -1,0 +1,365 @@
+//! Decides whether a serde type reads all JSON that another one writes, from their schemas.
+//!
+//! This is stricter than JSON Schema's own rules, because a value that loads with another meaning is a break too.
+//! What it doesn't understand must stay the same.
+
+use std::collections::{BTreeMap, HashSet};
+
+use serde_json::{Map, Value};
+
+/// The path of each change that breaks old data, and its cause.
+pub(super) type Breaks = BTreeMap<String, String>;
+
+/// Ends a cycle of references that has no object or array in it.
+const MAX_UNION_DEPTH: usize = 32;
+
+use crate::base::identity::{PATTERN, PATTERN_WITHOUT_SERVICES};
+
+/// The keywords that the comparison understands.
+const UNDERSTOOD: [&str; 9] = [
+    "type",
+    "const",
+    "properties",
+    "required",
+    "additionalProperties",
+    "unevaluatedProperties",
+    "patternProperties",
+    "items",
+    "prefixItems",
+];
+
+/// One form that a value can take: a schema without references and unions.
+#[derive(Clone, Default)]
+struct Form {
+    keywords: Map<String, Value>,
+    /// The name of the variant, if the form belongs to a tagged enum.
+    variant: Option<String>,
+}
+
+impl Form {
+    fn get(&self, keyword: &str) -> &Value {
+        self.keywords.get(keyword).unwrap_or(&Value::Null)
+    }
+
+    fn entries(&self, keyword: &str) -> impl Iterator<Item = (&String, &Value)> {
+        self.get(keyword).as_object().into_iter().flatten()
+    }
+
+    /// Returns the JSON type, which is empty for any value.
+    fn kind(&self) -> &str {
+        match self.get("type").as_str().unwrap_or_default() {
+            "integer" => "number",
+            kind => kind,
+        }
+    }
+
+    fn requires(&self, field: &str) -> bool {
+        self.get("required").as_array().is_some_and(|required| required.iter().any(|it| it == field))
+    }
+
+    /// Returns the schema of the fields that aren't listed: null for a struct that ignores them.
+    fn others(&self) -> &Value {
+        self.keywords.get("additionalProperties").unwrap_or(self.get("unevaluatedProperties"))
+    }
+
+    fn merged(mut self, other: &Self) -> Self {
+        for (keyword, value) in &other.keywords {
+            match (self.keywords.get_mut(keyword), value) {
+                (Some(Value::Object(own)), Value::Object(more)) if keyword == "properties" => {
+                    own.extend(more.clone())
+                }
+                (Some(Value::Array(own)), Value::Array(more)) if keyword == "required" => {
+                    own.extend(more.clone())
+                }
+                _ => _ = self.keywords.insert(keyword.clone(), value.clone()),
+            }
+        }
+        let names: Vec<_> = self.variant.iter().chain(&other.variant).map(String::as_str).collect();
+        Self { variant: (!names.is_empty()).then(|| names.join(".")), ..self }
+    }
+
+    /// Returns the range of the integers that the form holds exactly.
+    fn range(&self) -> (f64, f64) {
+        let format = self.get("format").as_str().unwrap_or_default();
+        let bits = |prefix| format.strip_prefix(prefix).map(|bits: &str| bits.parse().unwrap_or(64));
+        let (low, high) = match (bits("uint"), bits("int"), format) {
+            (Some(bits), ..) => (0.0, 2_f64.powi(bits) - 1.0),
+            (_, Some(bits), _) => (-2_f64.powi(bits - 1), 2_f64.powi(bits - 1) - 1.0),
+            (.., "float") => (-2_f64.powi(24), 2_f64.powi(24)),
+            (.., "double") => (-2_f64.powi(53), 2_f64.powi(53)),
+            _ => (f64::MIN, f64::MAX),
+        };
+        let bound = |keyword| self.get("const").as_f64().or(self.get(keyword).as_f64());
+        (bound("minimum").map_or(low, |it| it.max(low)), bound("maximum").map_or(high, |it| it.min(high)))
+    }
+
+    fn describe(&self) -> &str {
+        self.get("format").as_str().or(self.get("type").as_str()).unwrap_or("any value")
+    }
+}
+
+fn resolve<'a>(root: &'a Value, reference: &str) -> Option<&'a Value> {
+    let mut parts = reference.strip_prefix('#')?.split('%');
+    let mut pointer = parts.next()?.as_bytes().to_vec();
+    for part in parts {
+        pointer.push(u8::from_str_radix(part.get(..2)?, 16).ok()?);
+        pointer.extend(&part.as_bytes()[2..]);
+    }
+    root.pointer(str::from_utf8(&pointer).ok()?)
+}
+
+/// Returns the forms of a schema, in the order in which serde tries them.
+fn forms(root: &Value, schema: &Value, depth: usize) -> Vec<Form> {
+    let mut keywords = match schema {
+        Value::Object(keywords) if depth < MAX_UNION_DEPTH => keywords.clone(),
+        Value::Null | Value::Bool(true) => Map::new(),
+        _ => return Vec::new(),
+    };
+    keywords.remove("$defs");
+    let mut list = |keyword| match keywords.remove(keyword) {
+        Some(Value::Array(items)) => Some(items),
+        other => other.map(|item| vec![item]),
+    };
+    let with = |keyword: &str, value| Form {
+        keywords: Map::from_iter([(keyword.to_owned(), value)]),
+        variant: None,
+    };
+    let inner = |schema: &Value| forms(root, schema, depth + 1);
+    let mut unions: Vec<Vec<Form>> = Vec::new();
+    unions.extend(list("type").map(|kinds| kinds.into_iter().map(|kind| with("type", kind)).collect()));
+    unions.extend(list("enum").map(|values| values.into_iter().map(|value| with("const", value)).collect()));
+    unions.extend(list("anyOf").map(|schemas| schemas.iter().flat_map(inner).collect()));
+    unions.extend(list("oneOf").map(|schemas| schemas.iter().flat_map(inner).map(name_variant).collect()));
+    unions.extend(list("allOf").iter().flatten().map(inner));
+    if let Some(target) = keywords.get("$ref").and_then(|it| resolve(root, it.as_str()?)) {
+        unions.push(inner(target));
+        keywords.remove("$ref");
+    }
+    let combine = |forms: Vec<Form>, union: &Vec<Form>| {
+        forms.iter().flat_map(|form| union.iter().map(|other| form.clone().merged(other))).collect()
+    };
+    let mut forms: Vec<Form> = unions.iter().fold(vec![Form { keywords, variant: None }], combine);
+    // An optional enum lists null among its types and among its values.
+    forms.retain(|form| form.keywords.get("const").is_none_or(|it| it.is_null() == (form.kind() == "null")));
+    for form in &mut forms {
+        form.variant = form.variant.take().or_else(|| form.get("const").as_str().map(str::to_owned));
+    }
+    forms
+}
+
+/// Names a variant after its tag, or else after its only field.
+fn name_variant(form: Form) -> Form {
+    let tag = form.entries("properties").find_map(|(_, field)| field["const"].as_str());
+    let field = form.entries("properties").next().filter(|_| form.entries("properties").count() == 1);
+    let name = tag.or(field.map(|(name, _)| name.as_str())).map(str::to_owned);
+    Form { variant: form.variant.clone().or(name), ..form }
+}
+
+/// What is known about the old data, apart from its schema.
+#[derive(Clone, Copy)]
+pub(super) struct OldData {
+    /// No build lies between the two, so a field that replaces another one was renamed.
+    pub(super) is_previous: bool,
+    /// Clients have written it, so it may have any field that the old type ignored.
+    pub(super) is_raw: bool,
+}
+
+pub(super) fn compare(old: &Value, new: &Value, path: &str, data: OldData) -> Breaks {
+    let mut comparison = Comparison { roots: (old, new), data, open: HashSet::new(), breaks: Breaks::new() };
+    comparison.schemas(old, new, path, [false; 2]);
+    comparison.breaks
+}
+
+/// For the old and the new type: true inside an enum whose content serde buffers. That buffer can produce
+/// neither integers of 128 bits nor integer keys.
+type Buffered = [bool; 2];
+
+struct Comparison<'a> {
+    roots: (&'a Value, &'a Value),
+    data: OldData,
+    /// The pairs that are being compared, which ends the recursion of a recursive type.
+    open: HashSet<(String, String, Buffered)>,
+    breaks: Breaks,
+}
+
+/// Returns the index of the new form that is meant to read the data of an old one.
+fn counterpart(olds: &[Form], index: usize, news: &[Form]) -> Option<usize> {
+    let form = &olds[index];
+    let is_like = |other: &Form| other.kind() == form.kind() && other.variant == form.variant;
+    let like = || (0..news.len()).filter(|at| is_like(&news[*at]));
+    // A string can replace an enum, but no other form can replace one variant.
+    let may_be_plain = form.variant.is_none() || news.iter().all(|it| it.variant.is_none());
+    let is_plain = |it: &Form| may_be_plain && it.variant.is_none() && ["", form.kind()].contains(&it.kind());
+    (like().find(|at| news[*at].keywords == form.keywords))
+        .or_else(|| like().nth(olds[..index].iter().filter(|it| is_like(it)).count()))
+        .or_else(|| news.iter().position(is_plain))
+}
+
+impl Comparison<'_> {
+    fn refuse(&mut self, path: &str, reason: impl Into<String>) {
+        self.breaks.entry(path.to_owned()).or_insert_with(|| reason.into());
+    }
+
+    fn schemas(&mut self, old: &Value, new: &Value, path: &str, buffered: Buffered) {
+        if !self.open.insert((old.to_string(), new.to_string(), buffered)) {
+            return;
+        }
+        let (olds, news) = (forms(self.roots.0, old, 0), forms(self.roots.1, new, 0));
+        let is_untagged = |forms: &[Form]| {
+            let values = || forms.iter().filter(|it| it.kind() != "null");
+            values().count() > 1 && values().any(|it| it.variant.is_none())
+        };
+        for (index, form) in olds.iter().enumerate() {
+            let Some(at) = counterpart(&olds, index, &news) else {
+                match (&form.variant, news.iter().find(|it| it.kind() != "null")) {
+                    (Some(name), _) => self.refuse(
+                        &format!("{path}.{name}"),
+                        "is a stored variant that is gone, or has another shape",
+                    ),
+                    _ if form.kind() == "null" => self.refuse(path, "can be null in stored data"),
+                    (_, other) => self.refuse(path, changed(form, other.unwrap_or(&Form::default()))),
+                }
+                continue;
+            };
+            // The only field of an externally tagged variant adds the name to the path.
+            let has_tag = form.variant.as_ref().filter(|name| form.get("properties").get(name).is_none());
+            let path = has_tag.map_or_else(|| path.to_owned(), |name| format!("{path}.{name}"));
+            let inner = [(buffered[0], &olds), (buffered[1], &news)]
+                .map(|(outer, all)| outer || has_tag.is_some() || is_untagged(all));
+            self.forms(form, &news[at], &path, inner);
+            // Serde takes the first untagged variant that fits, so whatever comes first must be what came first.
+            let may_fit = |it: &&Form| {
+                ["", form.kind()].contains(&it.kind()) && (it.variant.is_none() || form.variant.is_none())
+            };
+            let came_first = |it: &Form| olds[..index].iter().any(|old| self.is_same(old, it));
+            if !news[..at].iter().filter(may_fit).all(came_first) {
+                self.refuse(
+                    &path,
+                    "has a new or changed untagged variant, which could take the data of a later one",
+                );
+            }
+        }
+        // Types without references can't recur, and each of their places should be named.
+        if !old.to_string().contains("$ref") {
+            self.open.remove(&(old.to_string(), new.to_string(), buffered));
+        }
+    }
+
+    /// Returns true if two forms are equal, and so are all types to which they refer.
+    fn is_same(&self, old: &Form, new: &Form) -> bool {
+        let (mut left, mut seen) = (vec![Value::Object(old.keywords.clone())], HashSet::new());
+        while let Some(value) = left.pop() {
+            if let Some(reference) = value["$ref"].as_str().filter(|it| seen.insert((*it).to_owned())) {
+                let target = resolve(self.roots.0, reference);
+                if target != resolve(self.roots.1, reference) {
+                    return false;
+                }
+                left.extend(target.cloned());
+            }
+            let fields = value.as_object().into_iter().flatten().filter(|(key, _)| *key != "$defs");
+            left.extend(
+                fields.map(|(_, inner)| inner).chain(value.as_array().into_iter().flatten()).cloned(),
+            );
+        }
+        old.keywords == new.keywords
+    }
+
+    fn forms(&mut self, old: &Form, new: &Form, path: &str, buffered: Buffered) {
+        let is_number = new.kind() == "number";
+        for (keyword, value) in
+            new.keywords.iter().filter(|(keyword, _)| !UNDERSTOOD.contains(&keyword.as_str()))
+        {
+            let is_range = is_number && ["format", "minimum", "maximum"].contains(&keyword.as_str());
+            let is_caller = old.get(keyword) == PATTERN_WITHOUT_SERVICES && value == PATTERN;
+            if !is_range && !is_caller && old.get(keyword) != value {
+                self.refuse(path, format!("now has `{keyword}: {value}`, which stored data may not meet"));
+            }
+        }
+        if new.keywords.get("const").is_some_and(|value| new.kind() != "null" && value != old.get("const")) {
+            self.refuse(path, format!("must now be {}", new.get("const")));
+        }
+        match new.kind() {
+            "number" => {
+                let ((old_low, old_high), (low, high)) = (old.range(), new.range());
+                let loses_fraction = old.get("type") == "number" && new.get("type") == "integer";
+                let is_wide = |form: &Form| form.describe().ends_with("128");
+                if old_low < low || old_high > high || loses_fraction {
+                    self.refuse(path, changed(old, new));
+                } else if buffered[1] && is_wide(new) && !(buffered[0] && is_wide(old)) {
+                    self.refuse(
+                        path,
+                        "has 128 bits, which serde can't read inside a tagged or untagged enum",
+                    );
+                }
+            }
+            "array" => {
+                let prefix = |form: &Form| form.get("prefixItems").as_array().map_or(0, Vec::len);
+                let item = |form: &Form, at: usize| {
+                    form.get("prefixItems").get(at).unwrap_or(form.get("items")).clone()
+                };
+                let (listed, most) =
+                    (prefix(old).max(prefix(new)), old.get("maxItems").as_u64().unwrap_or(u64::MAX));
+                for at in (0..=listed).filter(|at| (*at as u64) < most) {
+                    let path = if at < listed { format!("{path}.{at}") } else { format!("{path}[]") };
+                    self.schemas(&item(old, at), &item(new, at), &path, buffered);
+                }
+            }
+            "object" => self.objects(old, new, path, buffered),
+            _ => {}
+        }
+    }
+
+    fn objects(&mut self, old: &Form, new: &Form, path: &str, buffered: Buffered) {
+        if buffered == [false, true]
+            && new.entries("patternProperties").any(|(key, _)| key.ends_with(r"\d+$"))
+        {
+            self.refuse(path, "has integer keys, which serde can't read inside a tagged or untagged enum");
+        } else if self.data.is_raw && old.others().is_null() && *new.others() == false {
+            self.refuse(path, "now denies unknown fields, which clients may have sent");
+        }
+        let is_map = |form: &Form| !matches!(form.others(), Value::Null | Value::Bool(false));
+        let is_new = |name: &String| old.get("properties").get(name).is_none();
+        for (name, field) in new.entries("properties") {
+            let path = format!("{path}.{name}");
+            if new.requires(name) && !old.requires(name) {
+                self.refuse(&path, "is required, but stored data can lack it: add `#[serde(default)]`");
+            } else if let Some(old) = old.get("properties").get(name).or(is_map(old).then(|| old.others())) {
+                self.schemas(old, field, &path, buffered);
+            }
+        }
+        for (name, field) in
+            old.entries("properties").filter(|(name, _)| new.get("properties").get(name).is_none())
+        {
+            let (path, added) =
+                (format!("{path}.{name}"), new.entries("properties").find(|(name, _)| is_new(name)));
+            if is_map(new) {
+                self.schemas(field, new.others(), &path, buffered);
+            } else if *new.others() == false {
+                self.refuse(&path, "is in stored data, and the type now denies it");
+            } else if let Some((added, _)) = added.filter(|_| self.data.is_previous) {
+                self.refuse(
+                    &path,
+                    format!("is gone and `{added}` is new; if it was renamed, its value would be lost"),
+                );
+            }
+        }
+        let patterns =
+            old.entries("patternProperties").map(|(pattern, values)| (Some(pattern.as_str()), values));
+        for (pattern, values) in patterns.chain(is_map(old).then(|| (None, old.others()))) {
+            let signed = pattern.map(|pattern| pattern.replacen(r"^\d", r"^-?\d", 1));
+            let same =
+                [pattern, signed.as_deref()].into_iter().find_map(|it| new.get("patternProperties").get(it?));
+            match same.or(is_map(new).then(|| new.others())) {
+                Some(new) => self.schemas(values, new, &format!("{path}[]"), buffered),
+                None => self.refuse(path, "is a map, and the type no longer takes all its keys"),
+            }
+        }
+    }
+}
+
+fn changed(old: &Form, new: &Form) -> String {
+    match (old.describe(), new.describe()) {
+        (old, new) if old == new => format!("no longer takes every {old} that can be stored"),
+        (old, new) => format!("is stored as {old}, and is now {new}"),
+    }
+}

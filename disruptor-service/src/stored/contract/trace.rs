@@ -1,0 +1,312 @@
+//! Asks a type's `Deserialize` what it expects at one place.
+//!
+//! A deserializer follows a path of positions into the type, and ends with an error that describes what it has
+//! reached. So it needs hardly any values, which a type might reject.
+
+use std::any::type_name;
+use std::fmt;
+
+use serde::de::value::StrDeserializer;
+use serde::de::{
+    self, DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, MapAccess, SeqAccess, VariantAccess,
+    Visitor,
+};
+
+use crate::base::sync::catch;
+
+/// The kind of a part that can't be reached.
+const UNKNOWN: &str = "unknown";
+
+/// Ends the making of a value whose first variant contains itself.
+const MAX_DEPTH: usize = 64;
+
+#[derive(Debug)]
+pub(super) struct Node {
+    pub(super) kind: String,
+    pub(super) names: Vec<String>,
+}
+
+impl Node {
+    pub(super) fn unknown() -> Self {
+        Self { kind: UNKNOWN.to_owned(), names: Vec::new() }
+    }
+}
+
+impl fmt::Display for Node {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.kind)
+    }
+}
+
+impl std::error::Error for Node {}
+
+impl de::Error for Node {
+    fn custom<T: fmt::Display>(_: T) -> Self {
+        Self::unknown()
+    }
+}
+
+pub(super) fn node<T: DeserializeOwned>(path: &[usize]) -> Node {
+    let probe = Probe { path: Some(path), outer: Vec::new() };
+    catch(|| T::deserialize(probe).err()).ok().flatten().unwrap_or_else(Node::unknown)
+}
+
+#[derive(Clone)]
+struct Probe<'a> {
+    /// `None` makes the smallest value, which a tuple needs before its next element.
+    path: Option<&'a [usize]>,
+    /// The types around this place.
+    outer: Vec<&'static str>,
+}
+
+/// The parts of a container, and the one into which the path leads.
+struct Parts<'a> {
+    target: Option<usize>,
+    inner: Probe<'a>,
+    names: Vec<String>,
+    next: usize,
+}
+
+impl<'a> Probe<'a> {
+    /// `container` is the name of a struct or an enum, which may contain itself.
+    fn enter(
+        mut self,
+        kind: &str,
+        names: Vec<String>,
+        container: Option<&'static str>,
+    ) -> Result<Parts<'a>, Node> {
+        let repeated = self.outer.iter().rev().position(|outer| Some(*outer) == container);
+        self.outer.push(container.unwrap_or_default());
+        let (target, path) = match (self.path, repeated) {
+            _ if self.outer.len() > MAX_DEPTH => return Err(Node::unknown()),
+            (Some([]), Some(up)) => {
+                return Err(Node { kind: format!("the type {} levels up", up + 1), names: vec![] });
+            }
+            (Some([]), None) => return Err(Node { kind: kind.to_owned(), names }),
+            (Some([target, rest @ ..]), _) => (Some(*target), Some(rest)),
+            (None, _) => (None, None),
+        };
+        Ok(Parts { target, inner: Self { path, outer: self.outer }, names, next: 0 })
+    }
+
+    fn tuple<'de, V: Visitor<'de>>(
+        self,
+        length: usize,
+        name: Option<&'static str>,
+        visitor: V,
+    ) -> Result<V::Value, Node> {
+        visitor.visit_seq(self.enter("fields", (0..length).map(|at| at.to_string()).collect(), name)?)
+    }
+
+    fn fields<'de, V: Visitor<'de>>(
+        self,
+        fields: &[&str],
+        name: Option<&'static str>,
+        visitor: V,
+    ) -> Result<V::Value, Node> {
+        let parts = self.enter("fields", texts(fields), name)?;
+        if parts.target.is_some() { visitor.visit_map(parts) } else { visitor.visit_seq(parts) }
+    }
+}
+
+fn texts(names: &[&str]) -> Vec<String> {
+    names.iter().map(|name| (*name).to_owned()).collect()
+}
+
+macro_rules! leaves {
+    ($($method:ident $kind:literal $visit:ident($($value:expr)?),)*) => {$(
+        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Node> {
+            self.enter($kind, Vec::new(), None).and_then(|_| visitor.$visit($($value)?))
+        }
+    )*};
+}
+
+impl<'de> Deserializer<'de> for Probe<'_> {
+    type Error = Node;
+
+    leaves! {
+        deserialize_bool "bool" visit_bool(false),
+        deserialize_u8 "u8" visit_u8(1),
+        deserialize_u16 "u16" visit_u16(1),
+        deserialize_u32 "u32" visit_u32(1),
+        deserialize_u64 "u64" visit_u64(1),
+        deserialize_u128 "u128" visit_u128(1),
+        deserialize_i8 "i8" visit_i8(1),
+        deserialize_i16 "i16" visit_i16(1),
+        deserialize_i32 "i32" visit_i32(1),
+        deserialize_i64 "i64" visit_i64(1),
+        deserialize_i128 "i128" visit_i128(1),
+        deserialize_f32 "f32" visit_f32(1.0),
+        deserialize_f64 "f64" visit_f64(1.0),
+        deserialize_char "char" visit_char('a'),
+        deserialize_str "string" visit_str(""),
+        deserialize_string "string" visit_str(""),
+        deserialize_bytes "bytes" visit_bytes(&[]),
+        deserialize_byte_buf "bytes" visit_bytes(&[]),
+        deserialize_unit "unit" visit_unit(),
+        deserialize_any "unknown" visit_unit(),
+        deserialize_identifier "unknown" visit_unit(),
+        deserialize_ignored_any "unknown" visit_unit(),
+    }
+
+    fn is_human_readable(&self) -> bool {
+        false
+    }
+
+    fn deserialize_unit_struct<V: Visitor<'de>>(self, _: &'static str, visitor: V) -> Result<V::Value, Node> {
+        self.deserialize_unit(visitor)
+    }
+
+    /// The codec stores only the inner value. The depth limit ends a newtype that contains itself.
+    fn deserialize_newtype_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, Node> {
+        visitor.visit_newtype_struct(self)
+    }
+
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Node> {
+        let parts = self.enter("option", texts(&[""]), None)?;
+        if parts.target.is_some() { visitor.visit_some(parts.inner) } else { visitor.visit_none() }
+    }
+
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Node> {
+        let parts = self.enter("sequence", texts(&["[]"]), None)?;
+        visitor.visit_seq(Parts { next: usize::from(parts.target.is_none()), ..parts })
+    }
+
+    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Node> {
+        visitor.visit_map(Entries(self.enter("map", texts(&["key", "[]"]), None)?))
+    }
+
+    fn deserialize_tuple<V: Visitor<'de>>(self, length: usize, visitor: V) -> Result<V::Value, Node> {
+        self.tuple(length, None, visitor)
+    }
+
+    fn deserialize_tuple_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        length: usize,
+        visitor: V,
+    ) -> Result<V::Value, Node> {
+        self.tuple(length, Some(type_name::<V::Value>()), visitor)
+    }
+
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Node> {
+        self.fields(fields, Some(type_name::<V::Value>()), visitor)
+    }
+
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        variants: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Node> {
+        visitor.visit_enum(self.enter("enum", texts(variants), Some(type_name::<V::Value>()))?)
+    }
+}
+
+impl Parts<'_> {
+    fn name<'de, S: DeserializeSeed<'de>>(&self, seed: S) -> Result<S::Value, Node> {
+        let name = self.names.get(self.target.unwrap_or(0)).ok_or_else(Node::unknown)?;
+        seed.deserialize(StrDeserializer::new(name))
+    }
+
+    fn part(&self, index: usize) -> Probe<'_> {
+        Probe {
+            path: self.inner.path.filter(|_| self.target == Some(index)),
+            outer: self.inner.outer.clone(),
+        }
+    }
+}
+
+impl<'de> SeqAccess<'de> for Parts<'_> {
+    type Error = Node;
+
+    fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Node> {
+        self.next += 1;
+        (self.next <= self.names.len()).then(|| seed.deserialize(self.part(self.next - 1))).transpose()
+    }
+}
+
+/// Gives a struct only the field into which the path leads.
+impl<'de> MapAccess<'de> for Parts<'_> {
+    type Error = Node;
+
+    fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Node> {
+        self.next += 1;
+        (self.next == 1).then(|| self.name(seed)).transpose()
+    }
+
+    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Node> {
+        seed.deserialize(self.inner.clone())
+    }
+}
+
+/// A map with one entry if the path leads into it, and otherwise with none.
+struct Entries<'a>(Parts<'a>);
+
+impl<'de> MapAccess<'de> for Entries<'_> {
+    type Error = Node;
+
+    fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Node> {
+        self.0.next += 1;
+        self.0.target.filter(|_| self.0.next == 1).map(|_| seed.deserialize(self.0.part(0))).transpose()
+    }
+
+    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Node> {
+        seed.deserialize(self.0.part(1))
+    }
+
+    /// Reaches the value without making a key.
+    fn next_entry_seed<K: DeserializeSeed<'de>, S: DeserializeSeed<'de>>(
+        &mut self,
+        key: K,
+        value: S,
+    ) -> Result<Option<(K::Value, S::Value)>, Node> {
+        match self.0.target {
+            None => Ok(None),
+            Some(0) => key.deserialize(self.0.part(0)).and(Err(Node::unknown())),
+            Some(_) => value.deserialize(self.0.part(1)).and(Err(Node::unknown())),
+        }
+    }
+}
+
+impl<'de, 'a> EnumAccess<'de> for Parts<'a> {
+    type Error = Node;
+    type Variant = Probe<'a>;
+
+    fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Probe<'a>), Node> {
+        Ok((self.name(seed)?, self.inner))
+    }
+}
+
+impl<'de> VariantAccess<'de> for Probe<'_> {
+    type Error = Node;
+
+    fn unit_variant(self) -> Result<(), Node> {
+        self.enter("unit", Vec::new(), None).map(drop)
+    }
+
+    fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, Node> {
+        seed.deserialize(self)
+    }
+
+    fn tuple_variant<V: Visitor<'de>>(self, length: usize, visitor: V) -> Result<V::Value, Node> {
+        self.tuple(length, None, visitor)
+    }
+
+    fn struct_variant<V: Visitor<'de>>(
+        self,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Node> {
+        self.fields(fields, None, visitor)
+    }
+}

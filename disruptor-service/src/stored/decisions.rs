@@ -1,0 +1,75 @@
+//! The operator's decisions. Every replay and every replica must follow these decisions, so they are stored
+//! in a note of the log, which is replicated.
+
+use std::collections::BTreeMap;
+
+use disruptor_engine::Stream;
+use disruptor_journal::Sequence;
+use serde::{Deserialize, Serialize};
+
+use super::manifest::Manifest;
+use super::source::Source;
+use crate::base::failure::{Failure, FailureKind};
+use crate::base::skip::Skip;
+
+pub(crate) const NOTE: &str = "decisions";
+const FORMAT: u32 = 1;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Decisions {
+    format: u32,
+    pub(crate) skips: Vec<Skip>,
+    /// Hashes that were written to the log before this sequence aren't compared.
+    pub(crate) accepted_below: Sequence,
+    /// For each stage that was added before there were manifests, the first sequence that the stage handles.
+    #[serde(default)]
+    pub(crate) new_stages: BTreeMap<String, Sequence>,
+}
+
+impl Decisions {
+    pub(crate) fn load(log: &impl Source) -> Result<Self, Failure> {
+        let Some(note) = log.note(NOTE).map_err(Failure::storage)? else { return Ok(Self::default()) };
+        let decisions = serde_json::from_slice::<Self>(&note).ok().filter(|it| it.format == FORMAT);
+        decisions
+            .ok_or_else(|| Failure::new(FailureKind::Version, "the recorded skips have an unknown format"))
+    }
+
+    pub(crate) fn save(&mut self, log: &Stream) -> Result<(), Failure> {
+        self.format = FORMAT;
+        log.save_note(NOTE, &serde_json::to_vec(self).map_err(Failure::storage)?).map_err(Failure::storage)
+    }
+
+    /// Returns the sequences of the skipped inputs, in ascending order.
+    pub(crate) fn skipped_inputs(&self) -> Vec<Sequence> {
+        let inputs = self.skips.iter().filter(|skip| skip.kind == FailureKind::Input);
+        let mut sequences: Vec<_> = inputs.map(|skip| skip.sequence).collect();
+        sequences.sort_unstable();
+        sequences
+    }
+
+    /// Records the skip of a failure's cause, or the acceptance of a divergence. `end` is the end of the log.
+    pub(crate) fn allow(&mut self, failure: &Failure, manifest: Option<&Manifest>, end: Sequence) {
+        let Failure { kind, sequence, reason, .. } = failure.clone();
+        let stages = || manifest.into_iter().flat_map(|it| &it.stages);
+        // A skip names its stage by the id, which a rename doesn't change.
+        let id = |name: &String| stages().find(|it| it.name == *name).map_or(name, |it| &it.id).clone();
+        match sequence.filter(|_| kind != FailureKind::Diverged) {
+            Some(sequence) => {
+                self.skips.push(Skip { sequence, kind, stage: failure.stage.as_ref().map(id), reason })
+            }
+            None => self.accepted_below = end,
+        }
+    }
+
+    /// Records the skip of an input that hasn't been tried.
+    pub(crate) fn force_skip(&mut self, sequence: Sequence) {
+        let reason = "the operator forced the skip".to_owned();
+        self.skips.push(Skip { sequence, kind: FailureKind::Input, stage: None, reason });
+    }
+
+    /// Returns the skips that concern the stage with this id.
+    pub(crate) fn of_stage(&self, stage: &str) -> Vec<(Sequence, FailureKind)> {
+        let own = self.skips.iter().filter(|skip| skip.stage.as_deref() == Some(stage));
+        own.map(|skip| (skip.sequence, skip.kind)).collect()
+    }
+}

@@ -1,0 +1,320 @@
+//! The entries of a service's log. `docs/reference/formats.md` specifies them.
+
+use std::fmt::Write;
+
+use disruptor_engine::Event;
+use disruptor_engine::fields::Fields;
+use disruptor_journal::Sequence;
+
+use super::position::Position;
+use crate::base::identity::Caller;
+use crate::base::session::{CloseReason, Session};
+
+const PREFIX: &str = "service.";
+const TICK: &str = "service.tick";
+const HASHES: &str = "service.hashes";
+const SNAPSHOT: &str = "service.snapshot";
+const SNAPSHOT_HASH: &str = "service.snapshot-hash";
+const VERSION: &str = "service.version";
+const OPEN: &str = "service.session-open";
+const CLOSE: &str = "service.session-close";
+const RECEIVED: &str = "service.session-received";
+/// A message is a call. It has a kind so that a build without channels stops at it.
+const MESSAGE: &str = "service.message";
+const DELIVERED: &str = "service.channel-delivered";
+const RESUME: &str = "service.channel-resume";
+
+/// The `version` of a call without other fields that continues the calls of the previous entry's client.
+pub(crate) const SAME_CLIENT: u32 = 0xD15A_17C0;
+
+/// An upper bound for the size of the envelope of a call without an id and a caller.
+pub(crate) const ENVELOPE_BYTES: usize = 128;
+
+/// The same for a message, which names its sender and its position.
+pub(crate) const MESSAGE_ENVELOPE_BYTES: usize = 256;
+
+/// Returns true if an event of a service's log is one of the service's own entries, rather than a call.
+#[must_use]
+pub fn is_internal(event: &Event<'_>) -> bool {
+    event.has_fields() && event.kind().is_some_and(|kind| kind.starts_with(PREFIX) && kind != MESSAGE)
+}
+
+/// An entry of the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Entry<'a> {
+    Call {
+        input: &'a [u8],
+        has_id: bool,
+        origin: Origin,
+        /// The event's `key`. A call that continues those of a client has none, and the same caller.
+        caller: Option<&'a str>,
+    },
+    /// Advances the time, so that timers fire while no calls arrive.
+    Tick,
+    /// The hashes that the leader computed for the replies and outputs of earlier entries.
+    Hashes(Record<'a>),
+    /// Makes every replica take a snapshot at the same sequence.
+    Snapshot,
+    SnapshotHash(SnapshotHash),
+    /// Switches all later entries to this version.
+    Version(u32),
+    /// Opens or closes a session of this caller.
+    Session(SessionEntry, Option<&'a str>),
+    /// Lets the standbys drop the messages that clients have received.
+    Received(&'a [u8]),
+    Channel(ChannelEntry<'a>),
+}
+
+/// The leader's hashes for a range of entries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Record<'a> {
+    pub(crate) bytes: &'a [u8],
+    /// Covers which calls the entries have scheduled or cancelled, and for when. A worker's time waits for its
+    /// scheduled calls, so a build that expected other calls would give the logged ones other times. Earlier releases
+    /// neither write nor read it.
+    pub(crate) scheduled: Option<u32>,
+}
+
+/// An entry of a channel that isn't a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ChannelEntry<'a> {
+    /// In the sender's log: the receiver has committed this many messages. The stages had handled the entries below
+    /// `handled` by then.
+    Delivered { target: &'a str, count: u64, handled: Sequence },
+    /// In the receiver's log: moves an inbox, if it is at `from`.
+    Resume { sender: &'a str, from: Position, to: Position },
+}
+
+impl ChannelEntry<'_> {
+    /// Changes nothing. Its commit proves that its writer leads.
+    pub(crate) const NOTHING: Self = Self::Delivered { target: "", count: 0, handled: 0 };
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SessionEntry {
+    Open { client: u128 },
+    Close { client: u128, session: Session, reason: CloseReason },
+}
+
+/// Who made a call. It is stored as the event's `causation`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    Client,
+    /// A call over a connection. Without the details, its number follows that of the previous entry.
+    Connection(Option<ClientCall>),
+    /// A scheduled call.
+    Timer {
+        /// The timer's id, XORed with the seed of its worker.
+        timer: u64,
+        /// True if the call was logged together with earlier ones, which may cancel it or set an earlier
+        /// timer. It then counts only if its timer is still the first when they have run.
+        is_tentative: bool,
+    },
+    /// A follow-up: the hash of the effect's id, the call for which it ran, and the follow-up's index.
+    Effect(u64, (Sequence, u32)),
+    /// A message from the service that is the call's caller, and the position after it.
+    Message(Position),
+}
+
+/// The first of the calls that a client has sent together over a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ClientCall {
+    pub(crate) client: u128,
+    pub(crate) number: u64,
+    /// The client needs no more replies below this number.
+    pub(crate) acknowledged: u64,
+}
+
+impl ClientCall {
+    pub(crate) fn encode(self, into: &mut String) {
+        // Writing to a string can't fail.
+        let _ = write!(into, "client:{:x}/{}/{}", self.client, self.number, self.acknowledged);
+    }
+
+    fn decode(causation: &str) -> Option<Self> {
+        let (client, numbers) = causation.strip_prefix("client:")?.split_once('/')?;
+        let (client, (number, acknowledged)) =
+            (u128::from_str_radix(client, 16).ok()?, numbers.split_once('/')?);
+        Some(Self { client, number: number.parse().ok()?, acknowledged: acknowledged.parse().ok()? })
+    }
+}
+
+impl Origin {
+    pub(crate) fn decode(causation: &str) -> Option<Self> {
+        let number = |digits| u64::from_str_radix(digits, 16).ok();
+        if let Some(timer) = causation.strip_prefix("timer:") {
+            let (timer, is_tentative) = timer.strip_suffix('?').map_or((timer, false), |timer| (timer, true));
+            return number(timer).map(|timer| Self::Timer { timer, is_tentative });
+        }
+        if let Some(call) = ClientCall::decode(causation) {
+            return Some(Self::Connection(Some(call)));
+        }
+        let (effect, cause) = causation.strip_prefix("effect:")?.split_once('/')?;
+        let (sequence, index) = cause.split_once('/')?;
+        Some(Self::Effect(number(effect)?, (sequence.parse().ok()?, index.parse().ok()?)))
+    }
+
+    pub(crate) fn encode(self) -> String {
+        match self {
+            Self::Client | Self::Connection(None) => String::new(),
+            Self::Connection(Some(call)) => {
+                let mut causation = String::new();
+                call.encode(&mut causation);
+                causation
+            }
+            Self::Timer { timer, is_tentative } => {
+                format!("timer:{timer:x}{}", if is_tentative { "?" } else { "" })
+            }
+            Self::Effect(effect, (sequence, index)) => format!("effect:{effect:x}/{sequence}/{index}"),
+            Self::Message(end) => end.to_causation(),
+        }
+    }
+}
+
+/// The hash of the states in a snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct SnapshotHash {
+    /// The first sequence that the snapshot doesn't include.
+    pub(crate) next: Sequence,
+    /// The version of the build that saved the states. Builds with different versions may save different
+    /// bytes.
+    pub(crate) build: u32,
+    pub(crate) hash: u64,
+}
+
+impl<'a> Entry<'a> {
+    /// Returns `None` for an entry that this build doesn't know.
+    #[inline]
+    pub(crate) fn decode(event: &Event<'a>) -> Option<Self> {
+        Self::decode_plain(event).or_else(|| Self::decode_fields(event))
+    }
+
+    /// Decodes only the most frequent entries: calls that have no id, and don't name their client.
+    #[inline(always)]
+    pub(crate) fn decode_plain(event: &Event<'a>) -> Option<Self> {
+        let origin = match event.has_fields() {
+            false => Origin::Client,
+            true if event.only_version() == Some(SAME_CLIENT) => Origin::Connection(None),
+            true => return None,
+        };
+        Some(Self::Call { input: event.payload(), has_id: false, origin, caller: None })
+    }
+
+    #[inline(never)]
+    fn decode_fields(event: &Event<'a>) -> Option<Self> {
+        let (input, key) = (event.payload(), event.key());
+        let caller = key.filter(|key| Caller::is_of_client(key));
+        Some(match event.kind().filter(|kind| kind.starts_with(PREFIX)) {
+            None if event.id().is_some() => {
+                Self::Call { input, has_id: true, origin: Origin::Client, caller }
+            }
+            None => {
+                let origin = event.causation().and_then(Origin::decode).unwrap_or(Origin::Client);
+                Self::Call { input, has_id: false, origin, caller }
+            }
+            Some(MESSAGE) => Self::decode_message(input, event.causation()?, key?)?,
+            Some(HASHES) => Self::Hashes(Record { bytes: input, scheduled: event.version() }),
+            Some(kind) => Self::decode_internal(kind, input, caller)?,
+        })
+    }
+
+    fn decode_message(input: &'a [u8], causation: &str, sender: &'a str) -> Option<Self> {
+        let origin = Origin::Message(Position::from_causation(causation)?);
+        Some(Self::Call { input, has_id: false, origin, caller: Some(sender) })
+    }
+
+    pub(crate) fn concerns_channel(&self) -> bool {
+        matches!(self, Self::Channel(_) | Self::Call { origin: Origin::Message(_), .. })
+    }
+
+    #[inline]
+    pub(crate) fn is_from_client(&self) -> bool {
+        matches!(self, Self::Call { origin: Origin::Client | Origin::Connection(_), .. })
+    }
+
+    /// Returns the timer of a tentative scheduled call.
+    #[inline]
+    pub(crate) fn tentative_timer(&self) -> Option<u64> {
+        match *self {
+            Self::Call { origin: Origin::Timer { timer, is_tentative: true }, .. } => Some(timer),
+            _ => None,
+        }
+    }
+
+    /// Decodes an entry that isn't a call.
+    pub(crate) fn decode_internal(kind: &str, payload: &'a [u8], caller: Option<&'a str>) -> Option<Self> {
+        let mut fields = Fields(payload);
+        Some(match kind {
+            TICK => Self::Tick,
+            SNAPSHOT => Self::Snapshot,
+            SNAPSHOT_HASH => Self::SnapshotHash(SnapshotHash {
+                next: fields.i64()?,
+                build: fields.u32()?,
+                hash: fields.u64()?,
+            }),
+            VERSION => Self::Version(fields.u32()?),
+            OPEN => Self::Session(SessionEntry::Open { client: fields.u128()? }, caller),
+            CLOSE => {
+                let (client, session) = (fields.u128()?, fields.u64()?.into());
+                Self::Session(
+                    SessionEntry::Close { client, session, reason: CloseReason::from_code(fields.u32()?)? },
+                    caller,
+                )
+            }
+            RECEIVED => Self::Received(payload),
+            DELIVERED => {
+                let (count, handled) = (fields.u64()?, fields.i64()?);
+                Self::Channel(ChannelEntry::Delivered {
+                    target: str::from_utf8(fields.0).ok()?,
+                    count,
+                    handled,
+                })
+            }
+            RESUME => {
+                let (from, to) = (Position::decode(&mut fields)?, Position::decode(&mut fields)?);
+                Self::Channel(ChannelEntry::Resume { sender: str::from_utf8(fields.0).ok()?, from, to })
+            }
+            _ => return None,
+        })
+    }
+
+    pub(crate) fn caller(&self) -> Option<&'a str> {
+        match *self {
+            Self::Call { caller, .. } | Self::Session(_, caller) => caller,
+            _ => None,
+        }
+    }
+
+    /// Returns the kind and the payload of the entry's event.
+    pub(crate) fn encode(&self) -> (Option<&'static str>, Vec<u8>) {
+        match *self {
+            Self::Call { input, origin: Origin::Message(_), .. } => (Some(MESSAGE), input.to_vec()),
+            Self::Call { input, .. } => (None, input.to_vec()),
+            Self::Tick => (Some(TICK), Vec::new()),
+            Self::Hashes(record) => (Some(HASHES), record.bytes.to_vec()),
+            Self::Snapshot => (Some(SNAPSHOT), Vec::new()),
+            Self::SnapshotHash(SnapshotHash { next, build, hash }) => (
+                Some(SNAPSHOT_HASH),
+                [&next.to_le_bytes()[..], &build.to_le_bytes(), &hash.to_le_bytes()].concat(),
+            ),
+            Self::Version(version) => (Some(VERSION), version.to_le_bytes().to_vec()),
+            Self::Session(SessionEntry::Open { client }, _) => (Some(OPEN), client.to_le_bytes().to_vec()),
+            Self::Session(SessionEntry::Close { client, session, reason }, _) => (
+                Some(CLOSE),
+                [&client.to_le_bytes()[..], &session.0.to_le_bytes(), &(reason as u32).to_le_bytes()]
+                    .concat(),
+            ),
+            Self::Received(pairs) => (Some(RECEIVED), pairs.to_vec()),
+            Self::Channel(ChannelEntry::Delivered { target, count, handled }) => {
+                (Some(DELIVERED), [&count.to_le_bytes(), &handled.to_le_bytes(), target.as_bytes()].concat())
+            }
+            Self::Channel(ChannelEntry::Resume { sender, from, to }) => {
+                let mut payload = Vec::new();
+                from.encode(&mut payload);
+                to.encode(&mut payload);
+                payload.extend_from_slice(sender.as_bytes());
+                (Some(RESUME), payload)
+            }
+        }
+    }
+}

@@ -1,0 +1,239 @@
+//! Detects divergence. The leader writes hashes of its replies, outputs and snapshots to the log, and every
+//! replay compares them with its own hashes.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+
+use disruptor_engine::fields::Fields;
+use disruptor_journal::Sequence;
+use twox_hash::XxHash64;
+
+use super::entry::{Record, SnapshotHash};
+use crate::base::failure::{Failure, FailureKind};
+
+/// The maximum number of entries that one record of hashes covers.
+pub(crate) const MAX_RECORD_ENTRIES: usize = 8_192;
+
+/// Adds a reply or an output to the hash of an entry. An entry's hash starts at 0.
+#[inline]
+pub(crate) fn add(hash: u64, bytes: &[u8]) -> u64 {
+    XxHash64::oneshot(hash, bytes)
+}
+
+/// A sum over the results of entries. It is never stored.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Digest(u64);
+
+impl Digest {
+    #[inline]
+    pub(crate) fn add_entry(&mut self, sequence: Sequence, hash: u64) {
+        // The sequence is mixed in, so that two entries can't swap their results unnoticed.
+        self.0 = self.0.wrapping_add(combine([sequence.cast_unsigned(), hash].into_iter()));
+    }
+
+    pub(crate) fn add_schedule(&mut self, sequence: Sequence, change: &[u8]) {
+        self.add_entry(sequence, add(0, change));
+    }
+}
+
+/// The hashes that this replica has computed for entries that no record in the log covers yet.
+///
+/// A record contains a 64-bit hash over a range of entries, which is used to detect a difference. It also
+/// contains 16 bits of each entry's hash, which are used to find the entry that differs.
+#[derive(Debug)]
+pub(crate) struct Hashes {
+    /// The sequence of the first value.
+    first: Sequence,
+    values: VecDeque<u64>,
+    /// This replica has written records for the entries below this sequence.
+    recorded: Sequence,
+    /// The sequence and the hash of each change of the scheduled calls.
+    schedule: VecDeque<(Sequence, u64)>,
+    /// Other stages have scheduled the calls of earlier entries.
+    compares_schedule_from: Sequence,
+    /// It covers all entries so far, also those that are forgotten here.
+    pub(crate) digest: Digest,
+}
+
+impl Hashes {
+    pub(crate) fn new(first: Sequence, compares_schedule_from: Sequence) -> Self {
+        Self {
+            first,
+            values: VecDeque::new(),
+            recorded: first,
+            schedule: VecDeque::new(),
+            compares_schedule_from,
+            digest: Digest::default(),
+        }
+    }
+
+    pub(crate) fn push_schedule(&mut self, sequence: Sequence, change: &[u8]) {
+        self.schedule.push_back((sequence, add(sequence.cast_unsigned(), change)));
+        self.digest.add_schedule(sequence, change);
+    }
+
+    /// A sum, because the order of the workers changes in a reshard.
+    fn schedule_hash(&self, entries: Range<Sequence>) -> u32 {
+        let first = self.schedule.partition_point(|(sequence, _)| *sequence < entries.start);
+        let changes = self.schedule.range(first..).take_while(|(sequence, _)| *sequence < entries.end);
+        changes.fold(0, |sum: u32, (_, hash)| sum.wrapping_add(*hash as u32))
+    }
+
+    /// Returns the first sequence that no record has covered.
+    pub(crate) fn first(&self) -> Sequence {
+        self.first
+    }
+
+    fn end(&self) -> Sequence {
+        self.first + self.values.len() as Sequence
+    }
+
+    #[inline]
+    pub(crate) fn push(&mut self, sequence: Sequence, hash: u64) {
+        // Sequences can have gaps: if someone publishes a delayed event to the log, consumers skip its
+        // sequence.
+        while self.end() < sequence {
+            self.values.push_back(0);
+        }
+        self.values.push_back(hash);
+        self.digest.add_entry(sequence, hash);
+    }
+
+    /// Returns the number of entries that need a record.
+    pub(crate) fn unrecorded(&self) -> usize {
+        (self.end() - self.recorded.max(self.first)) as usize
+    }
+
+    /// Creates the next record, and passes it to `write`. Returns false if `write` returns false.
+    pub(crate) fn record(&mut self, entries: usize, write: impl FnOnce(Record<'_>) -> bool) -> bool {
+        let from = self.recorded.max(self.first);
+        let values = self.values.range((from - self.first) as usize..).take(entries).copied();
+        let (count, mut record) = (values.len(), from.to_le_bytes().to_vec());
+        record.extend(combine(values.clone()).to_le_bytes());
+        record.extend(values.flat_map(|value| (value as u16).to_le_bytes()));
+        let scheduled = Some(self.schedule_hash(from..from + count as Sequence));
+        let is_written = write(Record { bytes: &record, scheduled });
+        if is_written {
+            self.recorded = from + count as Sequence;
+        }
+        is_written
+    }
+
+    /// Compares the record at this sequence with this replica's hashes, and forgets the hashes that it covers.
+    pub(crate) fn verify(&mut self, sequence: Sequence, record: Record<'_>) -> Result<(), Failure> {
+        let mut fields = Fields(record.bytes);
+        let (Some(from), Some(combined)) = (fields.i64(), fields.u64()) else { return Ok(()) };
+        let (expected, _) = fields.0.as_chunks::<2>();
+        let to = from.saturating_add(expected.len() as Sequence);
+        // Compare only the entries for which this replica has hashes. If it started from a snapshot, it has
+        // none for the entries before the snapshot.
+        let (start, end) = (from.max(self.first), to.min(self.end()));
+        let own = |sequence: Sequence| self.values[(sequence - self.first) as usize];
+        let differs = |at: &Sequence| (own(*at) as u16).to_le_bytes() != expected[(at - from) as usize];
+        let is_whole = (start, end) == (from, to);
+        let has_other_schedule = is_whole
+            && from >= self.compares_schedule_from
+            && record.scheduled.is_some_and(|hash| hash != self.schedule_hash(from..to));
+        let failure = match (start..end).find(differs) {
+            Some(sequence) => Some(diverged(sequence, "the reply or the outputs differ")),
+            None if is_whole && combine((start..end).map(own)) != combined => {
+                Some(diverged(from, &format!("a reply or an output before sequence {to} differs")))
+            }
+            None if has_other_schedule => {
+                let reason = format!(
+                    "from sequence {from} to {}, this build schedules or cancels other calls than the leader did, or \
+                     for other times, which would change the time of later calls; let such a change depend on \
+                     `context.version()`",
+                    to - 1
+                );
+                Some(Failure::new(FailureKind::Diverged, reason).at(sequence))
+            }
+            None => None,
+        };
+        let covered = (end - self.first).max(0);
+        self.values.drain(..covered as usize);
+        self.first += covered;
+        self.schedule.drain(..self.schedule.partition_point(|(sequence, _)| *sequence < self.first));
+        failure.map_or(Ok(()), Err)
+    }
+}
+
+/// Returns the sequence after the last entry that a record covers.
+pub(crate) fn end_of(record: &[u8]) -> Sequence {
+    let mut fields = Fields(record);
+    let (from, _) = (fields.i64().unwrap_or(0), fields.u64());
+    from.saturating_add(fields.0.len() as Sequence / 2)
+}
+
+fn combine(values: impl Iterator<Item = u64>) -> u64 {
+    // An odd multiplier makes each step a bijection, so one different value always changes the result.
+    values.fold(0, |combined, value| (combined.rotate_left(23) ^ value).wrapping_mul(0x9E37_79B9_7F4A_7C15))
+}
+
+fn diverged(sequence: Sequence, what: &str) -> Failure {
+    Failure::new(FailureKind::Diverged, format!("{what} from what the leader recorded in the log"))
+        .at(sequence)
+}
+
+/// The latest hashes of snapshots. A replica's own hash and the leader's hash can arrive in either order.
+#[derive(Debug, Default)]
+pub(crate) struct SnapshotHashes(VecDeque<SnapshotHash>);
+
+impl SnapshotHashes {
+    const KEPT: usize = 8;
+
+    pub(crate) fn verify(&mut self, new: SnapshotHash) -> Result<(), Failure> {
+        if self.0.iter().any(|old| (old.next, old.build) == (new.next, new.build) && old.hash != new.hash) {
+            return Err(diverged(new.next - 1, "the saved state differs"));
+        }
+        if self.0.len() == Self::KEPT {
+            self.0.pop_front();
+        }
+        self.0.push_back(new);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn hashes(first: Sequence, values: &[u64]) -> Hashes {
+        let mut hashes = Hashes::new(first, 0);
+        (first..).zip(values).for_each(|(sequence, value)| hashes.push(sequence, *value));
+        hashes
+    }
+
+    fn record(first: Sequence, values: &[u64]) -> Vec<u8> {
+        let mut written = Vec::new();
+        hashes(first, values).record(usize::MAX, |record| {
+            written.extend(record.bytes);
+            true
+        });
+        written
+    }
+
+    fn verify(hashes: &mut Hashes, bytes: &[u8]) -> Result<(), Failure> {
+        hashes.verify(99, Record { bytes, scheduled: None })
+    }
+
+    #[test]
+    fn a_record_locates_the_first_difference_even_after_a_snapshot() {
+        let record = record(10, &[1, 2, 3, 4]);
+        let differs_at =
+            |first, values| verify(&mut hashes(first, values), &record).err().and_then(|it| it.sequence);
+        assert_eq!(differs_at(10, &[1, 2, 3, 4, 99]), None);
+        assert_eq!(differs_at(8, &[7, 7, 1, 2, 9, 9]), Some(12));
+        assert_eq!(differs_at(12, &[3, 4]), None);
+        assert_eq!(differs_at(12, &[3, 9]), Some(13));
+        assert_eq!(differs_at(20, &[5]), None);
+        assert_eq!(differs_at(10, &[1, 2 + (1 << 40), 3, 4]), Some(10), "only the range's hash differs");
+    }
+
+    #[test]
+    fn verified_hashes_are_forgotten() {
+        let mut own = hashes(10, &[1, 2, 3]);
+        verify(&mut own, &record(10, &[1, 2])).expect("equal");
+        assert_eq!((own.first, own.unrecorded()), (12, 1));
+    }
+}

@@ -1,0 +1,29 @@
+//! The limits that the streams impose on the stages.
+
+use serde::{Deserialize, Serialize};
+
+use super::entry::{ENVELOPE_BYTES, MESSAGE_ENVELOPE_BYTES};
+
+/// The sizes that the service's own inputs and its outputs may have.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Limits {
+    pub(crate) max_input_bytes: usize,
+    pub(crate) max_output_bytes: usize,
+}
+
+impl Limits {
+    pub(crate) const NONE: Self = Self { max_input_bytes: usize::MAX, max_output_bytes: usize::MAX };
+
+    /// Takes the maximum sizes of an event of the log, and of the output stream.
+    pub(crate) fn new(log_bytes: usize, outputs_bytes: usize) -> Self {
+        Self {
+            max_input_bytes: log_bytes.saturating_sub(ENVELOPE_BYTES),
+            max_output_bytes: outputs_bytes.saturating_sub(crate::stored::outputs::ENVELOPE_BYTES),
+        }
+    }
+
+    /// Returns the size of the largest message that a receiver with the same limits takes.
+    pub(crate) fn max_message_bytes(&self) -> usize {
+        self.max_input_bytes.saturating_sub(MESSAGE_ENVELOPE_BYTES - ENVELOPE_BYTES)
+    }
+}

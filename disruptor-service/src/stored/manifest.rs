@@ -1,0 +1,216 @@
+//! The manifest: what recovery depends on, apart from the log and the saved states.
+//!
+//! The manifest is stored in a note of the log, and in every snapshot.
+
+use disruptor_engine::Stream;
+use disruptor_journal::Sequence;
+use serde::{Deserialize, Serialize};
+
+use super::contract::History;
+use super::source::Source;
+use crate::base::declaration::{StageInfo, StageKind};
+use crate::base::failure::{Failure, FailureKind};
+
+pub(crate) const NOTE: &str = "manifest";
+const FORMAT: u32 = 1;
+
+/// The sequence of a change that no leader has recorded yet. It lies after every entry.
+pub(crate) const UNRECORDED: Sequence = Sequence::MAX;
+
+/// `docs/reference/formats.md` specifies the fields.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Manifest {
+    pub(crate) format: u32,
+    /// Counts the changes. It is 0 for data that was stored without a manifest.
+    pub(crate) generation: u64,
+    /// The stateful stages and the effects, in the order of the declaration.
+    pub(crate) stages: Vec<Stage>,
+    /// The ids of removed stages. Older snapshots may hold their states, so no other stage gets these ids.
+    pub(crate) retired: Vec<String>,
+    /// From this sequence on, overdue timers fire in order, and outputs must read back. Earlier entries keep
+    /// the rules under which they were answered.
+    pub(crate) strict_from: Sequence,
+    /// The states were last rebuilt from the log at this sequence, which outdates the earlier snapshots.
+    pub(crate) rebuilt_at: Sequence,
+    /// The generation of that rebuild.
+    pub(crate) rebuilt_in: u64,
+    /// These stages can't reproduce the results of earlier entries.
+    pub(crate) replays_from: Sequence,
+    /// The hashes of earlier snapshots cover other stages or other workers.
+    pub(crate) hashes_from: Sequence,
+    /// A stage that is now removed may have sent messages for earlier calls, which a replay would lose.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(crate) messages_from: Sequence,
+    /// The version of the build that has led last.
+    #[serde(default = "first_build", skip_serializing_if = "is_first_build")]
+    pub(crate) build: u32,
+    /// Where a leader has last gone live with states that other replicas may not share, or 0. A new build may keep
+    /// more in its states than the old one, and each replica began with that when it was upgraded.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(crate) build_from: Sequence,
+    #[serde(default, skip_serializing_if = "History::is_empty")]
+    pub(crate) schemas: History,
+}
+
+fn first_build() -> u32 {
+    1
+}
+
+fn is_first_build(build: &u32) -> bool {
+    *build == first_build()
+}
+
+fn is_zero(sequence: &Sequence) -> bool {
+    *sequence == 0
+}
+
+/// A stateful stage or an effect.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Stage {
+    /// Names the stage's saved state, position and skips, and seeds its random numbers. It never changes.
+    pub(crate) id: String,
+    pub(crate) name: String,
+    pub(crate) former_names: Vec<String>,
+    pub(crate) is_effect: bool,
+    /// `None` if the stage was stored without a manifest, and no snapshot shows the number.
+    pub(crate) workers: Option<usize>,
+    /// `None` unless the stage is a shard that was stored with a manifest.
+    pub(crate) shard_key: Option<String>,
+    /// The first sequence that the stage handles.
+    pub(crate) first: Sequence,
+    /// Earlier calls were handled by other workers, so their ids and random numbers can't be reproduced.
+    pub(crate) resharded_at: Sequence,
+    /// How often the stage was resharded.
+    pub(crate) reshards: u32,
+    /// Whether any build of the stage has had a channel.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) sends: bool,
+}
+
+impl Stage {
+    pub(crate) fn new(name: &str, is_effect: bool, first: Sequence) -> Self {
+        let (id, name, former_names) = (name.to_owned(), name.to_owned(), Vec::new());
+        Self {
+            id,
+            name,
+            former_names,
+            is_effect,
+            workers: None,
+            shard_key: None,
+            first,
+            resharded_at: 0,
+            reshards: 0,
+            sends: false,
+        }
+    }
+
+    pub(crate) fn is(&self, name: &str, info: &StageInfo) -> bool {
+        self.name == name && self.is_effect == (info.kind == StageKind::Effect)
+    }
+}
+
+impl Manifest {
+    /// Returns the manifest of data that was stored without one.
+    pub(crate) fn unrecorded(stages: Vec<Stage>, retired: Vec<String>) -> Self {
+        Self {
+            format: FORMAT,
+            generation: 0,
+            stages,
+            retired,
+            strict_from: UNRECORDED,
+            rebuilt_at: 0,
+            rebuilt_in: 0,
+            replays_from: 0,
+            hashes_from: 0,
+            messages_from: 0,
+            build: first_build(),
+            build_from: 0,
+            schemas: History::default(),
+        }
+    }
+
+    /// Returns a manifest under which no stateful stage handles any call.
+    pub(crate) fn unstarted(stages: &[StageInfo]) -> Self {
+        Self::unrecorded(
+            stages.iter().map(|info| Stage::new(info.name, false, UNRECORDED)).collect(),
+            Vec::new(),
+        )
+    }
+
+    pub(crate) fn load(log: &impl Source) -> Result<Option<Self>, Failure> {
+        log.note(NOTE).map_err(Failure::storage)?.map(|note| Self::decode(&note)).transpose()
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Failure> {
+        let manifest = serde_json::from_slice::<Self>(bytes).ok().filter(|it| it.format == FORMAT);
+        manifest.ok_or_else(|| Failure::new(FailureKind::Version, "the manifest has an unknown format"))
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        serde_json::to_vec(self).expect("a manifest has no map and no float")
+    }
+
+    pub(crate) fn save(&self, log: &Stream) -> Result<(), Failure> {
+        assert_eq!(*self, self.clone().recorded_at(UNRECORDED - 1), "a change has no sequence");
+        log.save_note(NOTE, &self.encode()).map_err(Failure::storage)
+    }
+
+    /// Returns the stateful stage or the effect with this name.
+    ///
+    /// # Panics
+    /// Panics unless this manifest was planned for a build that has the stage.
+    pub(crate) fn stage(&self, name: &str) -> &Stage {
+        self.stages.iter().find(|stage| stage.name == name).expect("the plan lists the declared stages")
+    }
+
+    pub(crate) fn effects(&self) -> impl Iterator<Item = &Stage> {
+        self.stages.iter().filter(|stage| stage.is_effect)
+    }
+
+    /// Returns where `reshard` has last moved a state, or 0. Only a later snapshot leads to the current
+    /// states.
+    pub(crate) fn moved_at(&self) -> Sequence {
+        self.stages.iter().map(|stage| stage.resharded_at).max().unwrap_or(0).min(self.replays_from)
+    }
+
+    /// Returns true if a run that began with this entry has the same states as the leader.
+    pub(crate) fn shares_states(&self, first: Sequence) -> bool {
+        self.build_from == 0 || first > self.build_from
+    }
+
+    /// Returns the sequence after which such a run must arrive at the leader's hashes of snapshots.
+    pub(crate) fn compares_snapshots_from(&self, first: Sequence) -> Sequence {
+        if self.shares_states(first) { self.hashes_from } else { UNRECORDED }
+    }
+
+    /// Places the unrecorded changes at the end of the log. A recorded change lies beyond that end only if
+    /// the history has become shorter, and then it moves there too.
+    pub(crate) fn recorded_at(mut self, end: Sequence) -> Self {
+        let of_stages = self.stages.iter_mut().flat_map(|stage| [&mut stage.first, &mut stage.resharded_at]);
+        let own = [
+            &mut self.strict_from,
+            &mut self.rebuilt_at,
+            &mut self.replays_from,
+            &mut self.hashes_from,
+            &mut self.messages_from,
+            &mut self.build_from,
+        ];
+        for sequence in of_stages.chain(own) {
+            *sequence = end.min(*sequence);
+        }
+        self
+    }
+
+    /// Returns true if stages that were started under this manifest would run the same under the other.
+    pub(crate) fn runs_like(&self, other: &Self) -> bool {
+        let same = |(one, other): (&Stage, &Stage)| match one.is_effect {
+            true => other.is_effect && (&one.id, &one.name) == (&other.id, &other.name),
+            false => one == other,
+        };
+        (self.rebuilt_at, self.rebuilt_in) == (other.rebuilt_at, other.rebuilt_in)
+            && self.messages_from == other.messages_from
+            && self.schemas == other.schemas
+            && self.stages.len() == other.stages.len()
+            && self.stages.iter().zip(&other.stages).all(same)
+    }
+}

@@ -1,0 +1,324 @@
+//! Writes each output exactly once.
+//!
+//! An output is identified by the sequence of its entry in the log, and by its index among that entry's
+//! outputs. The output's `causation` stores both numbers. A replay can therefore find the last output in the
+//! stream, and skip writing all outputs up to and including it.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::ops::Range;
+use std::thread;
+use std::time::Duration;
+
+use disruptor_engine::fields::{Fields, put_bytes};
+use disruptor_engine::{Event, Message, Publisher, Receipt, Start, Stream};
+use disruptor_journal::Sequence;
+
+use super::hashes;
+use crate::base::failure::Failure;
+use crate::base::session::Session;
+
+const CAUSATION_PREFIX: &str = "input:";
+
+/// How long outputs may wait for their sync while nobody reads them. A recovery rewrites those that are lost.
+pub(crate) const LINGER: Duration = Duration::from_millis(200);
+
+/// An upper bound for the size of an output's envelope, without its key.
+pub(crate) const ENVELOPE_BYTES: usize = 64;
+
+/// How many of the most recent stored outputs a recovery compares with the replayed outputs. Earlier entries
+/// are checked against the hashes in the log.
+const COMPARED_OUTPUTS: Sequence = 16_384;
+
+/// The length that stands for "no key" in an encoded output.
+const NO_KEY: u32 = u32::MAX;
+/// The same for a private message. Its session takes the place of the key.
+const PRIVATE: u32 = u32::MAX - 1;
+/// The same for a message to a service. The target's name, with its length, takes the place of the key.
+const TO_SERVICE: u32 = u32::MAX - 2;
+/// The same for a change of the scheduled calls.
+const SCHEDULE: u32 = u32::MAX - 3;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Recipient<'a> {
+    /// The output stream, with the event's key.
+    Stream(Option<&'a str>),
+    Session(Session),
+    Service(&'a str),
+    /// The payload describes a call that was scheduled or cancelled. It is only [hashed](crate::stored::entry::Record::scheduled).
+    Schedule,
+}
+
+/// What a stage passes to the collector, apart from the reply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Output<'a> {
+    pub(crate) sequence: Sequence,
+    pub(crate) recipient: Recipient<'a>,
+    pub(crate) payload: &'a [u8],
+}
+
+impl<'a> Output<'a> {
+    #[inline]
+    pub(crate) fn encode(&self, into: &mut Vec<u8>) {
+        into.extend(self.sequence.to_le_bytes());
+        let key_length = match self.recipient {
+            Recipient::Stream(Some(key)) => key.len() as u32,
+            Recipient::Stream(None) => NO_KEY,
+            Recipient::Session(_) => PRIVATE,
+            Recipient::Service(_) => TO_SERVICE,
+            Recipient::Schedule => SCHEDULE,
+        };
+        into.extend(key_length.to_le_bytes());
+        into.extend((self.payload.len() as u32).to_le_bytes());
+        match self.recipient {
+            Recipient::Stream(Some(key)) => into.extend_from_slice(key.as_bytes()),
+            Recipient::Session(session) => into.extend(session.0.to_le_bytes()),
+            Recipient::Service(target) => put_bytes(into, target.as_bytes()),
+            Recipient::Stream(None) | Recipient::Schedule => {}
+        }
+        into.extend_from_slice(self.payload);
+    }
+
+    /// Returns the first output in `bytes`, and its encoded length.
+    #[inline]
+    pub(crate) fn decode(bytes: &'a [u8]) -> Option<(Self, usize)> {
+        let mut fields = Fields(bytes);
+        let (sequence, key, payload) = (fields.i64()?, fields.u32()?, fields.u32()?);
+        let recipient = match key {
+            NO_KEY => Recipient::Stream(None),
+            PRIVATE => Recipient::Session(Session(fields.u64()?)),
+            TO_SERVICE => Recipient::Service(str::from_utf8(fields.bytes()?).ok()?),
+            SCHEDULE => Recipient::Schedule,
+            length => Recipient::Stream(Some(str::from_utf8(fields.take(length as usize)?).ok()?)),
+        };
+        let payload = fields.take(payload as usize)?;
+        Some((Self { sequence, recipient, payload }, bytes.len() - fields.0.len()))
+    }
+
+    /// Returns true for an event of the output stream.
+    pub(crate) fn is_event(&self) -> bool {
+        matches!(self.recipient, Recipient::Stream(_))
+    }
+
+    /// Returns the recipient of a private message.
+    pub(crate) fn session(&self) -> Option<Session> {
+        if let Recipient::Session(session) = self.recipient { Some(session) } else { None }
+    }
+}
+
+/// How many outputs a service has produced up to some point of its log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Produced {
+    pub(crate) count: u64,
+    /// The sequence and the index of the last output.
+    pub(crate) last: (Sequence, u32),
+}
+
+impl Produced {
+    pub(crate) const NONE: Self = Self { count: 0, last: (-1, 0) };
+}
+
+/// Which outputs a stream already has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Written {
+    /// The stream has all outputs up to this sequence and index.
+    UpTo(Sequence, u32),
+    /// The stream is empty, and this many outputs precede its first sequence.
+    Count(u64),
+}
+
+impl Written {
+    /// Searches backwards for the last output. The stream may also hold other events, such as the control
+    /// messages of agents.
+    pub(crate) fn find(stream: &Stream) -> Result<Self, Failure> {
+        // The previous run in this process may have published outputs that aren't on the disk yet.
+        drop(stream.flush());
+        while stream.committed() < stream.next_sequence() {
+            thread::sleep(Duration::from_millis(1));
+        }
+        if let Some(reason) = stream.unavailable() {
+            return Err(unavailable(reason));
+        }
+        let first = stream.first_sequence().map_err(unavailable)?;
+        let (mut end, mut step) = (stream.committed(), 16);
+        while end > first {
+            let start = first.max(end - step);
+            let (mut events, mut last) = (stream.consumer(Start::At(start)), None);
+            while let Some(event) = events.try_next().map_err(unavailable)?.filter(|it| it.sequence < end) {
+                last = parse_causation(&event).or(last);
+            }
+            if let Some((sequence, index)) = last {
+                return Ok(Self::UpTo(sequence, index));
+            }
+            (end, step) = (start, step * 4);
+        }
+        Ok(Self::Count(first.unsigned_abs()))
+    }
+
+    pub(crate) fn includes(self, produced: Produced) -> bool {
+        match self {
+            Self::UpTo(sequence, index) => produced.last <= (sequence, index),
+            Self::Count(count) => produced.count <= count,
+        }
+    }
+}
+
+/// Returns the sequence and the index of an output, or `None` for any other event.
+pub(crate) fn parse_causation(event: &Event<'_>) -> Option<(Sequence, u32)> {
+    // Ignore events that have an id. They are resent dead letters, which carry the `causation` of an old
+    // output.
+    let causation = event.causation().filter(|_| event.id().is_none())?;
+    let (sequence, index) = causation.strip_prefix(CAUSATION_PREFIX)?.split_once('/')?;
+    Some((sequence.parse().ok()?, index.parse().ok()?))
+}
+
+pub(crate) fn unavailable(error: impl std::fmt::Display) -> Failure {
+    Failure::storage(format!("the output stream is unavailable: {error}"))
+}
+
+/// The last stored outputs, each with its sequence, its index and a hash of its payload.
+pub(crate) type Tail = VecDeque<((Sequence, u32), u64)>;
+
+/// Reads the last stored outputs of the entries from the sequence `from` on.
+pub(crate) fn read_tail(stream: &Stream, from: Sequence) -> Result<Tail, Failure> {
+    let first = stream.first_sequence().map_err(unavailable)?.max(stream.committed() - COMPARED_OUTPUTS);
+    let (mut events, mut tail) = (stream.consumer(Start::At(first)), Tail::new());
+    while let Some(event) = events.try_next().map_err(unavailable)? {
+        let place = parse_causation(&event).filter(|(sequence, _)| *sequence >= from);
+        tail.extend(place.map(|place| (place, hashes::add(0, event.payload()))));
+    }
+    Ok(tail)
+}
+
+/// Collects the new outputs of a batch, and publishes them together.
+#[derive(Debug)]
+pub(crate) struct OutputWriter {
+    publisher: Publisher,
+    written: Written,
+    /// The stored outputs that the replay hasn't reached yet. The hashes of the last entries before a crash
+    /// weren't logged, so only these outputs can reveal a divergence in those entries.
+    tail: Tail,
+    /// True once the replay has reached the first output of `tail`.
+    compares: bool,
+    /// The entries whose outputs differ from the stored outputs.
+    mismatches: BTreeSet<Sequence>,
+    pub(crate) produced: Produced,
+    /// The receipt of the last output that this writer has published.
+    pub(crate) receipt: Option<Receipt>,
+    /// The keys and causations of the staged outputs.
+    texts: String,
+    payloads: Vec<u8>,
+    staged: Vec<Staged>,
+}
+
+#[derive(Debug)]
+struct Staged {
+    time: u64,
+    key: Option<Range<usize>>,
+    causation: Range<usize>,
+    payload: Range<usize>,
+}
+
+impl OutputWriter {
+    pub(crate) fn new(publisher: Publisher, written: Written, tail: Tail, produced: Produced) -> Self {
+        let (texts, payloads, staged, mismatches, compares) = Default::default();
+        Self {
+            publisher,
+            written,
+            tail,
+            compares,
+            mismatches,
+            produced,
+            receipt: None,
+            texts,
+            payloads,
+            staged,
+        }
+    }
+
+    /// Counts an output, and stages it unless the stream already has it. `time` is the time of the output's
+    /// entry, so that the output is the same on every replica.
+    #[inline]
+    pub(crate) fn add(&mut self, output: Output<'_>, key: Option<&str>, time: u64) {
+        let Produced { count, last: (sequence, index) } = self.produced;
+        let index = if sequence == output.sequence { index + 1 } else { 0 };
+        self.produced = Produced { count: count + 1, last: (output.sequence, index) };
+        if self.written.includes(self.produced) {
+            return self.compare(output.payload);
+        }
+        let (texts, mut digits) = (&mut self.texts, itoa::Buffer::new());
+        let key = key.map(|key| {
+            texts.push_str(key);
+            texts.len() - key.len()..texts.len()
+        });
+        let start = texts.len();
+        texts.push_str(CAUSATION_PREFIX);
+        texts.push_str(digits.format(output.sequence));
+        texts.push('/');
+        texts.push_str(digits.format(index));
+        let payload = self.payloads.len()..self.payloads.len() + output.payload.len();
+        self.payloads.extend_from_slice(output.payload);
+        self.staged.push(Staged { time, key, causation: start..texts.len(), payload });
+    }
+
+    /// Compares the output that was just counted with the stored output.
+    #[inline]
+    fn compare(&mut self, payload: &[u8]) {
+        let place = self.produced.last;
+        self.note_missing_before(place);
+        let is_stored = self.tail.front().is_some_and(|(stored, _)| *stored == place);
+        self.compares |= is_stored;
+        let stored = if is_stored { self.tail.pop_front() } else { None };
+        if self.compares && stored != Some((place, hashes::add(0, payload))) {
+            self.mismatches.insert(place.0);
+        }
+    }
+
+    fn note_missing_before(&mut self, place: (Sequence, u32)) {
+        while let Some(&(stored, _)) = self.tail.front().filter(|(stored, _)| *stored < place) {
+            self.tail.pop_front();
+            self.mismatches.insert(stored.0);
+        }
+    }
+
+    /// Returns the first entry below `next` whose outputs differ from the stored outputs.
+    pub(crate) fn first_mismatch(&mut self, next: Sequence) -> Option<Sequence> {
+        self.note_missing_before((next, 0));
+        self.mismatches.first().copied()
+    }
+
+    /// Returns the entries that it has forgotten.
+    pub(crate) fn forget_mismatches_before(&mut self, sequence: Sequence) -> BTreeSet<Sequence> {
+        self.note_missing_before((sequence, 0));
+        let later = self.mismatches.split_off(&sequence);
+        std::mem::replace(&mut self.mismatches, later)
+    }
+
+    /// Ignores all further outputs, because another run writes them.
+    pub(crate) fn retire(&mut self) {
+        self.written = Written::UpTo(Sequence::MAX, u32::MAX);
+        self.tail.clear();
+        self.mismatches.clear();
+        self.compares = false;
+    }
+
+    /// Publishes the staged outputs. Returns true if there were any.
+    pub(crate) fn flush(&mut self) -> Result<bool, Failure> {
+        if self.staged.is_empty() {
+            return Ok(false);
+        }
+        let messages = self.staged.iter().map(|Staged { time, key, causation, payload }| {
+            let message = Message::new(&self.payloads[payload.clone()])
+                .causation(&self.texts[causation.clone()])
+                .time_nanos(*time);
+            key.clone().map_or(message, |key| message.key(&self.texts[key]))
+        });
+        // Publish only if the previous batch wasn't lost. After a gap, a replay would assume that every
+        // output before the last stored one had been written.
+        let published = self.publisher.publish_batch_after(self.receipt.as_ref(), messages);
+        self.receipt = Some(published.map_err(unavailable)?);
+        self.texts.clear();
+        self.payloads.clear();
+        self.staged.clear();
+        Ok(true)
+    }
+}

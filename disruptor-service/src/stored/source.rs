@@ -1,0 +1,73 @@
+//! Reads a service's log and its notes, wherever they are.
+
+use std::ops::Range;
+
+use disruptor_engine::{Error, Start, Stream};
+use disruptor_journal::Sequence;
+
+use super::effect_names::{self, EFFECT_PREFIX};
+use super::entry::Entry;
+use crate::base::failure::Failure;
+
+/// A service's log: an open stream, a directory, or the log of a simulation.
+pub(crate) trait Source {
+    fn note(&self, name: &str) -> Result<Option<Vec<u8>>, Error>;
+
+    /// Returns the sequences that the log has.
+    fn sequences(&self) -> Result<Range<Sequence>, Failure>;
+
+    /// Returns the names and the values of the effects' positions.
+    fn effect_positions(&self) -> Result<Vec<(String, Sequence)>, Failure>;
+
+    /// Returns the first entry from the sequence `from` on that meets the condition.
+    fn find(
+        &self,
+        from: Sequence,
+        meets: impl FnMut(Sequence, Entry<'_>) -> bool,
+    ) -> Result<Option<Sequence>, Failure>;
+
+    /// Returns the ids of the leader's effects, unless no leader has listed them.
+    fn listed_effects(&self) -> Result<Option<Vec<String>>, Error> {
+        let note = self.note(effect_names::NOTE)?;
+        Ok(note.map(|note| String::from_utf8_lossy(&note).lines().map(str::to_owned).collect()))
+    }
+
+    /// Returns the name of each effect's position, and the first call that the effect hasn't handled.
+    fn pending_effects(&self) -> Result<Vec<(String, Sequence)>, Failure> {
+        let (end, mut pending) = (self.sequences()?.end, Vec::new());
+        for (name, position) in self.effect_positions()?.into_iter().filter(|(_, position)| *position < end) {
+            let call = self.find(position, |_, entry| matches!(entry, Entry::Call { .. }))?;
+            pending.extend(call.map(|call| (name, call)));
+        }
+        Ok(pending)
+    }
+}
+
+impl Source for Stream {
+    fn note(&self, name: &str) -> Result<Option<Vec<u8>>, Error> {
+        Stream::note(self, name)
+    }
+
+    fn sequences(&self) -> Result<Range<Sequence>, Failure> {
+        Ok(self.first_sequence().map_err(Failure::storage)?..self.next_sequence())
+    }
+
+    fn effect_positions(&self) -> Result<Vec<(String, Sequence)>, Failure> {
+        let effects = self.consumers().into_iter().filter(|it| it.name.starts_with(EFFECT_PREFIX));
+        Ok(effects.map(|it| (it.name, it.position)).collect())
+    }
+
+    fn find(
+        &self,
+        from: Sequence,
+        mut meets: impl FnMut(Sequence, Entry<'_>) -> bool,
+    ) -> Result<Option<Sequence>, Failure> {
+        let mut entries = self.consumer(Start::At(from.max(self.sequences()?.start)));
+        while let Some(event) = entries.try_next().map_err(Failure::storage)? {
+            if Entry::decode(&event).is_some_and(|entry| meets(event.sequence, entry)) {
+                return Ok(Some(event.sequence));
+            }
+        }
+        Ok(None)
+    }
+}
